@@ -3,7 +3,7 @@
 use crate::v1::command::Kind;
 use crate::v1::job::Work;
 use crate::v1::{
-    EndSnapshotMove, Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest, ReportVolumeRequest,
+    EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest, ReportVolumeRequest,
     SnapshotTransfer, SnapshotUpdate, Transfer, VolumeUpdate,
 };
 use crate::{ApiError, Code};
@@ -79,11 +79,14 @@ impl From<Work> for Job {
                 };
             }
             Work::Removal(_) => "removal",
+            Work::VolumeGrowth(_) => "growth",
             Work::ImageImport(_) => "import",
             Work::VolumeMove(_) => "move",
         };
+        // An agent runs a job once, and the same content can grow several times.
+        let growth = work.growth_id().map(|id| format!("/{id}")).unwrap_or_default();
         Self {
-            id: format!("{kind}/{}", work.data().key()),
+            id: format!("{kind}/{}{growth}", work.data().key()),
             work: Some(work),
         }
     }
@@ -95,6 +98,12 @@ impl Work {
         match self {
             Self::Removal(removal) => removal.clone(),
             Self::Transfer(transfer) => transfer.data(),
+            Self::VolumeGrowth(volume) => Removal {
+                pool: volume.pool.clone(),
+                volume: volume.name.clone(),
+                content_id: volume.content_id,
+                ..Removal::default()
+            },
             Self::ImageImport(volume) | Self::VolumeMove(volume) => {
                 let target = volume.move_target().unwrap_or_else(|| volume.clone());
                 Removal {
@@ -107,10 +116,17 @@ impl Work {
         }
     }
 
+    fn growth_id(&self) -> Option<u64> {
+        match self {
+            Self::VolumeGrowth(volume) => volume.growth.map(|growth| growth.id),
+            _ => None,
+        }
+    }
+
     /// The number of bytes that the job copies; `None` if it is not a copy.
     pub fn bytes_to_copy(&self) -> Option<u64> {
         match self {
-            Self::Removal(_) => None,
+            Self::Removal(_) | Self::VolumeGrowth(_) => None,
             Self::Transfer(transfer) => Some(transfer.bytes()),
             Self::ImageImport(volume) | Self::VolumeMove(volume) => Some(volume.size_bytes),
         }
@@ -135,6 +151,9 @@ impl Work {
                     None => Self::VolumeMove(transfer.volume.clone()?).command(report),
                 };
             }
+            (Self::VolumeGrowth(_), JobUpdate::Progress) => return None,
+            (Self::VolumeGrowth(_), JobUpdate::Done) => VolumeUpdate::Filled,
+            (Self::VolumeGrowth(_), JobUpdate::Failed) => VolumeUpdate::Failed,
             (Self::ImageImport(_) | Self::VolumeMove(_), JobUpdate::Progress) => VolumeUpdate::Progress,
             (Self::ImageImport(_) | Self::VolumeMove(_), JobUpdate::Done) => VolumeUpdate::Filled,
             (Self::ImageImport(_) | Self::VolumeMove(_), JobUpdate::Failed) => VolumeUpdate::Failed,
@@ -146,6 +165,10 @@ impl Work {
             news: news.into(),
             progress: report.progress,
             reason: report.reason.clone(),
+            growth: self.growth_id().map(|id| GrowthReport {
+                id,
+                file_bytes: report.file_bytes,
+            }),
         }))
     }
 }

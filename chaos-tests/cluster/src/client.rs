@@ -502,7 +502,7 @@ impl Client {
         })
     }
 
-    /// Grows a volume.
+    /// Grows a volume, and waits for the trial of its size.
     pub fn resize_volume(&self, name: &str, size_bytes: u64) -> Result<Volume, ApiError> {
         let request = ResizeVolumeRequest {
             request_id: request_id(),
@@ -511,7 +511,8 @@ impl Client {
         };
         self.call(&request, |mut client, request| async move {
             client.resize_volume(request).await
-        })
+        })?;
+        Ok(self.await_volume(name, "resized", |volume| volume.growth.is_none()))
     }
 
     /// Begins to move a volume to another pool.

@@ -30,6 +30,8 @@ const NBD_HOST: &str = "10.0.9.1";
 const EXPORT_BYTES: u64 = 64 << 20;
 /// Size of the pool.
 const POOL_BYTES: u64 = 1 << 40;
+/// Size of the largest file in a pool. A volume reaches it after a few resizes.
+pub const FILE_BYTES_MAX: u64 = 128 << 20;
 
 struct Storage {
     folder: Option<PathBuf>,
@@ -154,12 +156,21 @@ pub fn check_space(code: Code) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Fails if a file cannot get this size now.
+pub fn check_file_size(bytes: u64) -> Result<(), ApiError> {
+    if bytes > FILE_BYTES_MAX {
+        return Err(ApiError::new(Code::DiskUnusable, "File too large"));
+    }
+    check_space(Code::DiskUnusable)
+}
+
 /// A pool as a host reports it.
 pub fn status(pool: &str) -> PoolStatus {
     PoolStatus {
         name: pool.to_owned(),
         size_bytes: POOL_BYTES,
         free_bytes: if storage().full { 0 } else { POOL_BYTES / 2 },
+        file_bytes_max: FILE_BYTES_MAX,
         ..PoolStatus::default()
     }
 }

@@ -106,11 +106,15 @@ async fn get_volume(call: Call, At(name): At<String>) -> Result<impl IntoRespons
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct VolumeChange {
-    /// New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink.
+    /// New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink, unless it was created too large for its
+    /// pool. The current size cancels a resize that waits.
     size_bytes: u64,
 }
 
 /// Grow a volume
+///
+/// A host first tries the size in the pool. If that takes more than a moment, the response has `requested_size_bytes`. The
+/// resize has ended when that is null; if it has failed, `resize_failure` says why.
 #[utoipa::path(patch, path = "/volumes/{volume}", request_body = VolumeChange, responses((status = 200, body = VolumeView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn resize_volume(
     call: Call,

@@ -185,6 +185,15 @@ pub const POST_COPY_REASONS: u32 = 3;
 /// Reasons and events have typed arguments. [`crate::prepare_messages`] removes them from commands below this level.
 pub const TYPED_REASONS: u32 = 3;
 
+/// A host tries a volume's new size before it counts, and pools have a largest file size.
+pub const GROWTH_TRIALS: u32 = 3;
+
+/// The volumes of a clone get names that fit and are free.
+pub const CLONE_VOLUME_NAMES: u32 = 3;
+
+/// The devices with which a run was started count as attached before its agent has reported them.
+pub const STARTED_DEVICES: u32 = 3;
+
 /// Operations are recorded. `Command.operation` is set only from this level on.
 pub const OPERATIONS: u32 = 3;
 
@@ -230,6 +239,10 @@ pub fn level_of(kind: &Kind) -> u32 {
             FORECAST_RANGES
         }
         Kind::FinishMigration(finish) if finish.receipt.as_ref().is_some_and(has_details) => RECEIPT_DETAILS,
+        Kind::RegisterHost(spec) if has_growth_fields(spec) => GROWTH_TRIALS,
+        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(has_growth_fields) => GROWTH_TRIALS,
+        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(has_growth_fields) => GROWTH_TRIALS,
+        Kind::ReportVolume(report) if report.growth.is_some() => GROWTH_TRIALS,
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
@@ -305,6 +318,10 @@ fn describes_pools(spec: &HostSpec) -> bool {
 
 fn has_details(receipt: &Receipt) -> bool {
     receipt_for_level(receipt.clone(), RECEIPT_DETAILS - 1) != *receipt
+}
+
+fn has_growth_fields(spec: &drover_proto::v1::HostSpec) -> bool {
+    spec.supports_growth_trials || !spec.pool_limits.is_empty()
 }
 
 fn has_ranges_or_inputs(forecast: &Forecast) -> bool {

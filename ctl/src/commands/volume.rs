@@ -9,9 +9,9 @@ use super::operation::follow::{Started, with_wait_hint};
 use super::operation::legacy::Job;
 use super::{Session, pool, volume_export, volume_move};
 use crate::client::RetryPolicy;
-use crate::failure::{CliError, Exit, Result};
+use crate::failure::{CliError, Exit, Result, exit_for};
 use crate::units::parse_mib;
-use crate::wait::{Deadline, TimeoutArg, Wait};
+use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs, WaitStatus};
 
 /// `ctl volume …`
 #[derive(Debug, Subcommand)]
@@ -25,6 +25,9 @@ pub enum VolumeCommand {
         /// New size in MiB or with a unit, e.g. 20G (1G = 1GB = 1024 MiB), rounded up to whole MiB
         #[arg(value_parser = parse_mib, value_name = "SIZE")]
         size: u64,
+        /// How to wait
+        #[command(flatten)]
+        wait: WaitArgs,
     },
     /// Move a volume to another pool; a running VM stays on its host
     Move(volume_move::MoveArgs),
@@ -75,18 +78,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
     let client = &session.client;
     match command {
         VolumeCommand::Create(args) => create(session, args).await,
-        VolumeCommand::Resize { volume, size } => {
-            let request = v1::ResizeVolumeRequest {
-                request_id: String::new(),
-                name: volume,
-                size_bytes: to_bytes(size),
-            };
-            let view = VolumeView::from(client.ask::<rpc::ResizeVolume>(request).await?);
-            let sentence = format!("{} resized to {}", view.name, view.size());
-            session.out.done(&view, &sentence)?;
-            pool::warn_if_promised(session, &view).await;
-            Ok(())
-        }
+        VolumeCommand::Resize { volume, size, wait } => resize(session, volume, to_bytes(size), &wait).await,
         VolumeCommand::List => {
             let volumes = client.volumes().await?;
             let hosts = match client.hosts(RetryPolicy::default()).await {
@@ -181,6 +173,47 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         .done(&view, &with_wait_hint(&view.sentence(), running))?;
     pool::warn_if_promised(session, &view).await;
     Ok(())
+}
+
+async fn resize(session: &Session, name: String, size_bytes: u64, args: &WaitArgs) -> Result<()> {
+    let request = v1::ResizeVolumeRequest {
+        request_id: String::new(),
+        name,
+        size_bytes,
+    };
+    let asked = VolumeView::from(session.client.ask::<rpc::ResizeVolume>(request).await?);
+    let view = if args.no_wait || asked.requested_size_bytes.is_none() {
+        asked
+    } else {
+        let what = format!("the resize of {}", asked.name);
+        let ask = async || session.client.volume_again(&asked).await;
+        Wait::new(session.out, what, Deadline::after(args.timeout))
+            .until(ask, |view| resize_status(view, size_bytes))
+            .await?
+    };
+    let sentence = match view.requested_size_bytes {
+        Some(_) => format!("{} is being resized; see `ctl volume list`", view.name),
+        None => format!("{} resized to {}", view.name, view.size()),
+    };
+    session.out.done(&view, &sentence)?;
+    pool::warn_if_promised(session, &view).await;
+    Ok(())
+}
+
+fn resize_status(view: &VolumeView, size_bytes: u64) -> WaitStatus {
+    if view.requested_size_bytes == Some(size_bytes) {
+        return WaitStatus::Pending(view.pending_reason.clone().unwrap_or_default());
+    }
+    if view.size_bytes >= size_bytes {
+        return WaitStatus::Done;
+    }
+    let (code, why) = match &view.resize_failure {
+        Some(why) => (why.code.as_str(), why.message.as_str()),
+        None => (Code::Cancelled.as_str(), "a later request has replaced this one"),
+    };
+    let message = format!("volume {} has {}: {why}", view.name, view.size());
+    let exit = Code::parse(code).map_or(Exit::Refused, exit_for);
+    WaitStatus::Failed(CliError::new(exit, code, message))
 }
 
 /// Deletes a volume, with or without its data.

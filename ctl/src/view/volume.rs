@@ -19,10 +19,11 @@ impl Tabular for VolumeView {
             self.name.clone(),
             self.export.clone().unwrap_or_else(|| self.pool.clone()),
             self.size(),
-            match &self.moving {
-                Some(moving) => format!("moving to {}", moving.pool),
-                None if self.unavailable_reason.is_some() => "unavailable".to_owned(),
-                None => self.state.to_string(),
+            match (&self.moving, self.requested_size_bytes) {
+                (Some(moving), _) => format!("moving to {}", moving.pool),
+                _ if self.unavailable_reason.is_some() => "unavailable".to_owned(),
+                (None, Some(size)) => format!("resizing to {}", bytes(size)),
+                (None, None) => self.state.to_string(),
             },
             joined(&self.vms, ","),
             instant(self.created_ms),

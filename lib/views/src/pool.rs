@@ -23,6 +23,8 @@ pub struct ClusterPoolView {
     pub size_bytes: Option<u64>,
     /// Free space, in bytes, as the host with the least reports it; null if `size_bytes` is null.
     pub free_bytes: Option<u64>,
+    /// Size of the largest volume that the pool's file system allows, in bytes; null for Ceph, and if unknown.
+    pub volume_bytes_max: Option<u64>,
     /// Number of volumes in the pool.
     pub volumes: u64,
     /// Size to which these volumes may grow, in bytes.
@@ -36,6 +38,10 @@ impl ClusterPoolView {
         for (host, spec) in hosts.iter().filter_map(|host| Some((host, host.spec.as_ref()?))) {
             for name in &spec.pools {
                 pools.entry(name).or_default().hosts.push(spec.name.clone());
+            }
+            for limit in &spec.pool_limits {
+                let pool = pools.entry(&limit.pool).or_default();
+                pool.volume_bytes_max = pool.volume_bytes_max.max(Some(limit.file_bytes_max));
             }
             for status in host.pools.iter().filter(|_| host.state() == v1::HostState::Up) {
                 let pool = pools.entry(&status.name).or_default();

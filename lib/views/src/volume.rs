@@ -126,6 +126,10 @@ pub struct VolumeView {
     pub read_only: bool,
     /// Size of the disk that a guest sees, in bytes.
     pub size_bytes: u64,
+    /// Size that a host has yet to try in the pool, in bytes; null if no resize is in progress.
+    pub requested_size_bytes: Option<u64>,
+    /// Reason why the last resize was withdrawn; null if it was not.
+    pub resize_failure: Option<ReasonView>,
     /// Current state of the volume.
     pub state: VolumeState,
     /// Reason why no VM can use the volume now, whatever `state` is: the only host of its pool is down, or cannot use the
@@ -137,7 +141,7 @@ pub struct VolumeView {
     pub moving: Option<VolumeMoveView>,
     /// Reason why the last move ended without a change of pool; null if none did.
     pub move_failure: Option<ReasonView>,
-    /// Reason why no host works on the import or the move at the moment; null if neither is waiting.
+    /// Reason why no host works on the import, the move or the resize at the moment; null if none is waiting.
     pub pending_reason: Option<String>,
     /// Old name of `pending_reason`, with the same value.
     pub waits: Option<String>,
@@ -192,6 +196,8 @@ impl From<v1::Volume> for VolumeView {
             initialized: used,
             vms,
             initial_bytes: _,
+            growth,
+            growth_failure,
             content_id: content,
             writer_generation: _,
             image,
@@ -223,6 +229,8 @@ impl From<v1::Volume> for VolumeView {
             export: some(export),
             read_only,
             size_bytes,
+            requested_size_bytes: growth.map(|growth| growth.size_bytes),
+            resize_failure: ReasonView::from_proto(growth_failure),
             state,
             unavailable_reason: some(unavailable_reason),
             reason: ReasonView::from_proto(reason),

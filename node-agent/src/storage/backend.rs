@@ -14,8 +14,8 @@ use super::content::{Content, Fill, Sink};
 use super::partial::{Partial, PartialFile};
 use super::parts::{Part, no_transfers};
 use super::pools::{self, Pool};
-use super::snapshots;
 use super::volumes::{self, Files, mirrors, stream};
+use super::{sizes, snapshots};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
 use crate::vmm::id::VmmId;
@@ -36,6 +36,11 @@ pub trait Backend: Send + Sync {
         creator: &VmmId,
         writes: bool,
     ) -> Result<Files, ApiError>;
+
+    /// Fails if the volume could not grow to `bytes`. Does not change it.
+    fn try_size(&self, _config: &Config, _volume: &Volume, _bytes: u64) -> Result<(), ApiError> {
+        Ok(())
+    }
 
     /// Creates the empty content into which a migration mirrors the volume. It is not listed until it is complete.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
@@ -232,6 +237,11 @@ impl Backend for Pool {
             .claim(Code::DiskUnusable)
             .map_err(|fault| fault.field("disks"))?;
         volumes::files(folder, volume, &config.name, creator, writes)
+    }
+
+    fn try_size(&self, config: &Config, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
+        sizes::try_file_size(self.claim(Code::DiskUnusable)?, &config.name, bytes)
+            .map_err(|error| sizes::refusal(volume, bytes, &error))
     }
 
     fn begin_mirror(&self, _: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {

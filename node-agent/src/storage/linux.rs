@@ -21,7 +21,7 @@ use super::partial::Partial;
 use super::parts::Part;
 use super::pools::{Pool, PoolMonitor};
 use super::volumes::{self, Files};
-use super::{MayContinue, Storage};
+use super::{MayContinue, Storage, sizes};
 use crate::config::Config;
 use crate::host::{firmware, priority, store};
 use crate::images::convert::confined::Confinement;
@@ -181,6 +181,8 @@ impl Storage for LinuxStorage {
         let _ = timeout_at(complete_by, self.pools.checked()).await;
         let _ = timeout_at(complete_by, self.ceph.checked()).await;
         spec.pools = self.offered();
+        spec.pool_limits = sizes::limits(self.pools.statuses());
+        spec.supports_growth_trials = true;
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
@@ -191,6 +193,7 @@ impl Storage for LinuxStorage {
                 .await
                 .is_some_and(|images| images != spec.images)
                 || self.offered() != spec.pools
+                || sizes::limits(self.pools.statuses()) != spec.pool_limits
                 || firmware::names(&self.config.firmware_dirs) != spec.firmware
             {
                 return;
@@ -239,6 +242,11 @@ impl Storage for LinuxStorage {
         let pool = self.backend_of(volume).map_err(|fault| fault.field("disks"))?;
         let (config, volume, creator) = (self.config.clone(), volume.clone(), creator.clone());
         blocking(move || pool.files(&config, &volume, &creator, writes)).await
+    }
+
+    async fn try_size(&self, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
+        let (pool, config, volume) = (self.backend_of(volume)?, self.config.clone(), volume.clone());
+        blocking(move || pool.try_size(&config, &volume, bytes)).await
     }
 
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {

@@ -12,6 +12,7 @@ pub mod partial;
 pub mod parts;
 pub mod pools;
 pub mod qcow2_export;
+pub mod sizes;
 pub mod snapshots;
 pub mod volumes;
 
@@ -72,6 +73,11 @@ pub trait Storage: Send + Sync {
 
     /// The volume's files; creates or grows them if the VMM `creator` may. See [`volumes::files`].
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError>;
+
+    /// Fails if the volume's pool would not let it grow to `bytes`. Does not change the volume.
+    async fn try_size(&self, _volume: &Volume, _bytes: u64) -> Result<(), ApiError> {
+        Ok(())
+    }
 
     /// Creates the volume's content from its image, unless it exists; fails with `vm_stopped` if it is cancelled.
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError>;

@@ -25,7 +25,7 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use super::snapshots;
+use super::{sizes, snapshots};
 
 /// How often a pool is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -266,6 +266,17 @@ fn measure(folder: &Path, own: &Mark) -> PoolStatus {
     status
 }
 
+/// Adds the size of the largest file to the status of a usable pool. It is probed only if it is not `known`.
+fn with_limit(mut status: PoolStatus, folder: &Path, known: u64) -> PoolStatus {
+    if status.problem.is_empty() {
+        status.file_bytes_max = match known {
+            0 => sizes::file_bytes_max(folder).unwrap_or_default(),
+            known => known,
+        };
+    }
+    status
+}
+
 /// Checks the pools again and again, each in a task of its own: storage that hangs delays nothing else. Dropping it ends that.
 pub struct PoolMonitor {
     pools: Vec<watch::Receiver<Option<PoolStatus>>>,
@@ -315,7 +326,8 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>) {
     let Pool { folder, own } = pool;
     loop {
         let (path, mark) = (folder.clone(), own.clone());
-        let mut check = spawn_blocking(move || measure(&path, &mark));
+        let known_limit = status.borrow().as_ref().map_or(0, |last| last.file_bytes_max);
+        let mut check = spawn_blocking(move || with_limit(measure(&path, &mark), &path, known_limit));
         let checked = if let Ok(checked) = timeout(ANSWER_TIMEOUT, &mut check).await {
             checked
         } else {

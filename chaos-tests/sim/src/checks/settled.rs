@@ -191,7 +191,7 @@ fn unended_operation(state: &State) -> Option<String> {
     let imports = state
         .volumes_with_users()
         .into_iter()
-        .filter(|volume| content_to_fill(volume).is_some());
+        .filter(|volume| content_to_fill(volume).is_some() || volume.growth.is_some());
     let hosts = state.hosts().filter_map(|host| {
         let name = &host.spec.as_ref()?.name;
         match drain_phase(host) {
@@ -207,7 +207,7 @@ fn unended_operation(state: &State) -> Option<String> {
         .filter(|server| !server.is_on() && state.host(server.name).is_some());
     let mut all = migrations
         .chain(snapshots)
-        .chain(imports.map(|volume| format!("{} is being imported or moved", volume.name)))
+        .chain(imports.map(|volume| format!("{} is being imported, moved or resized", volume.name)))
         .chain(off.map(|server| format!("{} is switched off", server.name)))
         .chain(hosts);
     all.next()

@@ -19,6 +19,7 @@ use drover_node_agent::inventory::images::Images;
 use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
 use drover_node_agent::storage::partial::Partial;
 use drover_node_agent::storage::parts::Part;
+use drover_node_agent::storage::sizes;
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
     HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume, VolumeContent,
@@ -28,7 +29,9 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::defects::{Defect, Defects};
-use crate::storage::{POOLS, check_space, delay, note_copy, status, writer_generation};
+use crate::storage::{
+    FILE_BYTES_MAX, POOLS, check_file_size, check_space, delay, note_copy, status, writer_generation,
+};
 
 pub struct Folders {
     real: LinuxStorage,
@@ -94,6 +97,8 @@ impl Storage for Folders {
     async fn describe(&self, spec: &mut HostSpec, _: Instant) {
         spec.images.clone_from(&self.images.borrow());
         spec.pools = self.reachable_pools();
+        spec.pool_limits = sizes::limits(spec.pools.iter().map(|pool| status(pool)).collect());
+        spec.supports_growth_trials = true;
         spec.firmware.clone_from(&self.firmware);
     }
 
@@ -142,10 +147,23 @@ impl Storage for Folders {
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
         delay().await;
         self.check_reachable(&volume.pool)?;
-        if !self.path(volume).exists() {
-            check_space(Code::DiskUnusable)?;
+        let mut volume = volume.clone();
+        match fs::metadata(self.path(&volume)) {
+            Err(_) => check_file_size(volume.size_bytes)?,
+            // The file cannot grow, and is used as it is.
+            Ok(file) if volume.size_bytes > FILE_BYTES_MAX => volume.size_bytes = file.len(),
+            Ok(_) => {}
         }
-        self.real.volume_files(volume, creator, writes).await
+        self.real.volume_files(&volume, creator, writes).await
+    }
+
+    /// The second delay lets other things happen between the trial and its report.
+    async fn try_size(&self, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
+        delay().await;
+        self.check_reachable(&volume.pool)?;
+        let outcome = check_file_size(bytes);
+        delay().await;
+        outcome
     }
 
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {

@@ -81,6 +81,10 @@ pub(crate) async fn register_host(
             spec.configured_pools.clear();
             spec.restores_across_pools = false;
         }
+        if state.feature_level() < drover_state::levels::GROWTH_TRIALS {
+            spec.supports_growth_trials = false;
+            spec.pool_limits.clear();
+        }
         if state.feature_level() < drover_state::levels::REVOCATIONS
             || spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX
         {
@@ -242,6 +246,7 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
     desired.run_cpu.take_if(|_| level < KVM_CPUS);
+    desired.volumes.iter_mut().for_each(clear_growth);
     if let Some(migration) = &mut desired.migration {
         migration.source_ended &= level >= ENDED_SOURCES;
     }
@@ -255,6 +260,7 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
         if level < drover_state::levels::TRANSFERS {
             (snapshot.copy_number, snapshot.moving, snapshot.move_failure) = (0, None, None);
         }
+        snapshot.volumes.iter_mut().for_each(clear_growth);
         snapshot.spec.as_mut()
     });
     for spec in specs.chain(&mut desired.spec) {
@@ -268,6 +274,11 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     if let Some(migration) = desired.migration.as_mut().filter(|_| level < IDENTITIES) {
         migration.vm_uuid.clear();
     }
+}
+
+/// A growth has ended with the controllers that waited for it.
+fn clear_growth(volume: &mut drover_proto::v1::Volume) {
+    (volume.growth, volume.growth_failure) = (None, None);
 }
 
 fn named(run: &VmRun) -> VmRef {

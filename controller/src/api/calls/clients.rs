@@ -6,8 +6,8 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     self, AttachDisk, AttachNic, CreateNetwork, CreateSnapshot, DeleteNetwork, DeleteSnapshot, DeleteVm,
-    DeleteVolume, DetachDisk, DetachNic, RequestPostCopy, ResizeVolume, RestoreVm, SetVmMemory, ShutdownVm,
-    StartVm, StopVm,
+    DeleteVolume, DetachDisk, DetachNic, RequestPostCopy, RestoreVm, SetVmMemory, ShutdownVm, StartVm,
+    StopVm,
 };
 use drover_state::State;
 use drover_views::requests::{check_autostart_supported, check_migration_policy_supported};
@@ -144,9 +144,7 @@ handlers! {
     DetachDisk => change(|asked| Kind::DetachDisk(DetachDisk { vm: asked.vm, volume: asked.volume }));
     AttachNic => change(|asked| Kind::AttachNic(AttachNic { vm: asked.vm, nic: asked.nic }));
     DetachNic => change(|asked| Kind::DetachNic(DetachNic { vm: asked.vm, nic: asked.nic }));
-    ResizeVolume => change(|v1::ResizeVolumeRequest { request_id: _, name, size_bytes }| {
-        Kind::ResizeVolume(ResizeVolume { name, size_bytes })
-    });
+    ResizeVolume => slow(volumes::GROWTH_WAIT).call(volumes::resize);
     DeleteVolume => change(|v1::DeleteVolumeRequest { request_id: _, name, remove_content }| {
         Kind::DeleteVolume(DeleteVolume { name, remove_content })
     });

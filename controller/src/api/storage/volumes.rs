@@ -1,8 +1,14 @@
 //! Volumes for clients.
 
-use drover_proto::ApiError;
+use std::time::Duration;
+
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CreateVolume, CreateVolumeRequest, ListVolumesRequest, ListVolumesResponse, Volume};
+use drover_proto::v1::{
+    CreateVolume, CreateVolumeRequest, ListVolumesRequest, ListVolumesResponse, ResizeVolume,
+    ResizeVolumeRequest, Volume,
+};
+use drover_proto::{ApiError, Code, text};
+use tokio::time::{Instant, sleep};
 
 use super::exports::probe_nbd_export;
 use super::images::wait_for_digest;
@@ -10,6 +16,11 @@ use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
+
+/// How long a resize waits for the trial of its size, which normally takes milliseconds. It is below the clients' time limits.
+pub(crate) const GROWTH_WAIT: Duration = Duration::from_millis(1_500);
+/// How often it looks for the outcome.
+const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) fn list(
     api: &Shared,
@@ -78,8 +89,46 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
         operation: String::new(),
         kept_for: Vec::new(),
         unavailable_reason: String::new(),
+        growth: None,
+        growth_failure: None,
         ..volume
     });
     let create = Kind::CreateVolume(CreateVolume { volume });
     call.change(&request.request_id, create).await
+}
+
+/// Resizes a volume, and waits briefly for the outcome, because older clients take the response for it.
+pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<Volume, ApiError> {
+    let ResizeVolumeRequest {
+        request_id,
+        name,
+        size_bytes,
+    } = request;
+    let command = Kind::ResizeVolume(ResizeVolume { name, size_bytes });
+    let asked: Volume = call.change(&request_id, command).await?;
+    let deadline = Instant::now() + GROWTH_WAIT;
+    while asked.size_bytes < size_bytes && Instant::now() < deadline {
+        let now = call
+            .api
+            .consensus
+            .read(|state| state.volume(&asked.name).cloned());
+        let Some(now) = now.filter(|now| now.created_ms == asked.created_ms) else {
+            break;
+        };
+        if now.size_bytes >= size_bytes {
+            return Ok(Volume {
+                size_bytes,
+                initial_bytes: now.initial_bytes,
+                growth: None,
+                ..asked
+            });
+        }
+        if let Some(why) = &now.growth_failure {
+            let code = Code::parse(&why.code).unwrap_or(Code::Internal);
+            let message = text!["volume ", &now.name, " keeps its size: ", why];
+            return Err(ApiError::typed(code, message).field("size_bytes"));
+        }
+        sleep(GROWTH_POLL_INTERVAL).await;
+    }
+    Ok(asked)
 }

@@ -114,6 +114,17 @@ impl Tx<'_> {
 
     pub(super) fn register_host(&mut self, spec: &HostSpec) -> Applied {
         let spec = validate::host_spec(spec)?;
+        let known = self.state.host(&spec.name).and_then(|host| host.spec.as_ref());
+        let has_new_limits =
+            !spec.pool_limits.is_empty() && known.is_none_or(|known| known.pool_limits != spec.pool_limits);
+        let response = self.store_host(spec)?;
+        if has_new_limits {
+            self.recheck_sizes();
+        }
+        Ok(response)
+    }
+
+    fn store_host(&mut self, spec: HostSpec) -> Applied {
         let name = spec.name.clone();
         if self.checks_takeovers() {
             check_takeover(self.state, &name, &spec.boot_id, &spec.installation)?;

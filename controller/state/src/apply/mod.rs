@@ -27,6 +27,7 @@ mod drains;
 mod failed_starts;
 mod failover_events;
 mod grace_period;
+mod growth;
 mod hosts;
 mod join_tokens;
 mod kept_volumes;

@@ -14,8 +14,7 @@ use crate::fields::{self, quoted};
 use crate::hosts::{check_pool, has_pool};
 use crate::levels::{SAFE_RESTORES, TRANSFERS};
 use crate::limits::{
-    NAME_BYTES_MAX, POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX,
-    VOLUMES_MAX,
+    POOL_DEFAULT, REMOVALS_MAX, SERIAL_BYTES_MAX, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX, VOLUMES_MAX,
 };
 use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free};
@@ -25,6 +24,7 @@ use crate::scheduling::placement;
 use crate::state::dependents::check_snapshot_unused;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, occupies, snapshot_number, spec_of};
+use crate::storage::clone_names::volume_of_clone;
 use crate::storage::restore_pools::with_new_pools;
 use crate::storage::snapshot_moves::{destination_for_restore, pool_for_new_volume};
 use crate::storage::snapshots::{self, files_id, is_unchanged, snapshot_spec};
@@ -424,17 +424,7 @@ impl Tx<'_> {
                 check_volume_unchanged(self.state.volume(&disk.volume).ok_or_else(gone)?, then)?;
                 continue;
             }
-            let volume = format!("{name}-{}", disk.volume);
-            if volume.len() > NAME_BYTES_MAX {
-                let message = format!(
-                    "the name {name} is too long: its volume {volume} would exceed {NAME_BYTES_MAX} characters"
-                );
-                return Err(ApiError::new(Code::InvalidArgument, message).field("clone"));
-            }
-            if self.state.volume(&volume).is_some() {
-                let message = format!("volume {volume} already exists: choose another name than {name}");
-                return Err(ApiError::new(Code::VolumeExists, message).field("clone"));
-            }
+            let volume = volume_of_clone(self.state, name, &disk.volume, &taken)?;
             taken.push(volume.clone());
             disk.volume = volume;
             pools.push(pool_for_new_volume(self.state, snapshot, then));

@@ -256,6 +256,7 @@ impl Tx<'_> {
         let known = self.known_vm("vm", name)?;
         let seed = cloud::build_seed(self.state, known);
         let seen = cpu::for_new_run(self.state, known, host);
+        let notes_devices = self.state.feature_level >= crate::levels::STARTED_DEVICES;
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);
         let epoch = epoch_of(vm).max(std::mem::take(&mut vm.epoch_floor)) + 1;
@@ -270,6 +271,7 @@ impl Tx<'_> {
         vm.vmm = None;
         vm.restored = 0;
         vm.run_boot_once = if vm.restore.is_none() { spec.boot_once } else { 0 };
+        vm.started_devices_revision = if notes_devices { spec.devices_revision } else { 0 };
         vm.started_ms = now_ms;
         vm.started_because.clear();
         self.update_lease(name);
@@ -558,6 +560,7 @@ impl Tx<'_> {
         vm.restarting = false;
         vm.seed = None;
         vm.run_boot_once = 0;
+        vm.started_devices_revision = 0;
         vm.cpu_features.clear();
         vm.optional_cpu_features.clear();
         vm.run_cpu = None;

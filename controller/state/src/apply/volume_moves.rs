@@ -85,7 +85,7 @@ impl Tx<'_> {
             unplaced: false,
             ..volume.clone()
         };
-        self.record_move("volume.moving", volume, message)
+        self.record_volume("volume.moving", volume, message)
     }
 
     pub(super) fn cancel_volume_move(&mut self, request: &CancelVolumeMoveRequest) -> Applied {
@@ -141,7 +141,7 @@ impl Tx<'_> {
             self.follow_in_snapshots(&old, &new);
         }
         let message = format!("{host} moved {name} from pool {} to pool {}", old.pool, new.pool);
-        self.record_move("volume.moved", new, message)
+        self.record_volume("volume.moved", new, message)
     }
 
     /// Snapshots that only read the volume accept its copy, which has the same data.
@@ -188,7 +188,7 @@ impl Tx<'_> {
             move_failure: Some(why),
             ..volume
         };
-        self.record_move("volume.move_failed", volume, message)
+        self.record_volume("volume.move_failed", volume, message)
     }
 
     /// A VM begins a run: a copy of its volumes would miss its writes.
@@ -200,12 +200,6 @@ impl Tx<'_> {
             let message = text!["VM ", Text::vm(&spec.name, &spec.uuid), " was started"];
             self.end_move(&disk.volume, ApiError::typed(Code::VolumeInUse, message).into());
         }
-    }
-
-    fn record_move(&mut self, kind: &str, volume: Volume, message: impl Into<Text>) -> CommandResponse {
-        self.event(kind, format!("volume/{}", volume.name), message);
-        self.state.volumes.insert(volume.name.clone(), volume.clone());
-        answer(volume)
     }
 }
 

@@ -1,30 +1,28 @@
-//! Creating, importing, resizing and deleting volumes. Agents manage the files (docs/internals/node-agent.md).
+//! Creating, importing and deleting volumes. Agents manage the files (docs/internals/node-agent.md).
 
 use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, ResizeVolume, VmSpec, Volume,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, VmSpec, Volume,
     VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, bounded, reason};
-use crate::fields::{self, quoted};
+use crate::fields::quoted;
 use crate::hosts::has_pool;
 use crate::levels::LOCAL_POOLS;
 use crate::limits::VOLUMES_MAX;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
-use crate::state::dependents::{check_volume_resizable, check_volume_unused};
+use crate::state::dependents::check_volume_unused;
 use crate::state::{content_to_fill, spec_of, specs_of};
+use crate::storage::growth::check_fits;
 use crate::storage::local_pools::unavailable_reason;
 use crate::storage::pool_choice::{HostPools, instead_of_default};
 use crate::storage::volumes;
-
-/// The feature level from which on events give sizes in MiB. Events are replicated state.
-const EVENT_SIZES_IN_MIB: u32 = 1;
 
 impl Tx<'_> {
     /// The first writer generation of a volume. The fencing token beside the file outlives the volume, so a new volume of
@@ -71,6 +69,7 @@ impl Tx<'_> {
             (volume.size_bytes, volume.image_blake3) = (image.size_bytes, image.blake3);
             volume.importing = true;
         }
+        check_fits(self.state, "volume.size_bytes", &volume.pool, volume.size_bytes)?;
         let message = match volume.image.as_str() {
             "" => format!("{} created {name}", self.caller),
             image => format!("{} created {name} from image {image}", self.caller),
@@ -150,6 +149,9 @@ impl Tx<'_> {
 
     /// A host has imported an image into a volume or copied a moving one, or failed to.
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
+        if let Some(trial) = report.growth {
+            return self.report_growth(report, trial);
+        }
         let level = self.state.feature_level;
         let name = &report.volume;
         let moving = self.state.volume(name).filter(|volume| volume.moving.is_some());
@@ -191,58 +193,16 @@ impl Tx<'_> {
         Ok(answer(volume))
     }
 
-    pub(super) fn resize_volume(&mut self, resize: &ResizeVolume) -> Applied {
-        let name = &resize.name;
-        let volume = self.known_volume(name)?;
-        if volume.is_on_export() {
-            let message = format!(
-                "{name} is on the export {}, whose size is only read when the volume is created: delete the volume (this keeps the data) and create it again",
-                volume.export
-            );
-            return Err(ApiError::new(Code::InvalidArgument, message).field("name"));
-        }
-        let stores_variables = |spec: &&VmSpec| spec.variables_volume() == Some(name.as_str());
-        if let Some(spec) = self
-            .state
-            .vms_with_volume(name)
-            .flat_map(specs_of)
-            .find(stores_variables)
-        {
-            let message = format!(
-                "volume {name} stores the UEFI variables of {}, whose size is fixed",
-                spec.name
-            );
-            return Err(ApiError::new(Code::InvalidArgument, message).field("name"));
-        }
-        let (has, bytes) = (volume.size_bytes, resize.size_bytes);
-        fields::volume_bytes("size_bytes", bytes)?;
-        check_free(Intent::UseVolume, "name", volume)?;
-        if bytes < has {
-            let message =
-                format!("size_bytes is {bytes}, but volume {name} has {has}; volumes can only grow");
-            return Err(ApiError::new(Code::InvalidArgument, message).field("size_bytes"));
-        }
-        for vm in self.state.vms_with_volume(name) {
-            check_free(Intent::ResizeShared(name), "name", vm)?;
-        }
-        if let Some(vm) = self.state.vms_with_volume(name).next() {
-            check_free(Intent::ResizeWritten, "name", vm)?;
-        }
-        let mut grown = volume.clone();
-        if bytes > has {
-            check_volume_resizable(self.state, name)?;
-            grown.size_bytes = bytes;
-            if grown.initial_bytes == 0 {
-                grown.initial_bytes = has;
-            }
-            self.state.volumes.insert(name.clone(), grown.clone());
-            let message = match self.state.feature_level() >= EVENT_SIZES_IN_MIB {
-                true => format!("{} resized {name} to {} MiB", self.caller, bytes >> 20),
-                false => format!("{name} has {bytes} bytes now, asked for by {}", self.caller),
-            };
-            self.event("volume.resized", format!("volume/{name}"), message);
-        }
-        Ok(answer(grown))
+    /// Stores the changed volume, with an event.
+    pub(super) fn record_volume(
+        &mut self,
+        kind: &str,
+        volume: Volume,
+        message: impl Into<Text>,
+    ) -> CommandResponse {
+        self.event(kind, format!("volume/{}", volume.name), message);
+        self.state.volumes.insert(volume.name.clone(), volume.clone());
+        answer(volume)
     }
 
     /// A VMM on `host` is about to get these disks, and may create their files.
@@ -261,6 +221,7 @@ impl Tx<'_> {
             {
                 volume.pool = pool;
             }
+            self.recheck_size(&disk.volume);
         }
     }
 
@@ -284,7 +245,8 @@ impl Tx<'_> {
     pub(super) fn mark_initialized(&mut self, vm: &str) {
         let Some(vm) = self.state.vms.get(vm) else { return };
         // Hot-plugged disks are reported separately: this VMM may not have them yet.
-        for disk in spec_of(vm).disks.iter().filter(|disk| disk.attach_revision == 0) {
+        let disks = spec_of(vm).disks.iter();
+        for disk in disks.filter(|disk| disk.attach_revision <= vm.started_devices_revision) {
             if let Some(volume) = self.state.volumes.get_mut(&disk.volume) {
                 volume.initialized = true;
             }

@@ -15,11 +15,13 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
         .filter(|volume| is_importing(volume) && state.import_host(volume) == Some(host));
     let moves =
         (state.volumes.find(By::Task, "")).filter(|volume| state.local_move_host(volume) == Some(host));
+    let growths = (state.growing_volumes()).filter(|volume| state.growth_host(volume) == Some(host));
     let transfers = all_transfers(state).filter(|transfer| transfer.to == host);
     (removals(state, host).into_iter().map(Work::Removal))
         .chain(imports.take(HOST_TASKS_MAX).cloned().map(Work::ImageImport))
         .chain(moves.take(HOST_TASKS_MAX).cloned().map(Work::VolumeMove))
         .chain(transfers.take(HOST_TASKS_MAX).map(Work::Transfer))
+        .chain(growths.take(HOST_TASKS_MAX).cloned().map(Work::VolumeGrowth))
         .map(Job::from)
         .collect()
 }

@@ -174,6 +174,14 @@ impl Dependents<'_> {
             .hosts
             .iter()
             .for_each(|name| self.changed_host(name, other));
+        if !changes.hosts.is_empty() || !changes.vms.is_empty() {
+            // A growth waits while one of the volume's VMs is busy.
+            self.hosts(
+                state
+                    .growing_volumes()
+                    .filter_map(|volume| state.growth_host(volume)),
+            );
+        }
         if !changes.hosts.is_empty() {
             // Any task may have passed to another host.
             state
@@ -247,6 +255,7 @@ impl Dependents<'_> {
             self.hosts(self.state.import_host(volume));
         }
         self.hosts(self.state.move_host(volume));
+        self.hosts(self.state.growth_host(volume));
         self.hosts(self.state.volume_route(volume).into_iter().flat_map(Route::hosts));
     }
 

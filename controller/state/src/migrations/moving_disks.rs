@@ -9,6 +9,7 @@ use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
 use crate::operations::conflicts::{AttachedVolume, Intent, check_free};
 use crate::state::State;
+use crate::storage::growth::check_fits;
 use crate::storage::local_pools::pool_owner;
 use crate::storage::pool_choice::HostPools;
 use crate::storage::pool_space::wanted_bytes;
@@ -92,6 +93,7 @@ pub(crate) fn moving_disks(
             check_stays_available(state, &spec, volume, pool)?;
         }
         check_movable(state, &spec.name, disk, volume)?;
+        check_fits(state, "pool", pool, volume.size_bytes)?;
         check_no_vm_stranded(state, &volume.name, pool, &spec.name)?;
         pools.take(pool, bytes);
         moved.push(MovedDisk {

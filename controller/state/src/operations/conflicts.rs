@@ -205,7 +205,7 @@ fn pending_device_change(vm: &Vm) -> Option<String> {
     let spec = spec_of(vm);
     let disk = spec.disks.iter().find(|disk| {
         let here = || has(&|device| device.volume == disk.volume);
-        disk.detach_revision > 0 || disk.attach_revision > 0 && !here()
+        disk.detach_revision > 0 || disk.attach_revision > vm.started_devices_revision && !here()
     });
     let nic = spec.nics.iter().find(|nic| {
         // Older VMMs do not report NICs by MAC; a reported slot means that the NIC is plugged in.
@@ -215,7 +215,7 @@ fn pending_device_change(vm: &Vm) -> Option<String> {
                     || device.mac.is_empty() && device.volume.is_empty() && device.slot == nic.slot
             })
         };
-        nic.detach_revision > 0 || nic.attach_revision > 0 && !here()
+        nic.detach_revision > 0 || nic.attach_revision > vm.started_devices_revision && !here()
     });
     let disk = disk.map(|disk| format!("volume {}", disk.volume));
     disk.or_else(|| nic.map(|nic| format!("the NIC {} in {}", nic.mac, nic.network)))

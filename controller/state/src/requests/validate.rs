@@ -326,6 +326,10 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     spec.kvm_caps.dedup();
     spec.pools.sort_unstable();
     spec.pools.dedup();
+    let pools = &spec.pools;
+    (spec.pool_limits).retain(|limit| limit.file_bytes_max > 0 && pools.contains(&limit.pool));
+    spec.pool_limits.sort_by(|a, b| a.pool.cmp(&b.pool));
+    spec.pool_limits.dedup_by(|a, b| a.pool == b.pool);
     spec.images.sort_by(|a, b| a.name.cmp(&b.name));
     spec.images.dedup_by(|a, b| a.name == b.name);
     Ok(spec)

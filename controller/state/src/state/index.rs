@@ -218,6 +218,9 @@ impl Row for Host {
     }
 }
 
+/// The name under which [`By::Task`] finds the volumes with a growth.
+pub(crate) const GROWTH_TASK: &str = "growth";
+
 /// What the free space of a pool does not show yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PoolLoad {
@@ -257,7 +260,9 @@ impl Row for Volume {
     }
 
     fn tags(&self) -> Vec<Tag<'_, By>> {
-        Vec::from_iter(tag_if(content_to_fill(self).is_some(), By::Task, ""))
+        let mut tags = Vec::from_iter(tag_if(content_to_fill(self).is_some(), By::Task, ""));
+        tags.extend(tag_if(self.growth.is_some(), By::Task, GROWTH_TASK));
+        tags
     }
 }
 

@@ -1,5 +1,7 @@
 //! Volumes, pools, snapshots and images.
 
+pub(crate) mod clone_names;
+pub(crate) mod growth;
 pub(crate) mod images;
 pub(crate) mod local_pools;
 pub(crate) mod pool_choice;

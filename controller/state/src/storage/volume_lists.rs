@@ -32,6 +32,7 @@ impl State {
             operation: operation.unwrap_or_default(),
             vms: users.map(|vm| spec_of(vm).name.clone()).collect(),
             pending_reason: (self.move_pending_reason(volume))
+                .or_else(|| self.growth_pending_reason(volume))
                 .unwrap_or_else(|| self.import_pending_reason(volume)),
             unavailable_reason: unavailable_reason(self, &volume.pool)
                 .filter(|_| !volume.unplaced)

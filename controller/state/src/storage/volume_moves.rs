@@ -11,6 +11,7 @@ use crate::levels::TRANSFERS;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, occupies, spec_of};
+use crate::storage::growth::check_fits;
 use crate::storage::snapshots::is_usable;
 use crate::storage::transfers::{Route, check_route, route, supports_transfers};
 use crate::storage::volumes::check_pool_of;
@@ -104,6 +105,7 @@ pub(crate) fn check_move<'a>(
         let message = format!("no host has a pool {}; see `ctl pool list`", quoted(to));
         return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
     }
+    check_fits(state, "pool", to, volume.size_bytes)?;
     if let Some(vm) = state
         .vms_with_volume(name)
         .find(|vm| vm.state() == VmState::Running)

@@ -273,3 +273,22 @@ fn volumes_whose_names_begin_alike_get_distinct_serial_numbers_when_created_and_
         assert_eq!(serials, expected);
     }
 }
+
+#[test]
+fn a_disk_that_was_attached_before_the_start_does_not_delay_a_snapshot() {
+    let mut c = crate::recovery::formed("prod", 1_000);
+    c.ok(Kind::RegisterHost(host_spec("host1")));
+    for volume in ["a", "b"] {
+        c.ok(create_volume(volume, "", MIB));
+    }
+    c.ok(create("vm1"));
+    c.ok(attach("vm1", "a"));
+    c.run("vm1", "host1");
+    let mut hot_plugged = Cluster {
+        state: c.state.clone(),
+        now_ms: c.now_ms,
+    };
+    c.ok(take("vm1", "nightly"));
+    hot_plugged.ok(attach("vm1", "b"));
+    assert_eq!(hot_plugged.refused(take("vm1", "nightly")), Code::DeviceBusy);
+}

@@ -386,12 +386,10 @@ fn every_kind_finishes_or_is_undone_whatever_happens_at_any_step() {
 #[test]
 fn a_clone_that_cannot_succeed_is_refused_before_its_snapshot() {
     let mut c = cluster();
-    c.ok(create_volume("vm3-data", "", MIB));
     for (name, code) in [
         ("vm1", Code::VmExists),
-        ("vm3", Code::VolumeExists),
         ("-a", Code::InvalidArgument),
-        ("a".repeat(60).as_str(), Code::InvalidArgument),
+        ("a".repeat(64).as_str(), Code::InvalidArgument),
     ] {
         let fault = c.fault(clone_vm("vm1", name));
         assert_eq!((fault.code, fault.field.as_str()), (code, "clone"), "{name}");

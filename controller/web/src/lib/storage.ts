@@ -18,9 +18,13 @@ export function isLocal(
   return host !== null && isNamedAfter(pool, host);
 }
 
-export function volumeState({ state, moving, unavailable_reason }: Volume): State {
+export function volumeState(
+  volume: Pick<Volume, "state" | "moving"> & Partial<Pick<Volume, "requested_size_bytes" | "unavailable_reason">>,
+): State {
+  const { state, moving } = volume;
   if (moving) return { tone: "busy", word: `moving to ${moving.pool}` };
-  if (unavailable_reason) return { tone: "bad", word: "unavailable" };
+  if (volume.unavailable_reason) return { tone: "bad", word: "unavailable" };
+  if (volume.requested_size_bytes) return { tone: "busy", word: "resizing" };
   if (state === "filling") return { tone: "busy", word: "importing" };
   return { tone: state === "ready" ? "good" : "bad", word: state };
 }

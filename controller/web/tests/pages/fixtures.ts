@@ -513,6 +513,7 @@ export function pool(name: string, changes: Partial<Pool> = {}): Pool {
     free_bytes: 1900 * GIB,
     volumes: 2,
     volumes_bytes: 40 * GIB,
+    volume_bytes_max: null,
     ...changes,
   };
 }
@@ -537,6 +538,8 @@ export function volume(name: string, changes: Partial<Volume> = {}): Volume {
     moving: null,
     move_failure: null,
     unavailable_reason: null,
+    requested_size_bytes: null,
+    resize_failure: null,
     operation: null,
     progress: null,
     pending_reason: null,

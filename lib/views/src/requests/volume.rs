@@ -45,6 +45,8 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             initialized: false,
             vms: Vec::new(),
             initial_bytes: 0,
+            growth: None,
+            growth_failure: None,
             content_id: 0,
             writer_generation: 0,
             image_blake3: String::new(),

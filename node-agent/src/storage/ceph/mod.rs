@@ -110,6 +110,7 @@ fn measure(pool: &CephPool) -> PoolStatus {
         free_bytes,
         problem,
         kind: KIND.to_owned(),
+        file_bytes_max: 0,
         // The check has a connection of its own. Each VMM reports whether its disks are affected.
         unresponsive: false,
     }

@@ -226,6 +226,22 @@ impl Backend for CephPool {
         })
     }
 
+    /// RBD allows every size of a volume, but a growth writes metadata. So this fails if the pool takes no writes.
+    fn try_size(&self, config: &Config, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
+        let scratch = format!(
+            "{}.trial.{}",
+            self.image(&volume.name, volume.content_id),
+            config.name
+        );
+        let write = |pool: Pool| {
+            drover_rbd::mark_copy(&pool, &scratch, false)?;
+            drover_rbd::remove_token(&pool, &scratch)
+        };
+        self.connect()
+            .and_then(write)
+            .map_err(|error| crate::storage::sizes::refusal(volume, bytes, &error))
+    }
+
     /// The VMM opens the image by its name, so the image has that from the start, and its token tells whether it is complete.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         let image = self.image(&volume.name, volume.content_id);

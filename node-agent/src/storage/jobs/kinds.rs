@@ -1,8 +1,9 @@
 //! The work of each kind of job. It must be safe to repeat, because a restarted agent or another host begins it again.
 
-use drover_proto::v1::Volume;
 use drover_proto::v1::job::Work;
+use drover_proto::v1::{Job, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
+use tokio::task::spawn_blocking;
 
 use super::transfer;
 use crate::context::Context;
@@ -26,9 +27,41 @@ pub(super) async fn perform(
     let storage = &*context.storage;
     match work {
         Work::Removal(removal) => storage.remove(removal).await.map_err(Failure::Temporary),
+        Work::VolumeGrowth(volume) => try_growth(storage, volume).await,
         Work::ImageImport(volume) => import_image(storage, volume, may_continue).await,
         Work::VolumeMove(volume) => move_volume(storage, volume, may_continue).await,
         Work::Transfer(of) => (transfer::run(context, of, may_continue).await).map_err(Failure::Permanent),
+    }
+}
+
+async fn try_growth(storage: &dyn Storage, volume: &Volume) -> Result<(), Failure> {
+    let bytes = volume.growth.unwrap_or_default().size_bytes;
+    let Err(fault) = storage.try_size(volume, bytes).await else {
+        return Ok(());
+    };
+    // Without its storage the failure says nothing about the size.
+    storage
+        .check_pool(&volume.pool)
+        .await
+        .map_err(Failure::Temporary)?;
+    Err(Failure::Permanent(fault))
+}
+
+/// For a failed trial of a volume's own size: the size of its file, or 0 if it has none.
+pub(super) async fn file_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> {
+    let Some(Work::VolumeGrowth(volume)) = &job.work else {
+        return None;
+    };
+    if volume.growth?.size_bytes > volume.size_bytes {
+        return None;
+    }
+    let content = VolumeContent {
+        volume: Some(volume.clone()),
+        ..VolumeContent::default()
+    };
+    match storage.open_content(&content).await.ok()? {
+        Some(file) => spawn_blocking(move || file.bytes()).await.ok()?.ok(),
+        None => Some(0),
     }
 }
 

@@ -15,7 +15,7 @@ use drover_proto::v1::{Job, JobUpdate, ReportJobRequest};
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
-use super::kinds::{Failure, perform};
+use super::kinds::{Failure, file_bytes, perform};
 use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::cluster::older_controllers::report_again;
@@ -44,6 +44,7 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
             tracing::warn!(job = job.id, "the job failed: {fault}");
             result.set_update(JobUpdate::Failed);
             result.reason = Some(fault.into());
+            result.file_bytes = file_bytes(&*context.storage, job).await;
         }
     }
     // A host can lose a job and get it back between two watches, and then sees no change that would make it report again.

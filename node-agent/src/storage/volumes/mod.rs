@@ -4,7 +4,9 @@
 //! The agent that first starts a VM with the volume creates the file, sparse and with its full size, under a temporary name.
 //! Then it links the file to its final name. Unlike a rename, a link fails if the name exists, so no late agent can replace a
 //! file with an empty one. Existing files are never truncated or replaced, and grow only with their volume; a VM does not get
-//! a file of any other size. After a VM with the volume has run, no agent creates the file again: if it is missing, the host
+//! a file of a size that the volume never had. A file that cannot grow is used as it is.
+//!
+//! After a VM with the volume has run, no agent creates the file again: if it is missing, the host
 //! lacks the storage, and an empty disk would look like lost data.
 //!
 //! The file `writer` beside it contains the volume's fencing token, which VMMs check and update. It refuses the disk to a run
@@ -427,15 +429,17 @@ pub fn ensure(pool: &Path, volume: &Volume, host: &str, creator: &VmmId) -> Resu
         create(pool, volume, &path, &temp_name, |_| Ok(())).map_err(failed)?;
         found = probe(&path).map_err(failed)?;
     }
-    if let Some(Found::File(bytes)) = found
-        && (volume.initial_bytes..volume.size_bytes).contains(&bytes)
-        && volume.initial_bytes > 0
-    {
-        grow(&path, volume.size_bytes).map_err(failed)?;
+    let must_grow =
+        |bytes: u64| volume.initial_bytes > 0 && (volume.initial_bytes..volume.size_bytes).contains(&bytes);
+    if matches!(found, Some(Found::File(bytes)) if must_grow(bytes)) {
+        // The guest then has the disk as it was, and the growth is retried while it runs.
+        if let Err(error) = grow(&path, volume.size_bytes) {
+            tracing::warn!(volume = volume.name, "cannot grow {}: {error}", path.display());
+        }
         found = probe(&path).map_err(failed)?;
     }
     match found {
-        Some(Found::File(bytes)) if bytes == volume.size_bytes => Ok(path.clone()),
+        Some(Found::File(bytes)) if bytes == volume.size_bytes || must_grow(bytes) => Ok(path.clone()),
         Some(Found::File(bytes)) => Err(unusable(format!(
             "the file has {bytes} bytes, but the volume has {}; nothing was changed",
             volume.size_bytes
@@ -465,16 +469,24 @@ fn numbered_content(pool: &Path, volume: &Volume) -> io::Result<Option<String>> 
 /// Grows the file, but never shrinks it: allocates its last block, which leaves existing data alone even if the file has
 /// grown meanwhile.
 fn grow(path: &Path, bytes: u64) -> io::Result<()> {
-    const BLOCK: u64 = 4096;
     let file = OpenOptions::new().write(true).open(path)?;
-    let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
-    let (at, len) = (signed(bytes.saturating_sub(BLOCK))?, signed(BLOCK.min(bytes))?);
-    match nix::fcntl::fallocate(&file, nix::fcntl::FallocateFlags::empty(), at, len) {
-        // NFS before 4.2 and CephFS do not support it.
-        Err(Errno::EOPNOTSUPP) => grow_locked(path, &file, bytes)?,
-        done => done?,
+    if !allocate_last_block(&file, bytes)? {
+        grow_locked(path, &file, bytes)?;
     }
     file.sync_all()
+}
+
+/// Allocates the block that ends at `bytes`. Returns false if the file system cannot allocate.
+pub(super) fn allocate_last_block(file: &File, bytes: u64) -> io::Result<bool> {
+    const BLOCK: u64 = 4096;
+    let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
+    let (at, len) = (signed(bytes.saturating_sub(BLOCK))?, signed(BLOCK.min(bytes))?);
+    match nix::fcntl::fallocate(file, nix::fcntl::FallocateFlags::empty(), at, len) {
+        // NFS before 4.2 and CephFS do not support it.
+        Err(Errno::EOPNOTSUPP) => Ok(false),
+        Err(errno) => Err(errno.into()),
+        Ok(()) => Ok(true),
+    }
 }
 
 /// Grows the file by setting its length. That could also shrink it, so the length is checked first, under a lock. The lock
@@ -593,6 +605,19 @@ mod tests {
             assert_eq!(fs::metadata(&path).unwrap().len(), then);
         }
         assert_eq!(fs::read(&path).unwrap()[..512], [7; 512]);
+    }
+
+    #[test]
+    fn a_file_that_cannot_grow_is_used_as_it_is() {
+        let pool = tempfile::tempdir().unwrap();
+        let path = ensure(pool.path(), &volume(false), "host1", &start(1)).unwrap();
+        let resized = Volume {
+            initial_bytes: 64 * MIB,
+            size_bytes: u64::MAX,
+            ..volume(true)
+        };
+        assert_eq!(ensure(pool.path(), &resized, "host1", &start(2)).unwrap(), path);
+        assert_eq!(fs::metadata(&path).unwrap().len(), 64 * MIB);
     }
 
     #[test]

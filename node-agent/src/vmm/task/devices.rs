@@ -167,7 +167,14 @@ pub async fn resize(
         path,
         size_bytes,
     };
-    call_vmm(vmm.client.clone().resize_disk(request)).await.map(drop)
+    let Err(fault) = call_vmm(vmm.client.clone().resize_disk(request)).await else {
+        return Ok(());
+    };
+    if fault.code == Code::DiskUnusable {
+        // The VMM sees only that the file is too small. The pool can tell why.
+        context.storage.try_size(&volume, size_bytes).await?;
+    }
+    Err(fault)
 }
 
 /// Inserts the CD `image`, or ejects the CD if that is empty.

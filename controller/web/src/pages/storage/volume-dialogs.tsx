@@ -78,9 +78,14 @@ export function MoveDialog({ volume, onClose }: Props) {
   );
 }
 
-export function ResizeDialog({ volume: { name, size_bytes }, onClose }: Props) {
-  const minMib = Math.ceil(size_bytes / MIB);
-  const [sizeMib, setSizeMib] = useState(String(minMib));
+export function ResizeDialog({ volume, onClose }: Props) {
+  const { name, used, requested_size_bytes, resize_failure } = volume;
+  const pool = useLive(pools).value?.find((each) => each.name === volume.pool);
+  const maxMib = (pool?.volume_bytes_max ?? Infinity) / MIB;
+  const hasMib = Math.ceil(volume.size_bytes / MIB);
+  // A volume that was created too large for its pool has no data, and may shrink.
+  const mayShrink = !used && hasMib > maxMib;
+  const [sizeMib, setSizeMib] = useState(String(hasMib));
   const submit = async () => {
     await change("PATCH", "/volumes/{volume}", {
       path: { volume: name },
@@ -93,11 +98,16 @@ export function ResizeDialog({ volume: { name, size_bytes }, onClose }: Props) {
       <SizeField
         label="Size"
         unit="GiB"
-        hint="A volume cannot shrink."
-        minMib={minMib}
+        hint={mayShrink ? "The volume is too large for its pool." : "A volume cannot shrink."}
+        minMib={mayShrink ? 1 : hasMib}
+        maxMib={maxMib}
         value={sizeMib}
         onValue={setSizeMib}
       />
+      {requested_size_bytes !== null && (
+        <Notice tone="warn">A resize is waiting. Submit the current size to cancel it.</Notice>
+      )}
+      {resize_failure && <Notice tone="warn">The last resize failed: {resize_failure.message}</Notice>}
     </FormDialog>
   );
 }

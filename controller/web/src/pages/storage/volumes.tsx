@@ -109,7 +109,7 @@ function Cells({ volume, onAsk }: LineProps) {
 }
 
 function StateCell({ volume }: { volume: Volume }) {
-  const { name, reason, moving, move_failure } = volume;
+  const { name, reason, moving, move_failure, resize_failure } = volume;
   const { tone, word } = volumeState(volume);
   const { progress, pending_reason } =
     useLive(tone === "busy" ? volumeSource(name, WATCHED_MS) : null).value ?? volume;
@@ -119,6 +119,7 @@ function StateCell({ volume }: { volume: Volume }) {
     reason?.message,
     volume.unavailable_reason,
     move_failure && !moving && `Not moved: ${move_failure.message}`,
+    resize_failure && `Not resized: ${resize_failure.message}`,
   ]
     .filter(Boolean)
     .join(". ");

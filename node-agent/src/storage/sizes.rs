@@ -1,0 +1,99 @@
+//! Finds out which file sizes a folder allows, without touching a volume. All calls block on storage.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Seek, SeekFrom};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use drover_proto::pool_mark::MARK_FILE;
+use drover_proto::v1::{PoolLimit, PoolStatus, Volume};
+use drover_proto::{ApiError, Code};
+use nix::fcntl::OFlag;
+
+use super::volumes::allocate_last_block;
+
+const MIB: u64 = 1 << 20;
+/// The size of the largest volume, MiB. A higher limit makes no difference.
+const VOLUME_MIB_MAX: u64 = 64 << 20;
+
+/// The size of the largest file in the pool's folder, in whole MiB and at most that of the largest volume.
+///
+/// Linux refuses to seek beyond the file system's limit (lseek(2)), so no data is written. NFS and CephFS apply their
+/// server's limit in the same way.
+pub(super) fn file_bytes_max(folder: &Path) -> io::Result<u64> {
+    // On ext4 the limit depends on how a file is stored, and a new one is stored like a volume's. NFS has no unnamed files.
+    let unnamed = OpenOptions::new()
+        .write(true)
+        .mode(0o600)
+        .custom_flags(OFlag::O_TMPFILE.bits())
+        .open(folder);
+    let mut file = unnamed.or_else(|_| File::open(folder.join(MARK_FILE)))?;
+    let (mut fits, mut too_large) = (0, VOLUME_MIB_MAX + 1);
+    while too_large - fits > 1 {
+        let mib = fits + (too_large - fits) / 2;
+        match file.seek(SeekFrom::Start(mib * MIB)) {
+            Ok(_) => fits = mib,
+            Err(error) if error.kind() == ErrorKind::InvalidInput => too_large = mib,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(fits * MIB)
+}
+
+/// The limits of the pools that have one, in the same order.
+pub fn limits(pools: Vec<PoolStatus>) -> Vec<PoolLimit> {
+    let known = pools.into_iter().filter(|pool| pool.file_bytes_max > 0);
+    known
+        .map(|pool| PoolLimit {
+            pool: pool.name,
+            file_bytes_max: pool.file_bytes_max,
+        })
+        .collect()
+}
+
+/// Grows a scratch file in the pool's folder to `bytes`, as a volume's file would be grown.
+pub(super) fn try_file_size(folder: &Path, host: &str, bytes: u64) -> io::Result<()> {
+    // Trials of one host may overlap, so each has its own name. The file loses it before it grows.
+    let mut random = [0; 8];
+    rustix::rand::getrandom(&mut random[..], rustix::rand::GetRandomFlags::empty())?;
+    let path = folder.join(format!(".trial.{host}.{:x}", u64::from_le_bytes(random)));
+    let file = OpenOptions::new()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&path)?;
+    fs::remove_file(&path)?;
+    if !allocate_last_block(&file, bytes)? {
+        file.set_len(bytes)?;
+    }
+    file.sync_all()
+}
+
+/// The error of a trial.
+pub fn refusal(volume: &Volume, bytes: u64, error: &io::Error) -> ApiError {
+    let message = format!(
+        "pool {} cannot hold a volume of {} MiB: {error}; choose a smaller size, make room, or move the volume",
+        volume.pool,
+        bytes / MIB
+    );
+    ApiError::new(Code::DiskUnusable, message).field("size_bytes")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_is_the_largest_size_that_a_trial_accepts_and_neither_leaves_a_file() {
+        let pool = tempfile::tempdir().unwrap();
+        fs::write(pool.path().join(MARK_FILE), "").unwrap();
+        let limit = file_bytes_max(pool.path()).unwrap();
+        try_file_size(pool.path(), "host1", limit).unwrap();
+        if limit < VOLUME_MIB_MAX * MIB {
+            let error = try_file_size(pool.path(), "host1", limit + MIB).unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::FileTooLarge);
+        }
+        try_file_size(pool.path(), "host1", u64::MAX).unwrap_err();
+        assert_eq!(fs::read_dir(pool.path()).unwrap().count(), 1);
+    }
+}
