@@ -7,25 +7,20 @@
 //! Why not a reflink (`FICLONE`) at the instant, which some file systems have: the kernel first writes back the
 //! file's pages in the page cache, during the pause, so the pause would depend on the disk's speed.
 
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use drover_migration::codec::Run;
-use drover_migration::vm::PageSet;
 use drover_proto::{ApiError, Code};
 
+use super::block_set::BlockSet;
 use super::format::{BLOCK_BYTES, is_zero};
 use super::write_queue::{WriteQueue, blocks};
 use crate::block::SECTOR;
 use crate::block::disk::{ChangeObserver, Disk};
 use crate::run::gate::IoGate;
 
-/// Most blocks of a hole that are skipped in one step.
-const HOLE_BLOCKS: u64 = 4096;
-
-struct Copied {
-    set: PageSet,
-    next: u64,
-}
+/// Most separate places that the guest may write to ahead of the copy: some 32 MiB of memory.
+const RUNS_MAX: usize = 1 << 20;
 
 /// Copies a disk for a snapshot.
 pub struct CopyBeforeWrite {
@@ -35,7 +30,7 @@ pub struct CopyBeforeWrite {
     queue: Arc<WriteQueue>,
     gate: Arc<IoGate>,
     /// Locked while a block is read, so that the block cannot change in the meantime.
-    copied: Mutex<Copied>,
+    copied: Mutex<BlockSet>,
 }
 
 impl CopyBeforeWrite {
@@ -48,10 +43,7 @@ impl CopyBeforeWrite {
             file_index,
             queue,
             gate,
-            copied: Mutex::new(Copied {
-                set: PageSet::empty(blocks(bytes)),
-                next: 0,
-            }),
+            copied: Mutex::default(),
         }
     }
 
@@ -65,7 +57,7 @@ impl CopyBeforeWrite {
         &self.disk
     }
 
-    fn copied(&self) -> MutexGuard<'_, Copied> {
+    fn copied(&self) -> MutexGuard<'_, BlockSet> {
         self.copied.lock().expect("no holder of this lock panics")
     }
 
@@ -73,7 +65,7 @@ impl CopyBeforeWrite {
         BLOCK_BYTES.min(self.bytes - block * BLOCK_BYTES)
     }
 
-    fn copy(&self, copied: &mut Copied, block: u64, mut buffer: Vec<u8>) -> Result<(), ApiError> {
+    fn copy(&self, copied: &mut BlockSet, block: u64, mut buffer: Vec<u8>) -> Result<(), ApiError> {
         let length = usize::try_from(self.length(block)).expect("a block fits");
         buffer.resize(length, 0);
         self.disk
@@ -82,10 +74,7 @@ impl CopyBeforeWrite {
                 let message = format!("disk {}: {error}", self.disk.path().display());
                 ApiError::new(Code::SnapshotFailed, message)
             })?;
-        copied.set.insert(Run {
-            first: block,
-            count: 1,
-        });
+        copied.insert(block..block + 1);
         if is_zero(&buffer) {
             self.queue.add_zero_bytes(buffer.len() as u64);
             self.queue.return_buffer(buffer);
@@ -95,21 +84,19 @@ impl CopyBeforeWrite {
         Ok(())
     }
 
-    /// Skips a hole at `block`, below `end`; its blocks count as copied. Returns their number.
-    fn skip_hole(&self, copied: &mut Copied, block: u64, end: u64) -> u64 {
-        let most = end.min(block + HOLE_BLOCKS);
-        let until = block * BLOCK_BYTES + self.disk.hole_length(block * BLOCK_BYTES);
+    /// Skips a hole at the start of `gap`, of which no block was copied; its blocks count as copied. False: there is none.
+    fn skip_hole(&self, copied: &mut BlockSet, gap: &Range<u64>) -> bool {
+        let at = gap.start * BLOCK_BYTES;
+        let until = at.saturating_add(self.disk.hole_length(at));
         let whole = if until >= self.bytes {
             blocks(self.bytes)
         } else {
             until / BLOCK_BYTES
         };
-        let holes = (block..most.min(whole)).take_while(|block| !copied.set.contains(*block));
-        let count = holes.count() as u64;
-        copied.set.insert(Run { first: block, count });
-        let passed: u64 = (block..block + count).map(|block| self.length(block)).sum();
-        self.queue.add_zero_bytes(passed);
-        count
+        let end = whole.min(gap.end);
+        copied.insert(gap.start..end);
+        self.queue.add_zero_bytes(self.bytes.min(end * BLOCK_BYTES) - at);
+        end > gap.start
     }
 
     /// Copies all blocks that have not changed, in order, until everything is copied.
@@ -119,19 +106,16 @@ impl CopyBeforeWrite {
             report();
             let buffer = self.queue.await_spare_buffer()?;
             let mut copied = self.copied();
-            while copied.next < end && copied.set.contains(copied.next) {
-                copied.next += 1;
-            }
-            let next = copied.next;
-            self.queue.advance_to(self.file_index, next);
-            if next == end {
+            let gap = copied.first_gap(0..end).unwrap_or(end..end);
+            self.queue.advance_to(self.file_index, gap.start);
+            if gap.is_empty() {
                 self.queue.return_buffer(buffer);
                 return Ok(());
             }
-            if self.skip_hole(&mut copied, next, end) > 0 {
+            if self.skip_hole(&mut copied, &gap) {
                 self.queue.return_buffer(buffer);
             } else {
-                self.copy(&mut copied, next, buffer)?;
+                self.copy(&mut copied, gap.start, buffer)?;
             }
         }
     }
@@ -140,18 +124,17 @@ impl CopyBeforeWrite {
         let end = blocks(at.saturating_add(len).min(self.bytes));
         let until = WriteQueue::buffer_deadline(self.gate.time_left());
         let mut copied = self.copied();
-        let mut block = at / BLOCK_BYTES;
-        while block < end {
-            if copied.set.contains(block) {
-                block += 1;
-                continue;
+        while let Some(gap) = copied.first_gap(at / BLOCK_BYTES..end) {
+            if copied.runs() > RUNS_MAX {
+                let message = format!(
+                    "the guest has written to more than {RUNS_MAX} places ahead of the snapshot's copy: take it when the guest writes less"
+                );
+                return Err(ApiError::new(Code::SnapshotFailed, message));
             }
-            let holes = self.skip_hole(&mut copied, block, end);
-            if holes == 0 {
+            if !self.skip_hole(&mut copied, &gap) {
                 let buffer = self.queue.buffer_until(until)?;
-                self.copy(&mut copied, block, buffer)?;
+                self.copy(&mut copied, gap.start, buffer)?;
             }
-            block += holes.max(1);
         }
         Ok(())
     }
@@ -260,6 +243,32 @@ mod tests {
             before.iter().chain(&early).chain(&late).for_each(|change| apply(&twin_disk, change));
             prop_assert!(std::fs::read(&path).unwrap() == std::fs::read(&twin).unwrap());
         }
+    }
+
+    #[test]
+    fn a_thin_disk_is_copied_in_one_step_for_each_hole_and_block() {
+        const TIB: u64 = 1 << 40;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("disk");
+        std::fs::File::create(&path).unwrap().set_len(TIB).unwrap();
+        let disk = Arc::new(Disk::open(&path, false, "").unwrap());
+        for at in [0, TIB / 2, TIB - SECTOR] {
+            disk.write_at(&[1; 512], at).unwrap();
+        }
+        let queue = Arc::new(WriteQueue::new().unwrap());
+        let disk_copy = Arc::new(CopyBeforeWrite::new(disk.clone(), 0, queue.clone(), gate()));
+        disk.set_observer(Some(disk_copy.clone()));
+        disk.write_at(&[2; 512], TIB / 4).unwrap();
+        let mut steps = 0;
+        disk_copy.copy_all(|| steps += 1).unwrap();
+        disk.set_observer(None);
+        queue.close();
+        queue.write(&mut [SnapshotFile::create(dir.path(), "copy", TIB).unwrap()]);
+        // A file system may report a huge page as data.
+        assert!(steps < 200, "{steps} steps");
+        assert_eq!(disk_copy.copied().runs(), 1);
+        let progress = queue.progress();
+        assert_eq!((progress.done, progress.stored), (TIB, 3 * BLOCK_BYTES));
     }
 
     #[test]

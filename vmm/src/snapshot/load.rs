@@ -64,6 +64,8 @@ impl Content for Disk {
 
 /// Compares content with its listed digests, and passes each nonzero block to `take`, before its chunk is verified.
 /// `what`: the content's name, for errors.
+///
+/// A query for a hole may be a request to a server, so it is made once for each hole, and never within data.
 fn verify(
     what: &str,
     content: &dyn Content,
@@ -71,7 +73,8 @@ fn verify(
     mut take: impl FnMut(u64, &[u8]) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
     let mut buffer = vec![0; BLOCK];
-    for (start, expected) in (0..)
+    let (mut hole_end, mut is_in_data) = (0_u64, false);
+    for (start, expected) in (0_u64..)
         .step_by(usize::try_from(listed.chunk_bytes).expect("a chunk's size was checked"))
         .zip(&listed.digests)
     {
@@ -81,14 +84,22 @@ fn verify(
         while at < end {
             let length = usize::try_from((end - at).min(BLOCK_BYTES)).expect("a block fits");
             let block = &mut buffer[..length];
-            if content.hole_length(at) >= length as u64 {
+            if !is_in_data && hole_end <= at {
+                hole_end = at.saturating_add(content.hole_length(at));
+            }
+            if hole_end >= end && at == start {
+                // The digest of a chunk of zeroes does not depend on its length.
+                break;
+            }
+            if hole_end >= at + length as u64 {
                 blocks.push(Digest::default());
             } else {
                 content
                     .read_at(block, at)
                     .map_err(|error| damaged(format!("{what}: bytes {at}..{end} cannot be read: {error}")))?;
                 let found = digest(block);
-                if found != Digest::default() {
+                is_in_data = found != Digest::default();
+                if is_in_data {
                     take(at, block)?;
                 }
                 blocks.push(found);
@@ -306,6 +317,57 @@ mod tests {
             prop_assert_eq!(fault.code, Code::SnapshotDamaged);
             prop_assert!(fault.message.contains("memory") && fault.message.contains("bytes"), "{}", fault);
         }
+    }
+
+    /// A file that counts the calls to it.
+    struct Counted(File, std::cell::Cell<u64>);
+
+    impl Content for Counted {
+        fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
+            self.1.set(self.1.get() + 1);
+            Content::read_at(&self.0, out, at)
+        }
+
+        fn hole_length(&self, at: u64) -> u64 {
+            self.1.set(self.1.get() + 1);
+            self.0.hole_length(at)
+        }
+    }
+
+    #[test]
+    fn a_thin_disk_is_verified_with_few_calls_and_a_change_of_any_hole_is_found() {
+        const TIB: u64 = 1 << 40;
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = SnapshotFile::create(dir.path(), "disk", TIB).unwrap();
+        let written = [0, TIB / 2 + BLOCK_BYTES, TIB - BLOCK_BYTES];
+        for at in written {
+            file.write_block(at / BLOCK_BYTES, &vec![1; BLOCK]).unwrap();
+        }
+        let listed = file.finish().unwrap();
+        let opened = File::options()
+            .read(true)
+            .write(true)
+            .open(dir.path().join("disk"));
+        let disk = Counted(opened.unwrap(), std::cell::Cell::new(0));
+        let mut taken = Vec::new();
+        let take = |at: u64, _: &[u8]| {
+            taken.push(at);
+            Ok(())
+        };
+        verify("disk", &disk, &listed, take).unwrap();
+        assert_eq!(taken, written);
+        // A file system may report a huge page as data.
+        assert!(disk.1.get() < 300, "{:?} calls", disk.1);
+
+        let check = || verify("disk", &disk, &listed, |_, _| Ok(())).map_err(|fault| fault.code);
+        disk.0.write_all_at(&[1], TIB / 4 + 77).unwrap();
+        assert_eq!(check(), Err(Code::SnapshotDamaged));
+        disk.0.write_all_at(&[0], TIB / 4 + 77).unwrap();
+        assert_eq!(check(), Ok(()));
+        // The last chunk with data becomes a hole.
+        disk.0.set_len(TIB / 4 * 3).unwrap();
+        disk.0.set_len(TIB).unwrap();
+        assert_eq!(check(), Err(Code::SnapshotDamaged));
     }
 
     #[test]

@@ -16,6 +16,7 @@
 //! | `snapshot_file.rs` | a file that is written in blocks |
 //! | `memory_copy.rs` | copies memory before it changes |
 //! | `copy_before_write.rs` | copies a disk's blocks before they change |
+//! | `block_set.rs` | the blocks that were copied |
 //! | `storage_snapshots.rs` | disks whose storage takes their snapshot |
 //! | `load.rs` | restores a VM from a snapshot |
 //!
@@ -23,6 +24,7 @@
 //! dies, it leaves a folder without a manifest, which is no snapshot; a failed or cancelled snapshot removes its files.
 //! In a sandbox the manifest is also written and sealed here, but renamed by the agent.
 
+mod block_set;
 pub mod copy_before_write;
 pub mod folder;
 pub mod format;
