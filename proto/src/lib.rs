@@ -22,6 +22,7 @@ pub mod revocation;
 pub mod rpc;
 mod secrets;
 pub mod slots;
+pub mod space;
 pub mod text;
 pub mod version;
 
@@ -87,26 +88,16 @@ impl v1::Volume {
     }
 }
 
-/// Free space that a copy must leave in its pool, so that running VMs do not run out of space first, bytes.
+/// Free space that a copy must leave in a pool of ordinary size, bytes. See [`space::Space`].
 pub const POOL_RESERVE_BYTES: u64 = 512 << 20;
 
-/// Whether `needed` bytes may be copied into `pool`, which has `free` bytes.
+/// Whether `needed` bytes may be copied into `pool`, which has `free` bytes and the fixed reserve.
 ///
 /// # Errors
 /// `disk_unusable`
 pub fn check_free_space(pool: &str, free: u64, needed: u64) -> Result<(), ApiError> {
-    if free >= needed.saturating_add(POOL_RESERVE_BYTES) {
-        return Ok(());
-    }
-    let rest = format!(
-        " MiB free, but the copy needs {} MiB and {} MiB must remain; free some space or choose another pool",
-        needed.div_ceil(1 << 20),
-        POOL_RESERVE_BYTES >> 20
-    );
-    let message = text::Text::from(format!("{pool} has "))
-        .and(text::Text::capacity(free >> 20))
-        .and(rest);
-    Err(ApiError::typed(Code::DiskUnusable, message))
+    let checked = space::Space::with_fixed_reserve(free).check(needed);
+    checked.map_err(|shortage| shortage.to_error(pool))
 }
 
 impl v1::HostCheck {

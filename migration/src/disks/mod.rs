@@ -27,6 +27,7 @@ mod tests;
 
 use std::io;
 
+use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 
 pub use mirror::Mirror;
@@ -61,6 +62,10 @@ pub trait TargetDisk: Sync {
     fn bytes(&self) -> u64;
     /// The free space of its storage, if that is known.
     fn free_bytes(&self) -> Option<u64>;
+    /// The free space with its reserve, if that is known.
+    fn space(&self) -> Option<Space> {
+        self.free_bytes().map(Space::with_fixed_reserve)
+    }
     /// Writes all of `data`.
     fn write_at(&self, data: &[u8], at: u64) -> io::Result<()>;
     /// Zeroes a range, with a hole if possible.

@@ -7,15 +7,16 @@ use std::thread;
 use std::time::Duration;
 
 use drover_failpoints::pause_point;
-use drover_proto::{ApiError, Code, check_free_space};
+use drover_proto::space::Guard;
+use drover_proto::{ApiError, Code};
 
 use super::{BATCH_BYTES, TargetDisk, body_of, fault_of, message};
 use crate::codec::{DiskBody, DiskOffer, Extent, Message, bad_frame, truncated};
 use crate::control::Control;
 use crate::transport::{FramedStream, Stream, StreamError};
 
-/// Data between two checks of the free space, bytes.
-const SPACE_CHECK_BYTES: u64 = 16 << 20;
+/// The subject of messages about space.
+const POOL: &str = "the new pool";
 
 /// Receives disks and their changes.
 pub struct DiskReceiver<'a, S> {
@@ -26,6 +27,7 @@ pub struct DiskReceiver<'a, S> {
     frame: Vec<u8>,
     data: Vec<u8>,
     received_bytes: u64,
+    guard: Guard,
 }
 
 fn unusable(slot: u32, error: &io::Error) -> ApiError {
@@ -69,6 +71,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             frame: Vec::new(),
             data: vec![0; BATCH_BYTES],
             received_bytes: 0,
+            guard: Guard::for_copy(),
         };
         match receiver.first_pass(migration) {
             Ok(()) => Ok(receiver),
@@ -116,8 +119,8 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
         let needed = (offer.disks.iter()).fold(0, |sum, disk| disk.data_bytes.saturating_add(sum));
         for offered in &offer.disks {
             let disk = self.disk(offered.slot, offered.bytes)?;
-            if let Some(free) = disk.free_bytes() {
-                check_free_space("the new pool", free, needed)?;
+            if let Some(space) = disk.space() {
+                space.check(needed).map_err(|shortage| shortage.to_error(POOL))?;
             }
         }
         Ok(())
@@ -158,14 +161,9 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             let data =
                 data.ok_or_else(|| bad_frame(format!("a disk extent has an invalid length of {len} bytes")))?;
             self.stream.receive_content(data)?;
-            let before = self.received_bytes / SPACE_CHECK_BYTES;
             self.received_bytes += len;
-            // Other copies and guests use the pool too.
-            if self.received_bytes / SPACE_CHECK_BYTES > before
-                && let Some(free) = disk.free_bytes()
-            {
-                check_free_space("the new pool", free, len)?;
-            }
+            let admitted = self.guard.admit(len, || disk.space());
+            admitted.map_err(|shortage| shortage.to_error(POOL))?;
             disk.write_at(data, at)
         };
         Ok(written.map_err(|error| unusable(slot, &error))?)

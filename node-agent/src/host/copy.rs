@@ -1,9 +1,12 @@
-//! Copies a file's content: as a reflink if the file system supports it, else without its holes.
+//! Copies a file's content: as a reflink if the file system supports it, else without its holes. No copy uses the
+//! [reserve](drover_proto::space) of its file system.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
+use drover_proto::space::{Guard, Space, allocated_bytes};
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use rustix::io::Errno;
 
@@ -11,12 +14,21 @@ use rustix::io::Errno;
 const BLOCK_BYTES: usize = 1 << 20;
 /// Blocks of this size that contain only zeros are not written.
 const PIECE_BYTES: usize = 64 << 10;
-/// Free space that an image or a move must leave on its file system, which may also hold the agent's own folder.
-const RESERVE_BYTES: u64 = drover_proto::POOL_RESERVE_BYTES;
+/// So many copies can have unsynced data on one file system without reaching its reserve together.
+const COPIES_MAX: u64 = 16;
 
 /// Copies `from` to `to`, which must be empty and at least as large. `may_continue` gets the number of processed bytes and
 /// returns false to cancel, which is an error.
 pub fn copy(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
+    copy_needing(0, from, to, may_continue)
+}
+
+/// Like [`copy`], for a file that is thin already: it fails at once if the space that `from` takes is not free.
+pub fn copy_thin(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
+    copy_needing(allocated_bytes(from), from, to, may_continue)
+}
+
+fn copy_needing(needed: u64, from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
     let bytes = from.metadata()?.len();
     if !may_continue(0) {
         return Err(stopped());
@@ -25,7 +37,12 @@ pub fn copy(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::R
         may_continue(bytes);
         return Ok(());
     }
-    let mut block = vec![0; BLOCK_BYTES];
+    if needed > 0
+        && let Some(space) = Space::of_file(to)
+    {
+        space.check(needed)?;
+    }
+    let (writer, mut block) = (GuardedWriter::default(), vec![0; BLOCK_BYTES]);
     let mut at = 0;
     while let Some((start, end)) = next_data(from, at, bytes)? {
         at = start;
@@ -33,7 +50,7 @@ pub fn copy(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::R
             let left = usize::try_from(end - at).unwrap_or(BLOCK_BYTES);
             let part = &mut block[..left.min(BLOCK_BYTES)];
             from.read_exact_at(part, at)?;
-            write_nonzero(to, part, at)?;
+            writer.write(to, part, at)?;
             at += part.len() as u64;
             if !may_continue(at) {
                 return Err(stopped());
@@ -44,26 +61,54 @@ pub fn copy(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::R
     Ok(())
 }
 
-/// Writes `data` at byte `at` of an empty file, but skips zeros: many file systems do not report holes.
-pub fn write_nonzero(to: &File, data: &[u8], at: u64) -> io::Result<()> {
-    let mut at = at;
-    for piece in data.chunks(PIECE_BYTES) {
-        if piece.iter().any(|byte| *byte != 0) {
-            to.write_all_at(piece, at)?;
-        }
-        at += piece.len() as u64;
-    }
-    Ok(())
+/// Writes one copy into an empty file, and fails with `StorageFull` before it would use the reserve.
+#[derive(Debug, Default)]
+pub struct GuardedWriter {
+    guard: Guard,
+    unsynced_bytes: Cell<u64>,
 }
 
-/// Fails if little space is left on the file system of `file`.
-pub fn check_space(file: &File) -> io::Result<()> {
-    let space = rustix::fs::fstatvfs(file)?;
-    if space.f_bavail.saturating_mul(space.f_frsize) < RESERVE_BYTES {
-        let message = format!("less than {} MiB would be left", RESERVE_BYTES >> 20);
-        return Err(io::Error::new(io::ErrorKind::StorageFull, message));
+impl GuardedWriter {
+    /// Writes `data` at byte `at`, but skips zeros: many file systems do not report holes.
+    pub fn write(&self, to: &File, data: &[u8], at: u64) -> io::Result<()> {
+        for (piece, at) in data.chunks(PIECE_BYTES).zip((at..).step_by(PIECE_BYTES)) {
+            if piece.iter().any(|byte| *byte != 0) {
+                self.admit(to, piece.len() as u64)?;
+                to.write_all_at(piece, at)?;
+            }
+        }
+        Ok(())
     }
-    Ok(())
+
+    fn admit(&self, to: &File, bytes: u64) -> io::Result<()> {
+        if !self.guard.spend(bytes) {
+            let mut space = Space::of_file(to);
+            if must_sync(space, self.unsynced_bytes.get()) {
+                to.sync_data()?;
+                self.unsynced_bytes.set(0);
+                space = Space::of_file(to);
+            }
+            self.guard.renew(bytes, space)?;
+        }
+        self.unsynced_bytes.set(self.unsynced_bytes.get() + bytes);
+        Ok(())
+    }
+}
+
+/// Whether `unsynced_bytes` are too many for `space`. The free space of a network file system does not count data that is
+/// still in a host's page cache.
+fn must_sync(space: Option<Space>, unsynced_bytes: u64) -> bool {
+    space.is_some_and(|space| space.check(unsynced_bytes.saturating_mul(COPIES_MAX)).is_err())
+}
+
+/// A whole copy by one call of [`GuardedWriter::write`].
+pub fn write_nonzero(to: &File, data: &[u8], at: u64) -> io::Result<()> {
+    GuardedWriter::default().write(to, data, at)
+}
+
+/// Fails if little more than the reserve is left on the file system of `file`.
+pub fn check_space(file: &File) -> io::Result<()> {
+    Ok(Guard::for_copy().renew(0, Space::of_file(file))?)
 }
 
 /// The error of a cancelled copy.

@@ -230,7 +230,7 @@ fn copy_mapped(
     may_continue: &dyn Fn(u64) -> bool,
 ) -> io::Result<()> {
     let (mut at, end) = (0, image.size());
-    let mut block = vec![0; BLOCK_BYTES];
+    let (writer, mut block) = (copy::GuardedWriter::default(), vec![0; BLOCK_BYTES]);
     while at < end {
         if !may_continue(at) {
             return Err(copy::stopped());
@@ -254,7 +254,7 @@ fn copy_mapped(
         let now = usize::try_from(length).map_or(BLOCK_BYTES, |length| length.min(BLOCK_BYTES));
         let part = &mut block[..now];
         image.read(&mut *part, at).map_err(unreadable)?;
-        copy::write_nonzero(to, part, at)?;
+        writer.write(to, part, at)?;
         at += part.len() as u64;
     }
     may_continue(end);

@@ -8,7 +8,7 @@
 //! Hosts may share the folder, so the temporary name contains the host's. An agent that starts removes what it left behind.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use super::digests::{self, Digests, Stamp};
 use super::folder::is_image_name;
 use super::kind::cut_short_iso;
-use crate::host::copy::check_space;
+use crate::host::copy::GuardedWriter;
 
 /// Written data is synced at least this often, so that the last sync is short and the host's memory is not filled.
 const SYNC_BYTES: u64 = 64 << 20;
@@ -30,6 +30,7 @@ const READINGS_MAX: usize = 16;
 struct Incoming {
     path: PathBuf,
     file: File,
+    writer: GuardedWriter,
     hasher: blake3::Hasher,
     bytes: u64,
     synced: u64,
@@ -104,6 +105,8 @@ pub fn store(
         );
         return Err(unusable(message));
     }
+    // Zeros at the end were not written.
+    incoming.file.set_len(incoming.bytes).map_err(failed)?;
     if let Some(problem) = cut_short_iso(&incoming.file).map_err(failed)? {
         return Err(unusable(format!("image {name} cannot be used: {problem}")));
     }
@@ -117,7 +120,6 @@ pub fn store(
         );
         return Err(unusable(message).field("replace"));
     }
-    check_space(&incoming.file).map_err(failed)?;
     incoming.file.sync_all().map_err(failed)?;
     fs::rename(&incoming.path, &path).map_err(failed)?;
     incoming.has_final_name = true;
@@ -143,13 +145,12 @@ pub fn remove(dir: &Path, name: &str) -> Result<bool, ApiError> {
 
 impl Incoming {
     fn write(&mut self, data: &[u8]) -> io::Result<()> {
-        self.file.write_all(data)?;
+        self.writer.write(&self.file, data, self.bytes)?;
         self.hasher.update(data);
         self.bytes += data.len() as u64;
         if self.bytes - self.synced >= SYNC_BYTES {
             self.file.sync_data()?;
             self.synced = self.bytes;
-            check_space(&self.file)?;
         }
         Ok(())
     }
@@ -168,6 +169,7 @@ fn begin(dir: &Path, host: &str, name: &str) -> Result<Incoming, ApiError> {
         Ok(file) => Ok(Incoming {
             path,
             file,
+            writer: GuardedWriter::default(),
             hasher: blake3::Hasher::new(),
             bytes: 0,
             synced: 0,
@@ -237,6 +239,8 @@ fn write_error(path: &Path, error: &io::Error) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
+
     use super::*;
 
     fn piece(data: &[u8]) -> ImportImageRequest {
@@ -297,6 +301,18 @@ mod tests {
             (remove(dir, "a.raw"), remove(dir, "a.raw")),
             (Ok(true), Ok(false))
         );
+    }
+
+    #[test]
+    fn the_zeros_of_an_image_take_no_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut content = vec![0; 8 << 20];
+        content[3 << 20] = 1;
+        let pieces = content.chunks(1 << 20).map(piece).chain([last(&content)]);
+        assert_eq!(put(dir.path(), "a.raw", false, pieces.collect()), Ok(false));
+        let path = dir.path().join("a.raw");
+        assert!(fs::read(&path).unwrap() == content);
+        assert!(drover_proto::space::allocated_bytes(&File::open(path).unwrap()) < 4 << 20);
     }
 
     #[test]

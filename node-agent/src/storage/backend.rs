@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use drover_proto::space::Space;
 use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 
@@ -62,6 +63,14 @@ pub trait Backend: Send + Sync {
 
     /// The free space, if it is known.
     fn free_bytes(&self) -> Option<u64>;
+
+    /// The free space with its reserve, if it is known.
+    fn space_for_copies(&self) -> Option<Space> {
+        match self.as_folder() {
+            Some(pool) => Space::of_folder(pool.claim(Code::DiskUnusable).ok()?),
+            None => self.free_bytes().map(Space::with_fixed_reserve),
+        }
+    }
 
     /// The space that the volume's content takes, if it is known.
     fn used_bytes(&self, volume: &Volume) -> Option<u64>;

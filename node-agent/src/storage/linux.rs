@@ -267,8 +267,9 @@ impl Storage for LinuxStorage {
             let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
                 // Only if the copy does not exist yet.
                 let read = |sink: Sink<'_>| {
-                    if let Some((free, needed)) = to.free_bytes().zip(from.used_bytes(&volume)) {
-                        drover_proto::check_free_space(&format!("pool {}", target.pool), free, needed)?;
+                    if let Some((space, needed)) = to.space_for_copies().zip(from.used_bytes(&volume)) {
+                        let checked = space.check(needed);
+                        checked.map_err(|shortage| shortage.to_error(&format!("pool {}", target.pool)))?;
                     }
                     from.read_content(&volume, sink)
                 };

@@ -5,12 +5,16 @@
 
 use super::{ARGUMENTS_MAX, Messages, Text, argument, offset};
 use crate::Code;
+use crate::space::AFTER_FREE_SPACE;
 use crate::v1::{ArgumentKind, MessageArgument};
 
-/// Makes a capacity of each number in the typed `disk_unusable` messages of `report`. Untyped messages stay untyped.
+/// Makes a capacity of each number in the typed `disk_unusable` messages of `report`, and in those that quote the space guard.
+/// Untyped messages stay untyped.
 pub fn mark_storage_figures(report: &mut impl Messages) {
     report.visit_messages(&mut |found| {
-        if found.code == Code::DiskUnusable.as_str() && !found.details.is_empty() {
+        let has_figures =
+            found.code == Code::DiskUnusable.as_str() || found.message.contains(AFTER_FREE_SPACE);
+        if has_figures && !found.details.is_empty() {
             *found.details = with_figures(Text::decode(found.message, found.details))
                 .encode()
                 .1;
@@ -70,6 +74,13 @@ mod tests {
             ["777", "42", "999"]
         );
         assert_eq!(covered(text.into_reason("vmm_died")), ["42"]);
+    }
+
+    #[test]
+    fn the_figures_of_the_space_guard_are_arguments_whatever_the_code() {
+        let shortage = crate::space::Space::with_fixed_reserve(7 << 20).check(9 << 20);
+        let text = Text::from(format!("memory: {}", shortage.unwrap_err()));
+        assert_eq!(covered(text.into_reason("snapshot_failed")), ["7", "9", "512"]);
     }
 
     #[test]

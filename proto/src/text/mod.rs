@@ -383,6 +383,7 @@ mod tests {
     #[test]
     fn the_free_space_of_a_pool_is_an_argument() {
         let fault = crate::check_free_space("pool a", 777 << 20, 999 << 20).unwrap_err();
-        assert_eq!(covered(&Text::from(&fault)), [(ArgumentKind::Capacity, "777")]);
+        let figures = ["777", "999", "512"].map(|figure| (ArgumentKind::Capacity, figure));
+        assert_eq!(covered(&Text::from(&fault)), figures);
     }
 }

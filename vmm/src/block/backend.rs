@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 use vmm_sys_util::eventfd::EventFd;
 
@@ -27,7 +28,7 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
         None
     }
     /// The space that is left for it, if that is known.
-    fn free_bytes(&self) -> Option<u64> {
+    fn space(&self) -> Option<Space> {
         None
     }
     /// The file behind it, for copying directly between that and the guest's memory; `for_writing`: it is about to be
@@ -35,7 +36,8 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     fn file(&self, _for_writing: bool) -> io::Result<Option<&File>> {
         Ok(None)
     }
-    /// Called before each write; waits while too much of the earlier ones is only in the host's memory.
+    /// Called before each write; waits while too much of the earlier ones is only in the host's memory. Fails if it
+    /// would use the storage's reserve.
     fn before_write(&self, _at: u64, _len: u64) -> io::Result<()> {
         Ok(())
     }

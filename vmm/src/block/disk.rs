@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use drover_migration::disks::{Mirror, SourceDisk, TargetDisk};
 use drover_proto::ApiError;
+use drover_proto::space::Space;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::SECTOR;
@@ -373,7 +374,11 @@ impl TargetDisk for Disk {
     }
 
     fn free_bytes(&self) -> Option<u64> {
-        self.backend.free_bytes()
+        self.backend.space().map(Space::free_bytes)
+    }
+
+    fn space(&self) -> Option<Space> {
+        self.backend.space()
     }
 
     fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {

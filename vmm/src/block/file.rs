@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use drover_proto::ApiError;
+use drover_proto::space::Space;
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::unistd::{Whence, lseek};
@@ -26,6 +27,7 @@ use super::dirty_limit::DirtyLimit;
 use super::fence::Fence;
 use super::file_lock::{lock, lock_within};
 use super::file_sync::FileSync;
+use super::reserve::{self, Reserve};
 use crate::sandbox;
 
 /// Time limit for a target that only checks the lock: it is shorter because the source waits for it, and needs the
@@ -47,6 +49,8 @@ pub struct FileDisk {
     file_sync: FileSync,
     /// `None` if it is read-only.
     dirty_limit: Option<DirtyLimit>,
+    /// `None` for a block device.
+    reserve: Option<Reserve>,
     /// OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that is being written (CVE-2023-49298).
     reports_holes: bool,
 }
@@ -74,6 +78,7 @@ impl FileDisk {
             fence,
             file_sync: FileSync::default(),
             dirty_limit: (!read_only).then(DirtyLimit::new),
+            reserve: kind.is_file().then(Reserve::new),
         })
     }
 
@@ -93,6 +98,10 @@ impl FileDisk {
     /// reserved when the page cache takes a write.
     fn has_local_locks(&self) -> bool {
         fstatfs(&self.file).is_ok_and(|stat| OWN_FILE_SYSTEMS.contains(&stat.f_type))
+    }
+
+    fn check_reserve(&self, at: u64, len: u64) -> io::Result<()> {
+        (self.reserve.as_ref()).map_or(Ok(()), |reserve| reserve.admit(&self.file, at, len))
     }
 
     fn allocate(&self, mode: FallocateFlags, at: u64, len: u64) -> io::Result<bool> {
@@ -134,9 +143,8 @@ impl Backend for FileDisk {
         Some(metadata.blocks().saturating_mul(SECTOR))
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        let stat = fstatfs(&self.file).ok()?;
-        Some(stat.f_bavail.saturating_mul(stat.f_frsize.try_into().ok()?))
+    fn space(&self) -> Option<Space> {
+        self.reserve.as_ref().and_then(|_| Space::of_file(&self.file))
     }
 
     fn file(&self, for_writing: bool) -> io::Result<Option<&File>> {
@@ -156,6 +164,7 @@ impl Backend for FileDisk {
     }
 
     fn before_write(&self, at: u64, len: u64) -> io::Result<()> {
+        self.check_reserve(at, len)?;
         let sync = || self.file_sync.sync(&self.file);
         (self.dirty_limit.as_ref()).map_or(Ok(()), |limit| limit.before_write(at, len, sync))
     }
@@ -187,7 +196,7 @@ impl Backend for FileDisk {
     }
 
     fn can_repeat_after(&self, error: &io::Error) -> bool {
-        if self.has_local_locks() {
+        if reserve::is_refusal(error) || self.has_local_locks() {
             return true;
         }
         // A network file system may report by this that it has lost what was written earlier, and only once.
@@ -203,8 +212,11 @@ impl Backend for FileDisk {
 
     fn write_zeroes(&self, at: u64, len: u64, may_unmap: bool) -> io::Result<()> {
         self.sync_fence()?;
-        let hole = may_unmap && self.allocate(FallocateFlags::FALLOC_FL_PUNCH_HOLE, at, len)?;
-        if hole || self.allocate(FallocateFlags::FALLOC_FL_ZERO_RANGE, at, len)? {
+        if may_unmap && self.allocate(FallocateFlags::FALLOC_FL_PUNCH_HOLE, at, len)? {
+            return Ok(());
+        }
+        self.check_reserve(at, len)?;
+        if self.allocate(FallocateFlags::FALLOC_FL_ZERO_RANGE, at, len)? {
             return Ok(());
         }
         let mut done = 0;

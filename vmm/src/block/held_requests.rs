@@ -19,6 +19,7 @@ use tracing::warn;
 use vmm_sys_util::eventfd::EventFd;
 
 use super::request_error::RequestError;
+use super::reserve;
 use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
 
@@ -64,7 +65,7 @@ impl Drop for Held<'_> {
 
 /// Whether `error` says that the storage has no space for this host or user.
 fn is_out_of_space(error: &io::Error) -> bool {
-    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
+    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) || reserve::is_refusal(error)
 }
 
 impl HeldRequests {

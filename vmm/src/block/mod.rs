@@ -11,6 +11,7 @@
 //! | `file_lock.rs` | the wait for a lock |
 //! | `file_sync.rs` | syncs of a file, and their failures |
 //! | `dirty_limit.rs` | bounds a file's dirty pages |
+//! | `reserve.rs` | keeps a guest from using the last space of a file system |
 //! | `nbd/` | an export of an NBD server |
 //! | `fence.rs` | the fencing token |
 //! | `cd.rs` | the image of a CD |
@@ -27,6 +28,7 @@ mod file_sync;
 mod held_requests;
 pub mod nbd;
 pub(crate) mod request_error;
+mod reserve;
 pub mod storage;
 mod unflushed_limit;
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
+use drover_proto::space::allocated_bytes;
 use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
@@ -71,6 +72,12 @@ fn prepare(vm: &Vm, task: &Task) -> Result<(Vec<SnapshotFile>, Vec<Arc<CopyBefor
         task.queue.expect(disk_copy.bytes());
         disk_copies.push(Arc::new(disk_copy));
     }
+    // The size of the memory's file and of disks on Ceph is known only once they are copied.
+    let disk_files = task
+        .disks
+        .iter()
+        .filter_map(|entry| entry.disk.file_to_read().ok()?);
+    files[MEMORY_FILE_INDEX].check_space(disk_files.map(allocated_bytes).sum())?;
     Ok((files, disk_copies))
 }
 

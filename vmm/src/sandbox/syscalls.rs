@@ -4,13 +4,13 @@
 //! | --- | --- |
 //! | control | the process's whole list, since its threads start the others |
 //! | vCPU | KVM; removing a disk that the guest released |
-//! | device | files of its disk or tap, its interrupts |
+//! | device | files of its disk or tap, the extent map of a disk, its interrupts |
 //! | watch | pausing and resuming: KVM, locks of disks, taps |
 //! | migration | the process's list, with `connect`: it may have to build the whole VM |
 //! | fd receiver (`offers`) | receiving descriptors from the agent |
 //! | snapshot | as watch, since it pauses and resumes the VM; reading disks, writing and syncing its files; userfaultfd |
 //! | snapshot's memory | userfaultfd, reading memory |
-//! | snapshot's writer | writing to open files at an offset |
+//! | snapshot's writer | writing to open files at an offset, measuring their free space |
 //! | export | open sockets: it has the connection to an NBD server |
 //!
 //! Any other system call kills the process (`SECCOMP_RET_KILL_PROCESS`), and with it the guest: it is either an
@@ -32,6 +32,7 @@ use seccompiler::{
 
 use super::filesystem;
 use crate::memory::holes;
+use crate::sys::allocation::FS_IOC_FIEMAP;
 
 /// The kinds of threads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -273,26 +274,29 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
     );
     let uffd = letter(IOCTL_USERFAULTFD)?;
     let with_taps = || [vec![kvm.clone()], tun.clone()].concat();
-    let all = || [with_taps(), socket.clone(), vec![uffd.clone()]].concat();
+    let extents = requests(&[FS_IOC_FIEMAP])?;
+    let with_disks = || [with_taps(), extents.clone()].concat();
+    let all = || [with_disks(), socket.clone(), vec![uffd.clone()]].concat();
     const CONNECT: &[libc::c_long] = &[libc::SYS_connect];
     const REST: &[libc::c_long] = &[libc::SYS_nanosleep];
     const READ_AT: &[libc::c_long] = &[libc::SYS_pread64];
     const WRITE_AT: &[libc::c_long] = &[libc::SYS_pwrite64];
     const SYNC: &[libc::c_long] = &[libc::SYS_fdatasync];
     const RESIZE: &[libc::c_long] = &[libc::SYS_ftruncate];
+    const SPACE: &[libc::c_long] = &[libc::SYS_fstatfs];
     let (ioctls, calls): (_, &[&[libc::c_long]]) = match thread {
         // The process's list equals that of migrations, since the target of an upgrade is built by one, and starts
         // all other threads.
         None | Some(Thread::Migration) => (all(), &[&LOCKS, &FILES, &SOCKETS, &STARTS, CONNECT]),
         Some(Thread::Vcpu | Thread::Watch) => (with_taps(), &[&LOCKS]),
-        Some(Thread::Device) => (with_taps(), &[&LOCKS, &FILES]),
+        Some(Thread::Device) => (with_disks(), &[&LOCKS, &FILES]),
         Some(Thread::FdReceiver) => (Vec::new(), &[&SOCKETS, REST]),
         Some(Thread::Snapshot) => (
             [with_taps(), vec![uffd.clone()]].concat(),
-            &[&LOCKS, READ_AT, WRITE_AT, RESIZE],
+            &[&LOCKS, READ_AT, WRITE_AT, RESIZE, SPACE],
         ),
         Some(Thread::SnapshotMemory) => (vec![uffd.clone()], &[READ_AT]),
-        Some(Thread::SnapshotWriter) => (Vec::new(), &[WRITE_AT, SYNC]),
+        Some(Thread::SnapshotWriter) => (Vec::new(), &[WRITE_AT, SYNC, SPACE]),
         Some(Thread::Export) => (socket, &[&SOCKETS]),
     };
     let mut rules = any(&ioctls)?;

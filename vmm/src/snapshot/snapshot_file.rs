@@ -9,6 +9,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use drover_proto::space::{Guard, Shortage, Space};
 use drover_proto::{ApiError, Code};
 
 use super::format::{BLOCK, BLOCK_BYTES, Digest, FileEntry, chunk_bytes, digest, fold, is_zero};
@@ -35,6 +36,7 @@ pub struct SnapshotFile {
     path: PathBuf,
     file: File,
     bytes: u64,
+    guard: Guard,
     /// Bytes written since the last sync.
     dirty_bytes: u64,
     /// Digests of the complete chunks, from the first on.
@@ -58,10 +60,22 @@ impl SnapshotFile {
             path,
             file,
             bytes,
+            guard: Guard::for_copy(),
             dirty_bytes: 0,
             digests: Vec::new(),
             pending_digests: BTreeMap::new(),
         })
+    }
+
+    /// Checks that its file system has space for `bytes` besides the reserve.
+    pub fn check_space(&self, bytes: u64) -> Result<(), ApiError> {
+        let checked = Space::of_file(&self.file).map_or(Ok(()), |space| space.check(bytes));
+        checked.map_err(|shortage| self.no_space(&shortage))
+    }
+
+    fn no_space(&self, shortage: &Shortage) -> ApiError {
+        let storage = format!("{}: its file system", self.path.display());
+        ApiError::typed(Code::SnapshotFailed, shortage.text(&storage))
     }
 
     /// Writes block `index`; returns the number of bytes written.
@@ -76,6 +90,8 @@ impl SnapshotFile {
         if is_zero(data) {
             return Ok(0);
         }
+        let admitted = self.guard.admit(expected, || Space::of_file(&self.file));
+        admitted.map_err(|shortage| self.no_space(&shortage))?;
         self.pending_digests.insert(index, digest(data));
         self.file
             .write_all_at(data, at)
@@ -117,6 +133,9 @@ impl SnapshotFile {
     fn digest_next_chunk(&mut self) {
         let first = self.digests.len() as u64 * self.chunk();
         let count = self.chunk().min(self.bytes.div_ceil(BLOCK_BYTES) - first);
+        if self.pending_digests.range(first..first + count).next().is_none() {
+            return self.digests.push(fold(&[]));
+        }
         let digests =
             (first..first + count).map(|block| self.pending_digests.remove(&block).unwrap_or_default());
         let folded = fold(&digests.collect::<Vec<_>>());

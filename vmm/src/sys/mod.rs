@@ -1,6 +1,7 @@
-//! Thin layers over the host: KVM's capabilities and structures, clocks, descriptors, and the allocator.
+//! Thin layers over the host: KVM's capabilities and structures, clocks, descriptors, the blocks of files, and the allocator.
 
 pub mod abi;
+pub(crate) mod allocation;
 pub mod caps;
 pub(crate) mod fd;
 pub mod time;

@@ -6,8 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use drover_capabilities::{Capability, require};
+use drover_proto::Code;
 use drover_vmm::block::disk::Disk;
 use drover_vmm::devices::virtio::blk::Blk;
+use drover_vmm::snapshot::format::BLOCK;
+use drover_vmm::snapshot::snapshot_file::SnapshotFile;
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags, mount, mount_change, unmount};
 
@@ -89,6 +92,58 @@ fn a_write_without_space_waits_until_there_is_some() {
     assert_eq!(full.disk.connection_status().error, "");
     assert_eq!(rig.request(FLUSH, 0, &[], 0).0, OK);
     assert_eq!(rig.request(IN, 8, &[], 4096), (OK, written));
+}
+
+fn free_bytes(folder: &Path) -> u64 {
+    let stat = rustix::fs::statvfs(folder).unwrap();
+    stat.f_bavail * stat.f_frsize
+}
+
+#[test]
+fn a_guest_at_the_reserve_overwrites_and_discards_but_waits_for_new_space() {
+    let Some(full) = FullDisk::mount() else {
+        return;
+    };
+    full.make_space();
+    let mut end = 0;
+    while full.disk.write_at(&[1; 4096], end).is_ok() {
+        end += 4096;
+    }
+    assert_eq!(free_bytes(full.folder.path()), 64 << 10);
+    full.disk.write_zeroes(end, 4096, false).unwrap_err();
+    full.disk.write_zeroes(end, 4096, true).unwrap();
+    let mut rig = Rig::new(Arc::new(Blk::new(full.disk.clone(), 1)));
+    rig.start();
+    assert_eq!(rig.request(OUT, 8, &[2; 4096], 0).0, OK);
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| rig.request(OUT, end / 512, &[3; 4096], 0).0);
+        full.await_held();
+        full.disk.discard(0, 64 << 10).unwrap();
+        assert_eq!(writer.join().unwrap(), OK);
+    });
+    assert_eq!(rig.request(FLUSH, 0, &[], 0).0, OK);
+}
+
+#[test]
+fn a_snapshot_fails_before_guests_have_to_wait() {
+    let Some(full) = FullDisk::mount() else {
+        return;
+    };
+    full.make_space();
+    let mut file = SnapshotFile::create(full.folder.path(), "memory", 64 << 20).unwrap();
+    file.check_space(1 << 20).unwrap();
+    let refused = file.check_space(2 << 20).unwrap_err();
+    assert!(
+        refused
+            .message
+            .contains("has 2 MiB free, but the copy needs 2 MiB"),
+        "{refused}"
+    );
+    let block = vec![1; BLOCK];
+    let failed = (0..1024).find_map(|index| file.write_block(index, &block).err());
+    assert_eq!(failed.unwrap().code, Code::SnapshotFailed);
+    assert_eq!(free_bytes(full.folder.path()), 128 << 10);
+    full.disk.write_at(&[1; 4096], 0).unwrap();
 }
 
 #[test]

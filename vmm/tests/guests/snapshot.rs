@@ -414,7 +414,7 @@ fn a_full_disk_fails_the_snapshot_with_its_reason_and_the_guest_and_the_next_one
     let reason = failed.reason.unwrap();
     assert_eq!(reason.code, Code::SnapshotFailed.as_str());
     // The guest writes to both, so either copy may be the first to find the folder full.
-    let names = |file| reason.message.contains(&format!("/{file}: No space left"));
+    let names = |file| reason.message.contains(&format!("/{file}: its file system has"));
     assert!(
         names("memory".to_owned()) || names(format!("disk{SLOT}")),
         "{}",

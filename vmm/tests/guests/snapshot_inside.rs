@@ -275,7 +275,7 @@ async fn a_full_disk_or_a_cancel_gives_the_room_back_and_the_guest_goes_on() {
     let reason = failed.reason.unwrap();
     assert_eq!(reason.code, Code::SnapshotFailed.as_str());
     assert!(
-        reason.message.contains("memory: No space left"),
+        reason.message.contains("memory: its file system has"),
         "{}",
         reason.message
     );

@@ -9,12 +9,13 @@
 
 use std::time::{Duration, Instant};
 
+use drover_proto::space::Space;
 use drover_proto::text::Text;
 use drover_proto::v1::{
     Forecast, ForecastRequest, MigrateVmRequest, MigrationForecast, MigrationNeed, MigrationOptions,
     MigrationPhase, PlanMigration, PreflightCheck, Reason, Receipt,
 };
-use drover_proto::{ApiError, Code, check_free_space};
+use drover_proto::{ApiError, Code};
 use drover_state::former_limits::FormerLimits;
 use drover_state::host_bandwidth::share_if_planned;
 use drover_state::levels::{FORECAST_RANGES, MIGRATION_POLICIES, VOLUME_MOVES};
@@ -135,11 +136,10 @@ fn check_space(call: &Call, found: &Preflight, needed: u64) -> Result<(), ApiErr
         return Ok(());
     };
     let pools = call.api.memory.leases.pools(&found.to);
-    let mut pool = pools
-        .iter()
-        .filter(|pool| pool.name == disk.to_pool && pool.size_bytes > 0);
-    pool.try_for_each(|pool| check_free_space(&format!("pool {}", pool.name), pool.free_bytes, needed))
-        .map_err(|fault| fault.field("pool"))
+    let pool = pools.iter().find(|pool| pool.name == disk.to_pool);
+    let space = pool.and_then(Space::of_pool);
+    let checked = space.map_or(Ok(()), |space| space.check(needed));
+    checked.map_err(|shortage| shortage.to_error(&format!("pool {}", disk.to_pool)).field("pool"))
 }
 
 fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {

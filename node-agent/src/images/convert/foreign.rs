@@ -8,17 +8,20 @@
 //!
 //! Compressed data is read only by the conversion, so some truncated images are refused only then.
 
+use std::cell::Cell;
 use std::fs::{File, Permissions};
 use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use drover_proto::space::Space;
 use serde::Deserialize;
 use serde_json::Value;
 
 use super::confined::{Confinement, INPUT, Job, output_path};
 use super::{Program, time_limit};
+use crate::host::copy;
 use crate::images::raw_disk::read_at;
 use crate::images::reader::{check_content_fits, check_tables};
 
@@ -32,6 +35,8 @@ pub const QEMU_IMG: Program = Program {
 const INFO_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// The time limit for a pass over an image grows by a second for this many bytes of its disk.
 const EMPTY_BYTES_PER_SECOND_MIN: u64 = 512 << 20;
+/// The data that `qemu-img` is assumed to leave in the page cache at most.
+const UNSYNCED_BYTES_MAX: u64 = 16 << 30;
 /// Longest answer of `qemu-img info`, bytes.
 const INFO_BYTES_MAX: u64 = 1 << 20;
 /// Longest line of `qemu-img map` and of the progress, bytes.
@@ -111,11 +116,18 @@ impl ForeignDisk {
     /// # Errors
     /// What cannot be read or written.
     pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
+        copy::check_space(to)?;
         let target = output_path(to);
+        // The free space of a network file system does not count data that is still in the page cache.
+        let unsynced = self.bytes.min(UNSYNCED_BYTES_MAX);
+        let is_tight = Space::of_file(to).is_some_and(|space| space.check(2 * unsynced).is_err());
+        let cache = if is_tight { "writethrough" } else { "unsafe" };
         let args = [
             "convert",
             "-O",
             "raw",
+            "-t",
+            cache,
             "-p",
             "-n",
             "--target-is-zero",
@@ -139,8 +151,16 @@ impl ForeignDisk {
             // Unlike a change of the owner, this works on NFS servers that do not trust root.
             to.set_permissions(Permissions::from_mode(0o666))?;
         }
-        let may_continue_now = || may_continue(done.load(Ordering::Relaxed));
-        self.confinement.run(&job, &may_continue_now, read_progress)?;
+        let shortage = Cell::new(None);
+        let may_continue_now = || match copy::check_space(to) {
+            Ok(()) => may_continue(done.load(Ordering::Relaxed)),
+            Err(error) => {
+                shortage.set(Some(error));
+                false
+            }
+        };
+        let ran = self.confinement.run(&job, &may_continue_now, read_progress);
+        shortage.take().map_or(ran, Err)?;
         check_content_fits(to, self.bytes)?;
         may_continue(self.bytes);
         to.set_permissions(private)

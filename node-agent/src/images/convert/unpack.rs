@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use super::confined::{Confinement, Job};
 use super::{Program, time_limit};
-use crate::host::copy;
+use crate::host::copy::GuardedWriter;
 
 /// Reads `.gz` files.
 pub const GZIP: Program = Program {
@@ -24,7 +24,7 @@ pub const ZSTD: Program = Program {
     package: "zstd",
 };
 
-/// Bytes that are written between two checks of the free space.
+/// Bytes that are read at once.
 const BLOCK_BYTES: u64 = 4 << 20;
 
 /// Unpacks `packed` into `to`, an empty file without a name. `may_continue` returns false to cancel.
@@ -64,14 +64,13 @@ pub fn unpack(
 }
 
 fn write_sparse(mut content: impl Read, to: &File) -> io::Result<()> {
-    let (mut block, mut at) = (Vec::new(), 0);
+    let (writer, mut block, mut at) = (GuardedWriter::default(), Vec::new(), 0);
     loop {
         block.clear();
         if (&mut content).take(BLOCK_BYTES).read_to_end(&mut block)? == 0 {
             return to.set_len(at);
         }
-        copy::check_space(to)?;
-        copy::write_nonzero(to, &block, at)?;
+        writer.write(to, &block, at)?;
         at += block.len() as u64;
     }
 }

@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use drover_proto::space::{Guard, Space};
 use drover_rbd::{Pool, Reader};
 
 use crate::storage::content::{Content, PIECE_BYTES, Sink};
@@ -107,7 +108,7 @@ pub fn create_once(
     created
 }
 
-/// Creates a thin image with the data of `fill`.
+/// Creates a thin image with the data of `fill`; fails before it would use the pool's reserve.
 pub fn write(
     pool: &Pool,
     name: &str,
@@ -116,10 +117,19 @@ pub fn write(
 ) -> io::Result<()> {
     pool.create(name, bytes)?;
     let image = pool.open(name, true)?.ok_or(ErrorKind::NotFound)?;
+    let guard = Guard::for_copy();
+    let measure = || {
+        pool.space()
+            .ok()?
+            .map(|(_, free)| Space::with_fixed_reserve(free))
+    };
     fill(&|data, at| {
         let pieces = data.chunks(SPARSE_BYTES).zip((at..).step_by(SPARSE_BYTES));
         let mut pieces = pieces.filter(|(piece, _)| piece.iter().any(|byte| *byte != 0));
-        pieces.try_for_each(|(piece, at)| image.write(piece, at))
+        pieces.try_for_each(|(piece, at)| {
+            guard.admit(piece.len() as u64, measure)?;
+            image.write(piece, at)
+        })
     })
 }
 

@@ -170,8 +170,9 @@ impl CephPool {
             check(0)?;
             let file = replace_file(&folder.join(name))?;
             file.set_len(content.bytes()?)?;
+            let writer = copy::GuardedWriter::default();
             content.read_all(u64::MAX, &|data, at| {
-                check(at).and_then(|()| copy::write_nonzero(&file, data, at))
+                check(at).and_then(|()| writer.write(&file, data, at))
             })?;
         }
         Ok(folder)

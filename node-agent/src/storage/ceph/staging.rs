@@ -6,13 +6,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_proto::space::Space;
 use drover_proto::v1::HostDesired;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::config::Config;
-use crate::storage::{pools, snapshots};
+use crate::storage::snapshots;
 
 /// How often unused folders are looked for.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,12 +41,9 @@ pub fn in_use(desired: &HostDesired) -> BTreeSet<String> {
 
 /// Creates a folder unless it exists; fails if there is no space for `bytes` in it.
 pub fn create(config: &Config, id: &str, bytes: u64) -> std::io::Result<PathBuf> {
-    let needed = bytes + drover_proto::POOL_RESERVE_BYTES;
-    if pools::free_bytes(&config.data_dir)? < needed {
-        let (folder, host, mib) = (config.data_dir.display(), &config.name, needed >> 20);
-        return Err(std::io::Error::other(format!(
-            "{folder} on {host} needs {mib} MiB of free space for the guest's memory"
-        )));
+    if let Some(Err(shortage)) = Space::of_folder(&config.data_dir).map(|space| space.check(bytes)) {
+        let storage = format!("the data folder {} on {}", config.data_dir.display(), config.name);
+        return Err(std::io::Error::other(shortage.text(&storage).full().to_owned()));
     }
     snapshots::make(&config.data_dir, &config.cluster_id, id)
 }

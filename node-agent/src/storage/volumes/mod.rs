@@ -18,6 +18,8 @@
 
 pub mod mirrors;
 pub mod moves;
+#[cfg(test)]
+mod space_tests;
 pub mod stream;
 
 use std::fs::{self, File, OpenOptions};
@@ -177,7 +179,7 @@ pub fn restore_content(
         &path,
         &temp_name,
         may_continue,
-        |to, may_continue| copy::copy(&from, to, may_continue),
+        |to, may_continue| copy::copy_thin(&from, to, may_continue),
     )?;
     Ok(path)
 }

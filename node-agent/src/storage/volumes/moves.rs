@@ -3,17 +3,16 @@
 
 use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use drover_proto::space::{Space, allocated_bytes};
 use drover_proto::v1::Volume;
-use drover_proto::{ApiError, Code, check_free_space};
+use drover_proto::{ApiError, Code};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use super::{content_exists, create_by_copy, data_file, open_content, path, remove_temp_files, unusable};
 use crate::host::copy;
-use crate::storage::pools;
 
 /// Creates the content of `target` as a copy of that of `source`, unless it exists; blocks on storage. Each comes with its
 /// pool's folder. `may_continue` gets the number of processed bytes and returns false to cancel.
@@ -35,9 +34,9 @@ pub fn copy_content(
         if let Some(from) = &from {
             check_no_writer(from, from_pool, source)?;
             // What interrupted attempts left counts as used space. A host that is still copying loses its file, too.
-            if let Err(full) = check_space(from, to_pool, target) {
-                remove_temp_files(&to_pool.join(&target.name), target.content_id).map_err(|_| full)?;
-                check_space(from, to_pool, target)?;
+            if Space::of_folder(to_pool).is_some_and(|space| space.check(allocated_bytes(from)).is_err()) {
+                // The copy reports the lack of space, unless it is a reflink.
+                let _ = remove_temp_files(&to_pool.join(&target.name), target.content_id);
             }
         }
         let copied = create_by_copy(
@@ -46,7 +45,7 @@ pub fn copy_content(
             &to_path,
             &temp_name,
             may_continue,
-            |to, may_continue| from.map_or(Ok(()), |from| copy::copy(&from, to, may_continue)),
+            |to, may_continue| from.map_or(Ok(()), |from| copy::copy_thin(&from, to, may_continue)),
         );
         // A host that was faster removes this one's temporary file.
         if !exists()? {
@@ -79,17 +78,10 @@ pub(super) fn check_no_writer(file: &File, pool: &Path, volume: &Volume) -> Resu
     }
 }
 
-fn check_space(from: &File, pool: &Path, target: &Volume) -> Result<(), ApiError> {
-    let failed = |error: io::Error| unusable(target, pool, &error.to_string());
-    let needed = from.metadata().map_err(failed)?.blocks().saturating_mul(512);
-    let free = pools::free_bytes(pool).map_err(failed)?;
-    check_free_space(&format!("pool {}", target.pool), free, needed)
-}
-
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::FileExt;
+    use std::os::unix::fs::{FileExt, MetadataExt};
     use std::path::PathBuf;
 
     use tempfile::TempDir;

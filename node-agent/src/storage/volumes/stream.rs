@@ -52,8 +52,8 @@ pub fn write_content(pool: &Path, volume: &Volume, host: &str, fill: Fill<'_>) -
         let fault = Cell::new(None);
         let temp_name = format!(".{}.{host}.move", data_file(volume.content_id));
         let created = create(pool, volume, &path, &temp_name, |file| {
-            let filled =
-                fill(&|data, at| copy::check_space(file).and_then(|()| copy::write_nonzero(file, data, at)));
+            let writer = copy::GuardedWriter::default();
+            let filled = fill(&|data, at| writer.write(file, data, at));
             filled.map_err(|error| {
                 fault.set(Some(error));
                 copy::stopped()

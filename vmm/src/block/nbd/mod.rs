@@ -29,6 +29,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use drover_proto::nbd::TAIL_BYTES;
+use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::served::{Endpoint, Figure};
 use tracing::warn;
@@ -310,8 +311,8 @@ impl Backend for NbdDisk {
         self.measure(Figure::UsedBytes, 0)
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        self.measure(Figure::FreeBytes, 0)
+    fn space(&self) -> Option<Space> {
+        self.measure(Figure::FreeBytes, 0).map(Space::with_fixed_reserve)
     }
 
     fn grow(&self, bytes: u64) {
