@@ -17,7 +17,7 @@ const LAYERS_MAX: u32 = 8;
 
 /// A warning if the pool in `folder` shares a disk with the controller's log; blocks on storage.
 pub fn check(pool: &str, folder: &Path, agent_dir: &Path) -> Option<HostCheck> {
-    let log = agent_dir.with_file_name("controller");
+    let log = log_folder(agent_dir);
     let [log_device, pool_device] = [log.as_path(), folder].map(device_number);
     share_a_disk(Path::new(DEVICES), &log_device?, &pool_device?).then(|| {
         HostCheck::warning(
@@ -26,6 +26,11 @@ pub fn check(pool: &str, folder: &Path, agent_dir: &Path) -> Option<HostCheck> {
             format!("move {} or the pool to another disk", log.display()),
         )
     })
+}
+
+/// The folder of a controller on this machine, if it has one.
+pub fn log_folder(agent_dir: &Path) -> PathBuf {
+    agent_dir.with_file_name("controller")
 }
 
 /// `MAJOR:MINOR` of the file system that contains `path`.

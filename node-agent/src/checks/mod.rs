@@ -7,6 +7,7 @@ mod fencing;
 mod kernel;
 mod mounts;
 mod probes;
+mod shared_space;
 
 use std::io;
 use std::net::IpAddr;
@@ -154,6 +155,7 @@ impl LinuxInspector {
             let mut checks = mounts::check(&name, &folder, &read);
             checks.extend(fencing::check(&name, &folder));
             checks.extend(controller_disk::check(&name, &folder, &data_dir));
+            checks.extend(shared_space::check(&name, &folder, &data_dir));
             Ok::<_, String>(checks)
         });
         match timeout(POOL_TIMEOUT, checked).await {
