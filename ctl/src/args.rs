@@ -7,7 +7,7 @@ use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{
     Global, Session, audit, ca, cluster, controller, events, host, image, maintenance, migrate, network,
-    operation, placement, pool, token, top, user, vm, volume,
+    operation, placement, pool, quota, token, top, user, vm, volume,
 };
 use crate::failure::{AFTER_HELP, CliError, Result};
 use crate::help::{Group, grouped};
@@ -31,6 +31,7 @@ pub const COMMAND_GROUPS: &[Group] = &[
             "ca",
             "user",
             "token",
+            "quota",
             "whoami",
             "audit",
         ],
@@ -126,6 +127,9 @@ pub enum Command {
     /// Create, list and revoke API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
+    /// Limit the vCPUs, memory and storage of teams
+    #[command(subcommand)]
+    Quota(quota::QuotaCommand),
     /// Show your identity and roles
     Whoami,
     /// Show the audit log
@@ -193,6 +197,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         Command::Ca(command) => ca::run(global, &command).await,
         Command::User(command) => user::run(&open().await?, command).await,
         Command::Token(command) => token::run(&open().await?, command).await,
+        Command::Quota(command) => quota::run(&open().await?, command).await,
         Command::Whoami => user::who_am_i(&open().await?).await,
         Command::Audit(args) => audit::run(&open().await?, &args).await,
         Command::Join(args) => setup::join(&args, out).await,

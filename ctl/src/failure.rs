@@ -176,9 +176,11 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::MigrationNotFound
         | Code::OperationNotFound
         | Code::UserNotFound
+        | Code::QuotaNotFound
         | Code::TokenNotFound => Exit::NotFound,
         Code::VmExists
         | Code::UserExists
+        | Code::QuotaExceeded
         | Code::Changed
         | Code::ControllerNeeded
         | Code::Recovering

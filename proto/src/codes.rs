@@ -137,6 +137,10 @@ codes! {
     UserExists = "user_exists", AlreadyExists;
     /// The token does not exist or has expired.
     TokenNotFound = "token_not_found", NotFound;
+    /// The label has no quota.
+    QuotaNotFound = "quota_not_found", NotFound;
+    /// The request needs more vCPUs, memory or storage than the team's quota has left.
+    QuotaExceeded = "quota_exceeded", FailedPrecondition;
     /// An unexpected internal error; see the log for details.
     Internal = "internal", Internal;
 

@@ -3,7 +3,9 @@
 use axum::Json;
 use axum::extract::{MatchedPath, Request, State};
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{DeleteImageRequest, ImportImageRequest, ImportImageResponse, ListHostsRequest};
+use drover_proto::v1::{
+    DeleteImageRequest, ImportImageRequest, ImportImageResponse, ListHostsRequest, ListImagesRequest,
+};
 use drover_proto::{ApiError, Code};
 use drover_views::{HostView, ImageChangeView, ImageView};
 use futures_util::stream::unfold;
@@ -30,19 +32,32 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 list_query! { ImageQuery of "images" {} }
 
 /// List the images with the hosts that have them
+///
+/// A team does not see images that were uploaded or downloaded for one VM.
 #[utoipa::path(get, path = "/images", params(ImageQuery), responses((status = 200, body = Page<ImageView>)))]
 async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Page<ImageView>> {
-    let request = ListHostsRequest {
-        allow_stale: query.allow_stale(),
+    let allow_stale = query.allow_stale();
+    let listed = call
+        .api
+        .list_images(call.with(ListImagesRequest { allow_stale }))
+        .await;
+    let images: Vec<ImageView> = match listed {
+        Ok(listed) => listed
+            .into_inner()
+            .images
+            .into_iter()
+            .map(ImageView::from)
+            .collect(),
+        // An older leader lacks the method.
+        Err(refused) if ApiError::from(&refused).code == Code::ProtocolVersion => {
+            let listed = message(call.api.list_hosts(call.with(ListHostsRequest { allow_stale }))).await?;
+            let hosts: Vec<_> = listed.hosts.into_iter().map(HostView::from).collect();
+            ImageView::of_hosts(&hosts)
+        }
+        Err(refused) => return Err(refused.into()),
     };
-    let hosts = message(call.api.list_hosts(call.with(request))).await?.hosts;
-    let hosts: Vec<_> = hosts.into_iter().map(HostView::from).collect();
     let key = |image: &ImageView| format!("{} {}", image.image.name, image.image.blake3);
-    Ok(Json(query.part().of(
-        ImageView::of_hosts(&hosts),
-        key,
-        |image| image,
-    )?))
+    Ok(Json(query.part().of(images, key, |image| image)?))
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

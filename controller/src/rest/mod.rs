@@ -54,6 +54,7 @@ mod operations;
 mod pools;
 mod port;
 mod proxied;
+mod quotas;
 mod redfish;
 mod request;
 mod revocations;
@@ -116,6 +117,7 @@ fn routes() -> OpenApiRouter<Rest> {
         ("cluster", backup::routes()),
         ("cluster", revocations::routes()),
         ("access", access::routes()),
+        ("access", quotas::routes()),
         ("vms", vms::routes()),
         ("vms", devices::routes()),
         ("vms", console::routes()),

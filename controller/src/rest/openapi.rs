@@ -35,7 +35,7 @@ const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have t
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// What the names in paths are.
-const NAMES: [(&str, &str); 12] = [
+const NAMES: [(&str, &str); 13] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
     ("controller", "Name of the controller"),
@@ -50,6 +50,7 @@ const NAMES: [(&str, &str); 12] = [
     ("snapshot", "Name or ID of the snapshot"),
     ("port", "Number of the vsock port in the guest"),
     ("user", "Name of the user"),
+    ("label", "Label of the team, such as `team=web`; percent-encoded"),
     ("id", "ID of the object"),
 ];
 

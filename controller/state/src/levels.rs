@@ -133,6 +133,9 @@ pub const CLONED_RULES: u32 = 2;
 /// from this level on.
 pub const CHECKED_CALLERS: u32 = 3;
 
+/// Teams list images, create and delete their volumes, and keep those of a VM that anybody deletes. They can have quotas.
+pub const TEAM_STORAGE: u32 = 3;
+
 /// The state records problems of hosts and the hosts on which a VM has failed, and overdue starts are cancelled.
 pub const HOST_PROBLEMS: u32 = 3;
 
@@ -243,6 +246,9 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(has_growth_fields) => GROWTH_TRIALS,
         Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(has_growth_fields) => GROWTH_TRIALS,
         Kind::ReportVolume(report) if report.growth.is_some() => GROWTH_TRIALS,
+        Kind::CreateVolume(create) if create.volume.as_ref().is_some_and(|new| !new.kept_for.is_empty()) => {
+            TEAM_STORAGE
+        }
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,

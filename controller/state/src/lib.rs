@@ -26,6 +26,7 @@ pub mod limits;
 mod migrations;
 mod networks;
 mod operations;
+mod quotas;
 mod reasons;
 mod requests;
 mod scheduling;

@@ -206,6 +206,8 @@ pub fn assignable_slots(spec: &VmSpec) -> u32 {
 
 /// Users of the cluster.
 pub const USERS_MAX: usize = 1_000;
+/// Quotas of the cluster: one for each user.
+pub const QUOTAS_MAX: usize = USERS_MAX;
 /// An identity provider's URL and its id of a user, which has up to 255 bytes (OpenID Connect Core, section 2).
 pub const SSO_SUBJECT_BYTES_MAX: usize = 1024;
 /// Tokens of users of single sign-on: the cluster does not learn that the provider has removed one.

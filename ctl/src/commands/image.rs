@@ -90,9 +90,7 @@ fn parse_sha256(text: &str) -> std::result::Result<String, String> {
 /// `ctl image …`
 pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
     match command {
-        ImageCommand::List => session
-            .out
-            .list(&ImageView::of_hosts(&host::views(session).await?)),
+        ImageCommand::List => session.out.list(&list(session).await?),
         ImageCommand::Import(args) => {
             let deadline = Deadline::after(args.timeout);
             // The image comes from this process, so the import cannot continue without it.
@@ -104,6 +102,18 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<()> {
             }
         }
         ImageCommand::Delete { image } => finish(session, &delete(session, &image).await?, "deleted from"),
+    }
+}
+
+/// The images that the user sees.
+async fn list(session: &Session) -> Result<Vec<ImageView>> {
+    match session.client.ask::<rpc::ListImages>(Default::default()).await {
+        Ok(listed) => Ok(listed.images.into_iter().map(ImageView::from).collect()),
+        // Older controllers lack the method.
+        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
+            Ok(ImageView::of_hosts(&host::views(session).await?))
+        }
+        Err(failure) => Err(failure),
     }
 }
 

@@ -15,6 +15,7 @@ pub mod password;
 pub mod placement;
 pub mod pool;
 mod pool_ceph;
+pub mod quota;
 pub mod token;
 pub mod top;
 pub mod user;

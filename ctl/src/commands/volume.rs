@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::NewVolume;
+use drover_views::requests::{NewVolume, check_team_supported};
 use drover_views::{VolumeState, VolumeView};
 
 use super::operation::follow::{Started, with_wait_hint};
@@ -65,6 +65,9 @@ pub struct CreateVolumeArgs {
     /// Pool for the volume; the VM's hosts must have it (see `ctl pool list`) [default: default]
     #[arg(long)]
     pub pool: Option<String>,
+    /// Label of the team that gets the volume, e.g. team=web [default: your team, if you have one]
+    #[arg(long, value_name = "LABEL")]
+    pub team: Option<String>,
     /// Do not wait for the import of the image
     #[arg(long)]
     pub no_wait: bool,
@@ -142,9 +145,13 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         image,
         nbd,
         pool,
+        team,
         no_wait,
         timeout,
     } = args;
+    if team.is_some() {
+        check_team_supported(session.client.feature_level().await?)?;
+    }
     let source = (image.clone(), nbd.is_some());
     let new = NewVolume {
         name,
@@ -152,6 +159,7 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         size_bytes: size.map(to_bytes),
         image,
         export: nbd,
+        team,
     };
     let mut view = VolumeView::from(session.client.ask::<rpc::CreateVolume>(new.into()).await?);
     if (view.image.clone(), view.export.is_some()) != source {

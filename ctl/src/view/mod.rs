@@ -13,6 +13,7 @@ mod migration;
 mod network;
 mod operation;
 mod placement;
+mod quota;
 mod snapshot;
 mod upgrade;
 mod vm;

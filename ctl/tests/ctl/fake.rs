@@ -836,6 +836,37 @@ impl Controller for Service {
         answer(state, entry)
     }
 
+    async fn list_images(&self, _: Request<v1::ListImagesRequest>) -> Answer<v1::ListImagesResponse> {
+        Err(Status::unimplemented(
+            "as with older controllers, ctl reads the hosts",
+        ))
+    }
+
+    async fn list_quotas(&self, _: Request<v1::ListQuotasRequest>) -> Answer<v1::ListQuotasResponse> {
+        Err(Status::unimplemented("real clusters test it"))
+    }
+
+    async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::Quota> {
+        let request = request.into_inner();
+        let state = self.enter("set_quota", &request.request_id)?;
+        // A limit that the request leaves unchanged is 7.
+        let limits = v1::QuotaResources {
+            vcpus: request.vcpus.unwrap_or(7),
+            memory_mib: request.memory_mib.unwrap_or(7),
+            storage_mib: request.storage_mib.unwrap_or(7),
+        };
+        let quota = v1::Quota {
+            label: request.label,
+            limits: Some(limits),
+            used: None,
+        };
+        answer(state, quota)
+    }
+
+    async fn delete_quota(&self, _: Request<v1::DeleteQuotaRequest>) -> Answer<v1::Quota> {
+        Err(Status::unimplemented("real clusters test it"))
+    }
+
     async fn list_revocations(
         &self,
         _: Request<v1::ListRevocationsRequest>,

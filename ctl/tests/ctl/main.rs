@@ -24,6 +24,7 @@ mod maintenance;
 mod migration_policy;
 mod network;
 mod operation;
+mod quota;
 mod screen;
 mod snapshot;
 mod support;

@@ -19,6 +19,15 @@ pub struct ImageView {
     pub hosts: Vec<String>,
 }
 
+impl From<v1::ListedImage> for ImageView {
+    fn from(listed: v1::ListedImage) -> Self {
+        Self {
+            image: listed.image.unwrap_or_default().into(),
+            hosts: listed.hosts,
+        }
+    }
+}
+
 impl ImageView {
     /// The images of `hosts`, by name; files that differ under one name are rows of their own.
     pub fn of_hosts(hosts: &[HostView]) -> Vec<Self> {

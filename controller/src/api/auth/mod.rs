@@ -10,6 +10,7 @@
 //! | `redact_text` | the same for messages that were stored without arguments |
 //! | `users` | users |
 //! | `tokens` | tokens |
+//! | `quotas` | quotas of teams |
 //! | `join_tokens` | tokens for new machines |
 //! | `log_in` | log-ins |
 //! | `passwords` | hashes passwords |
@@ -22,6 +23,7 @@ pub(super) mod caller;
 pub(super) mod join_tokens;
 pub(super) mod log_in;
 pub(super) mod passwords;
+pub(super) mod quotas;
 mod redact;
 mod redact_text;
 mod render;

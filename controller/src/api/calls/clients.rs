@@ -10,13 +10,15 @@ use drover_proto::v1::{
     StopVm,
 };
 use drover_state::State;
-use drover_views::requests::{check_autostart_supported, check_migration_policy_supported};
+use drover_views::requests::{
+    check_autostart_supported, check_migration_policy_supported, check_team_supported,
+};
 use tonic::{Request, Streaming};
 
 use super::requests::{Answer, Incoming};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
-use crate::api::auth::{join_tokens, log_in, passwords, secrets, tokens, users};
+use crate::api::auth::{join_tokens, log_in, passwords, quotas, secrets, tokens, users};
 use crate::api::cluster::{
     admission, authority, backup, bmc, controllers, events, host_checks, hosts, load, revocations,
 };
@@ -90,11 +92,14 @@ handlers! {
 
     // Volumes, snapshots, networks and images.
     ListVolumes => read_by(volumes::list);
-    CreateVolume => slow(exports::PROBE_TIMEOUT).call(volumes::create);
     ListSnapshots => read_by(snapshots::list);
     GetSnapshot => read(snapshots::get);
     ListNetworks => read(|api, _| {
         Ok(v1::ListNetworksResponse { networks: api.consensus.read(State::networks_with_users) })
+    });
+    ListImages => read_by(|api, _, reader| {
+        let images = api.consensus.read(|state| drover_state::access::list_images(state, &reader.permissions));
+        Ok(v1::ListImagesResponse { images })
     });
     DeleteImage => slow(images::DELETE_TIMEOUT).call(images::delete);
 
@@ -120,6 +125,7 @@ handlers! {
     });
     CreateUser => slow(passwords::TIMEOUT).call(users::create);
     ChangeUser => slow(passwords::TIMEOUT).call(users::change);
+    ListQuotas => read_by(quotas::list);
     ListTokens => read_by(tokens::list);
     CreateToken => prepare(|_, asked| secrets::ensure(&mut asked.secret)).call(tokens::create);
     RevokeToken => call(tokens::revoke);
@@ -184,6 +190,18 @@ impl Handled for rpc::UpdateVm {
             check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
         }
         Incoming::<Self>::new(api, request).call(vms::update).await
+    }
+}
+
+impl Handled for rpc::CreateVolume {
+    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+        if (request.get_ref().volume.as_ref()).is_some_and(|volume| !volume.kept_for.is_empty()) {
+            check_team_supported(api.shared.consensus.read(State::feature_level))?;
+        }
+        Incoming::<Self>::new(api, request)
+            .slow(exports::PROBE_TIMEOUT)
+            .call(volumes::create)
+            .await
     }
 }
 

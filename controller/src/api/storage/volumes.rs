@@ -87,7 +87,6 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
     // Only the cluster sets these fields, and an older controller would stop at an entry that has them.
     let volume = volume.map(|volume| Volume {
         operation: String::new(),
-        kept_for: Vec::new(),
         unavailable_reason: String::new(),
         growth: None,
         growth_failure: None,

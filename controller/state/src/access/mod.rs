@@ -9,6 +9,7 @@
 //!
 //! [`Principal::check`] compares the permissions with the [`Scope`] of a request.
 
+mod images;
 mod lists;
 mod permissions;
 mod principal;
@@ -18,6 +19,7 @@ mod sign_on;
 mod targets;
 mod tokens;
 
+pub use images::list_images;
 pub use lists::{
     join_token_without_secrets, list_audit, list_tokens, list_users, token_without_secrets,
     user_without_secrets,

@@ -130,7 +130,7 @@ impl Principal<'_> {
     }
 
     /// Whether the caller may give `label` to a VM, which then has `labels`: it is an operator by that label, or no role
-    /// names it.
+    /// or quota names it.
     pub(crate) fn may_give(&self, state: &State, label: &str, labels: &[String]) -> bool {
         let operates = |labels: &[String]| self.permissions.may(Role::Operator, Some(labels));
         // The user's role can name one label, and its token's role another.
@@ -141,7 +141,8 @@ impl Principal<'_> {
         let alone = [label.to_owned()];
         let is_own = self.permissions.of_user().may(Role::Operator, Some(&alone))
             && (operates(&alone) || labels.iter().any(completes));
-        is_own || !self.is_in_a_role(state, label)
+        // The VM would use up the quota of a team that has no users yet.
+        is_own || !self.is_in_a_role(state, label) && !state.quotas.contains_key(label)
     }
 
     /// Tokens count only if their user operates the whole cluster. Otherwise any user could reserve labels by creating tokens.

@@ -6,10 +6,10 @@ use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::{PlacementRule, Role, UpdateVmRequest};
 
 use super::targets::{
-    Target, cd, disk, groups, groups_of_clone, initrd, migration, moved_volumes, network, new_vm,
-    of_snapshot, operation, readers, restored_devices, snapshot, vm, volume,
+    Target, beyond_teams, cd, disk, groups, groups_of_clone, initrd, migration, moved_volumes, network,
+    new_vm, of_snapshot, operation, private_image, readers, restored_devices, snapshot, teams, vm, volume,
 };
-use crate::levels::CHECKED_CALLERS;
+use crate::levels::{CHECKED_CALLERS, TEAM_STORAGE};
 use crate::limits::{DISKS_MAX, NICS_MAX};
 use crate::requests::labels::{changed_labels, labels_of};
 use crate::scheduling::affinity::rules_of_clone;
@@ -157,6 +157,61 @@ impl Scoped for rpc::AttachNic {
             vm(state, "vm", &request.vm),
             network(state, "nic.network", name),
         ])
+    }
+}
+
+impl Scoped for rpc::ListImages {
+    fn scope<'a>(_: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        match state.feature_level() >= TEAM_STORAGE {
+            true => Scope::Visible,
+            false => Scope::Cluster,
+        }
+    }
+}
+
+impl Scoped for rpc::CreateVolume {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let Some(new) = request
+            .volume
+            .as_ref()
+            .filter(|_| state.feature_level() >= TEAM_STORAGE)
+        else {
+            return Scope::Cluster;
+        };
+        // An export can be any server on the storage network, and can hold anybody's data.
+        if new.is_on_export() {
+            return Scope::Vms(vec![beyond_teams("volume.export", "a volume on an NBD export")]);
+        }
+        if let Some(image) = private_image(state, "volume.image", &new.image) {
+            return Scope::Vms(vec![image]);
+        }
+        match new.kept_for.is_empty() {
+            // `apply` gives the volume to the caller's team.
+            true => Scope::Visible,
+            false => Scope::Vms(vec![teams("volume.kept_for", &new.kept_for)]),
+        }
+    }
+}
+
+impl Scoped for rpc::DeleteVolume {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        if state.feature_level() < TEAM_STORAGE {
+            return Scope::Cluster;
+        }
+        let mut targets = vec![volume(state, "name", &request.name)];
+        if state
+            .volume(&request.name)
+            .is_some_and(|known| known.is_on_export())
+        {
+            targets.push(beyond_teams("name", "deleting a volume on an NBD export"));
+        } else if !request.remove_content {
+            // The data would fill the pool, and count for no quota.
+            targets.push(beyond_teams(
+                "remove_content",
+                "keeping the data of a deleted volume",
+            ));
+        }
+        Scope::Vms(targets)
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use drover_proto::v1::{PlacementRule, PlacementRuleKind, Snapshot, Vm, VmDisk, VmNic, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
+use super::images::is_for_all_teams;
 use crate::hosts::host_name;
 use crate::levels::{OPERATIONS, SAFE_RESTORES};
 use crate::operations::operation_not_found;
@@ -150,6 +151,25 @@ fn attachable<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
         holders(state, name, |disk| disk.detach_revision == 0),
         hidden(Code::VolumeNotFound, field, name),
     )
+}
+
+/// The teams that get a new volume.
+pub(super) fn teams<'a>(field: &str, labels: &'a [String]) -> Target<'a> {
+    let message = "a new volume must be for a label of which you are an operator; see `ctl whoami`";
+    all_of(labels.chunks(1), denied(field, message))
+}
+
+/// What no role for some VMs allows.
+pub(super) fn beyond_teams<'a>(field: &str, what: &str) -> Target<'a> {
+    let message = format!("{what} needs an operator of the whole cluster");
+    one_of(None, denied(field, message))
+}
+
+/// The image of a new volume, unless every team may use it. One that does not exist gets the same refusal.
+pub(super) fn private_image<'a>(state: &State, field: &str, name: &str) -> Option<Target<'a>> {
+    let exists = || state.hosts().any(|host| image_on(host, name).is_some());
+    let is_allowed = name.is_empty() || exists() && is_for_all_teams(state, name);
+    (!is_allowed).then(|| one_of(None, hidden(Code::ImageNotFound, field, name)))
 }
 
 /// The VMs and snapshots that `change` of the volume affects.

@@ -99,6 +99,11 @@ fn check_role(
             nic: of.nic
         }),
         Kind::DetachNic(of) => check!(DetachNic { vm: of.vm }),
+        Kind::CreateVolume(of) => check!(CreateVolume { volume: of.volume }),
+        Kind::DeleteVolume(of) => check!(DeleteVolume {
+            name: of.name,
+            remove_content: of.remove_content
+        }),
         Kind::ResizeVolume(of) => check!(ResizeVolume { name: of.name }),
         Kind::CreateSnapshot(of) => check!(CreateSnapshot { vm: of.vm }),
         Kind::DeleteSnapshot(of) => check!(DeleteSnapshot {

@@ -229,7 +229,7 @@ impl Tx<'_> {
         if let Some(volume) = self.state.volume(volume) {
             check_free(Intent::ReleaseVolume, "volume", volume)?;
         }
-        self.keep_volumes(name, |disk| disk.volume == *volume);
+        self.keep_detached_volume(name, volume);
         self.request_detach(name, &format!("volume {volume}"), |spec, revision| {
             let disk = spec.disks.iter_mut().find(|disk| disk.volume == *volume);
             disk.expect("it was just found").detach_revision = revision;

@@ -2,14 +2,25 @@
 //!
 //! A role for some VMs reaches a volume through the VMs that have it, so detaching a disk would put it out of reach.
 //! Every command that changes the disks or labels of a VM therefore rewrites `Volume.kept_for`. An operator of the whole
-//! cluster clears it, and so takes the volume away.
+//! cluster takes the volume away by detaching it, or by giving it to a VM without these labels.
 
+use drover_proto::ApiError;
 use drover_proto::v1::{Role, VmDisk};
 
 use super::Tx;
 use crate::access::Permissions;
-use crate::levels::TEAM_VOLUMES;
+use crate::fields::{invalid, listed};
+use crate::levels::{TEAM_STORAGE, TEAM_VOLUMES};
+use crate::requests::labels::check_label;
 use crate::state::{spec_of, specs_of};
+
+/// What a command does to the disks of a VM.
+#[derive(Clone, Copy, PartialEq)]
+enum DiskChange {
+    Detach,
+    DeleteVm,
+    Other,
+}
 
 impl Tx<'_> {
     /// Whether the caller is an operator of some VMs only. A certificate is for the whole cluster.
@@ -28,33 +39,87 @@ impl Tx<'_> {
         permissions.is_some_and(|permissions| !permissions.may(Role::Operator, None))
     }
 
+    /// `Volume.kept_for` of a new volume: the label that the request has, or else that of the caller's team.
+    pub(super) fn team_of_new_volume(&self, asked: &[String]) -> Result<Vec<String>, ApiError> {
+        const FIELD: &str = "volume.kept_for";
+        if self.state.feature_level < TEAM_STORAGE {
+            return Ok(Vec::new());
+        }
+        let mut labels = asked.to_vec();
+        let team = self.principal.as_ref().filter(|_| self.is_called_by_team());
+        if let Some(principal) = team.filter(|_| asked.is_empty()) {
+            let roles = principal.permissions.roles().into_iter();
+            labels.extend(
+                roles
+                    .filter(|role| role.role() >= Role::Operator)
+                    .map(|role| role.vms),
+            );
+            if labels.len() != 1 {
+                let message = format!(
+                    "a volume needs one team, and {} is an operator of {} ({}): specify it with `--team LABEL` (REST: `team`)",
+                    self.caller,
+                    labels.len(),
+                    listed(&labels)
+                );
+                return Err(invalid(FIELD, message));
+            }
+        }
+        if labels.len() > 1 {
+            let message = format!("{FIELD} has {} labels, at most 1 is allowed", labels.len());
+            return Err(invalid(FIELD, message));
+        }
+        labels.iter().try_for_each(|label| check_label(FIELD, label))?;
+        Ok(labels)
+    }
+
     /// Records who keeps the volumes of the selected disks if the VM loses them.
     pub(super) fn keep_volumes(&mut self, vm: &str, is_selected: impl Fn(&VmDisk) -> bool) {
+        self.record_keepers(vm, DiskChange::Other, is_selected);
+    }
+
+    /// Records who keeps a volume that is about to be detached.
+    pub(super) fn keep_detached_volume(&mut self, vm: &str, volume: &str) {
+        self.record_keepers(vm, DiskChange::Detach, |disk| disk.volume == volume);
+    }
+
+    /// Records who keeps the volumes of a VM that is about to be deleted.
+    pub(super) fn keep_volumes_of_deleted(&mut self, vm: &str) {
+        self.record_keepers(vm, DiskChange::DeleteVm, |_| true);
+    }
+
+    fn record_keepers(&mut self, vm: &str, change: DiskChange, is_selected: impl Fn(&VmDisk) -> bool) {
+        let level = self.state.feature_level;
         let Some(vm) = self
             .state
             .vm(vm)
-            .filter(|_| self.state.feature_level >= TEAM_VOLUMES && !self.is_clean_up)
+            .filter(|_| level >= TEAM_VOLUMES && !self.is_clean_up)
         else {
             return;
         };
-        let is_team = self.is_called_by_team();
-        let labels = if is_team {
-            spec_of(vm).labels.clone()
-        } else {
-            Vec::new()
-        };
+        let (is_team, labels) = (self.is_called_by_team(), &spec_of(vm).labels);
+        let takes_away = !is_team && (level < TEAM_STORAGE || change == DiskChange::Detach);
         // A team gains no claim to a volume that it only reads, or that is being taken away.
         let may_claim = |disk: &VmDisk| !disk.read_only && disk.detach_revision == 0 && !vm.deleting;
-        let volumes: Vec<String> = specs_of(vm)
-            .flat_map(|spec| &spec.disks)
-            .filter(|disk| is_selected(disk) && (!is_team || may_claim(disk)))
-            .filter_map(|disk| self.state.volume(&disk.volume))
-            .filter(|volume| volume.kept_for != labels)
-            .map(|volume| volume.name.clone())
-            .collect();
-        for name in volumes {
+        let mut changed: Vec<(String, Vec<String>)> = Vec::new();
+        for disk in specs_of(vm).flat_map(|spec| &spec.disks) {
+            let Some(volume) = self.state.volume(&disk.volume).filter(|_| is_selected(disk)) else {
+                continue;
+            };
+            let mut keepers = volume.kept_for.clone();
+            if takes_away {
+                keepers.clear();
+            } else if may_claim(disk) && (is_team || change == DiskChange::DeleteVm) {
+                keepers.clone_from(labels);
+            } else if !is_team {
+                keepers.retain(|label| labels.contains(label));
+            }
+            if keepers != volume.kept_for {
+                changed.push((volume.name.clone(), keepers));
+            }
+        }
+        for (name, keepers) in changed {
             if let Some(volume) = self.state.volumes.get_mut(&name) {
-                volume.kept_for.clone_from(&labels);
+                volume.kept_for = keepers;
             }
         }
     }

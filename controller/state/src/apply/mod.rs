@@ -5,7 +5,8 @@
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
-//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`; `authorization` checks the caller, and `audit` writes the audit log.
+//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`; `authorization` checks the caller,
+//! `quotas` takes back a command that exceeds a quota, and `audit` writes the audit log.
 
 mod access;
 mod adoption;
@@ -42,6 +43,7 @@ mod pool_reports;
 mod pool_space;
 mod pools;
 mod quarantine;
+mod quotas;
 mod recovery;
 mod restarts;
 mod revocations;

@@ -147,6 +147,8 @@ fn is_allowed_in_recovery(kind: &Kind) -> bool {
             | Kind::CreateUser(_)
             | Kind::ChangeUser(_)
             | Kind::DeleteUser(_)
+            | Kind::SetQuota(_)
+            | Kind::DeleteQuota(_)
             | Kind::CreateToken(_)
             | Kind::RevokeToken(_)
             | Kind::CreateJoinToken(_)

@@ -156,7 +156,7 @@ impl Tx<'_> {
 
     pub(super) fn delete_vm(&mut self, DeleteVm { name }: &DeleteVm) -> Applied {
         let left = left_behind(self.state, self.known_vm("name", name)?);
-        self.keep_volumes(name, |_| true);
+        self.keep_volumes_of_deleted(name);
         let was_deleting = std::mem::replace(&mut self.vm_mut(name).deleting, true);
         let mut response = self.vm_response(name, true);
         if !was_deleting {

@@ -36,6 +36,8 @@ impl Tx<'_> {
 
     pub(super) fn create_volume(&mut self, create: &CreateVolume) -> Applied {
         let mut volume = validate::volume(create.volume.as_ref())?;
+        let asked = create.volume.as_ref().map(|asked| asked.kept_for.as_slice());
+        volume.kept_for = self.team_of_new_volume(asked.unwrap_or_default())?;
         let name = volume.name.clone();
         if self.state.volumes.contains_key(&name) {
             let message = format!("volume {} already exists", quoted(&name));

@@ -102,7 +102,7 @@ impl<'a> Operation<'a> {
     }
 
     /// The labels of each of its VMs; the last ones of a deleted VM. A role for some VMs must cover all of them, and does not
-    /// reach an operation without VMs.
+    /// reach an operation without VMs. The labels of a volume that is created for a team count like those of a VM.
     pub fn labels(self, state: &'a State) -> Vec<&'a [String]> {
         match self {
             Self::Stored(operation) => (operation.vms.iter())
@@ -110,6 +110,7 @@ impl<'a> Operation<'a> {
                     let now = state.vm(&then.name).filter(|vm| uuid_of(vm) == then.uuid);
                     now.map_or(then.labels.as_slice(), labels_of)
                 })
+                .chain(Some(operation.volume_labels.as_slice()).filter(|labels| !labels.is_empty()))
                 .collect(),
             Self::Migration(migration) => Vec::from_iter(state.vm_of_migration(migration).map(labels_of)),
             Self::Drain(..) => Vec::new(),

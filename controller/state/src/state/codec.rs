@@ -12,9 +12,9 @@ use crate::desired::touched::Topic;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::{
     AUDIT_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX,
-    OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX, OPERATIONS_ENDED_MAX, REMOVALS_MAX, REMOVED_HOSTS_MAX,
-    REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX,
-    TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
+    OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX, OPERATIONS_ENDED_MAX, QUOTAS_MAX, REMOVALS_MAX,
+    REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX,
+    SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
 };
 use crate::operations::kinds::{action_named, kind_named};
 use crate::state::collections::Table;
@@ -100,6 +100,7 @@ impl State {
             users: self.users.values().cloned().collect(),
             tokens: self.tokens.values().cloned().collect(),
             join_tokens: self.join_tokens.values().cloned().collect(),
+            quotas: self.quotas.values().cloned().collect(),
             audit: self.audit.values().cloned().collect(),
             clock: Some(self.clock.clone()).filter(|clock| *clock != ClusterClock::default()),
         }
@@ -252,6 +253,10 @@ impl State {
             .into(),
             join_tokens: keyed(snapshot.join_tokens, JOIN_TOKENS_MAX, "join tokens", |token| {
                 Some(token.id.clone())
+            })?
+            .into(),
+            quotas: keyed(snapshot.quotas, QUOTAS_MAX, "quotas", |quota| {
+                Some(quota.label.clone())
             })?
             .into(),
             audit: snapshot

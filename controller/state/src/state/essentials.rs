@@ -29,6 +29,7 @@ impl State {
             users: self.users.values().cloned().collect(),
             tokens: self.tokens.values().cloned().collect(),
             join_tokens: self.join_tokens.values().cloned().collect(),
+            quotas: self.quotas.values().cloned().collect(),
             authority: self.authority.clone(),
             revocations: Some(self.revocations().clone()).filter(|list| !list.entries.is_empty()),
             ..StateSnapshot::default()

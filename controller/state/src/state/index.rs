@@ -27,6 +27,7 @@ pub(crate) enum VmBy {
     Mac,
     /// An affinity or anti-affinity group.
     Group,
+    Label,
     Kernel,
     /// Its initrd or CD.
     Medium,
@@ -114,6 +115,10 @@ fn tag_if<By>(applies: bool, by: By, name: &str) -> Option<Tag<'_, By>> {
     applies.then_some((by, name, 0))
 }
 
+fn label_tags<By: Copy>(by: By, labels: &[String]) -> impl Iterator<Item = Tag<'_, By>> {
+    labels.iter().map(move |label| (by, label.as_str(), 0))
+}
+
 impl Row for Vm {
     type By = VmBy;
     type Totals = VmTotals;
@@ -138,6 +143,7 @@ impl Row for Vm {
         for image in [&spec_of(self).initrd, &spec_of(self).cdrom] {
             tags.extend(tag_if(!image.is_empty(), VmBy::Medium, image));
         }
+        tags.extend(label_tags(VmBy::Label, &spec_of(self).labels));
         for rule in &spec_of(self).rules {
             tags.extend(tag_if(
                 rule.kind() != PlacementRuleKind::HostLabel,
@@ -179,6 +185,8 @@ pub(crate) enum By {
     Vm,
     /// A snapshot is being moved.
     Moving,
+    /// A label for which a volume is kept, or that a snapshot has stored.
+    Label,
     /// A migration has a receipt.
     Receipt,
 }
@@ -262,6 +270,7 @@ impl Row for Volume {
     fn tags(&self) -> Vec<Tag<'_, By>> {
         let mut tags = Vec::from_iter(tag_if(content_to_fill(self).is_some(), By::Task, ""));
         tags.extend(tag_if(self.growth.is_some(), By::Task, GROWTH_TASK));
+        tags.extend(label_tags(By::Label, &self.kept_for));
         tags
     }
 }
@@ -311,6 +320,11 @@ impl Row for Snapshot {
 
     fn tags(&self) -> Vec<Tag<'_, By>> {
         let mut tags = vec![(By::Vm, &*self.vm, 0)];
+        tags.extend(
+            self.spec
+                .iter()
+                .flat_map(|spec| label_tags(By::Label, &spec.labels)),
+        );
         tags.extend(tag_if(awaits_removal(self), By::Task, ""));
         tags.extend(tag_if(self.moving.is_some(), By::Moving, ""));
         tags

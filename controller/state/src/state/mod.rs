@@ -25,8 +25,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredOperation,
-    Token, User, Vm, Volume,
+    Quota, Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot,
+    StoredOperation, Token, User, Vm, Volume,
 };
 use rpds::QueueSync;
 
@@ -85,6 +85,8 @@ pub struct State {
     pub(crate) users: CopyOnWrite<BTreeMap<String, User>>,
     pub(crate) tokens: CopyOnWrite<BTreeMap<String, Token>>,
     pub(crate) join_tokens: CopyOnWrite<BTreeMap<String, JoinToken>>,
+    /// By label, without their usage.
+    pub(crate) quotas: CopyOnWrite<BTreeMap<String, Quota>>,
     /// The newest, oldest first.
     pub(crate) audit: Map<u64, AuditRecord>,
     pub(crate) clock: ClusterClock,
@@ -176,6 +178,7 @@ impl Default for State {
             users: CopyOnWrite::default(),
             tokens: CopyOnWrite::default(),
             join_tokens: CopyOnWrite::default(),
+            quotas: CopyOnWrite::default(),
             audit: Map::default(),
             clock: ClusterClock::default(),
             views: ViewCache::default(),

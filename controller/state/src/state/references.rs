@@ -25,6 +25,7 @@
 //! | network's gateway, BMC login, leader's leases → host | removed | |
 //! | join token, `removed_hosts` → host | stays | by time of the removal |
 //! | stopped VM, failed start, ended migration, snapshot, drain, cluster shutdown → host | history | |
+//! | quota, volume → label | stays; a label is never deleted | |
 //! | token → user | removed | |
 //! | audit log, `requested_by`, stored responses → any object, user or token | history | |
 //! | leader's failed log-ins → user | stays | by name, as for unknown users |

@@ -493,7 +493,7 @@ fn set_team(c: &mut Cluster, vm: &str, label: &str) {
 }
 
 /// vm1 belongs to a team. Also returns the ID of a token that restricts the user ada to this team.
-fn with_team() -> (Cluster, String) {
+pub fn with_team() -> (Cluster, String) {
     let mut c = cluster();
     set_team(&mut c, "vm1", "team=web");
     c.ok(create_ada());
@@ -510,7 +510,7 @@ fn with_team() -> (Cluster, String) {
     (c, created.token.unwrap().id)
 }
 
-fn by_ada(c: &mut Cluster, token: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
+pub fn by_ada(c: &mut Cluster, token: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
     c.now_ms += 1;
     let command = Command {
         now_ms: c.now_ms,

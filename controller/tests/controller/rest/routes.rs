@@ -444,6 +444,19 @@ async fn hosts(program: &mut Program) {
 }
 
 async fn access(program: &mut Program) {
+    let quota = json!({"label": "org/team=web", "vcpus": 8, "memory_mib": 512});
+    program.done("POST /quotas", &[], quota).await;
+    let change = json!({"label": "org/team=web", "memory_mib": null});
+    let quota = program.done("POST /quotas", &[], change).await;
+    assert_eq!((&quota["vcpus"], &quota["memory_mib"]), (&json!(8), &Value::Null));
+    assert_eq!(
+        program.read("GET /quotas?consistent=true", &[]).await["items"],
+        json!([quota])
+    );
+    program
+        .read("DELETE /quotas/{label}", &["org%2Fteam%3Dweb"])
+        .await;
+
     let new = json!({"name": "ada", "roles": [{"role": "vm-user", "vms": "team=web"}], "password": "twelve letters"});
     let user = program.done("POST /users", &[], new).await;
     assert_eq!(

@@ -16,6 +16,7 @@ mod operations;
 mod overload;
 mod overtaken;
 mod sharing;
+mod volumes;
 
 use std::fmt::Debug;
 

@@ -57,6 +57,7 @@ impl Tour {
             ListHosts GetHost CheckHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
+            SetQuota DeleteQuota
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken
         }
         // The only credential for this method is a join token.
@@ -155,6 +156,11 @@ impl Tour {
             MoveVolume MoveVolumeRequest { name: data(team), pool: "far" } => Denied;
             CancelVolumeMove CancelVolumeMoveRequest { name: data(team) } => Denied;
             DeleteVolume DeleteVolumeRequest { name: data(team) } => Denied;
+            DeleteVolume DeleteVolumeRequest { name: data(team), remove_content: true } => VolumeInUse;
+            CreateVolume CreateVolumeRequest {
+                volume: message!(Volume { name: "web-new", size_bytes: MIB, kept_for: [format!("team={team}")] })
+            };
+            DeleteVolume DeleteVolumeRequest { name: if team == OTHER { "rival-data" } else { "web-new" }, remove_content: true };
             ExportVolume ExportVolumeRequest { volume: data(team) } => VolumeInUse;
             ExportVolume ExportVolumeRequest { volume: data(team), snapshot: format!("{team}/{}", snap(team)) };
             ExportVolume ExportVolumeRequest { volume: data(team), snapshot: "web/web-snap" };
@@ -245,6 +251,10 @@ impl Tour {
     }
 
     async fn lists(&mut self) {
+        for label in ["team=web", "team=rival"] {
+            let quota = message!(SetQuotaRequest { label, vcpus: 99u64 });
+            self.teams.admin::<rpc::SetQuota>(quota).await;
+        }
         for stale in [false, true] {
             lists! { self:
                 ListVms ListVmsRequest { allow_stale: stale } => "team=web";
@@ -252,6 +262,8 @@ impl Tour {
                 ListVolumes ListVolumesRequest { allow_stale: stale } => "tools";
                 ListVolumes ListVolumesRequest { allow_stale: stale, search: OTHER.to_owned() } => "volumes: []";
                 ListVolumes ListVolumesRequest { allow_stale: stale, name: "rival-data".to_owned() } => "volumes: []";
+                ListImages ListImagesRequest { allow_stale: stale } => "setup.iso";
+                ListQuotas ListQuotasRequest { allow_stale: stale } => "team=web";
                 ListSnapshots ListSnapshotsRequest { allow_stale: stale } => "web-snap";
                 ListSnapshots ListSnapshotsRequest { allow_stale: stale, vm: OTHER } => "snapshots: []";
                 ListMigrations ListMigrationsRequest { allow_stale: stale } => "m2";

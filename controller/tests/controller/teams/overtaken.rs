@@ -97,7 +97,11 @@ pub(super) async fn assert_each_command_is_checked_again(teams: &mut Teams) {
         let needs_role = !name.ends_with("Token");
         let demoted = one.after([Kind::ChangeUser(give_ada(Role::Viewer))]);
         assert_eq!(demoted, needs_role.then_some(Code::Denied), "{name}");
-        if needs_role && !matches!(name, "CreateVm" | "BeginOperation" | "EndOperation") {
+        let needs_no_vm = matches!(
+            name,
+            "CreateVm" | "CreateVolume" | "DeleteVolume" | "BeginOperation" | "EndOperation"
+        );
+        if needs_role && !needs_no_vm {
             let vms = one.before.vms().filter(|vm| !vm.deleting);
             let code = one.after(vms.map(|vm| Kind::UpdateVm(hand_over(&vm.spec.as_ref().unwrap().name))));
             assert!(

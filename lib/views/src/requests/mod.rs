@@ -15,6 +15,7 @@ mod new_migration;
 mod newer_fields;
 mod operation;
 mod pool;
+mod quota;
 mod rules;
 mod vm;
 mod vm_change;
@@ -33,9 +34,11 @@ pub use self::network::{NetworkChange, NewNetwork};
 pub use self::new_migration::NewMigration;
 pub use self::newer_fields::{
     check_autostart_supported, check_clone_pool_supported, check_migration_policy_supported,
+    check_team_supported,
 };
 pub use self::operation::{NewClone, NewOperation, OperationFailure, OperationOutcome};
 pub use self::pool::NewPool;
+pub use self::quota::QuotaChange;
 pub use self::rules::NewPlacementRule;
 pub use self::vm::{NewCloudInit, NewDisk, NewNic, NewVm};
 pub use self::vm_change::{CloudInitChange, FallbackStep, VmChange, fallback_steps};

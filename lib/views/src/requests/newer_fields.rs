@@ -1,9 +1,9 @@
-//! Older controllers drop the fields of a VM that they do not know, and report success. So whoever sends such a field checks
+//! Older controllers drop the fields that they do not know, and report success. So whoever sends such a field checks
 //! the feature level first.
 
 use drover_proto::{ApiError, Code};
 
-/// The first feature level with autostart and migration policies.
+/// The first feature level with autostart, migration policies and new volumes for teams.
 const LEVEL: u32 = 3;
 
 /// Refuses autostart in a cluster whose feature level does not have it.
@@ -19,6 +19,11 @@ pub fn check_migration_policy_supported(feature_level: u32) -> Result<(), ApiErr
 /// Refuses a pool for a clone in a cluster whose feature level does not have it.
 pub fn check_clone_pool_supported(feature_level: u32) -> Result<(), ApiError> {
     check_supported("pool", feature_level)
+}
+
+/// Refuses the team of a new volume in a cluster whose feature level does not have it.
+pub fn check_team_supported(feature_level: u32) -> Result<(), ApiError> {
+    check_supported("team", feature_level)
 }
 
 fn check_supported(field: &str, feature_level: u32) -> Result<(), ApiError> {

@@ -21,6 +21,9 @@ pub struct NewVolume {
     /// URI of an NBD export that stores the volume, as `nbd://HOST:PORT/NAME`. Cannot be combined with `pool` or
     /// `image`.
     pub export: Option<String>,
+    /// Label of the team that gets the volume, such as `team=web`. Default: the caller's team; none for an operator of the
+    /// whole cluster.
+    pub team: Option<String>,
 }
 
 impl From<NewVolume> for v1::CreateVolumeRequest {
@@ -31,6 +34,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             size_bytes,
             image,
             export,
+            team,
         } = new;
         let volume = v1::Volume {
             unplaced: false,
@@ -40,6 +44,7 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             size_bytes: size_bytes.unwrap_or_default(),
             image: image.unwrap_or_default(),
             export: export.unwrap_or_default(),
+            kept_for: Vec::from_iter(team),
             // Set by the cluster.
             created_ms: 0,
             initialized: false,
@@ -59,7 +64,6 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             move_failure: None,
             move_in_backup: 0,
             provisional_copy: false,
-            kept_for: Vec::new(),
             operation: String::new(),
         };
         Self {

@@ -112,7 +112,7 @@ impl Tx<'_> {
             self.check_step_fits(id, kind)
                 .map_err(|fault| fault.field("operation"))?;
         }
-        let response = self.kind(kind)?;
+        let response = self.within_quotas(|tx| tx.kind(kind))?;
         if let Some(Kind::NoteAction(note)) = kind {
             self.record_upload(id, note);
         }

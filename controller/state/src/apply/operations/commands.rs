@@ -62,7 +62,7 @@ impl Tx<'_> {
             name: String::new(),
         });
         let (state, effects) = (self.state.clone(), self.effects.len());
-        let trial = self.try_clone(&take, request);
+        let trial = self.within_quotas(|tx| tx.try_clone(&take, request));
         *self.state = state;
         self.effects.truncate(effects);
         trial.map_err(|fault| match fault.field.as_str() {

@@ -30,6 +30,7 @@ impl Action for Fill {
         add_subject(operation, "volume", &volume.name);
         operation.steps[at].name.clone_from(&volume.name);
         operation.steps[at].number = volume.content_id;
+        operation.volume_labels.clone_from(&volume.kept_for);
     }
 
     fn examine(&self, state: &State, _: &StoredOperation, step: &StoredStep) -> Status {

@@ -166,6 +166,7 @@ impl<'a> Creation<'a> {
             size_bytes: Some(size_bytes),
             image: image.clone(),
             export: None,
+            team: None,
         };
         let created = session.client.ask::<rpc::CreateVolume>(new.into()).await;
         if created.as_ref().err().is_none_or(CliError::is_unanswered) {

@@ -1,0 +1,54 @@
+//! The images that teams see and can create volumes from.
+//!
+//! An image has no owner. So teams get all images except those that were brought for one VM, which may hold another team's data.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::{ListedImage, Role};
+
+use super::permissions::Permissions;
+use crate::hosts::host_name;
+use crate::operations::steps::Action;
+use crate::operations::steps::created::NewImage;
+use crate::state::State;
+use crate::storage::images::is_download;
+
+/// Length of the random part in the names that `ctl vm import` gives to its uploads.
+const IMPORT_TAG_CHARS: usize = 12;
+
+/// Whether every team may use an image of this name.
+pub(super) fn is_for_all_teams(state: &State, name: &str) -> bool {
+    let operations = state.operations_on(&format!("image/{name}"));
+    let mut steps = operations.flat_map(|operation| &operation.steps);
+    let is_temporary = steps.any(|step| step.action == NewImage.name() && step.name == name && !step.kept);
+    !is_temporary && !is_download(name) && !is_of_vm_import(name)
+}
+
+/// Whether `ctl vm import` uses such names: `import-…` for disks and `VM-cd-TAG.iso` for CDs. The CD outlives the operation,
+/// and so does a disk whose removal has failed.
+fn is_of_vm_import(name: &str) -> bool {
+    let cd = name
+        .strip_suffix(".iso")
+        .and_then(|stem| stem.rsplit_once("-cd-"));
+    let is_tag =
+        |tag: &str| tag.len() == IMPORT_TAG_CHARS && tag.bytes().all(|byte| byte.is_ascii_hexdigit());
+    name.starts_with("import-") || cd.is_some_and(|(_, tag)| is_tag(tag))
+}
+
+/// The images that the caller sees, by name and digest.
+pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage> {
+    let mut files: BTreeMap<(&str, &str), ListedImage> = BTreeMap::new();
+    for host in state.hosts() {
+        for image in host.spec.iter().flat_map(|spec| &spec.images) {
+            let file = files
+                .entry((image.name.as_str(), image.blake3.as_str()))
+                .or_default();
+            file.image.get_or_insert_with(|| image.clone());
+            file.hosts.push(host_name(host).to_owned());
+        }
+    }
+    if !permissions.may(Role::Viewer, None) {
+        files.retain(|(name, _), _| is_for_all_teams(state, name));
+    }
+    files.into_values().collect()
+}

@@ -1,0 +1,85 @@
+//! The images from which a team creates volumes.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{Command, CreateVolume, Image, RecordImage, Role, RoleBinding, Volume};
+use drover_state::access::{Permissions, list_images};
+use drover_state::{apply, download_name, into_result};
+
+use crate::common::host_spec;
+use crate::operations::{begin_operation, by_ada, cancel, with_team};
+
+fn create_from(image: &str) -> Kind {
+    let volume = Volume {
+        name: "root".into(),
+        image: image.into(),
+        ..Volume::default()
+    };
+    Kind::CreateVolume(CreateVolume { volume: Some(volume) })
+}
+
+#[test]
+fn a_team_neither_sees_nor_copies_images_that_were_brought_for_one_vm() {
+    let (mut c, token) = with_team();
+    let record = Command {
+        operation: c.ok(begin_operation("vm-import")).operation,
+        now_ms: c.now_ms,
+        caller: "user/test".into(),
+        kind: Some(Kind::RecordImage(RecordImage {
+            name: "upload.raw".into(),
+        })),
+        ..Command::default()
+    };
+    into_result(apply(&mut c.state, &record).0).unwrap();
+    let download = download_name("1");
+    let private = [
+        "db-cd-0123456789ab.iso",
+        download.as_str(),
+        "import-0123456789ab-1.raw",
+        "upload.raw",
+    ];
+    let mut host = host_spec("host4");
+    host.images.extend(private.map(|name| Image {
+        name: name.into(),
+        kind: "disk".into(),
+        disk_bytes: 1 << 20,
+        ..Image::default()
+    }));
+    host.images.sort_by(|one, other| one.name.cmp(&other.name));
+    c.ok(Kind::RegisterHost(host));
+
+    let sees = |vms: &str, name: &str| {
+        let role = RoleBinding {
+            role: Role::Viewer.into(),
+            vms: vms.into(),
+        };
+        let listed = list_images(&c.state, &Permissions::new(&[role], &[]));
+        listed
+            .iter()
+            .any(|file| file.image.as_ref().unwrap().name == name)
+    };
+    assert!(sees("team=web", "debian"));
+    for name in private {
+        assert!(sees("", name) && !sees("team=web", name), "{name}");
+    }
+    let unknown = by_ada(&mut c, &token, create_from("missing")).unwrap_err();
+    for name in private {
+        let fault = by_ada(&mut c, &token, create_from(name)).unwrap_err();
+        assert_eq!(fault.code, Code::ImageNotFound);
+        assert_eq!(fault.message, unknown.message.replace("missing", name));
+    }
+}
+
+#[test]
+fn a_team_cancels_only_the_imports_of_its_own_volumes() {
+    let (mut c, token) = with_team();
+    let mut other = c.clone();
+    let id = other.ok(create_from("debian")).operation;
+    let fault = by_ada(&mut other, &token, cancel(&id)).unwrap_err();
+    assert_eq!(fault.code, Code::OperationNotFound);
+
+    let id = by_ada(&mut c, &token, create_from("debian")).unwrap().operation;
+    assert_eq!(c.state.volume("root").unwrap().kept_for, ["team=web"]);
+    by_ada(&mut c, &token, cancel(&id)).unwrap();
+    assert!(c.state.volume("root").is_none());
+}
