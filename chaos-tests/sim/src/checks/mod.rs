@@ -13,6 +13,7 @@ mod readiness;
 mod replicas;
 mod room;
 mod settled;
+mod teams;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -56,6 +57,7 @@ struct Log {
     stopped: BTreeSet<String>,
     /// VMs that the team's user may not change.
     foreign: BTreeSet<String>,
+    teams: teams::Teams,
     priorities: Priorities,
     /// A restored cluster adopts objects without their operations, so they are forgotten with the log.
     temporaries: Temporaries,

@@ -98,6 +98,7 @@ impl Memory {
                 .as_ref()
                 .map_or(String::new(), |why| format!(": {}", why.code));
             note!("{}: {} {}{refusal}", record.caller, record.action, record.subject);
+            self.log.teams.check_command(&record);
             let Some(vm) = record
                 .subject
                 .strip_prefix("vm/")
@@ -150,6 +151,7 @@ impl Memory {
         let specs = state.vms().filter_map(|vm| vm.spec.as_ref());
         let foreign = specs.filter(|spec| spec.labels.iter().all(|label| label != TEAM_LABEL));
         self.log.foreign = foreign.map(|spec| spec.name.clone()).collect();
+        self.log.teams.check_state(state);
         if let Some(vm) = self
             .log
             .stopped

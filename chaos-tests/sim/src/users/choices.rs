@@ -5,7 +5,7 @@ use drover_proto::v1::{
     PlacementRuleKind, RestartPolicy, Snapshot, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_state::State;
-use drover_state::levels::{AUTOSTART, MIGRATION_POLICIES};
+use drover_state::levels::{AUTOSTART, MIGRATION_POLICIES, TEAM_STORAGE};
 
 use crate::cluster::cluster;
 use crate::host::ISO;
@@ -195,6 +195,9 @@ impl Choices<'_> {
             0 => volume.image = "base".to_owned(),
             1 | 2 => volume.export = format!("nbd://10.0.9.1/{name}"),
             _ => volume.size_bytes = 64 << 20,
+        }
+        if self.0.feature_level() >= TEAM_STORAGE {
+            volume.kept_for = sometimes(30, team_label());
         }
         Some(Volume { name, ..volume })
     }

@@ -214,6 +214,11 @@ pub const COMMANDS: &[Command] = &[
     command!("DeleteUser", 1, |of| DeleteUserRequest { name: user(of)? }),
     command!("CreateToken", 1, |of| CreateTokenRequest { token: Some(v1::Token { user: user(of)?, ..Default::default() }), secret: secret() }),
     command!("RevokeToken", 1, |of| RevokeTokenRequest { id: random::pick(&list_tokens(of.0, ""))?.id.clone() }),
+    command!("SetQuota", 2, |_| SetQuotaRequest {
+        label: team_label().remove(0), vcpus: one_of([None, Some(0), Some(3), Some(8)]),
+        memory_mib: one_of([None, Some(0), Some(1_024), Some(4_096)]), storage_mib: one_of([None, Some(0), Some(128), Some(2_048)]),
+    }),
+    command!("DeleteQuota", 1, |_| DeleteQuotaRequest { label: team_label().remove(0) }),
     command!("LogIn", 1, |_| LogInRequest {
         name: "u3".to_owned(), secret: secret(), from: "10.0.8.1".to_owned(),
         sso: Some(v1::SingleSignOn { subject: "https://sso.example u3".to_owned(), roles: viewer() }),

@@ -96,6 +96,9 @@ pub async fn populate() {
     }
     if random::chance(25) {
         teams::create_user().await;
+        if random::chance(50) {
+            send(command_for("SetQuota")).await;
+        }
     }
 }
 
