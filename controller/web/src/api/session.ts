@@ -67,12 +67,16 @@ export function seesCluster(): boolean {
   return forbidden("viewer") === null;
 }
 
-/** For an operator of some VMs only: a label with which it may create another. */
-export function labelsOfNewVm(): string[] {
+/** For an operator of some VMs only: the labels for which it may create VMs and volumes. */
+export function ownTeams(): string[] {
   const current = session.value;
   if (current.state !== "in" || forbidden("operator") === null) return [];
-  const label = current.session.roles.find(({ role }) => role === "operator")?.vms;
-  return label ? [label] : [];
+  return current.session.roles.filter(({ role }) => role === "operator").flatMap(({ vms }) => vms ?? []);
+}
+
+/** For an operator of some VMs only: a label with which it may create another. */
+export function labelsOfNewVm(): string[] {
+  return ownTeams().slice(0, 1);
 }
 
 function enter(found: Session): void {

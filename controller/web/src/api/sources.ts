@@ -15,6 +15,7 @@ import type {
   Placement,
   Policy,
   Pool,
+  Quota,
   Snapshot,
   Token,
   User,
@@ -121,5 +122,7 @@ export const network = (name: string): Source<Network> =>
 export const images: Source<Image[]> = list("/images", {}, ["host/", "image/"], 30_000);
 
 export const users: Source<User[]> = list("/users", {}, ["user/"], 15_000);
+
+export const quotas: Source<Quota[]> = list("/quotas", {}, ["cluster/", "volume/"], 10_000);
 
 export const tokens: Source<Token[]> = list("/tokens", {}, ["token/", "user/"], 15_000);

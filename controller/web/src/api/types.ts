@@ -63,6 +63,7 @@ export type Role = Schemas["Role"];
 export type RoleBinding = Schemas["RoleView"];
 export type User = Schemas["UserView"];
 export type Token = Schemas["TokenView"];
+export type Quota = Schemas["QuotaView"];
 export type CreatedToken = Schemas["CreatedTokenView"];
 export type CreatedJoinToken = Schemas["CreatedJoinTokenView"];
 export type AuditRecord = Schemas["AuditView"];

@@ -1,3 +1,4 @@
+import { forbidden } from "../api/session";
 import { type ImageSource, nameOfFile, nameOfUrl } from "../lib/images";
 import { Choice, FileField, TextField } from "./field";
 import type { Form } from "./form";
@@ -18,7 +19,9 @@ export function ImageFields({ form: { values, field, update }, library }: ImageF
   const { from } = values;
   return (
     <>
-      <Choice label="Source" {...field("from")} options={library ? SOURCES : SOURCES.slice(1)} />
+      {forbidden("operator") === null && (
+        <Choice label="Source" {...field("from")} options={library ? SOURCES : SOURCES.slice(1)} />
+      )}
       {from === "file" && (
         <FileField label="File" onValue={(file) => update({ file, name: nameOfFile(file?.name ?? "") })} />
       )}

@@ -834,6 +834,17 @@ export async function serve(
     ),
     "/users": list(users),
     "/tokens": list(tokens),
+    "/quotas": list([
+      {
+        label: "team=web",
+        vcpus: 32,
+        memory_mib: 65_536,
+        storage_mib: null,
+        used_vcpus: 12,
+        used_memory_mib: 24_576,
+        used_storage_mib: 204_800,
+      },
+    ]),
     "/revocations": list([]),
     "/audit": list(audit),
     ...overrides,

@@ -224,18 +224,24 @@ test("a cancel ends the upload", async ({ page }) => {
 test("an operator of some VMs is offered only what that role allows", async ({ page }) => {
   await serveForm(page, {}, { ...admin, roles: [{ role: "operator", vms: "team=web" }] });
   await refuse(page, "GET /vms/shop", "denied", 1);
+  await refuse(page, "GET /volumes/shop-root", "volume_not_found", 1);
+  await onChange(page, "POST /volumes", (body) => {
+    expect(body).toMatchObject({ name: "shop-root", team: "team=web" });
+    return {};
+  });
   await onChange(page, "POST /vms", (body) => {
-    expect(body).toMatchObject({ labels: ["team=web"], disks: [{ volume: "archive" }] });
+    expect(body).toMatchObject({ labels: ["team=web"], disks: [{ volume: "shop-root" }] });
     return vm("shop");
   });
   await page.goto("/add/vm");
-  await expect(page.getByLabel("Boots from").getByRole("option")).toHaveText([/volume/, /kernel/]);
   await page.getByLabel("Name").fill("shop");
-  await page.getByLabel("Volume").fill("archive");
+  await page.getByLabel("Image", { exact: true }).fill("setup.iso");
+  await expect(page.getByLabel("Source")).toHaveCount(0);
   await click(page, "Create");
   await expect(page).toHaveURL("/vms/shop");
   await page.getByRole("link", { name: "Storage" }).click();
+  await expect(page.getByRole("button", { name: "New volume" })).toBeEnabled();
   await expect(page.getByRole("button", { name: "Resize archive" })).toBeEnabled();
   await expect(page.getByRole("button", { name: "Move archive" })).toBeDisabled();
-  await expect(page.getByRole("link", { name: /Pools|Images|Networks/ })).toHaveCount(0);
+  await expect(page.getByRole("link", { name: /Pools|Networks/ })).toHaveCount(0);
 });

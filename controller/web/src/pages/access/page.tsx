@@ -3,6 +3,7 @@
 import { forbidden } from "../../api/session";
 import { Notice } from "../../parts/notice";
 import { Page } from "../../parts/page";
+import { QuotasPanel } from "./quotas";
 import { RevocationsPanel } from "./revocations";
 import { TokensPanel } from "./tokens";
 import { UsersPanel } from "./users";
@@ -17,6 +18,7 @@ export function AccessPage() {
         <UsersPanel />
       )}
       <TokensPanel />
+      <QuotasPanel />
       {!denied && <RevocationsPanel />}
     </Page>
   );

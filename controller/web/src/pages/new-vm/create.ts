@@ -12,9 +12,11 @@ import { change, read } from "../../api/client";
 import { ApiError, failure } from "../../api/errors";
 import { checkedImage, copiesOf, importImage } from "../../api/images";
 import { touch } from "../../api/live";
+import { ownTeams } from "../../api/session";
 import { begin, poll, type Task } from "../../api/task";
 import type { NewNetwork } from "../../api/types";
 import type { ImageSource } from "../../lib/images";
+import { listed } from "../../lib/labels";
 import { diskName, type NewVmForm, vmOf, volumeOf } from "../../lib/new-vm";
 import { inOperation } from "./operation";
 
@@ -57,7 +59,11 @@ async function createAll(plan: Plan, operation: string | null, task: Task): Prom
     const volume = volumeOf(form, image);
     if (volume) {
       begin(task, "Creating the volume");
-      await change("POST", "/volumes", { body: volume, operation });
+      const team = ownTeams().find((label) => listed(form.labels).includes(label));
+      await change("POST", "/volumes", {
+        body: { ...volume, ...(team !== undefined && { team }) },
+        operation,
+      });
       created.push(`volume ${volume.name}`);
       await copied(volume.name, task);
     }

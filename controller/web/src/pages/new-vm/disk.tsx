@@ -1,5 +1,4 @@
 import { useLive } from "../../api/live";
-import { seesCluster } from "../../api/session";
 import { images } from "../../api/sources";
 import { imageNames, type ImageSource } from "../../lib/images";
 import type { NewVmForm } from "../../lib/new-vm";
@@ -22,7 +21,7 @@ const BOOTS = [
 export interface DiskPanelProps {
   form: Form<NewVmForm>;
   image: Form<ImageSource>;
-  /** The user cannot create volumes. */
+  /** The user cannot add images. */
   isScoped: boolean;
 }
 
@@ -34,22 +33,16 @@ export function DiskPanel({
   image,
   isScoped,
 }: DiskPanelProps) {
-  const found = useLive(seesCluster() ? images : null).value;
+  const found = useLive(images).value;
   const library = imageNames(found ?? [], "disk");
   const { from, name } = image.values;
-  const hint = isScoped
-    ? "A new disk requires the role operator for the whole cluster"
-    : boot === "image" &&
-      "A cloud image is copied to the disk. An ISO is inserted as a CD beside an empty disk";
+  const hint =
+    boot === "image" &&
+    "A cloud image is copied to the disk. An ISO is inserted as a CD beside an empty disk";
   return (
     <Panel title="Disk">
       <div class="stack">
-        <Choice
-          label="Boots from"
-          hint={hint}
-          {...field("boot")}
-          options={isScoped ? BOOTS.slice(1) : BOOTS}
-        />
+        <Choice label="Boots from" hint={hint} {...field("boot")} options={BOOTS} />
         {boot === "image" && (
           <>
             <ImageFields form={image} library={library} />
@@ -57,9 +50,11 @@ export function DiskPanel({
               <Notice
                 tone="info"
                 actions={
-                  <Button little onClick={() => image.update({ from: "file" })}>
-                    Upload one
-                  </Button>
+                  !isScoped && (
+                    <Button little onClick={() => image.update({ from: "file" })}>
+                      Upload one
+                    </Button>
+                  )
                 }
               >
                 The hosts have no disk image or ISO yet.

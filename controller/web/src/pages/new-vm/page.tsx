@@ -34,11 +34,10 @@ const RESTARTS = [
 ] as const;
 
 export function NewVmPage() {
-  // Operators of some VMs cannot create images, volumes and networks.
+  // Operators of some VMs cannot create images and networks.
   const isScoped = forbidden("operator") !== null;
   const form = useForm<NewVmForm>({
     ...EMPTY_VM,
-    boot: isScoped ? "volume" : "image",
     labels: labelsOfNewVm().join(),
   });
   const image = useForm<ImageSource>({ ...EMPTY_SOURCE, from: "library" });

@@ -16,9 +16,10 @@ const TABS = {
 
 export function StoragePage({ tab }: { tab: keyof typeof TABS }) {
   const { Content } = TABS[tab];
+  const shown = Object.entries(TABS).filter(([name]) => seesCluster() || name !== "Pools");
   const tabs = (
     <nav class="tabs" aria-label="Kinds of storage">
-      {Object.entries(TABS).map(([name, { href }]) => (
+      {shown.map(([name, { href }]) => (
         <a key={name} href={href} aria-current={name === tab ? "page" : undefined}>
           {name}
         </a>
@@ -26,7 +27,7 @@ export function StoragePage({ tab }: { tab: keyof typeof TABS }) {
     </nav>
   );
   return (
-    <Page title="Storage" filling={tab === "Volumes"} state={seesCluster() && tabs}>
+    <Page title="Storage" filling={tab === "Volumes"} state={tabs}>
       <Content />
     </Page>
   );

@@ -2,6 +2,7 @@ import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
+import { ownTeams } from "../../api/session";
 import { images, pools } from "../../api/sources";
 import type { Volume } from "../../api/types";
 import { imageNames } from "../../lib/images";
@@ -25,10 +26,17 @@ export function CreateDialog({ onClose, onCreated }: { onClose: () => void; onCr
   const [sizeMib, setSizeMib] = useState("10240");
   const [pool, setPool] = useState("");
   const [image, setImage] = useState("");
+  const [team, setTeam] = useState(ownTeams()[0] ?? "");
   const found = useLive(images).value ?? [];
   const submit = async () => {
     await change("POST", "/volumes", {
-      body: { name, pool: pool || null, image: image || null, size_bytes: Number(sizeMib) * MIB },
+      body: {
+        name,
+        pool: pool || null,
+        image: image || null,
+        size_bytes: Number(sizeMib) * MIB,
+        ...(team !== "" && { team }),
+      },
     });
     onCreated();
   };
@@ -43,6 +51,13 @@ export function CreateDialog({ onClose, onCreated }: { onClose: () => void; onCr
         value={image}
         onValue={setImage}
         options={imageNames(found, "disk")}
+      />
+      <TextField
+        label="Team"
+        hint="Optional. The label whose users get the volume, such as team=web"
+        value={team}
+        onValue={setTeam}
+        options={ownTeams()}
       />
     </FormDialog>
   );

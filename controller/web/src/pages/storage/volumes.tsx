@@ -5,7 +5,7 @@ import { useState } from "preact/hooks";
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
 import { usePagedList } from "../../api/paged";
-import { forbidden, labelsOfNewVm } from "../../api/session";
+import { forbidden, forbiddenForAllVms, labelsOfNewVm } from "../../api/session";
 import { volume as volumeSource } from "../../api/sources";
 import type { Volume } from "../../api/types";
 import { counted, mib, percent } from "../../lib/format";
@@ -43,7 +43,7 @@ export function Volumes() {
       <div class="row">
         <QueryField name="search" label="Volume, pool or VM" value={search} />
         <div class="spread">
-          <DialogButton icon="plus" why={forbidden("operator")} dialog={create}>
+          <DialogButton icon="plus" why={forbiddenForAllVms("operator")} dialog={create}>
             New volume
           </DialogButton>
         </div>
@@ -139,6 +139,7 @@ function Actions({ volume, onAsk }: LineProps) {
   const { name, state, vms } = volume;
   const cancelling = useAction();
   const denied = forbidden("operator");
+  const notOwn = forbidden("operator", volume.export === null ? volume.kept_for : []);
   const cancel = async () => {
     await change("POST", "/volumes/{volume}/move/cancel", { path: { volume: name } });
     touch(`volume/${name}`);
@@ -166,7 +167,7 @@ function Actions({ volume, onAsk }: LineProps) {
     <>
       {button("Move", denied ?? fixed)}
       {button("Resize", forbidden("operator", labelsOfNewVm()) ?? fixed)}
-      {button("Delete", denied ?? (vms.length > 0 ? "A VM has the volume as a disk" : null))}
+      {button("Delete", vms.length > 0 ? "A VM has the volume as a disk" : notOwn)}
     </>
   );
 }
