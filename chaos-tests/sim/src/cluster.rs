@@ -174,6 +174,11 @@ impl Cluster {
         controller
     }
 
+    /// The most entries that a log keeps. A controller that misses more needs a snapshot.
+    pub fn log_entries_max(&self) -> u64 {
+        self.log.0 + self.log.1
+    }
+
     /// Stops counting a machine as a controller of the cluster.
     pub fn forget_controller(&self, machine: MachineId) {
         lock(&self.controllers).retain(|controller| controller.machine != machine);

@@ -55,8 +55,9 @@ async fn direct() {
             levels::support(FEATURE_LEVEL);
         });
     }
-    let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);
     let mut faults = Faults::new();
+    faults.strike_first().await;
+    let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);
     // The administrator's procedures wait for all machines.
     tokio::join!(
         faults.inject(end, users::has_finished_procedures),

@@ -1,5 +1,6 @@
 //! Faults of the controllers' machines.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
@@ -7,8 +8,10 @@ use tokio::time::{sleep, timeout};
 
 use super::{Fault, power, some_controller, some_server};
 use crate::cluster::cluster;
+use crate::controller::{Controller, Down};
 use crate::disk::Kind;
 use crate::kernel::random;
+use crate::server::Off;
 use crate::timeline::note;
 
 /// How long a crash waits for its kind of write.
@@ -42,19 +45,30 @@ pub(super) async fn crash_in_write(fault: Fault) {
         Kind::Purge,
         Kind::Snapshot,
     ]);
+    if let Some(_down) = cut_power_in_write(&controller, kind, TRAP_TIME).await {
+        fault
+            .last(&format!("{} loses power in a write ({kind:?})", controller.name))
+            .await;
+    }
+}
+
+/// Cuts the controller's power in its next write of this kind, if that comes `within` this time.
+pub(super) async fn cut_power_in_write(
+    controller: &Arc<Controller>,
+    kind: Kind,
+    within: Duration,
+) -> Option<(Option<Off>, Down)> {
     let (victim, (sprung, crashed)) = (controller.clone(), oneshot::channel());
     // If the fault has ended meanwhile, the controller starts again at once.
     let crash = move || drop(sprung.send(power::of_controller(&victim)));
     controller.disk.set_trap(Some((kind, Box::new(crash))));
-    match timeout(TRAP_TIME, crashed).await {
-        Ok(Ok(_down)) => {
-            fault
-                .last(&format!("{} loses power in a write ({kind:?})", controller.name))
-                .await
+    match timeout(within, crashed).await {
+        // Without a result, another fault has replaced the trap.
+        Ok(down) => down.ok(),
+        Err(_) => {
+            controller.disk.set_trap(None);
+            None
         }
-        // Another fault has replaced the trap.
-        Ok(Err(_)) => {}
-        Err(_) => controller.disk.set_trap(None),
     }
 }
 

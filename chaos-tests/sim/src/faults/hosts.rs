@@ -51,9 +51,12 @@ pub(super) async fn pause(fault: Fault) {
 }
 
 /// A clone of a host's disk boots on another machine.
-pub(super) async fn copy(mut fault: Fault) {
+pub(super) async fn copy(fault: Fault) {
+    run_copy(fault, some_server()).await;
+}
+
+pub(super) async fn run_copy(mut fault: Fault, server: Arc<Server>) {
     static COPIES: AtomicU8 = AtomicU8::new(1);
-    let server = some_server();
     server.note_copy();
     let ip = Ipv4Addr::new(10, 0, 3, COPIES.fetch_add(1, Ordering::Relaxed));
     let (machine, folder) = cluster().new_machine(&format!("{}-copy", server.name), ip);

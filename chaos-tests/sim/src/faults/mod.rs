@@ -3,6 +3,7 @@
 //! A run uses only some kinds, and often aims them at the same host and at the leader: rare orders of events come
 //! from a few faults that meet again and again, not from all of them at once.
 
+mod aimed;
 mod controllers;
 mod hosts;
 mod network;
@@ -64,10 +65,23 @@ const THEMES: [&[&str]; 4] = [
     &["isolated controller", "controller pause"],
     &["flap"],
 ];
+/// One of these may open a run, while nothing else disturbs its timing. The weights are runs in a thousand.
+#[rustfmt::skip]
+const FIRST_KINDS: &[Kind] = &[
+    ("copy at a host's return", 30, 0, |fault| Box::pin(aimed::copy_at_return(fault))),
+    ("crash in a catch-up", 40, 0, |fault| Box::pin(aimed::crash_in_catch_up(fault))),
+    ("busy slow log", 25, 0, |fault| Box::pin(aimed::busy_slow_log(fault))),
+    ("cut at a shorter lease", 40, 0, |fault| Box::pin(aimed::cut_at_shorter_lease(fault))),
+    ("cut with a restarted BMC", 15, 0, |fault| Box::pin(aimed::cut_with_restarted_bmc(fault))),
+    ("start in a move", 15, 0, |fault| Box::pin(aimed::start_in_move(fault))),
+];
+/// Time for the first VMs to start, and for the first election to excuse nothing any more.
+const WARM_UP_TIME: Duration = Duration::from_secs(2);
 /// One of these ends each run that allows permanent faults.
 #[rustfmt::skip]
 const LAST_KINDS: &[Kind] = &[
-    ("dead host", 12, 100, |fault| Box::pin(power::death(fault))),
+    ("dead host", 9, 100, |fault| Box::pin(power::death(fault))),
+    ("dead host, broken successor", 3, 100, |fault| Box::pin(aimed::death_with_broken_successor(fault))),
     ("blackout", 5, 100, |fault| Box::pin(power::blackout(fault))),
     ("hung VMM", 1, 100, |fault| Box::pin(hosts::hung_vmm(fault))),
     ("lost access", 2, 100, |fault| Box::pin(hosts::lost_access(fault))),
@@ -169,6 +183,19 @@ impl Faults {
             episode.await;
             HEALED.fetch_add(1, Ordering::Relaxed);
         });
+    }
+
+    /// In some runs, lets one aimed fault strike the healthy cluster. Returns when it has healed.
+    pub async fn strike_first(&mut self) {
+        let kinds: Vec<_> = FIRST_KINDS.iter().map(|kind| (kind.1, kind)).collect();
+        let runs_per_mille: u64 = FIRST_KINDS.iter().map(|kind| kind.1).sum();
+        if let Some(kind) = random::weighted(&kinds).filter(|_| random::below(1_000) < runs_per_mille) {
+            sleep(WARM_UP_TIME).await;
+            let (changing, mut ended) = mpsc::channel(1);
+            self.begin(kind, false, changing);
+            ended.recv().await;
+            cluster().switch_on_forgotten_hosts();
+        }
     }
 
     /// Begins faults until `end`, and returns when only permanent ones are left. Those begin only while `may_last`.

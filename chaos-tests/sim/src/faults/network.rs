@@ -43,6 +43,14 @@ async fn cut(fault: Fault, one: &[MachineId], other: &[MachineId]) {
         .await;
 }
 
+/// Cuts both directions between a host and the controllers on other machines.
+pub(super) async fn cut_from_controllers(fault: &Fault, host: MachineId) {
+    let _cuts = both_ways(&[host], &cluster().controller_machines(), Effect::Cut);
+    fault
+        .last(&format!("no messages {} <-> controllers", host.name()))
+        .await;
+}
+
 pub(super) async fn isolate_controller(fault: Fault) {
     let victim = some_controller().machine;
     let mut others = if random::chance(50) {

@@ -24,7 +24,7 @@ pub(super) fn of_controller(controller: &Arc<Controller>) -> (Option<Off>, Down)
     )
 }
 
-async fn of_hosts(fault: Fault, victims: &[Arc<Server>]) {
+pub(super) async fn of_hosts(fault: Fault, victims: &[Arc<Server>]) {
     let (cut, bmcs): (fn(&Arc<Server>) -> Off, _) = match random::chance(40) {
         true => (Server::unplug, ", BMC included,"),
         false => (Server::power_off, ""),

@@ -7,6 +7,7 @@ mod hold;
 mod operations;
 mod procedures;
 mod shutdown;
+pub mod steps;
 mod teams;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

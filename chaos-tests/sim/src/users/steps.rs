@@ -1,0 +1,110 @@
+//! Single commands of the administrator, for faults that are aimed at them. Each returns whether it was accepted.
+
+use drover_proto::v1::{self, RestartPolicy, VmPriority};
+use prost::Message;
+
+use super::choices::{host_name, name};
+use super::client::{self, Request};
+use super::{ATTEMPTS, OPEN, new_request_id};
+use crate::{bmc, checks};
+
+async fn ask<M: Message>(method: &'static str, make: impl FnOnce(String) -> M) -> bool {
+    let _open = OPEN.read().await;
+    let id = new_request_id();
+    let request = Request::new(make(id.clone()));
+    let is_accepted = client::call(method, &request, ATTEMPTS).await.is_ok();
+    if is_accepted {
+        checks::note_acknowledged(id, method);
+    }
+    is_accepted
+}
+
+/// Creates and starts a small, highly available VM that may run only on `host`.
+pub async fn create_pinned_vm(vm: &str, host: &str) -> bool {
+    let spec = v1::VmSpec {
+        name: vm.to_owned(),
+        host: host.to_owned(),
+        vcpus: 1,
+        memory_mib: 128,
+        kernel: "probe".to_owned(),
+        restart: RestartPolicy::OnFailure.into(),
+        priority: VmPriority::High.into(),
+        ..Default::default()
+    };
+    let request = |request_id| v1::CreateVmRequest {
+        request_id,
+        spec: Some(spec),
+        start: true,
+    };
+    ask("CreateVm", request).await
+}
+
+/// Starts a VM.
+pub async fn start_vm(vm: &str) -> bool {
+    let name = vm.to_owned();
+    ask("StartVm", |request_id| v1::StartVmRequest { request_id, name }).await
+}
+
+/// Stops a VM.
+pub async fn stop_vm(vm: &str) -> bool {
+    let name = vm.to_owned();
+    ask("StopVm", |request_id| v1::StopVmRequest { request_id, name }).await
+}
+
+/// Restarts a VM without waiting for its guest.
+pub async fn restart_vm(vm: &str) -> bool {
+    let name = vm.to_owned();
+    let request = |request_id| v1::RestartVmRequest {
+        request_id,
+        name,
+        force: true,
+        ..Default::default()
+    };
+    ask("RestartVm", request).await
+}
+
+/// Moves a volume to another pool.
+pub async fn move_volume(volume: &str, pool: &str) -> bool {
+    let (name, pool) = (volume.to_owned(), pool.to_owned());
+    let request = |request_id| v1::MoveVolumeRequest {
+        request_id,
+        name,
+        pool,
+    };
+    ask("MoveVolume", request).await
+}
+
+/// Sets the length of the lease.
+pub async fn set_lease(lease_ms: u64) -> bool {
+    let request = move |request_id| v1::UpdateSettingsRequest {
+        request_id,
+        lease_ms: Some(lease_ms),
+        ..Default::default()
+    };
+    ask("UpdateSettings", request).await
+}
+
+/// Tells the cluster the BMC of a host.
+pub async fn set_bmc(host: &str) -> bool {
+    let (name, url) = (host.to_owned(), bmc::url_of(host));
+    let request = |request_id| v1::SetHostBmcRequest {
+        request_id,
+        name,
+        url,
+        user: "root".to_owned(),
+        password: "secret".to_owned(),
+        ..Default::default()
+    };
+    ask("SetHostBmc", request).await
+}
+
+/// Sets a label that no placement rule names: an entry in the log without further effects.
+pub async fn label_host() -> bool {
+    let request = |request_id| v1::SetHostLabelsRequest {
+        request_id,
+        name: host_name(),
+        set: vec![name("note=n", 99)],
+        ..Default::default()
+    };
+    ask("SetHostLabels", request).await
+}
