@@ -30,6 +30,9 @@ const SCHEME: &str = "agent:";
 pub const SOCKET: &str = "disks.sock";
 /// The type of the NBD request that acquires the disk for writing.
 pub const ACQUIRE: u16 = 0x4400;
+/// A flag of [`ACQUIRE`]: the VMM repeats a change that fails with `ENOSPC`. Without it the server never sends that error for
+/// a write. Older servers ignore the flag.
+pub const HOLDS_WRITES: u16 = 1 << 15;
 /// The type of the NBD request that releases the disk.
 pub const RELEASE: u16 = 0x4401;
 /// The type of the NBD request that grows the disk.

@@ -369,7 +369,11 @@ impl Backend for NbdDisk {
 
     fn discard(&self, at: u64, len: u64) -> io::Result<()> {
         let session = self.session()?;
-        self.prepare_change(session)?;
+        match self.prepare_change(session) {
+            // The storage cannot grow yet, and a discard is only a hint.
+            Err(error) if error.kind() == ErrorKind::StorageFull && self.export.is_served() => return Ok(()),
+            prepared => prepared?,
+        }
         let export_info = session.ownership.export_info();
         if !export_info.can(CAN_TRIM) {
             return Ok(());
@@ -481,6 +485,11 @@ impl Backend for NbdDisk {
             status.error.push_str(": its guest waits");
         }
         status
+    }
+
+    /// Every answered write to a served disk is durable.
+    fn can_repeat_after(&self, _: &io::Error) -> bool {
+        self.export.is_served()
     }
 
     fn close(&self) {

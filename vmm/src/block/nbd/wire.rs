@@ -3,7 +3,7 @@
 //! Source: the protocol's document, `doc/proto.md` of the NetworkBlockDevice project; names are those of the document
 //! without `NBD_`.
 
-use drover_vmm_config::served::{ACQUIRE, Figure, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
+use drover_vmm_config::served::{ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TOKEN_BYTES};
 
 /// Begins the server's greeting.
 pub const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
@@ -97,7 +97,7 @@ impl Command {
             Self::Read { at, len } => (0, 0, at, len),
             Self::Write { at, len } => (1, 0, at, len),
             Self::Disconnect => (2, 0, 0, 0),
-            Self::Acquire => (ACQUIRE, 0, 0, TOKEN_BYTES),
+            Self::Acquire => (ACQUIRE, HOLDS_WRITES, 0, TOKEN_BYTES),
             Self::Release => (RELEASE, 0, 0, 0),
             Self::Grow { bytes } => (GROW, 0, bytes, 0),
             Self::Snapshot { number } => (SNAPSHOT, 0, number, 0),
