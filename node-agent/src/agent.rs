@@ -202,7 +202,7 @@ impl Agent {
         // Restore the gateways now, otherwise the first pass would remove them and cut VMs off.
         let before = runs::load_desired(&config.data_dir);
         machine.networks.set_gateways(&before.gateways);
-        machine.storage.set_ceph_pools(&before.ceph_pools);
+        machine.storage.set_ceph_pools(&before.all_ceph_pools());
         let meter = machine.meter.clone();
         let context = Arc::new(Context::new(
             config,

@@ -2,9 +2,21 @@
 
 use std::mem::take;
 
-use crate::v1::{HostDesired, WatchDesiredRequest};
+use crate::v1::{CephPool, HostDesired, WatchDesiredRequest};
+
+impl CephPool {
+    /// Whether it has a namespace or a data pool.
+    pub fn has_layout(&self) -> bool {
+        !self.namespace.is_empty() || !self.data_pool.is_empty()
+    }
+}
 
 impl HostDesired {
+    /// The Ceph pools of both lists.
+    pub fn all_ceph_pools(&self) -> Vec<CephPool> {
+        [&self.ceph_pools[..], &self.ceph_pools_with_layout[..]].concat()
+    }
+
     /// A request for the changes since this state. The caller adds the host's ids and the wait.
     pub fn next_request(&self) -> WatchDesiredRequest {
         WatchDesiredRequest {

@@ -148,6 +148,9 @@ pub const ENDED_HOLDS: u32 = 3;
 /// Only VMs that their storage does not fence wait for a BMC, and a power cut that no VM needs is cancelled.
 pub const SELECTIVE_FENCING: u32 = 3;
 
+/// Pools on Ceph can have a namespace and a data pool.
+pub const CEPH_LAYOUTS: u32 = 3;
+
 /// VMs leave a host that has lost a pool or a guest uplink.
 pub const EVACUATIONS: u32 = 3;
 
@@ -250,6 +253,7 @@ pub fn level_of(kind: &Kind) -> u32 {
             TEAM_STORAGE
         }
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
+        Kind::AddPool(add) if !add.namespace.is_empty() || !add.data_pool.is_empty() => CEPH_LAYOUTS,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
         Kind::UpdateVm(update) if update.autostart.is_some() => AUTOSTART,

@@ -1,7 +1,7 @@
 //! `ctl pool add` and `ctl pool remove`: pools on Ceph.
 
 use clap::Args;
-use drover_proto::{rpc, v1};
+use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::CephPoolView;
 use drover_views::requests::NewPool;
 
@@ -25,6 +25,12 @@ pub struct AddArgs {
     /// Name of the Ceph user [default: admin]
     #[arg(long, value_name = "NAME")]
     ceph_user: Option<String>,
+    /// RBD namespace, which must exist
+    #[arg(long, value_name = "NAME")]
+    namespace: Option<String>,
+    /// Ceph pool for the volumes' data, such as an erasure-coded one
+    #[arg(long, value_name = "POOL")]
+    data_pool: Option<String>,
 }
 
 /// Adds the pool.
@@ -35,12 +41,30 @@ pub async fn add(session: &Session, args: &AddArgs) -> Result<()> {
         rbd_pool: args.rbd_pool.clone(),
         keyring: args.keyring.clone(),
         user: args.ceph_user.clone(),
+        namespace: args.namespace.clone(),
+        data_pool: args.data_pool.clone(),
     };
-    let pool = CephPoolView::from(session.client.ask::<rpc::AddPool>(new.into()).await?);
-    let sentence = format!(
+    let request = v1::AddPoolRequest::from(new);
+    let has_layout = !request.namespace.is_empty() || !request.data_pool.is_empty();
+    let pool = session.client.ask::<rpc::AddPool>(request).await?;
+    if has_layout && !pool.has_layout() {
+        // An older controller has ignored the options.
+        let request = v1::RemovePoolRequest {
+            request_id: String::new(),
+            name: pool.name,
+        };
+        session.client.ask::<rpc::RemovePool>(request).await?;
+        let message = "the controllers are too old for --namespace and --data-pool; upgrade them";
+        return Err(ApiError::new(Code::ProtocolVersion, message).into());
+    }
+    let pool = CephPoolView::from(pool);
+    let mut sentence = format!(
         "pool {} added; `ctl pool list` shows which hosts reach it, `ctl host show` why others do not",
         pool.name
     );
+    if has_layout {
+        sentence += "; a host that does not list it at all needs an upgrade of its agent";
+    }
     session.out.done(&pool, &sentence)
 }
 

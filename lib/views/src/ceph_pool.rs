@@ -17,6 +17,10 @@ pub struct CephPoolView {
     pub keyring: String,
     /// Name of the Ceph user, without `client.`.
     pub user: String,
+    /// RBD namespace. Null: the default one.
+    pub namespace: Option<String>,
+    /// Ceph pool for the images' data. Null: as in Ceph's configuration, by default `rbd_pool`.
+    pub data_pool: Option<String>,
 }
 
 impl From<v1::CephPool> for CephPoolView {
@@ -27,6 +31,8 @@ impl From<v1::CephPool> for CephPoolView {
             rbd_pool,
             keyring,
             user,
+            namespace,
+            data_pool,
         } = pool;
         Self {
             name,
@@ -34,6 +40,8 @@ impl From<v1::CephPool> for CephPoolView {
             rbd_pool,
             keyring,
             user,
+            namespace: Some(namespace).filter(|name| !name.is_empty()),
+            data_pool: Some(data_pool).filter(|name| !name.is_empty()),
         }
     }
 }

@@ -1,6 +1,10 @@
 //! A pool of a Ceph cluster, its objects and its images.
 #![allow(unsafe_code)]
 
+mod directory;
+mod holes;
+mod layers;
+mod layout;
 mod rename;
 mod snapshots;
 mod space;
@@ -18,7 +22,10 @@ use drover_failpoints::seeded_bug;
 use serde::{Deserialize, Serialize};
 use tracing::info;
 
+pub use self::holes::Holes;
+pub use self::layout::Layout;
 pub use self::snapshots::Reader;
+pub(crate) use self::space::is_full;
 pub(crate) use self::transfer::Transfer;
 use crate::library::{ConfigOption, Functions, Handle, Watcher, functions};
 
@@ -64,6 +71,7 @@ pub struct Pool {
     cluster: Handle,
     io: Handle,
     settings: Settings,
+    layout: Layout,
     timeout: Option<Duration>,
 }
 
@@ -77,15 +85,25 @@ impl Pool {
     /// # Errors
     /// Each says what is wrong and what to do.
     pub fn connect(settings: &Settings, timeout: Option<Duration>) -> io::Result<Self> {
-        Self::connect_with(settings, timeout, timeout.is_none())
+        Self::connect_in(settings, &Layout::default(), timeout)
+    }
+
+    /// [`Self::connect`] with a namespace or a data pool.
+    pub fn connect_in(settings: &Settings, layout: &Layout, timeout: Option<Duration>) -> io::Result<Self> {
+        Self::connect_with(settings, layout, timeout, timeout.is_none())
     }
 
     /// Another connection, which can break locks.
     pub(crate) fn connect_for_fencing(&self) -> io::Result<Self> {
-        Self::connect_with(&self.settings, self.timeout, true)
+        Self::connect_with(&self.settings, &self.layout, self.timeout, true)
     }
 
-    fn connect_with(settings: &Settings, timeout: Option<Duration>, fences: bool) -> io::Result<Self> {
+    fn connect_with(
+        settings: &Settings,
+        layout: &Layout,
+        timeout: Option<Duration>,
+        fences: bool,
+    ) -> io::Result<Self> {
         let Settings {
             conf,
             keyring,
@@ -105,6 +123,7 @@ impl Pool {
             cluster: null_mut(),
             io: null_mut(),
             settings: settings.clone(),
+            layout: layout.clone(),
             timeout,
         };
         let (name, conf_path) = (CString::new(format!("client.{user}"))?, CString::new(&**conf)?);
@@ -136,12 +155,20 @@ impl Pool {
         check(unsafe { (ceph.rados_ioctx_create)(pool.cluster, name.as_ptr(), &mut pool.io) }).map_err(
             |error| io::Error::other(format!("Ceph pool {rbd_pool}: {error}; see `ceph osd pool ls`")),
         )?;
-        if timeout.is_some() {
-            // Otherwise requests to a full pool wait, even those that remove data.
-            // SAFETY: the handle is valid.
-            unsafe { (ceph.rados_set_pool_full_try)(pool.io) };
-        }
+        pool.prepare(pool.io)?;
         Ok(pool)
+    }
+
+    /// Sets up a new I/O context of this connection.
+    fn prepare(&self, io: Handle) -> io::Result<()> {
+        let namespace = CString::new(&*self.layout.namespace)?;
+        // SAFETY: the handle is valid and not shared yet, and the string is terminated.
+        unsafe {
+            (self.ceph.rados_ioctx_set_namespace)(io, namespace.as_ptr());
+            // Otherwise all changes in a full pool wait, even those that remove data or release a lock.
+            (self.ceph.rados_set_pool_full_try)(io);
+        }
+        Ok(())
     }
 
     fn configure(&self, fences: bool) -> io::Result<()> {
@@ -182,7 +209,9 @@ impl Pool {
             ("err_to_stderr", "false"),
             ("admin_socket", ""),
         ];
-        for (option, value) in options {
+        let data_pool = Some(self.layout.data_pool.as_str()).filter(|name| !name.is_empty());
+        let data_pool = data_pool.map(|name| (layout::DATA_POOL_OPTION, name));
+        for (option, value) in options.into_iter().chain(data_pool) {
             let (name, value) = (CString::new(option)?, CString::new(value)?);
             // SAFETY: the handle is valid, and the strings are terminated.
             check(unsafe { (self.ceph.rados_conf_set)(self.cluster, name.as_ptr(), value.as_ptr()) })
@@ -199,14 +228,7 @@ impl Pool {
         let Some(owner) = image.lock_owner()? else {
             return Ok(());
         };
-        // A client that has released the lock and ended in between is no watcher either.
-        if image.watchers()?.contains(&owner) || image.lock_owner()?.as_ref() != Some(&owner) {
-            return Ok(());
-        }
-        let fencing = self.connect_for_fencing()?;
-        fencing
-            .open(name, true)?
-            .map_or(Ok(()), |image| image.fence(name, &owner))
+        image.fence_if_lost(name, &owner).map(drop)
     }
 
     /// Makes the OSDs refuse the client at `address` for this long, and waits for the map that says so.
@@ -271,24 +293,6 @@ impl Pool {
         unless_missing(check(unsafe {
             (self.ceph.rados_remove)(self.io, object.as_ptr())
         }))
-    }
-
-    /// The names of all images.
-    pub fn images(&self) -> io::Result<Vec<String>> {
-        let mut bytes = 1 << 16;
-        loop {
-            let mut names = vec![0_u8; bytes];
-            // SAFETY: the buffer has the given length.
-            let result = unsafe { (self.ceph.rbd_list)(self.io, names.as_mut_ptr().cast(), &mut bytes) };
-            // Otherwise `bytes` is the needed length now.
-            if result != -libc::ERANGE {
-                check(result)?;
-                let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty());
-                return Ok(names
-                    .map(|name| String::from_utf8_lossy(name).into_owned())
-                    .collect());
-            }
-        }
     }
 
     /// Creates a thin image; fails with `AlreadyExists` if there is one.
@@ -412,11 +416,16 @@ impl Image<'_> {
 
     /// The parts of `range` that may contain data, sorted.
     pub fn extents(&self, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
-        self.differences(range, false)
+        self.differences(range, true, false)
     }
 
     /// `whole_objects` is much faster, but relies on the object map.
-    fn differences(&self, range: Range<u64>, whole_objects: bool) -> io::Result<Vec<Range<u64>>> {
+    fn differences(
+        &self,
+        range: Range<u64>,
+        with_ancestors: bool,
+        whole_objects: bool,
+    ) -> io::Result<Vec<Range<u64>>> {
         extern "C" fn collect(at: u64, len: usize, exists: c_int, extents: *mut c_void) -> c_int {
             if exists != 0 {
                 // SAFETY: it is the vector below, and librbd calls this on the calling thread.
@@ -433,7 +442,7 @@ impl Image<'_> {
                 null(),
                 range.start,
                 len,
-                1,
+                with_ancestors.into(),
                 whole_objects.into(),
                 collect,
                 argument,
@@ -445,30 +454,12 @@ impl Image<'_> {
 
     /// Fails if the settings of the Ceph pool or of the image turn a cache or copy-on-read on again.
     pub(crate) fn check_options(&self) -> io::Result<()> {
-        let (ceph, mut count) = (self.pool.ceph, 0);
-        let empty = ConfigOption {
-            name: null(),
-            value: null(),
-            source: 0,
-        };
-        let options: Vec<(String, String)> = loop {
-            let mut options = vec![empty; check(count)?];
-            // SAFETY: there is room for `count` options, whose strings are terminated until they are freed.
-            unsafe {
-                let result = (ceph.rbd_config_image_list)(self.handle, options.as_mut_ptr(), &mut count);
-                // Otherwise `count` is the needed number now.
-                if result != -libc::ERANGE {
-                    check(result)?;
-                    let filled = check(count)?.min(options.len());
-                    let texts = options[..filled]
-                        .iter()
-                        .map(|option| (text(option.name), text(option.value)))
-                        .collect();
-                    (ceph.rbd_config_image_list_cleanup)(options.as_mut_ptr(), count);
-                    break texts;
-                }
-            }
-        };
+        let ceph = self.pool.ceph;
+        let options = list_options(
+            self.handle,
+            ceph.rbd_config_image_list,
+            ceph.rbd_config_image_list_cleanup,
+        )?;
         let is_unsafe = |(name, value): &&(String, String)| match name.as_str() {
             "rbd_cache" | "rbd_clone_copy_on_read" => !matches!(value.as_str(), "false" | "0"),
             "rbd_plugins" => !value.is_empty(),
@@ -538,6 +529,21 @@ impl Image<'_> {
         check(unsafe { (self.pool.ceph.rbd_lock_release)(self.handle) }).map(drop)
     }
 
+    /// Fences `owner` if it has the lock and Ceph has lost it. Returns false if it is still connected.
+    pub(crate) fn fence_if_lost(&self, name: &str, owner: &str) -> io::Result<bool> {
+        if self.watchers()?.iter().any(|watcher| watcher == owner) {
+            return Ok(false);
+        }
+        // A client that has released the lock and ended in between is no watcher either.
+        if self.lock_owner()?.as_deref() == Some(owner) {
+            let fencing = self.pool.connect_for_fencing()?;
+            if let Some(image) = fencing.open(name, true)? {
+                image.fence(name, owner)?;
+            }
+        }
+        Ok(true)
+    }
+
     /// Blocklists the owner of the lock, and breaks the lock.
     pub(crate) fn fence(&self, name: &str, owner: &str) -> io::Result<()> {
         info!(image = name, owner, "fencing the previous writer");
@@ -559,6 +565,43 @@ impl Image<'_> {
             (self.pool.ceph.rbd_lock_break)(self.handle, LOCK_EXCLUSIVE, owner.as_ptr())
         }))
     }
+}
+
+/// The names and values of the options of an image or a pool, by librbd's two functions for that kind of `handle`.
+fn list_options(
+    handle: Handle,
+    list: unsafe extern "C" fn(Handle, *mut ConfigOption, *mut c_int) -> c_int,
+    cleanup: unsafe extern "C" fn(*mut ConfigOption, c_int),
+) -> io::Result<Vec<(String, String)>> {
+    let mut count = 0;
+    let empty = ConfigOption {
+        name: null(),
+        value: null(),
+        source: 0,
+    };
+    loop {
+        let mut options = vec![empty; check(count)?];
+        // SAFETY: there is room for `count` options, whose strings are terminated until they are freed.
+        unsafe {
+            let result = list(handle, options.as_mut_ptr(), &mut count);
+            // Otherwise `count` is the needed number now.
+            if result != -libc::ERANGE {
+                check(result)?;
+                let filled = check(count)?.min(options.len());
+                let texts = options[..filled]
+                    .iter()
+                    .map(|option| (text(option.name), text(option.value)))
+                    .collect();
+                cleanup(options.as_mut_ptr(), count);
+                return Ok(texts);
+            }
+        }
+    }
+}
+
+/// A string in Ceph's encoding.
+fn encode(text: &str) -> Vec<u8> {
+    [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat()
 }
 
 /// # Safety

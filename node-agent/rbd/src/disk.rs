@@ -1,12 +1,15 @@
 //! An image as the disk of one VMM: it is changed only while this process has its lock.
+//!
+//! In a full pool Ceph refuses only requests that enlarge an object. Other writes can take space too, in holes or beside
+//! snapshots, until an OSD fails. So the disk checks at intervals whether its pool is full, and then refuses all writes.
 
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, RwLock, RwLockWriteGuard};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, RwLock, RwLockWriteGuard};
 use std::thread::sleep;
 use std::time::Duration;
 
-use crate::client::{Image, Transfer};
+use crate::client::{Holes, Image, Transfer};
 use crate::fencing::{self, Token};
 
 const NOT_POISONED: &str = "a panic ends the process";
@@ -14,6 +17,8 @@ const NOT_POISONED: &str = "a panic ends the process";
 const TRANSFERS_MAX: usize = 32;
 /// Polling interval for the end of all transfers. A VMM normally has none in flight when the owner changes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(1);
+/// How much is written between two checks whether the pool is full, bytes.
+const SPACE_CHECK_BYTES: u64 = 64 << 20;
 
 /// An open image.
 pub struct Disk<'a> {
@@ -25,6 +30,13 @@ pub struct Disk<'a> {
     transfers: Arc<()>,
     /// A size that the image has at least. Asking librbd may wait for Ceph.
     known_bytes: AtomicU64,
+    /// How much may be written before the next check whether the pool is full.
+    allowed_bytes: AtomicU64,
+    holes: Holes,
+    /// Held while a snapshot is taken, and while the image is separated from its parent.
+    layers: Mutex<()>,
+    /// Number of requests that wait for `owned` or `layers`. The separation gives way to them.
+    waiting: AtomicUsize,
 }
 
 impl<'a> Disk<'a> {
@@ -35,12 +47,42 @@ impl<'a> Disk<'a> {
             owned: RwLock::default(),
             transfers: Arc::default(),
             known_bytes: AtomicU64::default(),
+            allowed_bytes: SPACE_CHECK_BYTES.into(),
+            holes: Holes::default(),
+            layers: Mutex::default(),
+            waiting: AtomicUsize::default(),
         }
+    }
+
+    /// Runs `lock`, and interrupts [`Self::separate`] meanwhile.
+    fn urgently<T>(&self, lock: impl FnOnce() -> T) -> T {
+        self.waiting.fetch_add(1, Ordering::SeqCst);
+        let guard = lock();
+        self.waiting.fetch_sub(1, Ordering::SeqCst);
+        guard
+    }
+
+    /// Counts a write; false if the pool must be checked first.
+    fn allow(&self, bytes: usize) -> bool {
+        let spend = |allowed: u64| allowed.checked_sub(bytes as u64);
+        let counted = self
+            .allowed_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, spend);
+        counted.is_ok()
+    }
+
+    fn write(&self, image: &Image<'_>, data: &[u8], at: u64) -> io::Result<()> {
+        if !self.allow(data.len()) {
+            self.allowed_bytes.store(0, Ordering::Relaxed);
+            image.check_data_space()?;
+            self.allowed_bytes.store(SPACE_CHECK_BYTES, Ordering::Relaxed);
+        }
+        image.write(data, at)
     }
 
     /// Waits until no request is in progress, and keeps further ones out.
     fn exclusive(&self) -> RwLockWriteGuard<'_, bool> {
-        let owned = self.owned.write().expect(NOT_POISONED);
+        let owned = self.urgently(|| self.owned.write().expect(NOT_POISONED));
         while Arc::strong_count(&self.transfers) > 1 {
             sleep(DRAIN_INTERVAL);
         }
@@ -57,7 +99,7 @@ impl<'a> Disk<'a> {
             && !transfer.data.is_empty()
             && Arc::strong_count(&self.transfers) <= TRANSFERS_MAX;
         match self.owned.try_read() {
-            Ok(owned) if fits && (*owned || !transfer.is_write) => {
+            Ok(owned) if fits && (!transfer.is_write || *owned && self.allow(transfer.data.len())) => {
                 let in_flight = self.transfers.clone();
                 let done = move |result| {
                     done(result);
@@ -81,7 +123,9 @@ impl<'a> Disk<'a> {
         self.known_bytes
             .store(self.read(|image| image.bytes())?, Ordering::Relaxed);
         match is_write {
-            true => self.change(|image| image.write(&data, at)).map(|()| Vec::new()),
+            true => self
+                .change(|image| self.write(image, &data, at))
+                .map(|()| Vec::new()),
             false => self.read(|image| image.read(&mut data, at)).map(|()| data),
         }
     }
@@ -112,6 +156,56 @@ impl<'a> Disk<'a> {
         }
     }
 
+    /// The image, for reading its properties. Its data is read by [`Self::read`].
+    pub fn image(&self) -> &Image<'a> {
+        &self.image
+    }
+
+    /// Whether this process has the lock.
+    pub fn is_owned(&self) -> bool {
+        *self.owned.read().expect(NOT_POISONED)
+    }
+
+    /// How many bytes from `at` on are known to be zero.
+    pub fn hole_length(&self, at: u64) -> io::Result<u64> {
+        let owned = self.owned.read().expect(NOT_POISONED);
+        self.image.hole_length(at, |at| match *owned {
+            true => self.holes.skip(&self.image, at),
+            false => {
+                let read_only = self.image.pool.open(self.name, false).ok().flatten();
+                read_only.map_or(at, |image| self.holes.skip(&image, at))
+            }
+        })
+    }
+
+    /// Grows the image to at least this size.
+    pub fn grow(&self, bytes: u64) -> io::Result<()> {
+        self.change(|image| {
+            if image.bytes()? < bytes {
+                // In a full pool librbd would succeed, but give up the object map for good.
+                image.pool.check_metadata_space()?;
+            }
+            image.grow(bytes)
+        })
+    }
+
+    /// Takes a snapshot.
+    pub fn snapshot(&self, name: &str) -> io::Result<()> {
+        self.change(|image| {
+            let _layers = self.urgently(|| self.layers.lock().expect(NOT_POISONED));
+            image.pool.check_metadata_space()?;
+            image.create_snapshot(name)
+        })
+    }
+
+    /// Separates the image from its parent. Returns false if it has a snapshot, or if a request could not wait.
+    pub fn separate(&self) -> io::Result<bool> {
+        self.change(|image| {
+            let _layers = self.layers.lock().expect(NOT_POISONED);
+            Ok(image.snapshots()?.is_empty() && image.flatten(&self.waiting)?)
+        })
+    }
+
     /// Runs `read`, which must not change the image.
     pub fn read<T>(&self, read: impl FnOnce(&Image<'_>) -> io::Result<T>) -> io::Result<T> {
         let _owned = self.owned.read().expect(NOT_POISONED);
@@ -119,7 +213,7 @@ impl<'a> Disk<'a> {
     }
 
     /// Runs `change` if the disk is acquired. Otherwise librbd would take the lock by itself, without fencing.
-    pub fn change(&self, change: impl FnOnce(&Image<'_>) -> io::Result<()>) -> io::Result<()> {
+    pub fn change<T>(&self, change: impl FnOnce(&Image<'_>) -> io::Result<T>) -> io::Result<T> {
         let owned = self.owned.read().expect(NOT_POISONED);
         if !*owned {
             return Err(io::Error::from_raw_os_error(libc::EROFS));

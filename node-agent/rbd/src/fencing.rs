@@ -113,6 +113,31 @@ pub fn take_over(image: &Image<'_>, name: &str, claim: Claim) -> io::Result<()> 
     check_claim()
 }
 
+/// Who has the lock of an image that should have no writer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Holder {
+    /// A writer of a later generation: a VM was started meanwhile.
+    LaterWriter,
+    /// The client with this address, which Ceph has heard from within 30 s.
+    Connected(String),
+}
+
+/// Fences the owner of the lock if Ceph has lost it and it is of no later writer generation than `generation`. Returns who
+/// still has the lock.
+pub fn free_lock(pool: &Pool, name: &str, generation: u64) -> io::Result<Option<Holder>> {
+    let Some(image) = pool.open(name, true)? else {
+        return Ok(None);
+    };
+    let Some(owner) = remaining_owner(&image)? else {
+        return Ok(None);
+    };
+    // As in step 2: a writer raises the token before it takes the lock, so the token is read after the owner.
+    if last_writer_generation(pool, name)? > generation {
+        return Ok(Some(Holder::LaterWriter));
+    }
+    Ok((!image.fence_if_lost(name, &owner)?).then_some(Holder::Connected(owner)))
+}
+
 /// The owner of the lock, if it does not release it in time.
 pub fn remaining_owner(image: &Image<'_>) -> io::Result<Option<String>> {
     let until = Instant::now() + RELEASE_TIMEOUT;

@@ -6,6 +6,7 @@
 //! | `client` | pools, objects, images and snapshots, as safe types |
 //! | `fencing` | who may write to an image |
 //! | `disk` | an image as the disk of one VMM |
+//! | `flattening` | separates that disk from a long chain of ancestors |
 //! | `server` | serves that disk by NBD, in a process of its own |
 //!
 //! All public calls block.
@@ -13,9 +14,13 @@
 mod client;
 mod disk;
 mod fencing;
+mod flattening;
 mod library;
 mod server;
 
-pub use client::{Image, Pool, Reader, Settings};
-pub use fencing::{is_incomplete_copy, last_writer_generation, mark_copy, remaining_owner, remove_token};
-pub use server::serve;
+pub use client::{Holes, Image, Layout, Pool, Reader, Settings};
+pub use fencing::{
+    Holder, free_lock, is_incomplete_copy, last_writer_generation, mark_copy, remaining_owner, remove_token,
+};
+pub use flattening::PIN;
+pub use server::{serve, serve_in};

@@ -36,6 +36,34 @@ pub struct SnapshotInfo {
     pub name: Text,
 }
 
+/// `rbd_image_info_t`
+#[repr(C)]
+pub struct ImageInfo {
+    pub size: u64,
+    pub object_size: u64,
+    /// Fields that are not used here.
+    pub rest: [u64; 18],
+}
+
+/// `rbd_linked_image_spec_t`
+#[repr(C)]
+pub struct LinkedImage {
+    pub pool_id: i64,
+    pub pool_name: Text,
+    pub namespace: Text,
+    pub id: Text,
+    pub name: Text,
+    pub is_in_trash: bool,
+}
+
+/// `rbd_snap_spec_t`
+#[repr(C)]
+pub struct LinkedSnapshot {
+    pub id: u64,
+    pub namespace_type: c_int,
+    pub name: Text,
+}
+
 /// `rbd_image_watcher_t`
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -73,31 +101,44 @@ functions! {
     rados_mon_command(Handle, *const Text, usize, Text, usize, *mut *mut c_char, *mut usize, *mut *mut c_char, *mut usize) -> c_int;
     rados_wait_for_latest_osdmap(Handle) -> c_int;
     rados_ioctx_create(Handle, Text, *mut Handle) -> c_int;
+    rados_ioctx_create2(Handle, i64, *mut Handle) -> c_int;
+    rados_ioctx_get_id(Handle) -> i64;
+    rados_ioctx_set_namespace(Handle, Text);
     rados_ioctx_destroy(Handle);
     rados_set_pool_full_try(Handle);
     rados_getxattr(Handle, Text, Text, *mut c_char, usize) -> c_int;
     rados_read(Handle, Text, *mut c_char, usize, u64) -> c_int;
+    rados_append(Handle, Text, Text, usize) -> c_int;
+    rados_exec(Handle, Text, Text, Text, Text, usize, *mut c_char, usize) -> c_int;
     rados_remove(Handle, Text) -> c_int;
     rados_create_write_op() -> Handle;
     rados_release_write_op(Handle);
     rados_write_op_create(Handle, c_int, Text);
     rados_write_op_cmpxattr(Handle, Text, u8, Text, usize);
+    rados_write_op_cmpext(Handle, Text, usize, u64, *mut c_int);
+    rados_write_op_remove(Handle);
     rados_write_op_setxattr(Handle, Text, Text, usize);
     rados_write_op_exec(Handle, Text, Text, Text, usize, *mut c_int);
     rados_write_op_operate(Handle, Handle, Text, *mut libc::time_t, c_int) -> c_int;
-    rbd_list(Handle, *mut c_char, *mut usize) -> c_int;
     rbd_create2(Handle, Text, u64, u64, *mut c_int) -> c_int;
     rbd_rename(Handle, Text, Text) -> c_int;
     rbd_remove(Handle, Text) -> c_int;
     rbd_open(Handle, Text, *mut Handle, Text) -> c_int;
     rbd_open_read_only(Handle, Text, *mut Handle, Text) -> c_int;
+    rbd_open_by_id_read_only(Handle, Text, *mut Handle, Text) -> c_int;
     rbd_close(Handle) -> c_int;
     rbd_config_image_list(Handle, *mut ConfigOption, *mut c_int) -> c_int;
     rbd_config_image_list_cleanup(*mut ConfigOption, c_int);
+    rbd_config_pool_list(Handle, *mut ConfigOption, *mut c_int) -> c_int;
+    rbd_config_pool_list_cleanup(*mut ConfigOption, c_int);
+    rbd_stat(Handle, *mut ImageInfo, usize) -> c_int;
+    rbd_get_stripe_count(Handle, *mut u64) -> c_int;
+    rbd_get_data_pool_id(Handle) -> i64;
     rbd_get_size(Handle, *mut u64) -> c_int;
     rbd_resize2(Handle, u64, bool, Progress, *mut c_void) -> c_int;
     rbd_read(Handle, u64, usize, *mut c_char) -> isize;
     rbd_write(Handle, u64, usize, Text) -> isize;
+    rbd_compare_and_write(Handle, u64, usize, Text, Text, *mut u64, c_int) -> isize;
     rbd_aio_create_completion(*mut c_void, Completed, *mut Handle) -> c_int;
     rbd_aio_read(Handle, u64, usize, *mut c_char, Handle) -> c_int;
     rbd_aio_write(Handle, u64, usize, Text, Handle) -> c_int;
@@ -110,6 +151,11 @@ functions! {
     rbd_snap_remove(Handle, Text) -> c_int;
     rbd_snap_list(Handle, *mut SnapshotInfo, *mut c_int) -> c_int;
     rbd_snap_list_end(*mut SnapshotInfo);
+    rbd_snap_set_by_id(Handle, u64) -> c_int;
+    rbd_get_parent(Handle, *mut LinkedImage, *mut LinkedSnapshot) -> c_int;
+    rbd_linked_image_spec_cleanup(*mut LinkedImage);
+    rbd_snap_spec_cleanup(*mut LinkedSnapshot);
+    rbd_flatten_with_progress(Handle, Progress, *mut c_void) -> c_int;
     rbd_clone(Handle, Text, Text, Handle, Text, u64, *mut c_int) -> c_int;
     rbd_watchers_list(Handle, *mut Watcher, *mut usize) -> c_int;
     rbd_watchers_list_cleanup(*mut Watcher, usize);

@@ -14,18 +14,20 @@ use std::io::{self, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
+use std::sync::{Arc, Mutex, Once};
 use std::thread;
 use std::time::Duration;
 
-use drover_vmm_config::served::{ACQUIRE, Figure, GROW, RELEASE, SNAPSHOT, TOKEN_BYTES};
+use drover_vmm_config::served::{ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TOKEN_BYTES};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
 
-use crate::client::{Pool, Settings, Transfer};
+use crate::client::{Layout, Pool, Settings, Transfer, is_full};
 use crate::disk::Disk;
+use crate::flattening;
 
 /// Threads for requests that block.
 const WORKERS: usize = 8;
@@ -39,6 +41,8 @@ const OPTION_BYTES_MAX: u32 = 4096;
 const EXPORT_BYTES: u64 = (64 << 40) + (64 << 10);
 /// How long the process may try to release its lock after the VMM has gone.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause before a VMM without [`HOLDS_WRITES`] is made to repeat a write to a full pool.
+const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const OPT_GO: u32 = 7;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
@@ -59,6 +63,7 @@ const WRITE_ZEROES: u16 = 6;
 
 #[derive(Debug)]
 struct Request {
+    flags: u16,
     kind: u16,
     cookie: [u8; 8],
     at: u64,
@@ -77,7 +82,7 @@ fn protocol_error() -> io::Error {
 
 impl Request {
     fn read(from: &mut impl Read) -> io::Result<Self> {
-        let (magic, _flags) = (u32::from_be_bytes(take(from)?), take::<2>(from)?);
+        let (magic, flags) = (u32::from_be_bytes(take(from)?), u16::from_be_bytes(take(from)?));
         let (kind, cookie) = (u16::from_be_bytes(take(from)?), take(from)?);
         let (at, len) = (u64::from_be_bytes(take(from)?), u32::from_be_bytes(take(from)?));
         let is_valid = match kind {
@@ -99,6 +104,7 @@ impl Request {
         ];
         from.read_exact(&mut data)?;
         Ok(Self {
+            flags,
             kind,
             cookie,
             at,
@@ -144,6 +150,10 @@ struct Replies {
     stream: UnixStream,
     /// Held while a reply is sent.
     sending: Mutex<()>,
+    /// Whether the VMM has sent [`HOLDS_WRITES`].
+    holds_writes: AtomicBool,
+    /// The pause of [`FULL_RETRY_INTERVAL`].
+    full_pause: Once,
 }
 
 impl Replies {
@@ -163,6 +173,16 @@ impl Replies {
             Ok(data) => self.send(cookie, 0, &data),
             // This client is blocklisted, or does not have the lock.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ESHUTDOWN | libc::EROFS)) => Err(error),
+            Err(error) if is_full(&error) => match kind {
+                // A discard is only a hint. In a clone it needs a new object.
+                TRIM => self.send(cookie, 0, &[]),
+                // This VMM would pass an error on to its guest, but it repeats requests on a new connection.
+                WRITE | WRITE_ZEROES | GROW if !self.holds_writes.load(Ordering::SeqCst) => {
+                    self.full_pause.call_once(|| thread::sleep(FULL_RETRY_INTERVAL));
+                    Err(error)
+                }
+                _ => self.send(cookie, libc::ENOSPC, &[]),
+            },
             Err(error) => {
                 warn!(kind, at, len, "a request to Ceph failed: {error}");
                 self.send(cookie, libc::EIO, &[])
@@ -238,6 +258,8 @@ impl Server<'_> {
         let done = match kind {
             RELEASE => return self.disk.release(),
             ACQUIRE => {
+                let holds_writes = request.flags & HOLDS_WRITES != 0;
+                self.replies.holds_writes.store(holds_writes, Ordering::SeqCst);
                 let mut data = &request.data[..];
                 let token = (
                     u64::from_be_bytes(take(&mut data)?),
@@ -254,15 +276,18 @@ impl Server<'_> {
             READ | WRITE => self.disk.transfer(request.take_transfer()).map(|data| out = data),
             TRIM => self.disk.change(|image| image.discard(at, len)),
             WRITE_ZEROES => self.disk.change(|image| image.write_zeroes(at, len)),
-            GROW => self.disk.change(|image| image.grow(at)),
-            SNAPSHOT => self.disk.change(|image| image.create_snapshot(&format!("s{at}"))),
+            GROW => self.disk.grow(at),
+            SNAPSHOT => self.disk.snapshot(&format!("s{at}")),
             _ => {
                 let figure = Figure::of(kind).ok_or_else(protocol_error)?;
-                let measured = self.disk.read(|image| match figure {
-                    Figure::HoleLength => image.hole_length(at),
-                    Figure::UsedBytes => image.used_bytes(),
-                    Figure::FreeBytes => Ok(image.pool.space()?.map_or(u64::MAX, |(_, free)| free)),
-                });
+                let measured = match figure {
+                    Figure::HoleLength => self.disk.hole_length(at),
+                    Figure::UsedBytes => self.disk.read(|image| image.used_bytes()),
+                    Figure::FreeBytes => {
+                        let space = self.disk.read(|image| image.pool.space());
+                        space.map(|space| space.map_or(u64::MAX, |(_, free)| free))
+                    }
+                };
                 measured.map(|bytes| out.extend(bytes.to_be_bytes()))
             }
         };
@@ -295,10 +320,12 @@ impl Server<'_> {
 
 /// Ends the process soon after the connection is closed, even if it waits for Ceph.
 #[allow(unsafe_code)]
-fn exit_after_hangup(stream: &UnixStream) {
+fn exit_after_hangup(stream: &UnixStream, removing: &Mutex<()>) {
     let mut socket = [PollFd::new(stream.as_fd(), PollFlags::empty())];
     while poll(&mut socket, PollTimeout::NONE) == Err(Errno::EINTR) {}
     thread::sleep(EXIT_TIMEOUT);
+    // An interrupted removal would leave data behind. Its requests have a time limit.
+    let _removing = removing.lock();
     // SAFETY: it has no preconditions. Unlike `exit`, it runs no destructors under librbd's threads.
     unsafe { libc::_exit(1) }
 }
@@ -308,15 +335,27 @@ fn exit_after_hangup(stream: &UnixStream) {
 /// # Errors
 /// The image cannot be opened, which the VMM is told; or the VMM breaks the protocol.
 pub fn serve(stream: &UnixStream, settings: &Settings, name: &str, writable: bool) -> io::Result<()> {
-    let watched = stream.try_clone()?;
-    thread::Builder::new().spawn(move || exit_after_hangup(&watched))?;
+    serve_in(stream, (settings, &Layout::default()), name, writable, &|| Ok(()))
+}
+
+/// [`serve`] with a namespace or a data pool. `unpin` is called once an image that has a [pin](crate::PIN) is flattened.
+pub fn serve_in(
+    stream: &UnixStream,
+    (settings, layout): (&Settings, &Layout),
+    name: &str,
+    writable: bool,
+    unpin: &(dyn Fn() -> io::Result<()> + Sync),
+) -> io::Result<()> {
+    let (watched, removing) = (stream.try_clone()?, Arc::new(Mutex::new(())));
+    let awaited = removing.clone();
+    thread::Builder::new().spawn(move || exit_after_hangup(&watched, &awaited))?;
     begin_handshake(stream)?;
     let refuse = |error: io::Error| {
         // The VMM may have given up by now.
         let _ = reply_to_option(stream, REP_ERR_PLATFORM, error.to_string().as_bytes());
         error
     };
-    let pool = Pool::connect(settings, None).map_err(refuse)?;
+    let pool = Pool::connect_in(settings, layout, None).map_err(refuse)?;
     let missing = || io::Error::other(format!("the RBD image {name} does not exist"));
     let image = pool
         .open(name, writable)
@@ -327,15 +366,30 @@ pub fn serve(stream: &UnixStream, settings: &Settings, name: &str, writable: boo
     let info = [&[0, 0], &EXPORT_BYTES.to_be_bytes()[..], &flags.to_be_bytes()].concat();
     reply_to_option(stream, REP_INFO, &info)?;
     reply_to_option(stream, REP_ACK, &[])?;
-    Server {
+    let server = Server {
         disk,
         writable,
         replies: Arc::new(Replies {
             stream: stream.try_clone()?,
             sending: Mutex::default(),
+            holds_writes: AtomicBool::default(),
+            full_pause: Once::new(),
         }),
-    }
-    .run()
+    };
+    let unpin = || {
+        let _removing = removing.lock();
+        unpin()
+    };
+    thread::scope(|scope| {
+        // Dropped before the thread is joined, which ends it.
+        let (_serving, ending) = channel();
+        if writable {
+            let (disk, unpin) = (&server.disk, &unpin);
+            thread::Builder::new()
+                .spawn_scoped(scope, move || flattening::run(disk, name, &ending, unpin))?;
+        }
+        server.run()
+    })
 }
 
 #[cfg(test)]

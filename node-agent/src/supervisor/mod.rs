@@ -194,7 +194,7 @@ impl Supervisor {
                 );
                 self.context.networks.set_peers(&desired.peers);
                 self.context.networks.set_gateways(&desired.gateways);
-                self.context.storage.set_ceph_pools(&desired.ceph_pools);
+                self.context.storage.set_ceph_pools(&desired.all_ceph_pools());
                 if let Err(error) = runs::remember_desired(&self.context, desired.clone()) {
                     tracing::warn!(%error, "cannot store the desired state");
                 }

@@ -42,6 +42,7 @@ pub fn start(cluster: &mut Cluster) -> Result<Ceph> {
         rbd_pool: RBD_POOL.to_owned(),
         keyring: ceph.keyring().display().to_string(),
         user: USER.to_owned(),
+        ..AddPoolRequest::default()
     };
     let added = (cluster.client).call(&request, async |mut client, request| {
         client.add_pool(request).await

@@ -41,6 +41,19 @@ fn ceph_name(field: &str, name: &str) -> Result<String, ApiError> {
     Ok(name.to_owned())
 }
 
+fn optional_ceph_name(field: &str, name: &str) -> Result<String, ApiError> {
+    match name {
+        "" => Ok(String::new()),
+        name => ceph_name(field, name),
+    }
+}
+
+/// Whether two pools are meant to keep data apart, but would list each other's images.
+fn differ_only_in_data(one: &CephPool, other: &CephPool) -> bool {
+    (&one.conf, &one.rbd_pool, &one.namespace) == (&other.conf, &other.rbd_pool, &other.namespace)
+        && one.data_pool != other.data_pool
+}
+
 fn answer(pool: CephPool) -> CommandResponse {
     CommandResponse {
         ceph_pool: Some(pool),
@@ -63,11 +76,21 @@ impl Tx<'_> {
             rbd_pool: ceph_name("rbd_pool", &request.rbd_pool)?,
             keyring: path("keyring", &request.keyring)?,
             user: ceph_name("user", user)?,
+            namespace: optional_ceph_name("namespace", &request.namespace)?,
+            data_pool: optional_ceph_name("data_pool", &request.data_pool)?,
         };
         // Volumes alone do not take the name: a restored cluster may have adopted those of a pool that its backup lacks.
         if self.state.ceph_pools.contains_key(name) || self.state.hosts().any(|host| has_pool(host, name)) {
             let message = format!("pool {} already exists; choose another name", quoted(name));
             return Err(ApiError::new(Code::PoolExists, message).field("name"));
+        }
+        if let Some(other) = (self.state.ceph_pools.values()).find(|other| differ_only_in_data(&pool, other))
+        {
+            let message = format!(
+                "pool {} has its images in the same namespace of the Ceph pool {}; give {name} another namespace",
+                other.name, pool.rbd_pool
+            );
+            return Err(invalid("namespace", message));
         }
         if self.state.ceph_pools.len() >= CEPH_POOLS_MAX {
             let message =

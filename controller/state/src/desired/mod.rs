@@ -89,10 +89,16 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
             ..VmRef::default()
         })
         .collect();
+    let (ceph_pools_with_layout, ceph_pools) = state
+        .ceph_pools
+        .values()
+        .cloned()
+        .partition(|pool| pool.has_layout());
     HostDesired {
         vms,
         stopping,
-        ceph_pools: state.ceph_pools.values().cloned().collect(),
+        ceph_pools,
+        ceph_pools_with_layout,
         jobs: jobs::jobs_of(state, host),
         offers: jobs::offers_of(state, host),
         gateways: state.gateways_on(host),

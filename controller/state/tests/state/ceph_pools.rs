@@ -3,7 +3,7 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{AddPoolRequest, HostSpec, RaiseFeatureLevel, RemovePoolRequest};
-use drover_state::levels::FEATURE_LEVEL;
+use drover_state::levels::{CEPH_LAYOUTS, FEATURE_LEVEL, level_of};
 use drover_state::{State, desired};
 
 use crate::common::*;
@@ -45,6 +45,23 @@ fn a_pool_is_stored_and_sent_to_hosts() {
 }
 
 #[test]
+fn a_pool_with_a_namespace_or_a_data_pool_is_hidden_from_older_agents() {
+    let mut c = cluster();
+    let with_data_pool = add(|pool| pool.data_pool = "bulk".into());
+    assert_eq!(
+        (level_of(&add(|_| {})), level_of(&with_data_pool)),
+        (2, CEPH_LAYOUTS)
+    );
+    c.ok(with_data_pool);
+    assert_eq!(c.fault(add(|pool| pool.name = "ceph2".into())).field, "namespace");
+    c.ok(add(|pool| {
+        (pool.name, pool.namespace) = ("ceph2".into(), "team".into())
+    }));
+    let desired = desired(&c.state, "host1");
+    assert_eq!((desired.ceph_pools.len(), desired.all_ceph_pools().len()), (0, 2));
+}
+
+#[test]
 fn bad_settings_are_refused_with_their_field() {
     let mut c = cluster();
     for (field, kind) in [
@@ -53,6 +70,8 @@ fn bad_settings_are_refused_with_their_field() {
         ("conf", add(|pool| pool.conf = "ceph.conf".into())),
         ("keyring", add(|pool| pool.keyring = "/a,/b".into())),
         ("rbd_pool", add(|pool| pool.rbd_pool.clear())),
+        ("namespace", add(|pool| pool.namespace = "a/b".into())),
+        ("data_pool", add(|pool| pool.data_pool = "a b".into())),
         ("user", add(|pool| pool.user = "client.".into())),
     ] {
         assert_eq!(c.fault(kind).field, field);

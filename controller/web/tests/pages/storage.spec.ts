@@ -19,15 +19,18 @@ test("a Ceph pool is added and removed", async ({ page }) => {
       conf: "/etc/ceph/ceph.conf",
       keyring: "/k",
       user: null,
+      namespace: null,
+      data_pool: "bulk",
     });
     return items.push(pool("ceph1", { kind: "ceph", volumes: 0 }));
   });
   await onChange(page, "DELETE /pools/ceph1", () => items.pop());
   await page.goto("/storage/pools");
   await click(page, "Add a Ceph pool");
-  await page.getByLabel("Name").fill("ceph1");
+  await page.getByLabel(/^Name/).fill("ceph1");
   await page.getByLabel("Pool in Ceph").fill("vms");
   await page.getByLabel("Keyring file").fill("/k");
+  await page.getByLabel("Data pool").fill("bulk");
   await submit(page, "Add");
   await expect(page.getByText("ceph, shared")).toBeVisible();
   await click(page, "Remove ceph1");

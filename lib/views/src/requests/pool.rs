@@ -19,6 +19,10 @@ pub struct NewPool {
     pub keyring: String,
     /// Name of the Ceph user. Default: `admin`.
     pub user: Option<String>,
+    /// RBD namespace, which must exist. Default: none.
+    pub namespace: Option<String>,
+    /// Ceph pool for the images' data, such as an erasure-coded one. Default: as in Ceph's configuration, or `rbd_pool`.
+    pub data_pool: Option<String>,
 }
 
 impl From<NewPool> for v1::AddPoolRequest {
@@ -29,6 +33,8 @@ impl From<NewPool> for v1::AddPoolRequest {
             rbd_pool,
             keyring,
             user,
+            namespace,
+            data_pool,
         } = new;
         Self {
             request_id: String::new(),
@@ -37,6 +43,8 @@ impl From<NewPool> for v1::AddPoolRequest {
             rbd_pool,
             keyring,
             user: user.unwrap_or_default(),
+            namespace: namespace.unwrap_or_default(),
+            data_pool: data_pool.unwrap_or_default(),
         }
     }
 }

@@ -1,21 +1,20 @@
 //! Renames images, also after an interruption.
 //!
 //! librbd takes three steps: it copies the object `rbd_id.<old>` to `rbd_id.<new>`, changes the entry in `rbd_directory`, and
-//! removes the old object. After the first step it refuses to start again, so the other two are repeated here.
+//! removes the old object. After the first step it refuses to start again, so the other two are repeated here. If the
+//! image was removed in between, the new object leads nowhere and would block its name for good, so it is removed here.
 
 use std::ffi::CString;
 use std::io::{self, ErrorKind};
 use std::ptr::null_mut;
 
-use super::{Pool, VALUE_BYTES_MAX, check, unless_missing};
+use super::{Pool, VALUE_BYTES_MAX, check, encode, unless_missing};
+
+/// `MAX_ERRNO`: a comparison fails with the negative sum of this and the offset of the first difference.
+const MISMATCH: i32 = 4095;
 
 fn id_object(image: &str) -> String {
     format!("rbd_id.{image}")
-}
-
-/// A string in Ceph's encoding.
-fn encode(text: &str) -> Vec<u8> {
-    [&(text.len() as u32).to_le_bytes(), text.as_bytes()].concat()
 }
 
 impl Pool {
@@ -23,9 +22,38 @@ impl Pool {
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         // librbd may take the lock for it.
         self.fence_lost_owner(from)?;
+        self.free_name(to)?;
         let (old, new) = (CString::new(from)?, CString::new(to)?);
         // SAFETY: the handle is valid, and the strings are terminated.
         check(unsafe { (self.ceph.rbd_rename)(self.io, old.as_ptr(), new.as_ptr()) }).map(drop)
+    }
+
+    /// Removes the object of a name that leads to no image.
+    fn free_name(&self, name: &str) -> io::Result<()> {
+        let Some(id) = self.encoded_id(name)? else {
+            return Ok(());
+        };
+        // An image that is being created is in the directory before it can be opened.
+        let shorter = name.strip_suffix(|_: char| true).unwrap_or_default();
+        let is_listed = self.find_images(shorter)?.iter().any(|(other, _)| other == name);
+        if is_listed || self.open(name, false)?.is_some() {
+            return Ok(());
+        }
+        let (ceph, object) = (self.ceph, CString::new(id_object(name))?);
+        // SAFETY: the operation is released once, after its use; the name is terminated, and the id has the given length.
+        let result = unsafe {
+            let operation = (ceph.rados_create_write_op)();
+            // Another host may have freed the name and given it to an image by now.
+            (ceph.rados_write_op_cmpext)(operation, id.as_ptr().cast(), id.len(), 0, null_mut());
+            (ceph.rados_write_op_remove)(operation);
+            let result = (ceph.rados_write_op_operate)(operation, self.io, object.as_ptr(), null_mut(), 0);
+            (ceph.rados_release_write_op)(operation);
+            result
+        };
+        match result <= -MISMATCH {
+            true => Ok(()),
+            false => unless_missing(check(result)),
+        }
     }
 
     /// Completes a rename if both names lead to one image.

@@ -1,6 +1,6 @@
 //! How much space a pool has, and how much an image uses.
 
-use std::ffi::{CString, c_char};
+use std::ffi::{CStr, CString, c_char};
 use std::io;
 use std::ptr::null_mut;
 
@@ -8,10 +8,16 @@ use serde::Deserialize;
 
 use super::{Image, Pool, check};
 
-/// The first and the longest range in which data is searched at once, bytes. The search takes about 70 ms per GiB.
-const SEARCH_BYTES: (u64, u64) = (4 << 20, 1 << 30);
 /// The range whose objects are listed at once, bytes; it bounds their memory.
 const OBJECTS_RANGE_BYTES: u64 = 64 << 30;
+
+/// An object that exists only while a client checks whether its pool is full.
+const PROBE: &CStr = c"drover-space-check";
+
+/// Whether Ceph has refused a request because an OSD is full or a quota is reached.
+pub fn is_full(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
+}
 
 /// The answer to `ceph df`.
 #[derive(Deserialize)]
@@ -63,14 +69,37 @@ impl Pool {
         }
     }
 
-    /// The size and the free space, in bytes of data; `None` until a manager of Ceph has measured them.
+    /// Fails if the pool that has the images' metadata [is full](is_full).
+    pub(crate) fn check_metadata_space(&self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        self.check_space_in(unsafe { (self.ceph.rados_ioctx_get_id)(self.io) })
+    }
+
+    /// librados does not tell whether a pool is full, so this tries to add a byte. Other failures are left to the real request.
+    fn check_space_in(&self, pool_id: i64) -> io::Result<()> {
+        let (ceph, mut io) = (self.ceph, null_mut());
+        // SAFETY: the context is destroyed once, after its use; the name is terminated, and the data has the given length.
+        let added = unsafe {
+            check((ceph.rados_ioctx_create2)(self.cluster, pool_id, &mut io))?;
+            let added = self
+                .prepare(io)
+                .and_then(|()| check((ceph.rados_append)(io, PROBE.as_ptr(), c"x".as_ptr(), 1)));
+            if added.is_ok() {
+                (ceph.rados_remove)(io, PROBE.as_ptr());
+            }
+            (ceph.rados_ioctx_destroy)(io);
+            added
+        };
+        added.err().filter(is_full).map_or(Ok(()), Err)
+    }
+
+    /// The size and the free space of the data pool, in bytes of data; `None` until a manager of Ceph has measured them.
     pub fn space(&self) -> io::Result<Option<(u64, u64)>> {
         let output =
             self.command(&serde_json::json!({"prefix": "df", "detail": "detail", "format": "json"}))?;
         let mut pools = serde_json::from_slice::<Usage>(&output)?.pools.into_iter();
-        let stats = pools
-            .find(|pool| pool.name == self.settings.rbd_pool)
-            .map(|pool| pool.stats);
+        let data_pool = self.data_pool()?;
+        let stats = pools.find(|pool| pool.name == data_pool).map(|pool| pool.stats);
         let space = stats.map(
             |Stats {
                  stored,
@@ -89,27 +118,18 @@ impl Pool {
 }
 
 impl Image<'_> {
-    /// How many bytes from `at` on are known to be zero; at most a few GiB.
-    pub(crate) fn hole_length(&self, at: u64) -> io::Result<u64> {
-        let (bytes, (mut window, most)) = (self.bytes()?, SEARCH_BYTES);
-        let mut start = at;
-        while window <= most {
-            if start < bytes
-                && let Some(data) = self.extents(start..bytes.min(start + window))?.first()
-            {
-                return Ok(data.start.saturating_sub(at));
-            }
-            start += window;
-            window *= 2;
-        }
-        Ok(start - at)
+    /// Fails if the pool that has its data [is full](is_full).
+    pub(crate) fn check_data_space(&self) -> io::Result<()> {
+        // SAFETY: the handle is valid.
+        self.pool
+            .check_space_in(unsafe { (self.pool.ceph.rbd_get_data_pool_id)(self.handle) })
     }
 
     /// The size of its objects that exist, bytes: at least that of its data.
     pub fn used_bytes(&self) -> io::Result<u64> {
         let (bytes, mut used) = (self.bytes()?, 0);
         for start in (0..bytes).step_by(OBJECTS_RANGE_BYTES as usize) {
-            let objects = self.differences(start..bytes.min(start + OBJECTS_RANGE_BYTES), true)?;
+            let objects = self.differences(start..bytes.min(start + OBJECTS_RANGE_BYTES), true, true)?;
             used += objects
                 .iter()
                 .map(|object| object.end - object.start)

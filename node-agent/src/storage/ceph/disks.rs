@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use drover_rbd::Settings;
+use drover_rbd::{Layout, Settings};
 use drover_vmm_config::served::{DiskName, socket_path};
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
@@ -18,8 +18,8 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::CephPools;
 use super::volumes::Scratch;
+use super::{CephPool, CephPools};
 use crate::host::priority;
 use crate::vmm::id::is_name;
 
@@ -34,6 +34,10 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Serialize, Deserialize)]
 struct Order {
     settings: Settings,
+    #[serde(default)]
+    layout: Layout,
+    /// Begins the names of the cluster's images. Without it the process removes none.
+    prefix: Option<String>,
     image: String,
     writable: bool,
 }
@@ -42,11 +46,20 @@ struct Order {
 pub fn serve(order: &str) -> io::Result<()> {
     let Order {
         settings,
+        layout,
+        prefix,
         image,
         writable,
     } = serde_json::from_str(order)?;
     let stream = io::stdin().as_fd().try_clone_to_owned()?.into();
-    drover_rbd::serve(&stream, &settings, &image, writable)
+    let pool = prefix.map(|prefix| CephPool {
+        name: String::new(),
+        settings: settings.clone(),
+        layout: layout.clone(),
+        prefix,
+    });
+    let unpin = || pool.as_ref().map_or(Ok(()), |pool| pool.unpin(&image));
+    drover_rbd::serve_in(&stream, (&settings, &layout), &image, writable, &unpin)
 }
 
 /// Listens in the data folder, which the caller must hold, and returns the task that accepts connections. Also removes the
@@ -102,6 +115,8 @@ async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io
     let order = Order {
         image: pool.image(&name.volume, name.content_id),
         settings: pool.settings,
+        layout: pool.layout,
+        prefix: Some(pool.prefix),
         writable: name.writable,
     };
     let stream = stream.into_std()?;

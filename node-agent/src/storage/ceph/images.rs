@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use drover_proto::space::{Guard, Space};
-use drover_rbd::{Pool, Reader};
+use drover_rbd::{Holes, Pool, Reader};
 
 use crate::storage::content::{Content, PIECE_BYTES, Sink};
 
@@ -17,6 +17,7 @@ const SPARSE_BYTES: usize = 1 << 20;
 /// An image or an RBD snapshot that is being read.
 pub struct ImageContent {
     reader: Reader,
+    holes: Holes,
     /// The range that was listed last, and its extents.
     listed: (Range<u64>, Vec<Range<u64>>),
     /// The offset and the data of the last request to Ceph. Small requests would be slow.
@@ -31,6 +32,7 @@ impl ImageContent {
         };
         Ok(Some(Box::new(Self {
             reader,
+            holes: Holes::default(),
             listed: Default::default(),
             buffer: Default::default(),
         })))
@@ -47,8 +49,13 @@ impl Content for ImageContent {
             return Ok(None);
         }
         if !self.listed.0.contains(&at) {
-            let range = at..end.min(at + EXTENTS_RANGE_BYTES);
-            self.listed = (range.clone(), self.reader.with(|image| image.extents(range))?);
+            let hole_end = self.reader.with(|image| self.holes.skip(image, at));
+            self.listed = if hole_end > at {
+                (at..end.min(hole_end), Vec::new())
+            } else {
+                let range = at..end.min(at + EXTENTS_RANGE_BYTES);
+                (range.clone(), self.reader.with(|image| image.extents(range))?)
+            };
         }
         let (range, extents) = &self.listed;
         // Without data it names the range's last byte, so that the caller can report progress or stop.
@@ -141,13 +148,16 @@ pub fn remove_parts(pool: &Pool, image: &str) -> io::Result<()> {
 
 /// An interrupted rename leaves both names, and removing the part would remove the image.
 fn finish_renames(pool: &Pool, image: &str) -> io::Result<()> {
-    let (images, prefix) = (pool.images()?, format!("{image}.part-"));
-    let mut parts = images.iter().filter(|name| name.starts_with(&prefix));
-    parts.try_for_each(|part| pool.finish_rename(part, image))
+    let parts = pool.find_images(&format!("{image}.part-"))?;
+    parts
+        .iter()
+        .try_for_each(|(part, _)| pool.finish_rename(part, image))
 }
 
 /// Removes the images whose names begin with `prefix`.
 pub fn remove_all(pool: &Pool, prefix: &str) -> io::Result<()> {
-    let images = pool.images()?.into_iter().filter(|name| name.starts_with(prefix));
-    images.map(|image| pool.remove(&image)).fold(Ok(()), Result::and)
+    let images = pool.find_images(prefix)?.into_iter();
+    images
+        .map(|(image, _)| pool.remove(&image))
+        .fold(Ok(()), Result::and)
 }

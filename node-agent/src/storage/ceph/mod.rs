@@ -5,12 +5,14 @@
 //! | `mod.rs` | the current pools and their status |
 //! | `volumes.rs` | volumes as RBD images |
 //! | `images.rs` | reads and creates whole images |
-//! | `snapshots.rs` | snapshots, clones and their removal |
+//! | `snapshots.rs` | snapshots and clones |
+//! | `removal.rs` | removes images once nothing needs them |
 //! | `staging.rs` | the local files of snapshots |
 //! | `disks.rs` | the processes that serve volumes to VMMs |
 
 pub mod disks;
 mod images;
+mod removal;
 mod snapshots;
 pub mod staging;
 mod volumes;

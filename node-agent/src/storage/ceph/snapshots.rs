@@ -6,18 +6,16 @@
 //! | `<volume>.<content>@s7` | a volume in this pool, as an RBD snapshot | by the disk's process, which has the lock |
 //! | `snapshot_s7.<file>` | memory, state, manifest, and copies of volumes in other pools | last, from the [staged](super::staging) files |
 //!
-//! A restored volume is a clone of its RBD snapshot. An image with snapshots or clones cannot be removed, so a removed content
-//! is only renamed to `<volume>.<content>.removed`. Each removal ends by collecting these images, and whatever has no index.
-//! Every step can be repeated, by any host.
+//! A restored volume is a clone of its RBD snapshot. A clone with too many ancestors also gets a [pin](PIN), which makes its
+//! disk's process flatten it. Every step can be repeated, by any host.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use drover_proto::fd_passing::{SNAPSHOT_MANIFEST, SNAPSHOT_MEMORY, SNAPSHOT_STATE};
 use drover_proto::v1::{Snapshot, Volume};
-use drover_rbd::Pool;
+use drover_rbd::{PIN, Pool};
 
 use super::images::{self, ImageContent};
 use super::{CephPool, staging};
@@ -30,32 +28,22 @@ use crate::storage::snapshots;
 /// Begins the name of an index. Names of volumes have no underscore.
 const INDEX: &str = "snapshot_";
 /// Ends the name of a removed content.
-const REMOVED: &str = ".removed";
-/// Longest index, bytes.
-const INDEX_BYTES_MAX: u64 = 64 << 10;
-
-/// Lets one removal run at a time. Several would take an image's lock from each other, and wait for owners that have ended.
-fn removal_turn() -> MutexGuard<'static, ()> {
-    static TURN: Mutex<()> = Mutex::new(());
-    TURN.lock().unwrap_or_else(PoisonError::into_inner)
-}
+pub(super) const REMOVED: &str = ".removed";
+/// A clone with more ancestors is flattened. Each one slows down the reads that pass it, and keeps its space.
+const ANCESTORS_MAX: usize = 4;
 
 fn memory_bytes(snapshot: &Snapshot) -> u64 {
     snapshot.spec.as_ref().map_or(0, |spec| spec.memory_mib << 20)
 }
 
 /// The names that a content's image may have, in the order in which it has them.
-fn names_of(image: &str) -> [String; 2] {
+pub(super) fn names_of(image: &str) -> [String; 2] {
     [image.to_owned(), format!("{image}{REMOVED}")]
 }
 
-/// The snapshots of VMs that contain this image.
-fn snapshot_ids(pool: &Pool, image: &str) -> io::Result<Vec<String>> {
-    let mut names = pool
-        .open(image, false)?
-        .map_or(Ok(Vec::new()), |image| image.snapshots())?;
-    names.retain(|name| snapshots::is_id(name));
-    Ok(names)
+fn is_too_deep(pool: &Pool, image: &str) -> io::Result<bool> {
+    let image = pool.open(image, false)?.ok_or(ErrorKind::NotFound)?;
+    Ok(image.ancestors()?.len() > ANCESTORS_MAX)
 }
 
 fn missing(name: &str) -> io::Error {
@@ -63,12 +51,12 @@ fn missing(name: &str) -> io::Error {
 }
 
 impl CephPool {
-    fn index(&self, id: &str) -> String {
+    pub(super) fn index(&self, id: &str) -> String {
         format!("{}{INDEX}{id}", self.prefix)
     }
 
     /// The id of the snapshot to which an index or a file belongs.
-    fn snapshot_of<'a>(&self, image: &'a str) -> Option<&'a str> {
+    pub(super) fn snapshot_of<'a>(&self, image: &'a str) -> Option<&'a str> {
         image
             .strip_prefix(&self.prefix)?
             .strip_prefix(INDEX)?
@@ -78,8 +66,8 @@ impl CephPool {
 
     /// The highest number of a snapshot.
     pub(super) fn last_snapshot(&self) -> io::Result<u64> {
-        let images = self.connect()?.images()?;
-        let number = |image: &String| self.snapshot_of(image)?.strip_prefix('s')?.parse().ok();
+        let images = self.connect()?.find_images(&self.index(""))?;
+        let number = |(image, _): &(String, String)| self.snapshot_of(image)?.strip_prefix('s')?.parse().ok();
         Ok(images.iter().filter_map(number).max().unwrap_or(0))
     }
 
@@ -196,7 +184,7 @@ impl CephPool {
     ) -> io::Result<()> {
         let (pool, name) = (self.connect()?, self.image(&volume.name, volume.content_id));
         let parents = names_of(&self.image(&then.name, then.content_id));
-        images::create_once(&pool, &name, &config.name, |part| {
+        let clone = |part: &str| {
             for parent in &parents {
                 match pool.clone_snapshot(parent, id, part) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -205,87 +193,16 @@ impl CephPool {
                 }
             }
             Err(missing(&format!("{}@{id}", parents[0])))
-        })
-    }
-
-    /// Removes a snapshot. The clones of its volumes keep their data.
-    pub(super) fn remove_index(&self, id: &str) -> io::Result<()> {
-        let (pool, index) = (self.connect()?, self.index(id));
-        let _turn = removal_turn();
-        if let Some(image) = pool.open(&index, false)? {
-            let mut text = vec![0; image.bytes()?.min(INDEX_BYTES_MAX) as usize];
-            image.read(&mut text, 0)?;
-            let text = String::from_utf8_lossy(&text);
-            let volumes = text.lines().filter(|line| line.starts_with(&self.prefix));
-            volumes
-                .flat_map(names_of)
-                .try_for_each(|image| pool.remove_snapshot(&image, id))?;
-        }
-        pool.remove(&index)?;
-        images::remove_all(&pool, &format!("{index}."))?;
-        self.collect(&pool)
-    }
-
-    /// Removes a content's image, now or with the last of its snapshots and clones.
-    pub(super) fn remove_image(&self, pool: &Pool, image: &str) -> io::Result<()> {
-        let _turn = removal_turn();
-        let [_, removed] = names_of(image);
-        pool.finish_rename(image, &removed)?;
-        // With `rbd_move_to_trash_on_remove` set for the pool, librbd would remove an image with its snapshots.
-        let removal = match snapshot_ids(pool, image)?.is_empty() {
-            true => pool.remove(image),
-            false => Err(ErrorKind::DirectoryNotEmpty.into()),
         };
-        match removal {
-            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => pool.rename(image, &removed)?,
-            removed => removed?,
+        images::create_once(&pool, &name, &config.name, clone)?;
+        let pin = || match is_too_deep(&pool, &name)? {
+            true => images::create_once(&pool, &format!("{name}{PIN}"), &config.name, clone),
+            false => Ok(()),
+        };
+        if let Err(error) = pin() {
+            tracing::warn!(image = name, "the clone will not be flattened: {error}");
         }
-        self.collect(pool)
-    }
-
-    /// Removes the files and RBD snapshots that have no index, and the removed contents that nothing needs any more.
-    fn collect(&self, pool: &Pool) -> io::Result<()> {
-        let has_index = |id: &str| pool.open(&self.index(id), false).map(|index| index.is_some());
-        let images = pool.images()?;
-        for (image, id) in images
-            .iter()
-            .filter_map(|image| Some((image, self.snapshot_of(image)?)))
-        {
-            // An index that is being created is not there yet.
-            let is_file = !image.starts_with(&format!("{}.part-", self.index(id)));
-            if is_file && !images.contains(&self.index(id)) && !has_index(id)? {
-                pool.remove(image)?;
-            }
-        }
-        let mut unneeded = Vec::new();
-        for name in images
-            .iter()
-            .filter(|image| image.starts_with(&self.prefix) && image.ends_with(REMOVED))
-        {
-            let mut is_needed = false;
-            for id in snapshot_ids(pool, name)? {
-                if has_index(&id)? {
-                    is_needed = true;
-                } else {
-                    pool.remove_snapshot(name, &id)?;
-                }
-            }
-            unneeded.extend((!is_needed).then_some(name));
-        }
-        // Removing a clone may free its parent.
-        loop {
-            let mut parents = Vec::new();
-            for name in &unneeded {
-                match pool.remove(name) {
-                    Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => parents.push(*name),
-                    removed => removed?,
-                }
-            }
-            if parents.len() == unneeded.len() {
-                return Ok(());
-            }
-            unneeded = parents;
-        }
+        Ok(())
     }
 }
 

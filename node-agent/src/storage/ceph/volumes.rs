@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::{self, PoolFile, PoolVolume, Snapshot, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
-use drover_rbd::{Pool, Settings};
+use drover_rbd::{Holder, Layout, Pool, Settings};
 use drover_vmm_config::served::{DiskName, ServedDisk};
 
 use super::images::{self, ImageContent};
@@ -29,12 +30,17 @@ use crate::vmm::id::VmmId;
 
 /// Time limit for each request of the agent to Ceph.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a move waits for Ceph to give up a lost writer, which takes 30 s by default.
+const LOST_WRITER_TIMEOUT: Duration = Duration::from_secs(45);
+/// Threads that read the sizes and tokens of images for a listing.
+const LISTING_THREADS: usize = 16;
 
 /// A pool on Ceph.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CephPool {
     pub(super) name: String,
     pub(super) settings: Settings,
+    pub(super) layout: Layout,
     /// Begins the names of this cluster's images.
     pub(super) prefix: String,
 }
@@ -48,6 +54,8 @@ impl CephPool {
             rbd_pool,
             keyring,
             user,
+            namespace,
+            data_pool,
         } = pool.clone();
         Self {
             name,
@@ -57,6 +65,7 @@ impl CephPool {
                 user,
                 rbd_pool,
             },
+            layout: Layout { namespace, data_pool },
             prefix: format!("drover.{cluster_id}."),
         }
     }
@@ -67,18 +76,20 @@ impl CephPool {
     }
 
     pub(super) fn connect(&self) -> io::Result<Pool> {
-        Pool::connect(&self.settings, Some(REQUEST_TIMEOUT))
+        Pool::connect_in(&self.settings, &self.layout, Some(REQUEST_TIMEOUT))
     }
 
     /// Size and free space, once an OSD has answered; both 0 if they are unknown.
     pub(super) fn space(&self) -> io::Result<(u64, u64)> {
         let pool = self.connect()?;
+        pool.check_replicated()?;
         drover_rbd::last_writer_generation(&pool, &self.prefix).map_err(|error| {
             io::Error::other(format!(
                 "cannot read from the Ceph pool {}: {error}; check `ceph health`, and that the user has osd 'profile rbd'",
                 self.settings.rbd_pool
             ))
         })?;
+        pool.check_layout()?;
         Ok(pool.space()?.unwrap_or_default())
     }
 
@@ -114,21 +125,29 @@ impl CephPool {
         }
     }
 
-    /// Opens a volume that has no writer; `None` if it was never used.
-    fn open_volume(&self, volume: &Volume) -> Result<Option<Box<dyn Content>>, ApiError> {
+    /// Opens a volume that has no writer; `None` if it was never used. Waits up to `patience` for a lost writer to be given up.
+    fn open_volume(&self, volume: &Volume, patience: Duration) -> Result<Option<Box<dyn Content>>, ApiError> {
         let (name, failed) = (
             self.image(&volume.name, volume.content_id),
             self.unusable(&volume.name),
         );
         let pool = self.connect().map_err(&failed)?;
-        let writable = pool.open(&name, true).map_err(&failed)?;
-        let owner = writable.map_or(Ok(None), |image| drover_rbd::remaining_owner(&image));
-        if let Some(owner) = owner.map_err(&failed)? {
-            let message = format!(
-                "volume {} is still locked by the Ceph client {owner}; if its host was lost, start and stop the VM once",
-                volume.name
-            );
-            return Err(ApiError::new(Code::DiskLocked, message));
+        let until = Instant::now() + patience;
+        // Each attempt waits a second for the lock.
+        while let Some(holder) =
+            drover_rbd::free_lock(&pool, &name, volume.writer_generation).map_err(&failed)?
+        {
+            let why = match holder {
+                Holder::Connected(_) if Instant::now() < until => continue,
+                Holder::Connected(owner) => format!(
+                    "is still locked by the Ceph client {owner}; try again in 30 s, and if the lock remains, end that client or switch its host off"
+                ),
+                Holder::LaterWriter => "is used by a VM that was started meanwhile".to_owned(),
+            };
+            return Err(ApiError::new(
+                Code::DiskLocked,
+                format!("volume {} {why}", volume.name),
+            ));
         }
         match ImageContent::open(pool, &[(&name, None)]).map_err(&failed)? {
             None if was_used(volume) => Err(failed(missing(&name))),
@@ -136,31 +155,57 @@ impl CephPool {
         }
     }
 
+    /// The complete content in the image with this name and id, as a volume of its own; `None` if it is something else.
+    fn describe(&self, pool: &Pool, image: &str, id: &str) -> io::Result<Option<PoolVolume>> {
+        let content = image
+            .strip_prefix(&self.prefix)
+            .and_then(|rest| rest.split_once('.'));
+        let Some((name, Ok(content_id))) = content.map(|(name, id)| (name, id.parse())) else {
+            return Ok(None);
+        };
+        let Some(size_bytes) = pool.image_bytes(id)? else {
+            return Ok(None);
+        };
+        let writer_generation = drover_rbd::last_writer_generation(pool, image)?;
+        if writer_generation == 0 && drover_rbd::is_incomplete_copy(pool, image)? {
+            return Ok(None);
+        }
+        Ok(Some(PoolVolume {
+            pool: self.name.clone(),
+            name: name.to_owned(),
+            files: vec![PoolFile {
+                content_id,
+                size_bytes,
+            }],
+            writer_generation,
+        }))
+    }
+
     fn list_volumes(&self) -> io::Result<Vec<PoolVolume>> {
         let pool = self.connect()?;
+        let images = pool.find_images(&self.prefix)?;
+        let describe = |share: &[(String, String)]| -> io::Result<Vec<Option<PoolVolume>>> {
+            share
+                .iter()
+                .map(|(image, id)| self.describe(&pool, image, id))
+                .collect()
+        };
+        let shares = images.chunks(images.len().div_ceil(LISTING_THREADS).max(1));
+        let described: io::Result<Vec<_>> = thread::scope(|scope| {
+            let threads: Vec<_> = shares.map(|share| scope.spawn(move || describe(share))).collect();
+            let ended = threads.into_iter().map(|thread| thread.join());
+            ended
+                .map(|ended| ended.expect("a listing does not panic"))
+                .collect()
+        });
         let mut volumes: BTreeMap<String, PoolVolume> = BTreeMap::new();
-        for image in pool.images()? {
-            let content = image
-                .strip_prefix(&self.prefix)
-                .and_then(|rest| rest.split_once('.'));
-            let Some((name, Ok(content_id))) = content.map(|(name, id)| (name, id.parse())) else {
-                continue;
-            };
-            let Some(opened) = pool.open(&image, false)? else {
-                continue;
-            };
-            if drover_rbd::is_incomplete_copy(&pool, &image)? {
-                continue;
+        for mut found in described?.into_iter().flatten().flatten() {
+            if let Some(other) = volumes.remove(&found.name) {
+                found.files.extend(other.files);
+                found.files.sort_by_key(|file| file.content_id);
+                found.writer_generation = found.writer_generation.max(other.writer_generation);
             }
-            let volume = volumes.entry(name.to_owned()).or_default();
-            (volume.pool, volume.name) = (self.name.clone(), name.to_owned());
-            volume.files.push(PoolFile {
-                content_id,
-                size_bytes: opened.bytes()?,
-            });
-            volume.files.sort_by_key(|file| file.content_id);
-            let generation = drover_rbd::last_writer_generation(&pool, &image)?;
-            volume.writer_generation = volume.writer_generation.max(generation);
+            volumes.insert(found.name.clone(), found);
         }
         Ok(volumes.into_values().collect())
     }
@@ -316,7 +361,7 @@ impl Backend for CephPool {
     }
 
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
-        let Some(mut content) = self.open_volume(volume)? else {
+        let Some(mut content) = self.open_volume(volume, LOST_WRITER_TIMEOUT)? else {
             return Ok(());
         };
         content
@@ -391,7 +436,8 @@ impl Backend for CephPool {
     ) -> Result<Option<Box<dyn Content>>, ApiError> {
         let volume = content.volume.clone().unwrap_or_default();
         match content.snapshot.as_str() {
-            "" => self.open_volume(&volume),
+            // The controller does not wait that long for an export.
+            "" => self.open_volume(&volume, Duration::ZERO),
             id => self
                 .open_disk(id, content.slot, &volume)
                 .map(Some)

@@ -125,13 +125,20 @@ function AddDialog({ onClose }: { onClose: () => void }) {
     conf: "/etc/ceph/ceph.conf",
     keyring: "",
     user: "",
+    namespace: "",
+    data_pool: "",
   });
   const field = (key: keyof typeof form) => ({
     value: form[key],
     onValue: (value: string) => setForm({ ...form, [key]: value }),
   });
   const submit = async () => {
-    await change("POST", "/pools", { body: { ...form, user: form.user || null } });
+    const optional = {
+      user: form.user || null,
+      namespace: form.namespace || null,
+      data_pool: form.data_pool || null,
+    };
+    await change("POST", "/pools", { body: { ...form, ...optional } });
     touch("pool/");
     say(`Pool ${form.name} is added; it appears when a host has checked it`);
   };
@@ -147,6 +154,8 @@ function AddDialog({ onClose }: { onClose: () => void }) {
         required
       />
       <TextField label="Ceph user" placeholder="admin" {...field("user")} />
+      <TextField label="RBD namespace" hint="Optional; it must exist" {...field("namespace")} />
+      <TextField label="Data pool" hint="Optional, such as an erasure-coded pool" {...field("data_pool")} />
     </FormDialog>
   );
 }

@@ -1,0 +1,131 @@
+//! Lists images without opening them, by the methods of Ceph's object class `rbd` that librbd uses itself (`cls_rbd.cc`).
+
+use std::ffi::{CStr, CString};
+use std::io::{self, ErrorKind};
+
+use super::{Pool, check, encode};
+
+/// Entries of the directory that are read at once.
+const PAGE_ENTRIES: usize = 64;
+/// Room for one entry, bytes. Ceph limits the names of objects to half of it.
+const ENTRY_BYTES_MAX: usize = 4096;
+/// `CEPH_NOSNAP`: the image itself.
+const NO_SNAPSHOT: u64 = u64::MAX - 1;
+
+fn malformed() -> io::Error {
+    io::Error::new(
+        ErrorKind::InvalidData,
+        "Ceph's description of an image is malformed",
+    )
+}
+
+fn decode_length(bytes: &mut &[u8]) -> Option<usize> {
+    let (length, rest) = bytes.split_first_chunk::<4>()?;
+    *bytes = rest;
+    Some(u32::from_le_bytes(*length) as usize)
+}
+
+fn decode_text(bytes: &mut &[u8]) -> Option<String> {
+    let length = decode_length(bytes)?;
+    let (text, rest) = bytes.split_at_checked(length)?;
+    *bytes = rest;
+    Some(String::from_utf8_lossy(text).into_owned())
+}
+
+fn decode_entries(mut bytes: &[u8]) -> Option<Vec<(String, String)>> {
+    let count = decode_length(&mut bytes)?;
+    (0..count)
+        .map(|_| Some((decode_text(&mut bytes)?, decode_text(&mut bytes)?)))
+        .collect()
+}
+
+impl Pool {
+    /// Calls a method that only reads; `None` if the object does not exist.
+    fn call(&self, object: &str, method: &CStr, input: &[u8], room: usize) -> io::Result<Option<Vec<u8>>> {
+        let (object, mut output) = (CString::new(object)?, vec![0_u8; room]);
+        // SAFETY: the strings are terminated, and the buffers have the given lengths.
+        let result = check(unsafe {
+            (self.ceph.rados_exec)(
+                self.io,
+                object.as_ptr(),
+                c"rbd".as_ptr(),
+                method.as_ptr(),
+                input.as_ptr().cast(),
+                input.len(),
+                output.as_mut_ptr().cast(),
+                output.len(),
+            )
+        });
+        match result {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            length => {
+                output.truncate(length?);
+                Ok(Some(output))
+            }
+        }
+    }
+
+    /// The next names and ids after the name `after`, sorted; `None` if there is no directory.
+    pub(super) fn directory_page(&self, after: &str) -> io::Result<Option<Vec<(String, String)>>> {
+        let input = [encode(after), (PAGE_ENTRIES as u64).to_le_bytes().to_vec()].concat();
+        let output = self.call(
+            "rbd_directory",
+            c"dir_list",
+            &input,
+            PAGE_ENTRIES * ENTRY_BYTES_MAX,
+        )?;
+        output
+            .map(|output| decode_entries(&output).ok_or_else(malformed))
+            .transpose()
+    }
+
+    /// The names and ids of the images whose names continue `prefix`, sorted. The work does not grow with other images.
+    pub fn find_images(&self, prefix: &str) -> io::Result<Vec<(String, String)>> {
+        let mut found: Vec<(String, String)> = Vec::new();
+        loop {
+            let after = found.last().map_or(prefix, |(name, _)| name.as_str());
+            let mut page = self.directory_page(after)?.unwrap_or_default();
+            page.retain(|(name, _)| name.starts_with(prefix));
+            let is_last = page.len() < PAGE_ENTRIES;
+            found.append(&mut page);
+            if is_last {
+                return Ok(found);
+            }
+        }
+    }
+
+    /// The names of all images.
+    pub fn images(&self) -> io::Result<Vec<String>> {
+        Ok(self.find_images("")?.into_iter().map(|(name, _)| name).collect())
+    }
+
+    /// The size of the image with this id, bytes; `None` if it does not exist.
+    pub fn image_bytes(&self, id: &str) -> io::Result<Option<u64>> {
+        let output = self.call(
+            &format!("rbd_header.{id}"),
+            c"get_size",
+            &NO_SNAPSHOT.to_le_bytes(),
+            16,
+        )?;
+        // The first byte is the logarithm of the size of its objects.
+        let size = |output: &[u8]| Some(u64::from_le_bytes(output.get(1..)?.try_into().ok()?));
+        output
+            .map(|output| size(&output).ok_or_else(malformed))
+            .transpose()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_page_is_decoded_and_a_truncated_one_is_rejected() {
+        let page = b"\x01\0\0\0\x04\0\0\0disk\x02\0\0\x00a7";
+        assert_eq!(
+            decode_entries(page).unwrap(),
+            [("disk".to_owned(), "a7".to_owned())]
+        );
+        assert!((0..page.len()).all(|length| decode_entries(&page[..length]).is_none()));
+    }
+}

@@ -1,0 +1,170 @@
+//! Removes images once nothing needs them.
+//!
+//! An image with snapshots or clones cannot be removed, so a removed content is only renamed to `<volume>.<content>.removed`.
+//! Each removal then looks at the images that it may have freed. What an interrupted removal leaves behind is found by a sweep
+//! of the whole pool, which is too slow to follow each one. Every step can be repeated, by any host.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use drover_rbd::{PIN, Pool};
+
+use super::snapshots::{REMOVED, names_of};
+use super::{CephPool, images};
+use crate::storage::snapshots;
+
+/// Longest index, bytes.
+const INDEX_BYTES_MAX: u64 = 64 << 10;
+/// Least time between two sweeps, unless a removal has failed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The snapshots of VMs that contain this image.
+fn snapshot_ids(pool: &Pool, image: &str) -> io::Result<Vec<String>> {
+    let mut names = pool
+        .open(image, false)?
+        .map_or(Ok(Vec::new()), |image| image.snapshots())?;
+    names.retain(|name| snapshots::is_id(name));
+    Ok(names)
+}
+
+/// The name that the image's parent had before any removal; `None` if there is no such image, or it is no clone.
+fn parent_of(pool: &Pool, image: &str) -> io::Result<Option<String>> {
+    let parent = pool
+        .open(image, false)?
+        .map_or(Ok(None), |image| image.parent_name())?;
+    Ok(parent.map(|name| name.trim_end_matches(REMOVED).to_owned()))
+}
+
+impl CephPool {
+    /// Runs one removal at a time. Several would take an image's lock from each other, and wait for owners that have ended.
+    /// `remove` returns the contents that it may have freed.
+    fn in_turn(&self, pool: &Pool, remove: impl FnOnce() -> io::Result<Vec<String>>) -> io::Result<()> {
+        /// When each pool was last swept. A failure leaves no entry.
+        static SWEPT: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+        let mut swept = SWEPT.lock().unwrap_or_else(PoisonError::into_inner);
+        let recently = swept
+            .remove(&self.name)
+            .filter(|at| at.elapsed() < SWEEP_INTERVAL);
+        self.release(pool, remove()?)?;
+        if recently.is_none() {
+            self.collect(pool)?;
+        }
+        swept.insert(self.name.clone(), recently.unwrap_or_else(Instant::now));
+        Ok(())
+    }
+
+    /// Removes a snapshot. The clones of its volumes keep their data.
+    pub(super) fn remove_index(&self, id: &str) -> io::Result<()> {
+        let (pool, index) = (self.connect()?, self.index(id));
+        self.in_turn(&pool, || {
+            let mut volumes = Vec::new();
+            if let Some(image) = pool.open(&index, false)? {
+                let mut text = vec![0; image.bytes()?.min(INDEX_BYTES_MAX) as usize];
+                image.read(&mut text, 0)?;
+                let text = String::from_utf8_lossy(&text);
+                let lines = text.lines().filter(|line| line.starts_with(&self.prefix));
+                volumes.extend(lines.map(str::to_owned));
+            }
+            for image in volumes.iter().flat_map(|volume: &String| names_of(volume)) {
+                pool.remove_snapshot(&image, id)?;
+            }
+            pool.remove(&index)?;
+            images::remove_all(&pool, &format!("{index}."))?;
+            Ok(volumes)
+        })
+    }
+
+    /// Removes a content's image, now or with the last of its snapshots and clones.
+    pub(super) fn remove_image(&self, pool: &Pool, image: &str) -> io::Result<()> {
+        self.in_turn(pool, || {
+            let [_, removed] = names_of(image);
+            pool.finish_rename(image, &removed)?;
+            images::remove_parts(pool, &format!("{image}{PIN}"))?;
+            let parent = parent_of(pool, image)?;
+            // With `rbd_move_to_trash_on_remove` set for the pool, librbd would remove an image with its snapshots.
+            let removal = match snapshot_ids(pool, image)?.is_empty() {
+                true => pool.remove(image),
+                false => Err(ErrorKind::DirectoryNotEmpty.into()),
+            };
+            match removal {
+                Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => pool.rename(image, &removed)?,
+                removed => removed?,
+            }
+            Ok(parent.into_iter().chain([image.to_owned()]).collect())
+        })
+    }
+
+    /// Removes the pin of a flattened image, and the ancestors that nothing needs any more.
+    pub(super) fn unpin(&self, image: &str) -> io::Result<()> {
+        self.release(&self.connect()?, vec![image.to_owned()])
+    }
+
+    fn has_index(&self, pool: &Pool, id: &str) -> io::Result<bool> {
+        pool.open(&self.index(id), false).map(|index| index.is_some())
+    }
+
+    /// Removes the `.removed` images and the pins of these contents if nothing needs them, and then those of their ancestors.
+    fn release(&self, pool: &Pool, mut contents: Vec<String>) -> io::Result<()> {
+        while let Some(content) = contents.pop() {
+            if !content.starts_with(&self.prefix) {
+                continue;
+            }
+            let ([image, removed], pin) = (names_of(&content), format!("{content}{PIN}"));
+            let parent = parent_of(pool, &removed)?;
+            if self.remove_if_unused(pool, &removed)? {
+                contents.extend(parent);
+            }
+            if let Some(pinned) = parent_of(pool, &pin)?
+                && parent_of(pool, &image)?.is_none()
+                && parent_of(pool, &removed)?.is_none()
+            {
+                pool.remove(&pin)?;
+                contents.push(pinned);
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the image's RBD snapshots that have no index, and then the image if it can. Returns whether it did.
+    fn remove_if_unused(&self, pool: &Pool, image: &str) -> io::Result<bool> {
+        if pool.open(image, false)?.is_none() {
+            return Ok(false);
+        }
+        let mut is_needed = false;
+        for id in snapshot_ids(pool, image)? {
+            if self.has_index(pool, &id)? {
+                is_needed = true;
+            } else {
+                pool.remove_snapshot(image, &id)?;
+            }
+        }
+        if is_needed {
+            return Ok(false);
+        }
+        match pool.remove(image) {
+            Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(false),
+            removed => removed.map(|()| true),
+        }
+    }
+
+    /// The sweep: removes the files that have no index, and releases all removed contents and pins.
+    pub(super) fn collect(&self, pool: &Pool) -> io::Result<()> {
+        let images: BTreeMap<String, String> = pool.find_images(&self.prefix)?.into_iter().collect();
+        for (image, id) in images
+            .keys()
+            .filter_map(|image| Some((image, self.snapshot_of(image)?)))
+        {
+            // An index that is being created is not there yet.
+            let is_file = !image.starts_with(&format!("{}.part-", self.index(id)));
+            if is_file && !images.contains_key(&self.index(id)) && !self.has_index(pool, id)? {
+                pool.remove(image)?;
+            }
+        }
+        let contents = images
+            .keys()
+            .filter_map(|image| image.strip_suffix(REMOVED).or(image.strip_suffix(PIN)));
+        self.release(pool, contents.map(str::to_owned).collect())
+    }
+}
