@@ -301,6 +301,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("moving_disks::"),
             cluster!("ceph::"),
             cluster!("ceph_fencing::"),
+            cluster!("ceph_pools::"),
         ]),
     },
     Suite {

@@ -15,7 +15,7 @@ use super::*;
 pub(super) const POOL: &str = "ceph1";
 
 /// Runs `ctl` with these words; returns its output, or its error.
-fn ctl(cluster: &Cluster, words: &str) -> Result<String, String> {
+pub(super) fn ctl(cluster: &Cluster, words: &str) -> Result<String, String> {
     let output = cluster.ctl().args(words.split(' ')).output().expect("ctl starts");
     let text = |bytes| String::from_utf8(bytes).expect("it writes UTF-8");
     match output.status.success() {

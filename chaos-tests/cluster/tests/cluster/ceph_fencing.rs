@@ -11,28 +11,33 @@ use nix::sys::signal::{Signal, kill};
 
 use super::*;
 
-const BLOCK: usize = 4096;
+pub(super) const BLOCK: usize = 4096;
 const READ: u16 = 0;
-const WRITE: u16 = 1;
-const TRIM: u16 = 4;
-const ACQUIRE: u16 = 0x4400;
-const RELEASE: u16 = 0x4401;
+pub(super) const WRITE: u16 = 1;
+pub(super) const TRIM: u16 = 4;
+pub(super) const ACQUIRE: u16 = 0x4400;
+pub(super) const RELEASE: u16 = 0x4401;
 
-/// A disk's process and the connection to it. All requests are for the first block.
-struct Writer {
+/// A disk's process and the connection to it. Requests without an offset are for the first block.
+pub(super) struct Writer {
     process: Daemon,
     stream: UnixStream,
 }
 
 impl Writer {
     fn start(cluster: &Cluster, ceph: &Ceph) -> Self {
+        Self::of(cluster, ceph, "disk")
+    }
+
+    /// It treats the images whose names begin with `disk` as its cluster's.
+    pub(super) fn of(cluster: &Cluster, ceph: &Ceph, image: &str) -> Self {
         let (mut stream, served) = UnixStream::pair().expect("sockets can be made");
         stream
             .set_read_timeout(Some(drover_chaos_cluster::wait_timeout()))
             .expect("it is not zero");
         let order = serde_json::json!({
             "settings": {"conf": ceph.conf(), "keyring": ceph.keyring(), "user": USER, "rbd_pool": RBD_POOL},
-            "image": "disk", "writable": true,
+            "image": image, "prefix": "disk", "writable": true,
         });
         let mut command = Command::new(cluster.vmm_program().with_file_name("drover-agent"));
         command
@@ -51,18 +56,29 @@ impl Writer {
     }
 
     fn send(&mut self, kind: u16, len: usize, data: &[u8]) {
+        self.send_at((kind, 0), 0, len, data);
+    }
+
+    pub(super) fn send_at(&mut self, (kind, flags): (u16, u16), at: u64, len: usize, data: &[u8]) {
         let head = [
             &0x2560_9513_u32.to_be_bytes()[..],
-            &[0; 2],
+            &flags.to_be_bytes(),
             &kind.to_be_bytes(),
-            &[0; 16],
+            &[0; 8],
+            &at.to_be_bytes(),
         ]
         .concat();
         let request = [&head[..], &(len as u32).to_be_bytes(), data].concat();
         self.stream.write_all(&request).expect("it reads");
     }
 
-    fn reply(&mut self, len: usize) -> io::Result<Vec<u8>> {
+    /// The error number of a reply without data.
+    pub(super) fn error(&mut self) -> io::Result<u8> {
+        let mut reply = [0; 16];
+        self.stream.read_exact(&mut reply).map(|()| reply[7])
+    }
+
+    pub(super) fn reply(&mut self, len: usize) -> io::Result<Vec<u8>> {
         let mut reply = vec![0; 16 + len];
         self.stream.read_exact(&mut reply)?;
         assert_eq!(reply[4..8], [0; 4], "the request failed");
@@ -70,24 +86,24 @@ impl Writer {
     }
 
     /// Returns the highest epoch.
-    fn acquire(&mut self, epoch: u8) -> u8 {
+    pub(super) fn acquire(&mut self, epoch: u8) -> u8 {
         self.send(ACQUIRE, 16, &u128::from(epoch).to_be_bytes());
         self.reply(16).expect("it answers")[15]
     }
 
-    fn write(&mut self, byte: u8) -> io::Result<Vec<u8>> {
+    pub(super) fn write(&mut self, byte: u8) -> io::Result<Vec<u8>> {
         self.send(WRITE, BLOCK, &[byte; BLOCK]);
         self.reply(0)
     }
 
-    fn read(&mut self) -> u8 {
+    pub(super) fn read(&mut self) -> u8 {
         self.send(READ, BLOCK, &[]);
         self.reply(BLOCK).expect("it answers")[0]
     }
 }
 
 /// A Ceph with the empty image `disk`.
-fn with_image() -> Option<(Cluster, Ceph)> {
+pub(super) fn with_image() -> Option<(Cluster, Ceph)> {
     let cluster = fetch_or_skip().then(|| Cluster::without_guests_or_skip(&Settings::default()))??;
     let ceph = Ceph::start(&cluster);
     ceph.run(&format!("rbd create --size 16M {RBD_POOL}/disk"));

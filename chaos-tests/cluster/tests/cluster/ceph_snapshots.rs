@@ -189,6 +189,27 @@ fn a_snapshot_is_restored_cloned_exported_and_removed() {
 }
 
 #[test]
+fn the_fifth_restore_in_a_row_flattens_the_volume() {
+    let Some((cluster, ceph)) = cluster_and_ceph() else {
+        return;
+    };
+    boot_on(&cluster, "data");
+    for name in ["a", "b", "c", "d", "e"] {
+        cluster.client.create_snapshot(VM, name).unwrap();
+        assert_ends_as(&cluster, name, SnapshotPhase::Ready);
+        stop(&cluster);
+        cluster.client.restore_vm(VM, name, "").unwrap();
+        await_continued(&cluster, VM);
+        cluster.client.delete_snapshot(VM, name).unwrap();
+    }
+    await_some("the ancestors to be removed", || {
+        let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
+        (images.lines().count() == 1).then_some(()).ok_or(images)
+    });
+    await_continued(&cluster, VM);
+}
+
+#[test]
 fn disks_in_other_pools_are_copied_and_read_only_disks_are_shared() {
     let Some((cluster, ceph)) = cluster_and_ceph() else {
         return;
@@ -405,9 +426,17 @@ fn a_snapshot_outlives_its_volume_despite_the_trash_and_an_interrupted_rename() 
         cluster.client.create_snapshot(VM, name).unwrap();
         assert_ends_as(&cluster, name, SnapshotPhase::Ready);
         let image = image_of(&ceph, "data");
+        let object = image.replace(&format!("{RBD_POOL}/"), "rbd_id.");
         if is_interrupted {
-            let object = image.replace(&format!("{RBD_POOL}/"), "rbd_id.");
             ceph.run(&format!("rados -p {RBD_POOL} cp {object} {object}.removed"));
+        } else {
+            // The new name leads to an image that no longer exists.
+            let id = cluster.scratch().join("id");
+            std::fs::write(&id, b"\x04\0\0\0gone").unwrap();
+            ceph.run(&format!(
+                "rados -p {RBD_POOL} put {object}.removed {}",
+                id.display()
+            ));
         }
         // The first restore removes the image, and the second needs it.
         for _ in 0..2 {

@@ -9,6 +9,7 @@ mod boot_disk;
 mod cancel;
 mod ceph;
 mod ceph_fencing;
+mod ceph_pools;
 mod ceph_snapshots;
 mod cloud;
 mod drains;
