@@ -3,8 +3,8 @@
 use crate::v1::command::Kind;
 use crate::v1::job::Work;
 use crate::v1::{
-    EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest, ReportVolumeRequest,
-    SnapshotTransfer, SnapshotUpdate, Transfer, VolumeUpdate,
+    EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest,
+    ReportVolumeRequest, SnapshotTransfer, SnapshotUpdate, Transfer, VolumeUpdate,
 };
 use crate::{ApiError, Code};
 

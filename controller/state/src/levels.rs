@@ -214,26 +214,34 @@ const LABELS_WITH_BMC: u32 = 2;
 
 /// The level that a controller needs to apply the command: the one in state.proto, unless it uses a later field.
 pub fn level_of(kind: &Kind) -> u32 {
+    let host = match kind {
+        Kind::RegisterHost(spec) => level_of_host(spec),
+        Kind::UpdateHost(update) => update.spec.as_ref().map_or(0, level_of_host),
+        Kind::AdoptHost(report) => report.spec.as_ref().map_or(0, level_of_host),
+        _ => 0,
+    };
+    host.max(level_of_other_fields(kind))
+}
+
+/// The level of a host's fields in every command that has them. The fields of levels 1 and 2 count only in `RegisterHost`.
+fn level_of_host(spec: &HostSpec) -> u32 {
+    let fields = [
+        (spec.kvm_cpu.is_some(), KVM_CPUS),
+        (spec.supports_transfers, TRANSFERS),
+        (spec.restores_across_pools, LOCAL_POOLS),
+        (!spec.more_local_pools.is_empty(), LOCAL_POOLS),
+        (!spec.configured_pools.is_empty(), LOCAL_POOLS),
+        (spec.supports_growth_trials, GROWTH_TRIALS),
+        (!spec.pool_limits.is_empty(), GROWTH_TRIALS),
+    ];
+    let used = fields.into_iter().filter(|(is_set, _)| *is_set);
+    used.map(|(_, level)| level).max().unwrap_or(0)
+}
+
+fn level_of_other_fields(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
-        Kind::RegisterHost(spec) if spec.supports_transfers => TRANSFERS,
-        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(|spec| spec.supports_transfers) => {
-            TRANSFERS
-        }
-        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(|spec| spec.supports_transfers) => {
-            TRANSFERS
-        }
-        Kind::RegisterHost(spec) if describes_pools(spec) => LOCAL_POOLS,
-        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(describes_pools) => LOCAL_POOLS,
-        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(describes_pools) => LOCAL_POOLS,
         Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
-        Kind::RegisterHost(spec) if spec.kvm_cpu.is_some() => KVM_CPUS,
-        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(|spec| spec.kvm_cpu.is_some()) => {
-            KVM_CPUS
-        }
-        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(|spec| spec.kvm_cpu.is_some()) => {
-            KVM_CPUS
-        }
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) =>
         {
@@ -245,9 +253,6 @@ pub fn level_of(kind: &Kind) -> u32 {
             FORECAST_RANGES
         }
         Kind::FinishMigration(finish) if finish.receipt.as_ref().is_some_and(has_details) => RECEIPT_DETAILS,
-        Kind::RegisterHost(spec) if has_growth_fields(spec) => GROWTH_TRIALS,
-        Kind::UpdateHost(update) if update.spec.as_ref().is_some_and(has_growth_fields) => GROWTH_TRIALS,
-        Kind::AdoptHost(report) if report.spec.as_ref().is_some_and(has_growth_fields) => GROWTH_TRIALS,
         Kind::ReportVolume(report) if report.growth.is_some() => GROWTH_TRIALS,
         Kind::CreateVolume(create) if create.volume.as_ref().is_some_and(|new| !new.kept_for.is_empty()) => {
             TEAM_STORAGE
@@ -322,16 +327,8 @@ pub fn receipt_for_level(mut receipt: Receipt, feature_level: u32) -> Receipt {
     receipt
 }
 
-fn describes_pools(spec: &HostSpec) -> bool {
-    spec.restores_across_pools || !spec.more_local_pools.is_empty() || !spec.configured_pools.is_empty()
-}
-
 fn has_details(receipt: &Receipt) -> bool {
     receipt_for_level(receipt.clone(), RECEIPT_DETAILS - 1) != *receipt
-}
-
-fn has_growth_fields(spec: &drover_proto::v1::HostSpec) -> bool {
-    spec.supports_growth_trials || !spec.pool_limits.is_empty()
 }
 
 fn has_ranges_or_inputs(forecast: &Forecast) -> bool {

@@ -21,6 +21,11 @@ pub trait Content: Send {
     /// Its size.
     fn bytes(&self) -> io::Result<u64>;
 
+    /// The space that it takes; 0 if that is unknown.
+    fn allocated_bytes(&self) -> u64 {
+        0
+    }
+
     /// The start and the end of the next range between `at` and `end` that may not be zero.
     fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>>;
 
@@ -43,6 +48,10 @@ pub trait Content: Send {
 }
 
 impl Content for File {
+    fn allocated_bytes(&self) -> u64 {
+        drover_proto::space::allocated_bytes(self)
+    }
+
     fn bytes(&self) -> io::Result<u64> {
         self.metadata().map(|metadata| metadata.len())
     }

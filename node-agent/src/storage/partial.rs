@@ -14,12 +14,13 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 
+use drover_proto::space::{Shortage, Space, allocated_bytes};
 use drover_proto::{ApiError, Code};
 
 use super::content::{Fill, Sink};
 use super::pools::explained;
 use super::volumes::not_desired;
-use crate::host::copy;
+use crate::host::copy::GuardedWriter;
 
 /// Pieces that may wait for the thread of a [`Piped`].
 const QUEUED_PIECES_MAX: usize = 4;
@@ -29,6 +30,11 @@ pub trait Partial: Send + Sync {
     /// The offset before which an earlier attempt has stored all data.
     fn resumes_at(&self) -> u64 {
         0
+    }
+
+    /// Checks that the rest of a file that takes `needed_bytes` leaves the reserve.
+    fn check_space(&self, _needed_bytes: u64) -> Result<(), Shortage> {
+        Ok(())
     }
 
     /// Sets the size, before the first write.
@@ -52,6 +58,7 @@ pub(super) struct PartialFile {
     path: PathBuf,
     temp: PathBuf,
     data: File,
+    writer: Mutex<GuardedWriter>,
     checkpoint: File,
     resumes_at: u64,
 }
@@ -123,6 +130,7 @@ impl PartialFile {
             path: path.to_owned(),
             temp,
             data,
+            writer: Mutex::default(),
             checkpoint,
         }))
     }
@@ -141,14 +149,18 @@ impl Partial for PartialFile {
         self.resumes_at
     }
 
+    fn check_space(&self, needed_bytes: u64) -> Result<(), Shortage> {
+        let rest = needed_bytes.saturating_sub(allocated_bytes(&self.data));
+        Space::of_file(&self.data).map_or(Ok(()), |space| space.check(rest))
+    }
+
     fn set_size(&self, bytes: u64) -> Result<(), ApiError> {
         self.data.set_len(bytes).map_err(unusable(&self.path))
     }
 
     fn write(&self, data: Vec<u8>, at: u64) -> Result<(), ApiError> {
-        copy::check_space(&self.data)
-            .and_then(|()| copy::write_nonzero(&self.data, &data, at))
-            .map_err(unusable(&self.path))
+        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
+        writer.write(&self.data, &data, at).map_err(unusable(&self.path))
     }
 
     fn checkpoint(&self, at: u64) -> Result<(), ApiError> {
@@ -179,6 +191,8 @@ enum Order {
 /// A [`Partial`] for storage that creates a file in one call. Dropping it makes that call fail.
 pub(super) struct Piped {
     orders: SyncSender<Order>,
+    /// The space of the storage before the copy, if it is known.
+    space: Option<Space>,
     thread: Mutex<Option<JoinHandle<Result<(), ApiError>>>>,
 }
 
@@ -205,8 +219,14 @@ impl Piped {
         });
         Self {
             orders,
+            space: None,
             thread: Mutex::new(Some(thread)),
         }
+    }
+
+    /// Makes it refuse a file that does not fit into `space`.
+    pub(super) fn within(self, space: Option<Space>) -> Self {
+        Self { space, ..self }
     }
 
     /// The thread ends early if it fails, or if the file exists.
@@ -227,6 +247,10 @@ impl Piped {
 }
 
 impl Partial for Piped {
+    fn check_space(&self, needed_bytes: u64) -> Result<(), Shortage> {
+        self.space.map_or(Ok(()), |space| space.check(needed_bytes))
+    }
+
     fn set_size(&self, bytes: u64) -> Result<(), ApiError> {
         self.send(Order::Size(bytes))
     }

@@ -161,7 +161,9 @@ impl Reader {
     }
 
     fn read_piece(&mut self) -> io::Result<TransferPiece> {
+        let mut allocated_bytes = 0;
         if let (None, Some(content)) = (self.stored, &self.content) {
+            allocated_bytes = content.allocated_bytes();
             self.stored = Some(content.bytes()?);
         }
         let stored = self.stored.unwrap_or(0);
@@ -171,6 +173,7 @@ impl Reader {
             size_bytes,
             offset,
             data: Vec::new(),
+            allocated_bytes,
         };
         let Some(content) = &mut self.content else {
             return Ok(without_data(size_bytes));
@@ -195,6 +198,7 @@ impl Reader {
             size_bytes,
             offset,
             data,
+            allocated_bytes,
         })
     }
 }

@@ -256,6 +256,7 @@ pub async fn a_copy_resumes_after_a_restart_and_fails_on_an_invalid_piece() {
         .serve_with_incoming(TcpIncoming::from(listener));
     tokio::spawn(server);
     let piece = |offset| TransferPiece {
+        allocated_bytes: 0,
         size_bytes: TIB,
         offset,
         data: vec![7; 4096],

@@ -22,6 +22,14 @@ pub fn mark_storage_figures(report: &mut impl Messages) {
     });
 }
 
+/// A host's plain `message`. If it quotes the space guard, each number is a capacity.
+pub fn with_space_figures(message: String) -> Text {
+    match message.contains(AFTER_FREE_SPACE) {
+        true => with_figures(message.into()),
+        false => message.into(),
+    }
+}
+
 /// Digits within a name, such as `host1` or `pool-2`, are not a number.
 fn with_figures(mut text: Text) -> Text {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';

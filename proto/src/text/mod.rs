@@ -17,7 +17,7 @@ use std::ops::Range;
 
 use prost::Message;
 
-pub use self::figures::mark_storage_figures;
+pub use self::figures::{mark_storage_figures, with_space_figures};
 pub use self::visit::{MessageMut, Messages, messages_of};
 use crate::v1::{ArgumentKind, MessageArgument, MessageDetails, Obstacle, Reason};
 use crate::{ApiError, Code};

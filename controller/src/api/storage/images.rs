@@ -16,6 +16,7 @@ use std::time::Duration;
 use drover_proto::codes::CODE_KEY;
 use drover_proto::download::KEEP_ALIVE_INTERVAL;
 use drover_proto::rpc::{self, Rpc};
+use drover_proto::text::with_space_figures;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::note_action::Action;
@@ -511,7 +512,9 @@ pub(crate) fn check_boot_images(api: &Shared, spec: Option<&VmSpec>) -> Result<(
         let found = api.consensus.read(|state| unusable_image(state, name));
         let is_initrd = |image: &Image| field == "spec.initrd" && is_compressed(image);
         if let Some(image) = found.filter(|image| !is_initrd(image)) {
-            return Err(ApiError::new(Code::ImageInvalid, image_problem(&image)).field(field));
+            return Err(
+                ApiError::typed(Code::ImageInvalid, with_space_figures(image_problem(&image))).field(field),
+            );
         }
     }
     Ok(())
@@ -533,7 +536,8 @@ pub(crate) async fn wait_for_digest(call: &Call, volume: Option<&Volume>) -> Res
     let Some(name) = volume.map(|volume| &volume.image).filter(|name| !name.is_empty()) else {
         return Ok(());
     };
-    let unusable = |message| ApiError::new(Code::ImageUnusable, message).field("volume.image");
+    let unusable =
+        |message| ApiError::typed(Code::ImageUnusable, with_space_figures(message)).field("volume.image");
     let until = Instant::now() + DIGEST_TIMEOUT;
     let mut changed = call.api.consensus.changed();
     loop {

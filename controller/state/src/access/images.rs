@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use drover_proto::text::with_space_figures;
 use drover_proto::v1::{ListedImage, Role};
 
 use super::permissions::Permissions;
@@ -49,6 +50,11 @@ pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage>
     }
     if !permissions.may(Role::Viewer, None) {
         files.retain(|(name, _), _| is_for_all_teams(state, name));
+        for image in files.values_mut().filter_map(|file| file.image.as_mut()) {
+            if !with_space_figures(image.problem.clone()).arguments().is_empty() {
+                "its host has too little free space for it".clone_into(&mut image.problem);
+            }
+        }
     }
     files.into_values().collect()
 }

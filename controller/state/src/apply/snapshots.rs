@@ -25,8 +25,8 @@ use crate::state::dependents::check_snapshot_unused;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, occupies, snapshot_number, spec_of};
 use crate::storage::clone_names::volume_of_clone;
-use crate::storage::restore_pools::with_new_pools;
-use crate::storage::snapshot_moves::{destination_for_restore, pool_for_new_volume};
+use crate::storage::restore_pools::{new_pools, requested_pool};
+use crate::storage::snapshot_moves::destination_for_restore;
 use crate::storage::snapshots::{self, files_id, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
@@ -257,10 +257,10 @@ impl Tx<'_> {
             );
             return Err(ApiError::new(Code::SnapshotNotReady, message).field("snapshot"));
         }
-        let snapshot = with_new_pools(self.state, asked, snapshot)?;
+        let requested = requested_pool(self.state, asked, &snapshot)?;
         let clone = !asked.clone.is_empty();
         let name = if clone { &asked.clone } else { &asked.vm };
-        let destination = destination_for_restore(self.state, &snapshot, clone)?;
+        let destination = destination_for_restore(self.state, &snapshot, clone, requested)?;
         if let Some(pool) = &destination {
             self.check_operation_fits()?;
             snapshot.moving = Some(SnapshotMove {
@@ -268,23 +268,24 @@ impl Tx<'_> {
                 ..SnapshotMove::default()
             });
         }
+        let pools = new_pools(self.state, &snapshot, clone, requested);
         let spec = if clone {
-            self.spec_for_clone(name, &snapshot, asked.new_addresses)?
+            self.spec_for_clone(name, &snapshot, &pools, asked.new_addresses)?
         } else if asked.new_addresses {
             let message = "new_addresses is only possible for a new VM: specify its name";
             return Err(ApiError::new(Code::InvalidArgument, message).field("new_addresses"));
         } else {
-            self.spec_for_restore(name, &snapshot)?
+            self.spec_for_restore(name, &snapshot, &pools)?
         };
         let number = self.state.next_snapshot;
         self.state.next_snapshot += 1;
         if clone {
-            self.create_missing_volumes(&spec, &snapshot, number);
+            self.create_missing_volumes(&spec, &snapshot, &pools, number);
             self.insert_vm(spec, self.new_uuid(name), true);
         } else {
             self.withdraw_restore(name);
             self.keep_volumes(name, |_| true);
-            self.create_missing_volumes(&spec, &snapshot, number);
+            self.create_missing_volumes(&spec, &snapshot, &pools, number);
             let can_be_undone = self.state.feature_level >= SAFE_RESTORES;
             let vm = self.vm_mut(name);
             vm.spec_before_restore = vm.spec.replace(spec).filter(|_| can_be_undone);
@@ -312,7 +313,12 @@ impl Tx<'_> {
     }
 
     /// The VM's specification after a restore in place.
-    fn spec_for_restore(&self, name: &str, snapshot: &Snapshot) -> Result<VmSpec, ApiError> {
+    fn spec_for_restore(
+        &self,
+        name: &str,
+        snapshot: &Snapshot,
+        new_pools: &[String],
+    ) -> Result<VmSpec, ApiError> {
         if self.state.is_orphan(snapshot) {
             let message = format!(
                 "snapshot {} is of a deleted VM named {name}: restore it as a new VM with `--as NAME` (REST: `clone`)",
@@ -345,7 +351,7 @@ impl Tx<'_> {
         let may_have_moved = self.state.feature_level >= TRANSFERS;
         let is_in_place = |volume: &Volume, then: &Volume| may_have_moved || volume.pool == then.pool;
         let mut pools = Vec::new();
-        for (disk, then) in spec.disks.iter_mut().zip(&snapshot.volumes) {
+        for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
             if disk.uefi_variables {
                 // They go into the volume that the VM has for them now, or into a new one.
                 let own = vm.spec_before_restore.as_ref().unwrap_or(now).variables_volume();
@@ -357,7 +363,7 @@ impl Tx<'_> {
                 };
                 pools.push(match own {
                     Some(volume) => volume.pool.clone(),
-                    None => pool_for_new_volume(self.state, snapshot, then),
+                    None => new_pool.clone(),
                 });
                 continue;
             }
@@ -390,6 +396,7 @@ impl Tx<'_> {
         &self,
         name: &str,
         snapshot: &Snapshot,
+        new_pools: &[String],
         new_addresses: bool,
     ) -> Result<VmSpec, ApiError> {
         self.check_new_name("clone", name)?;
@@ -406,10 +413,10 @@ impl Tx<'_> {
             ..saved.clone()
         };
         let (mut pools, mut taken) = (Vec::new(), Vec::new());
-        for (disk, then) in spec.disks.iter_mut().zip(&snapshot.volumes) {
+        for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
             if disk.uefi_variables {
                 disk.volume = new_variables_name(self.state, "clone", name, &taken)?;
-                pools.push(pool_for_new_volume(self.state, snapshot, then));
+                pools.push(new_pool.clone());
                 continue;
             }
             if disk.serial.is_empty() {
@@ -427,7 +434,7 @@ impl Tx<'_> {
             let volume = volume_of_clone(self.state, name, &disk.volume, &taken)?;
             taken.push(volume.clone());
             disk.volume = volume;
-            pools.push(pool_for_new_volume(self.state, snapshot, then));
+            pools.push(new_pool.clone());
         }
         if self.state.volumes.len() + pools.len() > VOLUMES_MAX {
             let message =
@@ -476,14 +483,20 @@ impl Tx<'_> {
     }
 
     /// Creates the volumes of a clone, or that for the variables of a VM that has none any more.
-    fn create_missing_volumes(&mut self, spec: &VmSpec, snapshot: &Snapshot, number: u64) {
-        for (disk, then) in spec.disks.iter().zip(&snapshot.volumes) {
+    fn create_missing_volumes(
+        &mut self,
+        spec: &VmSpec,
+        snapshot: &Snapshot,
+        new_pools: &[String],
+        number: u64,
+    ) {
+        for ((disk, then), new_pool) in spec.disks.iter().zip(&snapshot.volumes).zip(new_pools) {
             if disk.read_only || self.state.volume(&disk.volume).is_some() {
                 continue;
             }
             let volume = Volume {
                 name: disk.volume.clone(),
-                pool: pool_for_new_volume(self.state, snapshot, then),
+                pool: new_pool.clone(),
                 size_bytes: then.size_bytes,
                 created_ms: self.now_ms,
                 writer_generation: self.first_writer_generation(),

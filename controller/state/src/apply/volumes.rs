@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, VmSpec, Volume,
-    VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, VmSpec, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -18,7 +17,7 @@ use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
 use crate::state::dependents::check_volume_unused;
-use crate::state::{content_to_fill, spec_of, specs_of};
+use crate::state::{content_to_fill, spec_of};
 use crate::storage::growth::check_fits;
 use crate::storage::local_pools::unavailable_reason;
 use crate::storage::pool_choice::{HostPools, instead_of_default};

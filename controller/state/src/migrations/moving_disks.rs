@@ -83,7 +83,9 @@ pub(crate) fn moving_disks(
             // Every host has a pool on Ceph, except for a while.
             _ if reached.is_ok() || state.ceph_pools.contains_key(&volume.pool) => None,
             Selection::Local if pool_owner(state, &volume.pool).is_none() => None,
-            Selection::Local | Selection::Unreachable => pools.best(bytes, &volume.pool).or(default_pool(to)),
+            Selection::Local | Selection::Unreachable => pools
+                .best(bytes, volume.size_bytes, &volume.pool)
+                .or(default_pool(to)),
         };
         let Some(pool) = pool.filter(|pool| *pool != volume.pool) else {
             reached?;

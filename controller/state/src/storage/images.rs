@@ -1,6 +1,7 @@
 //! Which hosts have a usable copy of the images that a VM boots.
 
 use drover_proto::boot::ISO_KIND;
+use drover_proto::text::with_space_figures;
 use drover_proto::v1::{Host, Image, VmSpec};
 use drover_proto::{ApiError, Code};
 
@@ -88,15 +89,18 @@ fn usable_image<'a>(
         ));
     };
     if image.kind == "invalid" {
-        return Err(ApiError::new(
+        return Err(ApiError::typed(
             Code::ImageInvalid,
-            format!("image {} is invalid: {}", quoted(name), image.problem),
+            with_space_figures(format!("image {} is invalid: {}", quoted(name), image.problem)),
         ));
     }
     // Older controllers look only at the kind.
     let has_problem = state.feature_level() >= IMAGE_PROBLEMS && !image.problem.is_empty();
     if has_problem && (is_kernel || !is_compressed(image)) {
-        return Err(ApiError::new(Code::ImageInvalid, image_problem(image)));
+        return Err(ApiError::typed(
+            Code::ImageInvalid,
+            with_space_figures(image_problem(image)),
+        ));
     }
     let is_disk = match state.feature_level() >= CONVERTED_IMAGES {
         true => is_disk_kind(image),

@@ -9,6 +9,7 @@ use crate::hosts::{has_pool, host_name};
 use crate::levels::LOCAL_POOLS;
 use crate::limits::POOL_DEFAULT;
 use crate::state::State;
+use crate::storage::growth::check_fits;
 use crate::storage::local_pools::{local_pools, pool_owner};
 use crate::storage::pool_space::{load, room_bytes, shortage, wanted_bytes};
 
@@ -39,10 +40,12 @@ impl<'a> HostPools<'a> {
     }
 
     /// The local pool for `bytes` from the pool `from`: the one of the same kind if they fit, else the one with the most room.
-    pub(crate) fn best(&self, bytes: u64, from: &str) -> Option<&'a str> {
+    /// Pools that allow no file of `file_bytes` come last.
+    pub(crate) fn best(&self, bytes: u64, file_bytes: u64, from: &str) -> Option<&'a str> {
         local_pools(self.host).min_by_key(|pool| {
             let (room, is_same) = (self.room(pool), kind_of(pool) == kind_of(from));
-            Reverse((is_same && bytes <= room, room, is_same))
+            let is_allowed = allows(self.state, pool, file_bytes);
+            Reverse((is_allowed, is_same && bytes <= room, room, is_same))
         })
     }
 
@@ -58,13 +61,17 @@ impl<'a> HostPools<'a> {
         let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
         for volume in volumes.filter(|volume| volume.unplaced) {
             let bytes = wanted_bytes(state, volume);
-            if let Some(pool) = self.best(bytes, &volume.pool) {
+            if let Some(pool) = self.best(bytes, volume.size_bytes, &volume.pool) {
                 self.take(pool, bytes);
                 placed.push((volume.name.as_str(), pool));
             }
         }
         placed
     }
+}
+
+fn allows(state: &State, pool: &str, file_bytes: u64) -> bool {
+    check_fits(state, "", pool, file_bytes).is_ok()
 }
 
 fn kind_of(pool: &str) -> &str {
@@ -93,16 +100,22 @@ fn is_open(host: &Host) -> bool {
 }
 
 /// A pool on an open host other than `except` for `bytes` from the pool `from`: a local pool in which they fit, else a shared
-/// pool, else the local pool with the most room.
-pub(crate) fn best_other_pool<'a>(state: &'a State, except: &str, bytes: u64, from: &str) -> Option<&'a str> {
+/// pool, else the local pool with the most room. It allows a file of `file_bytes`.
+pub(crate) fn best_other_pool<'a>(
+    state: &'a State,
+    except: &str,
+    bytes: u64,
+    file_bytes: u64,
+    from: &str,
+) -> Option<&'a str> {
     let others = || {
         let hosts = state.hosts().filter(|host| host.state() == HostState::Up);
         hosts.filter(move |host| is_open(host) && host_name(host) != except)
     };
     let local = others()
         .filter_map(|host| {
-            let pool = HostPools::new(state, host).best(bytes, from)?;
-            Some((pool, room_bytes(state, host, pool)))
+            let pool = HostPools::new(state, host).best(bytes, file_bytes, from)?;
+            allows(state, pool, file_bytes).then(|| (pool, room_bytes(state, host, pool)))
         })
         .min_by_key(|&(pool, room)| Reverse((bytes <= room && kind_of(pool) == kind_of(from), room)));
     if let Some((pool, _)) = local.filter(|&(_, room)| bytes <= room) {
@@ -111,7 +124,7 @@ pub(crate) fn best_other_pool<'a>(state: &'a State, except: &str, bytes: u64, fr
     let offered = others().flat_map(|host| &host.spec).flat_map(|spec| &spec.pools);
     let shared = offered
         .map(String::as_str)
-        .filter(|pool| *pool != from && pool_owner(state, pool).is_none())
+        .filter(|pool| *pool != from && pool_owner(state, pool).is_none() && allows(state, pool, file_bytes))
         .min_by_key(|pool| (*pool != POOL_DEFAULT, *pool));
     shared.or(local.map(|(pool, _)| pool))
 }
@@ -127,13 +140,14 @@ pub(crate) fn instead_of_default<'a>(state: &'a State, volume: &Volume) -> Optio
         let spec = host.spec.as_ref()?;
         let image = spec.images.iter().find(|image| image.name == volume.image);
         let bytes = image.map_or_else(|| wanted_bytes(state, volume), |image| image.disk_bytes);
-        let pool = HostPools::new(state, host).best(bytes, LOCAL_KIND)?;
+        let pool = HostPools::new(state, host).best(bytes, volume.size_bytes, LOCAL_KIND)?;
         let memory_mib = spec.capacity.map_or(0, |has| has.memory_mib);
         let used_mib = usages.get(host_name(host)).map_or(0, |usage| usage.memory_mib);
         let waiting = local_pools(host).map(|pool| u64::from(load(state, pool).unused_volumes));
         let shares = if spreads { 1 + waiting.sum::<u64>() } else { 1 };
         let rank = (
             host.state() == HostState::Up,
+            allows(state, pool, volume.size_bytes),
             image.is_some(),
             is_open(host),
             Reverse(shortage(bytes, room_bytes(state, host, pool))),

@@ -1,6 +1,6 @@
-//! The pools of the volumes that a restore creates for a new VM.
+//! The pools of the volumes that a restore creates.
 
-use drover_proto::v1::{Host, HostState, RestoreVm, Snapshot, VmSpec};
+use drover_proto::v1::{Host, HostState, RestoreVm, Snapshot, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, invalid, quoted};
@@ -9,59 +9,76 @@ use crate::levels::LOCAL_POOLS;
 use crate::scheduling::purpose::Purpose;
 use crate::state::State;
 use crate::storage::pool_choice::best_other_pool;
-use crate::storage::snapshots::snapshot_spec;
+use crate::storage::snapshot_moves::check_disks_fit;
+use crate::storage::snapshots::final_pool;
+use crate::storage::transfers::supports_transfers;
 
 fn is_reachable(state: &State, pool: &str) -> bool {
     let mut hosts = state.hosts();
     hosts.any(|host| host.state() == HostState::Up && has_pool(host, pool))
 }
 
-/// The snapshot, with each writable volume in the pool that its copy gets: the requested one, else its own. If no host that is
-/// up has that, it is the snapshot's pool, or else the best other one.
-pub(crate) fn with_new_pools(
+/// The pool of the copy of each of the snapshot's volumes: the requested one, else [`usual_pool`]. If no host that is up has
+/// that, a new VM gets the snapshot's pool, or else the best other one. `snapshot` has the move that the restore begins.
+pub(crate) fn new_pools(
     state: &State,
-    asked: &RestoreVm,
-    mut snapshot: Snapshot,
-) -> Result<Snapshot, ApiError> {
-    let requested = Some(asked.pool.as_str()).filter(|pool| !pool.is_empty());
-    if let Some(pool) = requested {
-        check_requested(state, asked, pool)?;
-    } else if asked.clone.is_empty() || state.feature_level() < LOCAL_POOLS {
-        return Ok(snapshot);
-    }
-    let disks = snapshot_spec(&snapshot).disks.clone();
+    snapshot: &Snapshot,
+    is_clone: bool,
+    requested: Option<&str>,
+) -> Vec<String> {
     let sizes = snapshot.volumes.iter().map(|volume| volume.size_bytes);
-    let bytes = sizes.fold(0, u64::saturating_add);
-    let own = snapshot.pool.clone();
-    let substitute = || match is_reachable(state, &own) {
-        true => Some(own.as_str()),
-        false => best_other_pool(state, "", bytes, &own),
+    let largest = sizes.clone().max().unwrap_or(0);
+    let (bytes, own) = (sizes.fold(0, u64::saturating_add), final_pool(snapshot));
+    let may_substitute = is_clone && state.feature_level() >= LOCAL_POOLS;
+    let pool_of = |then: &Volume| {
+        let pool = requested.unwrap_or_else(|| usual_pool(state, snapshot, then));
+        if !may_substitute || is_reachable(state, pool) {
+            pool.to_owned()
+        } else if is_reachable(state, own) {
+            own.to_owned()
+        } else {
+            best_other_pool(state, "", bytes, largest, own)
+                .unwrap_or(pool)
+                .to_owned()
+        }
     };
-    for (disk, volume) in disks.iter().zip(&mut snapshot.volumes) {
-        if disk.read_only || (requested.is_none() && is_reachable(state, &volume.pool)) {
-            continue;
-        }
-        if let Some(pool) = requested.or_else(substitute) {
-            pool.clone_into(&mut volume.pool);
-        }
-    }
-    Ok(snapshot)
+    snapshot.volumes.iter().map(pool_of).collect()
 }
 
-fn check_requested(state: &State, asked: &RestoreVm, pool: &str) -> Result<(), ApiError> {
+/// The pool of the original `then`, unless the snapshot has left its host.
+fn usual_pool<'a>(state: &State, snapshot: &'a Snapshot, then: &'a Volume) -> &'a str {
+    let pool = final_pool(snapshot);
+    let hosts: Vec<&Host> = state.hosts().filter(|host| has_pool(host, pool)).collect();
+    let has_moved = snapshot.moving.is_some() || snapshot.copy_number != 0;
+    let is_apart = hosts.iter().any(|host| supports_transfers(host))
+        && !hosts.iter().any(|host| has_pool(host, &then.pool));
+    if has_moved || is_apart { pool } else { &then.pool }
+}
+
+/// The pool that the request names for the new volumes, if any.
+pub(crate) fn requested_pool<'a>(
+    state: &State,
+    asked: &'a RestoreVm,
+    snapshot: &Snapshot,
+) -> Result<Option<&'a str>, ApiError> {
+    let pool = asked.pool.as_str();
+    if pool.is_empty() {
+        return Ok(None);
+    }
     fields::name("pool", pool)?;
     if asked.clone.is_empty() {
         let message = "pool is only possible for a new VM: specify its name, or use `ctl volume move`";
         return Err(invalid("pool", message.to_owned()));
     }
-    if is_reachable(state, pool) {
-        return Ok(());
+    if !is_reachable(state, pool) {
+        let message = format!(
+            "no host that is up has a pool {}; see `ctl pool list`",
+            quoted(pool)
+        );
+        return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
     }
-    let message = format!(
-        "no host that is up has a pool {}; see `ctl pool list`",
-        quoted(pool)
-    );
-    Err(ApiError::new(Code::PoolNotFound, message).field("pool"))
+    check_disks_fit(state, snapshot, pool)?;
+    Ok(Some(pool))
 }
 
 /// An older agent restores a disk of a snapshot on Ceph only within its pool. The message continues after the host's name.

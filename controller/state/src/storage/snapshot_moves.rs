@@ -10,6 +10,7 @@ use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::vm_name;
 use crate::state::index::VmBy;
 use crate::state::{State, occupies, spec_of};
+use crate::storage::growth::check_fits;
 use crate::storage::snapshots::{files_id, final_pool, snapshot_spec};
 use crate::storage::transfers::{Route, check_route, route, supports_transfers};
 use crate::storage::volumes::check_pool_of;
@@ -70,8 +71,16 @@ pub(crate) fn check_snapshot_move(state: &State, snapshot: &Snapshot, to: &str) 
         let message = format!("no host has a pool {}; see `ctl pool list`", quoted(to));
         return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
     }
+    check_disks_fit(state, snapshot, to)?;
     check_not_read(state, snapshot)?;
     check_route(state, pool, to)
+}
+
+/// Refuses a pool whose files cannot be as large as the disks that the snapshot has saved.
+pub(crate) fn check_disks_fit(state: &State, snapshot: &Snapshot, pool: &str) -> Result<(), ApiError> {
+    let disks = snapshot_spec(snapshot).disks.iter().zip(&snapshot.volumes);
+    let mut saved = disks.filter(|(disk, _)| !disk.read_only);
+    saved.try_for_each(|(_, then)| check_fits(state, "pool", pool, then.size_bytes))
 }
 
 /// Refuses a snapshot whose files a host may be reading for a restore. A restore that waits for a host does not count.
@@ -91,11 +100,13 @@ pub(crate) fn check_not_read(state: &State, snapshot: &Snapshot) -> Result<(), A
     Err(ApiError::typed(Code::SnapshotInUse, message).field("name"))
 }
 
-/// The pool to which a restore must first move its snapshot; `None` if that is not needed, or would not help.
+/// The pool to which a restore must first move its snapshot; `None` if that is not needed, or would not help. It stays
+/// if one host has it, the volumes that the VM needs, and the pool `requested` for the new volumes.
 pub(crate) fn destination_for_restore(
     state: &State,
     snapshot: &Snapshot,
     is_clone: bool,
+    requested: Option<&str>,
 ) -> Result<Option<String>, ApiError> {
     let can_send = |host: &Host| supports_transfers(host) && has_pool(host, &snapshot.pool);
     if state.ceph_pools.contains_key(&snapshot.pool) || !state.hosts().any(can_send) {
@@ -110,6 +121,7 @@ pub(crate) fn destination_for_restore(
     let volumes: Vec<&Volume> = names.filter_map(|name| state.volume(name)).collect();
     let fits = |host: &&Host| {
         spec.is_none_or(|spec| spec.host.is_empty() || spec.host == host_name(host))
+            && requested.is_none_or(|pool| has_pool(host, pool))
             && volumes.iter().all(|volume| check_pool_of(volume, host).is_ok())
     };
     let hosts: Vec<&Host> = state.hosts().filter(fits).collect();
@@ -120,22 +132,10 @@ pub(crate) fn destination_for_restore(
         return Ok(None);
     };
     let in_pools = volumes.iter().filter(|volume| !volume.is_on_export());
-    let Some(pool) = in_pools.map(|volume| &volume.pool).chain(&host.pools).next() else {
+    let mut pools = in_pools.map(|volume| &volume.pool).chain(&host.pools);
+    let Some(pool) = requested.or_else(|| pools.next().map(String::as_str)) else {
         return Ok(None);
     };
     check_snapshot_move(state, snapshot, pool).map_err(|fault| fault.field("snapshot"))?;
-    Ok(Some(pool.clone()))
-}
-
-/// The pool for a volume that a restore creates: that of the original `then`, unless the snapshot has left its host.
-pub(crate) fn pool_for_new_volume(state: &State, snapshot: &Snapshot, then: &Volume) -> String {
-    let pool = final_pool(snapshot);
-    let hosts: Vec<&Host> = state.hosts().filter(|host| has_pool(host, pool)).collect();
-    let has_moved = snapshot.moving.is_some() || snapshot.copy_number != 0;
-    let is_apart = hosts.iter().any(|host| supports_transfers(host))
-        && !hosts.iter().any(|host| has_pool(host, &then.pool));
-    match has_moved || is_apart {
-        true => pool.to_owned(),
-        false => then.pool.clone(),
-    }
+    Ok(Some(pool.to_owned()))
 }

@@ -1,6 +1,7 @@
 //! The rules for a VM's boot options, and what its firmware and its CD need of a host. `apply::boot` changes the state.
 
 use drover_proto::boot::{DEFAULT_ORDER, ISO_KIND, check_supported, check_uefi_memory};
+use drover_proto::text::with_space_figures;
 use drover_proto::v1::{BootDevice, BootMode, Host, HostSpec, Image, Obstacle, UpdateVmRequest, VmSpec};
 use drover_proto::{ApiError, Code};
 
@@ -230,7 +231,10 @@ fn usable_cd<'a>(host: &'a Host, name: &str) -> Result<&'a Image, ApiError> {
     }
     match image.problem.is_empty() {
         true => Ok(image),
-        false => Err(ApiError::new(Code::ImageInvalid, image_problem(image))),
+        false => Err(ApiError::typed(
+            Code::ImageInvalid,
+            with_space_figures(image_problem(image)),
+        )),
     }
 }
 

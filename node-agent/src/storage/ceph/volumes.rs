@@ -388,7 +388,7 @@ impl Backend for CephPool {
 
     fn open_part(&self, _: &Config, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
         match part {
-            Part::Volume(volume) => self.open_volume(volume),
+            Part::Volume(volume) => self.open_volume(volume, LOST_WRITER_TIMEOUT),
             Part::SnapshotFile { id, .. } => {
                 let message = format!(
                     "snapshot {id} is in the Ceph pool {}, which it cannot leave",
@@ -415,7 +415,7 @@ impl Backend for CephPool {
                 })
             }
         };
-        Ok(Some(Arc::new(piped)))
+        Ok(Some(Arc::new(piped.within(self.space_for_copies()))))
     }
 
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {

@@ -225,8 +225,11 @@ impl Receiver<'_> {
 
     async fn write(&mut self, piece: TransferPiece, end: u64, is_first: bool) -> Result<(), ApiError> {
         let (partial, bytes) = (self.partial.clone(), piece.data.len() as u64);
+        let storage = format!("pool {}", self.file.target.pool());
         blocking(move || {
             if is_first {
+                let checked = partial.check_space(piece.allocated_bytes);
+                checked.map_err(|shortage| shortage.to_error(&storage))?;
                 partial.set_size(piece.size_bytes)?;
             }
             match bytes {
@@ -300,6 +303,7 @@ mod tests {
         let file = files_of(&transfer).remove(0);
         let end = |size_bytes, offset, length, size| {
             let piece = TransferPiece {
+                allocated_bytes: 0,
                 size_bytes,
                 offset,
                 data: vec![1; length],
