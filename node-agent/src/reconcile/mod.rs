@@ -300,6 +300,16 @@ fn step_for_role(
         return (status.state == VmmState::Waiting).then_some(Action::BeginRestore { id, restore });
     }
     let migration = desired_vm.migration.as_ref();
+    let is_sending =
+        |m: &Migration| status.outgoing.as_ref() == Some(&m.id) && m.phase() != MigrationPhase::Aborted;
+    if status.state == VmmState::PostCopySource && !migration.is_some_and(is_sending) {
+        // Only a cluster that was restored from a backup can have forgotten the commit. This VMM never runs again.
+        let why = "the cluster was restored during a post-copy, after the guest had left this host";
+        return Some(Action::Destroy {
+            id,
+            reason: reason(Code::PostCopyLost, why),
+        });
+    }
     if let Some(incoming) = migration.filter(|m| m.phase() == MigrationPhase::PostCopy && m.source_ended) {
         // Repeat this until the post-copy has ended, with the VMM's receipt or its failure.
         return Some(Action::Outcome {

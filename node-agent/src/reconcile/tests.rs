@@ -1024,4 +1024,23 @@ fn a_source_that_serves_is_told_the_commit_and_left_alone_until_it_is_not_needed
     };
     let actions = reconcile(&over, &here(serving(VmmState::PostCopySource)));
     assert!(matches!(&actions[..], [Action::Destroy { .. }]), "{actions:?}");
+
+    // A restored cluster has adopted the source as the VM's run.
+    let source_as_run = |phase: Option<MigrationPhase>| {
+        let known = phase.map(|phase| migration("m3", HOST, "host2", 3, phase));
+        let desired = HostDesired {
+            vms: vec![wanted(VmRole::Run, 2, known)],
+            ..desired.clone()
+        };
+        reconcile(&desired, &here(serving(VmmState::PostCopySource)))
+    };
+    for phase in [None, Some(MigrationPhase::Aborted)] {
+        let actions = source_as_run(phase);
+        assert!(
+            matches!(&actions[..], [Action::Destroy { reason, .. }] if reason.code == "postcopy_lost"),
+            "{actions:?}"
+        );
+    }
+    // A desired state from before the commit is merely outdated.
+    assert_eq!(source_as_run(Some(MigrationPhase::PreCopy)), []);
 }
