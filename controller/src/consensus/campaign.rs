@@ -1,12 +1,12 @@
 //! The election that follows a successful pre-vote.
 //!
 //! openraft writes the candidate's vote, then asks the voters, and gives them only its lease to write theirs. A longer
-//! lease would delay every election. So the candidate asks its supporters in advance, with a longer timeout. They then
+//! lease would delay every election. So the candidate asks the voters in advance, with a longer timeout. They then
 //! grant openraft's identical request without a write. Only openraft counts votes.
 //!
 //! ```text
-//!   first attempt   own write and the supporters' writes at the same time ──> openraft asks
-//!   later attempts  the supporters' writes ──> own write ──> openraft asks      works however the disks differ
+//!   first attempt   own write and the voters' writes at the same time ──> openraft asks
+//!   later attempts  the voters' writes ──> own write ──> openraft asks      works however the disks differ
 //! ```
 
 use std::time::Duration;
@@ -31,8 +31,10 @@ pub(crate) struct Campaign<'a> {
     /// This member's vote for itself in the next term.
     pub(crate) vote: Vote,
     pub(crate) last: Option<LogId>,
-    /// The peers that granted the pre-vote.
-    pub(crate) supporters: Vec<Peer>,
+    /// The other voters.
+    pub(crate) peers: Vec<Peer>,
+    /// The ids of the peers that granted the pre-vote.
+    pub(crate) supporters: Vec<u64>,
     /// Failed attempts since this member last heard a leader.
     pub(crate) failures: u32,
     pub(crate) leader_timeout: Duration,
@@ -44,7 +46,7 @@ impl Campaign<'_> {
     pub(crate) async fn run(&self, calls: &mut PeerCalls, promise: impl Fn() -> bool) {
         let before = self.shared.vote.get().vote;
         let attempt = async {
-            let votes = calls.request_votes(self.vote, self.last, &self.supporters);
+            let votes = calls.request_votes(self.vote, self.last, &self.peers, &self.supporters);
             let limit = self.leader_timeout * (2 << self.failures.min(DOUBLINGS_MAX));
             tokio::select! {
                 () = self.write_votes(votes, limit, &promise) => {}
@@ -94,7 +96,10 @@ impl Campaign<'_> {
         loop {
             sleep(interval).await;
             if promise() {
-                let peers = self.supporters.iter();
+                let peers = self
+                    .peers
+                    .iter()
+                    .filter(|peer| self.supporters.contains(&peer.id));
                 calls
                     .pre_vote(id.node_id, id.term - 1, self.last, peers, |_| false, interval)
                     .await;

@@ -260,10 +260,8 @@ pub(crate) async fn run(
             shared: &shared,
             vote: Vote::new(term + 1, me),
             last,
-            supporters: voters
-                .into_iter()
-                .filter(|peer| supporters.contains(&peer.id))
-                .collect(),
+            peers: voters.into_iter().filter(|peer| peer.id != me).collect(),
+            supporters,
             failures,
             leader_timeout: election.leader_timeout,
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use drover_pki::{Credentials, Link};
 use drover_proto::v1::raft_client::RaftClient;
 use drover_proto::{ApiError, v1};
-use futures_util::future::try_join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use openraft::raft::VoteRequest;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -112,23 +112,29 @@ impl PeerCalls {
         }
     }
 
-    /// Asks `peers` to write `vote`, when awaited. Ends when all have, or one has not.
+    /// Asks `peers` to write `vote`, when awaited. Ends when as many have written it as there are `supporters`, or when
+    /// a supporter has not. So another peer stands in for a supporter whose disk begins to hang.
     pub(crate) fn request_votes(
         &mut self,
         vote: Vote,
         last: Option<LogId>,
         peers: &[Peer],
+        supporters: &[u64],
     ) -> impl Future<Output = ()> + use<> {
         let message = wire::vote_request_to_proto(&VoteRequest::new(vote, last));
         let mut calls = Vec::new();
         for peer in peers {
             let (client, request) = (self.client(peer), self.formation.call_to(peer.id, message));
+            let is_supporter = supporters.contains(&peer.id);
             calls.push(async move {
-                let answer = client.ok_or(())?.vote(request).await.map_err(drop)?;
-                answer.get_ref().granted.then_some(()).ok_or(())
+                let Some(mut client) = client else {
+                    return (is_supporter, false);
+                };
+                let answer = client.vote(request).await;
+                (is_supporter, answer.is_ok_and(|answer| answer.get_ref().granted))
             });
         }
-        async { drop(try_join_all(calls).await) }
+        await_votes(calls, supporters.len())
     }
 
     /// Whether this member answers at the address in `me`. A resignation without a vote changes nothing.
@@ -202,5 +208,43 @@ impl PeerCalls {
         answered
             .filter_map(|(at, answer)| Some((peers[at], answer.ok()?.into_inner())))
             .collect()
+    }
+}
+
+/// Waits for `needed` votes, or for a supporter's refusal. Each call returns whether it asks a supporter, and its answer.
+async fn await_votes(calls: Vec<impl Future<Output = (bool, bool)>>, mut needed: usize) {
+    let mut calls: FuturesUnordered<_> = calls.into_iter().collect();
+    while needed > 0
+        && let Some((is_supporter, granted)) = calls.next().await
+        && (granted || !is_supporter)
+    {
+        needed -= usize::from(granted);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    /// Whether the wait for one vote ends with these answers of a supporter and of another voter. `None` never answers.
+    fn ends(supporter: Option<bool>, other: Option<bool>) -> bool {
+        let call = |is_supporter, answer: Option<bool>| async move {
+            match answer {
+                Some(granted) => (is_supporter, granted),
+                None => std::future::pending().await,
+            }
+        };
+        let calls = vec![call(true, supporter), call(false, other)];
+        await_votes(calls, 1).now_or_never().is_some()
+    }
+
+    #[test]
+    fn another_voter_stands_in_for_a_supporter_that_hangs() {
+        assert!(ends(None, Some(true)));
+        assert!(ends(Some(true), None));
+        assert!(ends(Some(false), None));
+        assert!(!ends(None, Some(false)));
     }
 }

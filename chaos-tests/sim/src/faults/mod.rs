@@ -72,7 +72,7 @@ const FIRST_KINDS: &[Kind] = &[
     ("crash in a catch-up", 40, 0, |fault| Box::pin(aimed::crash_in_catch_up(fault))),
     ("busy slow log", 25, 0, |fault| Box::pin(aimed::busy_slow_log(fault))),
     ("cut at a shorter lease", 40, 0, |fault| Box::pin(aimed::cut_at_shorter_lease(fault))),
-    ("cut with a restarted BMC", 15, 0, |fault| Box::pin(aimed::cut_with_restarted_bmc(fault))),
+    ("cut with a restarted BMC", 25, 0, |fault| Box::pin(aimed::cut_with_restarted_bmc(fault))),
     ("start in a move", 15, 0, |fault| Box::pin(aimed::start_in_move(fault))),
 ];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
