@@ -6,8 +6,8 @@
 //!   └──────────────────────┴────────────── a higher vote, or it resigns ─────────────────────────────────────┘
 //! ```
 //!
-//! The whole log includes commands that this member proposed in an earlier term, and those that it had logged but not
-//! applied before it restarted within its term. None of them may take effect after it has granted a lease.
+//! The whole log includes commands that this member proposed in an earlier term, also before a restart. None of them
+//! may take effect after it has granted a lease.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};

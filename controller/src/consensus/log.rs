@@ -31,6 +31,8 @@ pub(crate) type SavedSnapshot = Stored<Option<LogId>>;
 /// The log for openraft and its readers.
 #[derive(Clone)]
 pub(crate) struct Log {
+    /// This member's id.
+    me: u64,
     store: Arc<dyn LogStore>,
     formation: Formation,
     snapshot: watch::Receiver<SavedSnapshot>,
@@ -44,6 +46,7 @@ pub(crate) fn any_error(error: impl std::error::Error + 'static) -> AnyError {
 
 impl Log {
     pub(crate) fn new(
+        me: u64,
         store: Arc<dyn LogStore>,
         formation: Formation,
         snapshot: watch::Receiver<SavedSnapshot>,
@@ -51,6 +54,7 @@ impl Log {
         highest: Arc<HighestVote>,
     ) -> Self {
         Self {
+            me,
             store,
             formation,
             snapshot,
@@ -81,13 +85,19 @@ impl Log {
         }
     }
 
+    /// This member's own vote is never returned as won. openraft would resume the leadership after a restart, and a
+    /// leader that fails again and again would keep the others from electing a better one.
     fn stored_vote(&self) -> Stored<Option<v1::RaftVote>> {
         let read = |error| IoError::read_vote(error);
         let bytes = self.store.vote().map_err(|error| read(any_error(error)))?;
         let vote = bytes
             .map(|bytes| v1::RaftVote::decode(bytes.as_slice()))
             .transpose();
-        Ok(vote.map_err(|error| read(any_error(error)))?)
+        let vote = vote.map_err(|error| read(any_error(error)))?;
+        Ok(vote.map(|vote| v1::RaftVote {
+            committed: vote.committed && vote.node != self.me,
+            ..vote
+        }))
     }
 
     /// Waits until the durable snapshot contains the entry `index`.

@@ -225,6 +225,7 @@ impl Consensus {
             )
         };
         let mut log = Log::new(
+            member.me.id,
             member.store.clone(),
             formation.clone(),
             machine.saved_snapshot(),

@@ -404,7 +404,10 @@ mod tests {
     /// The suite purges without snapshots, so this log is told that one contains everything.
     fn log(store: Arc<dyn LogStore>) -> Log {
         let all = LogId::new(openraft::CommittedLeaderId::default(), u64::MAX);
+        // The suite does not use this id.
+        let me = u64::MAX;
         Log::new(
+            me,
             store,
             Formation::default(),
             watch::channel(Ok(Some(all))).1,

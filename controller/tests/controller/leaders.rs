@@ -49,6 +49,17 @@ async fn a_leader_without_a_quorum_resigns_and_leads_again_when_one_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restarted_leader_does_not_resume_its_term() {
+    // A single controller cannot hand over when it stops.
+    let mut cluster = Cluster::start(1, &patient()).await;
+    let before = *cluster.node(cluster.leader().await).leadership().borrow();
+    cluster.stop(0).await;
+    cluster.start_again(0).await;
+    let after = *cluster.node(cluster.leader().await).leadership().borrow();
+    assert!(after > before, "{before:?}, then {after:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_may_have_been_replaced_drops_no_final_report() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
