@@ -17,7 +17,7 @@ use super::disk::waits_for_syncs;
 use super::peer::Peer;
 use super::peer_calls::PeerCalls;
 use super::state_machine::Shared;
-use super::types::{LogId, Raft, Vote};
+use super::types::{LogId, Membership, Raft, Vote};
 
 /// How often the time for the writes doubles with failed attempts.
 const DOUBLINGS_MAX: u32 = 3;
@@ -31,6 +31,7 @@ pub(crate) struct Campaign<'a> {
     /// This member's vote for itself in the next term.
     pub(crate) vote: Vote,
     pub(crate) last: Option<LogId>,
+    pub(crate) membership: &'a Membership,
     /// The other voters.
     pub(crate) peers: Vec<Peer>,
     /// The ids of the peers that granted the pre-vote.
@@ -46,7 +47,13 @@ impl Campaign<'_> {
     pub(crate) async fn run(&self, calls: &mut PeerCalls, promise: impl Fn() -> bool) {
         let before = self.shared.vote.get().vote;
         let attempt = async {
-            let votes = calls.request_votes(self.vote, self.last, &self.peers, &self.supporters);
+            let votes = calls.request_votes(
+                self.vote,
+                self.last,
+                self.membership,
+                &self.peers,
+                &self.supporters,
+            );
             let limit = self.leader_timeout * (2 << self.failures.min(DOUBLINGS_MAX));
             tokio::select! {
                 () = self.write_votes(votes, limit, &promise) => {}

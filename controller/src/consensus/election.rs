@@ -260,6 +260,7 @@ pub(crate) async fn run(
             shared: &shared,
             vote: Vote::new(term + 1, me),
             last,
+            membership: stored.membership(),
             peers: voters.into_iter().filter(|peer| peer.id != me).collect(),
             supporters,
             failures,

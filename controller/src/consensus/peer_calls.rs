@@ -15,8 +15,8 @@ use tonic::{Code, Request};
 
 use super::channels::{CONNECT_TIMEOUT, Channels};
 use super::formation::Formation;
-use super::peer::Peer;
-use super::types::{LogId, Vote};
+use super::peer::{Peer, is_quorum};
+use super::types::{LogId, Membership, Vote};
 use super::wire::{self, NOT_A_MEMBER};
 
 /// Joining writes a log entry and changes the membership.
@@ -112,12 +112,13 @@ impl PeerCalls {
         }
     }
 
-    /// Asks `peers` to write `vote`, when awaited. Ends when as many have written it as there are `supporters`, or when
-    /// a supporter has not. So another peer stands in for a supporter whose disk begins to hang.
+    /// Asks `peers` to write `vote`, when awaited. Ends when a quorum has it, or when a supporter refuses, or when a peer
+    /// has a higher vote. So another peer stands in for a supporter whose disk begins to hang.
     pub(crate) fn request_votes(
         &mut self,
         vote: Vote,
         last: Option<LogId>,
+        membership: &Membership,
         peers: &[Peer],
         supporters: &[u64],
     ) -> impl Future<Output = ()> + use<> {
@@ -125,16 +126,17 @@ impl PeerCalls {
         let mut calls = Vec::new();
         for peer in peers {
             let (client, request) = (self.client(peer), self.formation.call_to(peer.id, message));
-            let is_supporter = supporters.contains(&peer.id);
+            let (id, is_supporter) = (peer.id, supporters.contains(&peer.id));
             calls.push(async move {
-                let Some(mut client) = client else {
-                    return (is_supporter, false);
+                let answer = match client {
+                    Some(mut client) => client.vote(request).await.ok(),
+                    None => None,
                 };
-                let answer = client.vote(request).await;
-                (is_supporter, answer.is_ok_and(|answer| answer.get_ref().granted))
+                let answer = answer.map(tonic::Response::into_inner).unwrap_or_default();
+                (id, Ballot::of(&answer, vote, is_supporter))
             });
         }
-        await_votes(calls, supporters.len())
+        await_votes(calls, vote.leader_id.node_id, membership.clone())
     }
 
     /// Whether this member answers at the address in `me`. A resignation without a vote changes nothing.
@@ -211,14 +213,38 @@ impl PeerCalls {
     }
 }
 
-/// Waits for `needed` votes, or for a supporter's refusal. Each call returns whether it asks a supporter, and its answer.
-async fn await_votes(calls: Vec<impl Future<Output = (bool, bool)>>, mut needed: usize) {
+/// What a peer's answer means for the candidate that waits for votes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ballot {
+    Granted,
+    /// The candidate did not count on this peer.
+    Abstained,
+    /// Further waiting is of no use.
+    Refused,
+}
+
+impl Ballot {
+    fn of(answer: &v1::VoteResponse, asked: Vote, is_supporter: bool) -> Self {
+        if answer.granted {
+            Self::Granted
+        } else if is_supporter || answer.vote.as_ref().map(wire::vote_from_proto) > Some(asked) {
+            Self::Refused
+        } else {
+            Self::Abstained
+        }
+    }
+}
+
+/// Waits until `me` has a quorum, or is refused. Each call returns the id of its peer.
+async fn await_votes(calls: Vec<impl Future<Output = (u64, Ballot)>>, me: u64, membership: Membership) {
     let mut calls: FuturesUnordered<_> = calls.into_iter().collect();
-    while needed > 0
-        && let Some((is_supporter, granted)) = calls.next().await
-        && (granted || !is_supporter)
-    {
-        needed -= usize::from(granted);
+    let mut agree = vec![me];
+    while !is_quorum(&membership, |id| agree.contains(&id)) {
+        match calls.next().await {
+            Some((id, Ballot::Granted)) => agree.push(id),
+            Some((_, Ballot::Abstained)) => {}
+            Some((_, Ballot::Refused)) | None => return,
+        }
     }
 }
 
@@ -228,23 +254,46 @@ mod tests {
 
     use super::*;
 
-    /// Whether the wait for one vote ends with these answers of a supporter and of another voter. `None` never answers.
-    fn ends(supporter: Option<bool>, other: Option<bool>) -> bool {
-        let call = |is_supporter, answer: Option<bool>| async move {
+    /// Whether member 1 stops waiting with these answers of members 2 and 3. `None` never answers.
+    fn ends(configs: &[[u64; 3]], second: Option<Ballot>, third: Option<Ballot>) -> bool {
+        let call = |id: u64, answer: Option<Ballot>| async move {
             match answer {
-                Some(granted) => (is_supporter, granted),
+                Some(ballot) => (id, ballot),
                 None => std::future::pending().await,
             }
         };
-        let calls = vec![call(true, supporter), call(false, other)];
-        await_votes(calls, 1).now_or_never().is_some()
+        let membership = Membership::new(configs.iter().map(|ids| (*ids).into()).collect(), ());
+        let calls = vec![call(2, second), call(3, third)];
+        await_votes(calls, 1, membership).now_or_never().is_some()
     }
 
     #[test]
     fn another_voter_stands_in_for_a_supporter_that_hangs() {
-        assert!(ends(None, Some(true)));
-        assert!(ends(Some(true), None));
-        assert!(ends(Some(false), None));
-        assert!(!ends(None, Some(false)));
+        let three = [[1, 2, 3]];
+        assert!(ends(&three, None, Some(Ballot::Granted)));
+        assert!(ends(&three, Some(Ballot::Granted), None));
+        assert!(ends(&three, Some(Ballot::Refused), None));
+        assert!(!ends(&three, None, Some(Ballot::Abstained)));
+    }
+
+    #[test]
+    fn a_stand_in_must_complete_the_quorum_of_a_joint_configuration() {
+        let joint = [[1, 2, 3], [1, 2, 4]];
+        assert!(!ends(&joint, None, Some(Ballot::Granted)));
+        assert!(ends(&joint, Some(Ballot::Granted), None));
+    }
+
+    #[test]
+    fn only_a_supporter_or_a_higher_vote_refuses() {
+        let refusal = |term, is_supporter| {
+            let answer = v1::VoteResponse {
+                vote: Some(wire::vote_to_proto(&Vote::new(term, 3))),
+                ..Default::default()
+            };
+            Ballot::of(&answer, Vote::new(5, 1), is_supporter)
+        };
+        assert_eq!(refusal(4, false), Ballot::Abstained);
+        assert_eq!(refusal(4, true), Ballot::Refused);
+        assert_eq!(refusal(6, false), Ballot::Refused);
     }
 }
