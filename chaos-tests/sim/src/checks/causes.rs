@@ -12,6 +12,7 @@ use drover_proto::Code;
 use drover_proto::v1::{Event, Vm, VmState};
 use drover_state::State;
 
+use super::guests::check_is_off;
 use super::health::{Quorum, sync_time};
 use super::room::{is_highly_available, spec_of};
 use super::{Memory, SAMPLE_INTERVAL};
@@ -336,6 +337,8 @@ impl Memory {
                     ),
                 );
             }
+            // A user's confirmation was true when it was sent, but may arrive after the host has returned.
+            ("host.confirmed_off", _) if event.message.starts_with("its BMC") => check_is_off(name),
             ("host.quarantined", _) => self.outages.check_given_up(name, "is quarantined"),
             _ => {}
         }

@@ -18,6 +18,19 @@ fn place(vmm: &Observed) -> String {
     format!("{} with epoch {} on {}", vmm.vm, vmm.epoch, vmm.machine.name())
 }
 
+/// The cluster has accepted a BMC's proof that `host` is off. The BMC has no power over a copy of the host.
+pub(super) fn check_is_off(host: &str) {
+    let is_left = |vmm: &&Observed| {
+        (vmm.runs || vmm.is_frozen) && vmm.machine.name() == host && !was_copied(vmm.machine)
+    };
+    if let Some(vmm) = vmm::observe().iter().find(is_left) {
+        violation(
+            "off-means-off",
+            format!("{host} is confirmed to be off, but {} still exists", place(vmm)),
+        );
+    }
+}
+
 impl Memory {
     pub(super) fn check_runs(&mut self) {
         let mut running = vmm::observe();

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::VmState;
+use drover_proto::v1::{RestartPolicy, VmState};
 use drover_state::State;
 use drover_state::fencing::POWER_CUT_DELAY_MS;
 use drover_state::limits::LEASE_MS_MIN;
@@ -63,7 +63,7 @@ pub(super) async fn copy_at_return(mut fault: Fault) {
     const SYNC_TIME: Duration = Duration::from_millis(350);
     let server = cluster().any_server().clone();
     // This VM cannot fail over, so it continues when its host returns.
-    if !steps::create_pinned_vm(PINNED_VM, server.name).await
+    if !steps::create_pinned_vm(PINNED_VM, server.name, RestartPolicy::OnFailure).await
         || !until(STEP_TIME, || is_in_state(PINNED_VM, VmState::Running)).await
     {
         return;
@@ -155,6 +155,10 @@ pub(super) async fn cut_at_shorter_lease(mut fault: Fault) {
 
 /// A BMC restarts, and its host is then cut off until the cluster ends its guests that have no lease.
 pub(super) async fn cut_with_restarted_bmc(mut fault: Fault) {
+    if some_guest(false).is_none() {
+        steps::create_pinned_vm(PINNED_VM, cluster().any_server().name, RestartPolicy::Never).await;
+        until(STEP_TIME, || some_guest(false).is_some()).await;
+    }
     let Some((_, server)) = some_guest(false) else {
         return;
     };

@@ -19,15 +19,15 @@ async fn ask<M: Message>(method: &'static str, make: impl FnOnce(String) -> M) -
     is_accepted
 }
 
-/// Creates and starts a small, highly available VM that may run only on `host`.
-pub async fn create_pinned_vm(vm: &str, host: &str) -> bool {
+/// Creates and starts a small VM that may run only on `host`.
+pub async fn create_pinned_vm(vm: &str, host: &str, restart: RestartPolicy) -> bool {
     let spec = v1::VmSpec {
         name: vm.to_owned(),
         host: host.to_owned(),
         vcpus: 1,
         memory_mib: 128,
         kernel: "probe".to_owned(),
-        restart: RestartPolicy::OnFailure.into(),
+        restart: restart.into(),
         priority: VmPriority::High.into(),
         ..Default::default()
     };
