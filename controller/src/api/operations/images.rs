@@ -10,13 +10,16 @@ use drover_proto::v1::{DeleteImageRequest, HostState, Reason, ReportImageRemoval
 use drover_proto::{ApiError, Code};
 use drover_state::{Operation, State, Topic};
 use futures_util::future::join_all;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Request;
 
 use crate::api::Api;
 
 /// The time between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a deletion waits for the result of an upload, which never comes if that upload's controller has died. Longer than
+/// an upload waits for a silent client.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Api {
     /// Returns only when the consensus has stopped.
@@ -43,6 +46,7 @@ impl Api {
 
     /// Fails if it must be repeated.
     async fn remove_image_of(&self, operation: String, name: String) -> Result<(), ApiError> {
+        let is_uploading = !self.await_uploads(&operation, &name).await;
         // A leader that was replaced must not delete an image that somebody else has taken over since.
         let consensus = &self.shared.consensus;
         consensus.linearize().await?;
@@ -69,14 +73,31 @@ impl Api {
             Err(fault) => Some(fault.into()),
         };
         let unreported = consensus.read(|state| unreported_copy(state, &operation, &asked))?;
+        let unfinished: Option<Reason> = is_uploading.then(|| {
+            let message =
+                "an upload of the image has no result; delete the image again if a host still stores it";
+            ApiError::new(Code::DeadlineExceeded, message).into()
+        });
         let report = ReportImageRemoval {
             operation,
             name,
-            failure: failure.or(unreported),
+            failure: failure.or(unreported).or(unfinished),
         };
         consensus
             .propose_as_leader(Kind::ReportImageRemoval(report))
             .await
+    }
+
+    /// Returns whether all uploads of the image have ended. A host that still receives it would store it after the deletion.
+    async fn await_uploads(&self, operation: &str, name: &str) -> bool {
+        let consensus = &self.shared.consensus;
+        let (until, mut changed) = (Instant::now() + UPLOAD_TIMEOUT, consensus.changed());
+        while consensus.read(|state| state.awaits_upload(operation, name)) {
+            if !matches!(timeout_at(until, changed.changed()).await, Ok(Ok(()))) {
+                return false;
+            }
+        }
+        true
     }
 }
 

@@ -7,6 +7,7 @@ use super::steps::created::NewImage;
 use super::steps::{Action, Work};
 use super::table::{OperationBy, id_of};
 use crate::state::State;
+use crate::storage::images::is_download;
 
 impl State {
     /// The work of the step that is running.
@@ -51,6 +52,14 @@ impl State {
         all.filter(|found| found.state() == OperationState::Undoing || self.current_work(found).is_limited)
             .map(|operation| (id_of(operation), operation.revision))
             .collect()
+    }
+
+    /// Whether an upload of an image that the operation owns has no result yet, so that hosts may still store the image.
+    pub fn awaits_upload(&self, operation: &str, name: &str) -> bool {
+        let stored = self.stored_operation(operation);
+        let mut steps = stored.into_iter().flat_map(|found| &found.steps);
+        // A controller uploads a downloaded CD outside the operation, and removes it if it is not inserted.
+        !is_download(name) && steps.any(|step| step.name == name && step.open_uploads > 0 && !step.settled)
     }
 
     /// The images that the leader must delete from the hosts: the ID of the operation, and the name of the image.

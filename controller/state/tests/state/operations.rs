@@ -1028,6 +1028,30 @@ fn the_step_of_an_image_is_done_only_after_its_upload() {
 }
 
 #[test]
+fn a_cancelled_operation_awaits_the_result_of_each_upload_of_its_image() {
+    let mut c = cluster();
+    c.ok(begin_operation("vm-import"));
+    let download = drover_state::download_name("cd");
+    for name in ["repeated", "repeated", download.as_str()] {
+        part(&mut c, "o1", "", record_image(name)).unwrap();
+    }
+    c.ok(cancel("o1"));
+    assert!(!c.state.awaits_upload("o1", &download));
+    for _ in 0..2 {
+        assert!(c.state.awaits_upload("o1", "repeated"));
+        let stored = Kind::NoteAction(NoteAction {
+            action: Some(Action::ImportImage("repeated".into())),
+            hosts: vec![ImageOnHost::default()],
+            ..NoteAction::default()
+        });
+        part(&mut c, "o1", "", stored).unwrap();
+    }
+    assert!(!c.state.awaits_upload("o1", "repeated"));
+    settle(&mut c);
+    assert_eq!(step_states(&c, "o1"), [StepState::Undone; 2]);
+}
+
+#[test]
 fn a_vm_that_is_deleted_during_its_clone_leaves_no_temporary_snapshot() {
     let mut c = cluster();
     c.ok(take("vm1", "a"));

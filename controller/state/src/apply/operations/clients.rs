@@ -4,7 +4,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action as Noted;
 use drover_proto::v1::{
     BeginOperationRequest, Command, CommandResponse, EndOperationRequest, NoteAction, OperationState, Reason,
-    RecordImage, ReportImageRemoval, StepState, StoredOperation,
+    RecordImage, ReportImageRemoval, StepState, StoredOperation, StoredStep,
 };
 use drover_proto::{ApiError, Code};
 
@@ -190,11 +190,16 @@ impl Tx<'_> {
                 let is_new = state.operations_on(&format!("image/{name}")).next().is_none()
                     && state.hosts().all(|host| image_on(host, name).is_none());
                 if !is_new {
+                    if let Some(step) = image_step(&mut operation, name) {
+                        step.open_uploads = step.open_uploads.saturating_add(1);
+                        self.store_operation(operation);
+                    }
                     return self.release_image(name, id);
                 }
                 add_subject(&mut operation, "image", name);
                 let mut step = new_step(&NewImage, StepState::Done);
                 step.name.clone_from(name);
+                step.open_uploads = 1;
                 operation.steps.push(step);
             }
             _ => return,
@@ -211,14 +216,12 @@ impl Tx<'_> {
         let Some(mut operation) = found.filter(|found| is_active(found)).cloned() else {
             return;
         };
-        let mut images = operation
-            .steps
-            .iter_mut()
-            .filter(|step| step.action == NewImage.name());
-        let Some(step) = images.find(|step| step.name == *name && step.number != NewImage::UPLOADED) else {
+        let Some(step) = image_step(&mut operation, name) else {
             return;
         };
-        step.number = match note.error.is_none() && note.hosts.iter().any(|on| on.failure.is_none()) {
+        step.open_uploads = step.open_uploads.saturating_sub(1);
+        let is_stored = note.error.is_none() && note.hosts.iter().any(|on| on.failure.is_none());
+        step.number = match is_stored || step.number == NewImage::UPLOADED {
             true => NewImage::UPLOADED,
             false => NewImage::UPLOAD_FAILED,
         };
@@ -273,6 +276,12 @@ impl Tx<'_> {
         self.store_operation(operation);
         Ok(applied())
     }
+}
+
+/// The operation's latest step that imports this image.
+fn image_step<'a>(operation: &'a mut StoredOperation, name: &str) -> Option<&'a mut StoredStep> {
+    let mut steps = operation.steps.iter_mut();
+    steps.rfind(|step| step.action == NewImage.name() && step.name == name)
 }
 
 fn add_step(state: &State, operation: &mut StoredOperation, action: &dyn Action, response: &CommandResponse) {
