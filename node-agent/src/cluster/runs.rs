@@ -100,7 +100,7 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
         }
     }
     let mut runs = runs(context);
-    runs.vms.retain(|run| !has_lost_variables(run, &volumes));
+    runs.vms.retain(|run| !has_lost_volume(run, &volumes));
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
         // With its tag and length.
@@ -160,28 +160,42 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
     }
 }
 
-/// Whether the pools show that the run's UEFI variables were deleted. The lost controllers did that only after they had given
-/// the run up, and its VM could never start again.
-fn has_lost_variables(run: &VmRun, found: &[PoolVolume]) -> bool {
-    let variables = run.desired.as_ref().and_then(|desired| {
-        let name = desired.spec.as_ref()?.variables_volume()?;
-        let is_settled = run.started_by_migration.is_empty() || desired.role() == VmRole::Run;
-        desired
-            .volumes
-            .iter()
-            .find(|volume| volume.name == name && volume.initialized && is_settled)
-    });
-    variables.is_some_and(|volume| is_deleted(volume, found))
+/// Whether the pools show that a volume of the run was deleted. The lost controllers did that only after they had given the
+/// run up, and its VM could never start again.
+fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
+    // The files of a restore or of an incoming migration may not exist yet.
+    let is_settled = |desired: &&VmDesired| {
+        desired.restore.is_none() && (run.started_by_migration.is_empty() || desired.role() == VmRole::Run)
+    };
+    let Some(desired) = run.desired.as_ref().filter(is_settled) else {
+        return false;
+    };
+    // The guest may have released a disk that is being detached.
+    let is_attached = |volume: &Volume| {
+        let mut disks = desired.spec.iter().flat_map(|spec| &spec.disks);
+        disks.any(|disk| disk.volume == volume.name && disk.detach_revision == 0)
+    };
+    let mut volumes = desired.volumes.iter();
+    volumes.any(|volume| volume.initialized && is_attached(volume) && is_deleted(volume, found))
 }
 
-/// Whether the volume's folder exists, but no pool has a file of it.
+/// Whether the volume's folder exists without its file, and no other pool has a file that it may have moved to.
 fn is_deleted(volume: &Volume, found: &[PoolVolume]) -> bool {
     let folders = || found.iter().filter(|folder| folder.name == volume.name);
-    folders().any(|folder| folder.pool == volume.pool) && folders().all(|folder| folder.files.is_empty())
+    let is_listed = |pool: &str| folders().any(|folder| folder.pool == pool);
+    let may_hold_it = |folder: &PoolVolume| {
+        let mut files = folder.files.iter();
+        files.any(|file| folder.pool != volume.pool || file.content_id == volume.content_id)
+    };
+    is_listed(&volume.pool)
+        && volume.move_target().is_none_or(|target| is_listed(&target.pool))
+        && !folders().any(may_hold_it)
 }
 
 #[cfg(test)]
 mod tests {
+    use drover_proto::v1::{PoolFile, VmDisk, VmSpec, VolumeMove};
+
     use super::*;
 
     #[test]
@@ -202,6 +216,58 @@ mod tests {
         let run = run_of(&VmmId::start("vm1", 3), &desired);
         assert_eq!((run.epoch, run.desired.unwrap().epoch), (3, 3));
         assert_eq!(run_of(&VmmId::start("vm2", 1), &desired).desired, None);
+    }
+
+    #[test]
+    fn a_run_is_lost_with_the_file_of_any_attached_disk() {
+        let is_lost = |contents: &[u64], change: fn(&mut VmDisk, &mut Volume)| {
+            let mut disk = VmDisk {
+                volume: "data".into(),
+                ..VmDisk::default()
+            };
+            let mut volume = Volume {
+                name: "data".into(),
+                pool: "a".into(),
+                content_id: 7,
+                initialized: true,
+                ..Volume::default()
+            };
+            change(&mut disk, &mut volume);
+            let desired = VmDesired {
+                spec: Some(VmSpec {
+                    disks: vec![disk],
+                    ..VmSpec::default()
+                }),
+                volumes: vec![volume],
+                ..VmDesired::default()
+            };
+            let run = VmRun {
+                desired: Some(desired),
+                ..VmRun::default()
+            };
+            let file = |content_id: &u64| PoolFile {
+                content_id: *content_id,
+                ..PoolFile::default()
+            };
+            let folder = PoolVolume {
+                name: "data".into(),
+                pool: "a".into(),
+                files: contents.iter().map(file).collect(),
+                ..PoolVolume::default()
+            };
+            has_lost_volume(&run, &[folder])
+        };
+        assert!(is_lost(&[], |_, _| {}));
+        assert!(is_lost(&[8], |_, _| {}), "it was created again");
+        assert!(!is_lost(&[7, 8], |_, _| {}));
+        assert!(!is_lost(&[], |disk, _| disk.detach_revision = 1));
+        assert!(!is_lost(&[], |_, volume| volume.initialized = false));
+        assert!(!is_lost(&[], |_, volume| {
+            volume.moving = Some(VolumeMove {
+                pool: "unlisted".into(),
+                ..VolumeMove::default()
+            });
+        }));
     }
 
     #[test]
