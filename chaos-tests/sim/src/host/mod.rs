@@ -176,6 +176,17 @@ impl Host {
         boot.agent = Some(process);
     }
 
+    /// Deletes the agent's record of its cluster, and restarts the agent if it runs.
+    pub fn forget_cluster(&mut self) {
+        let runs = self.agent().is_some();
+        self.kill_agent();
+        // A host that has never registered has no record.
+        let _ = std::fs::remove_file(self.disk.data().join("cluster.json"));
+        if runs {
+            self.start_agent();
+        }
+    }
+
     /// Starts what systemd runs before it switches the machine off, unless it is off. The task ends by `within`.
     pub fn leave(&self, within: Duration) -> Option<JoinHandle<()>> {
         self.boot.as_ref()?;

@@ -2,7 +2,7 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use drover_proto::v1;
@@ -35,6 +35,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long new controllers get to form a cluster.
 const FORM_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of the last restore in the cluster's lineage.
+static LAST_RESTORE: AtomicU32 = AtomicU32::new(0);
 
 /// Carries out some procedures before `end`, one after the other.
 pub async fn administer(end: Duration) {
@@ -272,6 +275,15 @@ async fn restore(backup: &[u8]) {
         };
         let is_restored = || cluster().look(|state| (state.lineage().restores > 0).then_some(true));
         insist("RestoreCluster", piece, is_restored).await;
+    }
+    // The number comes from the clocks. If it has not risen, the hosts take the new controllers for outdated ones.
+    let number = cluster().look(|state| Some(state.lineage().restores).filter(|number| *number > 0));
+    if number.is_some_and(|number| LAST_RESTORE.swap(number, Ordering::Relaxed) >= number) {
+        note!("admin: erases the old controllers, and deletes cluster.json on each host");
+        lost.drain(..).for_each(|(_, down)| scrap(down));
+        for server in &cluster().servers {
+            lock(&server.host).forget_cluster();
+        }
     }
     drop(closed);
     // An old majority is a cluster of its own, and a host that has not heard of the new one rightly obeys it.
