@@ -146,6 +146,11 @@ impl Outages {
             .all(|sample| !sample.quorum && sample.hosts.is_empty())
     }
 
+    /// Whether the host has had a broken part lately. An agent reports a problem for a while after it has healed.
+    pub fn was_defective(&self, host: &str) -> bool {
+        self.last(PATIENCE).any(|sample| sample.defective.contains(&host))
+    }
+
     fn reaction_time(&self) -> Duration {
         let syncs = self.last(REACTION_TIME * 4).map(|sample| sample.sync_time);
         REACTION_TIME + syncs.max().unwrap_or_default() * SYNCS_PER_REACTION
@@ -321,13 +326,8 @@ impl Memory {
                     ),
                 );
             }
-            // An agent reports a problem for a while after it has healed.
             ("vm.start_cancelled", Some(run))
-                if has_guest(&run.host, Some(name))
-                    && self
-                        .outages
-                        .last(PATIENCE)
-                        .all(|sample| !sample.defective.contains(&&*run.host)) =>
+                if has_guest(&run.host, Some(name)) && !self.outages.was_defective(&run.host) =>
             {
                 violation(
                     RULE,

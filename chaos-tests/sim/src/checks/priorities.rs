@@ -2,15 +2,19 @@
 //!
 //! A waiting VM must never lack room only because of VMs of lower priority that were placed during its wait. The
 //! controllers cannot foresee changes, so the wait begins anew whenever hosts, rivals or freed room change its prospects.
+//! They judge hosts by their heartbeats and reports, so a placement is judged by those too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use drover_proto::v1::{Vm, VmSpec, VmState};
+use drover_proto::Code;
+use drover_proto::v1::{Host, NetworkKind, Vm, VmSpec, VmState};
 use drover_state::{State, host_of};
 
 use super::causes::Outages;
-use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, rank, spec_of};
+use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, is_open, rank, spec_of};
+use crate::cluster::cluster;
+use crate::server::Server;
 use crate::timeline::violation;
 
 /// A start that is committed this soon after a change may have been planned before it.
@@ -39,6 +43,42 @@ fn is_waiting(state: &State, vm: &Vm) -> bool {
         VmState::Unknown => is_highly_available(vm) && !state.host_is_up(host_of(vm)),
         _ => false,
     }
+}
+
+/// Whether the host reports the VM's pools and networks.
+fn offers_all(state: &State, host: &Host, vm: &Vm) -> bool {
+    let (Some(offer), spec) = (&host.spec, spec_of(vm)) else {
+        return false;
+    };
+    let mut volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
+    let mut networks = spec.nics.iter().filter_map(|nic| state.network(&nic.network));
+    volumes.all(|volume| volume.unplaced || volume.is_on_export() || offer.pools.contains(&volume.pool))
+        && networks.all(|network| match network.kind() {
+            _ if !network.trunk.is_empty() => offer.networks.contains(&network.trunk),
+            NetworkKind::Vxlan => !offer.vxlan.is_empty(),
+            _ => offer.networks.contains(&network.name),
+        })
+}
+
+/// Whether the VM's room may be reserved on a host that is not `healthy`, but seems fit for it: the host has only just
+/// failed, a copy answers for it, or the VM does not need its broken part.
+fn seems_to_have_room(state: &State, vm: &Vm, healthy: &[&Server]) -> bool {
+    let seems_fit = |host: &Host| {
+        let problem = host.problem.as_ref();
+        let is_unusable = problem.is_some_and(|why| why.code == Code::DataFolderUnusable.as_str());
+        is_open(host) && !is_unusable && offers_all(state, host, vm)
+    };
+    cluster().servers.iter().any(|server| {
+        healthy.iter().all(|other| other.name != server.name)
+            && state.host_is_up(server.name)
+            && state.host(server.name).is_some_and(seems_fit)
+            && fit(state, &[vm], server, &[])
+    })
+}
+
+/// Whether a defect keeps the VM from the host. Room there is of no use to it, and nobody can foresee the repair.
+fn is_kept_from(state: &State, vm: &Vm, host: &str, outages: &Outages) -> bool {
+    state.host(host).is_some_and(|host| !offers_all(state, host, vm)) && outages.was_defective(host)
 }
 
 impl Priorities {
@@ -93,8 +133,10 @@ impl Priorities {
                     wait.overtaken_by = known.overtaken_by;
                 }
             }
-            if outages.prompt_time >= wait.since + PLAN_TIME {
-                let lower = placed.iter().filter(|other| rank(other) < rank(vm));
+            if outages.prompt_time >= wait.since + PLAN_TIME && !seems_to_have_room(state, vm, &servers) {
+                let lower = placed.iter().filter(|other| {
+                    rank(other) < rank(vm) && !is_kept_from(state, vm, host_of(other), outages)
+                });
                 wait.overtaken_by
                     .extend(lower.map(|other| spec_of(other).name.clone()));
             }

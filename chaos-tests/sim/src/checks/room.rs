@@ -1,6 +1,6 @@
 //! Where a VM has room. The rules do not ask the controllers' placement, whose mistakes they are to find.
 
-use drover_proto::v1::{PlacementRule, PlacementRuleKind, RestartPolicy, Vm, VmPriority, VmSpec};
+use drover_proto::v1::{Host, PlacementRule, PlacementRuleKind, RestartPolicy, Vm, VmPriority, VmSpec};
 use drover_state::{State, host_of, occupies};
 
 use super::health::Quorum;
@@ -26,13 +26,17 @@ pub fn is_being_fenced(state: &State, vm: &Vm) -> bool {
     bmc.is_some_and(|bmc| bmc.switching_off_ms != 0)
 }
 
+/// Whether the host may get VMs.
+pub fn is_open(host: &Host) -> bool {
+    host.cordon.is_none() && host.quarantined_ms == 0
+}
+
 /// The hosts that work, and that may get VMs.
 pub fn healthy_hosts(state: &State, quorum: &Quorum) -> Vec<&'static Server> {
     let is_healthy = |server: &&Server| {
-        let is_open = state
-            .host(server.name)
-            .is_some_and(|host| host.cordon.is_none() && host.quarantined_ms == 0);
-        is_open && quorum.is_reached_by(server) && !lock(&server.host).defects().any()
+        state.host(server.name).is_some_and(is_open)
+            && quorum.is_reached_by(server)
+            && !lock(&server.host).defects().any()
     };
     cluster()
         .servers
