@@ -4,7 +4,7 @@
 //! response is stored if the request has an id, and that the audit log gets a record if a user asked for it. Handlers by
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
-//! `snapshots`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
+//! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
 //! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`; `authorization` checks the caller,
 //! `quotas` takes back a command that exceeds a quota, and `audit` writes the audit log.
 
@@ -45,7 +45,10 @@ mod pools;
 mod quarantine;
 mod quotas;
 mod recovery;
+mod removals;
 mod restarts;
+mod restore_specs;
+mod restores;
 mod revocations;
 mod settings;
 mod snapshot_moves;

@@ -18,7 +18,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, feature_hold};
 
-use super::snapshots::undo_restored_spec;
+use super::restore_specs::undo_restored_spec;
 use super::{Applied, Tx, reason};
 use crate::fields::invalid;
 use crate::levels::{ENDED_HOLDS, OPERATIONS, SAFE_RESTORES};

@@ -1,0 +1,276 @@
+//! The specification that a VM gets from a snapshot, in place or as a new VM.
+
+use drover_proto::v1::{Snapshot, Vm, VmNic, VmSpec, VmState, Volume};
+use drover_proto::{ApiError, Code, text};
+
+use super::Tx;
+use super::boot::new_variables_name;
+use crate::hosts::check_pool;
+use crate::levels::{SAFE_RESTORES, TRANSFERS};
+use crate::limits::{SERIAL_BYTES_MAX, VOLUMES_MAX};
+use crate::networks::addresses;
+use crate::operations::conflicts::{Intent, check_free};
+use crate::scheduling::affinity::rules_of_clone;
+use crate::scheduling::placement;
+use crate::state::spec_of;
+use crate::storage::clone_names::volume_of_clone;
+use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
+use crate::storage::volumes;
+use crate::vms::checks::wrong_vm_state;
+use crate::vms::cloud;
+use crate::vms::slots::assign_slots;
+
+impl Tx<'_> {
+    /// The VM's specification after a restore in place.
+    pub(super) fn spec_for_restore(
+        &self,
+        name: &str,
+        snapshot: &Snapshot,
+        new_pools: &[String],
+    ) -> Result<VmSpec, ApiError> {
+        if self.state.is_orphan(snapshot) {
+            let message = format!(
+                "snapshot {} is of a deleted VM named {name}: restore it as a new VM with `--as NAME` (REST: `clone`)",
+                snapshot.id
+            );
+            return Err(ApiError::new(Code::VmNotFound, message).field("vm"));
+        }
+        let vm = self.known_vm("vm", name)?;
+        if vm.deleting || !matches!(vm.state(), VmState::Stopped | VmState::Failed) {
+            return Err(wrong_vm_state(
+                name,
+                vm,
+                "only a stopped VM can be restored in place: stop it first, or restore the snapshot as a new VM",
+            ));
+        }
+        if vm.restore.as_ref().is_some_and(|restore| restore.clone) {
+            check_free(Intent::RestoreClone, "vm", vm)?;
+        }
+        let now = spec_of(vm);
+        let saved = snapshot_spec(snapshot);
+        let keeps_cd = (now.cdrom_revision, &now.cdrom) == (saved.cdrom_revision, &saved.cdrom);
+        let spec = VmSpec {
+            cdrom_revision: saved.cdrom_revision.max(now.cdrom_revision) + u64::from(!keeps_cd),
+            devices_revision: now.devices_revision + 1,
+            // Higher than any revision the guest has seen, so that it gets the current target.
+            memory_revision: saved.memory_revision.max(now.memory_revision) + 1,
+            ..saved.clone()
+        };
+        let mut spec = with_settings_of(now, spec);
+        let may_have_moved = self.state.feature_level >= TRANSFERS;
+        let is_in_place = |volume: &Volume, then: &Volume| may_have_moved || volume.pool == then.pool;
+        let mut pools = Vec::new();
+        for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
+            if disk.uefi_variables {
+                // They go into the volume that the VM has for them now, or into a new one.
+                let own = vm.spec_before_restore.as_ref().unwrap_or(now).variables_volume();
+                let own = own.and_then(|name| self.state.volume(name));
+                let own = own.filter(|volume| is_in_place(volume, then));
+                disk.volume = match own {
+                    Some(volume) => volume.name.clone(),
+                    None => new_variables_name(self.state, "snapshot", name, &[])?,
+                };
+                pools.push(match own {
+                    Some(volume) => volume.pool.clone(),
+                    None => new_pool.clone(),
+                });
+                continue;
+            }
+            let Some(volume) = self.state.volume(&disk.volume) else {
+                let message = format!(
+                    "volume {} was deleted: restore the snapshot as a new VM, which gets its own volumes",
+                    disk.volume
+                );
+                return Err(ApiError::new(Code::VolumeNotFound, message).field("snapshot"));
+            };
+            if disk.read_only {
+                check_volume_unchanged(volume, then)?;
+            } else if volume.created_ms != then.created_ms || !is_in_place(volume, then) {
+                let message = format!(
+                    "volume {} was deleted and created again: restoring in place would lose its content; restore the snapshot as a new VM, which gets its own volumes",
+                    disk.volume
+                );
+                return Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"));
+            }
+        }
+        self.check_restorable(&mut spec, snapshot, &pools)?;
+        if self.state.feature_level >= SAFE_RESTORES {
+            check_still_written(vm, &spec)?;
+        }
+        Ok(spec)
+    }
+
+    /// The specification of a clone.
+    pub(super) fn spec_for_clone(
+        &self,
+        name: &str,
+        snapshot: &Snapshot,
+        new_pools: &[String],
+        new_addresses: bool,
+    ) -> Result<VmSpec, ApiError> {
+        self.check_new_name("clone", name)?;
+        let saved = snapshot_spec(snapshot);
+        let source = self.state.vm_of_snapshot(snapshot).map_or(saved, spec_of);
+        let mut spec = VmSpec {
+            name: name.to_owned(),
+            migration_policy: source.migration_policy,
+            labels: self.labels_of_clone(snapshot),
+            rules: rules_of_clone(self.state, snapshot).to_vec(),
+            host: String::new(),
+            memory_revision: saved.memory_revision + 1,
+            boot_once: 0,
+            ..saved.clone()
+        };
+        let (mut pools, mut taken) = (Vec::new(), Vec::new());
+        for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
+            if disk.uefi_variables {
+                disk.volume = new_variables_name(self.state, "clone", name, &taken)?;
+                pools.push(new_pool.clone());
+                continue;
+            }
+            if disk.serial.is_empty() {
+                // The guest identifies the disk by its serial number.
+                disk.serial = disk.volume.chars().take(SERIAL_BYTES_MAX).collect();
+            }
+            if disk.read_only {
+                let gone = || {
+                    let message = format!("volume {}, which {} reads, was deleted", disk.volume, snapshot.vm);
+                    ApiError::new(Code::VolumeNotFound, message).field("snapshot")
+                };
+                check_volume_unchanged(self.state.volume(&disk.volume).ok_or_else(gone)?, then)?;
+                continue;
+            }
+            let volume = volume_of_clone(self.state, name, &disk.volume, &taken)?;
+            taken.push(volume.clone());
+            disk.volume = volume;
+            pools.push(new_pool.clone());
+        }
+        if self.state.volumes.len() + pools.len() > VOLUMES_MAX {
+            let message =
+                format!("the cluster can have at most {VOLUMES_MAX} volumes: {name} cannot be created");
+            return Err(ApiError::new(Code::InvalidArgument, message).field("clone"));
+        }
+        if new_addresses {
+            replace_nics(&mut spec)?;
+        }
+        cloud::check_total_bytes(self.state, &spec, "snapshot")?;
+        self.check_restorable(&mut spec, snapshot, &pools)?;
+        Ok(spec)
+    }
+
+    /// Whether the volumes and addresses are available and any host could restore the VM. `pools`: the pools of volumes
+    /// that are still to be created.
+    fn check_restorable(
+        &self,
+        spec: &mut VmSpec,
+        snapshot: &Snapshot,
+        pools: &[String],
+    ) -> Result<(), ApiError> {
+        let field = |fault: ApiError| fault.field("snapshot");
+        let there = VmSpec {
+            name: spec.name.clone(),
+            disks: spec
+                .disks
+                .iter()
+                .filter(|disk| self.state.volume(&disk.volume).is_some())
+                .cloned()
+                .collect(),
+            ..VmSpec::default()
+        };
+        volumes::check_disks(self.state, &there).map_err(field)?;
+        addresses::assign_addresses_from(self.state, spec, true).map_err(|fault| {
+            let message = match fault.code {
+                Code::AddressInUse => text![&fault, "; a restored guest keeps its addresses"],
+                _ => text![&fault],
+            };
+            ApiError::typed(fault.code, message).field("snapshot")
+        })?;
+        placement::check_feasible(self.state, spec, snapshots::restore_purpose(snapshot), |host| {
+            pools.iter().try_for_each(|pool| check_pool(host, pool))
+        })
+        .map_err(field)
+    }
+}
+
+/// `spec` with the settings of `now` that a restore in place does not change.
+fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
+    VmSpec {
+        uuid: now.uuid.clone(),
+        host: now.host.clone(),
+        rules: now.rules.clone(),
+        // They decide who may use the VM now, whoever could at the time of the snapshot.
+        labels: now.labels.clone(),
+        restart: now.restart().into(),
+        autostart: now.autostart,
+        migration_policy: now.migration_policy,
+        boot_order: now.boot_order.clone(),
+        boot_once: now.boot_once,
+        cdrom_revision: spec.cdrom_revision.max(now.cdrom_revision),
+        ..spec
+    }
+}
+
+/// Gives the VM the specification back that it had before its pending restore.
+pub(super) fn undo_restored_spec(vm: &mut Vm) {
+    if let Some(before) = vm.spec_before_restore.take() {
+        vm.spec = Some(with_settings_of(spec_of(vm), before));
+    }
+}
+
+/// Whether the VM still writes to each volume that a restore in place replaces. Another volume may hold another VM's data.
+fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
+    let now = vm.spec_before_restore.as_ref().unwrap_or(spec_of(vm));
+    let writes = |volume: &str| {
+        now.disks
+            .iter()
+            .any(|disk| disk.volume == volume && !disk.read_only)
+    };
+    let mut replaced = restored.guest_disks().filter(|disk| !disk.read_only);
+    let Some(disk) = replaced.find(|disk| !writes(&disk.volume)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} does not write to volume {} any more: restoring in place would lose its content; restore the snapshot as a new VM with `--as NAME` (REST: `clone`), which gets its own volumes",
+        now.name, disk.volume
+    );
+    Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))
+}
+
+/// Adds a new NIC for each one that the guest remembers. The old ones are disconnected, and the guest is asked to
+/// release them.
+fn replace_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
+    if spec.nics.is_empty() {
+        return Ok(());
+    }
+    spec.devices_revision += 1;
+    let revision = spec.devices_revision;
+    let fresh = |nic: &VmNic| VmNic {
+        network: nic.network.clone(),
+        attach_revision: revision,
+        ..VmNic::default()
+    };
+    let fresh: Vec<VmNic> = spec.nics.iter().map(fresh).collect();
+    for nic in &mut spec.nics {
+        nic.ip.clear();
+        (nic.unplugged, nic.detach_revision) = (true, revision);
+    }
+    spec.nics.extend(fresh);
+    assign_slots(spec);
+    if spec.nics.iter().all(|nic| nic.slot > 0) {
+        return Ok(());
+    }
+    let message = format!("{} has no free slots for new NICs", spec.name);
+    Err(ApiError::new(Code::InvalidArgument, message).field("clone"))
+}
+
+/// Whether a read-only volume, which the snapshot does not contain, is unchanged since then.
+fn check_volume_unchanged(volume: &Volume, then: &Volume) -> Result<(), ApiError> {
+    if is_unchanged(volume, then) {
+        return Ok(());
+    }
+    let message = format!(
+        "volume {} has changed since the snapshot, which does not contain it because the VM only reads it",
+        volume.name
+    );
+    Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))
+}

@@ -1,0 +1,204 @@
+//! Requesting, committing and withdrawing the restore of a snapshot. `crate::storage::snapshots` describes the rules.
+
+use drover_proto::v1::{
+    BeginRestoreRequest, CommandResponse, Restore, RestoreVm, Snapshot, SnapshotMove, SnapshotPhase, VmSpec,
+    VmState, Volume,
+};
+use drover_proto::{ApiError, Code, text};
+
+use super::restore_specs::undo_restored_spec;
+use super::snapshots::number_of;
+use super::{Applied, Tx};
+use crate::levels::SAFE_RESTORES;
+use crate::reasons::vm_name;
+use crate::state::{epoch_of, host_of, occupies, snapshot_number, spec_of};
+use crate::storage::restore_pools::{new_pools, requested_pool};
+use crate::storage::snapshot_moves::destination_for_restore;
+use crate::storage::snapshots;
+
+impl Tx<'_> {
+    pub(super) fn restore_vm(&mut self, asked: &RestoreVm) -> Applied {
+        let mut snapshot = self
+            .state
+            .snapshot_of(&asked.vm, &asked.snapshot, "snapshot")?
+            .clone();
+        if snapshot.phase() != SnapshotPhase::Ready {
+            let phase = phase_name(snapshot.phase());
+            let message = format!(
+                "snapshot {} is {phase}; only a snapshot that is ready can be restored",
+                snapshot.name
+            );
+            return Err(ApiError::new(Code::SnapshotNotReady, message).field("snapshot"));
+        }
+        let requested = requested_pool(self.state, asked, &snapshot)?;
+        let clone = !asked.clone.is_empty();
+        let name = if clone { &asked.clone } else { &asked.vm };
+        let destination = destination_for_restore(self.state, &snapshot, clone, requested)?;
+        if let Some(pool) = &destination {
+            self.check_operation_fits()?;
+            snapshot.moving = Some(SnapshotMove {
+                pool: pool.clone(),
+                ..SnapshotMove::default()
+            });
+        }
+        let pools = new_pools(self.state, &snapshot, clone, requested);
+        let spec = if clone {
+            self.spec_for_clone(name, &snapshot, &pools, asked.new_addresses)?
+        } else if asked.new_addresses {
+            let message = "new_addresses is only possible for a new VM: specify its name";
+            return Err(ApiError::new(Code::InvalidArgument, message).field("new_addresses"));
+        } else {
+            self.spec_for_restore(name, &snapshot, &pools)?
+        };
+        let number = self.state.next_snapshot;
+        self.state.next_snapshot += 1;
+        if clone {
+            self.create_missing_volumes(&spec, &snapshot, &pools, number);
+            self.insert_vm(spec, self.new_uuid(name), true);
+        } else {
+            self.withdraw_restore(name);
+            self.keep_volumes(name, |_| true);
+            self.create_missing_volumes(&spec, &snapshot, &pools, number);
+            let can_be_undone = self.state.feature_level >= SAFE_RESTORES;
+            let vm = self.vm_mut(name);
+            vm.spec_before_restore = vm.spec.replace(spec).filter(|_| can_be_undone);
+            vm.desired_running = true;
+            (vm.restarts, vm.shutdown) = (0, 0);
+            self.set_vm_state(name, VmState::Pending, None);
+        }
+        self.vm_mut(name).restore = Some(Restore {
+            number,
+            snapshot: snapshot.id.clone(),
+            clone,
+            ..Restore::default()
+        });
+        let message = format!(
+            "{} requested to restore {name} from {} of {}",
+            self.caller, snapshot.name, snapshot.vm
+        );
+        self.vm_event("vm.restore", name, message);
+        let mut response = self.vm_response(name, true);
+        if let Some(pool) = &destination {
+            self.begin_snapshot_move(number_of(&snapshot), pool, number);
+            response.snapshot = self.snapshot_response(number_of(&snapshot), true).snapshot;
+        }
+        Ok(response)
+    }
+
+    /// Creates the volumes of a clone, or that for the variables of a VM that has none any more.
+    fn create_missing_volumes(
+        &mut self,
+        spec: &VmSpec,
+        snapshot: &Snapshot,
+        new_pools: &[String],
+        number: u64,
+    ) {
+        for ((disk, then), new_pool) in spec.disks.iter().zip(&snapshot.volumes).zip(new_pools) {
+            if disk.read_only || self.state.volume(&disk.volume).is_some() {
+                continue;
+            }
+            let volume = Volume {
+                name: disk.volume.clone(),
+                pool: new_pool.clone(),
+                size_bytes: then.size_bytes,
+                created_ms: self.now_ms,
+                writer_generation: self.first_writer_generation(),
+                content_id: number,
+                ..Volume::default()
+            };
+            let message = format!("{2} created {0} for {1}", volume.name, spec.name, self.caller);
+            self.event("volume.created", format!("volume/{}", volume.name), message);
+            self.state.volumes.insert(volume.name.clone(), volume);
+        }
+    }
+
+    /// The commit point of a restore: from this entry on the VM uses the restored volumes, and its VMM may run.
+    pub(super) fn begin_restore(&mut self, begin: &BeginRestoreRequest) -> Applied {
+        let name = &begin.vm;
+        let Some(vm) = self.state.vm(name) else {
+            return Ok(CommandResponse::default());
+        };
+        let of_run = epoch_of(vm) == begin.epoch && host_of(vm) == begin.host;
+        let number = vm.restore.as_ref().map_or(0, |restore| restore.number);
+        if !of_run || !occupies(vm) || number != begin.restore || number == 0 {
+            let begun = of_run && occupies(vm) && begin.restore > 0 && vm.restored == begin.restore;
+            return Ok(self.vm_response(name, begun));
+        }
+        // Nothing starts while the host is declared down.
+        if vm.state() != VmState::Starting {
+            return Ok(self.vm_response(name, false));
+        }
+        let disks = spec_of(vm).disks.clone();
+        let run = vm.clone();
+        for disk in disks.iter().filter(|disk| !disk.read_only) {
+            let Some(mut volume) = snapshots::volume_for_run(self.state, &run, &disk.volume) else {
+                continue;
+            };
+            volume.initialized = true;
+            if let Some(before) = self.state.volumes.insert(disk.volume.clone(), volume)
+                && before.content_id != number
+            {
+                self.remove_content(&before, before.content_id);
+            }
+        }
+        let vm = self.vm_mut(name);
+        (vm.restore, vm.spec_before_restore, vm.restored) = (None, None, number);
+        if let Some(restore) = &run.restore {
+            self.release_snapshot(restore);
+        }
+        if let Some(before) = &run.spec_before_restore {
+            self.delete_variables(before);
+        }
+        let message = format!("{name} starts from the snapshot with its restored volumes");
+        self.vm_event("vm.restored", name, message);
+        Ok(self.vm_response(name, true))
+    }
+
+    /// Cancels a restore that has not begun: brings the VM's specification back, and removes what was created for it.
+    pub(super) fn withdraw_restore(&mut self, name: &str) {
+        let vm = self.vm_mut(name);
+        let Some(restore) = vm.restore.take() else { return };
+        let (disks, shown) = (spec_of(vm).disks.clone(), vm_name(vm));
+        undo_restored_spec(vm);
+        self.abort_move_for(&restore);
+        self.release_snapshot(&restore);
+        for disk in disks.iter().filter(|disk| !disk.read_only) {
+            let Some(volume) = self.state.volume(&disk.volume).cloned() else {
+                continue;
+            };
+            self.remove_content(&volume, restore.number);
+            if volume.content_id == restore.number {
+                self.state.volumes.remove(&disk.volume);
+                let message = match restore.clone {
+                    true => text![
+                        &disk.volume,
+                        " was deleted together with ",
+                        &shown,
+                        ", which never ran"
+                    ],
+                    false => text![
+                        &disk.volume,
+                        " was deleted: the restore of ",
+                        &shown,
+                        " was cancelled"
+                    ],
+                };
+                self.event("volume.deleted", format!("volume/{}", disk.volume), message);
+            }
+        }
+    }
+
+    /// The restore needs its snapshot no more. An operation may be waiting to delete that.
+    pub(super) fn release_snapshot(&mut self, restore: &Restore) {
+        if let Some(number) = snapshot_number(&restore.snapshot) {
+            self.state.snapshots.touch(number);
+        }
+    }
+}
+
+fn phase_name(phase: SnapshotPhase) -> String {
+    phase
+        .as_str_name()
+        .trim_start_matches("SNAPSHOT_PHASE_")
+        .to_lowercase()
+}
