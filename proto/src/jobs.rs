@@ -3,8 +3,9 @@
 use crate::v1::command::Kind;
 use crate::v1::job::Work;
 use crate::v1::{
-    EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest, ReportSnapshotRequest,
-    ReportVolumeRequest, SnapshotTransfer, SnapshotUpdate, Transfer, VolumeUpdate,
+    DiskRestore, EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest,
+    ReportSnapshotRequest, ReportVolumeRequest, Snapshot, SnapshotProgress, SnapshotTransfer, SnapshotUpdate,
+    Transfer, Volume, VolumeUpdate,
 };
 use crate::{ApiError, Code};
 
@@ -68,6 +69,54 @@ impl SnapshotTransfer {
     }
 }
 
+impl Snapshot {
+    /// The volumes whose data it contains, with their slots.
+    pub fn saved_volumes(&self) -> impl Iterator<Item = (u32, &Volume)> {
+        let disks = self.spec.iter().flat_map(|spec| &spec.disks).zip(&self.volumes);
+        let saved = disks.filter(|(disk, _)| !disk.read_only);
+        saved.map(|(disk, volume)| (disk.slot, volume))
+    }
+
+    /// The size of the memory that it contains.
+    pub fn memory_bytes(&self) -> u64 {
+        let spec = self.spec.as_ref().filter(|_| !self.disks_only);
+        spec.map_or(0, |spec| spec.memory_mib.saturating_mul(1 << 20))
+    }
+}
+
+impl DiskRestore {
+    /// The volumes to create, with the slots of their disks.
+    pub fn volumes(&self) -> impl Iterator<Item = (u32, &Volume)> {
+        (self.disks.iter()).filter_map(|disk| Some((disk.slot, disk.volume.as_ref()?)))
+    }
+}
+
+fn total_bytes<'a>(volumes: impl Iterator<Item = (u32, &'a Volume)>) -> u64 {
+    volumes.fold(0, |sum, (_, volume)| sum.saturating_add(volume.size_bytes))
+}
+
+/// The end of the job that takes `snapshot`, or of the restore with the number `restore`.
+fn end_of_disk_job(report: &ReportJobRequest, snapshot: &str, restore: u64, bytes: u64) -> Option<Kind> {
+    let news = match report.update() {
+        JobUpdate::Done => SnapshotUpdate::Done,
+        JobUpdate::Failed => SnapshotUpdate::Failed,
+        JobUpdate::Progress | JobUpdate::Unspecified => return None,
+    };
+    Some(Kind::ReportSnapshot(ReportSnapshotRequest {
+        host: report.host.clone(),
+        snapshot: snapshot.to_owned(),
+        restore,
+        news: news.into(),
+        progress: Some(SnapshotProgress {
+            bytes_done: bytes,
+            bytes_total: bytes,
+        }),
+        bytes_stored: report.file_bytes.unwrap_or(0),
+        reason: report.reason.clone(),
+        ..ReportSnapshotRequest::default()
+    }))
+}
+
 impl From<Work> for Job {
     /// The format of the id must not change: an agent derives it for the lists of an older leader, and reports it to the next.
     fn from(work: Work) -> Self {
@@ -80,6 +129,8 @@ impl From<Work> for Job {
             }
             Work::Removal(_) => "removal",
             Work::VolumeGrowth(_) => "growth",
+            Work::DiskSnapshot(_) => "snapshot",
+            Work::DiskRestore(_) => "restore",
             Work::ImageImport(_) => "import",
             Work::VolumeMove(_) => "move",
         };
@@ -98,6 +149,22 @@ impl Work {
         match self {
             Self::Removal(removal) => removal.clone(),
             Self::Transfer(transfer) => transfer.data(),
+            Self::DiskSnapshot(snapshot) => Removal {
+                pool: snapshot.pool.clone(),
+                snapshot: snapshot.id.clone(),
+                ..Removal::default()
+            },
+            // The removal of any other content first deletes the temporary file, which cannot get its name then.
+            Self::DiskRestore(restore) => {
+                let first = restore.volumes().next().map(|(_, volume)| volume.clone());
+                let first = first.unwrap_or_default();
+                Removal {
+                    pool: first.pool,
+                    volume: first.name,
+                    content_id: restore.number,
+                    ..Removal::default()
+                }
+            }
             Self::VolumeGrowth(volume) => Removal {
                 pool: volume.pool.clone(),
                 volume: volume.name.clone(),
@@ -128,6 +195,8 @@ impl Work {
         match self {
             Self::Removal(_) | Self::VolumeGrowth(_) => None,
             Self::Transfer(transfer) => Some(transfer.bytes()),
+            Self::DiskSnapshot(snapshot) => Some(total_bytes(snapshot.saved_volumes())),
+            Self::DiskRestore(restore) => Some(total_bytes(restore.volumes())),
             Self::ImageImport(volume) | Self::VolumeMove(volume) => Some(volume.size_bytes),
         }
     }
@@ -151,6 +220,10 @@ impl Work {
                     None => Self::VolumeMove(transfer.volume.clone()?).command(report),
                 };
             }
+            (Self::DiskSnapshot(snapshot), _) => {
+                return end_of_disk_job(report, &snapshot.id, 0, total_bytes(snapshot.saved_volumes()));
+            }
+            (Self::DiskRestore(restore), _) => return end_of_disk_job(report, "", restore.number, 0),
             (Self::VolumeGrowth(_), JobUpdate::Progress) => return None,
             (Self::VolumeGrowth(_), JobUpdate::Done) => VolumeUpdate::Filled,
             (Self::VolumeGrowth(_), JobUpdate::Failed) => VolumeUpdate::Failed,
@@ -176,7 +249,7 @@ impl Work {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::v1::{Volume, VolumeMove};
+    use crate::v1::VolumeMove;
 
     #[test]
     fn ids_name_the_kind_and_the_data_that_is_written() {

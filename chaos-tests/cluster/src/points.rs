@@ -83,6 +83,12 @@ pub const BEFORE_EXPORT_END: &str = "agent.before_export_end";
 /// The agent's point between the copy of a restored VM's disks and the start of its VMM.
 pub const AFTER_RESTORE_COPY: &str = "agent.after_restore_copy";
 
+/// The agent's point after each disk of a stopped VM that it has added to a snapshot.
+pub const AFTER_DISK_SAVED: &str = "agent.after_disk_saved";
+
+/// The agent's point after each disk that it has restored from a snapshot without memory.
+pub const AFTER_DISK_RESTORED: &str = "agent.after_disk_restored";
+
 /// The agent's point after it has learnt that a restored VM may run, before it lets the VMM run it.
 pub const AFTER_BEGIN_RESTORE: &str = "agent.after_begin_restore";
 

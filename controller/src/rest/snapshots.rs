@@ -66,9 +66,12 @@ async fn get_snapshot(call: Call, At((vm, name)): At<(String, String)>) -> Answe
 struct NewSnapshot {
     /// Name of the snapshot. Default: its ID.
     name: Option<String>,
+    /// Leave out memory and device state. This is implied for a stopped VM. Needs feature level 3.
+    #[serde(default)]
+    disks_only: bool,
 }
 
-/// Take a snapshot of a running VM's memory and disks
+/// Take a snapshot of a VM's memory and disks, or only of its disks
 ///
 /// The request returns immediately; the snapshot can be restored when its phase is `ready`.
 #[utoipa::path(post, path = "/vms/{vm}/snapshots", request_body = Option<NewSnapshot>, responses((status = 200, body = SnapshotView)))]
@@ -81,6 +84,7 @@ async fn create_snapshot(
         request_id: call.id(),
         vm,
         name: new.name.unwrap_or_default(),
+        disks_only: new.disks_only,
     };
     answer(call.api.create_snapshot(call.with(request))).await
 }
@@ -143,7 +147,9 @@ struct Restoration {
     pool: Option<String>,
 }
 
-/// Start a VM from a snapshot, in place or as a new VM
+/// Restore a snapshot, in place or as a new VM
+///
+/// With a snapshot of memory the VM starts. With a snapshot of only disks it stays stopped, and a new VM gets new addresses.
 #[utoipa::path(post, path = "/snapshots/{id}/restore", request_body = Option<Restoration>, responses((status = 200, body = VmView)))]
 async fn restore_snapshot(call: Call, At(id): At<String>, Input(how): Input<Restoration>) -> Answer<VmView> {
     let request = RestoreVmRequest {

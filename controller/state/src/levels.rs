@@ -206,6 +206,9 @@ pub const OPERATIONS: u32 = 3;
 /// Volumes and snapshots are copied between hosts, and a volume that is part of snapshots can move.
 pub const TRANSFERS: u32 = 3;
 
+/// Snapshots without memory, also of stopped VMs, and clones of stopped VMs.
+pub const DISK_SNAPSHOTS: u32 = 3;
+
 /// Old migrations are dropped by an index, and recent moves have a limit of their own.
 pub const INDEXED_HISTORY: u32 = 3;
 
@@ -229,6 +232,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
         (spec.kvm_cpu.is_some(), KVM_CPUS),
         (spec.supports_transfers, TRANSFERS),
         (spec.restores_across_pools, LOCAL_POOLS),
+        (spec.supports_disk_snapshots, DISK_SNAPSHOTS),
         (!spec.more_local_pools.is_empty(), LOCAL_POOLS),
         (!spec.configured_pools.is_empty(), LOCAL_POOLS),
         (spec.supports_growth_trials, GROWTH_TRIALS),
@@ -242,6 +246,7 @@ fn level_of_other_fields(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
         Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
+        Kind::CreateSnapshot(create) if create.disks_only => DISK_SNAPSHOTS,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) =>
         {

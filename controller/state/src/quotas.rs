@@ -203,7 +203,7 @@ fn charge_for_snapshot<'a>(state: &'a State, snapshot: &'a Snapshot) -> Option<C
     let disks = spec.disks.iter().zip(&snapshot.volumes);
     let copied = disks.filter(|(disk, _)| !disk.read_only && !disk.uefi_variables);
     let sizes = copied.map(|(_, volume)| volume.size_bytes);
-    let bytes = sizes.fold(spec.memory_mib.saturating_mul(MIB), u64::saturating_add);
+    let bytes = sizes.fold(snapshot.memory_bytes(), u64::saturating_add);
     Some((labels_of_snapshot(state, snapshot), storage(bytes)))
 }
 

@@ -25,11 +25,12 @@ impl Tabular for SnapshotView {
             }
         };
         let deleted = if self.vm_deleted { ",deleted" } else { "" };
+        let content = if self.disks_only { ",disks-only" } else { "" };
         vec![
             format!("{}{deleted}", self.vm),
             self.name.clone(),
             self.id.clone(),
-            self.phase.to_string(),
+            format!("{}{content}", self.phase),
             of_ready(bytes(self.bytes_stored)),
             of_ready(micros(self.paused_us)),
             self.pool.clone(),
@@ -61,12 +62,16 @@ impl Detailed for SnapshotView {
             let (done, total) = (bytes(progress.bytes_done), bytes(progress.bytes_total));
             fields.push(("progress", format!("{done} of {total}")));
         }
+        let memory = match self.disks_only {
+            true => "not included".to_owned(),
+            false => format!("{} MiB", self.memory_mib),
+        };
         fields.extend([
             ("pool", self.pool.clone()),
             ("of", bytes(self.bytes_total)),
             ("stored", bytes(self.bytes_stored)),
             ("paused", micros(self.paused_us)),
-            ("memory", format!("{} MiB", self.memory_mib)),
+            ("memory", memory),
             ("volumes", joined(&volumes, ", ")),
             ("taken on", format!("{} (epoch {})", self.host, self.epoch)),
             ("requested by", self.requested_by.clone()),

@@ -9,7 +9,7 @@ use crate::reason::ReasonView;
 use crate::units;
 use crate::wire::some;
 
-/// A snapshot: the memory, devices and disks of a VM at one instant.
+/// A snapshot: the memory, devices and disks of a VM at one instant, or only its disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SnapshotView {
     /// ID of the snapshot, such as `s1`. IDs are never reused.
@@ -22,13 +22,15 @@ pub struct SnapshotView {
     pub vm_uuid: Option<String>,
     /// Whether that VM was deleted. The snapshot can then be restored only as a new VM.
     pub vm_deleted: bool,
+    /// Whether the snapshot contains only disks. A VM that is restored from it stays stopped, and then boots.
+    pub disks_only: bool,
     /// Current phase of the snapshot.
     pub phase: SnapshotPhase,
     /// Reason why the snapshot failed; null if it did not fail.
     pub reason: Option<ReasonView>,
     /// Name of the pool that stores the snapshot.
     pub pool: String,
-    /// Size of the VM's memory and writable disks, in bytes.
+    /// Size of the memory and the writable disks that the snapshot contains, in bytes.
     pub bytes_total: u64,
     /// Space that the snapshot's files occupy, in bytes; 0 until the snapshot is ready.
     pub bytes_stored: u64,
@@ -40,7 +42,7 @@ pub struct SnapshotView {
     pub volumes: Vec<SnapshotVolumeView>,
     /// Name of the host that took the snapshot.
     pub host: String,
-    /// Run epoch of the VM at the time of the snapshot.
+    /// Run epoch of the VM at the time of the snapshot; 0 if it was stopped.
     pub epoch: u64,
     /// Identity that requested the snapshot, such as `user/admin`.
     pub requested_by: String,
@@ -119,6 +121,7 @@ impl From<v1::Snapshot> for SnapshotView {
             vm: snapshot.vm,
             vm_uuid: some(spec.uuid),
             vm_deleted: snapshot.vm_deleted,
+            disks_only: snapshot.disks_only,
             phase,
             reason: ReasonView::from_proto(snapshot.reason),
             pool: snapshot.pool,
@@ -142,6 +145,11 @@ impl SnapshotView {
     pub fn sentence(&self) -> String {
         let Self { name, vm, .. } = self;
         match (self.phase, &self.reason) {
+            (SnapshotPhase::Ready, _) if self.disks_only => format!(
+                "{name} of {vm} is ready: only its disks, {} in pool {}",
+                units::bytes(self.bytes_stored),
+                self.pool
+            ),
             (SnapshotPhase::Ready, _) => format!(
                 "{name} of {vm} is ready: {} in pool {}, the guest was paused for {}",
                 units::bytes(self.bytes_stored),

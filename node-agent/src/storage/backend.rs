@@ -16,7 +16,7 @@ use super::partial::{Partial, PartialFile};
 use super::parts::{Part, no_transfers};
 use super::pools::{self, Pool};
 use super::volumes::{self, Files, mirrors, stream};
-use super::{sizes, snapshots};
+use super::{idle_disks, sizes, snapshots};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
 use crate::vmm::id::VmmId;
@@ -109,6 +109,15 @@ pub trait Backend: Send + Sync {
     /// Creates the folder to which a VMM writes the snapshot, unless it exists.
     fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
 
+    /// Adds a volume without a writer, which is in the pool `source.0`, to a snapshot in this pool; may be repeated.
+    fn save_disk(
+        &self,
+        config: &Config,
+        target: (&Snapshot, u32),
+        source: (&dyn Backend, &Volume),
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError>;
+
     /// Makes the files that the VMM has written a complete snapshot; may be repeated.
     fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
 
@@ -151,15 +160,11 @@ pub struct RestoreTarget<'a> {
 
 /// The writable volumes of a snapshot that are in its own pool, with their slots. A snapshot that has moved has only files.
 pub fn kept_volumes(snapshot: &Snapshot) -> impl Iterator<Item = (u32, &Volume)> {
-    let disks = snapshot
-        .spec
-        .iter()
-        .flat_map(|spec| &spec.disks)
-        .zip(&snapshot.volumes);
-    let kept = disks.filter(|(disk, volume)| {
-        !disk.read_only && volume.pool == snapshot.pool && snapshot.copy_number == 0
-    });
-    kept.map(|(disk, volume)| (disk.slot, volume))
+    snapshot.saved_volumes().filter(|(_, volume)| {
+        // A volume of a stopped VM may have no content yet.
+        let has_content = !snapshot.of_stopped_vm || volume.initialized || !volume.image.is_empty();
+        has_content && volume.pool == snapshot.pool && snapshot.copy_number == 0
+    })
 }
 
 /// Creates the content of `target` as a copy of the disk in `slot` of a snapshot in the pool `from`.
@@ -351,6 +356,24 @@ impl Backend for Pool {
         let pool = self.claim(Code::SnapshotFailed)?;
         snapshots::make(pool, &config.cluster_id, &snapshot.id)
             .map_err(|error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display())))
+    }
+
+    fn save_disk(
+        &self,
+        config: &Config,
+        (snapshot, slot): (&Snapshot, u32),
+        (from, volume): (&dyn Backend, &Volume),
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let from = from.as_folder().ok_or_else(|| {
+            let message = format!("volume {} is on Ceph, but its snapshot is not", volume.name);
+            ApiError::new(Code::SnapshotFailed, message)
+        })?;
+        let from = from.claim(Code::SnapshotFailed)?;
+        let path = self
+            .create_snapshot(config, snapshot)?
+            .join(snapshots::disk_name(slot));
+        idle_disks::save((from, volume), &path, snapshot.linked, may_continue)
     }
 
     fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {

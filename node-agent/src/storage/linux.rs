@@ -370,6 +370,29 @@ impl Storage for LinuxStorage {
         blocking(move || pool.create_snapshot(&config, &snapshot)).await
     }
 
+    async fn save_disk(
+        &self,
+        snapshot: &Snapshot,
+        disk: (u32, &Volume),
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        let (slot, volume) = (disk.0, disk.1.clone());
+        let (from, to) = (self.backend_of(&volume)?, self.backend_of_snapshot(snapshot)?);
+        let (config, snapshot) = (self.config.clone(), snapshot.clone());
+        blocking(move || {
+            let saved = to.save_disk(&config, (&snapshot, slot), (&*from, &volume), &*may_continue);
+            // After a cancellation the error may be any.
+            saved.map_err(|fault| {
+                if may_continue(0) {
+                    fault
+                } else {
+                    volumes::not_desired()
+                }
+            })
+        })
+        .await
+    }
+
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
         let (pool, config, id) = (
             self.backend_of_snapshot(snapshot)?,

@@ -6,6 +6,7 @@
 pub mod backend;
 pub mod ceph;
 pub mod content;
+mod idle_disks;
 pub mod jobs;
 pub mod linux;
 pub mod partial;
@@ -137,6 +138,18 @@ pub trait Storage: Send + Sync {
 
     /// Creates the snapshot's folder unless it exists.
     async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
+
+    /// Adds a volume of a stopped VM to the snapshot as the disk in a slot, unless it has that; fails with `vm_stopped` if it is
+    /// cancelled.
+    async fn save_disk(
+        &self,
+        _snapshot: &Snapshot,
+        _disk: (u32, &Volume),
+        _may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        let message = "this storage does not support snapshots of stopped VMs";
+        Err(ApiError::new(drover_proto::Code::ProtocolVersion, message))
+    }
 
     /// Makes the files that a VMM has written a complete snapshot; may be repeated.
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError>;

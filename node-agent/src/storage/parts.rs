@@ -108,7 +108,7 @@ pub(crate) fn files_of(transfer: &Transfer) -> Vec<FileCopy> {
         copy(SNAPSHOT_STATE, 0..=OVERHEAD_BYTES_MAX, 0),
         copy(SNAPSHOT_MANIFEST, 0..=OVERHEAD_BYTES_MAX, 0),
     ];
-    disks.chain(others).collect()
+    disks.chain(others.into_iter().filter(|_| memory > 0)).collect()
 }
 
 /// The pieces of a file.

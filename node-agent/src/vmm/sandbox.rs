@@ -313,6 +313,11 @@ pub async fn pass_snapshot_files(folder: &Path, files: Vec<(PathBuf, File)>) -> 
             ApiError::new(Code::SnapshotUnavailable, message)
         })?;
     pass(folder, Kind::Uffd, "", move || Ok(vec![device.into()])).await?;
+    pass_files(folder, files).await
+}
+
+/// Like [`pass_snapshot_files`], without the userfaultfd.
+pub(crate) async fn pass_files(folder: &Path, files: Vec<(PathBuf, File)>) -> Result<(), ApiError> {
     for (path, file) in files {
         let name = path.to_str().ok_or_else(|| {
             let message = format!("{} is not valid UTF-8", path.display());

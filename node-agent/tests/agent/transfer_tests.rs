@@ -108,7 +108,7 @@ async fn result(world: &World, id: &str) -> ReportJobRequest {
     world.fleet.until(id, result).await
 }
 
-async fn perform(world: &World, work: Work) {
+pub async fn perform(world: &World, work: Work) {
     let report = result(world, &order(world, work)).await;
     assert_eq!(report.update(), JobUpdate::Done, "{report:?}");
 }

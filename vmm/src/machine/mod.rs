@@ -11,6 +11,7 @@
 mod balloon;
 mod connect;
 mod dirty_log_owner;
+mod disk_snapshot_engine;
 mod flusher;
 pub mod forecast;
 mod hotplug;
@@ -323,6 +324,7 @@ impl Machine {
             without_lease: core.permission.without_lease(),
             build: Some(version::own().clone()),
             devices: self.vm().map(|vm| self.device_report(core, vm)),
+            supports_disk_snapshots: true,
             snapshot_files_handed: sandbox::entered(),
             snapshot: core.snapshots.newest.report(),
             traffic: None,

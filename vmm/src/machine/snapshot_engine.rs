@@ -33,12 +33,15 @@ const FLUSH_ATTEMPTS_MAX: u32 = 30;
 /// The file of memory; those of disks follow.
 const MEMORY_FILE_INDEX: usize = 0;
 
+/// The steps of one kind of snapshot.
+pub(super) type Steps = fn(&Machine, &Task) -> Result<Completed, ApiError>;
+
 /// Takes the snapshot; the main function of the engine's thread.
-pub fn run(machine: &Machine, task: &Task) {
+pub(super) fn run(machine: &Machine, task: &Task, steps: Steps) {
     sandbox::apply_seccomp(Thread::Snapshot);
     let began = Instant::now();
     info!(snapshot = task.id, folder = %task.folder.path().display(), "taking a snapshot");
-    let result = take(machine, task);
+    let result = steps(machine, task);
     match &result {
         Ok(_) => info!(
             snapshot = task.id,
@@ -55,12 +58,13 @@ pub fn run(machine: &Machine, task: &Task) {
     machine.snapshot_ended(result);
 }
 
-/// Creates the files that are written while the VM runs, memory's first, and the copiers of the disks.
-fn prepare(vm: &Vm, task: &Task) -> Result<(Vec<SnapshotFile>, Vec<Arc<CopyBeforeWrite>>), ApiError> {
-    let memory_bytes = vm.memory().bytes();
-    let mut files = vec![task.folder.create_file(MEMORY, memory_bytes)?];
+/// Appends a file for each disk that is copied, and returns the copiers of these disks.
+pub(super) fn prepare_disks(
+    vm: &Vm,
+    task: &Task,
+    files: &mut Vec<SnapshotFile>,
+) -> Result<Vec<Arc<CopyBeforeWrite>>, ApiError> {
     let mut disk_copies = Vec::with_capacity(task.disks.len());
-    task.queue.expect(memory_bytes);
     for disk_entry in &task.disks {
         let disk_copy = CopyBeforeWrite::new(
             disk_entry.disk.clone(),
@@ -72,13 +76,15 @@ fn prepare(vm: &Vm, task: &Task) -> Result<(Vec<SnapshotFile>, Vec<Arc<CopyBefor
         task.queue.expect(disk_copy.bytes());
         disk_copies.push(Arc::new(disk_copy));
     }
-    // The size of the memory's file and of disks on Ceph is known only once they are copied.
-    let disk_files = task
-        .disks
+    Ok(disk_copies)
+}
+
+/// The space that these copies need. That of disks on Ceph is known only once they are copied.
+pub(super) fn needed_bytes(disk_copies: &[Arc<CopyBeforeWrite>]) -> u64 {
+    let files = disk_copies
         .iter()
-        .filter_map(|entry| entry.disk.file_to_read().ok()?);
-    files[MEMORY_FILE_INDEX].check_space(disk_files.map(allocated_bytes).sum())?;
-    Ok((files, disk_copies))
+        .filter_map(|copy| copy.disk().file_to_read().ok()?);
+    files.map(allocated_bytes).sum()
 }
 
 /// Reports the progress until the thread that holds the other end of `ended` has ended.
@@ -91,13 +97,30 @@ fn report_until(ended: &Receiver<()>, machine: &Machine, queue: &WriteQueue) {
     }
 }
 
-fn take(machine: &Machine, task: &Task) -> Result<Completed, ApiError> {
-    let queue = &task.queue;
-    let (mut files, disk_copies) = prepare(machine.built(), task)?;
+/// The steps of a snapshot with memory.
+pub(super) fn take(machine: &Machine, task: &Task) -> Result<Completed, ApiError> {
+    let vm = machine.built();
+    let mut files = vec![task.folder.create_file(MEMORY, vm.memory().bytes())?];
+    task.queue.expect(vm.memory().bytes());
+    let disk_copies = prepare_disks(vm, task, &mut files)?;
+    // The size of the memory's file is known only once it is copied.
+    files[MEMORY_FILE_INDEX].check_space(needed_bytes(&disk_copies))?;
+    let saved = with_writer(machine, &task.queue, &mut files, || {
+        copy(machine, task, &disk_copies)
+    })?;
+    complete(machine, task, files, &saved)
+}
+
+/// Runs `fill`, while another thread writes the blocks that it queues to `files`.
+pub(super) fn with_writer<T>(
+    machine: &Machine,
+    queue: &WriteQueue,
+    files: &mut [SnapshotFile],
+    fill: impl FnOnce() -> Result<T, ApiError>,
+) -> Result<T, ApiError> {
     let (alive, writer_ended) = channel();
     let saved = std::thread::scope(|scope| {
         let writer = std::thread::Builder::new().name("snap-writer".to_owned());
-        let files = &mut files;
         writer
             .spawn_scoped(scope, move || {
                 sandbox::apply_seccomp(Thread::SnapshotWriter);
@@ -105,7 +128,7 @@ fn take(machine: &Machine, task: &Task) -> Result<Completed, ApiError> {
                 drop(alive);
             })
             .map_err(|error| thread_failed(&error))?;
-        let saved = copy(machine, task, &disk_copies);
+        let saved = fill();
         match &saved {
             Ok(_) => queue.close(),
             Err(fault) => queue.fail(fault.clone()),
@@ -114,7 +137,7 @@ fn take(machine: &Machine, task: &Task) -> Result<Completed, ApiError> {
         saved
     })?;
     queue.check()?;
-    complete(machine, task, files, &saved)
+    Ok(saved)
 }
 
 /// Syncs all files, and publishes the snapshot.
@@ -154,12 +177,17 @@ fn complete(
         disks,
         digest: String::new(),
     };
+    publish(machine, task, &manifest.encode())
+}
+
+/// Completes the snapshot, as soon as the VM has a valid lease.
+pub(super) fn publish(machine: &Machine, task: &Task, manifest: &[u8]) -> Result<Completed, ApiError> {
     drover_failpoints::pause_point("snapshot.written");
     while !machine.seal_snapshot()? {
         task.queue.wait_or_failed(SEAL_RETRY_INTERVAL);
         task.queue.check()?;
     }
-    task.folder.publish(&manifest.encode())
+    task.folder.publish(manifest)
 }
 
 fn thread_failed(error: &std::io::Error) -> ApiError {
@@ -170,10 +198,10 @@ fn thread_failed(error: &std::io::Error) -> ApiError {
 }
 
 /// Observes changes of the disks until it is dropped.
-struct ObservedDisks<'a>(&'a [Arc<CopyBeforeWrite>]);
+pub(super) struct ObservedDisks<'a>(&'a [Arc<CopyBeforeWrite>]);
 
 impl<'a> ObservedDisks<'a> {
-    fn new(disk_copies: &'a [Arc<CopyBeforeWrite>]) -> Self {
+    pub(super) fn new(disk_copies: &'a [Arc<CopyBeforeWrite>]) -> Self {
         for disk_copy in disk_copies {
             disk_copy
                 .disk()
@@ -191,6 +219,19 @@ impl Drop for ObservedDisks<'_> {
     }
 }
 
+/// Shortens the pause, which waits for requests in progress: a write may first sync all that its disk has not flushed.
+pub(super) fn flush_disks(vm: &Vm, queue: &WriteQueue) -> Result<(), ApiError> {
+    let flusher = Flusher::begin(vm.io_gate(), LimitHolder::Snapshot);
+    for _ in 0..FLUSH_ATTEMPTS_MAX {
+        queue.check()?;
+        if flusher.flush_until_short().is_some() {
+            break;
+        }
+    }
+    flusher.end();
+    Ok(())
+}
+
 /// Captures the instant: saves the state, and from then on no byte of disks and memory changes before it was copied.
 /// The VM is paused for it, and runs again while the disks' storage takes its snapshots.
 fn capture<'a>(
@@ -201,15 +242,7 @@ fn capture<'a>(
 ) -> Result<(Saved, ObservedDisks<'a>), ApiError> {
     let (vm, queue) = (machine.built(), &*task.queue);
     copier.await_protected(queue)?;
-    // The pause waits for requests in progress, and a write may first sync all that its disk has not flushed.
-    let flusher = Flusher::begin(vm.io_gate(), LimitHolder::Snapshot);
-    for _ in 0..FLUSH_ATTEMPTS_MAX {
-        queue.check()?;
-        if flusher.flush_until_short().is_some() {
-            break;
-        }
-    }
-    flusher.end();
+    flush_disks(vm, queue)?;
     let began = Instant::now();
     machine.hold_for_snapshot()?;
     // A closure, so that the VM is resumed after every error.
@@ -235,7 +268,11 @@ fn capture<'a>(
 fn copy(machine: &Machine, task: &Task, disk_copies: &[Arc<CopyBeforeWrite>]) -> Result<Saved, ApiError> {
     let queue = &task.queue;
     let vm = machine.built();
-    let protection = WriteProtection::prepare(vm.memory(), &task.uffd).inspect_err(|_| vm.wake_devices())?;
+    let uffd = task
+        .uffd
+        .as_ref()
+        .expect("a snapshot with memory has a userfaultfd");
+    let protection = WriteProtection::prepare(vm.memory(), uffd).inspect_err(|_| vm.wake_devices())?;
     let captured = std::thread::scope(|scope| {
         let ((engine, copier), (alive, ended)) = (memory_copy::channels(), channel());
         let thread = std::thread::Builder::new().name("snap-memory".to_owned());
@@ -260,6 +297,18 @@ fn copy(machine: &Machine, task: &Task, disk_copies: &[Arc<CopyBeforeWrite>]) ->
     vm.wake_devices();
     let (saved, observed) = captured?;
     queue.check()?;
+    copy_disks(machine, queue, disk_copies)?;
+    drop(observed);
+    queue.check()?;
+    Ok(saved)
+}
+
+/// Queues all blocks of the disks that were not copied before a change.
+pub(super) fn copy_disks(
+    machine: &Machine,
+    queue: &WriteQueue,
+    disk_copies: &[Arc<CopyBeforeWrite>],
+) -> Result<(), ApiError> {
     let mut reported = Instant::now();
     for disk_copy in disk_copies {
         disk_copy.copy_all(|| {
@@ -269,7 +318,5 @@ fn copy(machine: &Machine, task: &Task, disk_copies: &[Arc<CopyBeforeWrite>]) ->
             }
         })?;
     }
-    drop(observed);
-    queue.check()?;
-    Ok(saved)
+    Ok(())
 }

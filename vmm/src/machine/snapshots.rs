@@ -13,7 +13,7 @@ use drover_proto::v1::{TakeSnapshotRequest, VmmInfo};
 use drover_proto::{ApiError, Code};
 use tracing::info;
 
-use super::{Core, Machine, snapshot_engine};
+use super::{Core, Machine, disk_snapshot_engine, snapshot_engine};
 use crate::sandbox;
 use crate::snapshot::stage::{Began, Completed, CopyProgress, Snapshots};
 use crate::snapshot::task::Task;
@@ -87,9 +87,13 @@ impl Machine {
             return Ok(());
         }
         core.snapshots.queue = Some(task.queue.clone());
+        let steps: snapshot_engine::Steps = match request.disks_only {
+            true => disk_snapshot_engine::take,
+            false => snapshot_engine::take,
+        };
         let machine = self.clone();
         let thread = std::thread::Builder::new().name("snapshot".to_owned());
-        if let Err(error) = thread.spawn(move || snapshot_engine::run(&machine, &task)) {
+        if let Err(error) = thread.spawn(move || snapshot_engine::run(&machine, &task, steps)) {
             let message = format!("cannot start a thread for the snapshot: {error}");
             let fault = ApiError::new(Code::SnapshotFailed, message);
             core.snapshots.newest.ended(Err(fault.clone()));

@@ -8,7 +8,7 @@
 //! | watch | pausing and resuming: KVM, locks of disks, taps |
 //! | migration | the process's list, with `connect`: it may have to build the whole VM |
 //! | fd receiver (`offers`) | receiving descriptors from the agent |
-//! | snapshot | as watch, since it pauses and resumes the VM; reading disks, writing and syncing its files; userfaultfd |
+//! | snapshot | as watch, since it pauses and resumes the VM; reading disks and their extent maps, writing, cloning and syncing its files; userfaultfd |
 //! | snapshot's memory | userfaultfd, reading memory |
 //! | snapshot's writer | writing to open files at an offset, measuring their free space |
 //! | export | open sockets: it has the connection to an NBD server |
@@ -94,6 +94,8 @@ const IOCTL_USERFAULTFD: u64 = 0xaa;
 const IOCTL_LETTER: u64 = 0xff00;
 /// Of taps: TUNSETIFF, TUNSETVNETHDRSZ, TUNSETOFFLOAD, TUNSETQUEUE.
 const IOCTLS_TUN: [u64; 4] = [0x4004_54ca, 0x4004_54d8, 0x4004_54d0, 0x4004_54d9];
+/// Makes a reflink of an open file.
+const FICLONE: u64 = 0x4004_9409;
 /// Of sockets: FIONBIO, SIOCOUTQ.
 const IOCTLS_SOCKET: [u64; 2] = [0x5421, 0x5411];
 
@@ -276,7 +278,8 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
     let with_taps = || [vec![kvm.clone()], tun.clone()].concat();
     let extents = requests(&[FS_IOC_FIEMAP])?;
     let with_disks = || [with_taps(), extents.clone()].concat();
-    let all = || [with_disks(), socket.clone(), vec![uffd.clone()]].concat();
+    let reflinks = requests(&[FICLONE])?;
+    let all = || [with_disks(), reflinks.clone(), socket.clone(), vec![uffd.clone()]].concat();
     const CONNECT: &[libc::c_long] = &[libc::SYS_connect];
     const REST: &[libc::c_long] = &[libc::SYS_nanosleep];
     const READ_AT: &[libc::c_long] = &[libc::SYS_pread64];
@@ -292,7 +295,7 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
         Some(Thread::Device) => (with_disks(), &[&LOCKS, &FILES]),
         Some(Thread::FdReceiver) => (Vec::new(), &[&SOCKETS, REST]),
         Some(Thread::Snapshot) => (
-            [with_taps(), vec![uffd.clone()]].concat(),
+            [with_disks(), reflinks.clone(), vec![uffd.clone()]].concat(),
             &[&LOCKS, READ_AT, WRITE_AT, RESIZE, SPACE],
         ),
         Some(Thread::SnapshotMemory) => (vec![uffd.clone()], &[READ_AT]),

@@ -5,7 +5,8 @@
 //! write continues.
 //!
 //! Why not a reflink (`FICLONE`) at the instant, which some file systems have: the kernel first writes back the
-//! file's pages in the page cache, during the pause, so the pause would depend on the disk's speed.
+//! file's pages in the page cache, during the pause, so the pause would depend on the disk's speed. A snapshot of memory also
+//! needs the digests of all blocks. One of only disks tries a reflink after the pause, while writes wait.
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};

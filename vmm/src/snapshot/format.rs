@@ -273,6 +273,13 @@ impl Manifest {
     }
 }
 
+/// The manifest of a snapshot without memory. It only marks the snapshot as complete: no VMM loads it, and digests would have
+/// to be computed from all data of disks that were cloned.
+pub fn disks_only_manifest(id: &str) -> Vec<u8> {
+    let manifest = serde_json::json!({ "format": FORMAT, "id": id, "disks_only": true });
+    manifest.to_string().into_bytes()
+}
+
 /// Encodes the state file.
 pub fn encode_state(saved: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEAD_BYTES + saved.len() + DIGEST_BYTES);

@@ -78,6 +78,11 @@ impl SnapshotFile {
         ApiError::typed(Code::SnapshotFailed, shortage.text(&storage))
     }
 
+    /// Makes it a reflink of `source`, instead of writing blocks; false if the file system cannot. Its digests are wrong then.
+    pub fn share_blocks_of(&self, source: &File) -> bool {
+        rustix::fs::ioctl_ficlone(&self.file, source).is_ok()
+    }
+
     /// Writes block `index`; returns the number of bytes written.
     pub fn write_block(&mut self, index: u64, data: &[u8]) -> Result<u64, ApiError> {
         let at = index * BLOCK_BYTES;

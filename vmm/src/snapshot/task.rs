@@ -26,7 +26,8 @@ pub struct Task {
     pub(crate) folder: Folder,
     pub(crate) disks: Vec<SnapshotDisk>,
     pub(crate) storage_snapshots: Vec<StorageSnapshot>,
-    pub(crate) uffd: Uffd,
+    /// `None`: the snapshot has only disks.
+    pub(crate) uffd: Option<Uffd>,
     /// Shared by its threads; failing it ends the snapshot.
     pub queue: Arc<WriteQueue>,
 }
@@ -93,16 +94,17 @@ impl Task {
         }
         folder.check(disks.iter().map(|disk| disk.name.as_str()))?;
         let uffd = match device {
-            None => Uffd::open_for_writes(),
-            Some(Some(device)) => Uffd::from_device_for_writes(&device),
-            Some(None) => Err(folder::fd_not_passed("/dev/userfaultfd")),
+            _ if request.disks_only => None,
+            None => Some(Uffd::open_for_writes()?),
+            Some(Some(device)) => Some(Uffd::from_device_for_writes(&device)?),
+            Some(None) => return Err(folder::fd_not_passed("/dev/userfaultfd")),
         };
         Ok(Self {
             id: request.id.clone(),
             folder,
             disks,
             storage_snapshots,
-            uffd: uffd?,
+            uffd,
             queue: Arc::new(WriteQueue::new()?),
         })
     }

@@ -47,6 +47,17 @@ pub fn is_allocated(file: &File, at: u64, len: u64) -> bool {
     by_extents(file, at, at + len).unwrap_or_else(|| by_holes(file, at, at + len))
 }
 
+/// The number of the file's extents; `None` if the file system has no extent map.
+pub fn extent_count(file: &File) -> Option<u32> {
+    let mut map = ExtentMap {
+        _length: u64::MAX,
+        ..ExtentMap::default()
+    };
+    // SAFETY: `map` has the kernel's layout. With a capacity of 0 the kernel only counts.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), FS_IOC_FIEMAP, &raw mut map) };
+    (result == 0).then_some(map.mapped)
+}
+
 /// `None`: the file system has no extent map.
 fn by_extents(file: &File, mut at: u64, end: u64) -> Option<bool> {
     while at < end {

@@ -77,6 +77,7 @@ fn request(id: &str, folder: &Path, disks: &[u32]) -> TakeSnapshotRequest {
         id: id.into(),
         folder: folder.to_string_lossy().into_owned(),
         disks: disks.iter().map(disk).collect(),
+        disks_only: false,
     }
 }
 
@@ -192,6 +193,35 @@ fn a_guest_that_writes_flat_out_loses_nothing_and_goes_on_from_its_snapshot_agai
         assert_goes_on(&machine);
         machine.destroy(None);
     }
+}
+
+#[test]
+fn a_snapshot_of_only_disks_has_an_intact_journal_while_the_guest_keeps_writing() {
+    if !require(&[Capability::Kvm]) {
+        return;
+    }
+    let world = World::new();
+    let (path, folder) = (disk(&world), folder(&world, "s1"));
+    let source = world.machine("host1", 1, |config| busy(config, &path));
+    grant(&source);
+    await_console(source.console(), "line", has_seconds(1));
+    let request = TakeSnapshotRequest {
+        disks_only: true,
+        ..request("s1", &folder, &[SLOT])
+    };
+    source.take_snapshot(&request).unwrap();
+    assert_eq!(done(&source).bytes_total, 4 << 20);
+    assert!(folder.join("manifest").exists() && !folder.join("memory").exists());
+    assert_goes_on(&source);
+    source.destroy(None);
+    drop(source);
+    let saved = std::fs::read(folder.join("disk1")).unwrap();
+    assert!(saved.iter().any(|byte| *byte != 0) && saved != std::fs::read(&path).unwrap());
+    // A guest that boots checks the journal that it finds.
+    std::fs::write(&path, saved).unwrap();
+    let booted = world.machine("host1", 2, |config| busy(config, &path));
+    grant(&booted);
+    assert_goes_on(&booted);
 }
 
 #[test]

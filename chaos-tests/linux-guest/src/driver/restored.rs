@@ -62,6 +62,7 @@ async fn take_snapshot(vmm: &mut Vmm) -> Result<(PathBuf, u64)> {
             slot: DISK_SLOT,
             path: text(&kept.join(snapshots::disk_name(DISK_SLOT))),
         }],
+        disks_only: false,
     };
     if sandbox::is_sandboxed(&vmm.folder) {
         let files = snapshots::open_files(&kept, &[DISK_SLOT]).context("making the snapshot's files")?;

@@ -253,6 +253,21 @@ impl Storage for Folders {
         self.real.create_snapshot(snapshot).await
     }
 
+    /// The second delay lets the VM start between the copy and its report.
+    async fn save_disk(
+        &self,
+        snapshot: &Snapshot,
+        disk: (u32, &Volume),
+        may_continue: MayContinue,
+    ) -> Result<(), ApiError> {
+        delay().await;
+        self.check_reachable(&disk.1.pool)?;
+        check_space(Code::SnapshotFailed)?;
+        self.real.save_disk(snapshot, disk, may_continue).await?;
+        tokio::time::sleep(crate::kernel::random::millis(1, 3000)).await;
+        Ok(())
+    }
+
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
         delay().await;
         self.real.complete_snapshot(snapshot).await

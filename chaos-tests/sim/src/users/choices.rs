@@ -114,6 +114,14 @@ impl Choices<'_> {
         self.vm(|vm| vm.state() == VmState::Running)
     }
 
+    /// A VM for a snapshot or a clone: mostly a running one.
+    pub fn vm_to_copy(&self) -> Option<String> {
+        match chance(30) {
+            true => self.vm(|vm| !vm.desired_running),
+            false => self.running_vm(),
+        }
+    }
+
     /// A name for a new VM.
     pub fn new_vm_name(&self) -> Option<String> {
         unused_name("vm", 8, |name| self.0.vm(name).is_some())

@@ -153,7 +153,7 @@ pub const COMMANDS: &[Command] = &[
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
     command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
     // Snapshots.
-    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.running_vm()?, name: name(USER_SNAPSHOT, one_of([2, 99])) }),
+    command!("CreateSnapshot", 4, |of| CreateSnapshotRequest { vm: of.vm_to_copy()?, name: name(USER_SNAPSHOT, one_of([2, 99])), disks_only: chance(25) }),
     command!("DeleteSnapshot", 2, |of| let snapshot = of.snapshot(|_| true)?;
         DeleteSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone() }),
     command!("MoveSnapshot", 2, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready && snapshot.name.starts_with(USER_SNAPSHOT))?;
@@ -162,7 +162,7 @@ pub const COMMANDS: &[Command] = &[
         let is_stopped = of.0.vm(&snapshot.vm).is_some_and(|vm| !vm.desired_running);
         let clone = if is_stopped && chance(85) { String::new() } else { of.new_vm_name()? };
         RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), new_addresses: !clone.is_empty(), clone: clone }),
-    command!("CloneVm", 4, |of| CloneVmRequest { vm: of.running_vm()?, clone: of.new_vm_name()?, waits_for_host: chance(30) }),
+    command!("CloneVm", 4, |of| CloneVmRequest { vm: of.vm_to_copy()?, clone: of.new_vm_name()?, waits_for_host: chance(30) }),
     // Volumes, networks and images.
     command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
     command!("ResizeVolume", 2, |of| let volume = of.volume(|_| true)?;

@@ -494,6 +494,7 @@ impl Core {
                 .as_ref()
                 .map(|guest| self.devices.report(&self.config, guest)),
             snapshot_files_handed: true,
+            supports_disk_snapshots: true,
             snapshot: self.snapshots.report(),
             ..VmmInfo::default()
         }

@@ -30,18 +30,24 @@ pub fn start(instance: &Arc<Instance>, request: TakeSnapshotRequest) -> Result<(
     };
     let engine = instance.clone();
     instance.spawn(async move {
-        let result = take(&engine, Path::new(&request.folder), &disks).await;
+        let result = take(&engine, &request, &disks).await;
         engine.change(|core| core.snapshots.ended(result));
     });
     Ok(())
 }
 
-async fn take(instance: &Instance, folder: &Path, disks: &DiskFiles) -> Result<Completed, ApiError> {
-    let total = MEMORY_BYTES + disks.iter().map(|(_, bytes)| bytes).sum::<u64>();
+async fn take(
+    instance: &Instance,
+    request: &TakeSnapshotRequest,
+    disks: &DiskFiles,
+) -> Result<Completed, ApiError> {
+    let folder = Path::new(&request.folder);
+    let memory_bytes = if request.disks_only { 0 } else { MEMORY_BYTES };
+    let total = memory_bytes + disks.iter().map(|(_, bytes)| bytes).sum::<u64>();
     let progress = |done| CopyProgress {
         done,
         total,
-        stored: done.min(MEMORY_BYTES),
+        stored: done.min(memory_bytes),
     };
     instance.work_for(storage::latency()).await;
     instance.change(|core| core.snapshots.pause())?;
@@ -65,6 +71,12 @@ async fn take(instance: &Instance, folder: &Path, disks: &DiskFiles) -> Result<C
         instance.work_for(SEAL_RETRY_INTERVAL).await;
     }
     instance.work_for(storage::latency()).await;
+    // No VMM can resume from a snapshot of only disks.
+    let state = if request.disks_only {
+        Default::default()
+    } else {
+        state
+    };
     disks
         .iter()
         .try_for_each(|(path, bytes)| File::create(path)?.set_len(*bytes))

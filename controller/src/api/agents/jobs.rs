@@ -1,5 +1,6 @@
 //! Agents' reports about their jobs. Progress stays in memory, and a result becomes a command of the log.
 
+use drover_proto::v1::job::Work;
 use drover_proto::v1::{JobUpdate, ReportJobRequest, ReportJobResponse};
 use drover_proto::{ApiError, Code};
 use drover_state::{HostView, State};
@@ -26,7 +27,10 @@ pub(super) async fn report_job(
         return Ok(ReportJobResponse { current: false });
     };
     if is_progress {
-        let entry = (String::new(), work.data().content_id);
+        let entry = match &work {
+            Work::DiskSnapshot(snapshot) => (snapshot.id.clone(), 0),
+            _ => (String::new(), work.data().content_id),
+        };
         call.api
             .memory
             .snapshots

@@ -75,6 +75,7 @@ pub(crate) async fn register_host(
             spec.supports_volume_moves = false;
             spec.local_pool.clear();
         }
+        spec.supports_disk_snapshots &= state.feature_level() >= drover_state::levels::DISK_SNAPSHOTS;
         spec.supports_transfers &= state.feature_level() >= drover_state::levels::TRANSFERS;
         if state.feature_level() < drover_state::levels::LOCAL_POOLS {
             spec.more_local_pools.clear();
@@ -257,6 +258,7 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let snapshots = desired.snapshot.iter_mut().chain(source);
     let specs = snapshots.filter_map(|snapshot| {
         snapshot.run_cpu.take_if(|_| level < KVM_CPUS);
+        snapshot.disks_only &= level >= drover_state::levels::DISK_SNAPSHOTS;
         if level < drover_state::levels::TRANSFERS {
             (snapshot.copy_number, snapshot.moving, snapshot.move_failure) = (0, None, None);
         }

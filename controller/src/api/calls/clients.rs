@@ -154,7 +154,7 @@ handlers! {
     DeleteVolume => change(|v1::DeleteVolumeRequest { request_id: _, name, remove_content }| {
         Kind::DeleteVolume(DeleteVolume { name, remove_content })
     });
-    CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name }));
+    CreateSnapshot => change(|asked| Kind::CreateSnapshot(CreateSnapshot { vm: asked.vm, name: asked.name, disks_only: asked.disks_only }));
     DeleteSnapshot => change(|asked| Kind::DeleteSnapshot(DeleteSnapshot { vm: asked.vm, name: asked.name }));
     RestoreVm => change_if(Some(admission::restore), |asked| {
         let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses, pool } = asked;

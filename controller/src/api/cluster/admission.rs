@@ -101,12 +101,18 @@ impl Demand {
             Self::Clone(request) => VmSpec {
                 name: request.clone.clone(),
                 host: String::new(),
-                ..state.vm(&request.vm)?.spec.clone()?
+                // The clone of a stopped VM does not start.
+                ..state
+                    .vm(&request.vm)
+                    .filter(|vm| vm.desired_running)?
+                    .spec
+                    .clone()?
             },
             Self::Restore(request) => {
                 let mut spec = state
                     .snapshot_of(&request.vm, &request.snapshot, "snapshot")
-                    .ok()?
+                    .ok()
+                    .filter(|snapshot| !snapshot.disks_only)?
                     .spec
                     .clone()?;
                 if !request.clone.is_empty() {

@@ -24,6 +24,7 @@ mod conflicts;
 mod controllers;
 mod departures;
 mod devices;
+mod disk_snapshots;
 mod drains;
 mod failed_starts;
 mod failover_events;

@@ -12,8 +12,10 @@ use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::scheduling::affinity::rules_of_clone;
 use crate::scheduling::placement;
+use crate::scheduling::purpose::Purpose;
 use crate::state::spec_of;
 use crate::storage::clone_names::volume_of_clone;
+use crate::storage::disk_snapshots::check_agent;
 use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
@@ -150,7 +152,9 @@ impl Tx<'_> {
                 format!("the cluster can have at most {VOLUMES_MAX} volumes: {name} cannot be created");
             return Err(ApiError::new(Code::InvalidArgument, message).field("clone"));
         }
-        if new_addresses {
+        if snapshot.disks_only {
+            forget_identity(&mut spec);
+        } else if new_addresses {
             replace_nics(&mut spec)?;
         }
         cloud::check_total_bytes(self.state, &spec, "snapshot")?;
@@ -185,7 +189,15 @@ impl Tx<'_> {
             };
             ApiError::typed(fault.code, message).field("snapshot")
         })?;
-        placement::check_feasible(self.state, spec, snapshots::restore_purpose(snapshot), |host| {
+        let purpose = match snapshot.disks_only {
+            true => Purpose::Start,
+            false => snapshots::restore_purpose(snapshot),
+        };
+        placement::check_feasible(self.state, spec, purpose, |host| {
+            if snapshot.disks_only {
+                check_pool(host, snapshots::final_pool(snapshot))?;
+                check_agent(host)?;
+            }
             pools.iter().try_for_each(|pool| check_pool(host, pool))
         })
         .map_err(field)
@@ -234,6 +246,22 @@ fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
         now.name, disk.volume
     );
     Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))
+}
+
+/// Removes what a new VM that boots must not share with the original. Its cloud-init instance ID follows from its name and
+/// its creation time.
+fn forget_identity(spec: &mut VmSpec) {
+    spec.nics.retain(|nic| !nic.unplugged);
+    for nic in &mut spec.nics {
+        nic.mac.clear();
+        nic.ip.clear();
+    }
+    spec.cloud_init_instance = 0;
+    if let Some(cloud) = &mut spec.cloud_init {
+        cloud.hostname.clear();
+        // It may name the original's MACs and addresses.
+        cloud.network_config.clear();
+    }
 }
 
 /// Adds a new NIC for each one that the guest remembers. The old ones are disconnected, and the guest is asked to

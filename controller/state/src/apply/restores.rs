@@ -10,6 +10,7 @@ use super::restore_specs::undo_restored_spec;
 use super::snapshots::number_of;
 use super::{Applied, Tx};
 use crate::levels::SAFE_RESTORES;
+use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::vm_name;
 use crate::state::{epoch_of, host_of, occupies, snapshot_number, spec_of};
 use crate::storage::restore_pools::{new_pools, requested_pool};
@@ -50,11 +51,17 @@ impl Tx<'_> {
         } else {
             self.spec_for_restore(name, &snapshot, &pools)?
         };
+        let disks_only = snapshot.disks_only;
+        let written = spec.disks.iter().filter(|disk| disks_only && !disk.read_only);
+        let written: Vec<String> = written.map(|disk| disk.volume.clone()).collect();
+        for volume in written.iter().filter_map(|name| self.state.volume(name)) {
+            check_free(Intent::UseVolume, "vm", volume)?;
+        }
         let number = self.state.next_snapshot;
         self.state.next_snapshot += 1;
         if clone {
             self.create_missing_volumes(&spec, &snapshot, &pools, number);
-            self.insert_vm(spec, self.new_uuid(name), true);
+            self.insert_vm(spec, self.new_uuid(name), !disks_only);
         } else {
             self.withdraw_restore(name);
             self.keep_volumes(name, |_| true);
@@ -62,14 +69,28 @@ impl Tx<'_> {
             let can_be_undone = self.state.feature_level >= SAFE_RESTORES;
             let vm = self.vm_mut(name);
             vm.spec_before_restore = vm.spec.replace(spec).filter(|_| can_be_undone);
-            vm.desired_running = true;
+            vm.desired_running = !disks_only;
             (vm.restarts, vm.shutdown) = (0, 0);
-            self.set_vm_state(name, VmState::Pending, None);
+            let next = if disks_only {
+                VmState::Stopped
+            } else {
+                VmState::Pending
+            };
+            self.set_vm_state(name, next, None);
+        }
+        // No run places these volumes before they get their content.
+        for name in &written {
+            if let Some(volume) = self.state.volumes.get_mut(name)
+                && std::mem::take(&mut volume.unplaced)
+            {
+                snapshots::final_pool(&snapshot).clone_into(&mut volume.pool);
+            }
         }
         self.vm_mut(name).restore = Some(Restore {
             number,
             snapshot: snapshot.id.clone(),
             clone,
+            disks_only,
             ..Restore::default()
         });
         let message = format!(
@@ -128,8 +149,17 @@ impl Tx<'_> {
         if vm.state() != VmState::Starting {
             return Ok(self.vm_response(name, false));
         }
-        let disks = spec_of(vm).disks.clone();
-        let run = vm.clone();
+        self.commit_restore(name);
+        let message = format!("{name} starts from the snapshot with its restored volumes");
+        self.vm_event("vm.restored", name, message);
+        Ok(self.vm_response(name, true))
+    }
+
+    /// Makes the restored contents those of the VM's volumes, and orders the removal of the old ones.
+    pub(super) fn commit_restore(&mut self, name: &str) {
+        let run = self.vm_mut(name).clone();
+        let number = run.restore.as_ref().map_or(0, |restore| restore.number);
+        let disks = &spec_of(&run).disks;
         for disk in disks.iter().filter(|disk| !disk.read_only) {
             let Some(mut volume) = snapshots::volume_for_run(self.state, &run, &disk.volume) else {
                 continue;
@@ -149,9 +179,6 @@ impl Tx<'_> {
         if let Some(before) = &run.spec_before_restore {
             self.delete_variables(before);
         }
-        let message = format!("{name} starts from the snapshot with its restored volumes");
-        self.vm_event("vm.restored", name, message);
-        Ok(self.vm_response(name, true))
     }
 
     /// Cancels a restore that has not begun: brings the VM's specification back, and removes what was created for it.

@@ -10,12 +10,14 @@ use drover_proto::{ApiError, Code, text};
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, quoted};
 use crate::hosts::has_pool;
+use crate::levels::DISK_SNAPSHOTS;
 use crate::limits::{POOL_DEFAULT, SNAPSHOTS_MAX, SNAPSHOTS_OF_VM_MAX};
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::with_code;
 use crate::state::dependents::check_snapshot_unused;
 use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, snapshot_number, spec_of};
+use crate::storage::disk_snapshots::{check_agent, is_at_rest, place_snapshot, written_volumes};
 use crate::storage::snapshots::files_id;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::slots::assign_slots;
@@ -24,7 +26,15 @@ use crate::vms::{cloud, cpu};
 impl Tx<'_> {
     pub(super) fn create_snapshot(&mut self, create: &CreateSnapshot) -> Applied {
         let vm = self.known_vm("vm", &create.vm)?;
-        let pool = snapshot_pool(self.state, vm)?;
+        let of_stopped_vm = is_at_rest(self.state, vm);
+        let (pool, host) = match of_stopped_vm {
+            true => check_no_exports(self.state, vm).and_then(|()| place_snapshot(self.state, vm))?,
+            false => (snapshot_pool(self.state, vm)?, host_of(vm).to_owned()),
+        };
+        let disks_only = create.disks_only || of_stopped_vm;
+        if let Some(host) = self.state.host(&host).filter(|_| disks_only) {
+            check_agent(host).map_err(|fault| fault.field("vm"))?;
+        }
         let number = self.state.next_snapshot;
         let id = format!("s{number}");
         let name = self.free_name(create, &id)?;
@@ -38,35 +48,42 @@ impl Tx<'_> {
             (nic.attach_revision, nic.detach_revision) = (0, 0);
         }
         cloud::check_total_bytes(self.state, &spec, "vm")?;
-        let host = self.state.host(host_of(vm)).and_then(|host| host.spec.as_ref());
-        let needs = vm.devices.as_ref().map(|devices| devices.device_model);
-        let needs = needs.filter(|model| *model > 0);
-        let seen = cpu::of_run(self.state, vm);
         let volumes = spec.disks.iter();
         let volumes = volumes.filter_map(|disk| self.state.volume(&disk.volume).cloned());
+        let mut volumes: Vec<Volume> = volumes.collect();
+        // Such a volume has no file in any pool, and the host may not have the one that it names.
+        for volume in volumes
+            .iter_mut()
+            .filter(|volume| of_stopped_vm && volume.unplaced)
+        {
+            volume.pool.clone_from(&pool);
+        }
         let mut snapshot = Snapshot {
             id: id.clone(),
             vm: create.vm.clone(),
             name: name.clone(),
             pool,
-            volumes: volumes.collect(),
-            host: host_of(vm).to_owned(),
-            epoch: epoch_of(vm),
+            volumes,
+            host,
+            epoch: if of_stopped_vm { 0 } else { epoch_of(vm) },
             created_ms: self.now_ms,
             changed_ms: self.now_ms,
             requested_by: self.caller.to_owned(),
-            device_model: needs.unwrap_or_else(|| host.map_or(0, |host| host.device_model)),
-            cpu_features: seen.features,
-            optional_cpu_features: seen.optional,
-            run_cpu: seen.run,
             spec: Some(spec),
-            seed: vm.seed.clone(),
+            disks_only,
+            of_stopped_vm,
             ..Snapshot::default()
         };
+        if !disks_only {
+            record_run(self.state, vm, &mut snapshot);
+        }
         snapshot.set_phase(SnapshotPhase::Creating);
         self.state.next_snapshot += 1;
         self.state.snapshots.insert(number, snapshot);
-        self.vm_mut(&create.vm).snapshot.clone_from(&id);
+        // A stopped VM can have several at once.
+        if !of_stopped_vm {
+            self.vm_mut(&create.vm).snapshot.clone_from(&id);
+        }
         let message = format!("{name} of {}, requested by {}", create.vm, self.caller);
         self.snapshot_event("creating", number, message);
         Ok(self.snapshot_response(number, true))
@@ -131,6 +148,9 @@ impl Tx<'_> {
         if report.news() == SnapshotUpdate::Removed {
             return self.on_removed(report.removal.as_ref());
         }
+        if report.snapshot.is_empty() {
+            return self.report_disk_restore(report);
+        }
         let Some(snapshot) = self.state.snapshot(&report.snapshot) else {
             return Ok(CommandResponse::default());
         };
@@ -152,12 +172,13 @@ impl Tx<'_> {
                 snapshot.bytes_total = report.progress.map_or(0, |progress| progress.bytes_total);
                 snapshot.bytes_stored = report.bytes_stored;
                 snapshot.paused_us = report.paused_us;
+                let had_run = !snapshot.of_stopped_vm;
                 self.clear_active_snapshot(&vm, &id);
                 self.set_phase(number, SnapshotPhase::Ready, None);
-                let message = format!(
-                    "{name} of {vm} is complete; it paused the guest for {} us",
-                    report.paused_us
-                );
+                let mut message = format!("{name} of {vm} is complete");
+                if had_run {
+                    message += &format!("; it paused the guest for {} us", report.paused_us);
+                }
                 self.snapshot_event("ready", number, message);
             }
             SnapshotUpdate::Failed => {
@@ -212,7 +233,7 @@ impl Tx<'_> {
         }
     }
 
-    fn fail_snapshot(&mut self, number: u64, why: Reason) {
+    pub(super) fn fail_snapshot(&mut self, number: u64, why: Reason) {
         let Some(snapshot) = self.state.snapshots.get(&number) else {
             return;
         };
@@ -269,25 +290,48 @@ pub(super) fn number_of(snapshot: &Snapshot) -> u64 {
     snapshot_number(&snapshot.id).expect("every snapshot is kept by its number")
 }
 
-/// The pool for a new snapshot of the VM, or why none can be taken now.
+/// Records what a host needs to continue the VM's run.
+fn record_run(state: &State, vm: &Vm, snapshot: &mut Snapshot) {
+    let host = state.host(host_of(vm)).and_then(|host| host.spec.as_ref());
+    let needs = vm.devices.as_ref().map(|devices| devices.device_model);
+    let needs = needs.filter(|model| *model > 0);
+    let seen = cpu::of_run(state, vm);
+    snapshot.device_model = needs.unwrap_or_else(|| host.map_or(0, |host| host.device_model));
+    snapshot.cpu_features = seen.features;
+    snapshot.optional_cpu_features = seen.optional;
+    snapshot.run_cpu = seen.run;
+    snapshot.seed.clone_from(&vm.seed);
+}
+
+fn check_no_exports(state: &State, vm: &Vm) -> Result<(), ApiError> {
+    let Some(volume) = written_volumes(state, vm).find(|volume| volume.is_on_export()) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{} writes to volume {} on {}: snapshots support only volumes in pools; create one on the server",
+        spec_of(vm).name,
+        volume.name,
+        volume.export
+    );
+    Err(ApiError::new(Code::SnapshotUnavailable, message).field("vm"))
+}
+
+/// The pool for a new snapshot of the running VM, or why none can be taken now.
 fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     let spec = spec_of(vm);
     let name = &spec.name;
     let refused = |code, message: String| Err(ApiError::new(code, message).field("vm"));
     check_free(Intent::Snapshot, "vm", vm)?;
     if vm.state() != VmState::Running || !vm.desired_running || vm.deleting {
-        return Err(wrong_vm_state(name, vm, "a snapshot needs a running VM"));
+        let needs = match state.feature_level >= DISK_SNAPSHOTS {
+            true => "a snapshot needs a running or a stopped VM",
+            false => "a snapshot needs a running VM",
+        };
+        return Err(wrong_vm_state(name, vm, needs));
     }
     check_free(Intent::SnapshotDevices, "vm", vm)?;
-    let writes = spec.disks.iter().filter(|disk| !disk.read_only);
-    let writes: Vec<&Volume> = writes.filter_map(|disk| state.volume(&disk.volume)).collect();
-    if let Some(volume) = writes.iter().find(|volume| volume.is_on_export()) {
-        let message = format!(
-            "{name} writes to volume {} on {}: snapshots support only volumes in pools; create one on the server",
-            volume.name, volume.export
-        );
-        return refused(Code::SnapshotUnavailable, message);
-    }
+    check_no_exports(state, vm)?;
+    let writes: Vec<&Volume> = written_volumes(state, vm).collect();
     let host = host_of(vm);
     let without_default = state.host(host).filter(|host| !has_pool(host, POOL_DEFAULT));
     let default = without_default.and_then(crate::storage::local_pools::local_pool);

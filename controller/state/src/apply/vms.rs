@@ -38,6 +38,7 @@ use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::dependents::{left_behind, outliving_snapshots};
 use crate::state::{epoch_of, host_of, is_committed, occupies, snapshot_number, spec_of};
+use crate::storage::disk_snapshots::disk_restore_of;
 use crate::storage::snapshots::start_purpose;
 use crate::storage::{images, volumes};
 use crate::vms::checks::{stale_epoch, wrong_vm_state};
@@ -140,6 +141,11 @@ impl Tx<'_> {
 
     /// A user's stop counts even if a drain has stopped the VM already.
     pub(super) fn stop_vm(&mut self, StopVm { name }: &StopVm) -> Applied {
+        let restore = self.state.vm(name).and_then(disk_restore_of);
+        // The VM may be stopped already.
+        if restore.is_some_and(|restore| !restore.clone) {
+            self.withdraw_restore(name);
+        }
         self.stop(name).inspect(|_| self.cancel_restart_after_drain(name))
     }
 

@@ -1,13 +1,15 @@
 //! The jobs of a host. They are derived from the objects that wait for them, and each is assigned to one host that is up.
 
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{Job, Removal, Transfer};
+use drover_proto::v1::{Job, Removal, SnapshotPhase, Transfer};
 
 use crate::hosts::has_pool;
 use crate::limits::HOST_TASKS_MAX;
-use crate::state::index::By;
+use crate::state::index::{By, READS_VOLUMES_TASK, VmBy};
 use crate::state::{State, is_importing};
+use crate::storage::disk_snapshots::restore_job;
 use crate::storage::snapshots::files_id;
+use crate::vms::cloud::snapshot_for_agent;
 
 /// The jobs that the host must do now.
 pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
@@ -17,9 +19,17 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
         (state.volumes.find(By::Task, "")).filter(|volume| state.local_move_host(volume) == Some(host));
     let growths = (state.growing_volumes()).filter(|volume| state.growth_host(volume) == Some(host));
     let transfers = all_transfers(state).filter(|transfer| transfer.to == host);
+    let snapshots = (state.snapshots.find(By::Task, READS_VOLUMES_TASK))
+        .filter(|snapshot| snapshot.phase() == SnapshotPhase::Creating && snapshot.host == host)
+        .map(snapshot_for_agent);
+    let restores = (state.vms.find(VmBy::DiskRestore, ""))
+        .filter(|vm| vm.restore.as_ref().is_some_and(|restore| restore.host == host))
+        .filter_map(|vm| restore_job(state, vm));
     (removals(state, host).into_iter().map(Work::Removal))
         .chain(imports.take(HOST_TASKS_MAX).cloned().map(Work::ImageImport))
         .chain(moves.take(HOST_TASKS_MAX).cloned().map(Work::VolumeMove))
+        .chain(snapshots.take(HOST_TASKS_MAX).map(Work::DiskSnapshot))
+        .chain(restores.take(HOST_TASKS_MAX).map(Work::DiskRestore))
         .chain(transfers.take(HOST_TASKS_MAX).map(Work::Transfer))
         .chain(growths.take(HOST_TASKS_MAX).cloned().map(Work::VolumeGrowth))
         .map(Job::from)

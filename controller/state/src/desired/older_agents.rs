@@ -11,6 +11,7 @@ pub(super) fn jobs_to_lists(desired: &mut HostDesired) {
             Work::ImageImport(volume) => desired.image_imports.push(volume),
             Work::VolumeMove(volume) => desired.volume_moves.push(volume),
             // Its agent knows jobs, and gets it with the next call that says so.
+            Work::DiskSnapshot(_) | Work::DiskRestore(_) => {}
             Work::Transfer(_) | Work::VolumeGrowth(_) => {}
         }
     }

@@ -277,6 +277,7 @@ impl Dependents<'_> {
     fn hosts_of<'v>(&mut self, vms: impl IntoIterator<Item = &'v Vm>) {
         for vm in vms {
             self.hosts([host_of(vm)]);
+            self.hosts(vm.restore.as_ref().map(|restore| restore.host.as_str()));
             self.hosts(self.state.migration(&vm.migration).and_then(second_host));
         }
     }

@@ -41,6 +41,8 @@ pub(crate) enum Intent<'a> {
     /// Choosing a VM for a drain or an evacuation. The preflight of its migration follows.
     Relocate,
     Snapshot,
+    /// Taking a snapshot of a stopped VM.
+    SnapshotStopped,
     /// Recording the devices of a running VM in its snapshot.
     SnapshotDevices,
     /// Moving a snapshot to another pool.
@@ -79,6 +81,7 @@ impl Intent<'_> {
             | Self::ChangeNextRun(_)
             | Self::ReplaceVariables
             | Self::RestoreClone
+            | Self::SnapshotStopped
             | Self::MoveDisk
             | Self::ExportDisk => &[Restore],
             Self::SnapshotDevices | Self::MigrateDisk => &[DeviceChange],

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::{Arc, OnceLock};
 
-use drover_proto::v1::{Host, Migration, Network, PlacementRuleKind, Snapshot, Vm, VmSpec, VmState, Volume};
+use drover_proto::v1::{
+    Host, Migration, Network, PlacementRuleKind, Snapshot, SnapshotPhase, Vm, VmSpec, VmState, Volume,
+};
 
 use crate::state::collections::{Map, Row, Tag};
 use crate::state::rows::{
@@ -33,6 +35,8 @@ pub(crate) enum VmBy {
     Medium,
     /// The snapshot of its pending restore.
     Restore,
+    /// It has a pending restore of only its disks.
+    DiskRestore,
     /// With the migration's number.
     LastMigration,
     Migrating,
@@ -125,6 +129,7 @@ impl Row for Vm {
 
     fn tags(&self) -> Vec<Tag<'_, VmBy>> {
         let boots = self.state() == VmState::Starting && self.restore.is_none();
+        let restores_disks = self.restore.as_ref().is_some_and(|restore| restore.disks_only);
         let own = [
             Some((VmBy::Host, host_of(self), 0)),
             Some((VmBy::Kernel, spec_of(self).kernel.as_str(), 0)),
@@ -132,6 +137,7 @@ impl Row for Vm {
             self.restore
                 .as_ref()
                 .map(|restore| (VmBy::Restore, &*restore.snapshot, 0)),
+            tag_if(restores_disks, VmBy::DiskRestore, ""),
             migration_number(&self.last_migration).map(|number| (VmBy::LastMigration, "", number)),
             tag_if(!self.migration.is_empty(), VmBy::Migrating, ""),
             tag_if(self.desired_running && !occupies(self), VmBy::Waiting, ""),
@@ -228,6 +234,9 @@ impl Row for Host {
 
 /// The name under which [`By::Task`] finds the volumes with a growth.
 pub(crate) const GROWTH_TASK: &str = "growth";
+
+/// The name under which [`By::Task`] finds the snapshots that are valid only while their volumes stay unchanged.
+pub(crate) const READS_VOLUMES_TASK: &str = "volumes";
 
 /// What the free space of a pool does not show yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -327,6 +336,12 @@ impl Row for Snapshot {
         );
         tags.extend(tag_if(awaits_removal(self), By::Task, ""));
         tags.extend(tag_if(self.moving.is_some(), By::Moving, ""));
+        let reads_volumes = match self.phase() {
+            SnapshotPhase::Creating => self.of_stopped_vm,
+            SnapshotPhase::Ready => self.linked,
+            _ => false,
+        };
+        tags.extend(tag_if(reads_volumes, By::Task, READS_VOLUMES_TASK));
         tags
     }
 

@@ -1,6 +1,7 @@
 //! Volumes, pools, snapshots and images.
 
 pub(crate) mod clone_names;
+pub(crate) mod disk_snapshots;
 pub(crate) mod growth;
 pub(crate) mod images;
 pub(crate) mod local_pools;

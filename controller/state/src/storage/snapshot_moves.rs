@@ -1,7 +1,7 @@
 //! Which snapshots may move to another pool, and where a restore needs its snapshot. The entries are in
 //! `apply::snapshot_moves`.
 
-use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Volume};
+use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Vm, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, invalid, quoted};
@@ -38,7 +38,7 @@ impl State {
                 from_id: files_id(snapshot),
                 to_pool: moving.pool.clone(),
                 number: moving.number,
-                memory_bytes: spec.memory_mib << 20,
+                memory_bytes: snapshot.memory_bytes(),
                 disks: disks.collect(),
             }),
             ..self.snapshot_route(snapshot)?.transfer()
@@ -86,7 +86,12 @@ pub(crate) fn check_disks_fit(state: &State, snapshot: &Snapshot, pool: &str) ->
 /// Refuses a snapshot whose files a host may be reading for a restore. A restore that waits for a host does not count.
 pub(crate) fn check_not_read(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
     let mut restoring = state.vms.find(VmBy::Restore, &snapshot.id);
-    let Some(vm) = restoring.find(|vm| occupies(vm)) else {
+    let has_job = |vm: &Vm| {
+        vm.restore
+            .as_ref()
+            .is_some_and(|restore| !restore.host.is_empty())
+    };
+    let Some(vm) = restoring.find(|vm| occupies(vm) || has_job(vm)) else {
         return Ok(());
     };
     let message = text![

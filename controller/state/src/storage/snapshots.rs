@@ -142,6 +142,8 @@ pub fn start_purpose<'a>(state: &'a State, vm: &Vm) -> Purpose<'a> {
     match state.restore_source(vm) {
         // No host may read the files now, because the move's end removes them.
         Some((_, snapshot)) if snapshot.moving.is_some() => restore_from(snapshot, ""),
+        // The VM boots after a job has restored its disks.
+        Some((_, snapshot)) if snapshot.disks_only => restore_from(snapshot, ""),
         Some((_, snapshot)) => restore_purpose(snapshot),
         None => Purpose::Start,
     }
@@ -164,13 +166,14 @@ fn restore_from<'a>(snapshot: &'a Snapshot, pool: &'a str) -> Purpose<'a> {
 /// Whether the host can restore the VM. The message continues after the host's name.
 ///
 /// # Errors
-/// `pool_not_found`; `snapshot_in_use` while the snapshot moves.
+/// `pool_not_found`; `snapshot_in_use` while the snapshot moves, or a job restores it.
 pub(crate) fn check_restore(purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     let Purpose::Restore { snapshot, pool, .. } = purpose else {
         return Ok(());
     };
     if pool.is_empty() {
-        let message = format!("snapshot {snapshot} is being moved to another pool");
+        let message =
+            format!("snapshot {snapshot} is being moved to another pool, or copied to the VM's disks");
         return Err(ApiError::new(Code::SnapshotInUse, message));
     }
     if !has_pool(host, pool) {
@@ -196,22 +199,26 @@ pub(crate) fn volume_for_run(state: &State, vm: &Vm, name: &str) -> Option<Volum
     if !writes(spec_of(vm)) {
         return Some(volume.clone());
     }
-    let size_bytes = size_in_snapshot(spec_of(vm), snapshot, name).unwrap_or(volume.size_bytes);
+    let then = volume_in_snapshot(spec_of(vm), snapshot, name).unwrap_or(volume);
     Some(Volume {
         content_id: restore.number,
-        size_bytes,
-        initial_bytes: 0,
+        size_bytes: then.size_bytes,
+        // An RBD image grows only with its next writer.
+        initial_bytes: if snapshot.of_stopped_vm {
+            then.initial_bytes
+        } else {
+            0
+        },
         ..volume.clone()
     })
 }
 
-/// The size of the disk in the snapshot that corresponds to the volume `name` of `spec`. A clone's volumes have other
+/// The volume in the snapshot that corresponds to the volume `name` of `spec`. A clone's volumes have other
 /// names, but the same slots.
-fn size_in_snapshot(spec: &VmSpec, snapshot: &Snapshot, name: &str) -> Option<u64> {
+fn volume_in_snapshot<'a>(spec: &VmSpec, snapshot: &'a Snapshot, name: &str) -> Option<&'a Volume> {
     let slot = spec.disks.iter().find(|disk| disk.volume == name)?.slot;
     let mut then = snapshot_spec(snapshot).disks.iter().zip(&snapshot.volumes);
-    then.find(|(disk, _)| disk.slot == slot)
-        .map(|(_, volume)| volume.size_bytes)
+    then.find(|(disk, _)| disk.slot == slot).map(|(_, volume)| volume)
 }
 
 pub(crate) fn snapshot_spec(snapshot: &Snapshot) -> &VmSpec {

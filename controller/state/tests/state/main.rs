@@ -16,6 +16,7 @@ mod common;
 mod cpu;
 mod departures;
 mod devices;
+mod disk_snapshots;
 mod drains;
 mod evacuation;
 mod exports;

@@ -23,6 +23,7 @@ use drover_state::{
 
 use crate::common::*;
 use crate::devices::has;
+use crate::disk_snapshots::{disks_restored, take_disks};
 use crate::indexes::apply_checked;
 use crate::recovery::{formed, formed_at_level, pieces};
 use crate::transfers::{move_snapshot, snapshot_copied};
@@ -37,6 +38,7 @@ fn cluster() -> Cluster {
     for host in HOSTS {
         let mut spec = with_both_pools(host);
         spec.supports_transfers = true;
+        spec.supports_disk_snapshots = true;
         spec.images.extend((host == "host1").then(|| Image {
             name: "debian".into(),
             kind: "qcow2".into(),
@@ -136,6 +138,10 @@ fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
         let (name, host, epoch) = (&vm.spec.as_ref().unwrap().name, host_of(vm), epoch_of(vm));
         let say = |reached| report(host, name, epoch, reached);
         return Some(match (vm.state(), &vm.restore) {
+            (_, Some(of)) if of.disks_only => {
+                let say = |update| disks_restored(of, update);
+                (say(SnapshotUpdate::Done), Some(say(SnapshotUpdate::Failed)))
+            }
             (VmState::Pending, _) => (
                 place(name, "host2", epoch),
                 Some(pending(name, "all hosts are full")),
@@ -251,7 +257,22 @@ fn cases() -> Vec<Case> {
     });
     vec![
         case("clone", vec![], clone_vm("vm1", "vm2"), 2),
+        case("clone", vec![stop("vm1")], clone_vm("vm1", "vm2"), 2),
         case("snapshot", vec![], take("vm1", "a"), 1),
+        case("snapshot", vec![], take_disks("vm1", "a"), 1),
+        case("snapshot", vec![stop("vm1")], take("vm1", "a"), 1),
+        case(
+            "restore",
+            vec![stop("vm1"), take("vm1", "a")],
+            restore("vm1", "a", ""),
+            0,
+        ),
+        case(
+            "restore",
+            vec![take_disks("vm1", "a")],
+            restore("vm1", "a", "vm2"),
+            2,
+        ),
         case(
             "snapshot-deletion",
             vec![take("vm1", "a")],

@@ -18,14 +18,14 @@ use crate::wait::{Deadline, Wait};
 /// `ctl vm clone …`
 #[derive(Debug, Args)]
 pub struct CloneArgs {
-    /// Name of the running VM
+    /// Name of the VM; a stopped one gives a stopped clone with a new identity
     vm: String,
     /// Name of the new VM
     name: String,
     /// Pool for the new VM's volumes [default: the pools of the original's volumes]
     #[arg(long, value_parser = parse_name)]
     pool: Option<String>,
-    /// Do not wait until the clone runs; print its operation
+    /// Do not wait until the clone is complete; print its operation
     #[arg(long, conflicts_with = "timeout")]
     no_wait: bool,
     /// Stop waiting after this time [default: no limit, but fail if no host is suitable]
@@ -65,12 +65,17 @@ pub async fn run(session: &Session, args: &CloneArgs) -> Result<()> {
 
 async fn cloned(session: &Session, id: &str, args: &CloneArgs) -> Result<()> {
     let (client, name) = (&session.client, &args.name);
+    let is_stopped = client.vm(&args.vm).await.is_ok_and(|vm| !vm.desired_running);
+    let (goal, outcome) = match is_stopped {
+        true => ("created", "was created"),
+        false => ("running", "runs"),
+    };
     let wait = Wait {
         // It depends on the step, and is added below.
         sequel: String::new(),
         ..Wait::new(
             session.out,
-            format!("{name} to be running"),
+            format!("{name} to be {goal}"),
             Deadline::after(args.timeout),
         )
     };
@@ -88,7 +93,7 @@ async fn cloned(session: &Session, id: &str, args: &CloneArgs) -> Result<()> {
             Err(failure.followed_by(&sequel))
         }
         ended => match follow::leftovers(&ended?) {
-            Some(left) => Err(left.followed_by(&format!("{name} runs"))),
+            Some(left) => Err(left.followed_by(&format!("{name} {outcome}"))),
             None => Ok(()),
         },
     }

@@ -5,7 +5,7 @@
 
 use clap::Subcommand;
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::check_clone_pool_supported;
+use drover_views::requests::{check_clone_pool_supported, check_disks_only_supported};
 use drover_views::{OperationView, SnapshotView, VmView};
 
 use crate::commands::operation::follow::{self, Started, with_wait_hint};
@@ -17,12 +17,15 @@ use crate::wait::{Deadline, TimeoutArg, Wait, WaitArgs};
 /// `ctl vm snapshot …`
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Take a snapshot of a running VM, memory and disks; Ctrl-C cancels it
+    /// Take a snapshot of a VM's memory and disks, or only of its disks; Ctrl-C cancels it
     Create {
         /// Name of the VM
         vm: String,
         /// Name of the snapshot [default: its ID]
         name: Option<String>,
+        /// Leave out memory and device state; implied for a stopped VM
+        #[arg(long)]
+        disks_only: bool,
         /// Wait until the snapshot is complete (default)
         #[arg(long, conflicts_with = "no_wait")]
         wait: bool,
@@ -46,7 +49,7 @@ pub enum SnapshotCommand {
         /// Name or ID of the snapshot
         snapshot: String,
     },
-    /// Start a VM from a snapshot, in place or as a new VM (--as), and wait until it runs
+    /// Restore a snapshot in place or as a new VM (--as); the VM starts unless the snapshot has only disks
     Restore {
         /// Name of the VM; it must be stopped unless --as is given
         vm: String,
@@ -61,7 +64,7 @@ pub enum SnapshotCommand {
         /// Pool for the new VM's volumes [default: their original pools, if a host that is up has them]
         #[arg(long, requires = "clone", value_parser = parse_name)]
         pool: Option<String>,
-        /// Do not wait until the VM runs
+        /// Do not wait until the snapshot is restored
         #[arg(long)]
         no_wait: bool,
         /// How long to wait
@@ -103,11 +106,12 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
         SnapshotCommand::Create {
             vm,
             name,
+            disks_only,
             no_wait,
             timeout,
             ..
         } => {
-            let begun = create(session, &vm, name.unwrap_or_default()).await?;
+            let begun = create(session, &vm, name.unwrap_or_default(), disks_only).await?;
             if no_wait {
                 let sentence = with_wait_hint(&begun.sentence(), begun.operation.as_deref());
                 return session.out.done(&begun, &sentence);
@@ -137,7 +141,12 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             let clone = clone.unwrap_or_default();
             let accepted = restore(session, &vm, &snapshot, &clone, new_addresses, pool).await?;
             if no_wait {
-                let sentence = format!("starting {} from snapshot {snapshot} of {vm}", accepted.name);
+                let verb = if accepted.wanted_running {
+                    "starting"
+                } else {
+                    "restoring"
+                };
+                let sentence = format!("{verb} {} from snapshot {snapshot} of {vm}", accepted.name);
                 let sentence = with_wait_hint(&sentence, accepted.operation.as_deref());
                 return session.out.done(&accepted, &sentence);
             }
@@ -174,11 +183,15 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
 }
 
 /// Begins a snapshot. With an empty `name` the cluster numbers it.
-pub async fn create(session: &Session, vm: &str, name: String) -> Result<SnapshotView> {
+pub async fn create(session: &Session, vm: &str, name: String, disks_only: bool) -> Result<SnapshotView> {
+    if disks_only {
+        check_disks_only_supported(session.client.feature_level().await?)?;
+    }
     let request = v1::CreateSnapshotRequest {
         request_id: String::new(),
         vm: vm.to_owned(),
         name,
+        disks_only,
     };
     Ok(session.client.ask::<rpc::CreateSnapshot>(request).await?.into())
 }
@@ -278,12 +291,16 @@ pub async fn gone(session: &Session, deleted: &SnapshotView, deadline: Deadline)
     started.wait(&session.client, wait).await
 }
 
-/// Waits until a restored VM runs.
+/// Waits until a restored VM runs, or has the disks of a snapshot without memory.
 pub async fn restored(session: &Session, accepted: &VmView, deadline: Deadline) -> Result<VmView> {
     let name = &accepted.name;
+    let (goal, cancel) = match (accepted.wanted_running, &accepted.operation) {
+        (false, Some(id)) => ("get its disks", format!("ctl operation cancel {id}")),
+        _ => ("be running", format!("ctl vm stop {name}")),
+    };
     let wait = Wait {
-        sequel: format!("the operation continues, `ctl vm stop {name}` cancels it"),
-        ..Wait::new(session.out, format!("{name} to be running"), deadline)
+        sequel: format!("the operation continues, `{cancel}` cancels it"),
+        ..Wait::new(session.out, format!("{name} to {goal}"), deadline)
     };
     let job = Job::Restore {
         vm: name,

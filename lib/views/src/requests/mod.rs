@@ -33,8 +33,8 @@ pub use self::migration_policy::MigrationPolicyChange;
 pub use self::network::{NetworkChange, NewNetwork};
 pub use self::new_migration::NewMigration;
 pub use self::newer_fields::{
-    check_autostart_supported, check_clone_pool_supported, check_migration_policy_supported,
-    check_team_supported,
+    check_autostart_supported, check_clone_pool_supported, check_disks_only_supported,
+    check_migration_policy_supported, check_team_supported,
 };
 pub use self::operation::{NewClone, NewOperation, OperationFailure, OperationOutcome};
 pub use self::pool::NewPool;

@@ -21,6 +21,11 @@ pub fn check_clone_pool_supported(feature_level: u32) -> Result<(), ApiError> {
     check_supported("pool", feature_level)
 }
 
+/// Refuses a snapshot without memory in a cluster whose feature level does not have it.
+pub fn check_disks_only_supported(feature_level: u32) -> Result<(), ApiError> {
+    check_supported("disks_only", feature_level)
+}
+
 /// Refuses the team of a new volume in a cluster whose feature level does not have it.
 pub fn check_team_supported(feature_level: u32) -> Result<(), ApiError> {
     check_supported("team", feature_level)

@@ -35,6 +35,16 @@ impl Pool {
         .map(drop)
     }
 
+    /// Takes a snapshot of an image that has no writer; succeeds if the snapshot exists.
+    pub fn snapshot_idle_image(&self, image: &str, snapshot: &str) -> io::Result<()> {
+        self.check_metadata_space()?;
+        let image = self.open(image, true)?.ok_or(ErrorKind::NotFound)?;
+        match image.create_snapshot(snapshot) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
+            created => created,
+        }
+    }
+
     /// Removes a snapshot; succeeds if it does not exist. If the image has a writer, librbd asks that to do it.
     pub fn remove_snapshot(&self, image: &str, snapshot: &str) -> io::Result<()> {
         self.fence_lost_owner(image)?;

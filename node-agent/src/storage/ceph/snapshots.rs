@@ -3,7 +3,7 @@
 //! | name | content | created |
 //! | --- | --- | --- |
 //! | `snapshot_s7` | the index: the names of the volumes' images, one per line | first, by the agent |
-//! | `<volume>.<content>@s7` | a volume in this pool, as an RBD snapshot | by the disk's process, which has the lock |
+//! | `<volume>.<content>@s7` | a volume in this pool, as an RBD snapshot | by the disk's process, which has the lock; of a stopped VM by the agent |
 //! | `snapshot_s7.<file>` | memory, state, manifest, and copies of volumes in other pools | last, from the [staged](super::staging) files |
 //!
 //! A restored volume is a clone of its RBD snapshot. A clone with too many ancestors also gets a [pin](PIN), which makes its
@@ -31,10 +31,6 @@ const INDEX: &str = "snapshot_";
 pub(super) const REMOVED: &str = ".removed";
 /// A clone with more ancestors is flattened. Each one slows down the reads that pass it, and keeps its space.
 const ANCESTORS_MAX: usize = 4;
-
-fn memory_bytes(snapshot: &Snapshot) -> u64 {
-    snapshot.spec.as_ref().map_or(0, |spec| spec.memory_mib << 20)
-}
 
 /// The names that a content's image may have, in the order in which it has them.
 pub(super) fn names_of(image: &str) -> [String; 2] {
@@ -73,16 +69,20 @@ impl CephPool {
 
     /// Creates the index, and the folder for the VMM.
     pub(super) fn stage(&self, config: &Config, snapshot: &Snapshot) -> io::Result<PathBuf> {
-        let folder = staging::create(config, &snapshot.id, memory_bytes(snapshot))?;
+        let folder = staging::create(config, &snapshot.id, snapshot.memory_bytes())?;
+        self.create_index(config, snapshot).map(|()| folder)
+    }
+
+    /// Creates the index unless it exists.
+    pub(super) fn create_index(&self, config: &Config, snapshot: &Snapshot) -> io::Result<()> {
         let line = |(_, volume): (u32, &Volume)| self.image(&volume.name, volume.content_id) + "\n";
         let (pool, text) = (
             self.connect()?,
-            kept_volumes(snapshot).map(line).collect::<String>(),
+            kept_volumes(snapshot).map(line).collect::<String>() + "\n",
         );
         images::create_once(&pool, &self.index(&snapshot.id), &config.name, |part| {
             images::write(&pool, part, text.len() as u64, |sink| sink(text.as_bytes(), 0))
-        })?;
-        Ok(folder)
+        })
     }
 
     /// Copies the staged files to Ceph.
@@ -93,6 +93,10 @@ impl CephPool {
             for entry in fs::read_dir(&folder)? {
                 let entry = entry?;
                 let (mut file, name) = (File::open(entry.path())?, entry.file_name());
+                // Memory and state of a snapshot of only disks.
+                if file.bytes()? == 0 {
+                    continue;
+                }
                 images::create_once(
                     &pool,
                     &format!("{index}.{}", name.display()),
@@ -149,7 +153,7 @@ impl CephPool {
         restore: u64,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> io::Result<PathBuf> {
-        let folder = staging::create(config, &staging::restore_id(restore), memory_bytes(snapshot))?;
+        let folder = staging::create(config, &staging::restore_id(restore), snapshot.memory_bytes())?;
         let check = |at| may_continue(at).then_some(()).ok_or_else(copy::stopped);
         for name in [SNAPSHOT_MANIFEST, SNAPSHOT_STATE, SNAPSHOT_MEMORY] {
             let image = format!("{}.{name}", self.index(&snapshot.id));

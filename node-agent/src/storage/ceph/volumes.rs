@@ -454,6 +454,34 @@ impl Backend for CephPool {
             .map_err(self.snapshot_error(&snapshot.id, Code::SnapshotFailed))
     }
 
+    fn save_disk(
+        &self,
+        config: &Config,
+        (snapshot, slot): (&Snapshot, u32),
+        (from, volume): (&dyn Backend, &Volume),
+        may_continue: &dyn Fn(u64) -> bool,
+    ) -> Result<(), ApiError> {
+        let id = snapshot.id.as_str();
+        let check = |at: u64| may_continue(at).then_some(()).ok_or_else(copy::stopped);
+        let saved = check(0).and_then(|()| self.create_index(config, snapshot));
+        saved.map_err(self.snapshot_error(id, Code::SnapshotFailed))?;
+        let saved = if kept_volumes(snapshot).any(|(kept, _)| kept == slot) {
+            // This fences a lost writer, and refuses a later one.
+            drop(self.open_volume(volume, LOST_WRITER_TIMEOUT)?);
+            let image = self.image(&volume.name, volume.content_id);
+            self.connect()
+                .and_then(|pool| pool.snapshot_idle_image(&image, id))
+        } else {
+            let fill = |sink: Sink<'_>| {
+                let read = from.read_content(volume, &|data, at| check(at).and_then(|()| sink(data, at)));
+                read.map_err(|fault| io::Error::other(fault.message))
+            };
+            let name = snapshots::disk_name(slot);
+            self.write_file(config, (id, name.as_str()), volume.size_bytes, fill)
+        };
+        saved.map_err(self.snapshot_error(id, Code::SnapshotFailed))
+    }
+
     fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
         snapshots::name_manifest(&config.data_dir, &config.cluster_id, id)
             .and_then(|()| self.upload(config, id))

@@ -5,7 +5,7 @@ use drover_proto::v1::{Job, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 use tokio::task::spawn_blocking;
 
-use super::transfer;
+use super::{disk_snapshots, transfer};
 use crate::context::Context;
 use crate::storage::{MayContinue, Storage};
 
@@ -28,6 +28,12 @@ pub(super) async fn perform(
     match work {
         Work::Removal(removal) => storage.remove(removal).await.map_err(Failure::Temporary),
         Work::VolumeGrowth(volume) => try_growth(storage, volume).await,
+        Work::DiskSnapshot(of) => {
+            (disk_snapshots::take(storage, of, may_continue).await).map_err(Failure::Permanent)
+        }
+        Work::DiskRestore(of) => {
+            (disk_snapshots::restore(storage, of, may_continue).await).map_err(Failure::Permanent)
+        }
         Work::ImageImport(volume) => import_image(storage, volume, may_continue).await,
         Work::VolumeMove(volume) => move_volume(storage, volume, may_continue).await,
         Work::Transfer(of) => (transfer::run(context, of, may_continue).await).map_err(Failure::Permanent),

@@ -15,6 +15,7 @@ use drover_proto::v1::{Job, JobUpdate, ReportJobRequest};
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
+use super::disk_snapshots::stored_bytes;
 use super::kinds::{Failure, file_bytes, perform};
 use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
@@ -37,7 +38,10 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
     };
     let mut result = request(context, job, JobUpdate::Done);
     match outcome {
-        Ok(()) => tracing::info!(job = job.id, "the job is done"),
+        Ok(()) => {
+            tracing::info!(job = job.id, "the job is done");
+            result.file_bytes = stored_bytes(&*context.storage, job).await;
+        }
         Err(Failure::Temporary(fault)) => return Err(fault),
         Err(Failure::Permanent(fault)) if fault.code == Code::VmStopped => return Ok(()),
         Err(Failure::Permanent(fault)) => {

@@ -82,6 +82,11 @@ async fn try_to_take(
         let message = "the VM's VMM is too old for snapshots in its sandbox; upgrade it with ctl vm upgrade";
         return Err(ApiError::new(Code::SnapshotUnavailable, message));
     }
+    let disks_only = snapshot.disks_only;
+    if disks_only && !vmm.newest_info().is_some_and(|info| info.supports_disk_snapshots) {
+        let message = "the VM's VMM is too old for snapshots without memory; upgrade it with ctl vm upgrade";
+        return Err(ApiError::new(Code::SnapshotUnavailable, message));
+    }
     let folder = context.storage.create_snapshot(snapshot).await?;
     let path_text = |path: PathBuf| {
         let text = path.to_str().map(str::to_owned);
@@ -110,6 +115,7 @@ async fn try_to_take(
         id: snapshot.id.clone(),
         disks: slots.iter().map(disk).collect::<Result<_, ApiError>>()?,
         folder: path_text(folder.clone())?,
+        disks_only,
     };
     tracing::info!(vmm = %vmm.id, snapshot = snapshot.id, "taking the snapshot");
     pause_point("agent.before_snapshot").await;
@@ -121,6 +127,7 @@ async fn try_to_take(
     let files = Descriptors::Snapshot {
         folder: &folder,
         slots: &copied,
+        disks_only,
     };
     context.processes.pass(&vmm.folder, files).await.map_err(retry)?;
     call_vmm(vmm.client.clone().take_snapshot(request)).await?;

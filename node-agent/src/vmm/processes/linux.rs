@@ -240,11 +240,18 @@ impl Processes for LinuxProcesses {
             Descriptors::Tun(count) => sandbox::pass_tun_fds(to, count).await,
             Descriptors::Migration(tls, request) => sandbox::pass_migration_fds(to, tls, request).await,
             Descriptors::Snapshot { .. } if !sandbox::is_sandboxed(to) => Ok(()),
-            Descriptors::Snapshot { folder, slots } => {
+            Descriptors::Snapshot {
+                folder,
+                slots,
+                disks_only,
+            } => {
                 let (folder, slots) = (folder.to_owned(), slots.to_vec());
                 let failed = |error: io::Error| ApiError::new(Code::SnapshotFailed, error.to_string());
                 let files = blocking(move || snapshots::open_files(&folder, &slots).map_err(failed)).await?;
-                sandbox::pass_snapshot_files(to, files).await
+                match disks_only {
+                    true => sandbox::pass_files(to, files).await,
+                    false => sandbox::pass_snapshot_files(to, files).await,
+                }
             }
         }
     }

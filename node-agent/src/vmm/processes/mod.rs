@@ -56,6 +56,8 @@ pub enum Descriptors<'a> {
         folder: &'a Path,
         /// The slots of its disks.
         slots: &'a [u32],
+        /// Whether it has no memory, and so needs no userfaultfd.
+        disks_only: bool,
     },
 }
 

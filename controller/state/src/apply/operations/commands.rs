@@ -59,7 +59,7 @@ impl Tx<'_> {
         }
         let take = Kind::CreateSnapshot(CreateSnapshot {
             vm: request.vm.clone(),
-            name: String::new(),
+            ..CreateSnapshot::default()
         });
         let (state, effects) = (self.state.clone(), self.effects.len());
         let trial = self.within_quotas(|tx| tx.try_clone(&take, request));
@@ -69,7 +69,14 @@ impl Tx<'_> {
             "snapshot" => fault.field("vm"),
             _ => fault,
         })?;
-        self.kind(Some(&take))
+        let number = self.state.next_snapshot;
+        let response = self.kind(Some(&take))?;
+        // With links, the data is copied only once. An RBD snapshot copies none.
+        let is_on_ceph = |pool: &str| self.state.ceph_pools.contains_key(pool);
+        if (response.snapshot.as_ref()).is_some_and(|taken| taken.of_stopped_vm && !is_on_ceph(&taken.pool)) {
+            self.snapshot_mut(number).linked = true;
+        }
+        Ok(response)
     }
 
     fn try_clone(&mut self, take: &Kind, request: &CloneVmRequest) -> Applied {

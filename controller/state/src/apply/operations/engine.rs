@@ -34,7 +34,12 @@ impl Tx<'_> {
             if matches!(kind, Kind::RemoveHost(_) | Kind::RemovePool(_)) {
                 self.expire_without_pools();
             }
+            self.update_disk_jobs();
             self.advance_touched();
+            // Steps may have started or ended such jobs.
+            while self.withdraw_failed_restores() || self.update_disk_jobs() {
+                self.advance_touched();
+            }
         }
         Ok(response)
     }

@@ -1,6 +1,7 @@
 //! Starting a VM from a snapshot. `StoredStep.number` is that of the restore.
 //!
-//! The commit point is `BeginRestore`: from then on the guest may have run, and nothing is undone.
+//! The commit point is `BeginRestore`: from then on the guest may have run, and nothing is undone. A snapshot without memory
+//! starts no VM; its commit point is the report of its job.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -13,6 +14,7 @@ use super::action::{
 };
 use super::snapshots::add_snapshot;
 use crate::state::{State, host_of, occupies, spec_of};
+use crate::storage::disk_snapshots::{disk_restore_of, restore_host};
 use crate::vms::checks::has_reason;
 
 pub(crate) struct Restore;
@@ -24,6 +26,8 @@ impl Action for Restore {
 
     fn title(&self, step: &StoredStep) -> String {
         match step.name.as_str() {
+            "" if step.disks_only => "copy the disks of the clone from the snapshot".to_owned(),
+            vm if step.disks_only => format!("copy the disks of {vm} from the snapshot"),
             "" => "start the clone from the snapshot".to_owned(),
             vm => format!("start {vm} from the snapshot"),
         }
@@ -44,6 +48,7 @@ impl Action for Restore {
         add_snapshot(state, snapshot, operation);
         bind_vm(vm, operation, at);
         operation.steps[at].number = restore.number;
+        operation.steps[at].disks_only = restore.disks_only;
         for disk in spec_of(vm).disks.iter().filter(|disk| !disk.read_only) {
             add_subject(operation, "volume", &disk.volume);
         }
@@ -65,11 +70,17 @@ impl Action for Restore {
             // The guest has rebooted or failed over.
             return Status::Done;
         }
-        if !vm.desired_running {
+        if !vm.desired_running && !step.disks_only {
             return cancelled(format!("{name} was stopped"));
         }
         if !is_pending(vm, step) {
-            return cancelled(format!("another restore of {name} has replaced this one"));
+            return cancelled(match vm.restore {
+                None if step.disks_only => format!("{name} was stopped"),
+                _ => format!("another restore of {name} has replaced this one"),
+            });
+        }
+        if let Some(restore) = disk_restore_of(vm) {
+            return (restore.failure.as_ref()).map_or(Status::Running, |why| failed(Some(why)));
         }
         let waits_for_host = clone_request(operation).is_none_or(|request| request.waits_for_host);
         match vm.state() {
@@ -85,6 +96,13 @@ impl Action for Restore {
         let Some(vm) = vm_of(state, step) else {
             return Work::default();
         };
+        if disk_restore_of(vm).is_some() {
+            return match restore_host(state, vm) {
+                Ok(Some(host)) => Work::on(host, ProgressSource::Content(step.number)),
+                Ok(None) => Work::default(),
+                Err(fault) => Work::without_host(fault.message, &[]),
+            };
+        }
         if vm.state() == VmState::Unknown {
             return Work::without_host(format!("host {} is down", host_of(vm)), &[]);
         }

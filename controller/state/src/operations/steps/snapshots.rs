@@ -24,6 +24,9 @@ impl Action for Take {
         if let Some(snapshot) = &response.snapshot {
             add_snapshot(state, snapshot, operation);
             operation.steps[at].name.clone_from(&snapshot.id);
+            for step in &mut operation.steps {
+                step.disks_only = snapshot.disks_only;
+            }
         }
     }
 

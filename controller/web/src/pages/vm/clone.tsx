@@ -1,4 +1,4 @@
-// Starts the clone of a running VM, and follows its operation. The cluster finishes it without the page.
+// Starts the clone of a VM, and follows its operation. The cluster finishes it without the page.
 
 import { useEffect, useState } from "preact/hooks";
 
@@ -44,12 +44,14 @@ export function CloneButton({ vm }: { vm: Vm }) {
   const [started, setStarted] = useState<Started | null>(null);
   const why =
     forbidden("operator", vm.spec.labels) ??
-    (vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be cloned`);
+    (["running", "stopped", "failed"].includes(vm.state)
+      ? null
+      : `The VM is ${vm.state}; only running and stopped VMs can be cloned`);
   return (
     <>
       <DialogButton
         why={why}
-        dialog={(close) => <CloneDialog vm={vm.name} onStarted={setStarted} onClose={close} />}
+        dialog={(close) => <CloneDialog vm={vm} onStarted={setStarted} onClose={close} />}
       >
         Clone
       </DialogButton>
@@ -59,7 +61,7 @@ export function CloneButton({ vm }: { vm: Vm }) {
 }
 
 interface CloneDialogProps {
-  vm: string;
+  vm: Vm;
   onStarted: (started: Started) => void;
   onClose: () => void;
 }
@@ -69,15 +71,22 @@ function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
   const [pool, setPool] = useState("");
   return (
     <FormDialog
-      title={`Clone ${vm}`}
+      title={`Clone ${vm.name}`}
       submit="Clone"
-      onSubmit={() => start(vm, name, pool).then(onStarted)}
+      onSubmit={() => start(vm.name, name, pool).then(onStarted)}
       onClose={onClose}
     >
-      <p>
-        The clone continues from this instant with its own volumes and NICs. It has the original's host name
-        and keys, and its NICs must be set up in the guest.
-      </p>
+      {vm.state === "running" ? (
+        <p>
+          The clone continues from this instant with its own volumes and NICs. It has the original's host name
+          and keys, and its NICs must be set up in the guest.
+        </p>
+      ) : (
+        <p>
+          The clone is stopped. It has its own volumes, addresses and cloud-init identity. Do not start{" "}
+          {vm.name} until the clone is complete.
+        </p>
+      )}
       <NameField label="Name of the new VM" value={name} onValue={setName} />
       {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
     </FormDialog>

@@ -41,7 +41,9 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
   const denied = forbidden("vm-user", vm.spec.labels);
   const whyNotTake =
     denied ??
-    (vm.state === "running" ? null : `The VM is ${vm.state}; snapshots require a running VM`) ??
+    (["running", "stopped", "failed"].includes(vm.state)
+      ? null
+      : `The VM is ${vm.state}; snapshots require a running or a stopped VM`) ??
     (vm.migration !== null ? "Not available during a migration" : null);
   const close = () => setQuestion(null);
   return (
@@ -58,7 +60,8 @@ export function SnapshotsPanel({ vm }: { vm: Vm }) {
         {(all) =>
           all.length === 0 ? (
             <p class="nothing">
-              No snapshots. A snapshot holds the VM's memory, devices and disks at one instant.
+              No snapshots. A snapshot holds the VM's memory, devices and disks at one instant, or only its
+              disks.
             </p>
           ) : (
             <table>
@@ -126,6 +129,7 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
     <tr>
       <th class="wrap">
         {name}
+        {snapshot.disks_only && <div class="small muted">disks only</div>}
         {vm_deleted && <div class="small muted">of a deleted VM with this name</div>}
       </th>
       <td>
@@ -186,8 +190,11 @@ function Line({ vm, snapshot, ask }: { vm: Vm; snapshot: Snapshot; ask: (questio
 
 function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [name, setName] = useState("");
+  const [isDisksOnly, setDisksOnly] = useState(false);
+  const isRunning = vm.state === "running";
   const submit = async () => {
-    await change("POST", "/vms/{vm}/snapshots", { path: { vm: vm.name }, body: { name: name || null } });
+    const body = { name: name || null, ...(isDisksOnly && { disks_only: true }) };
+    await change("POST", "/vms/{vm}/snapshots", { path: { vm: vm.name }, body });
     touch(`vm/${vm.name}`);
   };
   return (
@@ -197,8 +204,17 @@ function TakeDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
       onSubmit={submit}
       onClose={onClose}
     >
-      <p>The guest pauses for a moment, then continues while its memory and disks are stored.</p>
+      <p>
+        {isRunning
+          ? "The guest pauses for a moment, then continues while the snapshot is stored."
+          : "The VM's disks are stored. The snapshot fails if the VM is started before it is complete."}
+      </p>
       <TextField label="Name" hint="Leave empty to use the snapshot's ID" value={name} onValue={setName} />
+      {isRunning && (
+        <Check checked={isDisksOnly} onValue={setDisksOnly}>
+          Store only the disks, as they would be after a power cut
+        </Check>
+      )}
     </FormDialog>
   );
 }
@@ -229,14 +245,20 @@ function CloneDialog({ snapshot, onClose }: { snapshot: Snapshot; onClose: () =>
   };
   return (
     <FormDialog title={`New VM from ${nameOf(snapshot)}`} submit="Create" onSubmit={submit} onClose={onClose}>
-      <p>The new VM resumes from the snapshot, with its own volumes.</p>
+      <p>
+        {snapshot.disks_only
+          ? "The new VM is stopped. It has its own volumes, addresses and cloud-init identity."
+          : "The new VM resumes from the snapshot, with its own volumes."}
+      </p>
       <TextField label="Name of the new VM" value={name} onValue={setName} required />
       {!forbidden("operator") && <PoolField value={pool} onValue={setPool} />}
-      <Check checked={hasNewAddresses} onValue={setNewAddresses}>
-        {snapshot.vm_deleted
-          ? "Assign new addresses instead of those of the deleted VM"
-          : `Assign new addresses, so that the VM can run alongside ${snapshot.vm}`}
-      </Check>
+      {!snapshot.disks_only && (
+        <Check checked={hasNewAddresses} onValue={setNewAddresses}>
+          {snapshot.vm_deleted
+            ? "Assign new addresses instead of those of the deleted VM"
+            : `Assign new addresses, so that the VM can run alongside ${snapshot.vm}`}
+        </Check>
+      )}
     </FormDialog>
   );
 }

@@ -1,0 +1,144 @@
+//! Saves the file of a volume that has no writer into a snapshot's folder: complete or not at all.
+//!
+//! The controllers discard the snapshot if a VM gets the volume meanwhile. The temporary snapshot of a clone is discarded then
+//! even if it is complete, so its file can be a hard link, and the clone's data is copied only once.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+use drover_proto::v1::Volume;
+use drover_proto::{ApiError, Code};
+
+use super::volumes::{self, stream};
+use crate::host::copy;
+
+/// Creates `path` with the volume's content and size, unless it exists; blocks on storage.
+///
+/// # Errors
+/// `disk_locked`: a VMM still has the volume. `disk_unusable`. `snapshot_failed`, also if it was cancelled.
+pub(super) fn save(
+    (pool, volume): (&Path, &Volume),
+    path: &Path,
+    may_link: bool,
+    may_continue: &dyn Fn(u64) -> bool,
+) -> Result<(), ApiError> {
+    let failed =
+        |error: io::Error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", path.display()));
+    if !path.try_exists().map_err(failed)? {
+        let from = stream::open_idle(pool, volume)?;
+        // The file is shorter if no VM has used it since a resize.
+        let bytes = from.as_ref().and_then(|file| Some(file.metadata().ok()?.len()));
+        let can_link = may_link && bytes == Some(volume.size_bytes);
+        // A link fails between file systems.
+        if !can_link || fs::hard_link(volumes::path(pool, volume), path).is_err() {
+            create_copy(from.as_ref(), path, volume.size_bytes, may_continue).map_err(failed)?;
+        }
+    }
+    let sync = |folder: &Path| File::open(folder)?.sync_all();
+    path.parent().map_or(Ok(()), sync).map_err(failed)
+}
+
+fn create_copy(
+    from: Option<&File>,
+    path: &Path,
+    bytes: u64,
+    may_continue: &dyn Fn(u64) -> bool,
+) -> io::Result<()> {
+    let temp = path.with_extension("part");
+    // An agent that was killed may have left one.
+    match fs::remove_file(&temp) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let to = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&temp)?;
+    to.set_len(bytes)?;
+    if let Some(from) = from {
+        copy::copy_thin(from, &to, may_continue)?;
+    }
+    to.sync_all()?;
+    fs::rename(&temp, path)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::{FileExt, MetadataExt};
+
+    use rustix::fs::{FlockOperation, flock};
+
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    fn used_volume(pool: &Path) -> (Volume, File) {
+        let volume = Volume {
+            name: "root".into(),
+            size_bytes: MIB,
+            content_id: 1,
+            initialized: true,
+            ..Volume::default()
+        };
+        fs::create_dir(pool.join("root")).unwrap();
+        let file = File::create(volumes::path(pool, &volume)).unwrap();
+        file.set_len(MIB).unwrap();
+        file.write_all_at(b"then", 0).unwrap();
+        (volume, file)
+    }
+
+    #[test]
+    fn a_copy_keeps_its_content_when_the_volume_changes_and_the_job_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let ((volume, file), path) = (used_volume(dir.path()), dir.path().join("disk-1.raw"));
+        save((dir.path(), &volume), &path, false, &|_| false).unwrap_err();
+        assert!(!path.exists());
+        for _ in 0..2 {
+            save((dir.path(), &volume), &path, false, &|_| true).unwrap();
+            file.write_all_at(b"next", 0).unwrap();
+            assert!(fs::read(&path).unwrap().starts_with(b"then"));
+        }
+        assert!(!path.with_extension("part").exists());
+    }
+
+    #[test]
+    fn only_a_file_of_the_full_size_is_linked() {
+        let dir = tempfile::tempdir().unwrap();
+        let (volume, file) = used_volume(dir.path());
+        let resized = Volume {
+            size_bytes: 2 * MIB,
+            initial_bytes: MIB,
+            ..volume.clone()
+        };
+        let unused = Volume {
+            name: "new".into(),
+            initialized: false,
+            ..volume.clone()
+        };
+        let cases = [
+            (volume, true, b"then"),
+            (resized, false, b"then"),
+            (unused, false, &[0; 4]),
+        ];
+        for (slot, (volume, is_linked, start)) in cases.into_iter().enumerate() {
+            let path = dir.path().join(format!("disk-{slot}.raw"));
+            save((dir.path(), &volume), &path, true, &|_| true).unwrap();
+            let saved = fs::metadata(&path).unwrap();
+            assert_eq!(saved.ino() == file.metadata().unwrap().ino(), is_linked);
+            assert_eq!(saved.len(), volume.size_bytes);
+            assert!(fs::read(&path).unwrap().starts_with(start));
+        }
+    }
+
+    #[test]
+    fn a_volume_that_a_vmm_has_locked_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let ((volume, file), path) = (used_volume(dir.path()), dir.path().join("disk-1.raw"));
+        flock(&file, FlockOperation::LockExclusive).unwrap();
+        let fault = save((dir.path(), &volume), &path, true, &|_| true).unwrap_err();
+        assert_eq!((fault.code, path.exists()), (Code::DiskLocked, false));
+    }
+}

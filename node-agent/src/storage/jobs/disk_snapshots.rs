@@ -1,0 +1,74 @@
+//! Takes the snapshot of a stopped VM, and restores a snapshot without memory. Neither needs a VMM.
+
+use std::sync::Arc;
+
+use drover_proto::v1::job::Work;
+use drover_proto::v1::{DiskRestore, Job, Snapshot, Volume, VolumeContent};
+use drover_proto::{ApiError, Code};
+use tokio::task::spawn_blocking;
+
+use crate::storage::{MayContinue, Storage};
+use crate::util::pause::pause_point;
+use crate::vmm::id::VmmId;
+
+/// `may_continue` for a disk that follows `before` bytes of others.
+fn after(before: u64, may_continue: &MayContinue) -> MayContinue {
+    let may_continue = may_continue.clone();
+    Arc::new(move |bytes: u64| may_continue(before.saturating_add(bytes)))
+}
+
+pub(super) async fn take(
+    storage: &dyn Storage,
+    snapshot: &Snapshot,
+    may_continue: MayContinue,
+) -> Result<(), ApiError> {
+    let disks: Vec<(u32, &Volume)> = snapshot.saved_volumes().collect();
+    let mut done = 0_u64;
+    for (slot, volume) in disks {
+        (storage.save_disk(snapshot, (slot, volume), after(done, &may_continue))).await?;
+        done = done.saturating_add(volume.size_bytes);
+        pause_point("agent.after_disk_saved").await;
+    }
+    Ok(())
+}
+
+pub(super) async fn restore(
+    storage: &dyn Storage,
+    restore: &DiskRestore,
+    may_continue: MayContinue,
+) -> Result<(), ApiError> {
+    let no_source = || ApiError::new(Code::Internal, "the job does not contain its snapshot");
+    let snapshot = restore.source.as_ref().ok_or_else(no_source)?;
+    // It only names temporary files. No run has the epoch 0.
+    let creator = VmmId::start(&restore.vm, 0);
+    let disks: Vec<(u32, &Volume)> = restore.volumes().collect();
+    let mut done = 0_u64;
+    for (slot, volume) in disks {
+        (storage.restore_content(volume, (snapshot, slot), &creator, after(done, &may_continue))).await?;
+        done = done.saturating_add(volume.size_bytes);
+        pause_point("agent.after_disk_restored").await;
+    }
+    Ok(())
+}
+
+/// For the job of a snapshot: the space that its files take, as far as that is known.
+pub(super) async fn stored_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> {
+    let Some(Work::DiskSnapshot(snapshot)) = &job.work else {
+        return None;
+    };
+    let disks: Vec<(u32, &Volume)> = snapshot.saved_volumes().collect();
+    let mut bytes = 0_u64;
+    for (slot, volume) in disks {
+        let content = VolumeContent {
+            volume: Some(Volume {
+                pool: snapshot.pool.clone(),
+                ..volume.clone()
+            }),
+            snapshot: snapshot.id.clone(),
+            slot,
+        };
+        let file = storage.open_content(&content).await.ok()??;
+        bytes += spawn_blocking(move || file.allocated_bytes()).await.ok()?;
+    }
+    Some(bytes)
+}
