@@ -57,8 +57,9 @@ const TO_DEMONSTRATE: [Package; 5] = [
 ];
 
 /// Without these some tests of the default tier are skipped.
-const TO_TEST: [Package; 5] = [
+const TO_TEST: [Package; 6] = [
     ["qemu-utils", "qemu-img", "qemu-img"],
+    ["xfsprogs", "xfsprogs", "xfsprogs"],
     ["cpio", "cpio", "cpio"],
     ["curl", "curl", "curl"],
     ["ca-certificates", "", ""],
@@ -66,7 +67,7 @@ const TO_TEST: [Package; 5] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 11] = [
+const TO_TEST_ALL: [Package; 10] = [
     DPKG_DEV,
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
@@ -76,7 +77,6 @@ const TO_TEST_ALL: [Package; 11] = [
     ["ovmf", "", ""],
     ["seabios", "", ""],
     ["mtools", "", ""],
-    ["xfsprogs", "", ""],
     ["xorriso", "", ""],
 ];
 

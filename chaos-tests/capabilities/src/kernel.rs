@@ -29,6 +29,13 @@ pub fn device(path: &str) -> Probe {
         .map_err(|error| format!("cannot open {path}: {error}"))
 }
 
+pub fn xfs() -> Probe {
+    let script = "grep -qw xfs /proc/filesystems || modprobe -nq xfs";
+    output(Command::new("/bin/sh").args(["-c", script]))
+        .map(drop)
+        .map_err(|_| "the kernel has no XFS".to_owned())
+}
+
 /// Runs a shell script in new namespaces, and returns its output.
 fn unshared(namespaces: libc::c_int, script: &str) -> Result<String, String> {
     let mut shell = Command::new("/bin/sh");

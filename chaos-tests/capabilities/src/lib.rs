@@ -59,6 +59,8 @@ capabilities! {
     Fuse = "fuse",
     /// Loop devices can be created with `losetup`.
     LoopDevice = "loop-device",
+    /// The kernel supports XFS, and `mkfs.xfs` is installed.
+    Xfs = "xfs",
     /// The kernel supports VLAN interfaces.
     Vlan = "vlan",
     /// The kernel passes bridged packets to iptables.
@@ -160,6 +162,7 @@ impl Capability {
             Self::LoopDevice => {
                 kernel::device("/dev/loop-control").and_then(|()| installed(&["losetup"], "mount"))
             }
+            Self::Xfs => kernel::xfs().and_then(|()| installed(&["mkfs.xfs"], "xfsprogs")),
             Self::Vlan => kernel::vlan(),
             Self::BridgeNetfilter => kernel::bridge_netfilter(),
             Self::HugePages => kernel::huge_pages(),

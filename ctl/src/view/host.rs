@@ -13,6 +13,14 @@ fn bandwidth_line(host: &HostView) -> String {
     }
 }
 
+fn pool_line(pool: &PoolView) -> String {
+    match pool.clones_instantly.filter(|_| pool.problem.is_none()) {
+        Some(true) => format!("{}, clones instantly", pool.line()),
+        Some(false) => format!("{}, clones by copying", pool.line()),
+        None => pool.line(),
+    }
+}
+
 fn tsc_line(host: &HostView) -> String {
     let scaling = if host.tsc_scaling == Some(true) {
         "with"
@@ -119,7 +127,7 @@ impl Detailed for HostView {
             ("boot id", self.boot_id.clone()),
             ("images", images.join(", ")),
         ]);
-        let mut pools: Vec<String> = self.pool_status.iter().map(PoolView::line).collect();
+        let mut pools: Vec<String> = self.pool_status.iter().map(pool_line).collect();
         if pools.is_empty() {
             pools.push(joined(&self.pools, ", "));
         }

@@ -32,7 +32,9 @@ impl Tabular for VolumeView {
 }
 
 impl Tabular for ClusterPoolView {
-    const HEAD: &'static [&'static str] = &["NAME", "KIND", "SCOPE", "HOSTS", "SIZE", "FREE", "VOLUMES"];
+    const HEAD: &'static [&'static str] = &[
+        "NAME", "KIND", "SCOPE", "HOSTS", "SIZE", "FREE", "VOLUMES", "CLONES",
+    ];
 
     fn id(&self) -> &str {
         &self.name
@@ -57,6 +59,12 @@ impl Tabular for ClusterPoolView {
             space(self.size_bytes),
             space(self.free_bytes),
             format!("{} ({})", self.volumes, bytes(self.volumes_bytes)),
+            match self.clones_instantly {
+                Some(true) => "instant",
+                Some(false) => "copied",
+                None => "-",
+            }
+            .to_owned(),
         ]
     }
 }

@@ -25,6 +25,8 @@ pub struct ClusterPoolView {
     pub free_bytes: Option<u64>,
     /// Size of the largest volume that the pool's file system allows, in bytes; null for Ceph, and if unknown.
     pub volume_bytes_max: Option<u64>,
+    /// Whether all hosts that report it can clone data in the pool instantly, by reflinks or RBD clones; null if none does.
+    pub clones_instantly: Option<bool>,
     /// Number of volumes in the pool.
     pub volumes: u64,
     /// Size to which these volumes may grow, in bytes.
@@ -51,6 +53,9 @@ impl ClusterPoolView {
                     &status.kind
                 };
                 pool.kind = Some(kind.to_owned());
+                if let Some(clones) = status.clones_instantly {
+                    pool.clones_instantly = Some(clones && pool.clones_instantly != Some(false));
+                }
                 if !status.problem.is_empty() {
                     pool.hosts.retain(|name| *name != spec.name);
                     pool.unusable_hosts.push(spec.name.clone());
@@ -97,6 +102,21 @@ mod tests {
             pools: vec![status],
             ..v1::Host::default()
         }
+    }
+
+    #[test]
+    fn a_pool_clones_instantly_if_all_hosts_that_know_say_so() {
+        let of = |reports: [Option<bool>; 2]| {
+            let hosts = reports.map(|report| {
+                let mut host = host("host1", v1::HostState::Up, "default", 1, "");
+                host.pools[0].clones_instantly = report;
+                host
+            });
+            ClusterPoolView::list(&hosts, &[])[0].clones_instantly
+        };
+        assert_eq!(of([None, None]), None);
+        assert_eq!(of([Some(true), None]), Some(true));
+        assert_eq!(of([Some(false), Some(true)]), Some(false));
     }
 
     #[test]

@@ -21,6 +21,8 @@ pub struct PoolView {
     pub size_bytes: u64,
     /// Space that the host can still write to, in bytes.
     pub free_bytes: u64,
+    /// Whether the host can clone data in the pool instantly, by reflinks or RBD clones; null if unknown.
+    pub clones_instantly: Option<bool>,
     /// Reason why the host does not offer the pool, with a remedy; null if the host offers it.
     pub problem: Option<String>,
 }
@@ -31,6 +33,7 @@ impl From<v1::PoolStatus> for PoolView {
             name: pool.name,
             size_bytes: pool.size_bytes,
             free_bytes: pool.free_bytes,
+            clones_instantly: pool.clones_instantly,
             problem: some(pool.problem),
         }
     }

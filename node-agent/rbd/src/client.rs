@@ -373,8 +373,8 @@ impl Image<'_> {
         check(unsafe { (self.pool.ceph.rbd_get_size)(self.handle, &mut bytes) }).map(|_| bytes)
     }
 
-    /// Grows it to at least this size.
-    pub(crate) fn grow(&self, bytes: u64) -> io::Result<()> {
+    /// Grows it to at least this size. This takes its lock without fencing.
+    pub fn grow(&self, bytes: u64) -> io::Result<()> {
         if self.bytes()? >= bytes {
             return Ok(());
         }
@@ -493,7 +493,7 @@ impl Image<'_> {
     }
 
     /// The addresses of the clients that have it open for writing. Ceph drops a client after 30 s of silence.
-    pub(crate) fn watchers(&self) -> io::Result<Vec<String>> {
+    pub fn watchers(&self) -> io::Result<Vec<String>> {
         let (ceph, mut count) = (self.pool.ceph, 8);
         let empty = Watcher {
             address: null(),

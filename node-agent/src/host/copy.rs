@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 use drover_proto::space::{Guard, Space, allocated_bytes};
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
@@ -59,6 +60,17 @@ fn copy_needing(needed: u64, from: &File, to: &File, may_continue: &dyn Fn(u64) 
     }
     may_continue(bytes);
     Ok(())
+}
+
+/// Whether files in the folder can be copied as reflinks. Leaves no file behind.
+pub(crate) fn supports_reflinks(folder: &Path) -> io::Result<bool> {
+    let (from, to) = (tempfile::tempfile_in(folder)?, tempfile::tempfile_in(folder)?);
+    // An empty file may be cloned without asking the storage.
+    from.write_all_at(&[1; 4096], 0)?;
+    match ioctl_ficlone(&to, &from) {
+        Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::IO)) => Err(error.into()),
+        cloned => Ok(cloned.is_ok()),
+    }
 }
 
 /// Writes one copy into an empty file, and fails with `StorageFull` before it would use the reserve.

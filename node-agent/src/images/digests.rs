@@ -83,6 +83,15 @@ impl Digests {
         Some(digest.blake3.clone())
     }
 
+    /// The name and the digest of each file.
+    pub(crate) fn all(&self) -> Vec<(String, String)> {
+        let known = self.known();
+        let pairs = known
+            .iter()
+            .map(|(name, digest)| (name.clone(), digest.blake3.clone()));
+        pairs.collect()
+    }
+
     /// The size of the disk in the file with this name and stamp, if [`Digests::set_disk_bytes`] has stored it.
     pub fn disk_bytes(&self, name: &str, stamp: Stamp) -> Option<u64> {
         self.known()

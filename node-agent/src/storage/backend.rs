@@ -15,7 +15,8 @@ use super::content::{Content, Fill, Sink};
 use super::partial::{Partial, PartialFile};
 use super::parts::{Part, no_transfers};
 use super::pools::{self, Pool};
-use super::volumes::{self, Files, mirrors, stream};
+use super::volumes::source::Source;
+use super::volumes::{self, Files, imports, mirrors, stream};
 use super::{idle_disks, sizes, snapshots};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
@@ -277,11 +278,9 @@ impl Backend for Pool {
         confinement: Confinement,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> Result<(), ApiError> {
-        let (folder, image) = (
-            self.claim(Code::DiskUnusable)?,
-            config.images_dir.join(&volume.image),
-        );
-        volumes::import_image(folder, volume, &image, (&config.name, confinement), may_continue)
+        let folder = self.claim(Code::DiskUnusable)?;
+        let source = Source::new(config, volume, confinement);
+        imports::import(folder, volume, (&source, &config.name), may_continue)
     }
 
     fn free_bytes(&self) -> Option<u64> {

@@ -21,7 +21,7 @@ use super::partial::Partial;
 use super::parts::Part;
 use super::pools::{Pool, PoolMonitor};
 use super::volumes::{self, Files};
-use super::{MayContinue, Storage, sizes};
+use super::{MayContinue, Storage, bases, sizes};
 use crate::config::Config;
 use crate::host::{firmware, priority, store};
 use crate::images::convert::confined::Confinement;
@@ -44,7 +44,7 @@ pub struct LinuxStorage {
     ceph: CephPools,
     /// The local files of snapshots on Ceph that must be kept.
     staged: watch::Sender<staging::InUse>,
-    /// Accept the connections of served disks, and remove unused staged files.
+    /// Accept the connections of served disks, and remove unused staged files and bases.
     tasks: JoinSet<()>,
     images: Arc<Mutex<(Images, ErrorLogger)>>,
     digests: Arc<Digests>,
@@ -102,6 +102,11 @@ impl LinuxStorage {
         }
         self.tasks
             .spawn(staging::clean(self.config.clone(), self.staged.subscribe()));
+        for (name, folder) in &self.config.pools {
+            let pool = Pool::new(&self.config.cluster_id, name, folder);
+            let clean = bases::clean(pool, self.config.name.clone(), self.digests.clone());
+            self.tasks.spawn(clean);
+        }
         self
     }
 

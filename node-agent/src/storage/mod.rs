@@ -4,6 +4,7 @@
 //! each pool: a folder ([`pools`], [`volumes`], [`snapshots`]) or [`ceph`].
 
 pub mod backend;
+mod bases;
 pub mod ceph;
 pub mod content;
 mod idle_disks;

@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use super::{sizes, snapshots};
+use crate::host::copy;
 
 /// How often a pool is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -277,6 +278,14 @@ fn with_limit(mut status: PoolStatus, folder: &Path, known: u64) -> PoolStatus {
     status
 }
 
+/// Adds whether a usable pool has reflinks. That is probed only if it is not `known`.
+fn with_cloning(mut status: PoolStatus, folder: &Path, known: Option<bool>) -> PoolStatus {
+    if status.problem.is_empty() {
+        status.clones_instantly = known.or_else(|| copy::supports_reflinks(folder).ok());
+    }
+    status
+}
+
 /// Checks the pools again and again, each in a task of its own: storage that hangs delays nothing else. Dropping it ends that.
 pub struct PoolMonitor {
     pools: Vec<watch::Receiver<Option<PoolStatus>>>,
@@ -327,7 +336,11 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>) {
     loop {
         let (path, mark) = (folder.clone(), own.clone());
         let known_limit = status.borrow().as_ref().map_or(0, |last| last.file_bytes_max);
-        let mut check = spawn_blocking(move || with_limit(measure(&path, &mark), &path, known_limit));
+        let known_cloning = status.borrow().as_ref().and_then(|last| last.clones_instantly);
+        let mut check = spawn_blocking(move || {
+            let measured = with_limit(measure(&path, &mark), &path, known_limit);
+            with_cloning(measured, &path, known_cloning)
+        });
         let checked = if let Ok(checked) = timeout(ANSWER_TIMEOUT, &mut check).await {
             checked
         } else {

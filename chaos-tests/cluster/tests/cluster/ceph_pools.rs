@@ -151,6 +151,43 @@ fn a_move_fences_a_lost_writer_but_never_one_of_a_later_generation() {
 }
 
 #[test]
+fn volumes_from_one_image_are_clones_of_a_base_that_goes_with_the_last_of_them() {
+    let Some((cluster, ceph)) = without_guests() else {
+        return;
+    };
+    let bases = || -> Vec<String> {
+        let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
+        let bases = images.lines().filter(|image| image.contains(".base_"));
+        bases.map(str::to_owned).collect()
+    };
+    let mut content = import(&cluster, "first", POOL);
+    let [base]: [String; 1] = bases().try_into().unwrap();
+    // A killed agent has left an incomplete base, which sorts first.
+    let incomplete = format!("{}.0.host9-1", base.rsplitn(3, '.').last().unwrap());
+    ceph.run(&format!("rbd create --size 8M {RBD_POOL}/{incomplete}"));
+    let create = format!("volume create second --image first.raw --size 20M --pool {POOL}");
+    ctl(&cluster, &create).unwrap();
+    cluster
+        .client
+        .await_volume("second", "imported", |volume| !volume.importing);
+    assert_eq!(bases(), [base.as_str()]);
+    let clones = ceph.run(&format!("rbd children {RBD_POOL}/{base}@base"));
+    let second = clones.lines().find(|clone| clone.contains(".second.")).unwrap();
+    assert!(ceph.run(&format!("rbd info {second}")).contains("size 20 MiB"));
+    assert!(ctl(&cluster, "pool list").unwrap().contains("instant"));
+
+    cluster.client.delete_volume("first", true).unwrap();
+    ctl(&cluster, "volume move second --pool default").unwrap();
+    content.resize(20 << 20, 0);
+    assert!(std::fs::read(cluster.volume_file("second")).unwrap() == content);
+    await_some("the base to be removed", || {
+        let objects = ceph.run(&format!("rados -p {RBD_POOL} ls"));
+        let is_left = objects.contains(".base_") || objects.contains("rbd_data");
+        (!is_left).then_some(()).ok_or(objects)
+    });
+}
+
+#[test]
 fn a_pool_uses_its_namespace_and_data_pool_and_hosts_say_what_is_wrong_with_them() {
     let Some((cluster, ceph)) = without_guests() else {
         return;

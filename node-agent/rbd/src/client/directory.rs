@@ -11,6 +11,10 @@ const PAGE_ENTRIES: usize = 64;
 const ENTRY_BYTES_MAX: usize = 4096;
 /// `CEPH_NOSNAP`: the image itself.
 const NO_SNAPSHOT: u64 = u64::MAX - 1;
+/// `RBD_OPERATION_FEATURE_CLONE_PARENT`: set while a snapshot of the image has clones of format 2.
+const CLONE_PARENT: u64 = 1;
+/// `TRASH_IMAGE_SOURCE_REMOVING`
+const REMOVING: u8 = 3;
 
 fn malformed() -> io::Error {
     io::Error::new(
@@ -37,6 +41,22 @@ fn decode_entries(mut bytes: &[u8]) -> Option<Vec<(String, String)>> {
     (0..count)
         .map(|_| Some((decode_text(&mut bytes)?, decode_text(&mut bytes)?)))
         .collect()
+}
+
+/// The id, the reason for being in the trash, and the name of each entry.
+fn decode_trash(mut bytes: &[u8]) -> Option<Vec<(String, u8, String)>> {
+    let mut entries = Vec::new();
+    for _ in 0..decode_length(&mut bytes)? {
+        let id = decode_text(&mut bytes)?;
+        // Two version numbers come before the length of the entry.
+        bytes = bytes.get(2..)?;
+        let length = decode_length(&mut bytes)?;
+        let (entry, rest) = bytes.split_at_checked(length)?;
+        let (source, mut fields) = entry.split_first()?;
+        entries.push((id, *source, decode_text(&mut fields)?));
+        bytes = rest;
+    }
+    Some(entries)
 }
 
 impl Pool {
@@ -99,6 +119,39 @@ impl Pool {
         Ok(self.find_images("")?.into_iter().map(|(name, _)| name).collect())
     }
 
+    /// The names that continue `prefix` of images whose removal has begun. librbd moves an image from the directory to the trash
+    /// before it removes the data; [`Self::remove`] finds it there.
+    pub fn interrupted_removals(&self, prefix: &str) -> io::Result<Vec<String>> {
+        let (mut names, mut after) = (Vec::new(), String::new());
+        loop {
+            let input = [encode(&after), (PAGE_ENTRIES as u64).to_le_bytes().to_vec()].concat();
+            let room = PAGE_ENTRIES * ENTRY_BYTES_MAX;
+            let Some(output) = self.call("rbd_trash", c"trash_list", &input, room)? else {
+                return Ok(names);
+            };
+            let page = decode_trash(&output).ok_or_else(malformed)?;
+            let is_last = page.len() < PAGE_ENTRIES;
+            for (id, source, name) in page {
+                if source == REMOVING && name.starts_with(prefix) {
+                    names.push(name);
+                }
+                after = id;
+            }
+            if is_last {
+                return Ok(names);
+            }
+        }
+    }
+
+    /// Whether the image with this id exists and has clones.
+    pub fn has_clones(&self, id: &str) -> io::Result<bool> {
+        let Some(output) = self.call(&format!("rbd_header.{id}"), c"op_features_get", &[], 8)? else {
+            return Ok(false);
+        };
+        let features = output.first_chunk::<8>().ok_or_else(malformed)?;
+        Ok(u64::from_le_bytes(*features) & CLONE_PARENT != 0)
+    }
+
     /// The size of the image with this id, bytes; `None` if it does not exist.
     pub fn image_bytes(&self, id: &str) -> io::Result<Option<u64>> {
         let output = self.call(
@@ -118,6 +171,15 @@ impl Pool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn trash_entries_are_decoded_whatever_follows_their_names() {
+        let entry = b"\x02\0\0\0a7\x02\x01\x0b\0\0\0\x03\x04\0\0\0diskxy";
+        let page = [&b"\x02\0\0\0"[..], entry, entry].concat();
+        let expected = ("a7".to_owned(), REMOVING, "disk".to_owned());
+        assert_eq!(decode_trash(&page).unwrap(), [expected.clone(), expected]);
+        assert!((0..page.len()).all(|length| decode_trash(&page[..length]).is_none()));
+    }
 
     #[test]
     fn a_page_is_decoded_and_a_truncated_one_is_rejected() {

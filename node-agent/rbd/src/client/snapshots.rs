@@ -76,7 +76,8 @@ impl Pool {
 }
 
 impl Image<'_> {
-    pub(crate) fn create_snapshot(&self, name: &str) -> io::Result<()> {
+    /// Takes a snapshot. This takes the image's lock without fencing.
+    pub fn create_snapshot(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name)?;
         // SAFETY: the handle is valid, the string is terminated, and the callback uses no argument.
         check(unsafe {

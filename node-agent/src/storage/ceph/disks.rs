@@ -18,7 +18,6 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-use super::volumes::Scratch;
 use super::{CephPool, CephPools};
 use crate::host::priority;
 use crate::vmm::id::is_name;
@@ -63,13 +62,13 @@ pub fn serve(order: &str) -> io::Result<()> {
 }
 
 /// Listens in the data folder, which the caller must hold, and returns the task that accepts connections. Also removes the
-/// unfinished imports of an earlier agent.
+/// unfinished imports of an earlier release.
 pub fn listen(data_dir: &Path, pools: CephPools) -> io::Result<impl Future<Output = ()> + use<>> {
     let unless_missing = |result: io::Result<()>| match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         result => result,
     };
-    unless_missing(std::fs::remove_dir_all(data_dir.join(Scratch::FOLDER)))?;
+    unless_missing(std::fs::remove_dir_all(data_dir.join("imports")))?;
     let (path, _folder) = socket_path(data_dir)?;
     unless_missing(std::fs::remove_file(&path))?;
     let (listener, data_dir) = (UnixListener::bind(path)?, data_dir.to_owned());

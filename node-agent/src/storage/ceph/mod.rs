@@ -5,11 +5,13 @@
 //! | `mod.rs` | the current pools and their status |
 //! | `volumes.rs` | volumes as RBD images |
 //! | `images.rs` | reads and creates whole images |
+//! | `bases.rs` | imports images, and clones volumes from them |
 //! | `snapshots.rs` | snapshots and clones |
 //! | `removal.rs` | removes images once nothing needs them |
 //! | `staging.rs` | the local files of snapshots |
 //! | `disks.rs` | the processes that serve volumes to VMMs |
 
+mod bases;
 pub mod disks;
 mod images;
 mod removal;
@@ -113,6 +115,7 @@ fn measure(pool: &CephPool) -> PoolStatus {
         problem,
         kind: KIND.to_owned(),
         file_bytes_max: 0,
+        clones_instantly: Some(true),
         // The check has a connection of its own. Each VMM reports whether its disks are affected.
         unresponsive: false,
     }

@@ -105,7 +105,8 @@ impl CephPool {
         pool.open(&self.index(id), false).map(|index| index.is_some())
     }
 
-    /// Removes the `.removed` images and the pins of these contents if nothing needs them, and then those of their ancestors.
+    /// Removes the `.removed` images and the pins of these contents if nothing needs them, and then those of their ancestors
+    /// and the unused bases.
     fn release(&self, pool: &Pool, mut contents: Vec<String>) -> io::Result<()> {
         while let Some(content) = contents.pop() {
             if !content.starts_with(&self.prefix) {
@@ -124,7 +125,7 @@ impl CephPool {
                 contents.push(pinned);
             }
         }
-        Ok(())
+        self.release_bases(pool, None)
     }
 
     /// Removes the image's RBD snapshots that have no index, and then the image if it can. Returns whether it did.
@@ -151,6 +152,12 @@ impl CephPool {
 
     /// The sweep: removes the files that have no index, and releases all removed contents and pins.
     pub(super) fn collect(&self, pool: &Pool) -> io::Result<()> {
+        if let Err(error) = self.finish_base_removals(pool) {
+            tracing::warn!(
+                pool = self.name,
+                "a partly removed base stays until the next sweep: {error}"
+            );
+        }
         let images: BTreeMap<String, String> = pool.find_images(&self.prefix)?.into_iter().collect();
         for (image, id) in images
             .keys()

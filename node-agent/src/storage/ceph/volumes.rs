@@ -20,12 +20,13 @@ use super::images::{self, ImageContent};
 use crate::config::Config;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
-use crate::storage::backend::{Backend, RestoreTarget, copy_content, kept_volumes, restore_by_copy};
+use crate::storage::backend::{Backend, RestoreTarget, kept_volumes, restore_by_copy};
 use crate::storage::content::{Content, Fill, Sink};
 use crate::storage::partial::{Partial, Piped};
 use crate::storage::parts::Part;
 use crate::storage::snapshots;
-use crate::storage::volumes::{self, Files, stream};
+use crate::storage::volumes::source::Source;
+use crate::storage::volumes::{self, Files};
 use crate::vmm::id::VmmId;
 
 /// Time limit for each request of the agent to Ceph.
@@ -106,7 +107,7 @@ impl CephPool {
         disk.to_string().into()
     }
 
-    fn unusable(&self, volume: &str) -> impl Fn(io::Error) -> ApiError {
+    pub(super) fn unusable(&self, volume: &str) -> impl Fn(io::Error) -> ApiError {
         let subject = format!("volume {volume} in pool {}", self.name);
         move |error| ApiError::new(Code::DiskUnusable, format!("{subject}: {error}")).field("disks")
     }
@@ -326,7 +327,6 @@ impl Backend for CephPool {
         }
     }
 
-    /// Converters write only to files, so the image is first imported into a scratch pool in the data folder.
     fn import_image(
         &self,
         config: &Config,
@@ -334,18 +334,8 @@ impl Backend for CephPool {
         confinement: Confinement,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> Result<(), ApiError> {
-        let failed = self.unusable(&volume.name);
-        let scratch = Scratch::create(config, volume).map_err(&failed)?;
-        let image = config.images_dir.join(&volume.image);
-        volumes::import_image(
-            &scratch.0,
-            volume,
-            &image,
-            (&config.name, confinement),
-            may_continue,
-        )?;
-        let read = |sink: Sink<'_>| stream::read_content(&scratch.0, volume, sink);
-        copy_content(config, &read, (self, volume), may_continue)
+        let source = Source::new(config, volume, confinement);
+        self.import(config, volume, &source, may_continue)
     }
 
     fn free_bytes(&self) -> Option<u64> {
@@ -424,6 +414,7 @@ impl Backend for CephPool {
             let pool = self.connect()?;
             images::remove_parts(&pool, &image)?;
             self.remove_image(&pool, &image)?;
+            self.release_bases(&pool, Some(content_id))?;
             drover_rbd::remove_token(&pool, &image)
         };
         remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))
@@ -518,29 +509,5 @@ impl Backend for CephPool {
     fn remove_snapshot(&self, _: &Config, id: &str) -> Result<(), ApiError> {
         self.remove_index(id)
             .map_err(self.snapshot_error(id, Code::Internal))
-    }
-}
-
-/// A folder for one import, removed when it is dropped.
-pub(super) struct Scratch(PathBuf);
-
-impl Scratch {
-    /// The parent of all of them, in the data folder.
-    pub(super) const FOLDER: &str = "imports";
-
-    fn create(config: &Config, volume: &Volume) -> io::Result<Self> {
-        let folder = config
-            .data_dir
-            .join(Self::FOLDER)
-            .join(volume.content_id.to_string());
-        std::fs::create_dir_all(&folder).map(|()| Self(folder))
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        if let Err(error) = std::fs::remove_dir_all(&self.0) {
-            tracing::warn!(folder = %self.0.display(), "cannot remove it: {error}");
-        }
     }
 }

@@ -16,8 +16,12 @@
 //! all, and never over an existing file. The controllers decide which file is current (`Volume.content`), so an interrupted
 //! copy or a late agent does no harm. Files are removed only when the controllers order it by volume and content id.
 
+#[cfg(test)]
+mod import_tests;
+pub(crate) mod imports;
 pub mod mirrors;
 pub mod moves;
+pub(crate) mod source;
 #[cfg(test)]
 mod space_tests;
 pub mod stream;
@@ -35,7 +39,6 @@ use nix::fcntl::{Flock, FlockArg};
 use super::pools::explained;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
-use crate::images::disk::Opener;
 use crate::vmm::id::{VmmId, is_name};
 
 /// The file name of a volume's content. A content id is never reused, not even for a new volume of the same name.
@@ -238,50 +241,12 @@ pub fn import_image(
     (host, confinement): (&str, Confinement),
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
-    let path = path(pool, volume);
-    if content_exists(volume, &path, "it is not created from an image")? {
-        return Ok(());
-    }
-    let unusable_image = |what: String| {
-        let message = format!("image {}: {what}", volume.image);
-        ApiError::new(Code::ImageUnusable, message).field("image")
-    };
-    let unreadable_image = |error: io::Error| unusable_image(format!("{}: {error}", image.display()));
-    let mut file = File::open(image).map_err(unreadable_image)?;
-    let mut hasher = blake3::Hasher::new();
-    io::copy(&mut file, &mut hasher).map_err(unreadable_image)?;
-    if hasher.finalize().to_hex().as_str() != volume.image_blake3 {
-        let what = "the file has changed since the volume was created; delete the volume and create it again";
-        return Err(unusable_image(what.to_owned()));
-    }
-    let opener = Opener {
+    let source = source::Source {
+        path: image.to_owned(),
         confinement,
-        scratch: &[pool],
-        may_continue: &|| may_continue(0),
+        data_dir: None,
     };
-    let disk = opener
-        .open(file, &volume.image)
-        .map_err(|error| match error.kind() {
-            ErrorKind::Interrupted => not_desired(),
-            _ => unreadable_image(error),
-        })?;
-    let bytes = disk.bytes().map_err(unreadable_image)?;
-    if bytes > volume.size_bytes {
-        let what = format!(
-            "the image's disk has {bytes} bytes, but the volume has {}",
-            volume.size_bytes
-        );
-        return Err(unusable_image(what));
-    }
-    let temp_name = format!(".{}.{host}.fill", data_file(volume.content_id));
-    create_by_copy(
-        pool,
-        volume,
-        &path,
-        &temp_name,
-        may_continue,
-        |to, may_continue| disk.copy_to(to, may_continue),
-    )
+    imports::import(pool, volume, (&source, host), may_continue)
 }
 
 /// Opens the volume's file for reading and changes nothing; blocks on storage. `None`: no VM has needed the file yet. The

@@ -86,9 +86,12 @@ function PoolsPanel({ host }: { host: Host }) {
       {host.pool_status.length === 0 && <p class="nothing">No pools.</p>}
       <table>
         <tbody>
-          {host.pool_status.map(({ name, size_bytes, free_bytes, problem }) => (
+          {host.pool_status.map(({ name, size_bytes, free_bytes, clones_instantly, problem }) => (
             <tr key={name}>
-              <th class="wrap">{name}</th>
+              <th class="wrap">
+                {name}
+                {clones_instantly && <div class="small muted">clones instantly</div>}
+              </th>
               <td class="wrap">
                 {problem === null ? (
                   <SpaceMeter pool={name} size={size_bytes} free={free_bytes} />

@@ -84,6 +84,7 @@ function Line({ pool, onRemove }: { pool: Pool; onRemove: () => void }) {
         {name}
         <div class="small muted">
           {kind ?? "unknown kind"}, {shared ? "shared" : "local"}
+          {pool.clones_instantly && ", clones instantly"}
         </div>
         {unusable_hosts.slice(0, HOSTS_NAMED_MAX).map((host) => (
           <div key={host} class="small text-warn">

@@ -1,0 +1,154 @@
+//! Bases: converted images, which later volumes from the same image are cloned from.
+//!
+//! A base is a cache that the controllers do not know. It never changes, and an import that finds none converts the image.
+//! Hosts that convert an image at once each keep a base, so they need no agreement. [Ceph](super::ceph) has its own bases.
+//!
+//! In a folder with reflinks a base is `.bases/<key>.<host>`. It gets that name only when it is complete, and its modification
+//! time is its last use. No volume depends on it, so it can be removed at any time:
+//!
+//! | when | by |
+//! | --- | --- |
+//! | the image was deleted or replaced | the host that made it, because other hosts may never have had the image |
+//! | it was not used for [`UNUSED_MAX`] | any host |
+//! | the pool has reached its reserve | any host |
+
+use std::collections::BTreeSet;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use drover_proto::space::Space;
+use drover_proto::{ApiError, Code};
+use tokio::task::spawn_blocking;
+
+use super::pools::Pool;
+use crate::images::digests::Digests;
+use crate::util::error_logger::ErrorLogger;
+
+/// The folder of the bases in a pool. Volume names never start with a dot.
+pub(super) const FOLDER: &str = ".bases";
+/// A base in a folder is removed after this time without a clone.
+pub(super) const UNUSED_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// How often unwanted bases are looked for.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+/// How often an import checks whether it is its turn.
+const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Identifies the disk in an image. The name counts beside the digest, because its ending can decide the format.
+pub(super) fn key(image: &str, digest: &str) -> String {
+    blake3::hash(format!("{digest}/{image}").as_bytes()).to_hex()[..32].to_owned()
+}
+
+/// Makes this host's other imports of an image into a pool wait, so that they find the base and do not convert it too.
+pub(super) struct Turn(String);
+
+fn turns() -> MutexGuard<'static, BTreeSet<String>> {
+    static TAKEN: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    TAKEN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Turn {
+    /// Blocks until it is the caller's turn; `None` if the wait was cancelled.
+    pub(super) fn wait(pool: &str, key: &str, may_continue: &dyn Fn(u64) -> bool) -> Option<Self> {
+        let name = format!("{pool}/{key}");
+        while !turns().insert(name.clone()) {
+            if !may_continue(0) {
+                return None;
+            }
+            std::thread::sleep(TURN_POLL_INTERVAL);
+        }
+        Some(Self(name))
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        turns().remove(&self.0);
+    }
+}
+
+/// The key, the host and the path of each base in the pool's folder, sorted.
+fn list(pool: &Path) -> io::Result<BTreeSet<(String, String, PathBuf)>> {
+    let mut bases = BTreeSet::new();
+    let entries = match fs::read_dir(pool.join(FOLDER)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(bases),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name();
+        // NFS keeps a removed file that is open as `.nfs<number>`.
+        if let Some((key, host)) = name.to_str().and_then(|name| name.split_once('.'))
+            && !key.is_empty()
+        {
+            bases.insert((key.to_owned(), host.to_owned(), entry.path()));
+        }
+    }
+    Ok(bases)
+}
+
+/// Opens a base with this key, and marks it as used.
+pub(super) fn open(pool: &Path, key: &str) -> Option<File> {
+    let bases = list(pool).ok()?;
+    let (_, _, path) = bases.iter().find(|(other, ..)| other == key)?;
+    let base = File::open(path).ok()?;
+    // After a failure it only expires early.
+    let _ = base.set_modified(SystemTime::now());
+    Some(base)
+}
+
+/// Makes the complete and synced file `temp` a base of this host.
+pub(super) fn add(pool: &Path, (key, host): (&str, &str), temp: &Path) -> io::Result<()> {
+    let folder = pool.join(FOLDER);
+    match DirBuilder::new().mode(0o700).create(&folder) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+        _ => fs::rename(temp, folder.join(format!("{key}.{host}"))),
+    }
+}
+
+/// Removes the unwanted bases. `images` are the keys of this host's images.
+pub(super) fn sweep(pool: &Path, host: &str, images: &BTreeSet<String>, now: SystemTime) -> io::Result<()> {
+    for (key, maker, path) in list(pool)? {
+        let remove_if_unwanted = || -> io::Result<()> {
+            let unused = now.duration_since(fs::metadata(&path)?.modified()?);
+            let is_unwanted = (maker == host && !images.contains(&key))
+                || unused.is_ok_and(|unused| unused > UNUSED_MAX)
+                || Space::of_folder(pool).is_some_and(|space| space.check(0).is_err());
+            if is_unwanted {
+                fs::remove_file(&path)
+            } else {
+                Ok(())
+            }
+        };
+        match remove_if_unwanted() {
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Sweeps the pool, forever.
+pub(super) async fn clean(pool: Pool, host: String, digests: Arc<Digests>) {
+    let mut errors = ErrorLogger::new("removing converted images");
+    loop {
+        tokio::time::sleep(SWEEP_INTERVAL).await;
+        let (pool, host, digests) = (pool.clone(), host.clone(), digests.clone());
+        let sweep_pool = move || {
+            if !pool.folder.join(FOLDER).is_dir() {
+                return Ok(());
+            }
+            let folder = pool.claim(Code::Internal)?;
+            let images = digests.all().into_iter();
+            let images: BTreeSet<String> = images.map(|(name, digest)| key(&name, &digest)).collect();
+            sweep(folder, &host, &images, SystemTime::now())
+                .map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", folder.display())))
+        };
+        if let Ok(swept) = spawn_blocking(sweep_pool).await {
+            errors.log(swept.as_ref().map(|_| ()));
+        }
+    }
+}
