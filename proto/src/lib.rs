@@ -88,6 +88,13 @@ impl v1::Volume {
     }
 }
 
+impl v1::VolumeMove {
+    /// Whether a host's job has yet to make the copy.
+    pub fn awaits_copy(&self) -> bool {
+        self.migration.is_empty() && self.group.as_ref().is_none_or(|group| group.copied_by.is_empty())
+    }
+}
+
 /// Free space that a copy must leave in a pool of ordinary size, bytes. See [`space::Space`].
 pub const POOL_RESERVE_BYTES: u64 = 512 << 20;
 

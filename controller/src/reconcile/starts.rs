@@ -1,4 +1,4 @@
-//! Proposes the starts and failovers that [`drover_state::start_queue`] plans, or records why VMs wait.
+//! Proposes the starts, failovers and moves of volumes that [`drover_state::start_queue`] plans, or records why VMs wait.
 //!
 //! Only hosts that have sent a heartbeat lately are considered. After a power failure the state calls all hosts up until
 //! their leases expire, one after the other, and a VM would be sent from one dead host to the next.
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Reason, Vm, VmState};
+use drover_proto::v1::{GatherVolumes, Reason, Vm, VmState};
 use drover_state::limits::REASON_BYTES_MAX;
 use drover_state::start_queue::{self, Situation};
 use drover_state::{State, Topic, epoch_of};
@@ -66,12 +66,22 @@ impl Reconciler for Starts {
         let new = reasons.filter(|(vm, reason)| {
             vm.state() == VmState::Stopped || vm.reason.as_ref().map(obstacles) != Some(obstacles(reason))
         });
-        new.map(|(vm, reason)| command(vm, Err(reason))).collect()
+        let gatherings = plan.gatherings.into_iter().map(|(vm, host)| {
+            let vm = name_of(vm);
+            Kind::GatherVolumes(GatherVolumes { vm, host })
+        });
+        gatherings
+            .chain(new.map(|(vm, reason)| command(vm, Err(reason))))
+            .collect()
     }
 }
 
+fn name_of(vm: &Vm) -> String {
+    vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default()
+}
+
 fn command(vm: &Vm, host: Result<String, Reason>) -> Kind {
-    let name = vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+    let name = name_of(vm);
     match vm.state() {
         VmState::Unknown => failover::command(name, epoch_of(vm), host),
         _ => placement::command(name, epoch_of(vm), host),

@@ -21,6 +21,8 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 }
 
 /// Attach a volume as a disk
+///
+/// A local volume of another host is first moved to a running VM's host. The answer then lacks the disk, and has an `operation`.
 #[utoipa::path(post, path = "/vms/{vm}/disks", request_body = NewDisk, responses((status = 200, body = VmView)))]
 async fn attach_disk(call: Call, At(vm): At<String>, Input(disk): Input<NewDisk>) -> Answer<VmView> {
     let request = AttachDiskToVmRequest {

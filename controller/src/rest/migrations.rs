@@ -5,10 +5,10 @@ use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     CancelMigrationRequest, ExplainPlacementRequest, GetMigrationRequest, HostFit, ListMigrationsRequest,
-    MigrateVmRequest, Migration, PostcopyMigrationRequest, WatchMigrationRequest,
+    MigrateVmRequest, Migration, MoveVmRequest, PostcopyMigrationRequest, WatchMigrationRequest,
 };
 use drover_views::requests::MigrationRequest;
-use drover_views::{DryRunView, MigrationView};
+use drover_views::{DryRunView, MigrationView, OperationView};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -32,6 +32,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(cancel_migration))
         .routes(routes!(continue_by_postcopy))
         .routes(routes!(forecast_migration))
+        .routes(routes!(move_vm))
 }
 
 list_query! { MigrationQuery of "migrations" {
@@ -61,6 +62,31 @@ async fn list_migrations(call: Call, Params(query): Params<MigrationQuery>) -> A
 async fn migrate_vm(call: Call, Input(new): Input<MigrationRequest>) -> Answer<MigrationView> {
     let request = call.change::<rpc::MigrateVm>(new.into());
     answer(call.api.migrate_vm(request)).await
+}
+
+/// The destination of a stopped VM.
+#[derive(Debug, Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields, default)]
+#[schema(example = json!({"to": "host2"}))]
+struct VmDestination {
+    /// Name of the target host. If absent, placement chooses one.
+    to: Option<String>,
+    /// Name of the pool into which the volumes move. If absent, only those move that the target cannot reach.
+    pool: Option<String>,
+}
+
+/// Move a stopped VM's volumes to another host
+///
+/// The request returns immediately; `GET /operations/{id}` shows the progress.
+#[utoipa::path(post, path = "/vms/{vm}/move", request_body = VmDestination, responses((status = 200, body = OperationView)))]
+async fn move_vm(call: Call, At(vm): At<String>, Input(to): Input<VmDestination>) -> Answer<OperationView> {
+    let request = MoveVmRequest {
+        request_id: call.id(),
+        vm,
+        to: to.to.unwrap_or_default(),
+        pool: to.pool.unwrap_or_default(),
+    };
+    answer(call.api.move_vm(call.with(request))).await
 }
 
 /// Show a migration with its progress or receipt

@@ -209,6 +209,10 @@ pub const TRANSFERS: u32 = 3;
 /// Snapshots without memory, also of stopped VMs, and clones of stopped VMs.
 pub const DISK_SNAPSHOTS: u32 = 3;
 
+/// Stopped VMs move between hosts, local volumes follow their VM and UEFI variables their boot disk, and a migrating VM gets
+/// its own copy of a local volume that other VMs read.
+pub const FOLLOWING_VOLUMES: u32 = 3;
+
 /// Old migrations are dropped by an index, and recent moves have a limit of their own.
 pub const INDEXED_HISTORY: u32 = 3;
 

@@ -15,6 +15,8 @@ pub struct MovedDiskView {
     pub to_pool: String,
     /// Size of the volume, in bytes. Its holes are not copied.
     pub size_bytes: u64,
+    /// Name of the new volume that the VM gets instead, because other VMs need this one in its pool; null if it moves.
+    pub copy: Option<String>,
 }
 
 impl From<v1::MovedDisk> for MovedDiskView {
@@ -24,6 +26,7 @@ impl From<v1::MovedDisk> for MovedDiskView {
             from_pool: disk.from_pool,
             to_pool: disk.to_pool,
             size_bytes: disk.size_bytes,
+            copy: Some(disk.copy).filter(|copy| !copy.is_empty()),
         }
     }
 }

@@ -250,6 +250,9 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     desired.volumes.iter_mut().for_each(clear_growth);
     if let Some(migration) = &mut desired.migration {
         migration.source_ended &= level >= ENDED_SOURCES;
+        if level < drover_state::levels::FOLLOWING_VOLUMES {
+            migration.disks.iter_mut().for_each(|disk| disk.copy.clear());
+        }
     }
     let source = desired
         .restore

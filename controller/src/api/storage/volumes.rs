@@ -88,6 +88,7 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
     let volume = volume.map(|volume| Volume {
         operation: String::new(),
         unavailable_reason: String::new(),
+        moving: None,
         growth: None,
         growth_failure: None,
         ..volume

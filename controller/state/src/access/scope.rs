@@ -330,6 +330,19 @@ impl Scoped for rpc::MigrateVm {
     }
 }
 
+impl Scoped for rpc::MoveVm {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        if !request.pool.is_empty() {
+            return Scope::Cluster;
+        }
+        let mut targets = vec![vm(state, "vm", &request.vm)];
+        if let Some(known) = state.vm(&request.vm) {
+            targets.extend(moved_volumes(state, known, &request.to));
+        }
+        Scope::Vms(targets)
+    }
+}
+
 impl Scoped for rpc::ForecastMigration {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
         rpc::MigrateVm::scope(request, state)

@@ -16,7 +16,7 @@ use crate::operations::operation_not_found;
 use crate::requests::labels::labels_of;
 use crate::scheduling::affinity::group_members;
 use crate::state::dependents::snapshot_reads;
-use crate::state::{State, host_of};
+use crate::state::{State, host_of, occupies};
 use crate::storage::images::{image_on, is_download};
 use crate::storage::local_pools::pool_owner;
 use crate::storage::snapshots::labels_of_snapshot;
@@ -206,7 +206,8 @@ pub(super) fn moved_volumes<'a>(state: &'a State, vm: &Vm, to: &str) -> Vec<Targ
     let moves = |volume: &&Volume| match host(to) {
         _ if volume.is_on_export() => false,
         Some(to) => !to.pools.contains(&volume.pool),
-        None => pool_owner(state, &volume.pool).is_some_and(|owner| host_name(owner) == host_of(vm)),
+        None => pool_owner(state, &volume.pool)
+            .is_some_and(|owner| !occupies(vm) || host_name(owner) == host_of(vm)),
     };
     let disks = vm
         .spec

@@ -122,6 +122,7 @@ fn check_role(
             pool: of.pool,
             upgrade: of.upgrade
         }),
+        Kind::MoveVm(request) => check!(MoveVm, request),
         Kind::AbortMigration(of) => check!(CancelMigration { id: of.migration }),
         Kind::RequestPostCopy(of) => check!(PostcopyMigration { id: of.id }),
         Kind::CloneVm(request) => check!(CloneVm, request),

@@ -26,6 +26,7 @@ use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::local_pools::is_local;
+use crate::storage::variables::boot_volume;
 use crate::storage::volumes::check_pool_of;
 use crate::vms::boot;
 use crate::vms::slots::assign_slots;
@@ -83,14 +84,8 @@ fn feasible_hosts<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Host> {
 
 /// The pool for the VM's variables: one that it needs anyway, or else the most common one on the hosts that could run it.
 fn variables_pool(state: &State, spec: &VmSpec) -> Result<String, ApiError> {
-    let pool_of = |disk: &VmDisk| {
-        let volume = state.volume(&disk.volume).filter(|volume| !volume.is_on_export());
-        volume.map(|volume| &volume.pool)
-    };
-    let needed = (spec.disks.iter().filter(|disk| !disk.read_only).find_map(pool_of))
-        .or_else(|| spec.disks.iter().find_map(pool_of));
-    if let Some(pool) = needed {
-        return Ok(pool.clone());
+    if let Some(volume) = boot_volume(state, spec) {
+        return Ok(volume.pool.clone());
     }
     // Hosts that lack only the firmware count second: a VM can wait until it is installed.
     let mut without_firmware = spec.clone();

@@ -123,8 +123,13 @@ impl Tx<'_> {
             ..VmSpec::default()
         };
         volumes::check_disks(self.state, &only)?;
-        self.check_host_has(vm, &only, &spec, "disk.volume")?;
         let volume = only.disks[0].volume.clone();
+        // If the VM has migrated meanwhile, the operation fails and does not chase it.
+        let was_fetched = self.was_fetched(&volume);
+        if !was_fetched && let Some(moved) = self.move_before_attachment(vm, &only)? {
+            return Ok(self.fetch_volume(name, &moved));
+        }
+        self.check_host_has(vm, &only, &spec, "disk.volume")?;
         if let Some(host) = occupies(vm).then(|| host_of(vm).to_owned()) {
             self.place_volumes(&only, &host);
         }
@@ -139,6 +144,9 @@ impl Tx<'_> {
             name,
             format!("{caller} attached volume {volume} to {name}"),
         );
+        if was_fetched {
+            self.note_local_disks(name);
+        }
         Ok(self.vm_response(name, true))
     }
 

@@ -28,6 +28,7 @@ use crate::levels::{
 };
 use crate::limits::{MIGRATIONS_ENDED_MAX, RECENT_MOVES_MAX};
 use crate::migrations::moving_disks::Selection;
+use crate::migrations::own_copies::moving_volume;
 use crate::migrations::preflight::{Preflight, post_copy_obstacle, preflight_with, selection_of};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
@@ -92,7 +93,11 @@ impl Tx<'_> {
             format!("{}: {way}, requested by {caller}", plan.vm),
         );
         for disk in &disks {
-            self.begin_move(&disk.volume, &disk.to_pool, &id);
+            if disk.copy.is_empty() {
+                self.begin_move(&disk.volume, &disk.to_pool, &id);
+            } else {
+                self.begin_own_copy(&plan.vm, disk, &id);
+            }
         }
         Ok(self.migration_response(&id, true))
     }
@@ -286,7 +291,11 @@ impl Tx<'_> {
         );
         self.migration_event("committed", &commit.migration, message);
         for disk in &disks {
-            self.commit_move(&disk.volume, &to);
+            if disk.copy.is_empty() {
+                self.commit_move(&disk.volume, &to);
+            } else {
+                self.commit_own_copy(&name, disk);
+            }
         }
         if !disks.is_empty() {
             self.note_local_disks(&name);
@@ -408,7 +417,7 @@ impl Tx<'_> {
         let disks = migration.disks.clone();
         self.migration_event("aborted", id, message);
         for disk in &disks {
-            self.abort_move(&disk.volume, why.clone());
+            self.abort_move(moving_volume(disk), why.clone());
         }
         self.ended(id);
     }

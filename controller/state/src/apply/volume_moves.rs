@@ -11,11 +11,13 @@
 //!
 //! The volume of a running VM moves with a migration instead, whose commit or abort ends the move. If the VM stays on its host,
 //! that migration is a VMM upgrade: the new VMM takes over the memory and opens the copy.
+//!
+//! `move_groups` commits several moves together, and `own_copies` fills a new volume in a migration.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CancelVolumeMoveRequest, CommandResponse, MoveVolumeRequest, PlanMigration, Reason, ReportVolumeRequest,
-    VmSpec, Volume, VolumeMove, VolumeUpdate,
+    CancelVolumeMoveRequest, CommandResponse, MoveGroup, MoveVolumeRequest, PlanMigration, Reason,
+    ReportVolumeRequest, VmSpec, Volume, VolumeMove, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -26,14 +28,24 @@ use crate::migrations::moving_disks::Selection;
 use crate::reasons::with_code;
 use crate::state::{host_of, spec_of};
 use crate::storage::snapshots::is_unchanged;
-use crate::storage::volume_moves::{check_move, check_unused_by_others};
+use crate::storage::variables::following_variables;
+use crate::storage::volume_moves::{check_move, check_unused_by_others, group_of};
 
 impl Tx<'_> {
     pub(super) fn move_volume(&mut self, request: &MoveVolumeRequest) -> Applied {
         let MoveVolumeRequest { name, pool, .. } = request;
         let volume = self.known_volume(name)?;
         let Some(vm) = check_move(self.state, volume, pool)? else {
-            return self.move_idle_volumes(&[(name.as_str(), pool.as_str())]);
+            let moved = (name.as_str(), pool.as_str());
+            let Some(variables) = following_variables(self.state, name, pool) else {
+                return self.move_idle_volumes(&[moved]);
+            };
+            check_move(self.state, variables, pool)?;
+            let variables = variables.name.clone();
+            return Ok(self.begin_group(
+                &[moved, (variables.as_str(), pool.as_str())],
+                MoveGroup::default(),
+            ));
         };
         let plan = PlanMigration {
             vm: spec_of(vm).name.clone(),
@@ -74,6 +86,7 @@ impl Tx<'_> {
             content_id: self.new_content_id(),
             migration: migration.to_owned(),
             writer_generation: self.next_writer_generation(volume),
+            ..VolumeMove::default()
         };
         let message = format!(
             "{} is moving {name} from pool {} to pool {pool}",
@@ -100,14 +113,19 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::InvalidArgument, message).field("name"));
         }
         let why = reason(Code::Cancelled, format!("cancelled by {}", self.caller));
+        let before = volume.clone();
         self.end_move(name, why);
-        Ok(answer(self.known_volume(name)?.clone()))
+        // A VM's own copy is deleted with its move.
+        Ok(answer(self.state.volume(name).cloned().unwrap_or(before)))
     }
 
     /// A host has made the copy of the volume, or failed to.
     pub(super) fn report_move(&mut self, report: &ReportVolumeRequest) -> Applied {
         let volume = self.known_volume(&report.volume)?;
         match report.news() {
+            VolumeUpdate::Filled if group_of(volume).is_some() => {
+                self.note_copied(&report.volume, &report.host)
+            }
             VolumeUpdate::Filled => {
                 let moved = self.commit_move(&report.volume, &report.host);
                 self.note_moved_volume(&report.volume);
@@ -169,12 +187,25 @@ impl Tx<'_> {
         }
     }
 
-    /// Ends the volume's move, if it has one, and orders the removal of the copy.
+    /// Ends the volume's move, if it has one, with those of its group, and orders the removal of the copies.
     pub(super) fn abort_move(&mut self, name: &str, why: Reason) -> CommandResponse {
+        let members = self.members_of_group(name);
+        let response = self.abort_single_move(name, why.clone());
+        for member in members {
+            self.abort_single_move(&member, why.clone());
+        }
+        response
+    }
+
+    fn abort_single_move(&mut self, name: &str, why: Reason) -> CommandResponse {
         let Some((volume, target)) = self.move_of(name) else {
             return CommandResponse::default();
         };
         self.remove_content(&target, target.content_id);
+        if (volume.moving.as_ref()).is_some_and(|moving| !moving.copy_of.is_empty()) {
+            self.delete_own_copy(name);
+            return CommandResponse::default();
+        }
         let why = self.stored(why);
         let message = text![
             format!(

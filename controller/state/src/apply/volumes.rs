@@ -11,7 +11,7 @@ use drover_proto::{ApiError, Code, text};
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::quoted;
 use crate::hosts::has_pool;
-use crate::levels::LOCAL_POOLS;
+use crate::levels::{FOLLOWING_VOLUMES, LOCAL_POOLS};
 use crate::limits::VOLUMES_MAX;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
@@ -21,6 +21,7 @@ use crate::state::{content_to_fill, spec_of};
 use crate::storage::growth::check_fits;
 use crate::storage::local_pools::unavailable_reason;
 use crate::storage::pool_choice::{HostPools, instead_of_default};
+use crate::storage::variables::boot_volume;
 use crate::storage::volumes;
 
 impl Tx<'_> {
@@ -215,6 +216,12 @@ impl Tx<'_> {
         let mut pools: BTreeMap<String, String> = (placed.into_iter().flatten())
             .map(|(volume, pool)| (volume.to_owned(), pool.to_owned()))
             .collect();
+        if let Some((variables, boot)) = spec.variables_volume().zip(boot_volume(state, spec))
+            && state.feature_level >= FOLLOWING_VOLUMES
+        {
+            let pool = pools.get(&boot.name).unwrap_or(&boot.pool).clone();
+            pools.insert(variables.to_owned(), pool);
+        }
         for disk in &spec.disks {
             if let Some(volume) = self.state.volumes.get_mut(&disk.volume)
                 && std::mem::take(&mut volume.unplaced)

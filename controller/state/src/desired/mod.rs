@@ -15,6 +15,7 @@ use drover_proto::v1::{
 };
 
 use crate::migrations::host_bandwidth::with_current_limit;
+use crate::migrations::own_copies::with_own_copies;
 use crate::state::{State, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of};
 use crate::storage::snapshots;
 use crate::vms::checks::is_unresponsive;
@@ -48,7 +49,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
             });
         }
         if let Some(migration) = incoming(state, vm, host) {
-            vms.push(VmDesired {
+            let arriving = VmDesired {
                 vm: name.clone(),
                 epoch: migration.epoch,
                 spec: Some(spec_for_agent(state, vm, host)),
@@ -62,7 +63,8 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
                 optional_cpu_features: vm.optional_cpu_features.clone(),
                 run_cpu: vm.run_cpu.as_ref().map(crate::vms::run_cpu::tsc_only),
                 ..VmDesired::default()
-            });
+            };
+            vms.push(with_own_copies(state, arriving));
         }
         if let Some(migration) = post_copy_source(state, vm, host) {
             vms.push(VmDesired {

@@ -1,18 +1,20 @@
 //! Which disks move with a running VM, and into which pool. Derived from the state alone; the migration's entries move them.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, MovedDisk, Obstacle, RestartPolicy, VmDisk, VmSpec, Volume};
+use drover_proto::v1::{Host, MovedDisk, Obstacle, RestartPolicy, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
 use crate::hosts::{check_pool, has_pool, host_name};
 use crate::limits::POOL_DEFAULT;
+use crate::migrations::own_copies::{copy_name, stays_for_others};
 use crate::operations::conflicts::{AttachedVolume, Intent, check_free};
 use crate::state::State;
 use crate::storage::growth::check_fits;
 use crate::storage::local_pools::pool_owner;
 use crate::storage::pool_choice::HostPools;
 use crate::storage::pool_space::wanted_bytes;
+use crate::storage::variables::following_variables;
 use crate::storage::volume_moves::{
     check_no_snapshots, check_no_vm_stranded, check_unused_by_others, supports_moves,
 };
@@ -28,7 +30,7 @@ pub(crate) enum Selection<'a> {
     Unreachable,
     /// All, into this pool. Volumes that other VMs read too stay if the target reaches them.
     Into(&'a str),
-    /// One volume, into this pool.
+    /// One volume, and the UEFI variables that follow it, into this pool.
     Volume(&'a str, &'a str),
 }
 
@@ -76,7 +78,10 @@ pub(crate) fn moving_disks(
         let bytes = wanted_bytes(state, volume);
         let pool = match selection {
             _ if volume.is_on_export() => None,
-            Selection::Volume(name, pool) => (name == volume.name).then_some(pool),
+            Selection::Volume(name, pool) => {
+                let follows = following_variables(state, name, pool).is_some_and(|it| it.name == volume.name);
+                (name == volume.name || follows).then_some(pool)
+            }
             Selection::Into(pool) => {
                 (state.vms_with_volume(&volume.name).nth(1).is_none() || reached.is_err()).then_some(pool)
             }
@@ -94,9 +99,16 @@ pub(crate) fn moving_disks(
         if !is_requested {
             check_stays_available(state, &spec, volume, pool)?;
         }
-        check_movable(state, &spec.name, disk, volume)?;
-        check_fits(state, "pool", pool, volume.size_bytes)?;
-        check_no_vm_stranded(state, &volume.name, pool, &spec.name)?;
+        let vm = spec.name.as_str();
+        check_free(Intent::ReleaseVolume, "name", volume)?;
+        check_free(Intent::MigrateDisk, "name", &AttachedVolume { vm, disk, volume })?;
+        let copy = if disk.read_only && reached.is_err() && stays_for_others(state, vm, volume, pool) {
+            check_fits(state, "pool", pool, volume.size_bytes)?;
+            copy_name(state, vm, &volume.name, &moved)?
+        } else {
+            check_movable(state, vm, volume, pool)?;
+            String::new()
+        };
         pools.take(pool, bytes);
         moved.push(MovedDisk {
             volume: volume.name.clone(),
@@ -104,13 +116,14 @@ pub(crate) fn moving_disks(
             from_pool: volume.pool.clone(),
             to_pool: pool.to_owned(),
             size_bytes: volume.size_bytes,
+            copy,
         });
     }
     Ok(moved)
 }
 
 /// Where a host without local pools puts the disks that come to it: the default pool, else its only one.
-fn default_pool(host: &Host) -> Option<&str> {
+pub(super) fn default_pool(host: &Host) -> Option<&str> {
     let only = match host.spec.as_ref().map(|spec| spec.pools.as_slice()) {
         Some([only]) => Some(only.as_str()),
         _ => None,
@@ -120,7 +133,12 @@ fn default_pool(host: &Host) -> Option<&str> {
 }
 
 /// A highly available VM leaves shared storage only on request.
-fn check_stays_available(state: &State, spec: &VmSpec, volume: &Volume, pool: &str) -> Result<(), ApiError> {
+pub(super) fn check_stays_available(
+    state: &State,
+    spec: &VmSpec,
+    volume: &Volume,
+    pool: &str,
+) -> Result<(), ApiError> {
     let is_shared = |pool: &str| state.hosts().filter(|host| has_pool(host, pool)).nth(1).is_some();
     if spec.restart() != RestartPolicy::OnFailure || !is_shared(&volume.pool) || is_shared(pool) {
         return Ok(());
@@ -134,12 +152,12 @@ fn check_stays_available(state: &State, spec: &VmSpec, volume: &Volume, pool: &s
     Err(ApiError::new(Code::PoolNotFound, message))
 }
 
-fn check_movable(state: &State, vm: &str, disk: &VmDisk, volume: &Volume) -> Result<(), ApiError> {
-    check_free(Intent::ReleaseVolume, "name", volume)?;
-    check_free(Intent::MigrateDisk, "name", &AttachedVolume { vm, disk, volume })?;
+fn check_movable(state: &State, vm: &str, volume: &Volume, pool: &str) -> Result<(), ApiError> {
     check_unused_by_others(state, &volume.name, vm)?;
     check_no_snapshots(state, volume).map_err(|fault| {
         let obstacle = Text::obstacle(Obstacle::Snapshots, &fault);
         ApiError::typed(fault.code, obstacle).field(fault.field)
-    })
+    })?;
+    check_fits(state, "pool", pool, volume.size_bytes)?;
+    check_no_vm_stranded(state, &volume.name, pool, vm)
 }

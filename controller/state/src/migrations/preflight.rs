@@ -11,7 +11,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::fields::quoted;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::has_pool;
-use crate::levels::{KVM_CPUS, QUARANTINED_TARGETS};
+use crate::levels::{FOLLOWING_VOLUMES, KVM_CPUS, QUARANTINED_TARGETS};
 use crate::migrations::migration_policy::{options_of, requested_policy};
 use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::migrations::recent_times::set_times;
@@ -21,7 +21,7 @@ use crate::reasons::obstacle_of;
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
-use crate::state::{State, host_of, spec_of};
+use crate::state::{State, host_of, occupies, spec_of};
 use crate::vms::checks::wrong_vm_state;
 
 /// The only check that refuses nothing: without post-copy support the migration uses only pre-copy.
@@ -146,7 +146,7 @@ pub(crate) fn preflight_with(
     }
     found.add(
         "state",
-        check_not_shut_down(state).and_then(|()| check_running(vm, &plan.vm)),
+        check_not_shut_down(state).and_then(|()| check_running(state, vm, plan)),
     );
     if let Selection::Into(pool) = disks
         && !state.hosts().any(|host| has_pool(host, pool))
@@ -199,11 +199,18 @@ pub fn post_copy_obstacle(host: &Host) -> Option<&str> {
     Some(status).filter(|status| !matches!(*status, "" | "ok"))
 }
 
-fn check_running(vm: &Vm, name: &str) -> Result<String, ApiError> {
+fn check_running(state: &State, vm: &Vm, plan: &PlanMigration) -> Result<String, ApiError> {
+    let name = &plan.vm;
     if vm.state() == VmState::Running && vm.desired_running && !vm.deleting {
         return Ok(format!("{name} is running on {}", host_of(vm)));
     }
-    Err(wrong_vm_state(name, vm, "only a running VM can be migrated"))
+    let mut right = "only a running VM can be migrated".to_owned();
+    if state.feature_level() >= FOLLOWING_VOLUMES && !plan.upgrade && !occupies(vm) {
+        right += &format!(
+            " live; a current `ctl` moves its volumes instead, with `ctl migrate {name} HOST` (REST: `POST /vms/{name}/move`)"
+        );
+    }
+    Err(wrong_vm_state(name, vm, &right))
 }
 
 /// No target was given: selects the best one.

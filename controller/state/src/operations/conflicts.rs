@@ -55,6 +55,8 @@ pub(crate) enum Intent<'a> {
     ResizeWritten,
     /// Moving a volume that the VM has, without its migration.
     MoveDisk,
+    /// Moving a VM that does not run to another host.
+    MoveVm,
     /// Taking this disk along in a migration.
     MigrateDisk,
     /// Exporting a volume that the VM writes to. The volumes of a new clone have no files until its restore has begun.
@@ -72,7 +74,7 @@ impl Intent<'_> {
         match self {
             Self::Change => &[Deletion],
             Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
-            Self::Restart => &[Deletion, Restore],
+            Self::Restart | Self::MoveVm => &[Deletion, Restore],
             Self::Migrate | Self::Snapshot => &[Migration, Snapshot],
             Self::MoveSnapshot => &[Move],
             Self::Relocate | Self::ResizeShared(_) => &[Migration],

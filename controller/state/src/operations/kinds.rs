@@ -4,7 +4,8 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, Role, StoredOperation, StoredStep};
 
 use super::steps::created::CLIENT_STEPS;
-use super::steps::{Action, restore, snapshot_moves, snapshots, volumes};
+use super::steps::{Action, restore, snapshot_moves, snapshots, vm_moves, volumes};
+use crate::storage::volume_moves::group_of;
 
 pub(crate) struct OperationKind {
     pub(crate) name: &'static str,
@@ -44,6 +45,14 @@ const RESTORE_AFTER_MOVE: OperationKind = kind("restore", &[&snapshot_moves::Mov
 const SNAPSHOT_MOVE: OperationKind = kind("snapshot-move", &[&snapshot_moves::Move]);
 const VOLUME_CREATION: OperationKind = kind("volume-creation", &[&volumes::Fill]);
 const VOLUME_MOVE: OperationKind = kind("volume-move", &[&volumes::Move]);
+pub(crate) const VM_MOVE: OperationKind = OperationKind {
+    keeps_failed: false,
+    ..kind("vm-move", &[&vm_moves::MoveDisks])
+};
+pub(crate) const DISK_ATTACHMENT: OperationKind = OperationKind {
+    keeps_failed: false,
+    ..kind("disk-attachment", &[&vm_moves::MoveDisks, &vm_moves::Attach])
+};
 pub(crate) const VM_IMPORT: OperationKind = kind("vm-import", &[]);
 pub(crate) const VM_CREATION: OperationKind = kind("vm-creation", &[]);
 pub(crate) const VALIDATION: OperationKind = kind("validation", &[]);
@@ -56,6 +65,8 @@ const KINDS: &[OperationKind] = &[
     RESTORE,
     VOLUME_CREATION,
     VOLUME_MOVE,
+    VM_MOVE,
+    DISK_ATTACHMENT,
     VM_IMPORT,
     VM_CREATION,
     VALIDATION,
@@ -105,6 +116,16 @@ pub(crate) fn started_by(command: &Kind, response: &CommandResponse) -> Option<(
             let volume = response.volume.as_ref().filter(|volume| volume.importing)?;
             let title = format!("create volume {} from image {}", volume.name, volume.image);
             (VOLUME_CREATION, title)
+        }
+        Kind::MoveVm(of) => {
+            let group = response.volume.as_ref().and_then(group_of);
+            let host = group.map_or(&of.to, |group| &group.host);
+            (VM_MOVE, format!("move {} to {host}", of.vm))
+        }
+        Kind::GatherVolumes(of) => (VM_MOVE, format!("gather the volumes of {} on {}", of.vm, of.host)),
+        Kind::AttachDisk(of) => {
+            let title = format!("attach volume {} to {}", response.volume.as_ref()?.name, of.vm);
+            (DISK_ATTACHMENT, title)
         }
         Kind::MoveVolume(of) => (
             VOLUME_MOVE,

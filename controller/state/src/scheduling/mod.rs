@@ -10,3 +10,4 @@ mod leaving;
 pub mod placement;
 pub(crate) mod purpose;
 pub mod start_queue;
+pub(crate) mod vm_moves;

@@ -24,6 +24,7 @@ use crate::hosts::{host_name, is_drained};
 use crate::limits::{
     FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX,
 };
+use crate::migrations::following;
 use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::networks;
 use crate::reasons::{obstacle_of, unsuitable};
@@ -134,16 +135,20 @@ pub(crate) fn check_next_run(state: &State, spec: &VmSpec, host: &str) -> Result
 }
 
 /// Whether any host could run the VM if all were up and empty. Otherwise the VM can never start in this cluster. `more`
-/// is an additional check.
+/// is an additional check. Local volumes that can follow the VM to a host count as being there.
 pub(crate) fn check_feasible(
     state: &State,
     spec: &VmSpec,
     purpose: Purpose<'_>,
     more: impl Fn(&Host) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
+    let followers = following::followers(state, spec);
+    let gathered =
+        (purpose == Purpose::Start && !followers.is_empty()).then(|| following::without(spec, &followers));
     let mut refusals = Vec::new();
     for host in state.hosts() {
-        match check_feasible_on(state, spec, purpose, host).and_then(|()| more(host)) {
+        let gathered = gathered.as_ref().filter(|_| following::takes_followers(host));
+        match check_feasible_on(state, gathered.unwrap_or(spec), purpose, host).and_then(|()| more(host)) {
             Ok(()) => return Ok(()),
             Err(fault) => refusals.push((host_name(host), fault)),
         }

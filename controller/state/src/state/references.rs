@@ -17,6 +17,7 @@
 //! | snapshot → any other volume | stays; a clone needs no writable one | by creation time; restore refused |
 //! | removal, leader's import progress → volume | stays | by content id |
 //! | move → volume | refused; that of UEFI variables ends | by content id |
+//! | move of a VM → VM, target host | stays; the operation is cancelled, or the pin does not follow | by UUID |
 //! | move → snapshot | the move ends | numbers are never reused |
 //! | volume → image | refused during the import, then history | by digest |
 //! | active operation → the object of a step | the step ends or gives the object up in the same command | by UUID, ID or creation time |

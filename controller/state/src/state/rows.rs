@@ -87,10 +87,7 @@ pub fn is_importing(volume: &Volume) -> bool {
 
 /// The content that a host is to fill for the volume: from an image, or as the copy of a move.
 pub fn content_to_fill(volume: &Volume) -> Option<u64> {
-    let moving = volume
-        .moving
-        .as_ref()
-        .filter(|moving| moving.migration.is_empty());
+    let moving = volume.moving.as_ref().filter(|moving| moving.awaits_copy());
     let moving = moving.map(|moving| moving.content_id);
     moving.or(is_importing(volume).then_some(volume.content_id))
 }

@@ -11,6 +11,7 @@ pub(crate) mod restore_pools;
 pub(crate) mod snapshot_moves;
 pub(crate) mod snapshots;
 pub(crate) mod transfers;
+pub(crate) mod variables;
 pub(crate) mod volume_content;
 mod volume_lists;
 pub(crate) mod volume_moves;

@@ -4,6 +4,7 @@ use drover_proto::v1::{StepState, Volume};
 
 use crate::state::{State, is_importing, spec_of};
 use crate::storage::local_pools::unavailable_reason;
+use crate::storage::volume_moves::group_of;
 
 impl State {
     /// All volumes, by name, with the VMs that use them.
@@ -21,7 +22,10 @@ impl State {
     /// A copy of the volume with the VMs that use it, and with the reason why its import or move waits.
     pub fn with_users(&self, volume: &Volume) -> Volume {
         let users = self.vms_with_volume(&volume.name);
-        let new_content = volume.moving.as_ref().map(|moving| moving.content_id);
+        // The step of a group names its first volume.
+        let first = group_of(volume).and_then(|group| self.volume(group.volumes.first()?));
+        let moving = first.unwrap_or(volume).moving.as_ref();
+        let new_content = moving.map(|moving| moving.content_id);
         let new_content = new_content.or(volume.importing.then_some(volume.content_id));
         let operation = new_content.map(|content| {
             self.operation_with(&format!("volume/{}", volume.name), |step| {

@@ -2,7 +2,7 @@
 //! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, HostState, Snapshot, Transfer, Vm, VmState, Volume};
+use drover_proto::v1::{Host, HostState, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, invalid, listed_texts, quoted};
@@ -64,13 +64,15 @@ impl State {
     }
 }
 
-/// The pool into which a host must copy the volume; `None` if it does not move, or moves with a migration.
+/// The pool into which a host must copy the volume; `None` if there is no such work.
 fn copied_to(volume: &Volume) -> Option<&str> {
-    let moving = volume
-        .moving
-        .as_ref()
-        .filter(|moving| moving.migration.is_empty());
+    let moving = volume.moving.as_ref().filter(|moving| moving.awaits_copy());
     moving.map(|moving| moving.pool.as_str())
+}
+
+/// The volumes with which this one moves.
+pub(crate) fn group_of(volume: &Volume) -> Option<&MoveGroup> {
+    volume.moving.as_ref()?.group.as_ref()
 }
 
 pub(crate) fn supports_moves(host: &Host) -> bool {
@@ -87,6 +89,16 @@ pub(crate) fn check_move<'a>(
     state: &'a State,
     volume: &Volume,
     to: &str,
+) -> Result<Option<&'a Vm>, ApiError> {
+    check_move_with(state, volume, to, "")
+}
+
+/// [`check_move`] for a volume that moves with its VM `vm`, whose pin and other volumes therefore do not matter.
+pub(crate) fn check_move_with<'a>(
+    state: &'a State,
+    volume: &Volume,
+    to: &str,
+    vm: &str,
 ) -> Result<Option<&'a Vm>, ApiError> {
     let name = &volume.name;
     fields::name("pool", to)?;
@@ -121,7 +133,7 @@ pub(crate) fn check_move<'a>(
         check_local_move(&hosts, volume, to)?;
     }
     // The other volumes of a VM can follow one after another.
-    check_runnable(state, (name, to), "", supports_transfers)?;
+    check_runnable(state, (name, to), vm, supports_transfers)?;
     Ok(None)
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod created;
 pub(crate) mod restore;
 pub(crate) mod snapshot_moves;
 pub(crate) mod snapshots;
+pub(crate) mod vm_moves;
 pub(crate) mod volumes;
 
 use drover_proto::v1::{StepState, StoredStep};

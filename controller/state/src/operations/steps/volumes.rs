@@ -1,4 +1,5 @@
-//! Filling a volume from an image, and moving it. `StoredStep.number` is the ID of the new content.
+//! Filling a volume from an image, and moving it. `StoredStep.number` is the ID of the new content. The first volume of
+//! a group stands for all, because their moves end together.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -91,6 +92,9 @@ impl Action for Move {
         let Some(volume) = &response.volume else { return };
         let Some(moving) = &volume.moving else { return };
         add_subject(operation, "volume", &volume.name);
+        for member in moving.group.iter().flat_map(|group| &group.volumes) {
+            add_subject(operation, "volume", member);
+        }
         if !moving.migration.is_empty() {
             add_subject(operation, "migration", &moving.migration);
         }
@@ -114,8 +118,14 @@ impl Action for Move {
         if let Some(migration) = state.migration(&moving.migration) {
             return Work::on(&migration.from, ProgressSource::Migration(migration.id.clone()));
         }
+        let members = moving.group.iter().flat_map(|group| &group.volumes);
+        let (volume, moving) = members
+            .filter_map(|name| state.volume(name))
+            .filter_map(|member| Some((member, member.moving.as_ref()?)))
+            .find(|(_, moving)| moving.awaits_copy())
+            .unwrap_or((volume, moving));
         match state.move_host(volume) {
-            Some(host) => Work::on(host, ProgressSource::Content(step.number)),
+            Some(host) => Work::on(host, ProgressSource::Content(moving.content_id)),
             None => Work::without_host(
                 state.move_pending_reason(volume).unwrap_or_default(),
                 &[volume.pool.as_str(), moving.pool.as_str()],

@@ -6,11 +6,12 @@
 //!
 //! A VM that cannot start yet, such as one that waits for a grace period, takes its capacity in the copy too. So no VM of a
 //! lower priority gets it. `claims` lists the VMs, `hosts` chooses a host for one, `room` keeps the copy, and `order`
-//! delays lower priorities after a power cut.
+//! delays lower priorities after a power cut. `gathering` finds a host to which the volumes of a VM can follow it.
 //!
 //! What it does not do: it stops or moves no running VM to make room, and breaks no required placement rule.
 
 mod claims;
+mod gathering;
 mod hosts;
 mod order;
 mod room;
@@ -22,6 +23,8 @@ use drover_proto::v1::{Obstacle, Reason, Vm, VmState};
 use drover_proto::{ApiError, Code, text};
 
 use self::claims::{Claim, claims};
+pub use self::gathering::GATHERING_PAUSE_MS;
+use self::gathering::{Gathering, awaits_volumes, continued, gathering};
 pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
 use self::hosts::{Choice, choose, is_free};
 use self::order::StartOrder;
@@ -57,6 +60,8 @@ pub struct Plan<'a> {
     pub starts: Vec<(&'a Vm, String)>,
     /// The VMs that cannot start, with the reasons. Omits those that only wait for a busy host.
     pub waiting: Vec<(&'a Vm, ApiError)>,
+    /// The waiting VMs whose volumes should begin to move, with the hosts on which they will then start.
+    pub gatherings: Vec<(&'a Vm, String)>,
     /// The positions in the queue of the VMs that fit no host only because of VMs before them.
     displaced: Vec<usize>,
 }
@@ -186,6 +191,19 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
                             Text::obstacle(Obstacle::Unspecified, why)
                         ],
                     );
+                } else if is_due {
+                    let found = gathering(&room.later, vm, situation.now_ms, situation.is_responsive);
+                    if let Gathering::Begin(host) = &found {
+                        plan.gatherings.push((vm, host.clone()));
+                    }
+                    fault = match found {
+                        Gathering::Stay(advice) => continued(fault, advice),
+                        Gathering::Begin(host) | Gathering::Running(host) => {
+                            room.take(claim, &host, false);
+                            is_untouched = false;
+                            awaits_volumes(vm, &host)
+                        }
+                    };
                 }
                 plan.waiting.extend(is_due.then_some((vm, fault)));
                 continue;

@@ -1,0 +1,118 @@
+//! What a VM that fits no host can gain by moving its local volumes.
+//!
+//! The pause after a failed move is derived from the VM's operations, so it outlasts a change of the leader.
+
+use drover_proto::text::Text;
+use drover_proto::v1::{Host, OperationState, StoredOperation, Vm};
+use drover_proto::{ApiError, Code, text};
+
+use crate::hosts::host_name;
+use crate::limits::{OPERATIONS_ACTIVE_MAX, REASON_BYTES_MAX};
+use crate::migrations::following::{automatic_moves, gatherable, ready_followers, without};
+use crate::operations::kinds::VM_MOVE;
+use crate::operations::table::{OperationBy, id_of};
+use crate::scheduling::placement::select_host;
+use crate::scheduling::purpose::Purpose;
+use crate::scheduling::vm_moves::nearest_host;
+use crate::state::{State, occupies, spec_of};
+use crate::storage::volume_moves::group_of;
+use crate::vms::uuid::uuid_of;
+
+/// The pause after a failed or cancelled move. Each further one doubles it, up to about an hour.
+pub const GATHERING_PAUSE_MS: u64 = 60_000;
+const DOUBLINGS_MAX: usize = 6;
+
+pub(super) enum Gathering {
+    /// The volumes should move to this host.
+    Begin(String),
+    /// They are moving to this host.
+    Running(String),
+    /// They stay. The text continues the VM's reason, and may be empty.
+    Stay(Text),
+}
+
+/// `is_responsive`: whether a host has sent a heartbeat lately.
+pub(super) fn gathering(
+    state: &State,
+    vm: &Vm,
+    now_ms: u64,
+    is_responsive: &dyn Fn(&str) -> bool,
+) -> Gathering {
+    let spec = spec_of(vm);
+    if occupies(vm) || vm.restore.is_some() {
+        return Gathering::Stay(Text::default());
+    }
+    let mut groups = (spec.disks.iter()).filter_map(|disk| group_of(state.volume(&disk.volume)?));
+    if let Some(group) = groups.find(|group| group.vm_uuid == uuid_of(vm)) {
+        return Gathering::Running(group.host.clone());
+    }
+    let volumes = gatherable(state, spec);
+    let has_room = || state.operations.tagged(OperationBy::Active, "").len() < OPERATIONS_ACTIVE_MAX;
+    if !volumes.is_empty() && has_room() {
+        if let Some(failed) = recent_failure(state, vm, now_ms) {
+            return Gathering::Stay(text![format!(
+                "; the last move of its volumes did not succeed (see `ctl operation show {}`), and is repeated after a pause, or at once with `ctl migrate {} HOST`",
+                id_of(failed),
+                spec.name
+            )]);
+        }
+        let moves = |host: &Host| match is_responsive(host_name(host)) {
+            true => automatic_moves(state, spec, host, &volumes).ok(),
+            false => None,
+        };
+        if let Ok(Some(host)) = nearest_host(state, spec, &volumes, &moves) {
+            return Gathering::Begin(host);
+        }
+    }
+    Gathering::Stay(advice(state, vm))
+}
+
+/// The VM's last move, if it did not succeed and its pause has not ended.
+fn recent_failure<'a>(state: &'a State, vm: &Vm, now_ms: u64) -> Option<&'a StoredOperation> {
+    let newest_first = state.operations.find(OperationBy::Vm, uuid_of(vm)).rev();
+    let mut failures = newest_first
+        .filter(|operation| operation.kind == VM_MOVE.name)
+        .take_while(|operation| operation.reason.is_some());
+    let last = failures.next()?;
+    let pause_ms = GATHERING_PAUSE_MS << failures.take(DOUBLINGS_MAX).count();
+    // A time in the future was recorded by a leader with another clock.
+    let is_recent = now_ms
+        .checked_sub(last.changed_ms)
+        .is_some_and(|since| since < pause_ms);
+    (is_recent || last.state() == OperationState::Undoing).then_some(last)
+}
+
+/// Names the command that would let the VM start, if its local volumes are the obstacle.
+fn advice(state: &State, vm: &Vm) -> Text {
+    let volumes = ready_followers(state, spec_of(vm));
+    if volumes.is_empty() {
+        return Text::default();
+    }
+    let mut rest = without(spec_of(vm), &volumes);
+    rest.host.clear();
+    match select_host(state, &rest, Purpose::Start) {
+        Ok(_) => text![format!(
+            "; `ctl migrate {} HOST` moves its volumes to another host",
+            rest.name
+        )],
+        Err(_) => Text::default(),
+    }
+}
+
+/// The fault with `more` at its end, which survives the limit for stored reasons.
+pub(super) fn continued(fault: ApiError, more: Text) -> ApiError {
+    if more.full().is_empty() {
+        return fault;
+    }
+    let start = Text::from(&fault).truncated(REASON_BYTES_MAX - more.full().len());
+    ApiError::typed(fault.code, start.and(more))
+}
+
+/// The reason of a VM whose volumes move to `host`.
+pub(super) fn awaits_volumes(vm: &Vm, host: &str) -> ApiError {
+    let message = format!(
+        "{0} waits until its volumes have been copied to {host}; see `ctl operation list --vm {0}`",
+        spec_of(vm).name
+    );
+    ApiError::new(Code::VolumeMoving, message)
+}

@@ -1,0 +1,144 @@
+//! The host to which the volumes of a VM that does not run are moved. The entries are in `apply::vm_moves`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use drover_proto::v1::{Host, MovedDisk, Vm, VmSpec, Volume};
+use drover_proto::{ApiError, Code, text};
+
+use crate::fields::{self, quoted};
+use crate::hosts::{check_pool, has_pool, host_name};
+use crate::migrations::following::{bound_volumes, check_moves, moves_to, without};
+use crate::operations::conflicts::{Intent, check_free};
+use crate::reasons::obstacle_of;
+use crate::scheduling::affinity::has_labels;
+use crate::scheduling::placement::{check_cordon, check_feasible_on, select_host, select_host_among};
+use crate::scheduling::purpose::Purpose;
+use crate::state::{State, occupies, spec_of};
+use crate::storage::local_pools::pool_owner;
+use crate::storage::pool_choice::shortage_on;
+use crate::storage::pool_space::wanted_bytes;
+use crate::vms::checks::wrong_vm_state;
+
+/// Among the hosts that could start the VM now if they had `volumes`, the one to which the least data must be copied. Hosts
+/// whose pools have room come first. `moves_to` returns `None` for a host that is ruled out.
+///
+/// # Errors
+/// `no_host_fits` if the volumes are not the obstacle.
+pub(super) fn nearest_host(
+    state: &State,
+    spec: &VmSpec,
+    volumes: &[&Volume],
+    moves_to: &dyn Fn(&Host) -> Option<Vec<MovedDisk>>,
+) -> Result<Option<String>, ApiError> {
+    let rest = without(spec, volumes);
+    select_host(state, &rest, Purpose::Start)?;
+    let mut owners: BTreeMap<&str, u64> = BTreeMap::new();
+    for volume in volumes {
+        if let Some(owner) = pool_owner(state, &volume.pool) {
+            *owners.entry(host_name(owner)).or_default() += wanted_bytes(state, volume);
+        }
+    }
+    let mut owners: Vec<(&str, u64)> = owners.into_iter().collect();
+    owners.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    for needs_room in [true, false] {
+        let is_usable = |host: &Host| {
+            let moves = moves_to(host).filter(|moves| !moves.is_empty());
+            moves.is_some_and(|moves| !needs_room || shortage_on(state, host, spec, &moves) == 0)
+        };
+        for only in owners.iter().map(|(owner, _)| Some(*owner)).chain([None]) {
+            let allows =
+                |name: &str| only.is_none_or(|only| only == name) && state.host(name).is_some_and(is_usable);
+            if let Some(host) = select_host_among(state, &rest, Purpose::Start, allows)? {
+                return Ok(Some(host));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// The target and the checked moves for a user's request. `to` and `pool` may be empty.
+pub(crate) fn requested_moves(
+    state: &State,
+    vm: &Vm,
+    to: &str,
+    pool: &str,
+) -> Result<(String, Vec<MovedDisk>), ApiError> {
+    let name = &spec_of(vm).name;
+    check_free(Intent::MoveVm, "vm", vm)?;
+    if occupies(vm) {
+        let right =
+            "only a stopped VM can be moved this way; migrate a running one, or wait until it has stopped";
+        return Err(wrong_vm_state(name, vm, right));
+    }
+    let into = Some(pool).filter(|pool| !pool.is_empty());
+    if let Some(pool) = into {
+        fields::name("pool", pool)?;
+        if !state.hosts().any(|host| has_pool(host, pool)) {
+            let message = format!("no host has a pool {}; see `ctl pool list`", quoted(pool));
+            return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
+        }
+    }
+    // The pin follows.
+    let spec = VmSpec {
+        host: String::new(),
+        ..spec_of(vm).clone()
+    };
+    let to = match to {
+        "" => choose_target(state, &spec, into).map_err(|fault| fault.field("to"))?,
+        to => to.to_owned(),
+    };
+    let Some(host) = state.host(&to) else {
+        let message = format!("host {} not found", quoted(&to));
+        return Err(ApiError::new(Code::HostNotFound, message).field("to"));
+    };
+    if !state.host_is_up(&to) {
+        return Err(ApiError::new(Code::HostDown, format!("{to} is down")).field("to"));
+    }
+    let moves = check_target(state, &spec, host, into).map_err(|fault| {
+        let message = text![&to, " cannot take ", name, ": ", obstacle_of(&fault)];
+        ApiError::typed(Code::NoHostFits, message).field("to")
+    })?;
+    check_moves(state, name, &moves).map_err(|fault| fault.field("vm"))?;
+    Ok((to, moves))
+}
+
+fn choose_target(state: &State, spec: &VmSpec, into: Option<&str>) -> Result<String, ApiError> {
+    let volumes = bound_volumes(state, spec);
+    let moves = |host: &Host| moves_to(state, spec, host, into).ok();
+    nearest_host(state, spec, &volumes, &moves)?.ok_or_else(|| {
+        let message = match into {
+            Some(pool) => format!("no suitable host has pool {pool}, or the volumes are there already"),
+            None if volumes.is_empty() => {
+                format!(
+                    "{} has no local volumes, so there is nothing to move: start it",
+                    spec.name
+                )
+            }
+            None => format!(
+                "no other host is suitable for {}; name a host to see why",
+                spec.name
+            ),
+        };
+        ApiError::new(Code::NoHostFits, message)
+    })
+}
+
+/// The moves to a host that could run the VM; it needs no free memory now. Messages continue after the host's name.
+fn check_target(
+    state: &State,
+    spec: &VmSpec,
+    host: &Host,
+    into: Option<&str>,
+) -> Result<Vec<MovedDisk>, ApiError> {
+    check_cordon(host)?;
+    has_labels(spec, host)?;
+    into.map_or(Ok(()), |pool| check_pool(host, pool))?;
+    let moves = moves_to(state, spec, host, into)?;
+    let moved: Vec<&Volume> = moves
+        .iter()
+        .filter_map(|disk| state.volume(&disk.volume))
+        .collect();
+    check_feasible_on(state, &without(spec, &moved), Purpose::Start, host)?;
+    Ok(moves)
+}
