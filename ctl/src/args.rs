@@ -108,7 +108,7 @@ pub enum Command {
     /// Create, change and delete networks for VMs
     #[command(subcommand)]
     Network(network::NetworkCommand),
-    /// Migrate a running VM to another host
+    /// Migrate a VM to another host, running or stopped
     Migrate(migrate::MigrateArgs),
     /// List, follow and cancel migrations
     #[command(subcommand)]

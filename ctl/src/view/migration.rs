@@ -151,7 +151,8 @@ impl Detailed for MigrationView {
                 .extend(streams.map(|stream| ("  stream", format!("{}: {}", stream.number, stream.line()))));
         }
         for disk in &self.disks {
-            let way = format!("{}: pool {} -> {}", disk.volume, disk.from_pool, disk.to_pool);
+            let mut way = format!("{}: pool {} -> {}", disk.volume, disk.from_pool, disk.to_pool);
+            way.extend(disk.copy.iter().map(|copy| format!(", copied as {copy}")));
             fields.push(("disk", way));
         }
         if let Some(receipt) = &self.receipt {

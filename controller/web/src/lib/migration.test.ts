@@ -4,7 +4,7 @@ import type { Progress } from "../api/types";
 import { copiedPercent, routeInWords } from "./migration";
 
 test("a volume move is not described as a VMM upgrade", () => {
-  const disks = [{ volume: "data", from_pool: "default", to_pool: "fast", size_bytes: 1 }];
+  const disks = [{ volume: "data", from_pool: "default", to_pool: "fast", size_bytes: 1, copy: null }];
   expect(routeInWords({ from: "a", to: "a", disks })).toBe("a, volume data to pool fast");
   expect(routeInWords({ from: "a", to: "a", disks: [] })).toBe("a, new VMM");
   expect(routeInWords({ from: "a", to: "b", disks })).toBe("a → b");

@@ -18,8 +18,9 @@ export function routeInWords({ from, to, disks }: Route): string {
 }
 
 /** `data (20.0 GiB): pool default → fast` */
-export function diskInWords({ volume, size_bytes, from_pool, to_pool }: MovedDisk): string {
-  return `${volume} (${bytes(size_bytes)}): pool ${from_pool} → ${to_pool}`;
+export function diskInWords({ volume, size_bytes, from_pool, to_pool, copy }: MovedDisk): string {
+  const way = `${volume} (${bytes(size_bytes)}): pool ${from_pool} → ${to_pool}`;
+  return copy ? `${way}, copied as ${copy}` : way;
 }
 
 /** The disks are copied before the first round of memory. */

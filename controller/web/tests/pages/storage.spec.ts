@@ -7,7 +7,9 @@ import { dryRun, finished, forecast, migration, placement, pool, serve, viewer, 
 import { click, onChange, submit } from "./steps";
 
 const GIB = 2 ** 30;
-const disks = [{ volume: "data", from_pool: "local-host1", to_pool: "fast", size_bytes: 20 * GIB }];
+const disks = [
+  { volume: "data", from_pool: "local-host1", to_pool: "fast", size_bytes: 20 * GIB, copy: null },
+];
 
 test("a Ceph pool is added and removed", async ({ page }) => {
   const items: Pool[] = [];

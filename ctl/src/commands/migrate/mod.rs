@@ -7,6 +7,7 @@ pub mod dry_run;
 pub mod follow;
 pub mod policy;
 mod progress;
+mod stopped_vm;
 
 use std::time::Duration;
 
@@ -212,7 +213,19 @@ pub async fn migrate(session: &Session, args: MigrateArgs) -> Result<()> {
     if dry_run {
         return dry_run::run(session, new).await;
     }
-    let planned = start(session, new).await?;
+    let as_stopped = v1::MoveVmRequest {
+        request_id: String::new(),
+        vm: new.vm.clone(),
+        to: new.to.clone().unwrap_or_default(),
+        pool: new.pool.clone().unwrap_or_default(),
+    };
+    let planned = match start(session, new).await {
+        Err(refusal) if refusal.code == Code::VmState.as_str() => {
+            let deadline = (!detach).then(|| timeout.deadline());
+            return stopped_vm::run(session, as_stopped, refusal, deadline).await;
+        }
+        planned => planned?,
+    };
     if let Some(disk) = planned.disks.first() {
         super::volume_move::warn_if_local(session, &disk.to_pool).await;
     }

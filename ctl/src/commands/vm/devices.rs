@@ -11,6 +11,7 @@ use drover_views::VmView;
 use drover_views::requests::{NewDisk, NewNic};
 
 use crate::commands::Session;
+use crate::commands::operation::follow::{until_succeeded, with_wait_hint};
 use crate::failure::{CliError, Exit, Result};
 use crate::wait::{Deadline, Wait, WaitArgs, WaitStatus};
 
@@ -79,6 +80,22 @@ pub async fn attach_disk(session: &Session, name: &str, disk: NewDisk, args: &Wa
         disk: Some(disk.into()),
     };
     let vm = session.client.ask::<rpc::AttachDisk>(request).await?;
+    if !vm.operation.is_empty() && !vm.spec.as_ref().is_some_and(|spec| what.is_in(spec)) {
+        let id = vm.operation.clone();
+        let sentence = with_wait_hint(&format!("moving {what} to the host of {name}"), Some(id.as_str()));
+        if args.no_wait {
+            return session.out.done(&VmView::from(vm), &sentence);
+        }
+        let wait = Wait {
+            sequel: format!("the operation continues and attaches it, see `ctl operation wait {id}`"),
+            ..Wait::new(
+                session.out,
+                format!("{what} to reach the host of {name}"),
+                Deadline::after(args.timeout),
+            )
+        };
+        until_succeeded(&session.client, &id, wait).await?;
+    }
     crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
     attached(session, vm, name, &what, args).await
 }

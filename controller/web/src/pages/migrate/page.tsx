@@ -24,6 +24,7 @@ import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 import { FORECASTS_MAX, useForecasts } from "./forecasts";
 import { Options } from "./options";
+import { hasNoRun, StoppedTargets } from "./stopped";
 
 const POOL_MISSING = "pool_not_found";
 
@@ -33,7 +34,10 @@ export function MigratePage({ name }: { name: string }) {
   return (
     <Page title={`Migrate ${name}`} parent={[at`/vms/${name}`, name]}>
       <Loaded live={vm}>
-        {(found) => <Loaded live={fits}>{(where) => <Targets vm={found} placement={where} />}</Loaded>}
+        {(found) => {
+          const Hosts = hasNoRun(found) ? StoppedTargets : Targets;
+          return <Loaded live={fits}>{(where) => <Hosts vm={found} placement={where} />}</Loaded>;
+        }}
       </Loaded>
     </Page>
   );
@@ -66,7 +70,7 @@ function Targets({ vm, placement }: { vm: Vm; placement: Placement }) {
   const why =
     forbidden("operator", vm.spec.labels) ??
     (vm.migration ? "The VM is already migrating" : null) ??
-    (vm.state === "running" ? null : `The VM is ${vm.state}; only running VMs can be migrated`);
+    (vm.state === "running" ? null : `The VM is ${vm.state}; it must be running or stopped`);
   const migrate = (to: string) =>
     starting.run(async () => {
       const { id } = await change("POST", "/migrations", { body: requestOf(vm.name, to, form) });

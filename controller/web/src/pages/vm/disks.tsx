@@ -90,12 +90,16 @@ function AttachDialog({ vm, onClose }: { vm: Vm; onClose: () => void }) {
   const [volume, setVolume] = useState("");
   const [isReadOnly, setReadOnly] = useState(false);
   const submit = async () => {
-    await change("POST", "/vms/{vm}/disks", {
+    const { operation } = await change("POST", "/vms/{vm}/disks", {
       path: { vm: vm.name },
       body: { volume, read_only: isReadOnly },
     });
     touch(`vm/${vm.name}`, "volume/");
-    say(`${volume} is attached to ${vm.name}`);
+    say(
+      operation
+        ? `${volume} is moved to the host of ${vm.name}, and then attached`
+        : `${volume} is attached to ${vm.name}`,
+    );
   };
   return (
     <FormDialog title={`Attach a disk to ${vm.name}`} submit="Attach" onSubmit={submit} onClose={onClose}>

@@ -15,6 +15,7 @@ import { Loaded } from "../../parts/loaded";
 import { Page } from "../../parts/page";
 import { Status } from "../../parts/status";
 import { VmButton } from "../../parts/vm-button";
+import { hasNoRun } from "../migrate/stopped";
 import { BootPanel } from "./boot";
 import { CloneButton } from "./clone";
 import { DisksPanel } from "./disks";
@@ -65,8 +66,8 @@ export function VmPage({ name }: { name: string }) {
 }
 
 function Actions({ vm }: { vm: Vm }) {
-  const isRunning = vm.state === "running";
-  const cannotMove = isRunning ? null : `The VM is ${vm.state}; only running VMs can be migrated`;
+  const canMove = vm.state === "running" || hasNoRun(vm);
+  const cannotMove = canMove ? null : `The VM is ${vm.state}; it must be running or stopped`;
   return (
     <>
       {start.obstacle(vm) === null && <VmButton action={start} vm={vm} look="main" />}

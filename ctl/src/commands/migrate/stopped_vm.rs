@@ -1,0 +1,67 @@
+//! `ctl migrate` of a VM that does not run: an operation moves its volumes. Ctrl-C cancels it.
+
+use drover_proto::{Code, rpc, v1};
+use drover_views::{OperationState, OperationView};
+
+use crate::commands::Session;
+use crate::commands::operation::follow::{self, UNDO_TIMEOUT, with_wait_hint};
+use crate::commands::volume_move::warn_if_no_failover;
+use crate::failure::{CliError, Exit, Result};
+use crate::wait::{Deadline, Wait};
+
+/// Moves the VM whose live migration got `refusal`, and waits for that if there is a deadline.
+pub async fn run(
+    session: &Session,
+    request: v1::MoveVmRequest,
+    refusal: CliError,
+    deadline: Option<Deadline>,
+) -> Result<()> {
+    let (client, name) = (&session.client, request.vm.clone());
+    let begun = match client.ask::<rpc::MoveVm>(request).await {
+        Ok(operation) => OperationView::from(operation),
+        // It neither runs nor is stopped.
+        Err(failure) if failure.code == Code::VmState.as_str() => return Err(refusal),
+        Err(failure) if failure.code == Code::ProtocolVersion.as_str() => {
+            return Err(refusal.followed_by(&format!("moving it is not possible yet: {}", failure.message)));
+        }
+        Err(failure) => return Err(failure),
+    };
+    let id = begun.id.as_str();
+    let Some(deadline) = deadline else {
+        let sentence = with_wait_hint(&format!("started to {}", begun.title), Some(id));
+        return session.out.done(&begun, &sentence);
+    };
+    let wait = Wait {
+        sequel: format!("the operation continues, `ctl operation cancel {id}` cancels it"),
+        ..Wait::new(session.out, format!("the move of {name}"), deadline)
+    };
+    let ended = match follow::until_succeeded(client, id, wait.clone()).await {
+        Err(failure) if failure.exit == Exit::Interrupted => cancel(session, id, &name, wait).await?,
+        ended => ended?,
+    };
+    if let Ok(vm) = client.vm(&name).await {
+        warn_if_no_failover(session, &vm).await;
+    }
+    let sentence = format!("operation {id} ({}) succeeded", ended.title);
+    session.out.done(&ended, &sentence)
+}
+
+/// Returns the operation if it has succeeded all the same.
+async fn cancel(session: &Session, id: &str, name: &str, wait: Wait) -> Result<OperationView> {
+    let note = format!("cancelling {} (Ctrl-C again: stop waiting)", wait.what);
+    session.out.note(&note);
+    follow::try_cancel(&session.client, id).await?;
+    let wait = Wait {
+        deadline: wait.deadline.within(UNDO_TIMEOUT),
+        sequel: "its cleanup continues".to_owned(),
+        ..wait
+    };
+    let ended = follow::until_ended(&session.client, id, wait).await?;
+    match ended.state {
+        OperationState::Succeeded => Ok(ended),
+        OperationState::Cancelled => Err(CliError::interrupted(format!(
+            "move cancelled, the volumes of {name} stay in their pools"
+        ))),
+        _ => Err(follow::failure(&ended)),
+    }
+}
