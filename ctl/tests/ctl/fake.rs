@@ -71,6 +71,8 @@ pub struct State {
     pub restored: Vec<v1::RestoreVmRequest>,
     /// What the next reads of the only operation show; the last one stays. Empty: the cluster is below feature level 3.
     pub operation: Vec<v1::OperationRecord>,
+    /// Requests to move a stopped VM.
+    pub vm_moves: Vec<v1::MoveVmRequest>,
     /// Requests to clone.
     pub clones: Vec<v1::CloneVmRequest>,
     /// The operation that the metadata of each `CreateVolume` names.
@@ -1045,7 +1047,15 @@ impl Controller for Service {
     }
 
     async fn attach_disk(&self, request: Request<v1::AttachDiskToVmRequest>) -> Answer<v1::Vm> {
-        let vm = request.into_inner().vm;
+        let v1::AttachDiskToVmRequest { request_id, vm, .. } = request.into_inner();
+        let state = self.enter("attach_disk", &request_id)?;
+        if let Some((found, _)) = state.vms.get(&vm).filter(|_| !state.operation.is_empty()) {
+            // The volume is on another host.
+            return Ok(Response::new(v1::Vm {
+                operation: state.operation_id(),
+                ..found.clone()
+            }));
+        }
         Err(
             ApiError::new(Code::VmNotFound, format!("no VM is named \"{vm}\""))
                 .field("vm")
@@ -1443,11 +1453,20 @@ impl Controller for Service {
         if !state.vms.contains_key(&request.vm) {
             return Err(no_vm(&request.vm));
         }
+        if state.vms[&request.vm].0.state() == v1::VmState::Stopped {
+            return Err(ApiError::new(Code::VmState, "only a running VM can be migrated").into());
+        }
         let planned = v1::Migration {
             options: request.options,
             ..migration(v1::MigrationPhase::Planned)
         };
         answer(state, planned)
+    }
+
+    async fn move_vm(&self, request: Request<v1::MoveVmRequest>) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("move_vm", &request.get_ref().request_id)?;
+        state.vm_moves.push(request.into_inner());
+        Ok(Response::new(state.current_operation()?))
     }
 
     async fn forecast_migration(

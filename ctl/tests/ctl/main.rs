@@ -32,6 +32,7 @@ mod terminal;
 mod top;
 mod vm;
 mod vm_import;
+mod vm_move;
 mod volume;
 mod volume_export;
 mod wait;

@@ -150,6 +150,9 @@ pub const COMMANDS: &[Command] = &[
             options: Some(v1::MigrationOptions { allow_postcopy: !upgrade && chance(35), deadline_ms: sometimes(15, between(200, 5_000)), ..Default::default() }),
             overrides: (!upgrade && chance(20)).then(migration_policy), balancing: chance(10),
         }),
+    command!("MoveVm", 3, |of| MoveVmRequest {
+        vm: of.vm(|vm| !occupies(vm))?, to: sometimes(70, host_name()), pool: sometimes(80, one_of(crate::storage::POOLS).to_owned()),
+    }),
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
     command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
     // Snapshots.

@@ -22,6 +22,7 @@ mod evacuation;
 mod exports;
 mod failed_starts;
 mod fencing;
+mod following_volumes;
 mod gateways;
 mod growth;
 mod host_bandwidth;

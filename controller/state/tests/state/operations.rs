@@ -24,6 +24,7 @@ use drover_state::{
 use crate::common::*;
 use crate::devices::has;
 use crate::disk_snapshots::{disks_restored, take_disks};
+use crate::following_volumes::move_vm;
 use crate::indexes::apply_checked;
 use crate::recovery::{formed, formed_at_level, pieces};
 use crate::transfers::{move_snapshot, snapshot_copied};
@@ -255,6 +256,9 @@ fn cases() -> Vec<Case> {
         pool: "fast".into(),
         ..MoveVolumeRequest::default()
     });
+    let mut with_own_pool = with_both_pools("host2");
+    with_own_pool.supports_transfers = true;
+    with_own_pool.pools.push("own".into());
     vec![
         case("clone", vec![], clone_vm("vm1", "vm2"), 2),
         case("clone", vec![stop("vm1")], clone_vm("vm1", "vm2"), 2),
@@ -293,6 +297,21 @@ fn cases() -> Vec<Case> {
         ),
         case("volume-creation", vec![], from_image("new"), 1),
         case("volume-move", vec![], move_spare, 0),
+        case(
+            "vm-move",
+            vec![stop("vm1"), attach_disk("vm1", "spare")],
+            move_vm("vm1", "host2", "fast"),
+            0,
+        ),
+        case(
+            "disk-attachment",
+            vec![
+                Kind::RegisterHost(with_own_pool),
+                create_volume("far", "own", MIB),
+            ],
+            attach_disk("vm1", "far"),
+            0,
+        ),
         of_client("vm-import", 2, vec![]),
         of_client("vm-creation", 2, vec![]),
         of_client(

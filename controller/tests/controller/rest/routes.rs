@@ -319,6 +319,10 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     assert_eq!(refused.refusal(409).0, "snapshot_not_ready");
     program.read("DELETE /snapshots/{id}", &[&id]).await;
 
+    let refused = program
+        .call("POST /vms/{vm}/move", &["web"], json!({"to": "host2"}))
+        .await;
+    assert_eq!(refused.refusal(409).0, "vm_state");
     let new = json!({"vm": "web", "to": "host2", "max_throttle_percent": 50});
     let migration = program.done("POST /migrations", &[], new).await;
     assert_eq!(migration["options"]["max_throttle_percent"], 50);

@@ -121,6 +121,8 @@ impl Tour {
             ForecastMigration MigrateVmRequest { vm: team, to: "host2" };
             MigrateVm MigrateVmRequest { vm: team, to: "host2" } => NoHostFits;
             MigrateVm MigrateVmRequest { vm: team, pool: "far" } => Denied;
+            MoveVm MoveVmRequest { vm: team, to: "host2" } => VmState;
+            MoveVm MoveVmRequest { vm: team, pool: "far" } => Denied;
             MoveSnapshot MoveSnapshotRequest { vm: team, name: snap(team), pool: "far" } => Denied;
         }
         let request = message!(MigrateVmRequest {
