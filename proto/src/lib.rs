@@ -11,6 +11,7 @@ mod desired;
 pub mod download;
 pub mod fd_passing;
 pub mod feature_hold;
+pub mod identity;
 mod jobs;
 pub mod lineage;
 pub mod load;

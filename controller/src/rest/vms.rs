@@ -4,8 +4,8 @@ use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    DeleteVmRequest, ExplainPlacementRequest, GetHostRequest, GetVmRequest, ListVmsRequest, RestartVmRequest,
-    ShutdownVmRequest, StartVmRequest, StopVmRequest, UpdateVmRequest, Vm,
+    DeleteVmRequest, ExplainPlacementRequest, GetHostRequest, GetVmRequest, ListVmsRequest, RenameVmRequest,
+    RestartVmRequest, ShutdownVmRequest, StartVmRequest, StopVmRequest, UpdateVmRequest, Vm,
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
@@ -32,6 +32,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(stop_vm))
         .routes(routes!(shutdown_vm))
         .routes(routes!(restart_vm))
+        .routes(routes!(rename_vm))
         .routes(routes!(clone_vm))
         .routes(routes!(explain_placement))
 }
@@ -220,6 +221,27 @@ async fn restart_vm(call: Call, At(name): At<String>, Input(how): Input<Restart>
         force_after_ms: force_after_ms.unwrap_or_default(),
     };
     answer(call.api.restart_vm(call.with(request))).await
+}
+
+/// The new name of a VM.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewVmName {
+    /// New name of the VM.
+    name: String,
+}
+
+/// Rename a stopped VM
+///
+/// The VM keeps its UUID, snapshots, disks and addresses.
+#[utoipa::path(post, path = "/vms/{vm}/rename", request_body = NewVmName, responses((status = 200, body = VmView)))]
+async fn rename_vm(call: Call, At(name): At<String>, Input(new): Input<NewVmName>) -> Answer<VmView> {
+    let request = RenameVmRequest {
+        request_id: call.id(),
+        name,
+        new_name: new.name,
+    };
+    answer(call.api.rename_vm(call.with(request))).await
 }
 
 /// Clone a running VM

@@ -5,7 +5,7 @@ use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     CancelVolumeMoveRequest, DeleteVolumeRequest, ListHostsRequest, ListVolumesRequest, MoveVolumeRequest,
-    ResizeVolumeRequest, Volume,
+    RenameVolumeRequest, ResizeVolumeRequest, Volume,
 };
 use drover_proto::{ApiError, Code, rpc};
 use drover_state::Revised;
@@ -27,6 +27,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
         .routes(routes!(list_volumes, create_volume))
         .routes(routes!(get_volume, resize_volume, delete_volume))
+        .routes(routes!(rename_volume))
         .routes(routes!(move_volume))
         .routes(routes!(cancel_volume_move))
         .routes(routes!(list_pools))
@@ -154,6 +155,31 @@ async fn delete_volume(
         remove_content: !query.keep_data,
     };
     answer(call.api.delete_volume(call.with(request))).await
+}
+
+/// The new name of a volume.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewVolumeName {
+    /// New name of the volume.
+    name: String,
+}
+
+/// Rename a volume
+///
+/// Its VMs must be stopped. They keep the disk and its serial number.
+#[utoipa::path(post, path = "/volumes/{volume}/rename", request_body = NewVolumeName, responses((status = 200, body = VolumeView)))]
+async fn rename_volume(
+    call: Call,
+    At(name): At<String>,
+    Input(new): Input<NewVolumeName>,
+) -> Answer<VolumeView> {
+    let request = RenameVolumeRequest {
+        request_id: call.id(),
+        name,
+        new_name: new.name,
+    };
+    answer(call.api.rename_volume(call.with(request))).await
 }
 
 /// The target of a move.

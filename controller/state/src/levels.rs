@@ -213,6 +213,9 @@ pub const DISK_SNAPSHOTS: u32 = 3;
 /// its own copy of a local volume that other VMs read.
 pub const FOLLOWING_VOLUMES: u32 = 3;
 
+/// Volumes have UUIDs and can be adopted from pools. VMs and volumes can be renamed.
+pub const VOLUME_IDENTITIES: u32 = 3;
+
 /// Old migrations are dropped by an index, and recent moves have a limit of their own.
 pub const INDEXED_HISTORY: u32 = 3;
 

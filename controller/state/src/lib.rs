@@ -69,6 +69,7 @@ pub use state::{
     migration_number, occupies, snapshot_number,
 };
 pub use storage::images::{download_name, image_on, image_problem, is_compressed, is_disk_kind, is_download};
+pub use storage::pool_scan::{adoption_target, check_adoption, check_data_free, pool_entries};
 pub use storage::pool_space::pool_space_update;
 pub use storage::snapshots::{labels_of_snapshot, start_purpose};
 pub use storage::volume_content::{

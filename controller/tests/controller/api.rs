@@ -473,6 +473,36 @@ impl Agent for Console {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    async fn list_pool(&self, _: Request<v1::ListPoolRequest>) -> Result<Response<v1::PoolListing>, Status> {
+        let image = v1::ForeignImage {
+            name: "legacy".into(),
+            size_bytes: 1 << 20,
+        };
+        Ok(Response::new(v1::PoolListing {
+            volumes: Vec::new(),
+            foreign_images: vec![image],
+        }))
+    }
+
+    async fn prepare_adoption(
+        &self,
+        request: Request<v1::PrepareAdoptionRequest>,
+    ) -> Result<Response<v1::PoolVolume>, Status> {
+        let request = request.into_inner();
+        let data = request.rename_to.or(request.data).unwrap_or_default();
+        let file = v1::PoolFile {
+            content_id: data.content_id,
+            size_bytes: 1 << 20,
+            identity: None,
+        };
+        Ok(Response::new(v1::PoolVolume {
+            pool: request.pool,
+            name: data.stored_name,
+            files: vec![file],
+            writer_generation: 0,
+        }))
+    }
+
     async fn look_at_export(
         &self,
         request: Request<v1::LookAtExportRequest>,

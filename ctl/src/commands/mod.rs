@@ -15,6 +15,7 @@ pub mod password;
 pub mod placement;
 pub mod pool;
 mod pool_ceph;
+mod pool_scan;
 pub mod quota;
 pub mod token;
 pub mod top;

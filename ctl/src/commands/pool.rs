@@ -10,7 +10,7 @@ use clap::Subcommand;
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_views::{ClusterPoolView, VolumeView};
 
-use super::{Global, Session, parse_name, pool_ceph};
+use super::{Global, Session, parse_name, pool_ceph, pool_scan};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 
@@ -20,6 +20,11 @@ pub enum PoolCommand {
     /// List pools, their hosts and their free space
     #[command(alias = "ls")]
     List,
+    /// List data that belongs to no volume, volumes whose data is missing, and foreign RBD images
+    Scan {
+        /// Name of the pool
+        pool: String,
+    },
     /// Add a pool on an existing Ceph cluster
     Add(pool_ceph::AddArgs),
     /// Remove a pool on Ceph that has no volumes
@@ -48,6 +53,7 @@ pub async fn run(global: &Global, command: &PoolCommand) -> Result<()> {
             let session = Session::open(global).await?;
             session.out.list(&list(&session).await?)
         }
+        PoolCommand::Scan { pool } => pool_scan::scan(&Session::open(global).await?, pool).await,
         PoolCommand::Add(args) => pool_ceph::add(&Session::open(global).await?, args).await,
         PoolCommand::Remove { name } => pool_ceph::remove(&Session::open(global).await?, name).await,
         PoolCommand::Init {

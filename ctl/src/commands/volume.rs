@@ -1,4 +1,5 @@
-//! `ctl volume create|resize|list|delete`; `export` is in [`volume_export`], `move` in [`volume_move`].
+//! `ctl volume create|resize|rename|list|delete`; `export` is in [`volume_export`], `move` in [`volume_move`], `adopt` in
+//! [`pool_scan`].
 
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
@@ -7,7 +8,7 @@ use drover_views::{VolumeState, VolumeView};
 
 use super::operation::follow::{Started, with_wait_hint};
 use super::operation::legacy::Job;
-use super::{Session, pool, volume_export, volume_move};
+use super::{Session, pool, pool_scan, volume_export, volume_move};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result, exit_for};
 use crate::units::parse_mib;
@@ -31,6 +32,15 @@ pub enum VolumeCommand {
     },
     /// Move a volume to another pool; a running VM stays on its host
     Move(volume_move::MoveArgs),
+    /// Rename a volume; its VMs must be stopped
+    Rename {
+        /// Name of the volume
+        volume: String,
+        /// New name: lower-case letters, digits and '-'
+        new_name: String,
+    },
+    /// Make a volume of data that `ctl pool scan` lists, without a copy
+    Adopt(pool_scan::AdoptArgs),
     /// List volumes and the VMs that use them
     #[command(alias = "ls")]
     List,
@@ -97,6 +107,17 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
             Ok(())
         }
         VolumeCommand::Move(args) => volume_move::run(session, args).await,
+        VolumeCommand::Rename { volume, new_name } => {
+            let sentence = format!("{volume} renamed to {new_name}");
+            let request = v1::RenameVolumeRequest {
+                request_id: String::new(),
+                name: volume,
+                new_name,
+            };
+            let view = VolumeView::from(client.ask::<rpc::RenameVolume>(request).await?);
+            session.out.done(&view, &sentence)
+        }
+        VolumeCommand::Adopt(args) => pool_scan::adopt(session, args).await,
         VolumeCommand::Export(args) => volume_export::run(session, &args).await,
         VolumeCommand::Delete { volume, keep_data } => {
             let view = delete(session, &volume, !keep_data).await?;
@@ -129,7 +150,7 @@ async fn kept_data(session: &Session, view: &VolumeView) -> String {
     let cluster = cluster.map_or("*".to_owned(), |cluster| cluster.id);
     format!(
         "the RBD image drover.{cluster}.{}.{}",
-        view.name,
+        view.stored_name,
         view.content.unwrap_or(0)
     )
 }

@@ -1,7 +1,7 @@
 //! The tables of volumes and pools.
 
 use drover_views::units::bytes;
-use drover_views::{ClusterPoolView, VolumeView};
+use drover_views::{ClusterPoolView, PoolEntryView, VolumeView};
 
 use super::cell::joined;
 use crate::output::Tabular;
@@ -27,6 +27,25 @@ impl Tabular for VolumeView {
             },
             joined(&self.vms, ","),
             instant(self.created_ms),
+        ]
+    }
+}
+
+impl Tabular for PoolEntryView {
+    const HEAD: &'static [&'static str] = &["DATA", "KIND", "VOLUME", "SIZE", "VARIABLES-OF"];
+
+    fn id(&self) -> &str {
+        &self.data
+    }
+
+    fn row(&self) -> Vec<String> {
+        let or_dash = |text: Option<&str>| text.unwrap_or("-").to_owned();
+        vec![
+            self.data.clone(),
+            self.kind.to_string(),
+            or_dash(self.volume.as_deref()),
+            bytes(self.size_bytes),
+            or_dash(self.variables_of.as_deref()),
         ]
     }
 }

@@ -1125,6 +1125,42 @@ impl Controller for Service {
         Err(tonic::Status::unimplemented("moves are tested in a real cluster"))
     }
 
+    async fn rename_vm(&self, _: Request<v1::RenameVmRequest>) -> Answer<v1::Vm> {
+        Err(tonic::Status::unimplemented(
+            "renames are tested in a real cluster",
+        ))
+    }
+
+    async fn rename_volume(&self, _: Request<v1::RenameVolumeRequest>) -> Answer<v1::Volume> {
+        Err(tonic::Status::unimplemented(
+            "renames are tested in a real cluster",
+        ))
+    }
+
+    async fn scan_pool(&self, _: Request<v1::ScanPoolRequest>) -> Answer<v1::PoolScan> {
+        let entry = v1::PoolEntry {
+            kind: v1::PoolEntryKind::Unused.into(),
+            data: "db.7".into(),
+            volume: "db".into(),
+            size_bytes: 8 << 20,
+            ..Default::default()
+        };
+        Ok(Response::new(v1::PoolScan {
+            host: "host1".into(),
+            entries: vec![entry],
+        }))
+    }
+
+    async fn adopt_volume(&self, request: Request<v1::AdoptVolumeRequest>) -> Answer<v1::Volume> {
+        let request = request.into_inner();
+        Ok(Response::new(v1::Volume {
+            name: request.name,
+            pool: request.pool,
+            kept_for: vec![request.team],
+            ..Default::default()
+        }))
+    }
+
     async fn add_pool(&self, _: Request<v1::AddPoolRequest>) -> Answer<v1::CephPool> {
         Err(tonic::Status::unimplemented("pools are tested in a real cluster"))
     }

@@ -16,6 +16,20 @@ fn volume(name: &str, vms: &[&str]) -> v1::Volume {
 }
 
 #[test]
+fn data_that_a_scan_lists_is_adopted_under_a_new_name() {
+    let fake = Fake::start();
+    let scan = fake.run("pool scan default");
+    let row: Vec<&str> = scan.stdout.lines().nth(1).unwrap().split_whitespace().collect();
+    assert_eq!(row[..3], ["db.7", "unused", "db"], "{scan:?}");
+    let adopted = fake.run("-o json volume adopt default db.7 --name old --team team=web");
+    let volume: serde_json::Value = serde_json::from_str(&adopted.stdout).unwrap();
+    assert_eq!(
+        (&volume["name"], &volume["kept_for"]),
+        (&json!("old"), &json!(["team=web"]))
+    );
+}
+
+#[test]
 fn a_volume_is_created_with_its_size_in_bytes_and_one_request_id() {
     let fake = Fake::start();
     fake.state().lose_answers = 1;

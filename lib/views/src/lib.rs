@@ -24,6 +24,7 @@ mod operation;
 mod options;
 mod placement;
 mod pool;
+mod pool_scan;
 mod quota;
 mod reason;
 pub mod requests;
@@ -66,6 +67,7 @@ pub use operation::{OperationState, OperationStepView, OperationView, StepState}
 pub use options::{Compression, OptionsView};
 pub use placement::{BalanceMoveView, ExplanationView, HostFitView, PlacementRuleKind, PlacementRuleView};
 pub use pool::ClusterPoolView;
+pub use pool_scan::{PoolEntryKind, PoolEntryView, PoolScanView};
 pub use quota::QuotaView;
 pub use reason::{ReasonView, convergence_advice, impairs_guest};
 pub use revocation::RevocationView;

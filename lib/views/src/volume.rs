@@ -117,6 +117,10 @@ impl PoolSpace {
 pub struct VolumeView {
     /// Name of the volume.
     pub name: String,
+    /// UUID of the volume, which is stored with its data; null for an older volume with which no VM has started since.
+    pub uuid: Option<String>,
+    /// Name of the volume's folder or RBD images. A rename does not change it.
+    pub stored_name: String,
     /// Name of the pool that stores the volume; empty for a volume on an NBD export.
     pub pool: String,
     /// Size of the pool, in bytes; null outside lists, and if unknown.
@@ -215,6 +219,10 @@ impl From<v1::Volume> for VolumeView {
             move_failure,
             move_in_backup: _,
             provisional_copy: _,
+            uuid,
+            stored_name,
+            shown_name: _,
+            variables_of: _,
             kept_for,
             operation,
         } = volume;
@@ -225,6 +233,8 @@ impl From<v1::Volume> for VolumeView {
         };
         let pending_reason = some(pending_reason);
         Self {
+            uuid: some(uuid),
+            stored_name: some(stored_name).unwrap_or_else(|| name.clone()),
             name,
             pool,
             pool_size_bytes: None,
@@ -265,8 +275,8 @@ impl VolumeView {
     /// Its file, within the pool's folder.
     pub fn file(&self) -> String {
         match self.content {
-            Some(number) => format!("{}/data-{number}.raw", self.name),
-            None => format!("{}/data.raw", self.name),
+            Some(number) => format!("{}/data-{number}.raw", self.stored_name),
+            None => format!("{}/data.raw", self.stored_name),
         }
     }
 

@@ -1,6 +1,7 @@
 //! A pool of a Ceph cluster, its objects and its images.
 #![allow(unsafe_code)]
 
+mod adoption;
 mod directory;
 mod holes;
 mod layers;

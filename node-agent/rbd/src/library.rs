@@ -135,6 +135,7 @@ functions! {
     rbd_get_stripe_count(Handle, *mut u64) -> c_int;
     rbd_get_data_pool_id(Handle) -> i64;
     rbd_get_size(Handle, *mut u64) -> c_int;
+    rbd_get_features(Handle, *mut u64) -> c_int;
     rbd_resize2(Handle, u64, bool, Progress, *mut c_void) -> c_int;
     rbd_read(Handle, u64, usize, *mut c_char) -> isize;
     rbd_write(Handle, u64, usize, Text) -> isize;

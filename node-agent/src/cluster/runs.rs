@@ -1,6 +1,7 @@
 //! Remembers the newest desired state in `desired.pb`, with the specifications of the VMs that run here, and reports these
 //! runs. From them and a backup, a cluster that lost all controllers can be restored.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::path::Path;
@@ -10,9 +11,10 @@ use std::time::Duration;
 
 use drover_proto::v1::{
     HostDesired, HostRuns, PoolVolume, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState, Volume,
+    VolumeIdentity,
 };
 use prost::Message;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
 use crate::context::Context;
@@ -85,12 +87,25 @@ pub fn has_or_starts_runs(context: &Context) -> bool {
 
 /// What a restored cluster must learn from this host: the VMs that run here, and what these pools hold.
 pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
-    let (mut volumes, mut last_snapshot) = (Vec::new(), 0);
+    let (mut volumes, mut last_snapshot) = (Vec::<PoolVolume>::new(), 0);
+    let (mut snapshot_copies, mut on_ceph) = (Vec::new(), Vec::new());
+    let statuses = context.storage.pool_statuses();
     for pool in pools {
-        match timeout(LIST_TIMEOUT, context.storage.list_pool(pool)).await {
+        let deadline = Instant::now() + LIST_TIMEOUT;
+        match timeout_at(deadline, context.storage.list_pool(pool)).await {
             Ok(Ok((found, last))) => {
                 volumes.extend(found);
                 last_snapshot = last.max(last_snapshot);
+                if statuses
+                    .iter()
+                    .any(|status| status.name == *pool && status.kind == "ceph")
+                {
+                    on_ceph.push(pool.as_str());
+                }
+                match timeout_at(deadline, context.storage.list_snapshot_copies(pool)).await {
+                    Ok(Ok(copies)) => snapshot_copies.extend(copies),
+                    _ => warn!(pool, "cannot report the snapshots that were moved into the pool"),
+                }
             }
             Ok(Err(error)) => warn!(pool, "cannot report the pool's volumes: {error}"),
             Err(_) => warn!(
@@ -99,7 +114,23 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
             ),
         }
     }
-    let mut runs = runs(context);
+    // The rest would take most of the report's space.
+    for file in volumes.iter_mut().flat_map(|found| &mut found.files) {
+        file.identity = file
+            .identity
+            .take()
+            .map(|VolumeIdentity { uuid, .. }| VolumeIdentity {
+                uuid,
+                ..VolumeIdentity::default()
+            });
+    }
+    for pool in on_ceph {
+        add_absences(&mut volumes, pool);
+    }
+    let mut runs = HostRuns {
+        snapshot_copies,
+        ..runs(context)
+    };
     runs.vms.retain(|run| !has_lost_volume(run, &volumes));
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
@@ -115,6 +146,21 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
         last_snapshot,
         ..runs
     }
+}
+
+/// A volume that leaves a folder pool leaves an empty folder, by which the cluster knows that it has moved. Ceph keeps nothing,
+/// so this adds such an entry for each volume that only other pools have.
+fn add_absences(volumes: &mut Vec<PoolVolume>, ceph_pool: &str) {
+    let with_files = volumes.iter().filter(|found| !found.files.is_empty());
+    let mut absent: BTreeSet<String> = with_files.map(|found| found.name.clone()).collect();
+    for found in volumes.iter().filter(|found| found.pool == ceph_pool) {
+        absent.remove(&found.name);
+    }
+    volumes.extend(absent.into_iter().map(|name| PoolVolume {
+        pool: ceph_pool.to_owned(),
+        name,
+        ..PoolVolume::default()
+    }));
 }
 
 /// All VMs that run here.
@@ -197,6 +243,24 @@ mod tests {
     use drover_proto::v1::{PoolFile, VmDisk, VmSpec, VolumeMove};
 
     use super::*;
+
+    #[test]
+    fn a_volume_that_has_left_ceph_is_reported_as_absent_there() {
+        let found = |pool: &str, name: &str, files: usize| PoolVolume {
+            pool: pool.into(),
+            name: name.into(),
+            files: vec![drover_proto::v1::PoolFile::default(); files],
+            writer_generation: 0,
+        };
+        let mut volumes = vec![
+            found("nfs", "moved", 1),
+            found("nfs", "both", 1),
+            found("ceph", "both", 1),
+            found("nfs", "gone", 0),
+        ];
+        add_absences(&mut volumes, "ceph");
+        assert_eq!(volumes[4..], [found("ceph", "moved", 0)]);
+    }
 
     #[test]
     fn a_run_is_told_with_what_it_was_started_from() {

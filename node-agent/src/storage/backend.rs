@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use drover_proto::space::Space;
-use drover_proto::v1::{PoolVolume, Snapshot, Volume, VolumeContent};
+use drover_proto::v1::{
+    ForeignImage, PoolVolume, PrepareAdoptionRequest, Snapshot, Volume, VolumeContent, VolumeIdentity,
+};
 use drover_proto::{ApiError, Code};
 
 use super::content::{Content, Fill, Sink};
@@ -16,7 +18,7 @@ use super::partial::{Partial, PartialFile};
 use super::parts::{Part, no_transfers};
 use super::pools::{self, Pool};
 use super::volumes::source::Source;
-use super::volumes::{self, Files, imports, mirrors, stream};
+use super::volumes::{self, Files, identity, imports, mirrors, stream};
 use super::{idle_disks, sizes, snapshots};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
@@ -29,6 +31,26 @@ pub trait Backend: Send + Sync {
 
     /// The volumes, and the highest number of a snapshot.
     fn list(&self, config: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError>;
+
+    /// The RBD images that are not this cluster's.
+    fn foreign_images(&self) -> Result<Vec<ForeignImage>, ApiError> {
+        Ok(Vec::new())
+    }
+
+    /// See [`snapshots::copies`].
+    fn snapshot_copies(&self, _config: &Config) -> io::Result<Vec<(String, u64)>> {
+        Ok(Vec::new())
+    }
+
+    /// Stores the identity of the volume's content.
+    fn store_identity(&self, _volume: &Volume, _identity: &VolumeIdentity) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// See [`super::Storage::prepare_adoption`].
+    fn prepare_adoption(&self, _request: &PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+        Err(no_adoption())
+    }
 
     /// What a VMM opens for the volume. Creates its content if the VMM `creator` may.
     fn files(
@@ -149,6 +171,22 @@ pub trait Backend: Send + Sync {
     }
 }
 
+pub(super) fn no_adoption() -> ApiError {
+    ApiError::new(
+        Code::ProtocolVersion,
+        "this storage does not support adopting volumes",
+    )
+}
+
+/// Stores the identity of a content that exists or is being copied. A volume works without it, so a failure is only logged.
+pub(super) fn mark(pool: &dyn Backend, config: &Config, volume: &Volume) {
+    if let Some(identity) = volume.identity(&config.cluster_id)
+        && let Err(error) = pool.store_identity(volume, &identity)
+    {
+        tracing::warn!(volume = volume.name, "cannot store its identity: {error}");
+    }
+}
+
 /// A volume that is restored.
 pub struct RestoreTarget<'a> {
     /// Its pool.
@@ -239,6 +277,18 @@ impl Backend for Pool {
             volumes::list(folder, name).map_err(internal(folder))?,
             last_snapshot,
         ))
+    }
+
+    fn snapshot_copies(&self, config: &Config) -> io::Result<Vec<(String, u64)>> {
+        snapshots::copies(&self.folder, &config.cluster_id)
+    }
+
+    fn store_identity(&self, volume: &Volume, stored: &VolumeIdentity) -> io::Result<()> {
+        identity::write(&self.folder, volume, stored)
+    }
+
+    fn prepare_adoption(&self, request: &PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+        identity::prepare_adoption(self.claim(Code::DiskUnusable)?, request)
     }
 
     fn files(

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{
-    self, HostDesired, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot,
-    Volume, VolumeContent,
+    self, ForeignImage, HostDesired, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume,
+    PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::backend::{self, Backend, RestoreTarget};
+use super::backend::{self, Backend, RestoreTarget, mark};
 use super::ceph::{self, CephPool, CephPools, staging};
 use super::content::{Content, Sink};
 use super::partial::Partial;
@@ -243,10 +243,40 @@ impl Storage for LinuxStorage {
         blocking(move || pool.list(&config, &name)).await
     }
 
+    async fn list_foreign_images(&self, name: &str) -> Result<Vec<ForeignImage>, ApiError> {
+        let pool = self.backend(name, "this cluster")?;
+        blocking(move || pool.foreign_images()).await
+    }
+
+    async fn list_snapshot_copies(&self, name: &str) -> Result<Vec<SnapshotCopy>, ApiError> {
+        let (pool, config) = (self.backend(name, "this cluster")?, self.config.clone());
+        let failed = |error: std::io::Error| ApiError::new(Code::Internal, error.to_string());
+        let copies = blocking(move || pool.snapshot_copies(&config).map_err(failed)).await?;
+        let copy = |(id, number)| SnapshotCopy {
+            pool: name.to_owned(),
+            id,
+            number,
+        };
+        Ok(copies.into_iter().map(copy).collect())
+    }
+
+    async fn prepare_adoption(&self, request: PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+        let pool = self.backend(&request.pool, "the data to adopt")?;
+        blocking(move || pool.prepare_adoption(&request)).await
+    }
+
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
         let pool = self.backend_of(volume).map_err(|fault| fault.field("disks"))?;
         let (config, volume, creator) = (self.config.clone(), volume.clone(), creator.clone());
-        blocking(move || pool.files(&config, &volume, &creator, writes)).await
+        blocking(move || {
+            let files = pool.files(&config, &volume, &creator, writes)?;
+            // The source of a migration has stored it.
+            if creator.migration().is_none() {
+                mark(&*pool, &config, &volume);
+            }
+            Ok(files)
+        })
+        .await
     }
 
     async fn try_size(&self, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
@@ -257,7 +287,11 @@ impl Storage for LinuxStorage {
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
         let pool = self.backend_of(volume)?;
         let (config, volume, confinement) = (self.config.clone(), volume.clone(), self.confinement);
-        blocking(move || pool.import_image(&config, &volume, confinement, &*may_continue)).await
+        blocking(move || {
+            pool.import_image(&config, &volume, confinement, &*may_continue)
+                .inspect(|()| mark(&*pool, &config, &volume))
+        })
+        .await
     }
 
     async fn copy_content(
@@ -269,6 +303,7 @@ impl Storage for LinuxStorage {
         let (config, volume) = (self.config.clone(), volume.clone());
         let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
         blocking(move || {
+            let marked = |_: &()| mark(&*to, &config, &target);
             let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
                 // Only if the copy does not exist yet.
                 let read = |sink: Sink<'_>| {
@@ -278,11 +313,12 @@ impl Storage for LinuxStorage {
                     }
                     from.read_content(&volume, sink)
                 };
-                return backend::copy_content(&config, &read, (&*to, &target), &*may_continue);
+                return backend::copy_content(&config, &read, (&*to, &target), &*may_continue)
+                    .inspect(marked);
             };
             let source = (from.claim(Code::DiskUnusable)?, &volume);
             let target = (to.claim(Code::DiskUnusable)?, &target);
-            volumes::moves::copy_content(source, target, &config.name, &*may_continue)
+            volumes::moves::copy_content(source, target, &config.name, &*may_continue).inspect(marked)
         })
         .await
     }
@@ -294,13 +330,24 @@ impl Storage for LinuxStorage {
 
     async fn receive_part(&self, part: &Part) -> Result<Option<Arc<dyn Partial>>, ApiError> {
         let (pool, config, part) = (self.backend_of_part(part)?, self.config.clone(), part.clone());
-        blocking(move || pool.receive_part(&config, &part)).await
+        blocking(move || {
+            let partial = pool.receive_part(&config, &part)?;
+            if let Part::Volume(volume) = &part {
+                mark(&*pool, &config, volume);
+            }
+            Ok(partial)
+        })
+        .await
     }
 
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         let (pool, volume) = (self.backend_of(volume)?, volume.clone());
         let config = self.config.clone();
-        blocking(move || pool.begin_mirror(&config, &volume, writes)).await
+        blocking(move || {
+            pool.begin_mirror(&config, &volume, writes)
+                .inspect(|_| mark(&*pool, &config, &volume))
+        })
+        .await
     }
 
     async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
@@ -332,6 +379,7 @@ impl Storage for LinuxStorage {
                 creator: &creator,
             };
             from.restore_content(&config, (&snapshot, slot), target, &*may_continue)
+                .inspect(|()| mark(&*to, &config, &volume))
         })
         .await
     }

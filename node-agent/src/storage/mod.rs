@@ -24,8 +24,8 @@ use std::sync::Arc;
 
 use drover_proto::ApiError;
 use drover_proto::v1::{
-    HostDesired, HostSpec, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume,
-    VolumeContent,
+    ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest,
+    Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -72,6 +72,21 @@ pub trait Storage: Send + Sync {
 
     /// The volumes in this pool, and the highest number of a snapshot there.
     async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError>;
+
+    /// The RBD images in this pool that are not this cluster's.
+    async fn list_foreign_images(&self, _pool: &str) -> Result<Vec<ForeignImage>, ApiError> {
+        Ok(Vec::new())
+    }
+
+    /// The snapshots that moves have brought into this pool.
+    async fn list_snapshot_copies(&self, _pool: &str) -> Result<Vec<SnapshotCopy>, ApiError> {
+        Ok(Vec::new())
+    }
+
+    /// Fails if the data is in use or cannot be a volume's content. Otherwise renames it if requested, and describes it.
+    async fn prepare_adoption(&self, _request: PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+        Err(backend::no_adoption())
+    }
 
     /// The volume's files; creates or grows them if the VMM `creator` may. See [`volumes::files`].
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError>;

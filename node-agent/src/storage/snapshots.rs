@@ -9,7 +9,7 @@
 //! synced, the agent renames the manifest, and only then is the snapshot complete.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
@@ -147,6 +147,28 @@ pub fn last_number(pool: &Path, cluster: &str) -> io::Result<u64> {
     Ok(numbers(pool, cluster)?.into_iter().max().unwrap_or(0))
 }
 
+/// The start of a manifest that contains the snapshot's id, bytes. The digests behind it can be long.
+pub(crate) const MANIFEST_HEAD_BYTES: u64 = 128;
+
+/// The id of the snapshot whose manifest starts like this.
+pub(crate) fn id_in_manifest(head: &[u8]) -> Option<String> {
+    let head = String::from_utf8_lossy(head);
+    let (_, value) = head.split_once("\"id\"")?.1.split_once('"')?;
+    let (id, _) = value.split_once('"')?;
+    is_id(id).then(|| id.to_owned())
+}
+
+/// The complete snapshots that moves have brought into the pool: their ids, and the numbers of their folders.
+pub fn copies(pool: &Path, cluster: &str) -> io::Result<Vec<(String, u64)>> {
+    let copy = |number: u64| {
+        let (files_id, mut head) = (format!("s{number}"), Vec::new());
+        let manifest = File::open(folder(pool, cluster, &files_id).ok()?.join(SNAPSHOT_MANIFEST)).ok()?;
+        manifest.take(MANIFEST_HEAD_BYTES).read_to_end(&mut head).ok()?;
+        Some((id_in_manifest(&head).filter(|id| *id != files_id)?, number))
+    };
+    Ok(numbers(pool, cluster)?.into_iter().filter_map(copy).collect())
+}
+
 /// Removes the folder with its content; succeeds if it does not exist.
 pub fn remove(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
     fs::metadata(pool)?; // Fail if the pool's storage is missing.
@@ -163,6 +185,20 @@ pub fn remove(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_complete_snapshots_under_another_number_are_copies() {
+        let pool = tempfile::tempdir().unwrap();
+        for (files_id, name) in [
+            ("s1", SNAPSHOT_MANIFEST),
+            ("s5", SNAPSHOT_MANIFEST),
+            ("s6", "memory"),
+        ] {
+            let folder = make(pool.path(), "prod", files_id).unwrap();
+            fs::write(folder.join(name), r#"{"format": 1, "id": "s1", "vm": "web"}"#).unwrap();
+        }
+        assert_eq!(copies(pool.path(), "prod").unwrap(), [("s1".to_owned(), 5)]);
+    }
 
     #[test]
     fn a_folder_is_made_left_as_it_is_and_removed_with_all_that_is_in_it() {

@@ -213,6 +213,7 @@ pub async fn a_restored_cluster_is_told_what_the_pools_hold() {
             .map(|&(content_id, size_bytes)| PoolFile {
                 content_id,
                 size_bytes,
+                identity: None,
             })
             .collect(),
         writer_generation,

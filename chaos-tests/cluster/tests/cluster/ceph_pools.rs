@@ -67,6 +67,32 @@ fn set_full(ceph: &Ceph, is_full: bool) {
     });
 }
 
+#[test]
+fn a_foreign_image_is_adopted_without_a_copy_once_it_has_no_snapshots() {
+    let Some((cluster, ceph)) = without_guests() else {
+        return;
+    };
+    let (source, copy) = (cluster.images().join(".source"), cluster.images().join(".copy"));
+    std::fs::write(&source, vec![7; 8 << 20]).expect("the folder is writable");
+    ceph.run(&format!("rbd import {} {RBD_POOL}/legacy", source.display()));
+    ceph.run(&format!("rbd snap create {RBD_POOL}/legacy@old"));
+    let scan = || ctl(&cluster, &format!("pool scan {POOL}")).expect("the pool is scanned");
+    assert!(scan().contains("rbd:legacy"));
+    let adopt = || ctl(&cluster, &format!("volume adopt {POOL} rbd:legacy --name taken"));
+    assert!(adopt().expect_err("it has a snapshot").contains("has snapshots"));
+    ceph.run(&format!("rbd snap purge {RBD_POOL}/legacy"));
+    adopt().expect("the image is adopted");
+    ctl(&cluster, "volume rename taken data").expect("the volume is renamed");
+    assert!(!scan().contains("legacy") && !scan().contains("taken"));
+    let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
+    let image = images
+        .lines()
+        .find(|image| image.contains(".taken."))
+        .expect("it was renamed");
+    ceph.run(&format!("rbd export {RBD_POOL}/{image} {}", copy.display()));
+    assert!(std::fs::read(copy).expect("it was exported") == vec![7; 8 << 20]);
+}
+
 /// A refused write leaves an entry in the object map, whose object `rbd flatten` would not copy.
 #[test]
 fn a_full_pool_refuses_writes_to_a_clone_that_is_later_flattened_without_loss() {

@@ -85,7 +85,7 @@ fn await_one_file(cluster: &Cluster) -> (String, PathBuf) {
         let files = folders
             .flatten()
             .flatten()
-            .filter(|entry| entry.file_name() != "writer");
+            .filter(|entry| entry.file_name() != "writer" && entry.path() != file.with_extension("identity"));
         match files.map(|entry| entry.path()).collect::<Vec<_>>() {
             found if found == [file.clone()] => Ok(()),
             found => Err(format!("{found:?}")),

@@ -154,11 +154,14 @@ mod tests {
         "RenewOperation",
     ];
 
+    /// The checks know VMs and volumes by their names.
+    const NOT_SIMULATED: [&str; 3] = ["RenameVm", "RenameVolume", "AdoptVolume"];
+
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
         let changes = drover_proto::rpc::METHODS
             .iter()
-            .filter(|method| method.is_change);
+            .filter(|method| method.is_change && !NOT_SIMULATED.contains(&method.name));
         let changing: BTreeSet<_> = changes.map(|method| method.name).chain(STEPS).collect();
         assert_eq!(
             methods().collect::<BTreeSet<_>>(),

@@ -38,7 +38,7 @@ pub(super) async fn report_volume(
     call.caller.check_speaks_for(&request.host)?;
     sanitize(request.reason.as_mut());
     let is_current = |state: &State| {
-        let volume = state.volume(&request.volume);
+        let volume = state.stored_volume(&request.volume);
         volume.and_then(content_to_fill) == Some(request.content_id)
     };
     match request.news() {

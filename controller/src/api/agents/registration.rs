@@ -211,7 +211,12 @@ async fn adopt(
         last_snapshot: runs.last_snapshot,
         ..HostRuns::default()
     });
-    for runs in pools.chain(numbers).chain(reported).chain(seen) {
+    let copies = pieces(runs.snapshot_copies, RUNS_BYTES_MAX, Message::encoded_len).into_iter();
+    let copies = copies.map(|snapshot_copies| HostRuns {
+        snapshot_copies,
+        ..HostRuns::default()
+    });
+    for runs in pools.chain(copies).chain(numbers).chain(reported).chain(seen) {
         let piece = AdoptHost {
             spec: Some(spec.clone()),
             runs: Some(runs),
@@ -247,7 +252,10 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
     desired.run_cpu.take_if(|_| level < KVM_CPUS);
-    desired.volumes.iter_mut().for_each(clear_growth);
+    desired
+        .volumes
+        .iter_mut()
+        .for_each(|volume| clear_volume(volume, level));
     if let Some(migration) = &mut desired.migration {
         migration.source_ended &= level >= ENDED_SOURCES;
         if level < drover_state::levels::FOLLOWING_VOLUMES {
@@ -265,7 +273,10 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
         if level < drover_state::levels::TRANSFERS {
             (snapshot.copy_number, snapshot.moving, snapshot.move_failure) = (0, None, None);
         }
-        snapshot.volumes.iter_mut().for_each(clear_growth);
+        snapshot
+            .volumes
+            .iter_mut()
+            .for_each(|volume| clear_volume(volume, level));
         snapshot.spec.as_mut()
     });
     for spec in specs.chain(&mut desired.spec) {
@@ -281,8 +292,11 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     }
 }
 
-/// A growth has ended with the controllers that waited for it.
-fn clear_growth(volume: &mut drover_proto::v1::Volume) {
+fn clear_volume(volume: &mut drover_proto::v1::Volume, level: u32) {
+    if level < drover_state::levels::VOLUME_IDENTITIES {
+        volume.clear_identity();
+    }
+    // A growth has ended with the controllers that waited for it.
     (volume.growth, volume.growth_failure) = (None, None);
 }
 

@@ -24,7 +24,7 @@ use crate::api::cluster::{
 };
 use crate::api::guests::{connect, console, forecast, migrations, screen, snapshots, vms};
 use crate::api::operations;
-use crate::api::storage::{exports, images, volume_export, volumes};
+use crate::api::storage::{exports, images, pool_scan, volume_export, volumes};
 
 /// A method without a stream, and its handler.
 trait Handled: Rpc {
@@ -92,6 +92,8 @@ handlers! {
 
     // Volumes, snapshots, networks and images.
     ListVolumes => read_by(volumes::list);
+    ScanPool => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::scan);
+    AdoptVolume => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::adopt);
     ListSnapshots => read_by(snapshots::list);
     GetSnapshot => read(snapshots::get);
     ListNetworks => read(|api, _| {

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `volumes` | volumes |
 //! | `volume_export` | streams a volume's content as a qcow2 file |
+//! | `pool_scan` | scans pools, and adopts volumes from them |
 //! | `downloads` | CDs from URLs |
 //! | `exports` | probes NBD exports for new volumes |
 //! | `images` | brings images to the hosts and removes them |
@@ -11,5 +12,6 @@
 pub(super) mod downloads;
 pub(super) mod exports;
 pub(super) mod images;
+pub(super) mod pool_scan;
 pub(super) mod volume_export;
 pub(super) mod volumes;

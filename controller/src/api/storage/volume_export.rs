@@ -196,7 +196,11 @@ async fn open(api: &Api, location: VmLocation, content: &VolumeContent) -> Resul
         .shared
         .channels
         .dedicated(&location.host, &location.agent_addr)?;
-    let answer = timeout(OPEN_TIMEOUT, agent.export_volume(content.clone())).await;
+    let mut stored = content.clone();
+    if let Some(volume) = &mut stored.volume {
+        volume.use_stored_name();
+    }
+    let answer = timeout(OPEN_TIMEOUT, agent.export_volume(stored)).await;
     let answer = answer.map(|answer| answer.map_err(|status| too_old(&status).unwrap_or(status)));
     Ok(Source {
         responses: agent_answer(&location, answer)?.into_inner(),

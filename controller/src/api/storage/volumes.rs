@@ -85,7 +85,7 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
     wait_for_digest(&call, request.volume.as_ref()).await?;
     let volume = probe_nbd_export(&call, request.volume).await?;
     // Only the cluster sets these fields, and an older controller would stop at an entry that has them.
-    let volume = volume.map(|volume| Volume {
+    let mut volume = volume.map(|volume| Volume {
         operation: String::new(),
         unavailable_reason: String::new(),
         moving: None,
@@ -93,6 +93,7 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
         growth_failure: None,
         ..volume
     });
+    volume.iter_mut().for_each(Volume::clear_identity);
     let create = Kind::CreateVolume(CreateVolume { volume });
     call.change(&request.request_id, create).await
 }

@@ -224,6 +224,15 @@ impl Scoped for rpc::ResizeVolume {
     }
 }
 
+impl Scoped for rpc::RenameVolume {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![
+            volume(state, "name", &request.name),
+            readers(state, "name", &request.name, "renaming"),
+        ])
+    }
+}
+
 impl Scoped for rpc::ExportVolume {
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
         if request.snapshot.is_empty() {

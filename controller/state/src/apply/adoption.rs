@@ -53,7 +53,10 @@ impl Tx<'_> {
             self.skip_reported_migrations(&runs.vms);
         }
         for run in &runs.vms {
-            self.adopt_run(&host, run);
+            let run = self.state.run_from_agent(run);
+            if self.follow_rename(&run) {
+                self.adopt_run(&host, &run);
+            }
         }
         self.record_highest_epochs(runs.highest);
         if report.last {
@@ -437,7 +440,7 @@ impl Tx<'_> {
             self.abort_move(&volume.name, why.into());
             self.state
                 .removals
-                .remove(&(volume.name.clone(), volume.content_id));
+                .remove(&(volume.stored_as().to_owned(), volume.content_id));
             self.state.volumes.insert(volume.name.clone(), adopted);
         }
         self.supersede_users(&written, vm);

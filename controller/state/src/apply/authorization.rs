@@ -105,6 +105,8 @@ fn check_role(
             remove_content: of.remove_content
         }),
         Kind::ResizeVolume(of) => check!(ResizeVolume { name: of.name }),
+        Kind::RenameVolume(request) => check!(RenameVolume, request),
+        Kind::RenameVm(request) => check!(RenameVm, request),
         Kind::CreateSnapshot(of) => check!(CreateSnapshot { vm: of.vm }),
         Kind::DeleteSnapshot(of) => check!(DeleteSnapshot {
             vm: of.vm,

@@ -271,6 +271,11 @@ impl Tx<'_> {
     /// Applies the agent's report of the VMM's devices.
     pub(super) fn on_devices_report(&mut self, name: &str, reported: &VmDevices) {
         let mut reported = bounded_devices(self.state.feature_level, reported);
+        for device in &mut reported.devices {
+            if let Some(volume) = self.state.stored_volume(&device.volume) {
+                device.volume.clone_from(&volume.name);
+            }
+        }
         self.keep_known_addresses(name, &mut reported);
         let has = |slot: u32| {
             let mut here = reported.devices.iter().filter(|device| device.slot == slot);

@@ -5,7 +5,8 @@
 //! subject: `hosts`, `bmc`, `bmc_checks`, `clock`, `controllers`, `policy`, `drains`, `leases`, `grace_period`,
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
-//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`; `authorization` checks the caller,
+//! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
+//! `volume_adoption`; `authorization` checks the caller,
 //! `quotas` takes back a command that exceeds a quota, and `audit` writes the audit log.
 
 mod access;
@@ -49,6 +50,7 @@ mod quarantine;
 mod quotas;
 mod recovery;
 mod removals;
+mod renames;
 mod restarts;
 mod restore_specs;
 mod restores;
@@ -60,6 +62,7 @@ mod unresponsive;
 mod vm_moves;
 mod vm_uuids;
 mod vms;
+mod volume_adoption;
 mod volume_moves;
 mod volumes;
 
@@ -231,7 +234,8 @@ pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandRe
 }
 
 /// Identifies a request by caller and content. Leaves out the time, the request id and what the leader adds: the phase
-/// of a cancelled migration, the forecast, the host of an upgrade, ids of controllers, and the result of a noted action.
+/// of a cancelled migration, the forecast, the host of an upgrade, ids of controllers, found data, and the result of a
+/// noted action.
 fn digest_of(command: &Command) -> u64 {
     let mut body = Command {
         caller: command.caller.clone(),
@@ -250,6 +254,9 @@ fn digest_of(command: &Command) -> u64 {
     }
     if let Some(Kind::AddController(add)) = body.kind.as_mut() {
         (add.members_to, add.replaces_id) = (0, 0);
+    }
+    if let Some(Kind::AdoptVolume(adopt)) = body.kind.as_mut() {
+        (adopt.name, adopt.found) = Default::default();
     }
     if let Some(Kind::NoteAction(note)) = body.kind.as_mut() {
         note.error = None;

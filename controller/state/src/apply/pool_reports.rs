@@ -3,21 +3,27 @@
 //!
 //! A volume keeps the content that its record names as long as that file exists: another file may be the copy for a
 //! snapshot restore that never began. A newer file in another pool may be the copy of a move that was never committed, so
-//! it counts only if a later writer has had it, or if the recorded file is gone.
+//! it counts only if a later writer has had it, or if the recorded file is gone. The UUID beside a file tells a volume that has
+//! moved from one that was created again.
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{HostRuns, PoolFile, PoolVolume, RestoredBackup, Vm, VmDisk, Volume};
+use drover_proto::v1::{
+    HostRuns, PoolFile, PoolVolume, RestoredBackup, SnapshotCopy, SnapshotPhase, Vm, VmDisk, Volume,
+};
 
 use super::Tx;
 use super::conflicts::is_unconfirmed;
 use crate::fields;
+use crate::levels::VOLUME_IDENTITIES;
 use crate::limits::{EPOCH_MAX, RESTORE_GAP, VOLUMES_MAX};
-use crate::state::{State, spec_of};
+use crate::state::{State, snapshot_number, spec_of};
 use crate::storage::local_pools::is_local;
+use crate::storage::snapshot_moves::check_not_read;
+use crate::vms::uuid;
 
 /// Content ids from this one on are the volume's creation time in microseconds; lower ones number snapshot restores.
-const CREATION_IDS_MIN: u64 = 1_000_000_000_000;
+pub(super) const CREATION_IDS_MIN: u64 = 1_000_000_000_000;
 
 const DELETED: &str = "it was deleted after the backup";
 
@@ -55,6 +61,13 @@ fn has_volume(vm: &Vm, volume: &str) -> bool {
 impl State {
     /// Reduces what a host reports of its pools to what the state does not know yet: all hosts of a pool report the same.
     pub fn keep_pool_news(&self, runs: &mut HostRuns) {
+        if self.feature_level < VOLUME_IDENTITIES {
+            for file in runs.volumes.iter_mut().flat_map(|found| &mut found.files) {
+                file.identity = None;
+            }
+        }
+        runs.snapshot_copies
+            .retain(|copy| self.moved_snapshot(copy).is_some());
         let files = runs.volumes.iter().flat_map(|found| &found.files);
         let restores = files.filter(|file| created_ms(file).is_none());
         let last = restores.fold(runs.last_snapshot, |last, file| last.max(file.content_id));
@@ -66,10 +79,65 @@ impl State {
         (runs.volumes).retain(|found| has_left(found) || self.finding(found, &left).is_some());
     }
 
+    /// The number of the snapshot, if a move after the backup has made this copy. All complete copies are equal, and only the
+    /// newest one can have survived all moves.
+    fn moved_snapshot(&self, copy: &SnapshotCopy) -> Option<u64> {
+        let backup = self
+            .restored_backup
+            .filter(|_| self.feature_level >= VOLUME_IDENTITIES)?;
+        let snapshot = self.snapshot(&copy.id)?;
+        // Higher numbers may be those of moves since the restore.
+        let end = match self.recovery.is_some() {
+            true => CREATION_IDS_MIN,
+            false => backup.first_restore.saturating_add(backup.gap),
+        };
+        let is_newer =
+            (backup.first_restore..end).contains(&copy.number) && copy.number > snapshot.copy_number;
+        let is_idle = snapshot.phase() == SnapshotPhase::Ready
+            && snapshot.moving.is_none()
+            && check_not_read(self, snapshot).is_ok();
+        let is_removed = self
+            .removals
+            .contains_key(&(format!("snapshot/{}", copy.id), copy.number));
+        snapshot_number(&copy.id)
+            .filter(|_| is_newer && is_idle && !is_removed && fields::name("pool", &copy.pool).is_ok())
+    }
+
+    /// Whether the file is certainly a content of the volume.
+    fn is_file_of(&self, file: &PoolFile, volume: &Volume) -> bool {
+        file.identity
+            .as_ref()
+            .is_some_and(|identity| identity.uuid == uuid::of_volume(self, volume))
+    }
+
+    /// The record for a file that replaces the content of `before`.
+    fn volume_of_file(&self, found: &PoolVolume, file: &PoolFile, before: &Volume) -> Volume {
+        let stored_uuid = file.identity.as_ref().map(|identity| identity.uuid.clone());
+        let own_uuid = created_ms(file).is_none().then(|| before.uuid.clone());
+        let mut volume = Volume {
+            uuid: stored_uuid
+                .filter(|uuid| uuid::is_valid(uuid))
+                .or(own_uuid)
+                .unwrap_or_default(),
+            pool: found.pool.clone(),
+            size_bytes: file.size_bytes,
+            created_ms: created_ms(file).unwrap_or(before.created_ms),
+            initialized: true,
+            content_id: file.content_id,
+            writer_generation: found.writer_generation.max(before.writer_generation),
+            ..Volume::default()
+        };
+        if self.is_file_of(file, before) {
+            (volume.created_ms, volume.kept_for) = (before.created_ms, before.kept_for.clone());
+        }
+        volume.set_names(&self.name_for_stored(&found.name), &found.name);
+        volume
+    }
+
     /// The volumes that the report has in another pool, and whose recorded file it lacks.
     fn left_folders(&self, runs: &HostRuns) -> BTreeSet<String> {
         let is_elsewhere = |found: &&PoolVolume| {
-            let known = self.volume(&found.name);
+            let known = self.stored_volume(&found.name);
             !found.files.is_empty() && known.is_some_and(|known| known.pool != found.pool)
         };
         let elsewhere = runs.volumes.iter().filter(is_elsewhere);
@@ -90,7 +158,7 @@ impl State {
 
     /// Whether this is the volume's recorded folder, and has no file any more.
     fn is_left(&self, found: &PoolVolume) -> bool {
-        let known = self.volume(&found.name);
+        let known = self.stored_volume(&found.name);
         found.files.is_empty() && known.is_some_and(|known| known.pool == found.pool)
     }
 
@@ -100,17 +168,8 @@ impl State {
         let in_recovery = self.recovery.is_some();
         let generation = Some(found.writer_generation).filter(|generation| *generation <= EPOCH_MAX)?;
         let newer = newer_files(found, backup);
-        let of_file = |file: &PoolFile, before: &Volume| Volume {
-            name: found.name.clone(),
-            pool: found.pool.clone(),
-            size_bytes: file.size_bytes,
-            created_ms: created_ms(file).unwrap_or(before.created_ms),
-            initialized: true,
-            content_id: file.content_id,
-            writer_generation: generation.max(before.writer_generation),
-            ..Volume::default()
-        };
-        let Some(known) = self.volume(&found.name) else {
+        let of_file = |file: &PoolFile, before: &Volume| self.volume_of_file(found, file, before);
+        let Some(known) = self.stored_volume(&found.name) else {
             // Later, it may be a volume that a user has deleted since, keeping its data.
             let is_named = [&found.name, &found.pool].map(|name| fields::name("name", name).is_ok());
             let fits = in_recovery && is_named == [true; 2] && self.volumes.len() < VOLUMES_MAX;
@@ -126,8 +185,8 @@ impl State {
             return None;
         }
         // The host of a running VM knows best which content it has.
-        let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &found.name);
-        let may_replace = || !in_recovery || !self.vms().any(is_reported);
+        let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &known.name);
+        let may_replace = || !in_recovery || !self.vms_with_volume(&known.name).any(is_reported);
         if known.pool != found.pool {
             let of_move = |file: &&PoolFile| file.content_id == known.move_in_backup && file.content_id != 0;
             let of_move = found.files.iter().filter(is_valid).find(of_move);
@@ -187,36 +246,65 @@ impl Tx<'_> {
             match self.state.finding(found, &left) {
                 Some(Finding::Changed(volume)) => {
                     left.remove(&found.name);
-                    let generation = volume.writer_generation;
+                    let (name, generation) = (volume.name.clone(), volume.writer_generation);
                     let before = self.adopt_file(*volume, found);
                     if before.is_some_and(|before| before.writer_generation < generation) {
-                        written.insert(found.name.clone());
+                        written.insert(name);
                     }
                 }
-                Some(Finding::Deleted) => self.forget_volume(&found.name),
+                Some(Finding::Deleted) => {
+                    let name = self.state.name_for_stored(&found.name);
+                    self.forget_volume(&name);
+                }
                 None => {}
             }
         }
         self.supersede_users(&written, "");
+        for copy in &runs.snapshot_copies {
+            if let Some(number) = self.state.moved_snapshot(copy) {
+                let snapshot = self.snapshot_mut(number);
+                (snapshot.pool, snapshot.copy_number) = (copy.pool.clone(), copy.number);
+                let message = format!(
+                    "{} of {} was moved to pool {} after the backup",
+                    snapshot.name, snapshot.vm, copy.pool
+                );
+                self.snapshot_event("moved", number, message);
+            }
+        }
     }
 
     /// Replaces the volume's record, and returns the previous one.
     fn adopt_file(&mut self, volume: Volume, found: &PoolVolume) -> Option<Volume> {
-        let (name, content, size_bytes) = (&found.name, volume.content_id, volume.size_bytes);
+        let (name, content, size_bytes) = (&volume.name.clone(), volume.content_id, volume.size_bytes);
         let before = self.state.volumes.insert(name.clone(), volume);
-        self.state.removals.remove(&(name.clone(), content));
+        self.state.removals.remove(&(found.name.clone(), content));
         let backup = self.state.restored_backup.unwrap_or_default();
         let other = newer_files(found, &backup)
             .into_iter()
             .find(|file| file.content_id != content);
+        let is_own = |before: &Volume| {
+            let mut files = found.files.iter();
+            files.any(|file| file.content_id == content && self.state.is_file_of(file, before))
+        };
+        let has_moved = content >= CREATION_IDS_MIN
+            && before
+                .as_ref()
+                .is_some_and(|before| before.content_id != content && is_own(before));
+        // A VM without its UEFI variables may not boot.
+        let stores_variables = |vm: &Vm| spec_of(vm).variables_volume() == Some(name.as_str());
+        let is_variables = self.state.vms_with_volume(name).any(stores_variables);
+        let is_unmarked = found
+            .files
+            .iter()
+            .any(|file| file.content_id == content && file.identity.is_none());
+        let keeps_variables = is_variables && is_unmarked && self.state.feature_level >= VOLUME_IDENTITIES;
         let mut changes = Vec::new();
         match &before {
             None => changes.push("was created after the backup".to_owned()),
+            Some(_) if has_moved => changes.push("was moved there after the backup".to_owned()),
             // The files do not tell which, and a new volume must not reach the VMs of the old one.
             Some(before) if before.pool != found.pool => {
-                // Nobody could attach UEFI variables again.
-                let stores_variables = |vm: &Vm| spec_of(vm).variables_volume() == Some(name.as_str());
-                if !self.state.vms().any(stores_variables) {
+                if !is_variables {
                     self.detach_lost_volume(
                         name,
                         "it was moved, or deleted and created again, after the backup",
@@ -226,6 +314,13 @@ impl Tx<'_> {
                     "was moved from pool {} after the backup, or deleted and created again; a stopped VM may need it attached again",
                     before.pool
                 ));
+            }
+            Some(before)
+                if before.content_id != content && keeps_variables && content >= CREATION_IDS_MIN =>
+            {
+                changes.push(
+                    "was moved away and back, or deleted and created again, after the backup".to_owned(),
+                );
             }
             Some(before) if before.content_id != content && content >= CREATION_IDS_MIN => {
                 self.detach_lost_volume(name, DELETED);
@@ -254,7 +349,7 @@ impl Tx<'_> {
     fn detach_lost_volume(&mut self, name: &str, why: &str) {
         let users = self
             .state
-            .vms()
+            .vms_with_volume(name)
             .filter(|vm| is_unconfirmed(vm) && has_volume(vm, name));
         let users: Vec<String> = users.map(|vm| spec_of(vm).name.clone()).collect();
         for vm in users {

@@ -10,7 +10,7 @@ impl Tx<'_> {
     pub(super) fn remove_content(&mut self, volume: &Volume, content: u64) {
         self.order_removal(Removal {
             pool: volume.pool.clone(),
-            volume: volume.name.clone(),
+            volume: volume.stored_as().to_owned(),
             content_id: content,
             ..Removal::default()
         });

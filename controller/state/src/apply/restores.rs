@@ -129,6 +129,7 @@ impl Tx<'_> {
             };
             let message = format!("{2} created {0} for {1}", volume.name, spec.name, self.caller);
             self.event("volume.created", format!("volume/{}", volume.name), message);
+            let volume = self.with_identity(volume);
             self.state.volumes.insert(volume.name.clone(), volume);
         }
     }

@@ -90,12 +90,17 @@ impl Tx<'_> {
         Ok(())
     }
 
-    pub(super) fn insert_vm(&mut self, spec: VmSpec, uuid: String, start: bool) {
-        let name = spec.name.clone();
+    /// Takes a free name into use, and returns the highest epoch that a host may have seen under it.
+    pub(super) fn claim_name(&mut self, name: &str) -> u64 {
         // After a restore, hosts may have used higher epochs of this name than the backup knows.
         let least = self.state.restored_backup.map_or(0, |_| self.state.epoch_floor);
-        let retired = self.state.retired.remove(&name);
-        let epoch = retired.map_or(self.state.epoch_floor, |last| last.max(least));
+        let retired = self.state.retired.remove(name);
+        retired.map_or(self.state.epoch_floor, |last| last.max(least))
+    }
+
+    pub(super) fn insert_vm(&mut self, spec: VmSpec, uuid: String, start: bool) {
+        let name = spec.name.clone();
+        let epoch = self.claim_name(&name);
         let mut vm = Vm {
             left_alone: is_left_alone(self.state, spec.restart()),
             spec: Some(VmSpec { uuid, ..spec }),
@@ -574,7 +579,7 @@ impl Tx<'_> {
     }
 
     /// Remembers the last epoch of a deleted VM, so that a new VM of this name never reuses one.
-    fn retire(&mut self, name: &str, epoch: u64) {
+    pub(super) fn retire(&mut self, name: &str, epoch: u64) {
         if epoch == 0 {
             return;
         }

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, VmSpec, Volume, VolumeUpdate,
+    CommandResponse, CreateVolume, DeleteVolume, ReportVolumeRequest, VmDisk, VmSpec, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::quoted;
 use crate::hosts::has_pool;
-use crate::levels::{FOLLOWING_VOLUMES, LOCAL_POOLS};
+use crate::levels::{FOLLOWING_VOLUMES, LOCAL_POOLS, VOLUME_IDENTITIES};
 use crate::limits::VOLUMES_MAX;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
@@ -23,6 +23,7 @@ use crate::storage::local_pools::unavailable_reason;
 use crate::storage::pool_choice::{HostPools, instead_of_default};
 use crate::storage::variables::boot_volume;
 use crate::storage::volumes;
+use crate::vms::uuid;
 
 impl Tx<'_> {
     /// The first writer generation of a volume. The fencing token beside the file outlives the volume, so a new volume of
@@ -87,7 +88,32 @@ impl Tx<'_> {
             created_ms: self.now_ms,
             writer_generation: self.first_writer_generation(),
             content_id: self.new_content_id(),
-            ..volume
+            ..self.with_identity(volume)
+        }
+    }
+
+    /// Gives a new volume its UUID and its stored name.
+    pub(super) fn with_identity(&self, mut volume: Volume) -> Volume {
+        if self.state.feature_level >= VOLUME_IDENTITIES {
+            let name = volume.name.clone();
+            volume.set_names(&name, &self.state.free_stored_name(&name));
+            volume.uuid = uuid::for_new_volume(self.state, &name, self.now_ms);
+        }
+        volume
+    }
+
+    /// Completes the identity of a disk's volume, which the VM's host is going to store with the data.
+    fn update_identity(&mut self, vm: &str, disk: &VmDisk) {
+        let known = self.state.volume(&disk.volume);
+        let Some(known) = known.filter(|_| self.state.feature_level >= VOLUME_IDENTITIES) else {
+            return;
+        };
+        let uuid = uuid::of_volume(self.state, known);
+        if let Some(volume) = self.state.volumes.get_mut(&disk.volume) {
+            volume.uuid = uuid;
+            if !disk.read_only {
+                (if disk.uefi_variables { vm } else { "" }).clone_into(&mut volume.variables_of);
+            }
         }
     }
 
@@ -108,7 +134,7 @@ impl Tx<'_> {
         let volume = Volume {
             created_ms: self.now_ms,
             writer_generation: self.first_writer_generation(),
-            ..volume
+            ..self.with_identity(volume)
         };
         let (name, export) = (&volume.name, &volume.export);
         let message = format!("{} created {name} on {export}", self.caller);
@@ -151,6 +177,10 @@ impl Tx<'_> {
 
     /// A host has imported an image into a volume or copied a moving one, or failed to.
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
+        let report = &ReportVolumeRequest {
+            volume: self.state.name_for_stored(&report.volume),
+            ..report.clone()
+        };
         if let Some(trial) = report.growth {
             return self.report_growth(report, trial);
         }
@@ -230,6 +260,7 @@ impl Tx<'_> {
                 volume.pool = pool;
             }
             self.recheck_size(&disk.volume);
+            self.update_identity(&spec.name, disk);
         }
     }
 

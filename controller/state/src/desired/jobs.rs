@@ -9,6 +9,7 @@ use crate::state::index::{By, READS_VOLUMES_TASK, VmBy};
 use crate::state::{State, is_importing};
 use crate::storage::disk_snapshots::restore_job;
 use crate::storage::snapshots::files_id;
+use crate::storage::stored_names::work_for_agent;
 use crate::vms::cloud::snapshot_for_agent;
 
 /// The jobs that the host must do now.
@@ -32,6 +33,7 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
         .chain(restores.take(HOST_TASKS_MAX).map(Work::DiskRestore))
         .chain(transfers.take(HOST_TASKS_MAX).map(Work::Transfer))
         .chain(growths.take(HOST_TASKS_MAX).cloned().map(Work::VolumeGrowth))
+        .map(work_for_agent)
         .map(Job::from)
         .collect()
 }
@@ -39,7 +41,11 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
 /// The transfers whose data other hosts may read from this one. All are listed, because each target selects its own first ones.
 pub(super) fn offers_of(state: &State, host: &str) -> Vec<Transfer> {
     let is_offered = |transfer: &Transfer| transfer.from == host && transfer.to != host;
-    all_transfers(state).filter(is_offered).collect()
+    let mut offers: Vec<Transfer> = all_transfers(state).filter(is_offered).collect();
+    for volume in offers.iter_mut().flat_map(|offer| &mut offer.volume) {
+        volume.use_stored_name();
+    }
+    offers
 }
 
 fn all_transfers(state: &State) -> impl Iterator<Item = Transfer> {

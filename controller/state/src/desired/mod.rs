@@ -18,6 +18,7 @@ use crate::migrations::host_bandwidth::with_current_limit;
 use crate::migrations::own_copies::with_own_copies;
 use crate::state::{State, epoch_of, host_of, incoming, is_committed, post_copy_source, spec_of};
 use crate::storage::snapshots;
+use crate::storage::stored_names::vm_for_agent;
 use crate::vms::checks::is_unresponsive;
 use crate::vms::cloud;
 
@@ -97,7 +98,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
         .cloned()
         .partition(|pool| pool.has_layout());
     HostDesired {
-        vms,
+        vms: vms.into_iter().map(vm_for_agent).collect(),
         stopping,
         ceph_pools,
         ceph_pools_with_layout,

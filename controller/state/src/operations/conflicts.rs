@@ -7,7 +7,7 @@ use drover_proto::v1::{Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::reasons::vm_name;
-use crate::state::spec_of;
+use crate::state::{State, spec_of};
 use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
 
 /// What is happening to a VM or a volume.
@@ -65,6 +65,8 @@ pub(crate) enum Intent<'a> {
     UseVolume,
     /// Detaching or deleting a volume, or taking it along in a migration.
     ReleaseVolume,
+    /// Renaming a VM or a volume, or changing the data of a volume, also for each VM that has it.
+    Rename,
 }
 
 impl Intent<'_> {
@@ -89,6 +91,7 @@ impl Intent<'_> {
             Self::SnapshotDevices | Self::MigrateDisk => &[DeviceChange],
             Self::UseVolume => &[Import, Move],
             Self::ReleaseVolume => &[Move],
+            Self::Rename => &[Deletion, Migration, Snapshot, Restore, Import, Move],
         }
     }
 }
@@ -114,6 +117,16 @@ pub(crate) fn check_free(intent: Intent<'_>, field: &str, object: &impl Busy) ->
 
 pub(crate) fn is_free(intent: Intent<'_>, object: &impl Busy) -> bool {
     check_free(intent, "", object).is_ok()
+}
+
+/// Refuses an object that an active operation works on, because its steps refer to it by name.
+pub(crate) fn check_no_operation(state: &State, code: Code, subject: &str) -> Result<(), ApiError> {
+    let id = state.operation_with(subject, |_| true);
+    if id.is_empty() {
+        return Ok(());
+    }
+    let message = format!("operation {id} works on {subject}; wait until it has ended, or cancel it");
+    Err(ApiError::new(code, message).field("name"))
 }
 
 /// Whether a drain may choose the VM for its next migration.

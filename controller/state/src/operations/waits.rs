@@ -32,6 +32,7 @@ impl State {
                 false => subject.strip_prefix("volume/"),
             })
             .any(|name| {
+                let name = self.volume(name).map_or(name, |volume| volume.stored_as());
                 let removals = self.removals.starting_at((name.to_owned(), 0));
                 let mut own = removals.take_while(|(key, _)| key.0 == name);
                 own.any(|(_, pool)| self.removal_host(pool, "").is_some())

@@ -193,6 +193,8 @@ pub(crate) enum By {
     Moving,
     /// A label for which a volume is kept, or that a snapshot has stored.
     Label,
+    /// The stored name of a volume that has another name.
+    StoredName,
     /// A migration has a receipt.
     Receipt,
 }
@@ -279,6 +281,11 @@ impl Row for Volume {
     fn tags(&self) -> Vec<Tag<'_, By>> {
         let mut tags = Vec::from_iter(tag_if(content_to_fill(self).is_some(), By::Task, ""));
         tags.extend(tag_if(self.growth.is_some(), By::Task, GROWTH_TASK));
+        tags.extend(tag_if(
+            !self.stored_name.is_empty(),
+            By::StoredName,
+            &self.stored_name,
+        ));
         tags.extend(label_tags(By::Label, &self.kept_for));
         tags
     }

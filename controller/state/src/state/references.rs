@@ -31,6 +31,8 @@
 //! | audit log, `requested_by`, stored responses → any object, user or token | history | |
 //! | leader's failed log-ins → user | stays | by name, as for unknown users |
 //!
+//! A rename rewrites the references of VMs, snapshots, migrations and drains, and waits for active operations.
+//!
 //! Three exceptions. Below [`IDENTITIES`], creation times stand in for UUIDs and snapshots prevent no deletion, so an
 //! older snapshot may name a missing network or image. After a restore of the cluster, a reported VM may be pinned to a
 //! host that has not reported, and a snapshot may name a network that was created again. Images are files on hosts, which

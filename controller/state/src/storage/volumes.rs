@@ -13,9 +13,9 @@ use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::VOLUME_BYTES_UNIT;
-use crate::operations::conflicts::{Intent, check_free};
+use crate::operations::conflicts::{Intent, check_free, check_no_operation};
 use crate::reasons::{unsuitable, vm_name};
-use crate::state::{State, spec_of, specs_of};
+use crate::state::{State, occupies, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
 
 impl State {
@@ -71,6 +71,25 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
         }
     }
     Ok(())
+}
+
+/// Refuses a volume that is busy, or that a VMM may have open.
+pub(crate) fn check_at_rest(state: &State, volume: &Volume) -> Result<(), ApiError> {
+    check_free(Intent::Rename, "name", volume)?;
+    for vm in state.vms_with_volume(&volume.name) {
+        if occupies(vm) {
+            let message = text![
+                "volume ",
+                &volume.name,
+                " is used by VM ",
+                vm_name(vm),
+                ": stop it first"
+            ];
+            return Err(ApiError::typed(Code::VolumeInUse, message).field("name"));
+        }
+        check_free(Intent::Rename, "name", vm)?;
+    }
+    check_no_operation(state, Code::VolumeInUse, &format!("volume/{}", volume.name))
 }
 
 /// The host's image, if it is a disk image.

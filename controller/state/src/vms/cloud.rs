@@ -221,13 +221,18 @@ pub(crate) fn build_seed(state: &State, vm: &Vm) -> Option<CloudSeed> {
     })
 }
 
-/// The VM's name and creation time, and the number of changes that cloud-init had to apply since.
+/// The VM's first name and creation time, and the number of changes that cloud-init had to apply since.
 fn instance_id(vm: &Vm) -> String {
     let spec = spec_of(vm);
     let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
+    let name = if vm.instance_name.is_empty() {
+        &spec.name
+    } else {
+        &vm.instance_name
+    };
     match spec.cloud_init_instance {
-        0 => format!("{}-{created_ms}", spec.name),
-        changes => format!("{}-{created_ms}-{changes}", spec.name),
+        0 => format!("{name}-{created_ms}"),
+        changes => format!("{name}-{created_ms}-{changes}"),
     }
 }
 

@@ -1,7 +1,7 @@
-//! UUIDs of VMs: RFC 9562, version 8, from a hash of values that all replicas agree on. They decide which VM a
-//! snapshot, migration or event belongs to.
+//! UUIDs of VMs and volumes: RFC 9562, version 8, from a hash of values that all replicas agree on. They decide which
+//! VM a snapshot, migration or event belongs to.
 
-use drover_proto::v1::{Event, Migration, Snapshot, Vm};
+use drover_proto::v1::{Event, Migration, Snapshot, Vm, Volume};
 
 use crate::state::State;
 
@@ -27,6 +27,23 @@ pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64) -> String {
 pub(crate) fn for_existing_vm(state: &State, name: &str, vm: &Vm) -> String {
     let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
     derive(state, name, [created_ms, 0, 0])
+}
+
+/// The UUID of a volume that is created now. A slash keeps it apart from those of VMs.
+pub(crate) fn for_new_volume(state: &State, name: &str, now_ms: u64) -> String {
+    for_new_vm(state, &format!("volume/{name}"), now_ms)
+}
+
+/// The volume's UUID, or the one that it is going to get. Every backup of the volume gives the same.
+pub(crate) fn of_volume(state: &State, volume: &Volume) -> String {
+    match volume.uuid.as_str() {
+        "" => derive(
+            state,
+            &format!("volume/{}", volume.stored_as()),
+            [volume.created_ms, 0, 0],
+        ),
+        uuid => uuid.to_owned(),
+    }
 }
 
 fn derive(state: &State, name: &str, [time_ms, restores, event]: [u64; 3]) -> String {

@@ -20,7 +20,7 @@ const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const HOUR_MS: u64 = 3_600_000;
 
 /// Three hosts, the network `lan` and the volume `db`.
-fn cluster() -> Cluster {
+pub fn cluster() -> Cluster {
     let mut c = formed("prod", 1_796_000_000_000);
     for host in HOSTS {
         c.ok(Kind::RegisterHost(host_spec(host)));
@@ -31,7 +31,7 @@ fn cluster() -> Cluster {
 }
 
 /// The highly available VM `one` runs on host1 with `db`.
-fn with_one() -> Cluster {
+pub fn with_one() -> Cluster {
     let mut c = cluster();
     c.ok(highly_available(create_with_disks("one", &["db"])));
     c.run("one", "host1");
@@ -46,7 +46,7 @@ pub fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
 }
 
 /// A new cluster with the backup, an hour after `lost` ended.
-fn restored(backup: &State, lost: &Cluster) -> Cluster {
+pub fn restored(backup: &State, lost: &Cluster) -> Cluster {
     let mut c = formed("prod", lost.now_ms + HOUR_MS);
     for piece in pieces(backup) {
         c.ok(piece);
@@ -66,14 +66,14 @@ fn report_of(host: &str, state: &State) -> Kind {
     says(host, runs.collect(), &[])
 }
 
-fn end_recovery(c: &mut Cluster) {
+pub fn end_recovery(c: &mut Cluster) {
     c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
     assert_eq!(broken_references(&c.state), [""; 0]);
 }
 
 /// The hosts report what they had in `lost`, and the recovery ends.
-fn recover(c: &mut Cluster, hosts: &[&str], lost: &Cluster) {
+pub fn recover(c: &mut Cluster, hosts: &[&str], lost: &Cluster) {
     for host in hosts {
         c.ok(report_of(host, &lost.state));
     }
@@ -81,7 +81,7 @@ fn recover(c: &mut Cluster, hosts: &[&str], lost: &Cluster) {
 }
 
 /// The volume's folder, if it has exactly the content of this state.
-fn folder(state: &State, name: &str) -> PoolVolume {
+pub fn folder(state: &State, name: &str) -> PoolVolume {
     let volume = state.volume(name).unwrap();
     PoolVolume {
         pool: volume.pool.clone(),
@@ -89,13 +89,14 @@ fn folder(state: &State, name: &str) -> PoolVolume {
         files: vec![PoolFile {
             content_id: volume.content_id,
             size_bytes: volume.size_bytes,
+            identity: None,
         }],
         writer_generation: volume.writer_generation,
     }
 }
 
 /// The host reports its pool; returns how many of the folders were news.
-fn report_pool(c: &mut Cluster, host: &str, volumes: Vec<PoolVolume>) -> usize {
+pub fn report_pool(c: &mut Cluster, host: &str, volumes: Vec<PoolVolume>) -> usize {
     let mut runs = HostRuns {
         volumes,
         ..HostRuns::default()
@@ -507,6 +508,7 @@ fn a_volume_keeps_its_content_beside_the_copy_for_a_restore() {
     db.files.push(PoolFile {
         content_id: 2,
         size_bytes: 8 * MIB,
+        identity: None,
     });
     report_pool(&mut c, "host1", vec![db]);
     assert_eq!(content(&c.state, "db"), content(&old.state, "db"));
@@ -890,6 +892,7 @@ fn a_moved_volume_is_found_by_a_late_host_and_an_outdated_copy_does_not_win() {
         files: vec![PoolFile {
             content_id,
             size_bytes: 8 * MIB,
+            identity: None,
         }],
         writer_generation: 0,
     };

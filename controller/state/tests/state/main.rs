@@ -26,6 +26,7 @@ mod following_volumes;
 mod gateways;
 mod growth;
 mod host_bandwidth;
+mod identity;
 mod images;
 mod indexes;
 mod join_tokens;

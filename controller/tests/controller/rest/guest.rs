@@ -183,6 +183,17 @@ impl Agent for Guest {
         Err(Status::unimplemented("an agent of a released version"))
     }
 
+    async fn list_pool(&self, _: Request<v1::ListPoolRequest>) -> Result<Response<v1::PoolListing>, Status> {
+        Err(Status::unimplemented("no pool"))
+    }
+
+    async fn prepare_adoption(
+        &self,
+        _: Request<v1::PrepareAdoptionRequest>,
+    ) -> Result<Response<v1::PoolVolume>, Status> {
+        Err(Status::unimplemented("no pool"))
+    }
+
     async fn look_at_export(
         &self,
         _: Request<v1::LookAtExportRequest>,

@@ -231,6 +231,18 @@ async fn storage_and_networks(program: &mut Program) {
         .await;
     assert_eq!(stays["move_failure"]["code"], "cancelled");
     assert_eq!(stays["pool"], "default");
+    let scan = program.read("GET /pools/{pool}/scan", &["default"]).await;
+    assert_eq!(scan["entries"][0]["data"], "rbd:legacy");
+    let data = json!({"data": "rbd:legacy"});
+    program.done("POST /pools/{pool}/adopt", &["default"], data).await;
+    let name = json!({"name": "taken"});
+    let renamed = program
+        .done("POST /volumes/{volume}/rename", &["legacy"], name)
+        .await;
+    assert_eq!(renamed["stored_name"], "legacy");
+    program
+        .read("DELETE /volumes/{volume}?keep_data=true", &["taken"])
+        .await;
 
     let new = json!({"name": "lan", "subnet": "10.1.0.0/24"});
     program.done("POST /networks", &[], new).await;
@@ -369,6 +381,12 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     let vm = program.read("POST /vms/{vm}/stop", &["web"]).await;
     assert_eq!(vm["wanted_running"], false);
     assert!(report(&mut host1, "host1", "web", 1, VmState::Stopped).await);
+    for (old, new) in [("web", "www"), ("www", "web")] {
+        let vm = program
+            .done("POST /vms/{vm}/rename", &[old], json!({"name": new}))
+            .await;
+        assert_eq!(vm["name"], new);
+    }
     program.read("DELETE /vms/{vm}", &["web"]).await;
     program
         .read("DELETE /volumes/{volume}?keep_data=true", &["data"])

@@ -56,7 +56,7 @@ impl Tour {
             UpdateSettings ShutdownCluster StartCluster
             ListHosts GetHost CheckHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
-            AddPool RemovePool CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
+            AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
             SetQuota DeleteQuota
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken
         }
@@ -84,6 +84,7 @@ impl Tour {
             UpdateVm UpdateVmRequest { vm: "web", set_labels: [format!("team={team}")] };
             ChangeVm ChangeVmRequest { vm: team, set_labels: ["team=web".to_owned()] };
             ChangeVm ChangeVmRequest { vm: "web", set_labels: [format!("team={team}")] };
+            RenameVm RenameVmRequest { name: team, new_name: "renamed" } => VmState;
             CreateVm CreateVmRequest { spec: spec(&format!("{team}-2")) };
         }
     }
@@ -155,6 +156,7 @@ impl Tour {
         );
         both_teams! { self, team:
             ResizeVolume ResizeVolumeRequest { name: data(team), size_bytes: 2 * MIB };
+            RenameVolume RenameVolumeRequest { name: data(team), new_name: "web-data" } => VolumeExists;
             MoveVolume MoveVolumeRequest { name: data(team), pool: "far" } => Denied;
             CancelVolumeMove CancelVolumeMoveRequest { name: data(team) } => Denied;
             DeleteVolume DeleteVolumeRequest { name: data(team) } => Denied;

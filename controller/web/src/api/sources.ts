@@ -15,6 +15,7 @@ import type {
   Placement,
   Policy,
   Pool,
+  PoolScan,
   Quota,
   Snapshot,
   Token,
@@ -113,6 +114,10 @@ export const volume = (name: string, everyMs: number): Source<Volume> =>
   one("/volumes/{volume}", { path: { volume: name } }, [`volume/${name}`], everyMs);
 
 export const pools: Source<Pool[]> = list("/pools", {}, ["pool/", "host/", "volume/"], 10_000);
+
+/** A scan makes a host read the whole pool, so events do not repeat it. */
+export const poolScan = (name: string): Source<PoolScan> =>
+  one("/pools/{pool}/scan", { path: { pool: name } }, [`scan/${name}`], 300_000);
 
 export const networks: Source<Network[]> = list("/networks", {}, ["network/"], 30_000);
 

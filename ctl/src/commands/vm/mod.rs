@@ -47,6 +47,7 @@ pub const VM_GROUPS: &[Group] = &[
         "Change",
         &[
             "set",
+            "rename",
             "attach-disk",
             "detach-disk",
             "attach-nic",
@@ -159,6 +160,13 @@ pub enum VmCommand {
     Snapshot(snapshot::SnapshotCommand),
     /// Clone a running VM; the clone gets its own volumes, NICs and addresses
     Clone(clone::CloneArgs),
+    /// Rename a stopped VM; it keeps its UUID, snapshots, disks and addresses
+    Rename {
+        /// Name of the VM
+        vm: String,
+        /// New name: lower-case letters, digits and '-'
+        new_name: String,
+    },
     /// Stop and delete a VM; its volumes and snapshots remain
     #[command(alias = "rm")]
     Delete(VmActionArgs),
@@ -251,6 +259,16 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
             wait_and_report(session, &act, vm, Goal::Stopped).await
         }
         VmCommand::Restart(args) => restart(session, args).await,
+        VmCommand::Rename { vm, new_name } => {
+            let sentence = format!("{vm} renamed to {new_name}");
+            let request = v1::RenameVmRequest {
+                request_id,
+                name: vm,
+                new_name,
+            };
+            let view = VmView::from(client.ask::<rpc::RenameVm>(request).await?);
+            session.out.done(&view, &sentence)
+        }
         VmCommand::Delete(args) => {
             let name = args.vm.clone();
             let request = v1::DeleteVmRequest { request_id, name };

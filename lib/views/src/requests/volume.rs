@@ -64,6 +64,10 @@ impl From<NewVolume> for v1::CreateVolumeRequest {
             move_failure: None,
             move_in_backup: 0,
             provisional_copy: false,
+            uuid: String::new(),
+            stored_name: String::new(),
+            shown_name: String::new(),
+            variables_of: String::new(),
             operation: String::new(),
         };
         Self {

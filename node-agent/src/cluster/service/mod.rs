@@ -15,10 +15,11 @@ use drover_proto::v1::agent_server::Agent;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{
     ConnectPortRequest, ConnectPortResponse, Forecast, ForecastRequest, HostChecks, ImportImageRequest,
-    InspectHostRequest, InspectHostResponse, LookAtExportRequest, LookAtExportResponse, ProbeHostRequest,
-    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest,
-    RemoveImageResponse, StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse,
-    WriteScreenRequest, WriteScreenResponse,
+    InspectHostRequest, InspectHostResponse, ListPoolRequest, LookAtExportRequest, LookAtExportResponse,
+    PoolListing, PoolVolume, PrepareAdoptionRequest, ProbeHostRequest, ReadConsoleRequest,
+    ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, RemoveImageRequest, RemoveImageResponse,
+    StoreImageResponse, VolumeContent, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest,
+    WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code, PORT_TAKEN_IN};
 use tokio::time::timeout;
@@ -188,6 +189,30 @@ impl Agent for Console {
         let invalid = |why| ApiError::new(Code::InvalidArgument, format!("export {why}")).field("export");
         let export = request.get_ref().export.parse().map_err(invalid)?;
         let found = self.context.processes.probe_export(&export).await?;
+        Ok(Response::new(found))
+    }
+
+    async fn list_pool(&self, request: Request<ListPoolRequest>) -> Result<Response<PoolListing>, Status> {
+        self.only_controllers(&request)?;
+        let (storage, pool) = (&self.context.storage, request.into_inner().pool);
+        let (volumes, _) = storage.list_pool(&pool).await?;
+        let foreign_images = storage.list_foreign_images(&pool).await?;
+        Ok(Response::new(PoolListing {
+            volumes,
+            foreign_images,
+        }))
+    }
+
+    async fn prepare_adoption(
+        &self,
+        request: Request<PrepareAdoptionRequest>,
+    ) -> Result<Response<PoolVolume>, Status> {
+        self.only_controllers(&request)?;
+        let found = self
+            .context
+            .storage
+            .prepare_adoption(request.into_inner())
+            .await?;
         Ok(Response::new(found))
     }
 

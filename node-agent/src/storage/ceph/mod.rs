@@ -8,9 +8,11 @@
 //! | `bases.rs` | imports images, and clones volumes from them |
 //! | `snapshots.rs` | snapshots and clones |
 //! | `removal.rs` | removes images once nothing needs them |
+//! | `adoption.rs` | finds and takes over images that the cluster does not know |
 //! | `staging.rs` | the local files of snapshots |
 //! | `disks.rs` | the processes that serve volumes to VMMs |
 
+mod adoption;
 mod bases;
 pub mod disks;
 mod images;

@@ -11,7 +11,10 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::{self, PoolFile, PoolVolume, Snapshot, Volume, VolumeContent};
+use drover_proto::v1::{
+    self, ForeignImage, PoolFile, PoolVolume, PrepareAdoptionRequest, Snapshot, Volume, VolumeContent,
+    VolumeIdentity,
+};
 use drover_proto::{ApiError, Code};
 use drover_rbd::{Holder, Layout, Pool, Settings};
 use drover_vmm_config::served::{DiskName, ServedDisk};
@@ -157,7 +160,7 @@ impl CephPool {
     }
 
     /// The complete content in the image with this name and id, as a volume of its own; `None` if it is something else.
-    fn describe(&self, pool: &Pool, image: &str, id: &str) -> io::Result<Option<PoolVolume>> {
+    pub(super) fn describe(&self, pool: &Pool, image: &str, id: &str) -> io::Result<Option<PoolVolume>> {
         let content = image
             .strip_prefix(&self.prefix)
             .and_then(|rest| rest.split_once('.'));
@@ -177,6 +180,10 @@ impl CephPool {
             files: vec![PoolFile {
                 content_id,
                 size_bytes,
+                identity: pool
+                    .identity(image)?
+                    .as_deref()
+                    .and_then(VolumeIdentity::from_text),
             }],
             writer_generation,
         }))
@@ -235,6 +242,33 @@ impl Backend for CephPool {
             self.list_volumes().map_err(failed)?,
             self.last_snapshot().map_err(failed)?,
         ))
+    }
+
+    fn foreign_images(&self) -> Result<Vec<ForeignImage>, ApiError> {
+        self.list_foreign()
+            .map_err(|error| ApiError::new(Code::Internal, format!("pool {}: {error}", self.name)))
+    }
+
+    fn snapshot_copies(&self, _: &Config) -> io::Result<Vec<(String, u64)>> {
+        self.list_copies()
+    }
+
+    fn store_identity(&self, volume: &Volume, identity: &VolumeIdentity) -> io::Result<()> {
+        let image = self.image(&volume.name, volume.content_id);
+        self.connect()?.set_identity(&image, Some(&identity.to_text()))
+    }
+
+    fn prepare_adoption(&self, request: &PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+        let data = request.data.clone().unwrap_or_default();
+        self.take_over(&data, request.rename_to.as_ref())
+            .map_err(|error| {
+                let code = match error.kind() {
+                    ErrorKind::NotFound => Code::VolumeNotFound,
+                    ErrorKind::ResourceBusy => Code::DiskLocked,
+                    _ => Code::DiskUnusable,
+                };
+                ApiError::new(code, format!("{data} in pool {}: {error}", self.name)).field("data")
+            })
     }
 
     fn files(
@@ -415,6 +449,7 @@ impl Backend for CephPool {
             images::remove_parts(&pool, &image)?;
             self.remove_image(&pool, &image)?;
             self.release_bases(&pool, Some(content_id))?;
+            pool.set_identity(&image, None)?;
             drover_rbd::remove_token(&pool, &image)
         };
         remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))

@@ -16,6 +16,7 @@
 //! all, and never over an existing file. The controllers decide which file is current (`Volume.content`), so an interrupted
 //! copy or a late agent does no harm. Files are removed only when the controllers order it by volume and content id.
 
+pub mod identity;
 #[cfg(test)]
 mod import_tests;
 pub(crate) mod imports;
@@ -315,6 +316,7 @@ fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
             files.push(PoolFile {
                 content_id,
                 size_bytes,
+                identity: identity::read(folder, content_id),
             });
         }
     }
@@ -349,6 +351,7 @@ pub fn remove_content(pool: &Path, volume: &str, content: u64) -> io::Result<()>
         removed => removed?,
     }
     remove(&folder.join(data_file(content)))?;
+    remove(&identity::file(&folder, content))?;
     File::open(&folder)?.sync_all()
 }
 

@@ -412,6 +412,13 @@ fn touched_operations(state: &State) -> BTreeSet<u64> {
         subjects.insert(format!("volume/{name}"));
         subjects.extend(state.volume(name).map(|volume| format!("image/{}", volume.image)));
     }
+    for (stored, _) in state.removals.changed_keys() {
+        subjects.extend(
+            state
+                .stored_volume(stored)
+                .map(|volume| format!("volume/{}", volume.name)),
+        );
+    }
     subjects.extend(
         state
             .removals

@@ -10,11 +10,13 @@ import { at } from "../../lib/path";
 import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
+import { DialogButton } from "../../parts/dialog-button";
 import { TextField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { SpaceMeter } from "../../parts/meter";
 import { Panel } from "../../parts/panel";
 import { say } from "../../parts/toasts";
+import { ScanDialog } from "./pool-scan";
 
 /** More hosts are shown as a number. */
 const HOSTS_NAMED_MAX = 5;
@@ -103,6 +105,15 @@ function Line({ pool, onRemove }: { pool: Pool; onRemove: () => void }) {
         )}
       </td>
       <td class="number">
+        <DialogButton
+          little
+          look="quiet"
+          label={`Scan ${name}`}
+          why={forbidden("operator")}
+          dialog={(close) => <ScanDialog pool={name} onClose={close} />}
+        >
+          Scan
+        </DialogButton>
         {kind === "ceph" && (
           <Button
             little

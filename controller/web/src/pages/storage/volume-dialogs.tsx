@@ -12,6 +12,7 @@ import { FormDialog } from "../../parts/dialog";
 import { Choice, TextField } from "../../parts/field";
 import { Notice } from "../../parts/notice";
 import { PoolField, poolOption } from "../../parts/pool-field";
+import { RenameDialog } from "../../parts/rename-dialog";
 import { SizeField } from "../../parts/size-field";
 
 export const MIB = 2 ** 20;
@@ -124,6 +125,16 @@ export function ResizeDialog({ volume, onClose }: Props) {
       )}
       {resize_failure && <Notice tone="warn">The last resize failed: {resize_failure.message}</Notice>}
     </FormDialog>
+  );
+}
+
+export function RenameVolumeDialog({ volume, onClose }: Props) {
+  const rename = async (name: string) => {
+    await change("POST", "/volumes/{volume}/rename", { path: { volume: volume.name }, body: { name } });
+    touch(`volume/${name}`);
+  };
+  return (
+    <RenameDialog name={volume.name} hint="Its VMs must be stopped" onRename={rename} onClose={onClose} />
   );
 }
 

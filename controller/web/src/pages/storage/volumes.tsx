@@ -19,11 +19,18 @@ import { PagedTable } from "../../parts/paged-table";
 import { QueryField } from "../../parts/query-field";
 import { Status } from "../../parts/status";
 import { say } from "../../parts/toasts";
-import { CreateDialog, DeleteDialog, MIB, MoveDialog, ResizeDialog } from "./volume-dialogs";
+import {
+  CreateDialog,
+  DeleteDialog,
+  MIB,
+  MoveDialog,
+  RenameVolumeDialog,
+  ResizeDialog,
+} from "./volume-dialogs";
 
 const WATCHED_MS = 1000;
 
-const DIALOGS = { Move: MoveDialog, Resize: ResizeDialog, Delete: DeleteDialog };
+const DIALOGS = { Move: MoveDialog, Resize: ResizeDialog, Rename: RenameVolumeDialog, Delete: DeleteDialog };
 type Verb = keyof typeof DIALOGS;
 
 interface LineProps {
@@ -167,6 +174,7 @@ function Actions({ volume, onAsk }: LineProps) {
     <>
       {button("Move", denied ?? fixed)}
       {button("Resize", forbidden("operator", labelsOfNewVm()) ?? fixed)}
+      {button("Rename", forbidden("operator", labelsOfNewVm()))}
       {button("Delete", vms.length > 0 ? "A VM has the volume as a disk" : notOwn)}
     </>
   );

@@ -24,6 +24,7 @@ import { NicsPanel } from "./nics";
 import { NowPanel } from "./now";
 import { OperationsPanel } from "./operations";
 import { PlacementPanel } from "./placement";
+import { RenameButton } from "./rename";
 import { RestartButton } from "./restart";
 import { SettingsPanel } from "./settings";
 import { SnapshotsPanel } from "./snapshots";
@@ -96,6 +97,7 @@ function Actions({ vm }: { vm: Vm }) {
         Screen
       </ButtonLink>
       <CloneButton vm={vm} />
+      <RenameButton vm={vm} />
       <VmButton action={remove} vm={vm} look="danger" onDone={() => navigate("/vms")} />
     </>
   );

@@ -1,0 +1,213 @@
+//! Renames VMs and volumes, with everything that refers to them. Events and the audit log keep the old names.
+//!
+//! Agents remember the highest epoch of each VM name. So a renamed VM continues above the epochs of both names, and its old name
+//! is retired like that of a deleted VM. A volume keeps its [stored name](crate::storage::stored_names).
+
+use drover_proto::v1::{RenameVmRequest, RenameVolumeRequest, Snapshot, VmRun, VmState, Volume};
+use drover_proto::{ApiError, Code};
+
+use super::conflicts::is_unconfirmed;
+use super::volumes::answer;
+use super::{Applied, Tx};
+use crate::fields::{self, quoted};
+use crate::levels::VOLUME_IDENTITIES;
+use crate::limits::EPOCH_MAX;
+use crate::operations::conflicts::{Intent, check_free, check_no_operation};
+use crate::operations::table::OperationBy;
+use crate::state::index::By;
+use crate::state::{epoch_of, snapshot_number, spec_of};
+use crate::storage::stored_names::{free_name, rename_disk};
+use crate::storage::volumes::check_at_rest;
+use crate::vms::checks::wrong_vm_state;
+use crate::vms::uuid::{self, uuid_of};
+
+impl Tx<'_> {
+    pub(super) fn rename_vm(&mut self, asked: &RenameVmRequest) -> Applied {
+        let (old, new) = (asked.name.as_str(), asked.new_name.as_str());
+        let vm = self.known_vm("name", old)?;
+        fields::name("new_name", new)?;
+        if self.state.vm(new).is_some() {
+            let message = format!("VM {} already exists", quoted(new));
+            return Err(ApiError::new(Code::VmExists, message).field("new_name"));
+        }
+        check_free(Intent::Rename, "name", vm)?;
+        if !matches!(vm.state(), VmState::Stopped | VmState::Failed) {
+            return Err(wrong_vm_state(
+                old,
+                vm,
+                "only a stopped VM can be renamed: stop it first",
+            ));
+        }
+        check_no_operation(self.state, Code::VmState, &format!("vm/{old}"))?;
+        let message = format!("{} renamed {old} to {new}", self.caller);
+        self.vm_event("vm.renamed", old, message.clone());
+        let used = self.change_vm_name(old, new);
+        // A late report of an earlier VM of this name must not look like a newer run.
+        let placement = self.vm_mut(new).placement.get_or_insert_default();
+        placement.epoch = placement.epoch.max(used);
+        self.vm_event("vm.renamed", new, message);
+        Ok(self.vm_response(new, true))
+    }
+
+    /// Gives the VM a free name, and returns the highest epoch that a host may have seen under that.
+    fn change_vm_name(&mut self, old: &str, new: &str) -> u64 {
+        let snapshots = self.state.snapshots_of(old);
+        let snapshots: Vec<u64> = snapshots
+            .filter_map(|snapshot| snapshot_number(&snapshot.id))
+            .collect();
+        let Some(mut vm) = self.state.vms.remove(old) else {
+            return 0;
+        };
+        let uuid = uuid_of(&vm).to_owned();
+        self.retire(old, epoch_of(&vm).max(vm.epoch_floor));
+        let used = self.claim_name(new);
+        vm.epoch_floor = vm.epoch_floor.max(used);
+        if vm.instance_name.is_empty() {
+            old.clone_into(&mut vm.instance_name);
+        }
+        for spec in vm.spec.iter_mut().chain(&mut vm.spec_before_restore) {
+            new.clone_into(&mut spec.name);
+        }
+        self.state.vms.insert(new.to_owned(), vm);
+        for number in snapshots {
+            let snapshot = self.snapshot_mut(number);
+            new.clone_into(&mut snapshot.vm);
+            new.clone_into(&mut snapshot.spec.get_or_insert_default().name);
+        }
+        let migrations = self.state.migrations.iter();
+        let migrations = migrations.filter(|(_, migration)| migration.vm_uuid == uuid);
+        for number in migrations.map(|(number, _)| *number).collect::<Vec<u64>>() {
+            if let Some(migration) = self.state.migrations.get_mut(&number) {
+                new.clone_into(&mut migration.vm);
+            }
+        }
+        for (_, number) in self.state.operations.tagged(OperationBy::Vm, &uuid).keys() {
+            let operation = self.state.operations.get_mut(number).into_iter();
+            for then in operation
+                .flat_map(|operation| &mut operation.vms)
+                .filter(|then| then.uuid == uuid)
+            {
+                new.clone_into(&mut then.name);
+            }
+        }
+        for (_, host) in self.state.hosts.tagged(By::Task, "").keys() {
+            let drain = self
+                .state
+                .hosts
+                .get_mut(host)
+                .and_then(|host| host.drain.as_mut());
+            for entry in drain
+                .into_iter()
+                .flat_map(|drain| &mut drain.vms)
+                .filter(|entry| entry.vm == old)
+            {
+                new.clone_into(&mut entry.vm);
+            }
+        }
+        used
+    }
+
+    /// After a restore of the cluster, renames the VM of a reported run that was renamed after the backup. Returns false if the
+    /// run is outdated: it is from before a rename, or a user has decided about its VM since the restore.
+    pub(super) fn follow_rename(&mut self, run: &VmRun) -> bool {
+        let desired = run.desired.as_ref().filter(|desired| desired.epoch == run.epoch);
+        let uuid = desired
+            .and_then(|desired| desired.spec.as_ref())
+            .map_or("", |spec| spec.uuid.as_str());
+        let namesake = self.state.vm(&run.vm);
+        let has_name = namesake.is_some_and(|vm| uuid_of(vm) == uuid);
+        if self.state.feature_level < VOLUME_IDENTITIES || !uuid::is_valid(uuid) || has_name {
+            return true;
+        }
+        let Some(vm) = self.state.vms().find(|vm| uuid_of(vm) == uuid) else {
+            return true;
+        };
+        let in_recovery = self.state.recovery.is_some();
+        // The VM that has the name now may have been renamed or deleted, unless it has had a later run.
+        let is_name_free = namesake
+            .is_none_or(|other| epoch_of(other) < run.epoch && (in_recovery || is_unconfirmed(other)));
+        let is_retired = self
+            .state
+            .retired
+            .get(&run.vm)
+            .is_some_and(|last| run.epoch <= *last);
+        let is_later =
+            epoch_of(vm) < run.epoch && run.epoch <= EPOCH_MAX && (in_recovery || is_unconfirmed(vm));
+        if !is_later || !is_name_free || is_retired || fields::name("vm", &run.vm).is_err() {
+            return false;
+        }
+        let old = spec_of(vm).name.clone();
+        if namesake.is_some() {
+            let is_free =
+                |name: &str| self.state.vm(name).is_none() && !self.state.retired.contains_key(name);
+            let aside = free_name(&run.vm, is_free);
+            self.change_vm_name(&run.vm, &aside);
+            let message = format!(
+                "{} is named {aside} now: another VM got its name after the backup",
+                run.vm
+            );
+            self.vm_event("vm.renamed", &aside, message);
+        }
+        self.change_vm_name(&old, &run.vm);
+        let message = format!("{old} was renamed to {} after the backup", run.vm);
+        self.vm_event("vm.renamed", &run.vm, message);
+        true
+    }
+
+    pub(super) fn rename_volume(&mut self, asked: &RenameVolumeRequest) -> Applied {
+        let (old, new) = (asked.name.as_str(), asked.new_name.as_str());
+        let mut volume = self.known_volume(old)?.clone();
+        fields::name("new_name", new)?;
+        if self.state.volume(new).is_some() {
+            let message = format!("volume {} already exists", quoted(new));
+            return Err(ApiError::new(Code::VolumeExists, message).field("new_name"));
+        }
+        check_at_rest(self.state, &volume)?;
+        let created_ms = volume.created_ms;
+        let is_this = |then: &Volume| then.name == old && then.created_ms == created_ms;
+        // A snapshot knows its volumes by name and creation time.
+        let would_confuse = |snapshot: &Snapshot| {
+            let has_this = snapshot.volumes.iter().any(is_this);
+            let mut volumes = snapshot.volumes.iter();
+            volumes.any(|then| then.name == new && (has_this || then.created_ms == created_ms))
+        };
+        if self.state.snapshots().any(would_confuse) {
+            let message = format!(
+                "a snapshot contains a deleted volume named {new}, and could not tell it from {old}: delete that snapshot, or choose another name"
+            );
+            return Err(ApiError::new(Code::VolumeExists, message).field("new_name"));
+        }
+        let users = self.state.vms_with_volume(old);
+        for vm in users.map(|vm| spec_of(vm).name.clone()).collect::<Vec<String>>() {
+            let disks = &mut self.vm_mut(&vm).spec.get_or_insert_default().disks;
+            for disk in disks.iter_mut().filter(|disk| disk.volume == old) {
+                rename_disk(disk, new);
+            }
+        }
+        let snapshots = self.state.snapshots.iter();
+        let snapshots = snapshots.filter(|(_, snapshot)| snapshot.volumes.iter().any(is_this));
+        for number in snapshots.map(|(number, _)| *number).collect::<Vec<u64>>() {
+            let snapshot = self.snapshot_mut(number);
+            let disks = snapshot.spec.iter_mut().flat_map(|spec| &mut spec.disks);
+            for (disk, then) in disks.zip(&mut snapshot.volumes) {
+                if is_this(then) {
+                    rename_disk(disk, new);
+                    set_name(then, new);
+                }
+            }
+        }
+        set_name(&mut volume, new);
+        self.state.volumes.remove(old);
+        self.state.volumes.insert(new.to_owned(), volume.clone());
+        for name in [old, new] {
+            let message = format!("{} renamed {old} to {new}", self.caller);
+            self.event("volume.renamed", format!("volume/{name}"), message);
+        }
+        Ok(answer(volume))
+    }
+}
+
+fn set_name(volume: &mut Volume, name: &str) {
+    let stored = volume.stored_as().to_owned();
+    volume.set_names(name, &stored);
+}

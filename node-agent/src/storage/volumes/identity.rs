@@ -1,0 +1,212 @@
+//! The file `data-<content>.identity`, which describes the volume of the content beside it, and the adoption of contents.
+//!
+//! The file is only a hint for the time after the cluster has lost its record. It is not synced: an incomplete one counts as
+//! absent, and is written again when the volume is next used. Older agents ignore it.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Read, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use drover_proto::v1::{DataName, PoolVolume, PrepareAdoptionRequest, Volume, VolumeIdentity};
+use drover_proto::{ApiError, Code};
+use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
+
+use super::{contents, data_file, last_writer_generation};
+use crate::vmm::id::is_name;
+
+pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
+    folder.join(data_file(content)).with_extension("identity")
+}
+
+pub(super) fn read(folder: &Path, content: u64) -> Option<VolumeIdentity> {
+    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
+    let opened = File::options()
+        .read(true)
+        .custom_flags(flags)
+        .open(file(folder, content));
+    let mut text = String::new();
+    opened
+        .ok()?
+        .take(VolumeIdentity::TEXT_BYTES_MAX as u64)
+        .read_to_string(&mut text)
+        .ok()?;
+    VolumeIdentity::from_text(&text)
+}
+
+/// Stores the identity of the volume's content, unless it is there. The volume's folder must exist.
+pub fn write(pool: &Path, volume: &Volume, identity: &VolumeIdentity) -> io::Result<()> {
+    let folder = pool.join(&volume.name);
+    if !is_name(&volume.name) || read(&folder, volume.content_id).as_ref() == Some(identity) {
+        return Ok(());
+    }
+    File::options()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
+        .open(file(&folder, volume.content_id))?
+        .write_all(identity.to_text().as_bytes())
+}
+
+/// See `Agent.PrepareAdoption`.
+///
+/// # Errors
+/// `volume_not_found`, `disk_locked`, `disk_unusable`.
+pub fn prepare_adoption(pool: &Path, request: &PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+    let data = request.data.clone().unwrap_or_default();
+    let refusal = |code, why: &str| {
+        ApiError::new(code, format!("{data} in pool {}: {why}", request.pool)).field("data")
+    };
+    let failed = |error: io::Error| refusal(Code::DiskUnusable, &error.to_string());
+    let not_found = || refusal(Code::VolumeNotFound, "not found; see `ctl pool scan`");
+    let found = describe(pool, &request.pool, &data)
+        .map_err(failed)?
+        .ok_or_else(not_found)?;
+    // A reader's lock is shared, so only an exclusive one finds every VMM. NFS grants that only to a writer.
+    let path = pool.join(&data.stored_name).join(data_file(data.content_id));
+    let opened = File::options()
+        .read(true)
+        .write(true)
+        .open(path)
+        .map_err(failed)?;
+    let _lock = Flock::lock(opened, FlockArg::LockExclusiveNonblock).map_err(|(_, errno)| match errno {
+        Errno::EWOULDBLOCK => refusal(
+            Code::DiskLocked,
+            "a process has locked the file; NFS keeps a lost host's locks for 90 s",
+        ),
+        errno => failed(errno.into()),
+    })?;
+    let Some(to) = &request.rename_to else {
+        return Ok(found);
+    };
+    rename(pool, &data, to).map_err(failed)?;
+    describe(pool, &request.pool, to)
+        .map_err(failed)?
+        .ok_or_else(not_found)
+}
+
+/// The folder of the content, with that as its first file; `None` if there is no such content.
+fn describe(pool: &Path, pool_name: &str, data: &DataName) -> io::Result<Option<PoolVolume>> {
+    let folder = pool.join(&data.stored_name);
+    if !is_name(&data.stored_name) || !folder.try_exists()? {
+        return Ok(None);
+    }
+    let mut files = contents(&folder)?;
+    let Some(at) = files.iter().position(|file| file.content_id == data.content_id) else {
+        return Ok(None);
+    };
+    files.swap(0, at);
+    Ok(Some(PoolVolume {
+        pool: pool_name.to_owned(),
+        name: data.stored_name.clone(),
+        files,
+        writer_generation: last_writer_generation(&folder).unwrap_or_default(),
+    }))
+}
+
+/// Moves a content into another volume's folder. A link would give it two names for a moment, and two volumes could adopt it.
+fn rename(pool: &Path, from: &DataName, to: &DataName) -> io::Result<()> {
+    if !is_name(&to.stored_name) {
+        return Err(io::Error::other("invalid volume name"));
+    }
+    let (old, new) = (pool.join(&from.stored_name), pool.join(&to.stored_name));
+    match DirBuilder::new().mode(0o700).create(&new) {
+        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+        _ => File::open(pool)?.sync_all()?,
+    }
+    let target = new.join(data_file(to.content_id));
+    if target.try_exists()? {
+        return Err(io::Error::other(format!(
+            "{to} exists already: choose another name"
+        )));
+    }
+    fs::rename(old.join(data_file(from.content_id)), target)?;
+    match fs::rename(file(&old, from.content_id), file(&new, to.content_id)) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => [new, old]
+            .iter()
+            .try_for_each(|folder| File::open(folder)?.sync_all()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{list, remove_content};
+    use super::*;
+
+    /// A pool with the content `db.7`, as an earlier release wrote it.
+    fn pool() -> tempfile::TempDir {
+        let pool = tempfile::tempdir().unwrap();
+        fs::create_dir(pool.path().join("db")).unwrap();
+        fs::write(pool.path().join("db/data-7.raw"), "data").unwrap();
+        pool
+    }
+
+    fn mark(pool: &Path) -> VolumeIdentity {
+        let volume = Volume {
+            name: "db".into(),
+            uuid: "1-2".into(),
+            content_id: 7,
+            ..Volume::default()
+        };
+        let identity = volume.identity("prod").unwrap();
+        write(pool, &volume, &identity).unwrap();
+        identity
+    }
+
+    fn request(data: &str, rename_to: &str) -> PrepareAdoptionRequest {
+        PrepareAdoptionRequest {
+            pool: "default".into(),
+            data: DataName::parse(data),
+            rename_to: DataName::parse(rename_to),
+        }
+    }
+
+    #[test]
+    fn an_identity_is_listed_and_removed_with_its_content() {
+        let pool = pool();
+        let listed = || {
+            list(pool.path(), "default")
+                .unwrap()
+                .remove(0)
+                .files
+                .remove(0)
+                .identity
+        };
+        assert_eq!(listed(), None);
+        let identity = mark(pool.path());
+        assert_eq!(listed(), Some(identity));
+        remove_content(pool.path(), "db", 7).unwrap();
+        assert_eq!(fs::read_dir(pool.path().join("db")).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn a_locked_or_missing_content_is_not_adopted() {
+        let pool = pool();
+        let refusal = |data| {
+            prepare_adoption(pool.path(), &request(data, "old.7"))
+                .unwrap_err()
+                .code
+        };
+        assert_eq!(refusal("db.8"), Code::VolumeNotFound);
+        let reader = File::open(pool.path().join("db/data-7.raw")).unwrap();
+        let _lock = Flock::lock(reader, FlockArg::LockShared).unwrap();
+        assert_eq!(refusal("db.7"), Code::DiskLocked);
+        assert!(!pool.path().join("old").exists());
+    }
+
+    #[test]
+    fn a_renamed_content_keeps_its_identity_and_replaces_no_file() {
+        let pool = pool();
+        let identity = mark(pool.path());
+        let found = prepare_adoption(pool.path(), &request("db.7", "old.7")).unwrap();
+        assert_eq!((&*found.name, &found.files[0].identity), ("old", &Some(identity)));
+        assert_eq!(fs::read_dir(pool.path().join("db")).unwrap().count(), 0);
+        fs::write(pool.path().join("db/data-7.raw"), "other").unwrap();
+        prepare_adoption(pool.path(), &request("db.7", "old.7")).unwrap_err();
+        assert_eq!(fs::read(pool.path().join("old/data-7.raw")).unwrap(), b"data");
+    }
+}
