@@ -36,6 +36,7 @@ pub mod v1 {
 }
 
 pub use codes::{ApiError, Code};
+pub use migration_policy::convergence_advice;
 
 /// Where the target of an upgrade listens, as far as its cluster knows: on a socket that the two VMMs' agent names to the source.
 pub const LOCAL_ADDR: &str = "local";

@@ -4,6 +4,14 @@ use std::fmt;
 
 use crate::v1::{MigrationOptions, MigrationPolicy, MigrationPolicyChange};
 
+/// The commands that change the limits of a VM whose migration does not converge.
+pub fn convergence_advice(vm: &str) -> String {
+    format!(
+        "change the migration policy with `ctl vm set {vm}` or `ctl cluster set` (--max-downtime, --migration-throttle, \
+         --migration-bandwidth), and a host's bandwidth limit with `ctl host set HOST --migration-bandwidth SIZE`"
+    )
+}
+
 impl MigrationPolicy {
     /// This policy, with its absent fields taken from `inherited`.
     #[must_use]

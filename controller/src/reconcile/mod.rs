@@ -13,7 +13,6 @@
 mod balance;
 mod clock;
 mod cluster_shutdown;
-mod drain_advice;
 pub mod drains;
 mod evacuations;
 pub mod failover;

@@ -13,7 +13,7 @@ use drover_state::Revised;
 use drover_views::requests::{Drain, LabelChange};
 use drover_views::{DrainPlanView, HostChecksView, HostView};
 use serde::Deserialize;
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -137,11 +137,35 @@ async fn set_host_bandwidth(
     answer(call.api.set_host_bandwidth(call.with(request))).await
 }
 
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct RemoveHostQuery {
+    /// Forget the volumes and snapshots in pools that only this host has. VMs lose these disks.
+    #[serde(default)]
+    #[param(required = false)]
+    abandon_data: bool,
+    /// Only revoke the identity of a host that is down, so that a reinstalled machine can join under its name and keep
+    /// its data.
+    #[serde(default)]
+    #[param(required = false)]
+    keep_record: bool,
+}
+
 /// Remove a host that has no VMs from the cluster permanently
-#[utoipa::path(delete, path = "/hosts/{host}", responses((status = 200, body = HostView)))]
-async fn remove_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
-    let request_id = call.id();
-    let request = RemoveHostRequest { request_id, name };
+#[utoipa::path(delete, path = "/hosts/{host}", params(RemoveHostQuery), responses((status = 200, body = HostView)))]
+async fn remove_host(
+    call: Call,
+    At(name): At<String>,
+    Params(query): Params<RemoveHostQuery>,
+    _: Input<Nothing>,
+) -> Answer<HostView> {
+    let request = RemoveHostRequest {
+        request_id: call.id(),
+        name,
+        abandon_data: query.abandon_data,
+        keep_record: query.keep_record,
+    };
     answer(call.api.remove_host(call.with(request))).await
 }
 
@@ -181,10 +205,28 @@ async fn drain_host(call: Call, At(name): At<String>, Input(drain): Input<Drain>
     answer(call.api.drain_host(request)).await
 }
 
-/// Show the migrations that a drain would perform
-#[utoipa::path(get, path = "/hosts/{host}/drain-plan", responses((status = 200, body = DrainPlanView)))]
-async fn plan_drain(call: Call, At(name): At<String>) -> Answer<DrainPlanView> {
-    let request = Drain::default().request(name);
+#[derive(Debug, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct DrainPlanQuery {
+    /// Plan a drain that also moves the host's volumes and snapshots.
+    #[serde(default)]
+    #[param(required = false)]
+    with_data: bool,
+}
+
+/// Show the migrations that a drain would perform, and the host's other data
+#[utoipa::path(get, path = "/hosts/{host}/drain-plan", params(DrainPlanQuery), responses((status = 200, body = DrainPlanView)))]
+async fn plan_drain(
+    call: Call,
+    At(name): At<String>,
+    Params(query): Params<DrainPlanQuery>,
+) -> Answer<DrainPlanView> {
+    let drain = Drain {
+        with_data: Some(query.with_data),
+        ..Drain::default()
+    };
+    let request = drain.request(name);
     answer(call.api.plan_drain(call.with(request))).await
 }
 

@@ -216,6 +216,10 @@ pub const FOLLOWING_VOLUMES: u32 = 3;
 /// Volumes have UUIDs and can be adopted from pools. VMs and volumes can be renamed.
 pub const VOLUME_IDENTITIES: u32 = 3;
 
+/// A drain can move the host's data, and a guest that reboots meanwhile starts again where its disks are. A host can be removed
+/// with its data, or keep its record for a reinstallation. A cordoned host gets new volumes only on request.
+pub const HOST_DATA: u32 = 3;
+
 /// Old migrations are dropped by an index, and recent moves have a limit of their own.
 pub const INDEXED_HISTORY: u32 = 3;
 
@@ -254,6 +258,8 @@ fn level_of_other_fields(kind: &Kind) -> u32 {
         Kind::RaiseFeatureLevel(raise) => raise.level,
         Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
         Kind::CreateSnapshot(create) if create.disks_only => DISK_SNAPSHOTS,
+        Kind::DrainHost(drain) if drain.with_data => HOST_DATA,
+        Kind::RemoveHost(remove) if remove.abandon_data || remove.keep_record => HOST_DATA,
         Kind::CreateVm(create)
             if (create.spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) =>
         {

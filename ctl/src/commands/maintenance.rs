@@ -282,6 +282,7 @@ async fn one(session: &Session, args: &MaintenanceArgs, name: &str, noted: &Note
                 reason: Some(REASON.to_owned()),
                 deadline_ms: None,
                 on_stuck: args.on_stuck,
+                with_data: None,
             };
             let request = drain.request(name.to_owned());
             session.client.ask::<rpc::DrainHost>(request).await?;

@@ -108,6 +108,13 @@ impl Detailed for HostView {
                 .map_or_else(String::new, |why| format!(": {}", why.line()));
             fields.push(("drain", format!("{}{why}", drain.phase)));
             fields.extend(drain.vms.iter().map(|vm| ("", vm.line())));
+            fields.extend(drain.data_obstacle.iter().map(|why| ("", why.line())));
+            fields.extend(
+                drain
+                    .remaining_data
+                    .iter()
+                    .map(|data| ("", format!("left on the host: {data}"))),
+            );
         }
         fields.extend([
             ("labels", joined(&self.labels, ", ")),

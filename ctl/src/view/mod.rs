@@ -58,6 +58,7 @@ mod tests {
         check(&VmView::from(v1::Vm::default()));
         check(&VolumeView::from(v1::Volume::default()));
         check(&PlannedMoveView::from(v1::PlannedMove::default()));
+        check(&drover_views::PlannedDataView::from(v1::PlannedData::default()));
         for obstacle in [
             None,
             Some(v1::Reason {

@@ -78,16 +78,33 @@ fn a_dry_run_shows_the_plan_says_that_its_times_are_assumed_and_drains_nothing()
         expected_ms: 2_300,
         no_spare: None,
         times_assumed: true,
+        data: vec![v1::PlannedData {
+            description: "snapshot nightly of db".into(),
+            ..Default::default()
+        }],
     };
     let ended = fake.run("host drain host1 --dry-run");
     assert!(ended.stdout.contains("host2"), "{ended:?}");
     let notes = "1 of 1 VMs can be migrated, in about 2.3 s\nThe times are assumed";
     assert!(ended.stderr.contains(notes), "{ended:?}");
+    assert!(
+        ended.stdout.contains("snapshot nightly of db") && ended.stderr.contains("--with-data"),
+        "{ended:?}"
+    );
     assert_eq!(
         fake.run("host drain host1 --dry-run -o json").json()["times_assumed"],
         true
     );
     assert_eq!(fake.calls("drain_host"), 0);
+}
+
+#[test]
+fn a_drain_with_data_fails_if_the_controllers_ignore_the_option() {
+    let ended = drained(DrainPhase::Empty, None).run("host drain host1 --with-data");
+    assert!(
+        ended.code == Some(4) && ended.stderr.contains("too old for --with-data"),
+        "{ended:?}"
+    );
 }
 
 #[test]

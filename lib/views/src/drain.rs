@@ -76,6 +76,13 @@ pub struct DrainView {
     pub reason: Option<ReasonView>,
     /// VMs that were migrated, were shut down, or cannot be migrated, sorted by name.
     pub vms: Vec<DrainedVmView>,
+    /// Whether the drain also moves the volumes and snapshots in pools that only this host has.
+    pub with_data: bool,
+    /// Reason why some of these cannot be moved; null if there is no obstacle.
+    pub data_obstacle: Option<ReasonView>,
+    /// Human-readable list of the volumes and snapshots that were still on the host when the drain ended; null if there
+    /// were none. The drain plan lists them individually.
+    pub remaining_data: Option<String>,
 }
 
 /// The result of a drain for one VM.
@@ -124,6 +131,9 @@ impl From<v1::Drain> for DrainView {
             requested_by: drain.requested_by,
             reason: ReasonView::from_proto(drain.reason),
             vms: drain.vms.into_iter().map(DrainedVmView::from).collect(),
+            with_data: drain.with_data,
+            data_obstacle: ReasonView::from_proto(drain.data_obstacle.and_then(|noted| noted.reason)),
+            remaining_data: some(drain.remaining_data),
         }
     }
 }
@@ -141,6 +151,39 @@ pub struct DrainPlanView {
     pub no_spare: Option<ReasonView>,
     /// Whether the estimates use default values, because no migration has been measured yet.
     pub times_assumed: bool,
+    /// Volumes and snapshots in pools that only this host has, except for the disks that move with a VM. They stay on
+    /// the host unless the drain has `with_data`.
+    pub data: Vec<PlannedDataView>,
+}
+
+/// A volume or a snapshot of a host that is to be drained.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub struct PlannedDataView {
+    /// `volume/NAME` or `snapshot/ID`.
+    pub subject: String,
+    /// Human-readable name, such as `snapshot nightly of web`.
+    pub description: String,
+    /// Name of its pool.
+    pub pool: String,
+    /// Size in bytes. The holes of a volume are not copied.
+    pub size_bytes: u64,
+    /// Name of the target pool; null if it stays, or if its target is chosen later.
+    pub to_pool: Option<String>,
+    /// Reason why a drain with `with_data` cannot move it; null if there is no obstacle.
+    pub obstacle: Option<ReasonView>,
+}
+
+impl From<v1::PlannedData> for PlannedDataView {
+    fn from(planned: v1::PlannedData) -> Self {
+        Self {
+            subject: planned.subject,
+            description: planned.description,
+            pool: planned.pool,
+            size_bytes: planned.size_bytes,
+            to_pool: some(planned.to_pool),
+            obstacle: ReasonView::from_proto(planned.obstacle),
+        }
+    }
 }
 
 /// The planned migration of one VM in a drain.
@@ -181,6 +224,7 @@ impl From<v1::DrainPlan> for DrainPlanView {
             expected_ms: some(plan.expected_ms),
             no_spare: ReasonView::from_proto(plan.no_spare),
             times_assumed: plan.times_assumed,
+            data: plan.data.into_iter().map(PlannedDataView::from).collect(),
         }
     }
 }

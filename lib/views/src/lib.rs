@@ -46,7 +46,11 @@ pub use cluster::{
     ClusterShutdownView, ClusterView, FeatureLevelView, MemberRole, MemberView, PolicyView, SettingsView,
     ShutdownPhase,
 };
-pub use drain::{CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedMoveView};
+pub use drain::{
+    CordonView, DrainPhase, DrainPlanView, DrainView, DrainedVmView, OnStuck, PlannedDataView,
+    PlannedMoveView,
+};
+pub use drover_proto::convergence_advice;
 pub use event::EventView;
 pub use forecast::{
     BandwidthSource, DryRunView, FindingView, ForecastRangeView, ForecastView, NeededView, WindowView,
@@ -69,7 +73,7 @@ pub use placement::{BalanceMoveView, ExplanationView, HostFitView, PlacementRule
 pub use pool::ClusterPoolView;
 pub use pool_scan::{PoolEntryKind, PoolEntryView, PoolScanView};
 pub use quota::QuotaView;
-pub use reason::{ReasonView, convergence_advice, impairs_guest};
+pub use reason::{ReasonView, impairs_guest};
 pub use revocation::RevocationView;
 pub use snapshot::{BytesView, SnapshotPhase, SnapshotView, SnapshotVolumeView};
 pub use upgrade::{UpgradeOutcome, UpgradeView, VmmView};

@@ -21,14 +21,6 @@ pub fn impairs_guest(code: &str) -> bool {
     )
 }
 
-/// The commands that change the limits of a VM whose migration does not converge.
-pub fn convergence_advice(vm: &str) -> String {
-    format!(
-        "change the migration policy with `ctl vm set {vm}` or `ctl cluster set` (--max-downtime, --migration-throttle, \
-         --migration-bandwidth), and a host's bandwidth limit with `ctl host set HOST --migration-bandwidth SIZE`"
-    )
-}
-
 impl ReasonView {
     /// `None` where the wire has none, or an empty one.
     pub(crate) fn from_proto(reason: Option<v1::Reason>) -> Option<Self> {

@@ -252,6 +252,7 @@ pub(super) async fn drain(call: &Call<'_>, host: &str) -> Answer {
             .choice("OnStuck", &ON_STUCK)?
             .unwrap_or_default()
             .into(),
+        with_data: false,
     };
     parameters.finish(&Value::Null)?;
     begun(call, call.api.drain_host(call.with(request)).await?.into_inner()).await

@@ -30,7 +30,11 @@ pub(crate) fn get(api: &Shared, request: &GetHostRequest) -> Result<Host, ApiErr
 }
 
 pub(crate) fn plan_drain(api: &Shared, request: &DrainHostRequest) -> Result<DrainPlan, ApiError> {
-    drover_state::drain::plan(&api.consensus.read(Clone::clone), &request.name)
+    drover_state::drain::plan_as(
+        &api.consensus.read(Clone::clone),
+        &request.name,
+        request.with_data,
+    )
 }
 
 pub(crate) fn plan_balance(api: &Shared, _: &PlanBalanceRequest) -> Result<BalancePlan, ApiError> {

@@ -128,6 +128,8 @@ impl State {
                 times.extend([&mut drain.started_ms, &mut drain.changed_ms]);
                 times.push(&mut drain.deadline_ms);
                 times.extend(drain.vms.iter_mut().map(|vm| &mut vm.since_ms));
+                times.extend(drain.data.iter_mut().map(|item| &mut item.started_ms));
+                times.extend(drain.data_obstacle.as_mut().map(|noted| &mut noted.since_ms));
             }
             times.into_iter().for_each(&mut visit);
         });

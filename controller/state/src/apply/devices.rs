@@ -138,6 +138,7 @@ impl Tx<'_> {
         spec.disks.sort_by_key(|disk| disk.uefi_variables);
         *self.spec_mut(name) = spec;
         self.keep_volumes(name, |disk| disk.volume == volume);
+        self.settle_lost_volume(name, &volume);
         let caller = self.caller;
         self.vm_event(
             "vm.attach",
@@ -229,6 +230,12 @@ impl Tx<'_> {
         let (name, volume) = (&detach.vm, &detach.volume);
         let vm = self.known_vm("vm", name)?;
         check_free(Intent::ChangeDevices, "vm", vm)?;
+        if vm.lost_volumes.contains(volume) {
+            self.settle_lost_volume(name, volume);
+            let message = format!("{} gave up the lost volume {volume} of {name}", self.caller);
+            self.vm_event("vm.detached", name, message);
+            return Ok(self.vm_response(name, true));
+        }
         check_detachable(vm, volume)?;
         if !spec_of(vm).disks.iter().any(|disk| disk.volume == *volume) {
             let message = format!("{name} does not have volume {}", quoted(volume));

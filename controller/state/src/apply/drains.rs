@@ -9,7 +9,7 @@
 //!
 //! A drain also cordons the host. The leader's reconciler decides which VM moves next and proposes ordinary migrations;
 //! the record here holds the request and its progress. So a drain survives the client that asked for it and every
-//! change of the leader.
+//! change of the leader. `drain_data` has the entries of a drain that also moves the host's data.
 
 use drover_proto::v1::{
     AbortDrainRequest, Cordon, CordonHostRequest, DrainHostRequest, DrainPhase, DrainedVm, EndDrain, Host,
@@ -17,15 +17,18 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::drain_data::forget_data;
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
-use crate::levels::{DEPARTURES, DRAINS_YIELD};
+use crate::levels::{DEPARTURES, DRAINS_YIELD, HOST_DATA};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
-use crate::scheduling::drain::{default_limit_ms, leave_order};
+use crate::scheduling::cordons::{drains_data, is_rebooting};
+use crate::scheduling::drain::{data_limit_ms, default_limit_ms, leave_order};
 use crate::state::index::By;
 use crate::state::{host_of, is_committed, is_ended, occupies};
+use crate::storage::host_data::{bytes_on, describe_data_on, has_files};
 
 /// The command does not fit the phase of the host's drain.
 fn wrong_drain_phase(field: &str, name: &str, what: &str) -> ApiError {
@@ -99,11 +102,19 @@ impl Tx<'_> {
             );
             return Err(invalid("within_ms", message));
         }
-        let default_ms = default_limit_ms(self.state, name, leave_order(self.state, name).into_iter());
+        let mut default_ms = default_limit_ms(self.state, name, leave_order(self.state, name).into_iter());
+        let mut data_bytes = 0;
+        if asked.with_data {
+            self.check_host_data_enabled("with_data")?;
+            default_ms = (default_ms + data_limit_ms(self.state, name)).min(DRAIN_MS_MAX);
+            data_bytes = bytes_on(self.state, name);
+        }
         let host = self.known_host("name", name)?;
         if host.state() != HostState::Up {
-            let what = "is down: highly available VMs fail over automatically, and other VMs cannot be migrated from it";
-            return Err(ApiError::new(Code::HostDown, format!("{name} {what}")).field("name"));
+            let message = format!(
+                "{name} is down: highly available VMs fail over automatically, and other VMs cannot be migrated from it; wait for it, or run `ctl host confirm-off {name}` after it is off"
+            );
+            return Err(ApiError::new(Code::HostDown, message).field("name"));
         }
         self.end_departure(name);
         let host = self.known_host("name", name)?;
@@ -117,6 +128,14 @@ impl Tx<'_> {
             drain.requested_by = caller.to_owned();
             drain.boot_id = boot_id.unwrap_or_default();
             (drain.started_ms, drain.changed_ms, drain.reason) = (now_ms, now_ms, None);
+            forget_data(drain);
+        }
+        if asked.with_data && !drain.with_data {
+            (drain.with_data, drain.data_bytes) = (true, data_bytes);
+            drain.deadline_ms = drain.deadline_ms.max(now_ms.saturating_add(default_ms));
+        } else if caller == format!("host/{name}") {
+            // The host is shutting down, and cannot wait for its data.
+            (drain.with_data, drain.data_obstacle) = (false, None);
         }
         if !is_draining || asked.within_ms > 0 {
             let within_ms = Some(asked.within_ms).filter(|ms| *ms > 0).unwrap_or(default_ms);
@@ -172,6 +191,7 @@ impl Tx<'_> {
             let why = reason(Code::Cancelled, format!("{caller} aborted the drain of {name}"));
             self.end_aborted(&id, why, None);
         }
+        self.abort_data_moves(name);
         self.restart_stopped_vms(name);
         Ok(self.host_response(name))
     }
@@ -213,6 +233,7 @@ impl Tx<'_> {
         host.cordon = None;
         let mut drain = host.drain.take().unwrap_or_default();
         drain.vms.retain(is_chosen);
+        forget_data(&mut drain);
         for vm in &mut drain.vms {
             (vm.reason, vm.since_ms) = (None, 0);
         }
@@ -290,11 +311,28 @@ impl Tx<'_> {
         if drain_phase(host) != DrainPhase::Moving {
             return Err(wrong_drain_phase("host", name, "is not being drained"));
         }
-        let why = end.reason.as_ref().map(bounded);
-        if why.is_none() && self.state.vms_on(name).any(occupies) {
+        let with_data = drains_data(host);
+        let (state, why) = (&*self.state, end.reason.as_ref().map(bounded));
+        if why.is_none()
+            && state
+                .vms_on(name)
+                .any(|vm| occupies(vm) || is_rebooting(state, vm, name))
+        {
             return Err(wrong_drain_phase("host", name, "still has VMs"));
         }
+        if why.is_none() && with_data && has_files(state, name) {
+            return Err(wrong_drain_phase("host", name, "still has data"));
+        }
+        let data = match state.feature_level >= HOST_DATA {
+            true => describe_data_on(state, name),
+            false => String::new(),
+        };
         let message = match &why {
+            None if !data.is_empty() => {
+                format!(
+                    "{name} is drained: it is safe to switch it off or to reboot it, but it still has {data}"
+                )
+            }
             None => format!("{name} is drained: it is safe to switch it off or to reboot it"),
             Some(why) => format!("the drain of {name} failed: {}", why.message),
         };
@@ -305,6 +343,7 @@ impl Tx<'_> {
                 DrainPhase::Failed
             });
             (drain.reason, drain.changed_ms) = (why.clone(), now_ms);
+            (drain.remaining_data, drain.data_obstacle) = (data, None);
         }
         let kind = if why.is_none() {
             "host.empty"

@@ -1,14 +1,16 @@
 //! Join tokens, and the machines that use them.
 
 use drover_proto::revocation::CONTROLLER;
-use drover_proto::v1::{CommandResponse, CreateJoinToken, JoinToken, UseJoinToken};
+use drover_proto::v1::{CommandResponse, CreateJoinToken, Host, HostState, JoinToken, UseJoinToken};
 use drover_proto::{ApiError, Code};
 
 use super::access::validity;
 use super::{Applied, Tx};
 use crate::access::{join_token_without_secrets, valid_join_token};
 use crate::fields::{self, invalid};
+use crate::levels::HOST_DATA;
 use crate::limits::{JOIN_TOKEN_MS, JOIN_TOKEN_MS_MAX, JOIN_TOKEN_USES_MAX, JOIN_TOKENS_MAX};
+use crate::storage::host_data::data_on;
 
 impl Tx<'_> {
     pub(super) fn create_join_token(&mut self, create: &CreateJoinToken) -> Applied {
@@ -54,8 +56,17 @@ impl Tx<'_> {
             .join_tokens
             .values()
             .filter(|token| token.created_ms > since_ms && token.expires_ms > self.now_ms);
-        let remedy = if self.state.host(name).is_some() {
-            format!("host remove {name}")
+        // `RemoveHostRequest.keep_record` frees the name until the host is up again.
+        let is_awaited = |host: &Host| {
+            self.state.feature_level >= HOST_DATA
+                && host.state() == HostState::Down
+                && since_ms >= host.changed_ms
+        };
+        let remedy = if self.state.host(name).is_some_and(|host| !is_awaited(host)) {
+            match self.state.feature_level >= HOST_DATA && !data_on(self.state, name).is_empty() {
+                true => format!("host remove {name} --keep-record"),
+                false => format!("host remove {name}"),
+            }
         } else if as_controller
             && self
                 .state

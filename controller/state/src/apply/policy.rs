@@ -1,18 +1,17 @@
-//! Administrative settings: host labels and bandwidth limits, the policy, the certificate authority, and removing hosts.
+//! Administrative settings: host labels and bandwidth limits, the policy, and the certificate authority.
 
 use drover_proto::v1::{
-    CommandResponse, Host, HostSpec, HostState, Policy, PolicyChange, RemoveHostRequest, SetAuthorityRequest,
-    SetHostBandwidthRequest, SetHostLabelsRequest, SetPolicyRequest,
+    CommandResponse, Policy, PolicyChange, SetAuthorityRequest, SetHostBandwidthRequest,
+    SetHostLabelsRequest, SetPolicyRequest,
 };
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
 use crate::fields::check_range;
-use crate::limits::{BANDWIDTH_MIB_S_MAX, REMOVED_HOSTS_MAX};
+use crate::limits::BANDWIDTH_MIB_S_MAX;
 use crate::migrations::host_bandwidth::LIMIT_EVENT;
 use crate::requests::labels::changed_labels;
 use crate::scheduling::admission;
-use crate::state::dependents::check_host_unused;
 
 impl Tx<'_> {
     pub(super) fn set_host_labels(&mut self, asked: &SetHostLabelsRequest) -> Applied {
@@ -100,46 +99,6 @@ impl Tx<'_> {
             current: true,
             ..CommandResponse::default()
         })
-    }
-
-    pub(super) fn remove_host(&mut self, asked: &RemoveHostRequest) -> Applied {
-        let (now_ms, caller, name) = (self.now_ms, self.caller, &asked.name);
-        if self.state.host(name).is_none() && self.state.removed_ms(name).is_some() {
-            return Ok(already_removed(name));
-        }
-        self.known_host("name", name)?;
-        check_host_unused(self.state, name)?;
-        let answer = self.host_response(name);
-        self.state.hosts.remove(name);
-        self.state.bmc_logins.remove(name);
-        let removed = &mut self.state.removed_hosts;
-        removed.insert(name.clone(), now_ms);
-        if removed.len() > REMOVED_HOSTS_MAX {
-            let oldest = removed.iter().min_by_key(|(_, removed_ms)| **removed_ms);
-            if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
-                removed.remove(&oldest);
-            }
-        }
-        let message = format!("{caller} removed {name}: its certificate is no longer accepted");
-        self.host_event("host.removed", name, message);
-        Ok(answer)
-    }
-}
-
-/// The answer to a repeated removal: only the host's name is left.
-fn already_removed(name: &str) -> CommandResponse {
-    let spec = HostSpec {
-        name: name.to_owned(),
-        ..HostSpec::default()
-    };
-    CommandResponse {
-        host: Some(Host {
-            spec: Some(spec),
-            state: HostState::Down.into(),
-            ..Host::default()
-        }),
-        current: true,
-        ..CommandResponse::default()
     }
 }
 

@@ -23,17 +23,18 @@ use drover_proto::{ApiError, Code, text};
 use super::availability::{is_disk_locked, waits_for_locks};
 use super::boot::{add_variables, asks_for_firmware, check_feasible};
 use super::leases::{host_lost_message, is_left_alone};
+use super::lost_volumes::check_no_lost_volumes;
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
-use crate::hosts::is_drained;
 use crate::levels::OPERATIONS;
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::{stored, with_code};
 use crate::requests::validate;
+use crate::scheduling::cordons::is_sent_away;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
 use crate::state::dependents::{left_behind, outliving_snapshots};
@@ -122,6 +123,7 @@ impl Tx<'_> {
     pub(super) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
+        check_no_lost_volumes(vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
         if is_desired && state != VmState::Failed {
@@ -285,6 +287,8 @@ impl Tx<'_> {
         vm.started_devices_revision = if notes_devices { spec.devices_revision } else { 0 };
         vm.started_ms = now_ms;
         vm.started_because.clear();
+        // Only a restore gets here with lost volumes, and it has replaced the disks.
+        vm.lost_volumes.clear();
         self.update_lease(name);
         self.clear_devices(name);
         self.set_vm_state(name, VmState::Starting, None);
@@ -454,12 +458,13 @@ impl Tx<'_> {
         }
     }
 
-    /// Starts a pending VM where it last ran, before another VM takes the capacity. If that host is being drained or does
-    /// not suit `spec`, the VM waits for a host like any other.
+    /// Starts a pending VM where it last ran, before another VM takes the capacity. If a drain sends it away or the host
+    /// does not suit `spec`, the VM waits for a host like any other.
     fn start_on_own_host(&mut self, name: &str, spec: &VmSpec) {
         let Some(vm) = self.state.vm(name) else { return };
         let host = host_of(vm).to_owned();
-        let leaves = self.state.host(&host).is_some_and(is_drained) || self.state.shutdown().is_some();
+        let is_drained = (self.state.host(&host)).is_some_and(|own| is_sent_away(self.state, spec, own));
+        let leaves = is_drained || self.state.shutdown().is_some();
         let purpose = start_purpose(self.state, vm);
         if !leaves && placement::check_current_host(self.state, spec, purpose, &host).is_ok() {
             let _ = self.begin_run(name, &host, spec);

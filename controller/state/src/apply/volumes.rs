@@ -20,7 +20,7 @@ use crate::state::dependents::check_volume_unused;
 use crate::state::{content_to_fill, spec_of};
 use crate::storage::growth::check_fits;
 use crate::storage::local_pools::unavailable_reason;
-use crate::storage::pool_choice::{HostPools, instead_of_default};
+use crate::storage::pool_choice::{HostPools, check_not_cordoned, instead_of_default};
 use crate::storage::variables::boot_volume;
 use crate::storage::volumes;
 use crate::vms::uuid;
@@ -53,6 +53,9 @@ impl Tx<'_> {
             return self.create_nbd_volume(volume);
         }
         if let Some(pool) = instead_of_default(self.state, &volume) {
+            if !volume.image.is_empty() {
+                check_not_cordoned(self.state, pool, &volume.image)?;
+            }
             (volume.pool, volume.unplaced) = (pool.to_owned(), volume.image.is_empty());
         }
         if !self.state.hosts().any(|host| has_pool(host, &volume.pool)) {

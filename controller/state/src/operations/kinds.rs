@@ -104,6 +104,10 @@ pub(crate) fn started_by(command: &Kind, response: &CommandResponse) -> Option<(
         Kind::CreateSnapshot(_) => (SNAPSHOT, format!("take {}", snapshot()?)),
         Kind::DeleteSnapshot(_) => (SNAPSHOT_DELETION, format!("delete {}", snapshot()?)),
         Kind::MoveSnapshot(of) => (SNAPSHOT_MOVE, format!("move {} to pool {}", snapshot()?, of.pool)),
+        Kind::DrainData(of) => match of.subject.strip_prefix("volume/") {
+            Some(name) => (VOLUME_MOVE, format!("move volume {name} to pool {}", of.pool)),
+            None => (SNAPSHOT_MOVE, format!("move {} to pool {}", snapshot()?, of.pool)),
+        },
         Kind::RestoreVm(of) if of.clone.is_empty() => (
             restore,
             format!("restore {} from snapshot {}", of.vm, of.snapshot),

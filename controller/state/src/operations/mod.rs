@@ -16,6 +16,6 @@ pub(crate) mod table;
 mod waits;
 
 pub use records::Operation;
-pub(crate) use records::outcome;
+pub(crate) use records::{drain_id, outcome};
 pub use steps::ProgressSource;
 pub use table::operation_not_found;

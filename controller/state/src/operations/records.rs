@@ -11,11 +11,17 @@ use super::steps::{ProgressSource, Work};
 use super::table::{OperationBy, id_of, is_active, is_client_driven};
 use crate::hosts::host_name;
 use crate::requests::labels::labels_of;
-use crate::state::{State, is_committed, is_ended};
+use crate::state::{State, is_committed, is_ended, occupies};
+use crate::storage::host_data::{Item, bytes_on};
 use crate::vms::uuid::uuid_of;
 
 /// What the ID of a drain has before the name of its host.
 const DRAIN_PREFIX: &str = "drain-";
+
+/// The ID of the host's drain.
+pub(crate) fn drain_id(host: &str) -> String {
+    format!("{DRAIN_PREFIX}{host}")
+}
 
 /// Looks up progress, which is not in the state.
 type Progress<'a> = &'a dyn Fn(&ProgressSource) -> Option<SnapshotProgress>;
@@ -149,7 +155,7 @@ impl<'a> Operation<'a> {
         let mut record = match self {
             Self::Stored(operation) => of_stored(state, operation, progress),
             Self::Migration(migration) => of_migration(state, migration, progress),
-            Self::Drain(host, drain) => of_drain(host, drain),
+            Self::Drain(host, drain) => of_drain(state, host, drain, progress),
         };
         if record.state() != OperationState::Running {
             // These steps will never run.
@@ -272,7 +278,7 @@ fn parent_of(state: &State, migration: &Migration) -> Option<String> {
     let is_during = drain.started_ms <= migration.created_ms
         && (drain.phase() == DrainPhase::Moving || migration.created_ms <= drain.changed_ms);
     let is_planned_by_it = is_during && migration.source_cordoned && migration.requested_by == "leader";
-    is_planned_by_it.then(|| format!("{DRAIN_PREFIX}{}", migration.from))
+    is_planned_by_it.then(|| drain_id(&migration.from))
 }
 
 /// The state of the step that an operation in this state has reached.
@@ -285,7 +291,27 @@ fn last_step(state: OperationState) -> StepState {
     }
 }
 
-fn of_drain(host: &str, drain: &Drain) -> OperationRecord {
+/// How much of the host's data has left, including the parts of the moves in progress.
+fn data_progress(state: &State, host: &str, drain: &Drain, progress: Progress<'_>) -> SnapshotProgress {
+    let left_bytes = bytes_on(state, host);
+    let bytes_total = drain.data_bytes.max(left_bytes);
+    let copied = drain.data.iter().filter_map(|entry| {
+        let item = Item::find(state, &entry.subject).filter(|item| item.is_moved_by(entry.number))?;
+        Some(
+            progress(&ProgressSource::Content(entry.number))?
+                .bytes_done
+                .min(item.size_bytes()),
+        )
+    });
+    SnapshotProgress {
+        bytes_done: copied
+            .fold(bytes_total - left_bytes, u64::saturating_add)
+            .min(bytes_total),
+        bytes_total,
+    }
+}
+
+fn of_drain(cluster: &State, host: &str, drain: &Drain, progress: Progress<'_>) -> OperationRecord {
     let aborted = || Reason::from(ApiError::new(Code::Cancelled, "the drain was aborted"));
     let (state, reason) = match drain.phase() {
         DrainPhase::Moving => (OperationState::Running, None),
@@ -294,19 +320,36 @@ fn of_drain(host: &str, drain: &Drain) -> OperationRecord {
         _ => (OperationState::Succeeded, None),
     };
     let obstacle = drain.vms.iter().find_map(|vm| vm.reason.clone());
-    let step = OperationStep {
+    let is_running = state == OperationState::Running;
+    let mut steps = vec![OperationStep {
         title: "migrate the host's VMs".to_owned(),
         state: last_step(state).into(),
         host: host.to_owned(),
         progress: None,
-        waits_for: obstacle.filter(|_| state == OperationState::Running),
-    };
+        waits_for: obstacle.filter(|_| is_running),
+    }];
+    if drain.with_data {
+        if !cluster.vms_on(host).any(occupies) {
+            steps[0].set_state(StepState::Done);
+            steps[0].waits_for = None;
+        }
+        steps.push(OperationStep {
+            title: "move the host's volumes and snapshots".to_owned(),
+            state: last_step(state).into(),
+            host: host.to_owned(),
+            progress: is_running.then(|| data_progress(cluster, host, drain, progress)),
+            waits_for: drain
+                .data_obstacle
+                .as_ref()
+                .and_then(|noted| noted.reason.clone()),
+        });
+    }
     OperationRecord {
-        id: format!("{DRAIN_PREFIX}{host}"),
+        id: drain_id(host),
         kind: "drain".to_owned(),
         title: format!("drain {host}"),
         state: state.into(),
-        steps: vec![step],
+        steps,
         reason,
         requested_by: drain.requested_by.clone(),
         changed_ms: drain.changed_ms,

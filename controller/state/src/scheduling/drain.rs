@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use drover_proto::v1::{Cordon, DrainPlan, Migration, MigrationNeed, PlannedMove, Vm};
+use drover_proto::v1::{
+    Cordon, DrainPhase, DrainPlan, Migration, MigrationNeed, MovedDisk, PlannedData, PlannedMove, Vm,
+    VolumeMove,
+};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
@@ -12,9 +15,11 @@ use crate::migrations::host_bandwidth::{host_limit, limit_alone};
 use crate::migrations::migration_policy::automatic_plan;
 use crate::migrations::preflight::preflight;
 use crate::scheduling::admission::{enforce, missing_capacity};
+use crate::scheduling::drain_data::{DataDrain, Step};
 pub use crate::scheduling::leaving::leave_order;
 use crate::scheduling::leaving::{assign_to, simulate_drains};
-use crate::state::{State, spec_of};
+use crate::state::{State, host_of, occupies, spec_of};
+use crate::storage::host_data::{Item, bytes_on, data_on};
 use crate::storage::local_pools::pool_owner;
 
 /// Recent migrations that the estimate is based on.
@@ -91,6 +96,12 @@ pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator
     (DRAIN_MS + disks_ms.chain(memory_ms).sum::<u64>()).min(DRAIN_MS_MAX)
 }
 
+/// The time that a drain gets in addition for the host's data, ms. The disks of running VMs count again, as a margin.
+pub(crate) fn data_limit_ms(state: &State, host: &str) -> u64 {
+    let bytes = bytes_on(state, host);
+    copy_ms(bytes).max(limited_ms(bytes, host_limit(state, host)))
+}
+
 /// The bytes of memory that a migration sent.
 fn sent(migration: &Migration) -> Option<u64> {
     Some(migration.receipt.as_ref()?.bytes)
@@ -113,11 +124,19 @@ fn took(migration: &Migration) -> Option<(u64, u64)> {
     ))
 }
 
-/// Plans a drain: target, obstacle and estimated duration of each VM.
+/// Plans a drain: target, obstacle and estimated duration of each VM, and the data that stays.
 ///
 /// # Errors
 /// `host_not_found`
 pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
+    plan_as(state, name, false)
+}
+
+/// [`plan`] for a drain that may also move the data.
+///
+/// # Errors
+/// `host_not_found`
+pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, ApiError> {
     if state.host(name).is_none() {
         let message = format!("host {} not found", quoted(name));
         return Err(ApiError::new(Code::HostNotFound, message).field("name"));
@@ -135,6 +154,7 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
         ..DrainPlan::default()
     };
     let mut bytes_by_target: BTreeMap<String, u64> = BTreeMap::new();
+    let mut disks = Vec::new();
     for vm in leave_order(state, name) {
         let spec = spec_of(vm);
         let asked = automatic_plan(state, &spec.name, String::new(), MigrationNeed::Required);
@@ -177,12 +197,80 @@ pub fn plan(state: &State, name: &str) -> Result<DrainPlan, ApiError> {
             *arriving = arriving.saturating_add(bytes);
             assign_to(&mut later, &spec.name, &found.to);
             planned.to = found.to;
+            disks.extend(found.disks);
         }
         plan.moves.push(planned);
     }
     plan.expected_ms = total_ms(state, &plan).max(host_limits_ms(state, name, &bytes_by_target));
     plan.no_spare = missing_capacity(&later);
+    plan.data = data_left(&mut later, name, disks);
+    if with_data && !plan.data.is_empty() {
+        plan.expected_ms += data_limit_ms(&later, name);
+        plan.times_assumed = true;
+        choose_pools(&mut later, name, &mut plan.data);
+    }
     Ok(plan)
+}
+
+/// Moves the disks of migrations in a simulated state, and returns the data that the host still has then.
+fn data_left(later: &mut State, host: &str, disks: Vec<MovedDisk>) -> Vec<PlannedData> {
+    for disk in disks {
+        // A volume may stay for the other VMs that read it.
+        let have_left = (later.vms_with_volume(&disk.volume)).all(|vm| occupies(vm) && host_of(vm) != host);
+        if let Some(volume) = later.volumes.get_mut(&disk.volume).filter(|_| have_left) {
+            volume.pool = disk.to_pool;
+        }
+    }
+    later.volumes.close();
+    let planned = |item: Item<'_>| PlannedData {
+        subject: item.subject(),
+        description: item.description(),
+        pool: item.pool().to_owned(),
+        size_bytes: item.size_bytes(),
+        to_pool: item.moving().map_or("", |(pool, _)| pool).to_owned(),
+        obstacle: None,
+    };
+    data_on(later, host).into_iter().map(planned).collect()
+}
+
+/// Fills in the target or the obstacle of each item. The volumes of each group begin to move in the simulated state, so that they
+/// take room and attract their snapshots.
+fn choose_pools(later: &mut State, host: &str, data: &mut [PlannedData]) {
+    if let Some(drained) = later.hosts.get_mut(host) {
+        let drain = drained.drain.get_or_insert_default();
+        drain.set_phase(DrainPhase::Moving);
+        drain.with_data = true;
+    }
+    later.hosts.close();
+    let start = later.clone();
+    for group in DataDrain::new(&start, host, &[], 0).groups() {
+        let now = later.clone();
+        let group: Vec<Item<'_>> = group
+            .iter()
+            .filter_map(|item| Item::find(&now, &item.subject()))
+            .collect();
+        for (item, step) in DataDrain::new(&now, host, &[], 0).steps(&group) {
+            let subject = item.subject();
+            let Some(planned) = data.iter_mut().find(|planned| planned.subject == subject) else {
+                continue;
+            };
+            match step {
+                Step::Move(pool) => pool.clone_into(&mut planned.to_pool),
+                Step::Stuck(why) => planned.obstacle = Some(why.into_reason(Code::NoHostFits.as_str())),
+                Step::Wait | Step::Follow => {}
+            }
+            if let Item::Volume(volume) = item
+                && !planned.to_pool.is_empty()
+            {
+                let mut volume = volume.clone();
+                volume.moving = Some(VolumeMove {
+                    pool: planned.to_pool.clone(),
+                    ..VolumeMove::default()
+                });
+                later.volumes.insert(volume.name.clone(), volume);
+            }
+        }
+    }
 }
 
 /// The shortest time in which the bandwidth limits of the source and of the targets let all bytes pass, ms.

@@ -3,7 +3,11 @@
 pub mod admission;
 pub(crate) mod affinity;
 pub mod balance;
+pub(crate) mod cordons;
 pub mod drain;
+mod drain_advice;
+mod drain_data;
+pub mod drain_steps;
 pub mod evacuation;
 pub(crate) mod failover;
 mod leaving;

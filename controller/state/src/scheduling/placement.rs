@@ -20,7 +20,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{listed, quoted};
-use crate::hosts::{host_name, is_drained};
+use crate::hosts::host_name;
 use crate::limits::{
     FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX,
 };
@@ -29,6 +29,7 @@ use crate::migrations::moving_disks::{Selection, moving_disks};
 use crate::networks;
 use crate::reasons::{obstacle_of, unsuitable};
 use crate::scheduling::affinity::{Rules, broken_rules};
+use crate::scheduling::cordons::{ignores_cordon, is_sent_away};
 pub use crate::scheduling::purpose::Purpose;
 use crate::state::{State, Usage, host_of, occupies, spec_of};
 use crate::storage::images::check_images;
@@ -60,7 +61,8 @@ pub fn select_host_among(
 ) -> Result<Option<String>, ApiError> {
     let (hosts, rules) = (state.hosts_with_usage(), Rules::new(state, spec, purpose));
     let evaluate = |&(host, usage): &(&Host, Usage)| {
-        check_cordon(host).and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage))
+        check_cordon_for(state, spec, purpose, host)
+            .and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage))
     };
     // Capacity alone gives the highest score that a host can get, so usually only the first candidate needs all checks.
     let followers = rules.followers();
@@ -98,7 +100,9 @@ pub fn select_host_among(
 
 /// Whether the host can take the VM; the error says why not.
 pub fn check_host(state: &State, spec: &VmSpec, purpose: Purpose<'_>, host: &str) -> Result<(), ApiError> {
-    state.host(host).map_or(Ok(()), check_cordon)?;
+    if let Some(host) = state.host(host) {
+        check_cordon_for(state, spec, purpose, host)?;
+    }
     check_current_host(state, spec, purpose, host)
 }
 
@@ -127,7 +131,7 @@ pub(crate) fn check_next_run(state: &State, spec: &VmSpec, host: &str) -> Result
     let fits = |host| evaluate_host(state, spec, Purpose::Start, &rules, host, Usage::default()).is_ok();
     if state
         .host(host)
-        .is_some_and(|host| !is_drained(host) && fits(host))
+        .is_some_and(|host| !is_sent_away(state, spec, host) && fits(host))
     {
         return Ok(());
     }
@@ -274,6 +278,19 @@ pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
         }
         _ => Ok(()),
     }
+}
+
+/// [`check_cordon`], with the exceptions of `cordons`.
+fn check_cordon_for(state: &State, spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
+    let starts = host.cordon.is_some() && !matches!(purpose, Purpose::Migrate { .. });
+    if starts
+        && state
+            .vm(&spec.name)
+            .is_some_and(|vm| ignores_cordon(state, vm, host))
+    {
+        return Ok(());
+    }
+    check_cordon(host)
 }
 
 pub(crate) fn check_cordon(host: &Host) -> Result<(), ApiError> {
@@ -519,8 +536,8 @@ fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> 
     let rules = Rules::new(state, spec, purpose);
     let fit = |host: &Host| {
         let usage = usages.get(host_name(host)).copied().unwrap_or_default();
-        let judged =
-            check_cordon(host).and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage));
+        let judged = check_cordon_for(state, spec, purpose, host)
+            .and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage));
         let (score, obstacle) = match judged {
             Ok(score) => (Some(score), None),
             Err(fault) => (None, Some(obstacle_of(&fault).into_reason(fault.code.as_str()))),

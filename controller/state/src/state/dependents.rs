@@ -7,11 +7,12 @@ use drover_proto::v1::{LeftBehind, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{listed, listed_texts};
-use crate::levels::{IDENTITIES, TEAM_VOLUMES};
+use crate::levels::{HOST_DATA, IDENTITIES, TEAM_VOLUMES};
 use crate::operations::kinds::CLONE;
 use crate::reasons::{snapshot_name, vm_name};
+use crate::state::index::VmBy;
 use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
-use crate::storage::local_pools::pools_lost_with;
+use crate::storage::host_data::{Item, belongs_to, data_on, items_on};
 use crate::storage::snapshots::{is_unchanged, is_usable, snapshot_spec};
 
 /// The VMs and snapshots that need an object, as words for a message.
@@ -108,48 +109,97 @@ pub fn check_image_unused(state: &State, name: &str) -> Result<(), ApiError> {
     refuse_if_used(code, &format!("image {name}"), &found, remedy)
 }
 
-/// Refuses a host that has VMs, pinned VMs, active migrations, or data in pools that only it has.
-pub(crate) fn check_host_unused(state: &State, name: &str) -> Result<(), ApiError> {
-    let vms = |fits: &dyn Fn(&Vm) -> bool| -> Vec<String> {
-        let found = state.vms().filter(|vm| fits(vm));
-        found.map(|vm| spec_of(vm).name.clone()).collect()
-    };
-    let placed = vms(&|vm| occupies(vm) && host_of(vm) == name);
-    let pinned = vms(&|vm| spec_of(vm).host == name);
-    let migrations = state
-        .active_migrations()
-        .filter(|migration| migration.to == name || migration.from == name);
-    let migrations: Vec<String> = migrations.map(|migration| migration.id.clone()).collect();
-    let move_vms = match state.host_is_up(name) {
-        true => format!("migrate them with `ctl host drain {name}`"),
-        false => format!("after it is off, run `ctl host confirm-off {name}`"),
-    };
-    let own = pools_lost_with(state, name);
-    let is_own = |pool: &str| own.contains(pool);
-    let volumes = state.volumes.values().filter(|volume| is_own(&volume.pool));
-    let snapshots = state
-        .snapshots()
-        .filter(|snapshot| is_usable(snapshot) && is_own(&snapshot.pool));
-    let data = (volumes.map(|volume| format!("volume {}", volume.name)))
-        .chain(snapshots.map(|snapshot| format!("snapshot {} of {}", snapshot.name, snapshot.vm)));
-    let obstacles: Vec<String> = [
-        ("has data in its local pool", data.collect(), "move or delete it"),
-        ("still has VMs", placed, move_vms.as_str()),
-        ("is part of migrations", migrations, "wait until they have ended"),
-        (
-            "has pinned VMs",
-            pinned,
-            "unpin them with `ctl vm set VM --any-host`",
-        ),
-    ]
-    .into_iter()
-    .filter(|(_, found, _)| !found.is_empty())
-    .map(|(what, found, remedy)| format!("{name} {what} ({}): {remedy}", listed(&found)))
-    .collect();
+/// "HOST `what` (`found`): `remedy`", unless nothing was found.
+fn obstacle(host: &str, what: &str, found: &[String], remedy: &str) -> Option<String> {
+    (!found.is_empty()).then(|| format!("{host} {what} ({}): {remedy}", listed(found)))
+}
+
+fn refuse_host(obstacles: impl IntoIterator<Item = Option<String>>) -> Result<(), ApiError> {
+    let obstacles: Vec<String> = obstacles.into_iter().flatten().collect();
     if obstacles.is_empty() {
         return Ok(());
     }
     Err(ApiError::new(Code::VmState, obstacles.join("; ")).field("name"))
+}
+
+fn names_of<'a>(vms: impl Iterator<Item = &'a Vm>) -> Vec<String> {
+    vms.map(|vm| spec_of(vm).name.clone()).collect()
+}
+
+/// The runs and the active migrations of a host.
+fn run_obstacles(state: &State, name: &str) -> [Option<String>; 2] {
+    let placed = || state.vms_on(name).filter(|vm| occupies(vm));
+    let migrations = state
+        .active_migrations()
+        .filter(|migration| migration.to == name || migration.from == name);
+    let migrations: Vec<String> = migrations.map(|migration| migration.id.clone()).collect();
+    // A reinstalled agent does not know the runs of its predecessor, so no drain can migrate them.
+    let move_vms = match placed().any(|vm| state.agent_is_reachable(vm)) {
+        true => format!("migrate them with `ctl host drain {name}`"),
+        false if state.host_is_up(name) => {
+            format!("after their VMMs have ended, run `ctl host confirm-off {name}`")
+        }
+        false => format!("after it is off, run `ctl host confirm-off {name}`"),
+    };
+    [
+        obstacle(name, "still has VMs", &names_of(placed()), &move_vms),
+        obstacle(
+            name,
+            "is part of migrations",
+            &migrations,
+            "wait until they have ended",
+        ),
+    ]
+}
+
+/// Refuses a host that has VMs or active migrations.
+pub(crate) fn check_host_without_runs(state: &State, name: &str) -> Result<(), ApiError> {
+    refuse_host(run_obstacles(state, name))
+}
+
+/// Refuses a host that has VMs, pinned VMs or active migrations, or data in pools that only it has unless that is abandoned.
+pub(crate) fn check_host_unused(state: &State, name: &str, abandons_data: bool) -> Result<(), ApiError> {
+    let data = match abandons_data {
+        true => users_of_data(state, name),
+        false => data_obstacle(state, name),
+    };
+    let pinned = names_of(state.vms().filter(|vm| spec_of(vm).host == name));
+    let pinned = obstacle(
+        name,
+        "has pinned VMs",
+        &pinned,
+        "unpin them with `ctl vm set VM --any-host`",
+    );
+    let [vms, migrations] = run_obstacles(state, name);
+    refuse_host([data, vms, migrations, pinned])
+}
+
+fn data_obstacle(state: &State, name: &str) -> Option<String> {
+    let (mut items, is_old) = (items_on(state, name), state.feature_level < HOST_DATA);
+    // Below that level, an unplaced volume counts too.
+    items.retain(|item| {
+        belongs_to(state, item.pool(), name) && (item.has_data() || is_old && matches!(item, Item::Volume(_)))
+    });
+    let data: Vec<String> = items.into_iter().map(Item::description).collect();
+    let abandon = format!("or give it up with `ctl host remove {name} --abandon-data`");
+    let remedy = match state.host_is_up(name) {
+        _ if is_old => "move or delete it".to_owned(),
+        true => format!("move it with `ctl host drain {name} --with-data`, {abandon}"),
+        false => format!(
+            "bring the host back (after a reinstallation, with `ctl host remove {name} --keep-record` and a new join), {abandon}"
+        ),
+    };
+    obstacle(name, "has data in its local pool", &data, &remedy)
+}
+
+/// VMs on other hosts can use the host's data if their agents have just lost one of its pools from their configuration.
+fn users_of_data(state: &State, name: &str) -> Option<String> {
+    let users = data_on(state, name).into_iter().flat_map(|item| match item {
+        Item::Volume(volume) => state.vms.find(VmBy::Volume, &volume.name),
+        Item::Snapshot(snapshot) => state.vms.find(VmBy::Restore, &snapshot.id),
+    });
+    let users = names_of(users.filter(|vm| occupies(vm) && host_of(vm) != name));
+    obstacle(name, "has data that VMs on other hosts use", &users, "stop them")
 }
 
 /// Refuses a snapshot from which VMs wait to be restored.

@@ -191,6 +191,8 @@ pub(crate) enum By {
     Vm,
     /// A snapshot is being moved.
     Moving,
+    /// The pool of a volume or a snapshot, and the one into which it moves.
+    Pool,
     /// A label for which a volume is kept, or that a snapshot has stored.
     Label,
     /// The stored name of a volume that has another name.
@@ -286,6 +288,8 @@ impl Row for Volume {
             By::StoredName,
             &self.stored_name,
         ));
+        tags.push((By::Pool, self.pool.as_str(), 0));
+        tags.extend(self.moving.iter().map(|to| (By::Pool, to.pool.as_str(), 0)));
         tags.extend(label_tags(By::Label, &self.kept_for));
         tags
     }
@@ -349,6 +353,8 @@ impl Row for Snapshot {
             _ => false,
         };
         tags.extend(tag_if(reads_volumes, By::Task, READS_VOLUMES_TASK));
+        tags.push((By::Pool, self.pool.as_str(), 0));
+        tags.extend(self.moving.iter().map(|to| (By::Pool, to.pool.as_str(), 0)));
         tags
     }
 

@@ -23,6 +23,9 @@
 //! | active operation → the object of a step | the step ends or gives the object up in the same command | by UUID, ID or creation time |
 //! | operation → VM, for its visibility | stays, with the VM's last labels | by UUID |
 //! | active migration → host | refused | |
+//! | volume, snapshot → the only host of its pool | refused, or removed on request; the volume's VMs keep its name and do not start | |
+//! | move, removal, unplaced volume → the only host of a pool | the move ends; the removal is dropped; the volume gets another pool | |
+//! | drain → volume, snapshot | stays | by the number of the move |
 //! | network's gateway, BMC login, leader's leases → host | removed | |
 //! | join token, `removed_hosts` → host | stays | by time of the removal |
 //! | stopped VM, failed start, ended migration, snapshot, drain, cluster shutdown → host | history | |

@@ -3,6 +3,7 @@
 pub(crate) mod clone_names;
 pub(crate) mod disk_snapshots;
 pub(crate) mod growth;
+pub(crate) mod host_data;
 pub(crate) mod images;
 pub(crate) mod local_pools;
 pub(crate) mod pool_choice;

@@ -4,9 +4,10 @@ use std::cmp::Reverse;
 
 use drover_proto::pool_mark::{LOCAL_KIND, kind_and_host};
 use drover_proto::v1::{Host, HostState, MovedDisk, VmSpec, Volume};
+use drover_proto::{ApiError, Code};
 
 use crate::hosts::{has_pool, host_name};
-use crate::levels::LOCAL_POOLS;
+use crate::levels::{HOST_DATA, LOCAL_POOLS};
 use crate::limits::POOL_DEFAULT;
 use crate::state::State;
 use crate::storage::growth::check_fits;
@@ -95,8 +96,24 @@ pub(crate) fn shortage_on(state: &State, host: &Host, spec: &VmSpec, moved: &[Mo
     pools.shortage
 }
 
-fn is_open(host: &Host) -> bool {
+pub(crate) fn is_open(host: &Host) -> bool {
     host.cordon.is_none() && host.quarantined_ms == 0
+}
+
+/// The host of a local pool, if it is cordoned and so gets only the volumes that users put there.
+pub(crate) fn cordoned_owner<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
+    pool_owner(state, pool).filter(|host| host.cordon.is_some() && state.feature_level() >= HOST_DATA)
+}
+
+/// Refuses the pool that [`instead_of_default`] has chosen for a volume from `image`, if its host is cordoned.
+pub(crate) fn check_not_cordoned(state: &State, pool: &str, image: &str) -> Result<(), ApiError> {
+    let Some(host) = cordoned_owner(state, pool).map(host_name) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{host} is cordoned, and no other host can create a volume from image {image}; copy the image to all hosts with `ctl image import`, or add `--pool {pool}`"
+    );
+    Err(ApiError::new(Code::NoHostFits, message).field("volume.pool"))
 }
 
 /// A pool on an open host other than `except` for `bytes` from the pool `from`: a local pool in which they fit, else a shared

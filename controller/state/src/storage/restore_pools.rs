@@ -4,13 +4,14 @@ use drover_proto::v1::{Host, HostState, RestoreVm, Snapshot, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, invalid, quoted};
-use crate::hosts::has_pool;
+use crate::hosts::{has_pool, host_name};
 use crate::levels::LOCAL_POOLS;
 use crate::scheduling::purpose::Purpose;
 use crate::state::State;
-use crate::storage::pool_choice::best_other_pool;
+use crate::storage::local_pools::pool_owner;
+use crate::storage::pool_choice::{best_other_pool, cordoned_owner};
 use crate::storage::snapshot_moves::check_disks_fit;
-use crate::storage::snapshots::final_pool;
+use crate::storage::snapshots::{final_pool, snapshot_spec};
 use crate::storage::transfers::supports_transfers;
 
 fn is_reachable(state: &State, pool: &str) -> bool {
@@ -55,15 +56,32 @@ fn usual_pool<'a>(state: &State, snapshot: &'a Snapshot, then: &'a Volume) -> &'
     if has_moved || is_apart { pool } else { &then.pool }
 }
 
-/// The pool that the request names for the new volumes, if any.
+/// The pool for a new VM whose volumes would otherwise be on a cordoned host. None if it reads a local volume.
+fn instead_of_cordoned<'a>(state: &'a State, snapshot: &Snapshot) -> Option<&'a str> {
+    let (mut host, mut bytes, mut largest) = (None, 0_u64, 0);
+    for (disk, then) in snapshot_spec(snapshot).disks.iter().zip(&snapshot.volumes) {
+        if !disk.read_only {
+            host = host.or(cordoned_owner(state, usual_pool(state, snapshot, then)));
+            (bytes, largest) = (
+                bytes.saturating_add(then.size_bytes),
+                then.size_bytes.max(largest),
+            );
+        } else if pool_owner(state, &state.volume(&then.name)?.pool).is_some() {
+            return None;
+        }
+    }
+    best_other_pool(state, host_name(host?), bytes, largest, final_pool(snapshot))
+}
+
+/// The pool that the request names for the new volumes, or that replaces one of a cordoned host.
 pub(crate) fn requested_pool<'a>(
-    state: &State,
+    state: &'a State,
     asked: &'a RestoreVm,
     snapshot: &Snapshot,
 ) -> Result<Option<&'a str>, ApiError> {
     let pool = asked.pool.as_str();
     if pool.is_empty() {
-        return Ok(None);
+        return Ok(instead_of_cordoned(state, snapshot).filter(|_| !asked.clone.is_empty()));
     }
     fields::name("pool", pool)?;
     if asked.clone.is_empty() {

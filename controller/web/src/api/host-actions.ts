@@ -21,7 +21,10 @@ export async function actOnHost<A extends HostAction>(
   return changed;
 }
 
-export async function removeHost(host: string): Promise<void> {
-  await change("DELETE", "/hosts/{host}", { path: { host } });
+export async function removeHost(host: string, abandonData: boolean): Promise<void> {
+  await change("DELETE", "/hosts/{host}", {
+    path: { host },
+    query: abandonData ? { abandon_data: true } : {},
+  });
   touch(`host/${host}`);
 }

@@ -49,8 +49,13 @@ export const host = (name: string): Source<Host> =>
 export const hostChecks = (name: string): Source<HostChecks> =>
   one("/hosts/{host}/checks", { path: { host: name } }, [`host/${name}`, `checks/${name}`], 300_000);
 
-export const drainPlan = (name: string): Source<DrainPlan> =>
-  one("/hosts/{host}/drain-plan", { path: { host: name } }, ["host/"], 15_000);
+export const drainPlan = (name: string, withData = false): Source<DrainPlan> =>
+  one(
+    "/hosts/{host}/drain-plan",
+    { path: { host: name }, query: withData ? { with_data: true } : {} },
+    ["host/"],
+    15_000,
+  );
 
 export const vm = (name: string): Source<Vm> =>
   one("/vms/{vm}", { path: { vm: name } }, [`vm/${name}`], 5000);

@@ -109,6 +109,9 @@ export const hosts: Host[] = [
     drain: {
       phase: "empty",
       on_stuck: "fail",
+      with_data: false,
+      data_obstacle: null,
+      remaining_data: null,
       deadline_ms: now + 1_000_000,
       started_ms: now - 500_000,
       requested_by: "user/ada",
@@ -933,6 +936,7 @@ export async function serve(
         })),
         expected_ms: 8400,
         times_assumed: false,
+        data: [],
         no_spare: null,
       });
     } else if (kind === "hosts" && more === "checks") {

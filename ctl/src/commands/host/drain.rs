@@ -9,7 +9,7 @@ use drover_proto::v1::{self, DrainPhase};
 use drover_proto::{Code, rpc};
 use drover_views::requests::Drain;
 use drover_views::units::millis;
-use drover_views::{DrainPlanView, DrainView, HostView, OnStuck};
+use drover_views::{BytesView, DrainPlanView, DrainView, HostView, OnStuck, ReasonView};
 
 use super::drain_delays;
 use crate::commands::Session;
@@ -40,6 +40,9 @@ pub struct DrainArgs {
     /// (`stop`) and start the VM elsewhere
     #[arg(long, value_enum, hide_possible_values = true, value_name = "ACTION")]
     pub on_stuck: Option<OnStuck>,
+    /// Also move the volumes and snapshots in the host's local pools, so that it can be removed or reinstalled
+    #[arg(long, conflicts_with = "abort")]
+    pub with_data: bool,
     /// Reason, shown with the host
     #[arg(long, value_name = "TEXT")]
     pub reason: Option<String>,
@@ -78,12 +81,13 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         abort,
         deadline,
         on_stuck,
+        with_data,
         reason,
         no_wait,
         timeout,
     } = args;
     if dry_run {
-        return show_plan(session, &name).await;
+        return show_plan(session, &name, with_data).await;
     }
     if abort {
         let sentence = format!(
@@ -98,17 +102,48 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         reason,
         deadline_ms: deadline.map(to_ms),
         on_stuck,
+        with_data: Some(with_data),
     };
     let request = drain.request(name.clone());
     let host = session.client.ask::<rpc::DrainHost>(request).await?;
+    if with_data && !moves_data(&host) {
+        let message = format!(
+            "the controllers are too old for --with-data, and migrate only the VMs of {name}; upgrade them and repeat the command"
+        );
+        return Err(CliError::new(
+            Exit::Refused,
+            Code::ProtocolVersion.as_str(),
+            message,
+        ));
+    }
     if no_wait {
         let sentence = format!("draining {name}; `ctl host drain {name}` shows the progress");
         return session.out.done(&HostView::from(host), &sentence);
     }
     let host = emptied(session, &name, timeout.deadline()).await?;
-    let sentence =
-        format!("{name} is empty, safe to reboot; `ctl host restore {name}` migrates its VMs back");
+    let data = host
+        .drain
+        .as_ref()
+        .map_or("", |drain| drain.remaining_data.as_str());
+    let restore = format!("`ctl host restore {name}` migrates its VMs back");
+    let sentence = match data {
+        "" if moves_data(&host) => format!("{name} is empty and has no data, safe to remove; {restore}"),
+        "" => format!("{name} is empty, safe to reboot; {restore}"),
+        _ if with_data => {
+            let message = format!(
+                "{name} began to shut down, and still has {data}; repeat the command when it is up again"
+            );
+            return Err(CliError::new(Exit::Aborted, "cancelled", message));
+        }
+        _ => format!(
+            "{name} runs no VMs, safe to reboot, but it still has {data}; `ctl host drain {name} --with-data` moves that; {restore}"
+        ),
+    };
     session.out.done(&HostView::from(host), &sentence)
+}
+
+fn moves_data(host: &v1::Host) -> bool {
+    host.drain.as_ref().is_some_and(|drain| drain.with_data)
 }
 
 /// The host once the drain that is under way has emptied it.
@@ -141,6 +176,13 @@ fn advice(name: &str, code: &str, drain: &v1::Drain) -> String {
     }
     if code == Code::ClusterShutdown.as_str() {
         return "drain it again after `ctl cluster start`".to_owned();
+    }
+    if drain.with_data && drain.vms.iter().all(|vm| vm.reason.is_none()) {
+        let more = match code == Code::DeadlineExceeded.as_str() {
+            true => " --deadline DURATION",
+            false => "",
+        };
+        return format!("to continue, run `ctl host drain {name} --with-data{more}`");
     }
     if drain.on_stuck() == v1::OnStuck::Stop {
         return format!("`ctl host show {name}` and `ctl events` show what has not ended");
@@ -202,44 +244,82 @@ async fn followed(session: &Session, name: &str, phase: DrainPhase, deadline: De
     let mut reported = BTreeSet::new();
     let known_delays = Mutex::new(None::<(Instant, Vec<String>)>);
     let known = || known_delays.lock().unwrap_or_else(PoisonError::into_inner);
-    let ask = async || -> Result<(v1::Host, Vec<String>)> {
+    let ask = async || -> Result<(v1::Host, Vec<String>, Option<BytesView>)> {
         let host = session.client.host(name).await?;
+        let progress = data_progress(session, name, &host).await;
         let recent = known().clone().filter(|(at, _)| at.elapsed() < DELAYS_INTERVAL);
         if let Some((_, delays)) = recent {
-            return Ok((host, delays));
+            return Ok((host, delays, progress));
         }
         let delays = drain_delays::read(session, &host).await;
         *known() = Some((Instant::now(), delays.clone()));
-        Ok((host, delays))
+        Ok((host, delays, progress))
     };
-    let status = |(host, delays): &(v1::Host, Vec<String>)| {
+    let status = |(host, delays, progress): &(v1::Host, Vec<String>, Option<BytesView>)| {
         let drain = host.drain.clone().unwrap_or_default();
         let has_ended = drain.phase() != phase;
         let mut obstacles = delays.clone();
-        for vm in DrainView::from(drain).vms {
+        let drain = DrainView::from(drain);
+        obstacles.extend(drain.data_obstacle.as_ref().map(ReasonView::line));
+        for vm in drain.vms {
             if let Some(why) = vm.reason.as_ref().filter(|_| !has_ended && !vm.stopped) {
                 obstacles.push(format!("{} cannot be migrated: {}", vm.vm, why.line()));
             } else if phase == DrainPhase::Moving && reported.insert(vm.line()) {
                 session.out.note(&vm.line());
             }
         }
-        match has_ended {
-            true => WaitStatus::Done,
-            false => WaitStatus::Pending(obstacles.join("; ")),
+        match *progress {
+            _ if has_ended => WaitStatus::Done,
+            Some(progress) if obstacles.is_empty() => WaitStatus::Progress(progress),
+            _ => WaitStatus::Pending(obstacles.join("; ")),
         }
     };
     Ok(wait.until(ask, status).await?.0)
 }
 
-async fn show_plan(session: &Session, name: &str) -> Result<()> {
-    let request = Drain::default().request(name.to_owned());
+/// How much of the host's data has left, if its drain moves data and the figure can be read.
+async fn data_progress(session: &Session, name: &str, host: &v1::Host) -> Option<BytesView> {
+    if !moves_data(host) {
+        return None;
+    }
+    let request = v1::WatchOperationRequest {
+        id: format!("drain-{name}"),
+        ..Default::default()
+    };
+    let answer = session.client.ask::<rpc::WatchOperation>(request).await.ok()?;
+    let progress = answer.operation?.steps.last()?.progress?;
+    (progress.bytes_total > 0).then(|| progress.into())
+}
+
+async fn show_plan(session: &Session, name: &str, with_data: bool) -> Result<()> {
+    let drain = Drain {
+        with_data: Some(with_data),
+        ..Drain::default()
+    };
+    let request = drain.request(name.to_owned());
     let plan = DrainPlanView::from(session.client.ask::<rpc::PlanDrain>(request).await?);
     if session.out.json() {
         return session.out.stream(&plan, "");
     }
     if plan.moves.is_empty() {
-        return session.out.done(&plan, &format!("{name} has no VMs"));
+        session.out.done(&plan, &format!("{name} has no VMs"))?;
+    } else {
+        show_moves(session, &plan)?;
     }
+    if !plan.data.is_empty() {
+        session.out.note(&match with_data {
+            true => format!(
+                "\nThis data moves too, and the drain takes about {}:",
+                millis(plan.expected_ms.unwrap_or(0))
+            ),
+            false => format!("\nThis data stays on {name}, unless you add --with-data:"),
+        });
+        session.out.list(&plan.data)?;
+    }
+    Ok(())
+}
+
+fn show_moves(session: &Session, plan: &DrainPlanView) -> Result<()> {
     session.out.list(&plan.moves)?;
     let count = plan.moves.len();
     let stuck = plan

@@ -63,10 +63,7 @@ pub enum HostCommand {
     /// Change the labels of a host, its migration bandwidth, or the BMC that powers it off when it is lost
     Set(SetHostArgs),
     /// Remove a host permanently; its identity is no longer accepted
-    Remove {
-        /// Name of the host
-        host: String,
-    },
+    Remove(RemoveHostArgs),
     /// Place no new VMs on a host; its VMs stay
     Cordon {
         /// Name of the host
@@ -89,6 +86,19 @@ pub enum HostCommand {
         /// Name of the host
         host: String,
     },
+}
+
+/// `ctl host remove`
+#[derive(Debug, Args)]
+pub struct RemoveHostArgs {
+    /// Name of the host
+    pub host: String,
+    /// Forget the volumes and snapshots in the host's local pools; VMs lose these disks
+    #[arg(long)]
+    pub abandon_data: bool,
+    /// Only revoke the identity, so that the reinstalled machine can join under this name and keep its data
+    #[arg(long, conflicts_with = "abandon_data")]
+    pub keep_record: bool,
 }
 
 /// `ctl host set`
@@ -143,14 +153,7 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
         HostCommand::EnableTunnels { address, timeout } => setup::enable_tunnels(address, timeout, out).await,
         HostCommand::ConfirmOff { host, yes } => confirm_off(&open().await?, host, yes).await,
         HostCommand::Set(args) => set(&open().await?, &args).await,
-        HostCommand::Remove { host: name } => {
-            let sentence = format!(
-                "removed {name}, its identity is no longer accepted; to add a host with this name again, begin with `ctl cluster join-token`"
-            );
-            let request = v1::RemoveHostRequest { request_id, name };
-            let host = open().await?.client.ask::<rpc::RemoveHost>(request).await?;
-            out.done(&HostView::from(host), &sentence)
-        }
+        HostCommand::Remove(args) => remove(&open().await?, args).await,
         HostCommand::Cordon { host: name, reason } => {
             let sentence = format!("{name} is cordoned; `ctl host uncordon {name}` allows new VMs again");
             let request = v1::CordonHostRequest {
@@ -181,6 +184,29 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
 pub async fn views(session: &Session) -> Result<Vec<HostView>> {
     let hosts = session.client.hosts(RetryPolicy::default()).await?;
     Ok(hosts.into_iter().map(HostView::from).collect())
+}
+
+/// `ctl host remove`
+async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
+    let name = &args.host;
+    let request = v1::RemoveHostRequest {
+        request_id: String::new(),
+        name: name.clone(),
+        abandon_data: args.abandon_data,
+        keep_record: args.keep_record,
+    };
+    let host = session.client.ask::<rpc::RemoveHost>(request).await?;
+    // An older controller ignores the option, and removes a host that has no data.
+    let sentence = if args.keep_record && session.client.host(name).await.is_ok() {
+        format!(
+            "the identity of {name} is no longer accepted, and its data stays; to let the machine join again, begin with `ctl cluster join-token`"
+        )
+    } else {
+        format!(
+            "removed {name}, its identity is no longer accepted; to add a host with this name again, begin with `ctl cluster join-token`"
+        )
+    };
+    session.out.done(&HostView::from(host), &sentence)
 }
 
 /// `ctl host confirm-off`

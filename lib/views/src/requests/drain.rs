@@ -18,6 +18,9 @@ pub struct Drain {
     pub deadline_ms: Option<u64>,
     /// Action for a VM that cannot be migrated. Default: `fail`.
     pub on_stuck: Option<OnStuck>,
+    /// Also move the volumes and snapshots in pools that only this host has. Default: `false`, or unchanged for a drain
+    /// in progress.
+    pub with_data: Option<bool>,
 }
 
 impl Drain {
@@ -27,6 +30,7 @@ impl Drain {
             reason,
             deadline_ms,
             on_stuck,
+            with_data,
         } = self;
         v1::DrainHostRequest {
             request_id: String::new(),
@@ -34,6 +38,7 @@ impl Drain {
             reason: reason.unwrap_or_default(),
             within_ms: deadline_ms.unwrap_or_default(),
             on_stuck: on_stuck.map(v1::OnStuck::from).unwrap_or_default().into(),
+            with_data: with_data.unwrap_or_default(),
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::apply::{Applied, Tx, reason};
 use crate::hosts::has_pool;
 use crate::levels::OPERATIONS;
 use crate::limits::OPERATION_WAIT_MS;
+use crate::operations::drain_id;
 use crate::operations::kinds::{SNAPSHOT_DELETION, action_of, kind_of, started_by};
 use crate::operations::steps::restore::clone_request;
 use crate::operations::steps::{Claim, OwnVms, Status, add_subject, is_temporary, new_step};
@@ -57,7 +58,10 @@ impl Tx<'_> {
             kind: kind.name.to_owned(),
             title,
             steps: steps.collect(),
-            parent: command.operation.clone(),
+            parent: match request {
+                Kind::DrainData(of) => drain_id(&of.host),
+                _ => command.operation.clone(),
+            },
             request: (kind.steps.len() > 1).then(|| command.clone()),
             ..StoredOperation::default()
         };

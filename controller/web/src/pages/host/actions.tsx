@@ -52,20 +52,30 @@ export function Actions({ host }: { host: Host }) {
         Remove
       </Button>
       {question === "off" && <ConfirmOff name={name} onClose={() => setQuestion(null)} />}
-      {question === "remove" && (
-        <Confirm
-          title={`Remove ${name} from the cluster?`}
-          submit={`Remove ${name}`}
-          loses="The host's certificate will be rejected. To use the host again, it must rejoin the cluster."
-          onSubmit={async () => {
-            await removeHost(name);
-            say(`${name} removed`);
-            navigate("/hosts");
-          }}
-          onClose={() => setQuestion(null)}
-        />
-      )}
+      {question === "remove" && <ConfirmRemoval name={name} onClose={() => setQuestion(null)} />}
     </>
+  );
+}
+
+/** A refusal lists the host's data, which the user can then give up. */
+function ConfirmRemoval({ name, onClose }: { name: string; onClose: () => void }) {
+  const [abandonData, setAbandonData] = useState(false);
+  return (
+    <Confirm
+      title={`Remove ${name} from the cluster?`}
+      submit={`Remove ${name}`}
+      loses="The host's certificate will be rejected. To use the host again, it must rejoin the cluster."
+      onSubmit={async () => {
+        await removeHost(name, abandonData);
+        say(`${name} removed`);
+        navigate("/hosts");
+      }}
+      onClose={onClose}
+    >
+      <Check checked={abandonData} onValue={setAbandonData}>
+        Give up the volumes and snapshots in its local pools. VMs lose these disks.
+      </Check>
+    </Confirm>
   );
 }
 

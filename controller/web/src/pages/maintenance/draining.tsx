@@ -3,10 +3,10 @@
 import { actOnHost } from "../../api/host-actions";
 import { useLive } from "../../api/live";
 import { forbidden } from "../../api/session";
-import { migrations } from "../../api/sources";
+import { drainPlan, migrations } from "../../api/sources";
 import type { Host } from "../../api/types";
 import { drainProgress } from "../../lib/drain";
-import { counted } from "../../lib/format";
+import { bytes, counted } from "../../lib/format";
 import { at } from "../../lib/path";
 import { hasEnded } from "../../lib/states";
 import { useAction } from "../../parts/action";
@@ -63,6 +63,8 @@ export function DrainingStep({ host }: { host: Host }) {
               Started <Ago ms={drain.started_ms} />, deadline <Ago ms={drain.deadline_ms} />.
             </p>
           )}
+          {isLeaving && drain.with_data && <DataLeft name={name} />}
+          {drain?.data_obstacle && <p class="text-warn">{drain.data_obstacle.message}</p>}
           {postCopies.map(({ id, vm, to }) => (
             <p key={id}>{`${vm} runs on ${to}, but still needs memory from ${name}. Keep ${name} on.`}</p>
           ))}
@@ -113,4 +115,11 @@ export function DrainingStep({ host }: { host: Host }) {
       )}
     </>
   );
+}
+
+function DataLeft({ name }: { name: string }) {
+  const data = useLive(drainPlan(name)).value?.data;
+  if (!data) return null;
+  const size = data.reduce((sum, { size_bytes }) => sum + size_bytes, 0);
+  return <p>{`Volumes and snapshots move after the VMs: ${data.length} remaining, ${bytes(size)}.`}</p>;
 }

@@ -11,7 +11,7 @@ import { bytes, counted, micros, millis } from "../../lib/format";
 import { at } from "../../lib/path";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
-import { Choice, TextField } from "../../parts/field";
+import { Check, Choice, TextField } from "../../parts/field";
 import { Loaded } from "../../parts/loaded";
 import { Because, Notice, Problem } from "../../parts/notice";
 import { Panel } from "../../parts/panel";
@@ -24,7 +24,8 @@ const ON_STUCK = [
 ] as const;
 
 export function PlanStep({ host }: { host: Host }) {
-  const live = useLive(drainPlan(host.name));
+  const [withData, setWithData] = useState(false);
+  const live = useLive(drainPlan(host.name, withData));
   const [reason, setReason] = useState("");
   const [onStuck, setOnStuck] = useState<OnStuck>("fail");
   const [minutes, setMinutes] = useState("");
@@ -34,6 +35,7 @@ export function PlanStep({ host }: { host: Host }) {
       actOnHost(host.name, "drain", {
         reason: reason || null,
         on_stuck: onStuck,
+        with_data: withData,
         deadline_ms: minutes === "" ? null : Number(minutes) * 60_000,
       }),
     );
@@ -43,6 +45,7 @@ export function PlanStep({ host }: { host: Host }) {
       <Panel title="Planned migrations" flush>
         <Loaded live={live}>{(plan) => <Moves plan={plan} />}</Loaded>
       </Panel>
+      {live.value && <Data plan={live.value} withData={withData} />}
       <Panel title="Drain options">
         <div class="stack">
           <div class="columns">
@@ -68,6 +71,9 @@ export function PlanStep({ host }: { host: Host }) {
             onValue={setOnStuck}
             options={ON_STUCK}
           />
+          <Check checked={withData} onValue={setWithData}>
+            Also move its volumes and snapshots, so that the host can be removed or reinstalled
+          </Check>
           {starting.error && <Problem error={starting.error} />}
           <div class="row">
             <Button look="main" why={forbidden("operator")} busy={starting.busy} onClick={drain}>
@@ -105,6 +111,36 @@ function EarlierDrain({ host }: { host: Host }) {
         ))}
       </ul>
     </Notice>
+  );
+}
+
+/** The volumes and snapshots that no migration takes along. */
+function Data({ plan: { data }, withData }: { plan: DrainPlan; withData: boolean }) {
+  if (data.length === 0) return null;
+  return (
+    <Panel title={withData ? "Data that moves" : "Data that stays on the host"} flush>
+      <table>
+        <thead>
+          <tr>
+            <th>Data</th>
+            <th>Size</th>
+            <th>{withData ? "To" : "Pool"}</th>
+          </tr>
+        </thead>
+        <tbody>
+          {data.map(({ subject, description, size_bytes, pool, to_pool, obstacle }) => (
+            <tr key={subject}>
+              <th class="wrap">{description}</th>
+              <td class="nowrap">{bytes(size_bytes)}</td>
+              <td class="wrap">
+                {obstacle && <span class="text-warn">{obstacle.message}</span>}
+                {!obstacle && (withData ? (to_pool ?? "chosen later") : pool)}
+              </td>
+            </tr>
+          ))}
+        </tbody>
+      </table>
+    </Panel>
   );
 }
 

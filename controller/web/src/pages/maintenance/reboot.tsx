@@ -1,6 +1,10 @@
+import { actOnHost } from "../../api/host-actions";
+import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { counted } from "../../lib/format";
 import { callerName } from "../../lib/words";
+import { useAction } from "../../parts/action";
+import { Button } from "../../parts/button";
 import { Ago } from "../../parts/time";
 import { RestoreButtons } from "./restore";
 
@@ -8,9 +12,15 @@ import { RestoreButtons } from "./restore";
 export function RebootStep({ host }: { host: Host }) {
   const { name, cordon, drain, state } = host;
   const moved = drain?.vms.length ?? 0;
+  const moving = useAction();
+  const moveData = () => moving.run(() => actOnHost(name, "drain", { with_data: true }));
+  const data = drain?.remaining_data ?? null;
+  const condition = data === null ? "is empty" : "runs no VMs";
+  const whileOff = data === null ? "is empty and off" : "is off";
+  const title = state === "up" ? `${name} ${condition}: safe to reboot` : `${name} ${whileOff}`;
   return (
     <section class="safe" aria-labelledby="safe">
-      <h2 id="safe">{state === "up" ? `${name} is empty: safe to reboot` : `${name} is empty and off`}</h2>
+      <h2 id="safe">{title}</h2>
       <p>
         The host runs no VMs and accepts no new ones
         {cordon && (
@@ -22,8 +32,14 @@ export function RebootStep({ host }: { host: Host }) {
         . {state === "up" ? "When you have finished, restore it." : "Once it is up again, restore it."}
       </p>
       {moved > 0 && <p class="muted">{counted(moved, "VM")} can migrate back.</p>}
+      {data !== null && <p>It still has {data}. Move this data before you remove or reinstall the host.</p>}
       <div class="row">
         <RestoreButtons host={host} />
+        {data !== null && state === "up" && (
+          <Button why={forbidden("operator")} busy={moving.busy} onClick={moveData}>
+            Move the data
+          </Button>
+        )}
       </div>
     </section>
   );

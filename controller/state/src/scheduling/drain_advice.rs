@@ -4,10 +4,10 @@
 //! stricter than the cluster's, and the command that removes them.
 
 use drover_proto::v1::{MigrationNeed, Reason, Vm};
-use drover_proto::{Code, text};
-use drover_state::migration_policy::{automatic_plan, effective_policy};
-use drover_state::{State, is_committed};
-use drover_views::convergence_advice;
+use drover_proto::{Code, convergence_advice, text};
+
+use crate::migrations::migration_policy::{automatic_plan, effective_policy};
+use crate::state::{State, is_committed};
 
 /// The reason of the last aborted migration of a VM that must leave, with the commands that help.
 pub(super) fn after_aborts(state: &State, vm: &Vm, mut why: Reason) -> Reason {

@@ -1,0 +1,74 @@
+//! VMs whose disks were abandoned with a host.
+//!
+//! Such a VM is stopped, and remembers the names of these disks. It starts again only after a user has attached a volume of
+//! each name, or has detached the name. Lost UEFI variables are replaced at the next start, as after a restore of the cluster.
+
+use drover_proto::v1::{DeleteVm, StopVm, Vm, VmState};
+use drover_proto::{ApiError, Code};
+
+use super::Tx;
+use crate::fields::listed;
+use crate::state::spec_of;
+
+/// Refuses to start a VM that would lack a disk.
+pub(super) fn check_no_lost_volumes(vm: &Vm) -> Result<(), ApiError> {
+    let Some(first) = vm.lost_volumes.first() else {
+        return Ok(());
+    };
+    let name = &spec_of(vm).name;
+    let message = format!(
+        "{name} has lost disks with their host ({}); attach a volume of the same name with `ctl vm attach-disk {name} {first}`, or give the disk up with `ctl vm detach-disk {name} {first}`",
+        listed(&vm.lost_volumes)
+    );
+    Err(ApiError::new(Code::VolumeNotFound, message).field("name"))
+}
+
+impl Tx<'_> {
+    /// Cancels the pending restore of a VM without a run, if it has one. A clone has no other content, and is deleted.
+    pub(super) fn give_up_restore(&mut self, name: &str) {
+        let restore = self.state.vm(name).and_then(|vm| vm.restore.as_ref());
+        let name = name.to_owned();
+        // Both are refused only for an unknown VM.
+        let _ = match restore.map(|restore| restore.clone) {
+            Some(true) => self.delete_vm(&DeleteVm { name }),
+            Some(false) => self.stop_vm(&StopVm { name }),
+            None => return,
+        };
+    }
+
+    /// Takes a volume of the removed `host` from a VM without a run, if the VM still has it.
+    pub(super) fn lose_volume(&mut self, name: &str, volume: &str, host: &str) {
+        let disks = self.state.vm(name).map_or(&[][..], |vm| &spec_of(vm).disks);
+        let disk = disks.iter().find(|disk| disk.volume == volume);
+        let Some(is_variables) = disk.map(|disk| disk.uefi_variables) else {
+            return;
+        };
+        let _ = self.stop_vm(&StopVm {
+            name: name.to_owned(),
+        });
+        let why = format!("it was abandoned with {host}");
+        self.remove_devices(name, |disk| disk.volume == volume, |_| false, why);
+        if !is_variables {
+            self.vm_mut(name).lost_volumes.push(volume.to_owned());
+            self.explain_lost_volumes(name);
+        }
+    }
+
+    /// A user has attached or detached the volume, so the VM no longer waits for one of this name.
+    pub(super) fn settle_lost_volume(&mut self, name: &str, volume: &str) {
+        let lost = &mut self.vm_mut(name).lost_volumes;
+        if let Some(at) = lost.iter().position(|lost| lost == volume) {
+            lost.remove(at);
+            self.explain_lost_volumes(name);
+        }
+    }
+
+    /// Makes the reason of the stopped VM say what it lacks.
+    fn explain_lost_volumes(&mut self, name: &str) {
+        let vm = self.vm_mut(name);
+        if vm.state() == VmState::Stopped {
+            let why = check_no_lost_volumes(vm).err().map(|fault| fault.to_reason());
+            self.set_vm_state(name, VmState::Stopped, why);
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! The next command of each drain, and of each return after maintenance. The leader proposes them.
+//!
+//! A few VMs migrate at a time: a single one would leave the network idle during its preparation, and too many would
+//! slow each other down: see [`migrations_at_once`]. Data moves only while no VM does; `drain_data` decides where.
+
+use std::collections::BTreeMap;
+
+use drover_proto::text::Text;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    Drain, DrainPhase, DrainedVm, EndDrain, ForceOffVm, HostState, Migration, MigrationNeed, MigrationPhase,
+    MigrationPolicy, NoteDataObstacle, NoteDrain, OnStuck, PlanMigration, Reason, RestoreHostRequest, Vm,
+    VmState,
+};
+use drover_proto::{ApiError, Code, text};
+
+use crate::hosts::{drain_phase, id_changed};
+use crate::limits::SHUTDOWN_MS;
+use crate::migrations::migration_policy::automatic_plan;
+use crate::migrations::preflight::preflight;
+use crate::operations::conflicts::can_relocate;
+use crate::scheduling::cordons::is_rebooting;
+use crate::scheduling::drain::{leave_order, migrations_at_once};
+use crate::scheduling::drain_advice;
+use crate::scheduling::drain_data::{DataDrain, Outlook};
+use crate::scheduling::placement::{Purpose, select_host_among};
+use crate::state::{State, epoch_of, host_of, occupies};
+use crate::storage::host_data::{describe_data_on, has_files};
+
+/// After a guest's time to shut down, for the force-off and the agent's report of it.
+pub const FORCE_OFF_MS: u64 = 30_000;
+/// After this many aborted migrations a VM is stuck, until its migration policy changes.
+pub const ATTEMPTS_MAX: usize = 3;
+/// Backoff after an aborted migration, times their number.
+const RETRY_BACKOFF_MS: u64 = 2_000;
+/// An obstacle that lasts this long is not temporary.
+pub const STUCK_AFTER_MS: u64 = 10_000;
+
+/// The next command of each host's drain at the cluster's time `now_ms`.
+pub fn plan(state: &State, now_ms: u64) -> Vec<Kind> {
+    let looks = state.hosts_with_drains().filter_map(|host| {
+        let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
+        let host_drain = HostDrain {
+            state,
+            host: &spec.name,
+            is_up: host.state() == HostState::Up,
+            drain,
+            cordoned_by: host
+                .cordon
+                .as_ref()
+                .map_or("", |cordon| cordon.requested_by.as_str()),
+            now_ms,
+        };
+        match drain_phase(host) {
+            DrainPhase::Moving => host_drain.plan_drain(),
+            DrainPhase::Returning => host_drain.plan_return(),
+            DrainPhase::Empty | DrainPhase::Failed => host_drain.plan_reopen(&spec.boot_id),
+            _ => None,
+        }
+    });
+    looks.collect()
+}
+
+/// The drain of one host.
+struct HostDrain<'a> {
+    state: &'a State,
+    host: &'a str,
+    is_up: bool,
+    drain: &'a Drain,
+    cordoned_by: &'a str,
+    now_ms: u64,
+}
+
+/// The next step for one VM.
+enum Next {
+    Move(PlanMigration),
+    /// It cannot migrate, and that will not change by itself.
+    Stuck(Reason),
+    /// Try again later.
+    Later,
+    /// Its target receives enough migrations already. The VMs behind it wait too, so that the order is kept.
+    TargetBusy,
+}
+
+impl HostDrain<'_> {
+    /// The next step of a drain. One at a time, because each changes the free capacity.
+    fn plan_drain(&self) -> Option<Kind> {
+        if !self.is_up {
+            return self.end(Some((Code::HostDown, "the host was lost".to_owned())));
+        }
+        let vms = leave_order(self.state, self.host);
+        // A VM may be migrating to this host, or still need its pages.
+        let touches = |migration: &&Migration| migration.from == self.host || migration.to == self.host;
+        let under_way = self.state.active_migrations().find(touches);
+        let on_host = self.state.vms_on(self.host);
+        let rebooting: Vec<&Vm> = on_host
+            .filter(|vm| is_rebooting(self.state, vm, self.host))
+            .collect();
+        let has_data = self.drain.with_data && has_files(self.state, self.host);
+        if vms.is_empty() && rebooting.is_empty() && under_way.is_none() && !has_data {
+            return self.end(None);
+        }
+        if let Some(vm) = vms.iter().find(|vm| self.has_ignored_users_shutdown(vm)) {
+            return Some(Kind::ForceOffVm(ForceOffVm {
+                vm: name_of(vm).to_owned(),
+                epoch: epoch_of(vm),
+                shutdown: vm.shutdown,
+            }));
+        }
+        if self.now_ms >= self.drain.deadline_ms {
+            if let Some(vm) = self.late_vm(&vms) {
+                return self.note(vm, None, true);
+            }
+            if self.awaits_shutdowns() {
+                return None;
+            }
+            let late = [vms, rebooting].concat();
+            return self.end(Some((
+                Code::DeadlineExceeded,
+                self.explain_delay(&late, under_way),
+            )));
+        }
+        self.plan_moves(&vms, has_data)
+    }
+
+    /// The next migration, or else the next move of data, or else what becomes of all that is stuck.
+    fn plan_moves(&self, vms: &[&Vm], has_data: bool) -> Option<Kind> {
+        let leaving = vms.iter().filter(|vm| !vm.migration.is_empty()).count();
+        let at_once = migrations_at_once(self.state, self.host);
+        if leaving >= at_once {
+            return None;
+        }
+        let failed = self.failed();
+        let stops = |vm: &Vm| self.drain.on_stuck() == OnStuck::Stop && vm.desired_running;
+        let mut stuck: Vec<(&Vm, Reason)> = Vec::new();
+        for vm in vms.iter().copied().filter(|vm| can_relocate(vm)) {
+            let why = match self.plan_move(vm, "", &failed) {
+                Next::Move(plan) => return Some(Kind::PlanMigration(plan)),
+                Next::Later => continue,
+                Next::TargetBusy => return None,
+                Next::Stuck(why) => why,
+            };
+            let entry = self.entry(name_of(vm));
+            if is_new_reason(entry, &why) {
+                return self.note(vm, Some(why), false);
+            }
+            if !self.is_lasting(entry.map(|entry| entry.since_ms)) {
+                continue;
+            }
+            if stops(vm) && !has_data {
+                return self.note(vm, None, true);
+            }
+            stuck.push((vm, why));
+        }
+        let mut data_obstacle = None;
+        if has_data {
+            if leaving > 0 {
+                return None;
+            }
+            let data = DataDrain::new(self.state, self.host, &self.drain.data, self.now_ms);
+            let (is_busy, obstacle) = match data.outlook(at_once) {
+                Outlook::Move(next) => return Some(Kind::DrainData(next)),
+                Outlook::Full => return None,
+                Outlook::Idle { is_busy, obstacle } => (is_busy, obstacle),
+            };
+            let noted = self.drain.data_obstacle.as_ref();
+            if words(noted.and_then(|noted| noted.reason.as_ref())) != words(obstacle.as_ref()) {
+                return Some(Kind::NoteDataObstacle(NoteDataObstacle {
+                    host: self.host.to_owned(),
+                    reason: obstacle,
+                }));
+            }
+            // A VM may be stuck only until the volumes of another one have moved.
+            if is_busy {
+                return None;
+            }
+            if let Some((vm, _)) = stuck.iter().find(|(vm, _)| stops(vm)) {
+                return self.note(vm, None, true);
+            }
+            data_obstacle = obstacle.filter(|_| self.is_lasting(noted.map(|noted| noted.since_ms)));
+        }
+        let gives_up = match self.drain.on_stuck() {
+            OnStuck::Fail => stuck.len() == vms.len(),
+            // No shutdown helps data.
+            OnStuck::Stop => vms.is_empty(),
+            _ => false,
+        };
+        let reasons = stuck.iter().map(|(vm, why)| text![name_of(vm), ": ", why]);
+        let reasons: Vec<Text> = reasons.chain(data_obstacle.iter().map(Text::from)).collect();
+        if !gives_up || reasons.is_empty() {
+            return None;
+        }
+        self.end(Some((
+            Code::NoHostFits,
+            Text::join(reasons, "; ").full().to_owned(),
+        )))
+    }
+
+    /// Whether an obstacle that was noted at this time is not temporary.
+    fn is_lasting(&self, since_ms: Option<u64>) -> bool {
+        since_ms.is_some_and(|since_ms| self.now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS)
+    }
+
+    /// What is left at the deadline.
+    fn explain_delay(&self, vms: &[&Vm], under_way: Option<&Migration>) -> String {
+        if !vms.is_empty() {
+            let names: Vec<&str> = vms.iter().map(|vm| name_of(vm)).collect();
+            let mut parts = vec![format!("VMs that did not leave in time: {}", names.join(", "))];
+            parts.extend(
+                vms.iter()
+                    .filter_map(|vm| drain_advice::for_own_policy(self.state, vm)),
+            );
+            return parts.join("; ");
+        }
+        if let Some(migration) = under_way {
+            let Migration { id, vm, to, .. } = migration;
+            return match migration.phase() {
+                MigrationPhase::PostCopy => format!(
+                    "{vm} runs on {to}, but post-copy {id} still sends its memory, so the host must stay on"
+                ),
+                _ => format!("it is still needed by migration {id} of {vm}"),
+            };
+        }
+        let data = describe_data_on(self.state, self.host);
+        let noted = self.drain.data_obstacle.as_ref();
+        match words(noted.and_then(|noted| noted.reason.as_ref())) {
+            _ if data.is_empty() => {
+                "files are still being copied into its pools or removed from them".to_owned()
+            }
+            Some(why) => format!("data that did not leave in time: {data}; {why}"),
+            None => format!("data that did not leave in time: {data}"),
+        }
+    }
+
+    /// A VM to shut down because the deadline has passed. Each only once, so that the drain ends even if a user starts
+    /// the VM again.
+    fn late_vm<'a>(&self, vms: &[&'a Vm]) -> Option<&'a Vm> {
+        if self.drain.on_stuck() != OnStuck::Stop {
+            return None;
+        }
+        let was_stopped = |vm: &Vm| {
+            self.entry(name_of(vm))
+                .is_some_and(|entry| entry.stopped && entry.since_ms >= self.drain.deadline_ms)
+        };
+        vms.iter()
+            .copied()
+            .find(|vm| vm.desired_running && !was_stopped(vm))
+    }
+
+    /// A user's shutdown takes the place of the drain's, but gives the guest no more time than that would have. A restart
+    /// does not.
+    fn has_ignored_users_shutdown(&self, vm: &Vm) -> bool {
+        let stuck = self.entry(name_of(vm)).filter(|entry| entry.reason.is_some());
+        let stuck_ms = stuck.map_or(u64::MAX, |entry| entry.since_ms.saturating_add(STUCK_AFTER_MS));
+        self.drain.on_stuck() == OnStuck::Stop
+            && vm.shutdown != 0
+            && !vm.restarting
+            && vm.force_after_ms != SHUTDOWN_MS
+            && vm.state() != VmState::Stopping
+            && self.now_ms >= stuck_ms.min(self.drain.deadline_ms).saturating_add(SHUTDOWN_MS)
+    }
+
+    /// Whether guests still have time to shut down. The end of the drain would start them again and cancel the force-off.
+    fn awaits_shutdowns(&self) -> bool {
+        let stopped = self.drain.vms.iter().filter(|entry| entry.stopped);
+        let last_ms = stopped
+            .map(|entry| entry.since_ms)
+            .fold(self.drain.deadline_ms, u64::max);
+        self.drain.on_stuck() == OnStuck::Stop
+            && self.now_ms < last_ms.saturating_add(SHUTDOWN_MS + FORCE_OFF_MS)
+    }
+
+    /// Whether the host receives as many migrations as it may.
+    fn is_busy(&self, target: &str) -> bool {
+        let arrives = |migration: &&Migration| migration.to == target && !migration.is_upgrade();
+        self.state.active_migrations().filter(arrives).count() >= migrations_at_once(self.state, target)
+    }
+
+    /// The next VM that returns.
+    fn plan_return(&self) -> Option<Kind> {
+        let is_late = self.now_ms >= self.drain.deadline_ms;
+        if !is_late && (!self.is_up || self.is_busy(self.host)) {
+            return None;
+        }
+        let failed = self.failed();
+        for entry in &self.drain.vms {
+            let stays = |reason| {
+                Some(Kind::NoteDrain(NoteDrain {
+                    host: self.host.to_owned(),
+                    vm: entry.vm.clone(),
+                    reason,
+                    stays: true,
+                    ..NoteDrain::default()
+                }))
+            };
+            let vm = self.state.vm(&entry.vm).filter(|vm| vm.desired_running);
+            // Deleted, stopped, or already here.
+            let Some(vm) = vm.filter(|vm| host_of(vm) != self.host) else {
+                return stays(None);
+            };
+            if is_late {
+                let why = ApiError::new(Code::DeadlineExceeded, "it could not be migrated in time");
+                return stays(Some(why.into()));
+            }
+            if !can_relocate(vm) {
+                continue;
+            }
+            // One that has failed for good, or finds no host, must not hold the end up until the deadline.
+            let next = match occupies(vm) {
+                true => self.plan_move(vm, self.host, &failed),
+                false => Next::Stuck(ApiError::new(Code::VmState, "it does not run").into()),
+            };
+            match next {
+                Next::Move(plan) => return Some(Kind::PlanMigration(plan)),
+                Next::Later | Next::TargetBusy => {}
+                Next::Stuck(why) if is_new_reason(Some(entry), &why) => {
+                    return self.note(vm, Some(why), false);
+                }
+                Next::Stuck(why) if self.now_ms.saturating_sub(entry.since_ms) >= STUCK_AFTER_MS => {
+                    return stays(Some(why));
+                }
+                Next::Stuck(_) => {}
+            }
+        }
+        None
+    }
+
+    /// A host that drained itself for a reboot gets its VMs back after it.
+    fn plan_reopen(&self, boot_id: &str) -> Option<Kind> {
+        let own = format!("host/{}", self.host);
+        // If someone else cordoned the host first, they decide when it takes VMs again.
+        let by_itself = self.drain.requested_by == own && self.cordoned_by == own;
+        (by_itself && self.is_up && id_changed(&self.drain.boot_id, boot_id)).then(|| {
+            Kind::RestoreHost(RestoreHostRequest {
+                name: self.host.to_owned(),
+                ..RestoreHostRequest::default()
+            })
+        })
+    }
+
+    fn plan_move(&self, vm: &Vm, to: &str, failed: &BTreeMap<&str, (usize, &Migration)>) -> Next {
+        let name = name_of(vm);
+        if vm.state() != VmState::Running {
+            return Next::Later;
+        }
+        let (to, need) = match to {
+            "" => (self.other_target(vm).unwrap_or_default(), MigrationNeed::Required),
+            home => (home.to_owned(), MigrationNeed::Optional),
+        };
+        let plan = automatic_plan(self.state, name, to, need);
+        if let Some((count, last)) = failed.get(name) {
+            if *count >= ATTEMPTS_MAX && !self.has_other_policy(&plan, last) {
+                let why = last.reason.clone().unwrap_or_default();
+                return Next::Stuck(match need {
+                    MigrationNeed::Required => drain_advice::after_aborts(self.state, vm, why),
+                    _ => why,
+                });
+            }
+            let backoff_ms = RETRY_BACKOFF_MS.saturating_mul(*count as u64);
+            if self.now_ms.saturating_sub(last.changed_ms) < backoff_ms {
+                return Next::Later;
+            }
+        }
+        let passing = [
+            Code::MigrationActive,
+            Code::SnapshotActive,
+            Code::VmState,
+            Code::HostDown,
+        ];
+        let Ok(found) = preflight(self.state, &plan) else {
+            return Next::Later;
+        };
+        match found.refusal() {
+            None if self.is_busy(&found.to) => Next::TargetBusy,
+            None => Next::Move(plan),
+            Some(fault) if !passing.contains(&fault.code) => Next::Stuck(fault.clone().into()),
+            Some(_) => Next::Later,
+        }
+    }
+
+    /// Whether the plan would be accepted with another policy than the aborted migration had.
+    fn has_other_policy(&self, plan: &PlanMigration, aborted: &Migration) -> bool {
+        let tried = MigrationPolicy::from(aborted.options.unwrap_or_default());
+        preflight(self.state, plan)
+            .is_ok_and(|found| found.refusal().is_none() && MigrationPolicy::from(found.options) != tried)
+    }
+
+    /// The best host for a VM whose disks some hosts could not take during this drain; placement knows nothing of free space.
+    fn other_target(&self, vm: &Vm) -> Option<String> {
+        let recent = self.state.migrations().rev();
+        let recent = recent.take_while(|migration| migration.created_ms >= self.drain.started_ms);
+        let is_refused = |migration: &&Migration| {
+            let code = migration.reason.as_ref().map(|why| why.code.as_str());
+            migration.vm == name_of(vm)
+                && !migration.disks.is_empty()
+                && code == Some(Code::DiskUnusable.as_str())
+        };
+        let refused: Vec<&str> = recent
+            .filter(is_refused)
+            .map(|migration| &*migration.to)
+            .collect();
+        let spec = vm.spec.as_ref().filter(|_| !refused.is_empty())?;
+        let purpose = Purpose::Migrate { from: host_of(vm) };
+        select_host_among(self.state, spec, purpose, |host| !refused.contains(&host)).ok()?
+    }
+
+    /// Aborted migrations of each VM since the drain began: their number and the last one.
+    fn failed(&self) -> BTreeMap<&str, (usize, &Migration)> {
+        let mut failed: BTreeMap<&str, (usize, &Migration)> = BTreeMap::new();
+        let all = self.state.migrations().rev();
+        for migration in all.take_while(|migration| migration.created_ms >= self.drain.started_ms) {
+            let touches = migration.from == self.host || migration.to == self.host;
+            // An earlier VM may have had this name.
+            let is_same_vm = self.state.vm_of_migration(migration).is_some();
+            if touches && is_same_vm && migration.phase() == MigrationPhase::Aborted {
+                failed.entry(&migration.vm).or_insert((0, migration)).0 += 1;
+            }
+        }
+        failed
+    }
+
+    fn entry(&self, vm: &str) -> Option<&DrainedVm> {
+        self.drain.vms.iter().find(|entry| entry.vm == vm)
+    }
+
+    fn note(&self, vm: &Vm, reason: Option<Reason>, stops: bool) -> Option<Kind> {
+        Some(Kind::NoteDrain(NoteDrain {
+            host: self.host.to_owned(),
+            vm: name_of(vm).to_owned(),
+            reason,
+            stops,
+            ..NoteDrain::default()
+        }))
+    }
+
+    fn end(&self, why: Option<(Code, String)>) -> Option<Kind> {
+        Some(Kind::EndDrain(EndDrain {
+            host: self.host.to_owned(),
+            reason: why.map(|(code, message)| ApiError::new(code, message).into()),
+        }))
+    }
+}
+
+/// Whether the reason differs from the recorded one.
+fn is_new_reason(entry: Option<&DrainedVm>, why: &Reason) -> bool {
+    let known = entry.and_then(|entry| entry.reason.as_ref());
+    known.is_none_or(|known| known.code != why.code)
+}
+
+fn words(why: Option<&Reason>) -> Option<String> {
+    why.map(|why| Text::from(why).full().to_owned())
+}
+
+fn name_of(vm: &Vm) -> &str {
+    vm.spec.as_ref().map_or("", |spec| spec.name.as_str())
+}
