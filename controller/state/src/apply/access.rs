@@ -22,7 +22,9 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::UserExists, message).field("user.name"));
         }
         if self.state.users.len() >= USERS_MAX {
-            let message = format!("the cluster has {USERS_MAX} users, the maximum: {name} cannot be added");
+            let message = format!(
+                "the cluster has {USERS_MAX} users, the maximum: {name} cannot be added; delete one first"
+            );
             return Err(invalid("user.name", message));
         }
         Ok(())

@@ -41,7 +41,7 @@ fn next_revision_and_slot(spec: &mut VmSpec) -> Result<(u64, u32), ApiError> {
     spec.devices_revision += 1;
     let Some(slot) = assign_slots(spec) else {
         let message = format!(
-            "{} has no free slot: all {} slots for disks and NICs are in use",
+            "{} has no free slot: all {} slots for disks and NICs are in use; detach one first",
             spec.name,
             assignable_slots(spec)
         );

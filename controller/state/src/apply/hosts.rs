@@ -131,8 +131,9 @@ impl Tx<'_> {
         }
         let Some(host) = self.state.hosts.get_mut(&name) else {
             if self.state.hosts.len() >= HOSTS_MAX {
-                let message =
-                    format!("the cluster has {HOSTS_MAX} hosts, the maximum: {name} cannot be added");
+                let message = format!(
+                    "the cluster has {HOSTS_MAX} hosts, the maximum: {name} cannot be added; remove one first"
+                );
                 return Err(ApiError::new(Code::InvalidArgument, message).field("spec.name"));
             }
             let mut host = Host {

@@ -26,8 +26,9 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::NetworkExists, message).field("network.name"));
         }
         if self.state.networks.len() >= NETWORKS_MAX {
-            let message =
-                format!("the cluster has {NETWORKS_MAX} networks, the maximum: {name} cannot be added");
+            let message = format!(
+                "the cluster has {NETWORKS_MAX} networks, the maximum: {name} cannot be added; delete one first"
+            );
             return Err(ApiError::new(Code::InvalidArgument, message).field("network.name"));
         }
         let is_vxlan = network.kind() == NetworkKind::Vxlan;

@@ -93,8 +93,9 @@ impl Tx<'_> {
             return Err(invalid("namespace", message));
         }
         if self.state.ceph_pools.len() >= CEPH_POOLS_MAX {
-            let message =
-                format!("the cluster has {CEPH_POOLS_MAX} Ceph pools, the maximum: {name} cannot be added");
+            let message = format!(
+                "the cluster has {CEPH_POOLS_MAX} Ceph pools, the maximum: {name} cannot be added; remove one first"
+            );
             return Err(invalid("name", message));
         }
         self.state.ceph_pools.insert(name.clone(), pool.clone());
@@ -117,7 +118,7 @@ impl Tx<'_> {
         });
         if let Some(volume) = user {
             return in_use(format!(
-                "pool {name} contains volume {}; delete it first",
+                "pool {name} contains volume {}; move or delete it first",
                 volume.name
             ));
         }

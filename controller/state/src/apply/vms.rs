@@ -85,7 +85,9 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VmExists, message).field(field));
         }
         if self.state.vms.len() >= VMS_MAX {
-            let message = format!("the cluster has {VMS_MAX} VMs, the maximum: {name} cannot be added");
+            let message = format!(
+                "the cluster has {VMS_MAX} VMs, the maximum: {name} cannot be added; delete one first"
+            );
             return Err(ApiError::new(Code::InvalidArgument, message).field(field));
         }
         Ok(())

@@ -45,8 +45,9 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VolumeExists, message).field("volume.name"));
         }
         if self.state.volumes.len() >= VOLUMES_MAX {
-            let message =
-                format!("the cluster has {VOLUMES_MAX} volumes, the maximum: {name} cannot be added");
+            let message = format!(
+                "the cluster has {VOLUMES_MAX} volumes, the maximum: {name} cannot be added; delete one first"
+            );
             return Err(ApiError::new(Code::InvalidArgument, message).field("volume.name"));
         }
         if volume.is_on_export() {
@@ -59,7 +60,7 @@ impl Tx<'_> {
             (volume.pool, volume.unplaced) = (pool.to_owned(), volume.image.is_empty());
         }
         if !self.state.hosts().any(|host| has_pool(host, &volume.pool)) {
-            let message = format!("no host has a pool {}", quoted(&volume.pool));
+            let message = format!("no host has a pool {}; see `ctl pool list`", quoted(&volume.pool));
             return Err(ApiError::new(Code::PoolNotFound, message).field("volume.pool"));
         }
         if self.state.feature_level >= LOCAL_POOLS

@@ -184,7 +184,7 @@ impl Busy for AttachedVolume<'_> {
             return Ok(());
         }
         let message = format!(
-            "volume {} is being attached to or detached from {}; wait until this is complete",
+            "volume {} is being attached to or detached from {}; wait until this is complete, or restart the VM",
             self.volume.name, self.vm
         );
         Err(ApiError::new(Code::DeviceBusy, message).field(field))
@@ -195,7 +195,9 @@ fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), A
     match intent {
         Intent::ChangeNextRun(settings) if vm.restore.is_some() => {
             let name = &spec_of(vm).name;
-            let message = format!("{name} is being restored from a snapshot and keeps its {settings}");
+            let message = format!(
+                "{name} is being restored from a snapshot and keeps its {settings}; change it after it has started"
+            );
             Err(ApiError::new(Code::VmState, message).field(field))
         }
         _ => check_no_restore(field, vm),
@@ -278,7 +280,7 @@ fn check_filled(field: &str, volume: &Volume) -> Result<(), ApiError> {
         Some(reason) => text![
             format!("importing image {image} into volume {name} failed ("),
             reason,
-            "): delete the volume and create it again"
+            format!("): delete the volume and create it again, beginning with `ctl volume delete {name}`")
         ],
     };
     Err(ApiError::typed(Code::VolumeNotReady, message).field(field))

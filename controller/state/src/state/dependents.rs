@@ -211,7 +211,7 @@ pub(crate) fn check_snapshot_unused(state: &State, snapshot: &Snapshot) -> Resul
     };
     let found = state.vms().filter(waits);
     let found: Vec<Text> = found.map(|vm| text!["the restore of ", vm_name(vm)]).collect();
-    let remedy = "delete it after these VMs have started or were stopped";
+    let remedy = "delete it after these VMs have started or were stopped; a new VM needs it until it has started or is deleted";
     refuse_if_used(
         Code::SnapshotInUse,
         &format!("snapshot {}", snapshot.name),

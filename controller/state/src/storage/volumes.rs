@@ -150,7 +150,7 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
             return Err(ApiError::new(Code::ImageUnusable, message).field(FIELD));
         }
         let message = format!(
-            "no host that is up and has pool {} has an image {named}",
+            "no host that is up and has pool {} has an image {named}; add it with `ctl image import`",
             volume.pool
         );
         return Err(ApiError::new(Code::ImageNotFound, message).field(FIELD));

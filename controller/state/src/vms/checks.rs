@@ -96,10 +96,20 @@ pub(crate) fn check_no_snapshot(field: &str, vm: &Vm) -> Result<(), ApiError> {
 /// Refuses if the VM is being restored.
 pub(crate) fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
     let Some(restore) = &vm.restore else { return Ok(()) };
+    let name = vm_name(vm);
+    let remedy = match restore.clone {
+        true if !vm.desired_running || vm.state() == VmState::Failed => {
+            text!["continue with `ctl vm start ", &name, "`, or delete the VM"]
+        }
+        true => text!["wait until it has started, or run `ctl vm delete ", &name, "`"],
+        false => text!["wait until it has started, or run `ctl vm stop ", &name, "`"],
+    };
     let message = text![
-        vm_name(vm),
+        name,
         " is being restored from snapshot ",
-        &restore.snapshot
+        &restore.snapshot,
+        "; ",
+        remedy
     ];
     Err(ApiError::typed(Code::RestoreActive, message).field(field))
 }
