@@ -143,6 +143,21 @@ impl Redact for Volume {
         if !visible.has(&self.kept_for) {
             self.kept_for.clear();
         }
+        if !visible.has_vm_named(&self.variables_of) {
+            self.variables_of.clear();
+        }
+        if let Some(moving) = &mut self.moving {
+            let is_visible = |name: &String| {
+                let volume = visible.state.volume(name);
+                volume.is_some_and(|volume| visible.has_volume(volume))
+            };
+            if !is_visible(&moving.copy_of) {
+                moving.copy_of.clear();
+            }
+            if let Some(group) = &mut moving.group {
+                group.volumes.retain(is_visible);
+            }
+        }
     }
 }
 

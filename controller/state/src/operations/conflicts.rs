@@ -7,6 +7,7 @@ use drover_proto::v1::{Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::reasons::vm_name;
+use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
 use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
 
@@ -127,6 +128,20 @@ pub(crate) fn check_no_operation(state: &State, code: Code, subject: &str) -> Re
     }
     let message = format!("operation {id} works on {subject}; wait until it has ended, or cancel it");
     Err(ApiError::new(code, message).field("name"))
+}
+
+/// Refuses a volume of a stopped VM that a snapshot or a clone still reads, because a change would fail these. The VM's record
+/// does not show them.
+pub(crate) fn check_not_being_copied(state: &State, field: &str, volume: &Volume) -> Result<(), ApiError> {
+    let mut readers = state.snapshots.find(By::Task, READS_VOLUMES_TASK);
+    if !readers.any(|snapshot| snapshot.saved_volumes().any(|(_, then)| then.name == volume.name)) {
+        return Ok(());
+    }
+    let message = format!(
+        "volume {} is being copied for a snapshot or a clone; wait until this is complete, or cancel its operation",
+        volume.name
+    );
+    Err(ApiError::new(Code::SnapshotActive, message).field(field))
 }
 
 /// Whether a drain may choose the VM for its next migration.

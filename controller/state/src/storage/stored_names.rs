@@ -151,6 +151,12 @@ pub(crate) fn work_for_agent(mut work: Work) -> Work {
             volume.use_stored_name()
         }
         Work::Transfer(transfer) => transfer.volume.iter_mut().for_each(Volume::use_stored_name),
+        Work::DiskSnapshot(snapshot) => use_stored_names(snapshot),
+        Work::DiskRestore(restore) => {
+            restore.source.iter_mut().for_each(use_stored_names);
+            let volumes = restore.disks.iter_mut().flat_map(|disk| &mut disk.volume);
+            volumes.for_each(Volume::use_stored_name);
+        }
         // It was ordered by the stored name.
         Work::Removal(_) => {}
     }

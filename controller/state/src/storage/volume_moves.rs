@@ -8,7 +8,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::fields::{self, invalid, listed_texts, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::TRANSFERS;
-use crate::operations::conflicts::{Intent, check_free};
+use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::{State, occupies, spec_of};
 use crate::storage::growth::check_fits;
@@ -110,6 +110,7 @@ pub(crate) fn check_move_with<'a>(
         return Err(invalid("name", message));
     }
     check_free(Intent::UseVolume, "name", volume)?;
+    check_not_being_copied(state, "name", volume)?;
     if volume.pool == to {
         return Err(invalid("pool", format!("volume {name} is already in pool {to}")));
     }

@@ -13,7 +13,7 @@ use crate::fields::{self, quoted};
 use crate::hosts::{has_pool, host_name};
 use crate::levels::IMAGE_PROBLEMS;
 use crate::limits::VOLUME_BYTES_UNIT;
-use crate::operations::conflicts::{Intent, check_free, check_no_operation};
+use crate::operations::conflicts::{Intent, check_free, check_no_operation, check_not_being_copied};
 use crate::reasons::{unsuitable, vm_name};
 use crate::state::{State, occupies, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
@@ -76,6 +76,7 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
 /// Refuses a volume that is busy, or that a VMM may have open.
 pub(crate) fn check_at_rest(state: &State, volume: &Volume) -> Result<(), ApiError> {
     check_free(Intent::Rename, "name", volume)?;
+    check_not_being_copied(state, "name", volume)?;
     for vm in state.vms_with_volume(&volume.name) {
         if occupies(vm) {
             let message = text![
