@@ -12,6 +12,7 @@ use super::boot::{add_variables, check_cd_change, check_drive_slots, check_feasi
 use super::memory::{check_memory_target, stored_memory_target};
 use super::{Applied, Tx};
 use crate::fields::{self, quoted};
+use crate::levels::HOST_DATA;
 use crate::migrations::migration_policy::changed_policy;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::requests::labels::changed_labels;
@@ -168,7 +169,10 @@ impl Tx<'_> {
         variables: Option<&Volume>,
     ) -> Result<(), ApiError> {
         let now = spec_of(vm);
+        // The removal of a host names unpinning as a remedy, so that must also work for a VM that no host could start.
+        let unpins = spec.host.is_empty() && self.state.feature_level >= HOST_DATA;
         let without_those = VmSpec {
+            host: String::clone(if unpins { &now.host } else { &spec.host }),
             labels: now.labels.clone(),
             autostart: now.autostart,
             migration_policy: now.migration_policy,
