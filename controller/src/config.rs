@@ -353,6 +353,7 @@ impl Config {
                 .unwrap_or(default.switchover_timeout_ms),
             allow_plaintext: settings.allow_plaintext.unwrap_or(default.allow_plaintext),
             start_delay_ms: default.start_delay_ms,
+            team_images: false,
             migration_policy: None,
         })
     }

@@ -72,18 +72,21 @@ struct SettingsChange {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
     /// milliseconds; at most 3600000.
     start_delay_ms: Option<u64>,
+    /// Whether teams may create volumes from disk images, and so read these.
+    team_images: Option<bool>,
     /// Changes to the migration policy of the cluster; null resets all its fields.
     #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
     migration_policy: Option<MigrationPolicyChange>,
 }
 
-/// Change the lease, the start delay or the migration policy
+/// Change the lease, the start delay, the migration policy or teams' images
 #[utoipa::path(patch, path = "/cluster/settings", request_body = SettingsChange, responses((status = 200, body = ClusterView)))]
 async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> Answer<ClusterView> {
     let request = v1::UpdateSettingsRequest {
         request_id: call.id(),
         lease_ms: change.lease_ms,
         start_delay_ms: change.start_delay_ms,
+        team_images: change.team_images,
         migration_policy: change.migration_policy.map(v1::MigrationPolicyChange::from),
     };
     answer(call.api.update_settings(call.with(request))).await

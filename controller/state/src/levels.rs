@@ -256,6 +256,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
 fn level_of_other_fields(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
+        Kind::UpdateSettings(update) if update.team_images.is_some() => TEAM_STORAGE,
         Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
         Kind::CreateSnapshot(create) if create.disks_only => DISK_SNAPSHOTS,
         Kind::DrainHost(drain) if drain.with_data => HOST_DATA,

@@ -47,6 +47,9 @@ impl Detailed for ClusterView {
             ("policy", self.policy_line()),
         ];
         fields.extend(self.settings.migration_policy.row());
+        if self.settings.team_images {
+            fields.push(("team images", "on".to_owned()));
+        }
         if let Some(level) = self.feature_level {
             let line = match level.held {
                 true => format!(

@@ -916,6 +916,7 @@ impl Controller for Service {
         let settings = &mut state.settings;
         settings.lease_ms = request.lease_ms.unwrap_or(settings.lease_ms);
         settings.start_delay_ms = request.start_delay_ms.unwrap_or(settings.start_delay_ms);
+        settings.team_images = request.team_images.unwrap_or(settings.team_images);
         settings.migration_policy = request
             .migration_policy
             .unwrap_or_default()

@@ -199,6 +199,7 @@ pub const COMMANDS: &[Command] = &[
     command!("SetPolicy", 1, |_| SetPolicyRequest { policy: Some(v1::Policy { failures_to_tolerate: one_of([0, 1, 2]), enforce: chance(30), balance: chance(50) }) }),
     command!("UpdateSettings", 2, |_| UpdateSettingsRequest {
         lease_ms: chance(70).then(|| one_of([3_500, 5_000, 12_000])), start_delay_ms: chance(40).then(|| one_of([0, 3_000])),
+        team_images: chance(30).then(|| chance(70)),
         migration_policy: chance(50).then(migration_policy_change),
     }),
     command!("ShutdownCluster", 1, |_| ShutdownClusterRequest { force_after_ms: chance(50).then(|| one_of([1_000, 4_000]))? }),

@@ -1,6 +1,7 @@
 //! The images that teams see and can create volumes from.
 //!
-//! An image has no owner. So teams get all images except those that were brought for one VM, which may hold another team's data.
+//! An image has no owner. So teams get disk images only with `Settings.team_images`, and never those that were brought for one
+//! VM, which may hold another team's data.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,7 @@ use crate::hosts::host_name;
 use crate::operations::steps::Action;
 use crate::operations::steps::created::NewImage;
 use crate::state::State;
-use crate::storage::images::is_download;
+use crate::storage::images::{is_disk_kind, is_download};
 
 /// Length of the random part in the names that `ctl vm import` gives to its uploads.
 const IMPORT_TAG_CHARS: usize = 12;
@@ -49,7 +50,10 @@ pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage>
         }
     }
     if !permissions.may(Role::Viewer, None) {
-        files.retain(|(name, _), _| is_for_all_teams(state, name));
+        files.retain(|(name, _), file| {
+            let is_closed = !state.settings().team_images && file.image.as_ref().is_some_and(is_disk_kind);
+            !is_closed && is_for_all_teams(state, name)
+        });
         for image in files.values_mut().filter_map(|file| file.image.as_mut()) {
             if !with_space_figures(image.problem.clone()).arguments().is_empty() {
                 "its host has too little free space for it".clone_into(&mut image.problem);

@@ -167,6 +167,10 @@ pub(super) fn beyond_teams<'a>(field: &str, what: &str) -> Target<'a> {
 
 /// The image of a new volume, unless every team may use it. One that does not exist gets the same refusal.
 pub(super) fn private_image<'a>(state: &State, field: &str, name: &str) -> Option<Target<'a>> {
+    if !name.is_empty() && !state.settings().team_images {
+        let message = "teams cannot create volumes from images; an administrator can allow it with `ctl cluster set --team-images on`";
+        return Some(one_of(None, denied(field, message)));
+    }
     let exists = || state.hosts().any(|host| image_on(host, name).is_some());
     let is_allowed = name.is_empty() || exists() && is_for_all_teams(state, name);
     (!is_allowed).then(|| one_of(None, hidden(Code::ImageNotFound, field, name)))

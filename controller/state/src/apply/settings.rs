@@ -1,4 +1,4 @@
-//! Changes of the lease, the start delay and the cluster's migration policy.
+//! Changes of the lease, the start delay, the cluster's migration policy and teams' access to disk images.
 //!
 //! A longer lease applies at once, to grants and to the time after which a host is declared down. A shorter lease applies to
 //! grants first, because VMMs may still hold longer ones:
@@ -8,9 +8,11 @@
 //! ```
 
 use drover_proto::v1::{EndLeaseChange, LeaseChange, Settings, UpdateSettingsRequest};
+use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, applied};
 use crate::fields::{check_range, invalid};
+use crate::levels::TEAM_STORAGE;
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
 use crate::migrations::migration_policy::changed_policy;
 use crate::state::{State, timeout_ms};
@@ -49,6 +51,16 @@ impl Tx<'_> {
             check_range("start_delay_ms", delay_ms, 0..=START_DELAY_MS_MAX)?;
             settings.start_delay_ms = delay_ms;
         }
+        if let Some(is_open) = asked.team_images {
+            let level = self.state.feature_level;
+            if level < TEAM_STORAGE {
+                let message = format!(
+                    "team_images needs feature level {TEAM_STORAGE}, but the cluster has {level}; upgrade all controllers"
+                );
+                return Err(ApiError::new(Code::ProtocolVersion, message).field("team_images"));
+            }
+            settings.team_images = is_open;
+        }
         settings.migration_policy = changed_policy(settings.migration_policy, asked.migration_policy)?;
         if settings == self.state.settings {
             return Ok(applied());
@@ -61,9 +73,14 @@ impl Tx<'_> {
                 earlier_timeout_ms: self.state.host_timeout_ms(),
             });
         }
+        let images = match (self.state.settings.team_images, settings.team_images) {
+            (false, true) => "; teams can now use disk images",
+            (true, false) => "; teams can no longer use disk images",
+            _ => "",
+        };
         self.state.settings = settings;
         let message = format!(
-            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}",
+            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}{images}",
             self.caller,
             settings.lease_ms,
             settings.drift_margin_ms,

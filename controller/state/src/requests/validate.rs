@@ -527,6 +527,7 @@ pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError
         switchover_timeout_ms: or(given.switchover_timeout_ms, default.switchover_timeout_ms),
         allow_plaintext: given.allow_plaintext,
         start_delay_ms: 0,
+        team_images: false,
         migration_policy: None,
     };
     let bounded = [

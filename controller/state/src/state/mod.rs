@@ -410,6 +410,7 @@ pub fn default_settings() -> Settings {
         switchover_timeout_ms: 10_000,
         allow_plaintext: false,
         start_delay_ms: 0,
+        team_images: false,
         migration_policy: None,
     }
 }

@@ -2,7 +2,9 @@
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Command, CreateVolume, Image, RecordImage, Role, RoleBinding, Volume};
+use drover_proto::v1::{
+    Command, CreateVolume, Image, RecordImage, Role, RoleBinding, UpdateSettingsRequest, Volume,
+};
 use drover_state::access::{Permissions, list_images};
 use drover_state::{apply, download_name, into_result};
 
@@ -18,9 +20,38 @@ fn create_from(image: &str) -> Kind {
     Kind::CreateVolume(CreateVolume { volume: Some(volume) })
 }
 
+fn team_images(is_open: bool) -> Kind {
+    Kind::UpdateSettings(UpdateSettingsRequest {
+        team_images: Some(is_open),
+        ..UpdateSettingsRequest::default()
+    })
+}
+
+#[test]
+fn disk_images_are_closed_to_teams_unless_an_administrator_opens_them() {
+    let (mut c, token) = with_team();
+    let role = RoleBinding {
+        role: Role::Viewer.into(),
+        vms: "team=web".into(),
+    };
+    let team = Permissions::new(&[role], &[]);
+    for (change, is_open) in [(None, false), (Some(true), true), (Some(false), false)] {
+        if let Some(change) = change {
+            assert!(by_ada(&mut c, &token, team_images(change)).is_err());
+            c.ok(team_images(change));
+        }
+        let mut listed = list_images(&c.state, &team).into_iter();
+        assert_eq!(listed.any(|file| file.image.unwrap().name == "debian"), is_open);
+        let refusal = by_ada(&mut c.clone(), &token, create_from("debian")).err();
+        let names_remedy = refusal.map(|fault| fault.message.contains("--team-images on"));
+        assert_eq!(names_remedy, (!is_open).then_some(true));
+    }
+}
+
 #[test]
 fn a_team_neither_sees_nor_copies_images_that_were_brought_for_one_vm() {
     let (mut c, token) = with_team();
+    c.ok(team_images(true));
     let record = Command {
         operation: c.ok(begin_operation("vm-import")).operation,
         now_ms: c.now_ms,
@@ -73,6 +104,7 @@ fn a_team_neither_sees_nor_copies_images_that_were_brought_for_one_vm() {
 #[test]
 fn a_team_cancels_only_the_imports_of_its_own_volumes() {
     let (mut c, token) = with_team();
+    c.ok(team_images(true));
     let mut other = c.clone();
     let id = other.ok(create_from("debian")).operation;
     let fault = by_ada(&mut other, &token, cancel(&id)).unwrap_err();

@@ -277,6 +277,7 @@ export const cluster: Cluster = {
   settings: {
     lease_ms: 5000,
     start_delay_ms: 0,
+    team_images: false,
     migration_policy: {
       max_downtime_ms: null,
       max_throttle_percent: null,

@@ -15,7 +15,7 @@ use crate::units::{parse_duration, to_ms};
 /// `ctl cluster set …`
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true, arg_required_else_help = true)]
-#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "feature_level"]).args(POLICY_OPTIONS)))]
+#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "team_images", "feature_level"]).args(POLICY_OPTIONS)))]
 #[command(override_usage = "ctl cluster set <OPTIONS>\n       ctl cluster set <COMMAND>")]
 pub struct SetArgs {
     /// Time for which highly available guests run without contact to the controllers, 3500ms to 30s. A longer lease
@@ -25,9 +25,12 @@ pub struct SetArgs {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, 0 to 1h
     #[arg(long, value_parser = parse_delay, value_name = "DURATION")]
     start_delay: Option<Duration>,
+    /// on: teams can create volumes from disk images, and so read these; off: only cluster-wide operators can
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE")]
+    team_images: Option<Switch>,
     /// hold: keep the current level, so that an upgrade can be rolled back; auto: raise it when all controllers support
     /// a higher one, which cannot be undone
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = ["lease", "start_delay"], conflicts_with_all = POLICY_OPTIONS)]
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = ["lease", "start_delay", "team_images"], conflicts_with_all = POLICY_OPTIONS)]
     feature_level: Option<LevelMode>,
     #[command(flatten)]
     migration: PolicyChangeArgs,
@@ -63,9 +66,9 @@ pub enum PolicyCommand {
 /// On or off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
-    /// Balance automatically
+    /// Enabled
     On,
-    /// Balance only by `ctl balance`
+    /// Disabled
     Off,
 }
 
@@ -82,6 +85,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         request_id: String::new(),
         lease_ms: args.lease.map(to_ms),
         start_delay_ms: args.start_delay.map(to_ms),
+        team_images: args.team_images.map(|mode| mode == Switch::On),
         migration_policy: args.migration.change()?.map(v1::MigrationPolicyChange::from),
     };
     let has_settings = request != v1::UpdateSettingsRequest::default();
@@ -89,7 +93,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         (Some(command), None, false) => set_policy(session, command).await,
         // Clap's check for this would also reject global options before the subcommand.
         (Some(_), ..) => {
-            let message = "--lease, --start-delay, --feature-level and the migration policy cannot be combined with a subcommand; run two commands";
+            let message = "--lease, --start-delay, --team-images, --feature-level and the migration policy cannot be combined with a subcommand; run two commands";
             Err(CliError::new(
                 Exit::Usage,
                 Code::InvalidArgument.as_str(),
@@ -102,11 +106,18 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
 }
 
 async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) -> Result<()> {
+    let shows_images = request.team_images.is_some();
     let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
-    let sentence = format!(
+    let mut sentence = format!(
         "lease: {} ms; start delay: {} ms; migration policy: {}",
         view.settings.lease_ms, view.settings.start_delay_ms, view.settings.migration_policy
     );
+    if shows_images {
+        sentence += match view.settings.team_images {
+            true => "; team images: on",
+            false => "; team images: off",
+        };
+    }
     session.out.done(&view, &sentence)
 }
 

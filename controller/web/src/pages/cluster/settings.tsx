@@ -35,6 +35,7 @@ export function SettingsPanel() {
             facts={[
               ["Lease", `${settings.lease_ms / 1000} s`],
               ["Start delay", `${settings.start_delay_ms / 1000} s`],
+              ["Disk images for teams", settings.team_images ? "on" : "off"],
               ["Maximum blackout", `${settings.max_downtime_ms} ms`],
               ["Migration policy", policyInWords({ ...settings.migration_policy, max_downtime_ms: null })],
               ["Feature level", level && `${level.current}${level.held ? " (held)" : ""}`],
@@ -52,12 +53,14 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
   const wasHeld = feature_level?.held ?? false;
   const [lease, setLease] = useState(String(settings.lease_ms));
   const [delay, setDelay] = useState(String(settings.start_delay_ms));
+  const [teamImages, setTeamImages] = useState(settings.team_images);
   const [policy, setPolicy] = useState(policyForm(settings.migration_policy));
   const [held, setHeld] = useState(wasHeld);
   const submit = async () => {
     const body = {
       ...(Number(lease) !== settings.lease_ms && { lease_ms: Number(lease) }),
       ...(Number(delay) !== settings.start_delay_ms && { start_delay_ms: Number(delay) }),
+      ...(teamImages !== settings.team_images && { team_images: teamImages }),
       ...policyChange(settings.migration_policy, policy),
     };
     if (Object.keys(body).length > 0) await change("PATCH", "/cluster/settings", { body });
@@ -87,6 +90,9 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
       <Folded title="Migration policy">
         <MigrationPolicyFields value={policy} onValue={setPolicy} inherited="default" />
       </Folded>
+      <Check checked={teamImages} onValue={setTeamImages}>
+        Let teams create volumes from disk images, and so read these
+      </Check>
       <Check checked={held} onValue={setHeld}>
         Hold the feature level, so that an upgrade can be rolled back
       </Check>
