@@ -48,11 +48,15 @@ impl State {
     fn as_restored_at(&self, now_ms: u64) -> RestoredBackup {
         let made_ms = self.events.last().map_or(0, |event| event.time_ms);
         let pending = self.vms().filter_map(|vm| Some(vm.restore.as_ref()?.number));
+        // Moves of snapshots have numbers of the same series.
+        let moves = self
+            .snapshots()
+            .filter_map(|snapshot| Some(snapshot.moving.as_ref()?.number));
         let gap = RESTORE_GAP + now_ms.saturating_sub(made_ms) / RESTORE_GAP_STEP_MS;
         RestoredBackup {
             // As in content ids.
             made_ms: made_ms.saturating_add(self.clock.set_back_ms),
-            first_restore: pending.fold(self.next_snapshot, u64::min),
+            first_restore: pending.chain(moves).fold(self.next_snapshot, u64::min),
             gap: gap.min(RESTORE_GAP_MAX),
             ..self.restored_backup.unwrap_or_default()
         }
@@ -279,6 +283,8 @@ impl Tx<'_> {
         backup.snapshots.update_all(|snapshot| {
             // The snapshot may have completed after the backup, so keep its folder.
             snapshot.cleared |= snapshot.phase() == SnapshotPhase::Creating;
+            // The move may have been committed since, and then its abort would remove the only copy.
+            snapshot.moving = None;
         });
         *backup.recovery = Some(Recovery {
             since_ms: self.now_ms,

@@ -8,8 +8,8 @@
 //! Each copy is stored under a number of its own, so a late removal cannot hit a snapshot that has returned to its pool.
 //! No restore starts while its snapshot moves, and no move starts while a restore reads it.
 //!
-//! A move in a backup continues in the restored cluster. It may have been committed since, and then the host finds its copy
-//! complete.
+//! A move in a backup is dropped without a removal, because it may have been committed since. The hosts report the copies
+//! in their pools, and the newest complete one counts.
 
 use drover_proto::v1::{
     CommandResponse, EndSnapshotMove, MoveSnapshotRequest, Reason, Removal, Restore, SnapshotMove,

@@ -2,14 +2,14 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    EndSnapshotMove, HostSpec, MoveSnapshotRequest, MoveVolumeRequest, OperationState, ReportSnapshotRequest,
-    Snapshot, SnapshotUpdate, VmState, VolumeUpdate,
+    AdoptHost, EndSnapshotMove, HostRuns, HostSpec, MoveSnapshotRequest, MoveVolumeRequest, OperationState,
+    ReportSnapshotRequest, Snapshot, SnapshotCopy, SnapshotUpdate, VmState, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::placement::select_host;
 use drover_state::{HostView, broken_references, desired, start_purpose};
 
-use crate::adoption::end;
+use crate::adoption::{end, restored};
 use crate::common::*;
 use crate::operations::cancel;
 use crate::recovery::formed;
@@ -227,5 +227,34 @@ fn a_restore_and_the_move_of_its_snapshot_end_together() {
             assert_eq!((&*snapshot(&c).pool, snapshot(&c).moving), ("local-host1", None));
             assert!(c.state.vms().all(|vm| !vm.desired_running));
         }
+    }
+}
+
+#[test]
+fn a_restored_cluster_keeps_the_copy_of_a_snapshot_that_was_moving_in_the_backup() {
+    let mut lost = stopped();
+    lost.ok(move_snapshot("a", "local-host2"));
+    let moving = snapshot(&lost);
+    let first = moving.moving.as_ref().unwrap().number;
+    // The move was committed after the backup, or a further one was too.
+    for number in [first, first + 1] {
+        let mut c = restored(&lost.state, &lost);
+        let late = c.apply(snapshot_copied("", &moving, Some(Code::Internal)));
+        assert!(!late.is_ok_and(|response| response.current));
+        let copy = SnapshotCopy {
+            pool: "local-host2".into(),
+            id: "s1".into(),
+            number,
+        };
+        c.ok(Kind::AdoptHost(AdoptHost {
+            spec: Some(host_spec("host2")),
+            runs: Some(HostRuns {
+                snapshot_copies: vec![copy],
+                ..HostRuns::default()
+            }),
+            ..AdoptHost::default()
+        }));
+        let now = snapshot(&c);
+        assert_eq!((&*now.pool, now.copy_number), ("local-host2", number));
     }
 }
