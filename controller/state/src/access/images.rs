@@ -5,8 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use drover_proto::boot::ISO_KIND;
 use drover_proto::text::with_space_figures;
-use drover_proto::v1::{ListedImage, Role};
+use drover_proto::v1::{Image, ListedImage, Role};
 
 use super::permissions::Permissions;
 use crate::hosts::host_name;
@@ -50,8 +51,10 @@ pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage>
         }
     }
     if !permissions.may(Role::Viewer, None) {
+        // Teams can insert ISO images as CDs in any case.
+        let is_disk = |image: &Image| is_disk_kind(image) && image.kind != ISO_KIND;
         files.retain(|(name, _), file| {
-            let is_closed = !state.settings().team_images && file.image.as_ref().is_some_and(is_disk_kind);
+            let is_closed = !state.settings().team_images && file.image.as_ref().is_some_and(is_disk);
             !is_closed && is_for_all_teams(state, name)
         });
         for image in files.values_mut().filter_map(|file| file.image.as_mut()) {
