@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use drover_node_agent::storage::snapshots;
 use drover_node_agent::{Agent, Config};
 use drover_pki::{Credentials, IdentityKind, TlsFiles, dial, host_dns};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
@@ -145,9 +146,14 @@ pub async fn a_sparse_volume_and_a_snapshot_are_copied_from_another_host() {
     for name in names {
         fs::write(old.join(name), name).unwrap();
     }
-    (source.fleet).say(|script| script.desired.offers = vec![volume.clone(), snapshot.clone()]);
-    perform(&world, Work::Transfer(volume)).await;
-    perform(&world, Work::Transfer(snapshot)).await;
+    let mut disks_only = snapshot.clone();
+    let of = disks_only.snapshot.as_mut().unwrap();
+    (of.number, of.memory_bytes) = (3, 0);
+    let offers = vec![volume, snapshot, disks_only];
+    (source.fleet).say(|script| script.desired.offers = offers.clone());
+    for transfer in offers {
+        perform(&world, Work::Transfer(transfer)).await;
+    }
 
     let pool = &world.config.pools["default"];
     let [original, copy] = [source.pool.join("data/data-1.raw"), pool.join("data/data-2.raw")]
@@ -167,6 +173,8 @@ pub async fn a_sparse_volume_and_a_snapshot_are_copied_from_another_host() {
         names
     );
     assert_eq!([files_in(&pool.join("data")), files_in(&new)], [1, 4]);
+    // A restored cluster finds the copy that has no memory. The other manifest of this test has no id.
+    assert_eq!(snapshots::copies(pool, "test").unwrap(), [("s1".to_owned(), 3)]);
 }
 
 pub async fn a_source_serves_only_offered_files_and_only_to_the_named_host() {

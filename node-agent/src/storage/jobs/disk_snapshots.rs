@@ -2,11 +2,15 @@
 
 use std::sync::Arc;
 
+use drover_proto::fd_passing::SNAPSHOT_MANIFEST;
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{DiskRestore, Job, Snapshot, Volume, VolumeContent};
+use drover_proto::v1::{DiskRestore, Job, Snapshot, Transfer, Volume, VolumeContent};
 use drover_proto::{ApiError, Code};
 use tokio::task::spawn_blocking;
 
+use crate::storage::linux::blocking;
+use crate::storage::parts::Part;
+use crate::storage::volumes::not_desired;
 use crate::storage::{MayContinue, Storage};
 use crate::util::pause::pause_point;
 use crate::vmm::id::VmmId;
@@ -49,6 +53,37 @@ pub(super) async fn restore(
         pause_point("agent.after_disk_restored").await;
     }
     Ok(())
+}
+
+/// Gives the complete copy of a snapshot without memory a manifest, which its source may lack. A cluster that is restored from
+/// an earlier backup recognizes the copy by the id in it. Does nothing for other transfers.
+pub(super) async fn label_copy(
+    storage: &dyn Storage,
+    transfer: &Transfer,
+    may_continue: MayContinue,
+) -> Result<(), ApiError> {
+    let Some(snapshot) = transfer.snapshot.as_ref().filter(|of| of.memory_bytes == 0) else {
+        return Ok(());
+    };
+    let sizes = snapshot.disks.iter().map(|disk| disk.size_bytes);
+    if !may_continue(sizes.fold(0, u64::saturating_add)) {
+        return Err(not_desired());
+    }
+    let part = Part::SnapshotFile {
+        pool: snapshot.to_pool.clone(),
+        id: format!("s{}", snapshot.number),
+        name: SNAPSHOT_MANIFEST.to_owned(),
+    };
+    let Some(manifest) = storage.receive_part(&part).await? else {
+        return Ok(());
+    };
+    let text = serde_json::json!({ "id": snapshot.id, "disks_only": true }).to_string();
+    blocking(move || {
+        manifest.set_size(text.len() as u64)?;
+        manifest.write(text.into_bytes(), 0)?;
+        manifest.finish()
+    })
+    .await
 }
 
 /// For the job of a snapshot: the space that its files take, as far as that is known.

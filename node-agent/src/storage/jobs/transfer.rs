@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep};
 use tokio_stream::StreamExt;
 use tonic::transport::Endpoint;
 
+use super::disk_snapshots::label_copy;
 use crate::context::Context;
 use crate::host::priority;
 use crate::storage::MayContinue;
@@ -80,7 +81,7 @@ pub(super) async fn run(
         }
         done_before += file.share;
     }
-    Ok(())
+    label_copy(&*context.storage, transfer, may_continue).await
 }
 
 /// The copy of one file.
