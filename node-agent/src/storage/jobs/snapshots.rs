@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use drover_proto::v1::{
     BeginRestoreRequest, CancelSnapshotRequest, ReportSnapshotRequest, Restore, Snapshot, SnapshotDisk,
-    SnapshotStage, SnapshotUpdate, TakeSnapshotRequest, VmDesired, VmmInfo, VmmSnapshot,
+    SnapshotStage, SnapshotUpdate, TakeSnapshotRequest, VmDesired, VmmDevice, VmmInfo, VmmSnapshot,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::{Instant, sleep_until};
@@ -70,6 +70,21 @@ pub async fn take(
     self::report(context, report, REPORT_TIMEOUT).await.map(|()| true)
 }
 
+/// A snapshot records the sizes of the volumes, so it could never be restored if a disk has failed to grow.
+fn check_disks_grown(snapshot: &Snapshot, devices: &[VmmDevice]) -> Result<(), ApiError> {
+    for (slot, volume) in snapshot.saved_volumes() {
+        let is_smaller =
+            |device: &VmmDevice| device.slot == slot && (1..volume.size_bytes).contains(&device.size_bytes);
+        if devices.iter().any(is_smaller) {
+            let message = format!(
+                "the disk in slot {slot} has not grown to its volume's new size yet; wait for that, or stop the VM and take the snapshot then"
+            );
+            return Err(ApiError::new(Code::SnapshotFailed, message));
+        }
+    }
+    Ok(())
+}
+
 async fn try_to_take(
     context: &Context,
     vmm: &VmmHandle,
@@ -87,6 +102,8 @@ async fn try_to_take(
         let message = "the VM's VMM is too old for snapshots without memory; upgrade it with ctl vm upgrade";
         return Err(ApiError::new(Code::SnapshotUnavailable, message));
     }
+    let current = vmm.newest_info().and_then(|info| info.devices);
+    check_disks_grown(snapshot, &current.unwrap_or_default().devices)?;
     let folder = context.storage.create_snapshot(snapshot).await?;
     let path_text = |path: PathBuf| {
         let text = path.to_str().map(str::to_owned);
@@ -442,5 +459,32 @@ mod tests {
         names.sort_unstable();
         assert_eq!(names, [".snapshots", "root"]);
         assert_eq!(names_in(&dir.path().join("default/root")).len(), 2);
+    }
+
+    #[test]
+    fn a_disk_that_has_not_grown_yet_prevents_a_snapshot() {
+        let snapshot = Snapshot {
+            spec: Some(VmSpec {
+                disks: vec![VmDisk {
+                    slot: 1,
+                    ..VmDisk::default()
+                }],
+                ..VmSpec::default()
+            }),
+            volumes: vec![Volume {
+                size_bytes: 1024,
+                ..Volume::default()
+            }],
+            ..Snapshot::default()
+        };
+        for (slot, size_bytes, is_allowed) in [(1, 512, false), (1, 1024, true), (2, 512, true)] {
+            let device = VmmDevice {
+                slot,
+                size_bytes,
+                ..VmmDevice::default()
+            };
+            let checked = check_disks_grown(&snapshot, &[device]);
+            assert_eq!(checked.is_ok(), is_allowed, "{slot}: {size_bytes}");
+        }
     }
 }
