@@ -8,7 +8,7 @@ use drover_pki::{ClusterCa, IdentityKind, TlsFiles};
 use drover_proto::ApiError;
 use serde_json::{Value, json};
 
-use super::folder::{Folder, Node, make_dir, write_json};
+use super::folder::{Folder, Node, Pools, make_dir, write_json};
 use super::memory::mem_total_mib;
 use super::{emulated, network};
 use crate::commands::pool;
@@ -33,8 +33,11 @@ impl Folder {
     /// Makes what is missing: CA, identities, configurations, the context.
     pub fn prepare(&self, vmm: &Path) -> Result<()> {
         make_dir(&self.images())?;
-        make_dir(&self.pool())?;
-        pool::init(&self.pool(), "default", &self.plan.cluster_id)?;
+        for (name, folder) in self.pools() {
+            let folder = self.root.join(folder);
+            make_dir(&folder)?;
+            pool::init(&folder, &name, &self.plan.cluster_id)?;
+        }
         let ca = self.ca()?;
         for (at, node) in self.plan.controllers.iter().enumerate() {
             let tls = self.identity(&ca, &node.name, IdentityKind::Controller, &node.name)?;
@@ -147,8 +150,14 @@ impl Folder {
             "vmm": vmm,
             "tls": beside(tls),
             "memory_mib": memory_mib,
-            "pools": { "default": "../pool" },
+            "pools": {},
         });
+        if self.plan.pools != Pools::Local {
+            config["pools"]["default"] = json!("../pool");
+        }
+        if self.plan.pools != Pools::Shared {
+            config["local_pool"] = json!("pool");
+        }
         if network::is_possible(self.plan.emulated) {
             config["networks"] =
                 json!({ "bridges": { network::NETWORK: { "bridge": network::bridge(self) } } });
@@ -180,9 +189,20 @@ mod tests {
     }
 
     #[test]
+    fn a_mixed_cluster_has_both_kinds_of_pools() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = Folder::open_or_create(dir.path(), false, Pools::Mixed).unwrap();
+        folder.prepare(Path::new("/vmm")).unwrap();
+        let agent = read(&folder.member_dir("host2").join("config.json"));
+        assert_eq!(agent["pools"], json!({ "default": "../pool" }));
+        assert_eq!(agent["local_pool"], "pool");
+        assert!(folder.root.join("pool").is_dir() && folder.root.join("host2/pool").is_dir());
+    }
+
+    #[test]
     fn the_files_are_made_once_and_name_each_other() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open_or_create(dir.path(), false).unwrap();
+        let folder = Folder::open_or_create(dir.path(), false, Pools::Shared).unwrap();
         folder.prepare(Path::new("/usr/bin/drover-vmm")).unwrap();
         let key = fs::read(folder.member_dir("c1").join("c1.key")).unwrap();
         folder.prepare(Path::new("/opt/drover-vmm")).unwrap();
@@ -202,7 +222,7 @@ mod tests {
         assert_eq!(agent["vmm"], "/opt/drover-vmm");
         assert_eq!(agent["images_dir"], "../images");
         assert_eq!(agent["pools"]["default"], "../pool");
-        assert!(folder.pool().is_dir());
+        assert!(folder.root.join("pool").is_dir());
         assert_eq!(agent["controllers"].as_array().map(Vec::len), Some(3));
         assert!(agent["memory_mib"].as_u64().unwrap() >= MEMORY_MIB_MIN);
 

@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn a_cluster_has_three_controllers_and_three_hosts_and_none_runs_before_up() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open_or_create(&dir.path().join("dev"), false).unwrap();
+        let folder = Folder::open_or_create(&dir.path().join("dev"), false, Default::default()).unwrap();
         let daemons = daemons(&folder);
         let names: Vec<_> = daemons.iter().map(|daemon| daemon.node.name.as_str()).collect();
         assert_eq!(names, ["c1", "c2", "c3", "host1", "host2", "host3"]);

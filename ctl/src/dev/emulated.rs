@@ -169,7 +169,9 @@ impl<'a> EmulatedHosts<'a> {
     /// Gives the machine the hosts' part of the folder.
     fn store_configuration(&self, running: &Running) -> Result<()> {
         self.store(running, Path::new("dev.json"), 0o600)?;
-        self.store(running, &Path::new("pool").join(MARK_FILE), 0o644)?;
+        for (_, pool) in self.folder.pools() {
+            self.store(running, &pool.join(MARK_FILE), 0o644)?;
+        }
         for node in &self.folder.plan.hosts {
             let files = ["config.json", "ca.pem"].map(str::to_owned);
             let identity = ["pem", "key"].map(|ending| format!("{}.{ending}", node.name));

@@ -7,8 +7,9 @@
 //! client.json, client/   the context of ctl and its identity
 //! login.json             user and password for the web console
 //! images/                for all hosts
+//! pool/                  the pool `default`, unless the hosts have only local pools
 //! c1/ c2/ c3/            config.json, certificates, data/, daemon.log, daemon.json (who runs)
-//! host1/ host2/ host3/   the same; VMMs live in data/vms/
+//! host1/ host2/ host3/   the same; VMMs live in data/vms/, and a local pool in pool/
 //! emulated/              where the hosts run instead, on a machine without KVM: see `emulated`
 //! ```
 //!
@@ -20,6 +21,7 @@ use std::net::TcpListener;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use drover_proto::pool_mark::local_pool_name;
 use drover_proto::v1;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
@@ -53,6 +55,28 @@ pub struct Plan {
     /// Whether the hosts run in an emulated machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub emulated: bool,
+    /// The hosts' pools.
+    #[serde(default, skip_serializing_if = "Pools::is_only_shared")]
+    pub pools: Pools,
+}
+
+/// The kinds of pools that the hosts have.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Pools {
+    /// The pool `default`.
+    #[default]
+    Shared,
+    /// A pool `local-HOST` each.
+    Local,
+    /// Both.
+    Mixed,
+}
+
+impl Pools {
+    fn is_only_shared(&self) -> bool {
+        *self == Self::Shared
+    }
 }
 
 /// A daemon's name and place.
@@ -103,8 +127,8 @@ impl Folder {
         Ok(Some(Self { root, plan }))
     }
 
-    /// The folder at `root`, made when it is not there, with hosts that are emulated or not.
-    pub fn open_or_create(root: &Path, emulated: bool) -> Result<Self> {
+    /// The folder at `root`, made when it is not there, with hosts that are emulated or not and have these pools.
+    pub fn open_or_create(root: &Path, emulated: bool, pools: Pools) -> Result<Self> {
         if let Some(mut folder) = Self::open(root)? {
             // Made by a version whose controllers had no such ports.
             if folder.plan.api_ports.len() != folder.plan.controllers.len() {
@@ -127,7 +151,7 @@ impl Folder {
                 name.to_string_lossy()
             )));
         }
-        let plan = Plan::choose(emulated)?;
+        let plan = Plan::choose(emulated, pools)?;
         write_json(&root.join("dev.json"), &json!(plan))?;
         Ok(Self { root, plan })
     }
@@ -161,9 +185,17 @@ impl Folder {
         self.root.join("images")
     }
 
-    /// The folder of the pool `default`, which all hosts share.
-    pub fn pool(&self) -> PathBuf {
-        self.root.join("pool")
+    /// The names of all pools, and their folders relative to this one.
+    pub fn pools(&self) -> Vec<(String, PathBuf)> {
+        let mut pools = Vec::new();
+        if self.plan.pools != Pools::Local {
+            pools.push(("default".to_owned(), PathBuf::from("pool")));
+        }
+        if self.plan.pools != Pools::Shared {
+            let local = |host: &Node| (local_pool_name(&host.name), Path::new(&host.name).join("pool"));
+            pools.extend(self.plan.hosts.iter().map(local));
+        }
+        pools
     }
 
     /// Where a controller has its web console and REST interface; `at` is its place in the plan.
@@ -206,7 +238,7 @@ impl Folder {
 }
 
 impl Plan {
-    fn choose(emulated: bool) -> Result<Self> {
+    fn choose(emulated: bool, pools: Pools) -> Result<Self> {
         let mut ports = free_ports(CONTROLLERS + HOSTS + CONTROLLERS)?.into_iter();
         let mut nodes = |prefix: &str, count: usize| {
             (1..=count)
@@ -224,6 +256,7 @@ impl Plan {
             hosts,
             api_ports: ports.collect(),
             emulated,
+            pools,
         })
     }
 }
@@ -334,8 +367,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("new/dev");
         assert!(Folder::open(&root).unwrap().is_none());
-        let made = Folder::open_or_create(&root, false).unwrap();
-        let again = Folder::open_or_create(&root, false).unwrap();
+        let made = Folder::open_or_create(&root, false, Pools::Shared).unwrap();
+        let again = Folder::open_or_create(&root, false, Pools::Shared).unwrap();
         assert_eq!(made.plan, again.plan);
         let ports: std::collections::BTreeSet<_> = made
             .plan
@@ -352,7 +385,7 @@ mod tests {
     #[test]
     fn a_host_has_an_image_when_it_reports_its_present_length() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open_or_create(&dir.path().join("dev"), false).unwrap();
+        let folder = Folder::open_or_create(&dir.path().join("dev"), false, Pools::Shared).unwrap();
         folder.prepare(Path::new("/vmm")).unwrap();
         fs::write(folder.images().join("linux"), "12345").unwrap();
         let host = |bytes| {
@@ -379,7 +412,7 @@ mod tests {
     fn a_folder_with_other_things_in_it_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("thesis.tex"), "…").unwrap();
-        let failure = Folder::open_or_create(dir.path(), false).unwrap_err();
+        let failure = Folder::open_or_create(dir.path(), false, Pools::Shared).unwrap_err();
         assert!(failure.message.contains("thesis.tex"), "{}", failure.message);
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
@@ -391,13 +424,13 @@ mod tests {
         assert!(Folder::lock(dir.path()).unwrap_err().message.contains("another"));
         drop(acquired);
         Folder::lock(dir.path()).unwrap();
-        Folder::open_or_create(dir.path(), false).unwrap();
+        Folder::open_or_create(dir.path(), false, Pools::Shared).unwrap();
     }
 
     #[test]
     fn an_image_is_copied_when_it_differs() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::open_or_create(&dir.path().join("dev"), false).unwrap();
+        let folder = Folder::open_or_create(&dir.path().join("dev"), false, Pools::Shared).unwrap();
         folder.prepare(Path::new("/vmm")).unwrap();
         let source = dir.path().join("kernel");
         fs::write(&source, "one").unwrap();

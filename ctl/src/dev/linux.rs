@@ -95,7 +95,7 @@ mod tests {
     };
 
     fn folder(dir: &Path) -> Folder {
-        let folder = Folder::open_or_create(&dir.join("dev"), true).unwrap();
+        let folder = Folder::open_or_create(&dir.join("dev"), true, Default::default()).unwrap();
         fs::create_dir(folder.images()).unwrap();
         folder
     }

@@ -33,7 +33,7 @@ use drover_proto::{rpc, v1};
 use self::answers::Ended;
 use self::daemons::{Daemon, Kind, Programs, Started, daemons, own_folder, start_missing};
 use self::emulated::EmulatedHosts;
-use self::folder::{Folder, NamedImage, dev, parse_image};
+use self::folder::{Folder, NamedImage, Pools, dev, parse_image};
 use self::hosts::{GRACE, HostsCommand};
 pub use self::linux::warn_if_unbootable;
 use self::process::not_ending;
@@ -73,6 +73,12 @@ pub enum DevCommand {
         /// Emulate the hosts even if /dev/kvm works [default: only without /dev/kvm]
         #[arg(long)]
         emulate: bool,
+        /// Give each host of a new cluster its own pool local-HOST, instead of the shared pool "default"
+        #[arg(long)]
+        local_pools: bool,
+        /// With --local-pools: add the shared pool too
+        #[arg(long, requires = "local_pools")]
+        shared_pool: bool,
         /// Fail if the cluster is not ready after this time
         #[arg(long, value_parser = parse_duration, default_value = "90s", value_name = "DURATION")]
         timeout: Duration,
@@ -132,8 +138,13 @@ pub async fn run(command: &DevCommand, out: Output) -> Result<()> {
             images,
             no_linux,
             emulate,
+            local_pools,
+            shared_pool,
             timeout,
-        } => up(&root(dir)?, images, !no_linux, *emulate, *timeout, out).await,
+        } => {
+            let pools = local_pools.then_some(if *shared_pool { Pools::Mixed } else { Pools::Local });
+            up(&root(dir)?, images, !no_linux, *emulate, pools, *timeout, out).await
+        }
         DevCommand::Down { dir, purge, timeout } => down(&root(dir)?, *purge, *timeout, out).await,
         DevCommand::Status { dir } => status::show(&existing(&root(dir)?)?, None, out).await,
         DevCommand::Exec { dir, program } => exec(&existing(&root(dir)?)?, program),
@@ -177,13 +188,14 @@ async fn up(
     images: &[NamedImage],
     with_linux: bool,
     emulate: bool,
+    pools: Option<Pools>,
     timeout: Duration,
     out: Output,
 ) -> Result<()> {
     let programs = Programs::new();
     let vmm = programs.vmm()?;
     let lock = Folder::lock(root)?;
-    let folder = open_for_up(root, emulate, out)?;
+    let folder = open_for_up(root, emulate, pools, out)?;
     folder.prepare(if folder.plan.emulated {
         Path::new(emulated::VMM)
     } else {
@@ -268,9 +280,16 @@ fn check_kvm() -> std::io::Result<()> {
 }
 
 /// The cluster's folder. Whether its hosts are emulated is decided when it is made: what they hold lies in another place then.
-fn open_for_up(root: &Path, emulate: bool, out: Output) -> Result<Folder> {
+/// So are its pools.
+fn open_for_up(root: &Path, emulate: bool, pools: Option<Pools>, out: Output) -> Result<Folder> {
     let kvm = check_kvm();
-    let folder = Folder::open_or_create(root, emulate || kvm.is_err())?;
+    let folder = Folder::open_or_create(root, emulate || kvm.is_err(), pools.unwrap_or_default())?;
+    if pools.is_some_and(|pools| pools != folder.plan.pools) {
+        return Err(dev(format!(
+            "the cluster in {} was created with other pools; omit the pool options, or first run `ctl dev down --purge`",
+            folder.root.display()
+        )));
+    }
     let again = "for emulated hosts, run `ctl dev down --purge` and `ctl dev up --emulate`";
     match (folder.plan.emulated, kvm) {
         (false, _) if emulate => Err(dev(format!(

@@ -14,6 +14,7 @@ mod controller;
 mod dev;
 mod dev_failures;
 mod dev_linux;
+mod dev_pools;
 mod download;
 mod dry_run;
 mod fake;
