@@ -18,6 +18,8 @@ use crate::wait::{Wait, WaitStatus};
 
 /// One long poll. Notes are printed only between two polls.
 const POLL_TIME: Duration = Duration::from_secs(1);
+/// Pause between two long polls. It delays the end of a command.
+const POLL_PAUSE: Duration = Duration::from_millis(10);
 /// How long a command waits for steps to be undone. A host that is down can delay that without limit.
 pub const UNDO_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -168,6 +170,10 @@ async fn until(
     wait: Wait,
     is_done: impl Fn(&OperationView) -> bool,
 ) -> Result<OperationView> {
+    let wait = Wait {
+        interval: POLL_PAUSE,
+        ..wait
+    };
     let (seen, deadline) = (Cell::new(0), wait.deadline);
     let ask = async || {
         let time = deadline.left().map_or(POLL_TIME, |left| left.min(POLL_TIME));

@@ -1,7 +1,7 @@
 //! Copies the files of a transfer into a pool of this host, from another host or from this one.
 //!
-//! The connection's task receives while a thread writes, and checkpoints run beside both. After a failure of the link or the
-//! source the copy continues where it was, until it has made no progress for [`STALL_MAX`].
+//! The connection's task receives, the job decodes and a thread writes, all at the same time. Checkpoints run beside them.
+//! After a failure of the link or the source the copy continues where it was, until it has made no progress for [`STALL_MAX`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +32,12 @@ const STALL_MAX: Duration = Duration::from_secs(300);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for the source's machine to accept a connection or data.
 const LINK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts, and between two checks for a cancellation. The source may get its offer a little later.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Pause between two checks for a cancellation.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// First pause between two attempts. It is short, because the source may get its offer just after this host got the job.
+const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
+/// Longest pause between two attempts.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// HTTP/2 window, bytes: enough for 25 Gbit/s at a round trip of 10 ms.
 const WINDOW_BYTES: u32 = 32 << 20;
 /// Largest HTTP/2 frame, bytes.
@@ -130,7 +134,7 @@ impl Receiver<'_> {
                 Broken::Source(fault) => tracing::debug!(from = self.transfer.from, "no data: {fault}"),
             }
             // The pauses grow with the stall.
-            sleep(RETRY_INTERVAL + (progressed.elapsed() / 4).min(RETRY_INTERVAL * 20)).await;
+            sleep((RETRY_PAUSE_MIN + progressed.elapsed() / 2).min(RETRY_PAUSE_MAX)).await;
         }
         self.end_checkpoint().await?;
         pause_point("agent.before_transfer_finish").await;
@@ -160,11 +164,15 @@ impl Receiver<'_> {
     async fn attempt(&mut self) -> Result<(), Broken> {
         let connection = DedicatedConnection::default();
         let mut stream = self.wait_for(self.open(&connection)).await?;
-        let mut size = None;
+        let (mut size, mut ahead) = (None, None);
         loop {
             let next = async {
                 let cut_off = || Err(ApiError::new(Code::HostUnreachable, "the data has ended early"));
-                stream.next().await.unwrap_or_else(cut_off)
+                let next: Option<Result<TransferPiece, ApiError>> = match ahead.take() {
+                    Some(next) => next,
+                    None => stream.next().await,
+                };
+                next.unwrap_or_else(cut_off)
             };
             let piece = self.wait_for(next).await?;
             let end = end_of(&piece, self.file, size, self.at).map_err(|what| {
@@ -176,7 +184,16 @@ impl Receiver<'_> {
             })?;
             let (bytes, is_first) = (piece.size_bytes, size.is_none());
             size = Some(bytes);
-            self.write(piece, end, is_first).await.map_err(Broken::Final)?;
+            let mut writing = std::pin::pin!(self.write(piece, end, is_first));
+            let written = tokio::select! {
+                biased;
+                written = &mut writing => written,
+                next = stream.next() => {
+                    ahead = Some(next);
+                    writing.await
+                }
+            };
+            written.map_err(Broken::Final)?;
             if end == bytes {
                 return Ok(());
             }
@@ -217,7 +234,7 @@ impl Receiver<'_> {
             if !self.is_local() && since.elapsed() >= SILENCE_MAX {
                 return Err(Broken::Source(ApiError::new(Code::HostUnreachable, "no answer")));
             }
-            if let Ok(result) = tokio::time::timeout(RETRY_INTERVAL, source.as_mut()).await {
+            if let Ok(result) = tokio::time::timeout(CHECK_INTERVAL, source.as_mut()).await {
                 return result.map_err(Broken::Source);
             }
         }
