@@ -32,7 +32,7 @@ const BENCHMARKS: [(&str, &[&str]); 10] = [
         ],
     ),
     ("scale", &["--json", "--hosts", "--seconds"]),
-    ("storage", &["--json", "--runs", "--only", "--qemu"]),
+    ("storage", &["--json", "--runs", "--only", "--qemu", "--binaries"]),
     ("vmm", &["--json", "--runs", "--only"]),
     ("disk", &["--json", "--runs", "--only"]),
     ("net", &["--json", "--runs", "--only"]),
@@ -43,7 +43,8 @@ const USAGE: &str = "\
 usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns
-  storage          disks that move while the guest writes (rows move, move-1T, and move-busy if it is named), requests on Ceph
+  storage          disks that move while the guest writes (rows move, move-1T, and move-busy if it is named), moves and clones
+                   of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
   failover         from a host's death to the last of its 20 VMs elsewhere; from the leader's to the next write
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
@@ -60,6 +61,7 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
   --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
   --qemu PROGRAM   migration, storage: the QEMU to compare with; by default 10 or newer, on Debian 12 unpacked from backports
+  --binaries DIR   storage: measures the daemons and ctl in this folder, instead of building a release
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
   --peer WORKLOAD=NAME,…
                    migration: QEMU's configuration for these workloads, as an earlier run has printed it
@@ -92,14 +94,11 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
     let (program, probe) = build_bench()?;
     let of_cluster = ["migration", "storage", "failover", "drain", "api"].contains(&words[0]);
-    let aside = build_installed(!of_cluster)?;
     let mut bench = Command::new(program);
-    bench
-        .args(words)
-        .arg("--binaries")
-        .arg(aside)
-        .arg("--probe")
-        .arg(probe);
+    bench.args(words).arg("--probe").arg(probe);
+    if options.iter().all(|(name, _)| *name != "--binaries") {
+        bench.arg("--binaries").arg(build_installed(!of_cluster)?);
+    }
     if let Some(peer) = peer {
         bench.arg("--qemu").arg(peer);
     }

@@ -106,7 +106,7 @@ struct Arguments {
 enum Benchmark {
     /// Live migrations of one guest, by us and by QEMU in turns
     Migration(migration::Arguments),
-    /// Disks that move while their guest writes, and disks on Ceph
+    /// Disks that move or are cloned, and disks on Ceph
     Storage(storage::Arguments),
     /// A host with 10 VMs that is emptied
     Drain(drain::Arguments),

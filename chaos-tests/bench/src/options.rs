@@ -18,7 +18,7 @@ pub struct ClusterOptions {
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     /// Where drover-controller, drover-agent and drover-vmm lie
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = |text: &str| std::path::absolute(text))]
     pub binaries: PathBuf,
     /// The probe guest's kernel
     #[arg(long, value_name = "FILE")]

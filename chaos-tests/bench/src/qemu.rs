@@ -3,6 +3,7 @@
 //! The measured span is the same as ours: it begins before the target's process is started and ends when the target's vCPUs run.
 //! The source is configured and the certificates are laid out before it begins.
 
+pub mod convert;
 mod mirror;
 
 use std::fs::{self, File};
@@ -168,7 +169,7 @@ impl<'a> Vm<'a> {
             folder: TempDir::new_in(cluster.scratch()).context("making a folder for QEMU")?,
         };
         for host in HOSTS {
-            machine.write_certificates(host)?;
+            write_certificates(machine.launcher.cluster, host, &machine.certificates(host))?;
         }
         let (mut process, mut log) = (machine.start(at, 0)?, GuestLog::default());
         let limit = workload.scaled(BOOT_TIMEOUT);
@@ -335,29 +336,25 @@ impl Guest for Vm<'_> {
     }
 }
 
+/// Writes a host's certificate and key into the new folder `dir`, under the names that QEMU expects.
+fn write_certificates(cluster: &Cluster, host: usize, dir: &Path) -> Result<()> {
+    let files = cluster.issue(IdentityKind::Host, &host_name(host))?;
+    fs::create_dir(dir).with_context(|| format!("making {}", dir.display()))?;
+    for (from, name) in [
+        (&files.ca, "ca-cert.pem"),
+        (&files.cert, "client-cert.pem"),
+        (&files.key, "client-key.pem"),
+        (&files.cert, "server-cert.pem"),
+        (&files.key, "server-key.pem"),
+    ] {
+        fs::copy(from, dir.join(name)).with_context(|| format!("copying {}", from.display()))?;
+    }
+    fs::write(dir.join("dh-params.pem"), DH_PARAMETERS).context("writing the Diffie-Hellman parameters")
+}
+
 impl Machine<'_> {
     fn certificates(&self, host: usize) -> PathBuf {
         self.folder.path().join(host_name(host))
-    }
-
-    /// Writes a host's certificate and key under the names that QEMU expects.
-    fn write_certificates(&self, host: usize) -> Result<()> {
-        let files = self
-            .launcher
-            .cluster
-            .issue(IdentityKind::Host, &host_name(host))?;
-        let dir = self.certificates(host);
-        fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
-        for (from, name) in [
-            (&files.ca, "ca-cert.pem"),
-            (&files.cert, "client-cert.pem"),
-            (&files.key, "client-key.pem"),
-            (&files.cert, "server-cert.pem"),
-            (&files.key, "server-key.pem"),
-        ] {
-            fs::copy(from, dir.join(name)).with_context(|| format!("copying {}", from.display()))?;
-        }
-        fs::write(dir.join("dh-params.pem"), DH_PARAMETERS).context("writing the Diffie-Hellman parameters")
     }
 
     /// Gives a process the TLS credentials for this end of a connection, under the end's name.

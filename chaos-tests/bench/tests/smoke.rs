@@ -200,7 +200,7 @@ fn firmware_blackout_is_compared_with_direct_boot() {
 
 #[test]
 fn a_disk_moved_by_each_side_gives_times_and_stays_thin() {
-    if let Some(done) = bench(&["storage", "--only", "smoke", "--runs", "1"]) {
+    if let Some(done) = bench(&["storage", "--only", "smoke,smoke-offline", "--runs", "1"]) {
         assert_has(&done, "smoke", &["total_ms", "allocation", "peak_anon_mib"]);
         let ours = &done.json["rows"][0]["ours"];
         assert!(ours["allocation"].as_f64() < Some(1.05), "{ours:#}");

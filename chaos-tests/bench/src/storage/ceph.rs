@@ -26,7 +26,7 @@ pub const FAILOVER_FIGURES: [Figure; 2] = [
     Figure::new("writes_ms", "reports new writes after ms", 0),
 ];
 
-const POOL: &str = "ceph";
+pub const POOL: &str = "ceph";
 
 /// The guest writes all of the disk before its requests are counted.
 const DISK_MIB: u64 = 16;

@@ -1,19 +1,25 @@
-//! `cargo xtask bench storage`: disks that move while their guest writes ([`moves`]), and disks on Ceph ([`ceph`]).
+//! `cargo xtask bench storage`: disks that move while their guest writes ([`moves`]), disks of stopped VMs that move or are
+//! cloned ([`offline`]), and disks on Ceph ([`ceph`]).
 //!
 //! Drover runs as a whole cluster with its default settings and its sandbox. QEMU runs the same guest on the same hosts, in turns.
 
 mod ceph;
 mod moves;
+mod offline;
+mod xfs;
 
 use std::mem::discriminant;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
+use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::ceph::fetch_or_skip;
 use drover_chaos_cluster::{Cluster, await_some};
 use drover_proto::v1::{VmDisk, Volume};
 
 use self::moves::Move;
+use self::offline::Offline;
+use self::xfs::Xfs;
 use crate::beside::chosen;
 use crate::beside::rows::{Figure, Report, Row, Run, line, table};
 use crate::many::to_error;
@@ -26,6 +32,8 @@ use crate::{interrupt, migration, qemu};
 
 /// The name of the VM, and of its volume.
 const VM: &str = "storage";
+/// The name of its clone.
+const CLONE: &str = "clone";
 
 /// A guest with little memory that flushes eight writes of 4 KiB at a time, at most every 5 ms.
 const JOURNAL: &str = "own=4M hot=1M rate=0 hz=100 disk=journal";
@@ -50,20 +58,27 @@ pub struct Arguments {
 #[derive(Clone, Copy)]
 enum Case {
     Move(Move),
+    OfflineMove(Move),
+    CloneOnXfs,
+    CloneOnCeph,
     /// With the probe's parameters.
     Requests(&'static str),
     Failover,
 }
 
 /// Rows that are run only if they are named.
-const OPTIONAL: [&str; 2] = ["smoke", "move-busy"];
+const OPTIONAL: [&str; 3] = ["smoke", "smoke-offline", "move-busy"];
 
-/// The moves come first, so that Ceph's daemons do not run beside them.
-const ROWS: [(&str, Case); 8] = [
+/// The rows on Ceph come last, so that Ceph's daemons do not run beside the others.
+const ROWS: [(&str, Case); 12] = [
     ("smoke", Case::Move(moves::SMALL)),
     ("move", Case::Move(moves::USUAL)),
     ("move-busy", Case::Move(moves::BUSY)),
     ("move-1T", Case::Move(moves::SPARSE)),
+    ("smoke-offline", Case::OfflineMove(moves::SMALL)),
+    ("move-offline", Case::OfflineMove(moves::USUAL)),
+    ("clone-xfs", Case::CloneOnXfs),
+    ("clone-ceph", Case::CloneOnCeph),
     (
         "rbd-read-1",
         Case::Requests("own=64K rate=0 hz=10 disk=bench depth=1"),
@@ -80,9 +95,25 @@ const ROWS: [(&str, Case); 8] = [
 ];
 
 impl Case {
+    fn needs_ceph(self) -> bool {
+        matches!(self, Self::CloneOnCeph | Self::Requests(_) | Self::Failover)
+    }
+
+    /// Whether this machine has its tools. Prints what is missing.
+    fn can_run(self) -> bool {
+        match self {
+            Self::Move(_) => true,
+            Self::OfflineMove(_) => qemu::convert::is_installed(),
+            Self::CloneOnXfs => require(&[Capability::LoopDevice, Capability::Xfs]),
+            Self::CloneOnCeph | Self::Requests(_) | Self::Failover => fetch_or_skip(),
+        }
+    }
+
     fn figures(self) -> &'static [Figure] {
         match self {
             Self::Move(_) => &moves::FIGURES,
+            Self::OfflineMove(_) => &offline::MOVE_FIGURES,
+            Self::CloneOnXfs | Self::CloneOnCeph => &offline::CLONE_FIGURES,
             Self::Requests(_) => &ceph::REQUEST_FIGURES,
             Self::Failover => &ceph::FAILOVER_FIGURES,
         }
@@ -92,6 +123,7 @@ impl Case {
     fn sides(self, number: u32) -> &'static [Side] {
         match (self, number % 2) {
             (Self::Failover | Self::Move(Move { raced: false, .. }), _) => &[Side::Ours],
+            (Self::CloneOnXfs | Self::CloneOnCeph, _) => &[Side::Ours],
             (_, 1) => &[Side::Ours, Side::Qemu],
             _ => &[Side::Qemu, Side::Ours],
         }
@@ -104,19 +136,27 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
     rows.retain(|row| !OPTIONAL.contains(&row.0) || !arguments.only.is_empty());
     let peer = Peer::inspect(&arguments.qemu)?;
     arguments.cluster.check("cargo xtask bench storage")?;
-    let needs_ceph = rows.iter().any(|row| !matches!(row.1, Case::Move(_)));
-    ensure!(
-        !needs_ceph || fetch_or_skip(),
-        "Ceph cannot run on this machine; choose other rows with --only"
-    );
+    rows.retain(|(name, case)| {
+        let can_run = case.can_run();
+        if !can_run {
+            eprintln!("{name:<14} skipped");
+        }
+        can_run
+    });
+    ensure!(!rows.is_empty(), "none of these rows can run on this machine");
+    let needs_xfs = rows.iter().any(|row| matches!(row.1, Case::CloneOnXfs));
+    if needs_xfs {
+        xfs::isolate_mounts()?;
+    }
     interrupt::listen()?;
     let mut report = Report::new("storage");
     report.host.qemu.clone_from(&peer.version_line);
     let mut cluster = Cluster::start(&arguments.cluster.setup(migration::settings()))?;
     moves::add_local_pools(&mut cluster)?;
+    let _xfs = needs_xfs.then(|| Xfs::add(&mut cluster)).transpose()?;
     let mut ceph = None;
     for &(name, case) in &rows {
-        if ceph.is_none() && !matches!(case, Case::Move(_)) {
+        if ceph.is_none() && case.needs_ceph() {
             ceph = Some(ceph::start(&mut cluster)?);
         }
         let mut runs = Vec::new();
@@ -127,10 +167,18 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
                     peer: &peer,
                     probe: &arguments.cluster.probe,
                 };
+                let offline = Offline {
+                    cluster: &cluster,
+                    binaries: &arguments.cluster.binaries,
+                };
                 let ceph = || ceph.as_ref().expect("it was started for this row");
                 let measured = match (case, side) {
                     (Case::Move(disk), Side::Ours) => disk.by_drover(&cluster),
                     (Case::Move(disk), _) => disk.by_qemu(launcher),
+                    (Case::OfflineMove(disk), Side::Ours) => offline.move_by_drover(disk),
+                    (Case::OfflineMove(disk), _) => offline.move_by_qemu(disk),
+                    (Case::CloneOnXfs, _) => offline.clone_on_xfs(),
+                    (Case::CloneOnCeph, _) => offline.clone_on_ceph(ceph()),
                     (Case::Requests(load), Side::Ours) => ceph::requests_on_drover(&cluster, load),
                     (Case::Requests(load), _) => ceph::requests_on_qemu(launcher, ceph(), load),
                     (Case::Failover, _) => ceph::fail_over(&mut cluster),
@@ -139,7 +187,7 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
                 let run = Run::new(number, side, measured);
                 eprintln!("{name:<14} {}", line(&run, case.figures()));
                 runs.push(run);
-                remove_vm(&cluster);
+                remove_vms(&cluster);
             }
         }
         report.rows.push(Row::new(name, runs));
@@ -180,13 +228,15 @@ fn create_disk(cluster: &Cluster, pool: &str, size_bytes: u64) -> Result<VmDisk>
     })
 }
 
-/// Removes the VM and its volume, however far a run has come.
-fn remove_vm(cluster: &Cluster) {
-    // Both calls fail if there is nothing to remove.
+/// Removes the VM, its clone and their volumes, however far a run has come.
+fn remove_vms(cluster: &Cluster) {
+    // The calls fail if there is nothing to remove.
+    let _ = cluster.client.delete_vm(CLONE);
     let _ = cluster.client.delete_vm(VM);
     cluster.await_no_vmm(VM);
-    await_some("the volume to be removed", || {
-        let deleted = cluster.client.delete_volume(VM, true);
+    await_some("the volumes to be removed", || {
+        let names = [format!("{CLONE}-{VM}"), VM.to_owned()];
+        let deleted = names.map(|name| cluster.client.delete_volume(&name, true));
         let volumes = cluster.client.volumes().map_err(|fault| fault.to_string())?;
         volumes.is_empty().then_some(()).ok_or(format!("{deleted:?}"))
     });

@@ -43,7 +43,7 @@ const EXTENT_BYTES: u64 = 4 * MIB;
 const GUEST_BYTES: u64 = BLOCKS_MAX * drover_probe::PAGE_SIZE;
 
 /// [`JOURNAL`] without its disk.
-const DISKLESS: &str = "own=4M hot=1M rate=0 hz=100";
+pub const DISKLESS: &str = "own=4M hot=1M rate=0 hz=100";
 /// Migrations of that guest in each run.
 const DISKLESS_MOVES: usize = 3;
 
@@ -52,7 +52,7 @@ const DISKLESS_MOVES: usize = 3;
 pub struct Move {
     size_mib: u64,
     /// Data beside what the guest writes.
-    data_mib: u64,
+    pub data_mib: u64,
     parameters: &'static str,
     /// Whether QEMU moves it too.
     pub raced: bool,
@@ -86,7 +86,7 @@ pub const SMALL: Move = Move {
     ..USUAL
 };
 
-fn local_pool(host: usize) -> String {
+pub fn local_pool(host: usize) -> String {
     local_pool_name(&host_name(host))
 }
 
@@ -106,8 +106,12 @@ pub fn add_local_pools(cluster: &mut Cluster) -> Result<()> {
 
 /// The volume's file in a host's pool.
 fn volume_file(cluster: &Cluster, host: usize) -> Result<PathBuf> {
-    let folder = cluster.scratch().join(local_pool(host)).join(VM);
-    let mut files = fs::read_dir(&folder)?.flatten().map(|entry| entry.path());
+    disk_in(&cluster.scratch().join(local_pool(host)).join(VM))
+}
+
+/// The file in a volume's folder.
+pub fn disk_in(folder: &Path) -> Result<PathBuf> {
+    let mut files = fs::read_dir(folder)?.flatten().map(|entry| entry.path());
     let file = files.find(|file| file.extension().is_some_and(|extension| extension == "raw"));
     file.with_context(|| format!("{} has no disk", folder.display()))
 }
@@ -118,6 +122,45 @@ fn writes(report: &Second) -> u64 {
 }
 
 impl Move {
+    /// A disk whose size grows with its data, which must be a multiple of 4 MiB.
+    pub fn with_data(data_mib: u64) -> Self {
+        Self {
+            size_mib: GUEST_BYTES / MIB + 2 * data_mib,
+            data_mib,
+            ..USUAL
+        }
+    }
+
+    pub fn size_bytes(self) -> u64 {
+        self.size_mib * MIB
+    }
+
+    /// A file of the disk's size without data.
+    pub fn empty_file(self, cluster: &Cluster) -> Result<NamedTempFile> {
+        let file = NamedTempFile::new_in(cluster.scratch())?;
+        file.as_file().set_len(self.size_bytes())?;
+        Ok(file)
+    }
+
+    /// Adds the data to a file, durably. It stays in the page cache.
+    pub fn fill(self, path: &Path) -> Result<()> {
+        let file = File::options().write(true).open(path)?;
+        self.for_each_extent(|data, at| Ok(file.write_all_at(data, at)?))?;
+        Ok(file.sync_all()?)
+    }
+
+    /// Fails unless the file has the disk's size and data.
+    pub fn check(self, path: &Path) -> Result<()> {
+        let (copy, mut found) = (File::open(path)?, vec![0; EXTENT_BYTES as usize]);
+        let bytes = copy.metadata()?.len();
+        ensure!(bytes == self.size_bytes(), "the copy has {bytes} bytes");
+        self.for_each_extent(|data, at| {
+            copy.read_exact_at(&mut found, at)?;
+            ensure!(found == data, "the copy differs in the extent at byte {at}");
+            Ok(())
+        })
+    }
+
     /// Migrates the guest without a disk, and then with it.
     pub fn by_drover(self, cluster: &Cluster) -> Result<Values> {
         let [from, to] = HOSTS;
@@ -156,11 +199,7 @@ impl Move {
 
     /// Mirrors the disk with QEMU.
     pub fn by_qemu(self, launcher: Launcher<'_>) -> Result<Values> {
-        let empty = || -> Result<NamedTempFile> {
-            let file = NamedTempFile::new_in(launcher.cluster.scratch())?;
-            file.as_file().set_len(self.size_mib * MIB)?;
-            Ok(file)
-        };
+        let empty = || self.empty_file(launcher.cluster);
         let (source, copy) = (empty()?, empty()?);
         let drive = format!("cache=writeback,file={}", source.path().display());
         let mut vm = qemu::Vm::boot_with(launcher, guest(self.parameters), HOSTS[0], Some(drive))?;
@@ -177,9 +216,7 @@ impl Move {
         source: &Path,
         move_disk: impl FnOnce(&mut G) -> Result<(Duration, Usage, PathBuf)>,
     ) -> Result<Values> {
-        let file = File::options().write(true).open(source)?;
-        self.for_each_extent(|data, at| Ok(file.write_all_at(data, at)?))?;
-        file.sync_all()?;
+        self.fill(source)?;
         // For the copy's page cache.
         let memory = prefault::touch_memory(self.data_mib)?;
         let (log, console) = vm.console();
@@ -187,17 +224,12 @@ impl Move {
             log.reports.last().is_some_and(|report| writes(report) > 0)
         })?;
         let before = vm.next_report()?;
-        let source_blocks = file.metadata()?.blocks();
-        drop((file, memory));
+        let source_blocks = fs::metadata(source)?.blocks();
+        drop(memory);
         let (total, usage, copy) = move_disk(vm)?;
         let after = vm.next_report()?;
 
-        let (copy, mut found) = (File::open(copy)?, vec![0; EXTENT_BYTES as usize]);
-        self.for_each_extent(|data, at| {
-            copy.read_exact_at(&mut found, at)?;
-            ensure!(found == data, "the copy differs in the extent at byte {at}");
-            Ok(())
-        })?;
+        self.check(&copy)?;
         let written = writes(&after) - writes(&before);
         Ok(Values::from([
             ("total_ms", millis(total)),
