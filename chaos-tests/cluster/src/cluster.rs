@@ -154,10 +154,18 @@ impl Cluster {
         if !require(&CLUSTER_NEEDS) {
             return None;
         }
-        let mut cluster =
-            Self::launch_all(&Setup::of_test(settings, HOSTS, None), false).expect("the cluster starts");
-        cluster.await_ready();
+        let mut cluster = Self::launch_controllers(&Setup::of_test(settings, HOSTS, None), false)
+            .expect("the cluster starts");
+        cluster.start_agents();
         Some(cluster)
+    }
+
+    /// A cluster of only controllers, with machines for `hosts` hosts; see [`Cluster::add_host`].
+    pub fn without_hosts_or_skip(settings: &Settings, hosts: usize) -> Option<Self> {
+        can_run_guests().then(|| {
+            Self::launch_controllers(&Setup::of_test(settings, hosts, None), true)
+                .expect("the cluster starts")
+        })
     }
 
     fn of_or_skip(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Option<Self> {
@@ -167,12 +175,12 @@ impl Cluster {
 
     /// A cluster whose hosts are all up. The calling thread moves to the network's hub.
     pub fn start(setup: &Setup) -> Result<Self> {
-        let mut cluster = Self::launch_all(setup, true)?;
-        cluster.await_ready();
+        let mut cluster = Self::launch_controllers(setup, true)?;
+        cluster.start_agents();
         Ok(cluster)
     }
 
-    fn launch_all(setup: &Setup, uses_kvm: bool) -> Result<Self> {
+    fn launch_controllers(setup: &Setup, uses_kvm: bool) -> Result<Self> {
         let Setup {
             settings, binaries, ..
         } = setup;
@@ -268,10 +276,20 @@ impl Cluster {
         for index in 0..CONTROLLERS {
             cluster.start_controller(index);
         }
-        for index in 0..setup.hosts {
-            cluster.start_agent(index);
-        }
         Ok(cluster)
+    }
+
+    fn start_agents(&mut self) {
+        for index in 0..self.hosts.len() {
+            self.start_agent(index);
+        }
+        self.await_ready();
+    }
+
+    /// Starts a host's agent for the first time, with its configuration changed.
+    pub fn add_host(&mut self, index: usize, change: impl FnOnce(&mut serde_json::Value)) {
+        self.hosts[index].configure(change);
+        self.start_agent(index);
     }
 
     /// Waits until there is a leader and every host is up.

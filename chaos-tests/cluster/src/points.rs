@@ -83,6 +83,20 @@ pub const BEFORE_EXPORT_END: &str = "agent.before_export_end";
 /// The agent's point between the copy of a restored VM's disks and the start of its VMM.
 pub const AFTER_RESTORE_COPY: &str = "agent.after_restore_copy";
 
+/// Points of a copy between hosts: the first is the source agent's, the others the target agent's.
+pub const TRANSFER: [&str; 4] = [
+    "agent.before_transfer_send",
+    "agent.during_transfer",
+    "agent.before_transfer_finish",
+    "agent.after_transfer_finish",
+];
+
+/// The target agent's point after a checkpoint, which it makes after each 64 MiB of a file.
+pub const AFTER_TRANSFER_CHECKPOINT: &str = "agent.after_transfer_checkpoint";
+
+/// The VMM's points in a snapshot of only disks: while the guest is paused, and while only its writes wait.
+pub const DISK_SNAPSHOT: [&str; 2] = ["snapshot.paused", "snapshot.before_reflinks"];
+
 /// The agent's point after each disk of a stopped VM that it has added to a snapshot.
 pub const AFTER_DISK_SAVED: &str = "agent.after_disk_saved";
 

@@ -305,6 +305,30 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "storage-kills",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &[
+            "controller/state/",
+            "node-agent/",
+            "vmm/src/machine/",
+            "vmm/src/snapshot/",
+        ],
+        content: Content::Tests(&[cluster!("storage_kills::")]),
+    },
+    Suite {
+        name: "storage-lifecycle",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &[
+            "controller/state/",
+            "controller/src/reconcile/",
+            "node-agent/",
+            "ctl/src/commands/",
+        ],
+        content: Content::Tests(&[cluster!("host_replacement::"), cluster!("storage_lifecycle::")]),
+    },
+    Suite {
         name: "evacuation",
         tier: Tier::Rotating,
         minutes: 4,
