@@ -296,6 +296,7 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         more_local_pools: config.more_local_pool_names(),
         configured_pools: config.pools.keys().cloned().collect(),
         restores_across_pools: true,
+        moves_detaching_disks: true,
         supports_disk_snapshots: true,
         snapshots: true,
         installation: installation.to_owned(),

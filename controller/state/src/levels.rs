@@ -242,6 +242,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
     let fields = [
         (spec.kvm_cpu.is_some(), KVM_CPUS),
         (spec.supports_transfers, TRANSFERS),
+        (spec.moves_detaching_disks, HOST_DATA),
         (spec.restores_across_pools, LOCAL_POOLS),
         (spec.supports_disk_snapshots, DISK_SNAPSHOTS),
         (!spec.more_local_pools.is_empty(), LOCAL_POOLS),

@@ -124,6 +124,8 @@ pub const REASON_BYTES_MAX: usize = 4_096;
 
 /// Volumes in the cluster: more than one for each VM.
 pub const VOLUMES_MAX: usize = 40_000;
+/// Volumes of a team beyond which it cannot create more. No quota bounds their number, because they can be tiny.
+pub const TEAM_VOLUMES_MAX: usize = VOLUMES_MAX / 10;
 /// Disks of one VM, as many as the VMM's bus supports.
 pub const DISKS_MAX: usize = 24;
 /// Slots of a VM's bus, numbered from 1.

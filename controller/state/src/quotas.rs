@@ -102,7 +102,17 @@ pub(crate) fn find_excess(before: &State, after: &State) -> Option<Excess> {
     None
 }
 
+/// The number of volumes that the team keeps, or that its VMs write.
+pub(crate) fn volume_count(state: &State, label: &str) -> usize {
+    objects_of(state, label).volumes.len()
+}
+
 fn usage_of(state: &State, label: &str) -> QuotaResources {
+    let usage = objects_of(state, label).usage_by_label(state);
+    usage.get(label).copied().unwrap_or_default()
+}
+
+fn objects_of(state: &State, label: &str) -> Objects {
     let vms = state.vms.tagged(VmBy::Label, label);
     let volumes = state.volumes.tagged(By::Label, label);
     let snapshots = state.snapshots.tagged(By::Label, label);
@@ -113,10 +123,6 @@ fn usage_of(state: &State, label: &str) -> QuotaResources {
     };
     objects.add_storage_of_vms(state);
     objects
-        .usage_by_label(state)
-        .get(label)
-        .copied()
-        .unwrap_or_default()
 }
 
 /// Keys of objects, which need not exist.

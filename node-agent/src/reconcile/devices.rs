@@ -353,9 +353,12 @@ pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[Mo
         let disk = disks.find(|disk| (&disk.volume, disk.slot) == (&moved.volume, moved.slot));
         disk.is_some_and(|disk| {
             let desired = DesiredDevice::disk(disk, &desired_vm.volumes);
+            // A guest may never release a disk. The request migrates with it.
+            let is_on_bus =
+                |device: &VmmDevice| is_attached(device) || device.state() == VmmDeviceState::Ejecting;
             // The variables are not on the bus, and never change while the VM runs.
             disk.uefi_variables
-                || (current.devices.iter()).any(|device| desired.is(device) && is_attached(device))
+                || (current.devices.iter()).any(|device| desired.is(device) && is_on_bus(device))
         })
     };
     let missing = &moved.iter().find(|moved| !has(moved))?.volume;

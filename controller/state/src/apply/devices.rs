@@ -21,9 +21,9 @@ use drover_proto::{ApiError, Code, text};
 
 use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
-use super::{Applied, Tx, bounded};
+use super::{Applied, Tx, bounded, reason};
 use crate::fields::quoted;
-use crate::levels::{FAILOVER, LOST_SHUTDOWNS};
+use crate::levels::{FAILOVER, HOST_DATA, LOST_SHUTDOWNS};
 use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
 use crate::networks::{self, addresses};
 use crate::operations::conflicts::{Intent, check_free};
@@ -31,7 +31,7 @@ use crate::reasons::stored;
 use crate::requests::validate;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
-use crate::state::{epoch_of, host_of, occupies, spec_of};
+use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::storage::volumes;
 use crate::vms::serials;
 use crate::vms::slots::assign_slots;
@@ -289,6 +289,9 @@ impl Tx<'_> {
             here.any(|device| device.state() != VmDeviceState::Failed)
         };
         self.remove_detached(name, |slot, revision| reported.revision >= revision && !has(slot));
+        if self.state.feature_level >= HOST_DATA {
+            self.abort_migration_of_released_disk(name);
+        }
         let is_there = |device: &&VmDevice| device.state() == VmDeviceState::Attached;
         for device in reported.devices.iter().filter(is_there) {
             let has = |disk: &&VmDisk| disk.volume == device.volume;
@@ -306,6 +309,25 @@ impl Tx<'_> {
         if self.state.feature_level >= FAILOVER {
             self.report_disk_problems(name, &before, &reported);
         }
+    }
+
+    /// Aborts a migration that copies a disk which the guest has released meanwhile: the target would not open it any more.
+    fn abort_migration_of_released_disk(&mut self, name: &str) {
+        let Some(vm) = self.state.vm(name) else { return };
+        let migration = self.state.migration(&vm.migration);
+        let Some(migration) = migration.filter(|migration| !is_committed(migration)) else {
+            return;
+        };
+        let has = |volume: &str| spec_of(vm).disks.iter().any(|disk| disk.volume == volume);
+        let Some(released) = migration.disks.iter().find(|moved| !has(&moved.volume)) else {
+            return;
+        };
+        let message = format!(
+            "the guest has released volume {} while it was being copied; migrate again",
+            released.volume
+        );
+        let id = migration.id.clone();
+        self.end_aborted(&id, reason(Code::DeviceBusy, message), None);
     }
 
     /// After a migration the new host learns a guest's addresses only when it sends something. Keep the known ones

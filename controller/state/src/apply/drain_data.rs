@@ -3,7 +3,7 @@
 //! Each move is an ordinary operation, whose parent is the drain. The drain records only its attempts.
 
 use drover_proto::v1::{
-    DataObstacle, Drain, DrainData, DrainedData, MoveSnapshotRequest, NoteDataObstacle, Reason,
+    DataObstacle, Drain, DrainData, DrainedData, MoveGroup, MoveSnapshotRequest, NoteDataObstacle, Reason,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -13,6 +13,7 @@ use crate::levels::HOST_DATA;
 use crate::scheduling::cordons::drains_data;
 use crate::state::snapshot_number;
 use crate::storage::host_data::Item;
+use crate::storage::volume_moves::check_drained_move;
 
 /// Removes what an earlier drain has recorded about data.
 pub(super) fn forget_data(drain: &mut Drain) {
@@ -43,13 +44,26 @@ impl Tx<'_> {
         Ok(host.drain.get_or_insert_default())
     }
 
-    pub(super) fn drain_data(&mut self, DrainData { host, subject, pool }: &DrainData) -> Applied {
+    pub(super) fn drain_data(&mut self, asked: &DrainData) -> Applied {
+        let (host, subject, pool) = (&asked.host, &asked.subject, &asked.pool);
         let mut attempts = self.data_drain_mut(host)?.data.clone();
         self.check_operation_fits()?;
+        let mut begun = vec![(subject.clone(), pool)];
         let response = match Item::find(self.state, subject) {
             Some(Item::Volume(volume)) => {
                 let name = volume.name.clone();
-                self.move_idle_volumes(&[(name.as_str(), pool.as_str())])?
+                let mut moves = vec![(name.as_str(), pool.as_str())];
+                for disk in &asked.companions {
+                    moves.push((disk.volume.as_str(), disk.to_pool.as_str()));
+                    begun.push((format!("volume/{}", disk.volume), &disk.to_pool));
+                }
+                for (name, pool) in &moves {
+                    check_drained_move(self.state, self.known_volume(name)?, pool)?;
+                }
+                match asked.companions.is_empty() {
+                    true => self.begin_move(&name, pool, ""),
+                    false => self.begin_group(&moves, MoveGroup::default()),
+                }
             }
             // A repeated request would count as another attempt.
             Some(Item::Snapshot(snapshot)) if snapshot.moving.is_none() => {
@@ -70,16 +84,18 @@ impl Tx<'_> {
         attempts.retain(|entry| {
             Item::find(state, &entry.subject).is_some_and(|item| !item.was_moved_by(entry.number))
         });
-        let earlier = attempts.iter().position(|entry| entry.subject == *subject);
-        let mut pools = earlier.map_or_else(Vec::new, |at| attempts.remove(at).pools);
-        pools.push(pool.clone());
-        let moving = Item::find(state, subject).and_then(Item::moving);
-        attempts.push(DrainedData {
-            subject: subject.clone(),
-            pools,
-            number: moving.map_or(0, |(_, number)| number),
-            started_ms: self.now_ms,
-        });
+        for (subject, pool) in begun {
+            let earlier = attempts.iter().position(|entry| entry.subject == subject);
+            let mut pools = earlier.map_or_else(Vec::new, |at| attempts.remove(at).pools);
+            pools.push(pool.clone());
+            let moving = Item::find(state, &subject).and_then(Item::moving);
+            attempts.push(DrainedData {
+                subject,
+                pools,
+                number: moving.map_or(0, |(_, number)| number),
+                started_ms: self.now_ms,
+            });
+        }
         self.data_drain_mut(host)?.data = attempts;
         Ok(response)
     }

@@ -10,6 +10,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::dropped_pools::dropped_pools;
 use super::grace_period::host_down_message;
 use super::leases::host_lost_message;
 use super::{Applied, Tx, reason};
@@ -117,14 +118,16 @@ impl Tx<'_> {
         let known = self.state.host(&spec.name).and_then(|host| host.spec.as_ref());
         let has_new_limits =
             !spec.pool_limits.is_empty() && known.is_none_or(|known| known.pool_limits != spec.pool_limits);
-        let response = self.store_host(spec)?;
+        let (name, dropped) = (spec.name.clone(), dropped_pools(self.state, &spec));
+        let response = self.store_host(spec, dropped)?;
+        self.abort_moves_in_dropped_pools(&name);
         if has_new_limits {
             self.recheck_sizes();
         }
         Ok(response)
     }
 
-    fn store_host(&mut self, spec: HostSpec) -> Applied {
+    fn store_host(&mut self, spec: HostSpec, dropped_pools: Vec<String>) -> Applied {
         let name = spec.name.clone();
         if self.checks_takeovers() {
             check_takeover(self.state, &name, &spec.boot_id, &spec.installation)?;
@@ -156,7 +159,7 @@ impl Tx<'_> {
         let is_anew = id_changed(known, &spec.installation);
         let is_told = known.is_empty() && !spec.installation.is_empty();
         host.tunnel = last_tunnel(self.state.feature_level, &host.tunnel, &spec);
-        host.spec = Some(spec);
+        (host.spec, host.dropped_pools) = (Some(spec), dropped_pools);
         host.changed_ms = self.now_ms;
         self.host_event(
             "host.changed",

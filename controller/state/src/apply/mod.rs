@@ -28,6 +28,7 @@ mod devices;
 mod disk_snapshots;
 mod drain_data;
 mod drains;
+mod dropped_pools;
 mod failed_starts;
 mod failover_events;
 mod grace_period;

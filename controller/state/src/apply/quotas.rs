@@ -7,8 +7,8 @@ use drover_proto::{ApiError, Code, text};
 use super::{Applied, Tx, applied};
 use crate::fields::{invalid, quoted};
 use crate::levels::TEAM_STORAGE;
-use crate::limits::QUOTAS_MAX;
-use crate::quotas::{Excess, Resource, find_excess};
+use crate::limits::{QUOTAS_MAX, TEAM_VOLUMES_MAX};
+use crate::quotas::{Excess, Resource, find_excess, volume_count};
 use crate::requests::labels::check_label;
 
 impl Tx<'_> {
@@ -89,6 +89,33 @@ impl Tx<'_> {
         *self.state = before;
         self.effects.truncate(effects);
         Err(self.quota_exceeded(&excess))
+    }
+
+    /// Refuses a team's request for `count` new volumes with these labels if it would have too many.
+    pub(super) fn check_team_volumes(
+        &self,
+        field: &str,
+        labels: &[String],
+        count: usize,
+    ) -> Result<(), ApiError> {
+        if self.state.feature_level < TEAM_STORAGE || count == 0 || !self.is_called_by_team() {
+            return Ok(());
+        }
+        // A label that no role of the caller names is not its team's, and may be on the VMs of many teams.
+        let roles = self
+            .principal
+            .as_ref()
+            .map(|principal| principal.permissions.roles());
+        let is_own = |label: &str| roles.iter().flatten().any(|role| role.vms == label);
+        let is_full =
+            |label: &&String| is_own(label) && volume_count(self.state, label) + count > TEAM_VOLUMES_MAX;
+        let Some(label) = labels.iter().find(is_full) else {
+            return Ok(());
+        };
+        let message = format!(
+            "{label} can have at most {TEAM_VOLUMES_MAX} volumes; delete some, or ask an operator of the whole cluster to create more"
+        );
+        Err(ApiError::new(Code::QuotaExceeded, message).field(field))
     }
 
     fn quota_exceeded(&self, excess: &Excess) -> ApiError {

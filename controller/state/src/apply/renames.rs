@@ -27,7 +27,7 @@ impl Tx<'_> {
         let vm = self.known_vm("name", old)?;
         fields::name("new_name", new)?;
         if self.state.vm(new).is_some() {
-            let message = format!("VM {} already exists", quoted(new));
+            let message = format!("VM {} already exists; choose another name", quoted(new));
             return Err(ApiError::new(Code::VmExists, message).field("new_name"));
         }
         check_free(Intent::Rename, "name", vm)?;
@@ -159,7 +159,7 @@ impl Tx<'_> {
         let mut volume = self.known_volume(old)?.clone();
         fields::name("new_name", new)?;
         if self.state.volume(new).is_some() {
-            let message = format!("volume {} already exists", quoted(new));
+            let message = format!("volume {} already exists; choose another name", quoted(new));
             return Err(ApiError::new(Code::VolumeExists, message).field("new_name"));
         }
         check_at_rest(self.state, &volume)?;

@@ -22,6 +22,9 @@ use crate::vms::checks::wrong_vm_state;
 use crate::vms::cloud;
 use crate::vms::slots::assign_slots;
 
+/// What is left to do with a snapshot that cannot be restored.
+const EXPORT: &str = "export the snapshot's disks with `ctl volume export VOLUME FILE --snapshot VM/NAME`";
+
 impl Tx<'_> {
     /// The VM's specification after a restore in place.
     pub(super) fn spec_for_restore(
@@ -136,7 +139,10 @@ impl Tx<'_> {
             }
             if disk.read_only {
                 let gone = || {
-                    let message = format!("volume {}, which {} reads, was deleted", disk.volume, snapshot.vm);
+                    let message = format!(
+                        "volume {}, which {} reads, was deleted; {EXPORT}",
+                        disk.volume, snapshot.vm
+                    );
                     ApiError::new(Code::VolumeNotFound, message).field("snapshot")
                 };
                 check_volume_unchanged(self.state.volume(&disk.volume).ok_or_else(gone)?, then)?;
@@ -148,10 +154,12 @@ impl Tx<'_> {
             pools.push(new_pool.clone());
         }
         if self.state.volumes.len() + pools.len() > VOLUMES_MAX {
-            let message =
-                format!("the cluster can have at most {VOLUMES_MAX} volumes: {name} cannot be created");
+            let message = format!(
+                "the cluster can have at most {VOLUMES_MAX} volumes: {name} cannot be created; delete some first"
+            );
             return Err(ApiError::new(Code::InvalidArgument, message).field("clone"));
         }
+        self.check_team_volumes("clone", &spec.labels, pools.len())?;
         if snapshot.disks_only {
             forget_identity(&mut spec);
         } else if new_addresses {
@@ -287,7 +295,10 @@ fn replace_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     if spec.nics.iter().all(|nic| nic.slot > 0) {
         return Ok(());
     }
-    let message = format!("{} has no free slots for new NICs", spec.name);
+    let message = format!(
+        "{} has no free slots for new NICs; restore it without new addresses, or detach a device from the original and take another snapshot",
+        spec.name
+    );
     Err(ApiError::new(Code::InvalidArgument, message).field("clone"))
 }
 
@@ -297,7 +308,7 @@ fn check_volume_unchanged(volume: &Volume, then: &Volume) -> Result<(), ApiError
         return Ok(());
     }
     let message = format!(
-        "volume {} has changed since the snapshot, which does not contain it because the VM only reads it",
+        "volume {} has changed since the snapshot, which does not contain it because the VM only reads it; {EXPORT}",
         volume.name
     );
     Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))

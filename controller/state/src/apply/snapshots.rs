@@ -345,7 +345,7 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
         return Ok(pool.to_owned());
     }
     let message = format!(
-        "{host} has no pool {}, which a snapshot of {name} needs",
+        "{host} has no pool {}, which a snapshot of {name} needs; make the pool available there, or attach a writable volume in a pool if the VM has none",
         quoted(pool)
     );
     refused(Code::PoolNotFound, message)

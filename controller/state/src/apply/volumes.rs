@@ -50,6 +50,7 @@ impl Tx<'_> {
             );
             return Err(ApiError::new(Code::InvalidArgument, message).field("volume.name"));
         }
+        self.check_team_volumes("volume.name", &volume.kept_for, 1)?;
         if volume.is_on_export() {
             return self.create_nbd_volume(volume);
         }

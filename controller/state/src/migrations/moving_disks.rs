@@ -67,6 +67,8 @@ pub(crate) fn moving_disks(
             ApiError::new(fault.code, message)
         })?;
     }
+    let source = state.host(from).and_then(|host| host.spec.as_ref());
+    let moves_detaching = source.is_some_and(|source| source.moves_detaching_disks);
     let mut spec = spec.clone();
     assign_slots(&mut spec);
     let (mut moved, mut pools) = (Vec::new(), HostPools::new(state, to));
@@ -101,7 +103,13 @@ pub(crate) fn moving_disks(
         }
         let vm = spec.name.as_str();
         check_free(Intent::ReleaseVolume, "name", volume)?;
-        check_free(Intent::MigrateDisk, "name", &AttachedVolume { vm, disk, volume })?;
+        let attached = AttachedVolume {
+            vm,
+            disk,
+            volume,
+            moves_detaching,
+        };
+        check_free(Intent::MigrateDisk, "name", &attached)?;
         let copy = if disk.read_only && reached.is_err() && stays_for_others(state, vm, volume, pool) {
             check_fits(state, "pool", pool, volume.size_bytes)?;
             copy_name(state, vm, &volume.name, &moved)?

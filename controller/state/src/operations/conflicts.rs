@@ -190,16 +190,22 @@ pub(crate) struct AttachedVolume<'a> {
     pub(crate) vm: &'a str,
     pub(crate) disk: &'a VmDisk,
     pub(crate) volume: &'a Volume,
+    /// Whether the VM's agent can migrate the disk while it is being detached.
+    pub(crate) moves_detaching: bool,
 }
 
 impl Busy for AttachedVolume<'_> {
     fn check_without(&self, activity: Activity, _: Intent<'_>, field: &str) -> Result<(), ApiError> {
-        let is_changing = self.disk.detach_revision > 0 || !self.volume.initialized;
+        let is_changing = self.disk.detach_revision > 0 && !self.moves_detaching || !self.volume.initialized;
         if activity != Activity::DeviceChange || !is_changing {
             return Ok(());
         }
+        let remedy = match self.volume.initialized {
+            true => "upgrade the agent of its host",
+            false => "detach the volume",
+        };
         let message = format!(
-            "volume {} is being attached to or detached from {}; wait until this is complete, or restart the VM",
+            "volume {} is being attached to or detached from {}; wait until this is complete, or {remedy}",
             self.volume.name, self.vm
         );
         Err(ApiError::new(Code::DeviceBusy, message).field(field))

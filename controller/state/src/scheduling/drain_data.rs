@@ -3,13 +3,16 @@
 //! Local volumes that VMs connect form a group, which goes to one host. A snapshot goes to its VM's volumes. No target is
 //! stored: the host that has most of a group wins, so the first move attracts the others, under any leader and whatever has
 //! appeared since. If a group's host fails repeatedly, the volumes that it has got move on with the rest.
+//!
+//! The volumes of one VM leave in one commit. Its pin stays, like that of a running VM that a drain migrates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    DrainData, DrainedData, Host, HostState, Reason, Snapshot, SnapshotPhase, Vm, VmSpec, VmState, Volume,
+    DrainData, DrainedData, Host, HostState, MovedDisk, Reason, Snapshot, SnapshotPhase, Vm, VmSpec, VmState,
+    Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -18,7 +21,6 @@ use crate::hosts::{has_pool, host_name};
 use crate::limits::{OPERATIONS_ACTIVE_MAX, POOL_DEFAULT, REASON_BYTES_MAX};
 use crate::operations::conflicts::{Intent, check_free};
 use crate::operations::table::OperationBy;
-use crate::reasons::vm_name;
 use crate::scheduling::affinity::has_labels;
 use crate::scheduling::cordons::is_rebooting;
 use crate::scheduling::placement::{check_feasible_on, select_host};
@@ -28,13 +30,13 @@ use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
 use crate::storage::growth::check_fits;
 use crate::storage::host_data::{Item, belongs_to, data_on, has_file_work};
 use crate::storage::images::check_images;
-use crate::storage::local_pools::{local_pools, pool_owner};
+use crate::storage::local_pools::{dropped_by, local_pools, pool_owner};
 use crate::storage::pool_choice::{HostPools, is_open};
 use crate::storage::pool_space::room_bytes;
 use crate::storage::snapshot_moves::check_snapshot_move;
 use crate::storage::snapshots::start_purpose;
 use crate::storage::transfers::supports_transfers;
-use crate::storage::volume_moves::{check_move, check_unused_by_others};
+use crate::storage::volume_moves::check_drained_move;
 use crate::vms::cpu::check_cpu;
 
 /// Failed moves of an item after which a pool is given up.
@@ -104,18 +106,24 @@ impl<'a> DataDrain<'a> {
         }
         let (mut is_busy, mut stuck) = (has_file_work(state, self.host), Vec::new());
         for group in self.groups() {
-            for (item, step) in self.steps(&group) {
+            let steps = self.steps(&group);
+            for (item, step) in &steps {
                 match step {
                     Step::Move(pool) => {
-                        return Outlook::Move(DrainData {
-                            host: self.host.to_owned(),
-                            subject: item.subject(),
-                            pool: pool.to_owned(),
-                        });
+                        if let Some(companions) = self.companions(*item, &steps) {
+                            return Outlook::Move(DrainData {
+                                host: self.host.to_owned(),
+                                subject: item.subject(),
+                                pool: (*pool).to_owned(),
+                                companions,
+                            });
+                        }
                     }
                     Step::Wait => is_busy = true,
                     Step::Follow => {}
-                    Step::Stuck(why) => stuck.push(text![item.description(), " cannot be moved (", why, ")"]),
+                    Step::Stuck(why) => {
+                        stuck.push(text![item.description(), " cannot be moved (", why.clone(), ")"])
+                    }
                 }
             }
         }
@@ -124,6 +132,35 @@ impl<'a> DataDrain<'a> {
             message.into_reason(Code::NoHostFits.as_str())
         });
         Outlook::Idle { is_busy, obstacle }
+    }
+
+    /// The moves of the other volumes of the item's first VM; `None` if one of them cannot begin. Volumes on other hosts move
+    /// separately, so that their failures cannot keep this host from being emptied.
+    fn companions(&self, item: Item<'a>, steps: &[(Item<'a>, Step<'a>)]) -> Option<Vec<MovedDisk>> {
+        let mut companions = Vec::new();
+        let Item::Volume(first) = item else {
+            return Some(companions);
+        };
+        let vm = self.state.vms_with_volume(&first.name).next();
+        let disks = vm.map_or(&[][..], |vm| &spec_of(vm).disks);
+        for (other, step) in steps {
+            let Item::Volume(volume) = *other else { continue };
+            let is_companion = volume.name != first.name
+                && disks.iter().any(|disk| disk.volume == volume.name)
+                && self.must_leave(*other) == self.must_leave(item);
+            match step {
+                _ if !is_companion => {}
+                Step::Move(pool) => companions.push(MovedDisk {
+                    volume: volume.name.clone(),
+                    to_pool: (*pool).to_owned(),
+                    ..MovedDisk::default()
+                }),
+                // A running VM reads it too, and takes it along.
+                Step::Follow => {}
+                Step::Wait | Step::Stuck(_) => return None,
+            }
+        }
+        Some(companions)
     }
 
     fn must_leave(&self, item: Item<'_>) -> bool {
@@ -207,7 +244,7 @@ impl<'a> DataDrain<'a> {
 
     fn hindrance_of_volume(&self, volume: &Volume) -> Option<Step<'a>> {
         let state = self.state;
-        if is_importing(volume) {
+        if is_importing(volume) && dropped_by(state, &volume.pool).is_none() {
             return Some(Step::Wait);
         }
         for vm in state.vms_with_volume(&volume.name).filter(|vm| !occupies(vm)) {
@@ -219,18 +256,6 @@ impl<'a> DataDrain<'a> {
                     true => Step::Wait,
                     false => Step::Stuck(Text::from(&fault)),
                 });
-            }
-            if spec_of(vm).host == self.host {
-                let name = vm_name(vm);
-                let why = text![
-                    &name,
-                    " is pinned to ",
-                    self.host,
-                    ": run `ctl vm set ",
-                    &name,
-                    " --any-host`"
-                ];
-                return Some(Step::Stuck(why));
             }
         }
         state
@@ -271,6 +296,13 @@ impl<'a> DataDrain<'a> {
 
     /// The step for an item without a [`Self::hindrance`].
     fn attempt(&self, item: Item<'a>, pool: &'a str) -> Step<'a> {
+        if let Some(owner) = dropped_by(self.state, item.pool()) {
+            let why = format!(
+                "pool {} was removed from the configuration of the agent on {owner}: add it again, delete its data, or give that up with `ctl host remove {owner} --abandon-data`",
+                item.pool()
+            );
+            return Step::Stuck(Text::from(why));
+        }
         if let Some(entry) = self.tried(item) {
             let count = entry.pools.len();
             if count >= ATTEMPTS_MAX || self.has_given_up(item, pool) {
@@ -282,8 +314,7 @@ impl<'a> DataDrain<'a> {
             }
         }
         let checked = match item {
-            Item::Volume(volume) => check_unused_by_others(self.state, &volume.name, "")
-                .and_then(|()| check_move(self.state, volume, pool).map(drop)),
+            Item::Volume(volume) => check_drained_move(self.state, volume, pool),
             Item::Snapshot(snapshot) => check_snapshot_move(self.state, snapshot, pool),
         };
         match checked {

@@ -93,7 +93,11 @@ pub(crate) fn requested_moves(
         return Err(ApiError::new(Code::HostNotFound, message).field("to"));
     };
     if !state.host_is_up(&to) {
-        return Err(ApiError::new(Code::HostDown, format!("{to} is down")).field("to"));
+        return Err(ApiError::new(
+            Code::HostDown,
+            format!("{to} is down; wait until it is up, or choose another host"),
+        )
+        .field("to"));
     }
     let moves = check_target(state, &spec, host, into).map_err(|fault| {
         let message = text![&to, " cannot take ", name, ": ", obstacle_of(&fault)];

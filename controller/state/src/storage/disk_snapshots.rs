@@ -58,7 +58,7 @@ fn able_hosts<'a>(state: &'a State, pools: &[&str]) -> Result<Vec<&'a Host>, Api
         names.sort_unstable();
         names.dedup();
         let message = format!(
-            "no host has the pools for the disks ({}); see `ctl pool list`",
+            "no host has the pools for the disks ({}); see `ctl pool list`, and bring the volumes to one host with `ctl migrate VM HOST`",
             listed(&names)
         );
         return Err(ApiError::new(Code::PoolNotFound, message));
@@ -70,7 +70,7 @@ fn able_hosts<'a>(state: &'a State, pools: &[&str]) -> Result<Vec<&'a Host>, Api
     let name = host_name(hosts.first().copied().unwrap_or(first));
     hosts.retain(|host| host.state() == HostState::Up);
     if hosts.is_empty() {
-        let message = format!("{name}, which has the pools for the disks, is down");
+        let message = format!("{name}, which has the pools for the disks, is down; wait until it is up");
         return Err(ApiError::new(Code::HostDown, message));
     }
     Ok(hosts)

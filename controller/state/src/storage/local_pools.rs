@@ -56,11 +56,23 @@ fn only_hosts(state: &State) -> BTreeMap<String, Option<String>> {
             hosts.insert(pool.to_owned(), only);
         }
     }
+    for host in state.hosts() {
+        for pool in &host.dropped_pools {
+            let owner = || Some(host_name(host).to_owned());
+            hosts.entry(pool.clone()).or_insert_with(owner);
+        }
+    }
     hosts
 }
 
+/// The pool's owner, if its agent is no longer configured with the pool. No host will reach it by itself.
+pub(crate) fn dropped_by<'a>(state: &'a State, pool: &str) -> Option<&'a str> {
+    let has_dropped = |owner: &&Host| owner.dropped_pools.iter().any(|dropped| dropped == pool);
+    pool_owner(state, pool).filter(has_dropped).map(host_name)
+}
+
 /// All pools of the host. Those that it cannot use at the moment count, so that an outage makes no shared pool local.
-fn named_pools(host: &Host) -> BTreeSet<&str> {
+pub(crate) fn named_pools(host: &Host) -> BTreeSet<&str> {
     let mut pools = BTreeSet::new();
     if let Some(spec) = &host.spec {
         pools.extend(spec.local_pools());
@@ -77,6 +89,8 @@ fn named_pools(host: &Host) -> BTreeSet<&str> {
 /// The pools that would be lost with the host, usable or not.
 pub(crate) fn pools_lost_with<'a>(state: &'a State, name: &str) -> BTreeSet<&'a str> {
     let mut pools = state.host(name).map(named_pools).unwrap_or_default();
+    let dropped = state.host(name).into_iter().flat_map(|host| &host.dropped_pools);
+    pools.extend(dropped.map(String::as_str));
     pools.retain(|pool| pool_owner(state, pool).is_some_and(|owner| host_name(owner) == name));
     pools
 }
@@ -86,6 +100,7 @@ pub(crate) fn unavailable_reason(state: &State, pool: &str) -> Option<String> {
     let owner = pool_owner(state, pool)?;
     let problem = match owner.state() {
         HostState::Up if has_pool(owner, pool) => return None,
+        _ if dropped_by(state, pool).is_some() => "is no longer configured with it",
         HostState::Up => "cannot use it",
         _ => "is down",
     };

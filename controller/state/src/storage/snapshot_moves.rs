@@ -11,6 +11,7 @@ use crate::reasons::vm_name;
 use crate::state::index::VmBy;
 use crate::state::{State, occupies, spec_of};
 use crate::storage::growth::check_fits;
+use crate::storage::local_pools::named_pools;
 use crate::storage::snapshots::{files_id, final_pool, snapshot_spec};
 use crate::storage::transfers::{Route, check_route, route, supports_transfers};
 use crate::storage::volumes::check_pool_of;
@@ -73,7 +74,26 @@ pub(crate) fn check_snapshot_move(state: &State, snapshot: &Snapshot, to: &str) 
     }
     check_disks_fit(state, snapshot, to)?;
     check_not_read(state, snapshot)?;
+    for vm in state.vms.find(VmBy::Restore, &snapshot.id) {
+        if can_restore_from(state, vm, pool) && !can_restore_from(state, vm, to) {
+            check_free(Intent::MoveDisk, "name", vm)?;
+        }
+    }
     check_route(state, pool, to)
+}
+
+/// Whether a host that the VM's pin allows is configured with its volumes' pools and with `pool`. It need not be up.
+pub(crate) fn can_restore_from(state: &State, vm: &Vm, pool: &str) -> bool {
+    let spec = spec_of(vm);
+    let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
+    let placed = volumes.filter(|volume| !volume.is_on_export() && !volume.unplaced);
+    let mut pools: Vec<&str> = placed.map(|volume| volume.pool.as_str()).chain([pool]).collect();
+    pools.retain(|pool| !state.ceph_pools.contains_key(*pool));
+    state.hosts().any(|host| {
+        let named = named_pools(host);
+        (spec.host.is_empty() || spec.host == host_name(host))
+            && pools.iter().all(|pool| named.contains(*pool))
+    })
 }
 
 /// Refuses a pool whose files cannot be as large as the disks that the snapshot has saved.

@@ -100,6 +100,22 @@ pub(crate) fn check_move_with<'a>(
     to: &str,
     vm: &str,
 ) -> Result<Option<&'a Vm>, ApiError> {
+    let running = check_copy(state, volume, to)?;
+    if running.is_none() {
+        // The other volumes of a VM can follow one after another.
+        check_runnable(state, (&volume.name, to), vm, supports_transfers)?;
+    }
+    Ok(running)
+}
+
+/// Whether a drain may move a volume. That must leave even if its VMs are pinned, or cannot start near the new pool.
+pub(crate) fn check_drained_move(state: &State, volume: &Volume, to: &str) -> Result<(), ApiError> {
+    check_unused_by_others(state, &volume.name, "")?;
+    check_copy(state, volume, to).map(drop)
+}
+
+/// [`check_move`] without regard to where the volume's VMs could start afterwards.
+fn check_copy<'a>(state: &'a State, volume: &Volume, to: &str) -> Result<Option<&'a Vm>, ApiError> {
     let name = &volume.name;
     fields::name("pool", to)?;
     if volume.is_on_export() {
@@ -133,8 +149,6 @@ pub(crate) fn check_move_with<'a>(
     } else {
         check_local_move(&hosts, volume, to)?;
     }
-    // The other volumes of a VM can follow one after another.
-    check_runnable(state, (name, to), vm, supports_transfers)?;
     Ok(None)
 }
 

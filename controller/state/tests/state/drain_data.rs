@@ -17,7 +17,7 @@ use crate::recovery::formed_at_level;
 use crate::world::{BYTES, Pools, World, drain_with_data, remove_host1};
 
 /// vm1 runs on host1 with the local volumes `root` and `data`, and has the snapshot `nightly`, s1.
-fn running() -> World {
+pub fn running() -> World {
     let mut w = World::new(Pools::None, 0);
     for volume in ["root", "data"] {
         w.c.ok(create_volume(volume, "local-host1", BYTES));
@@ -29,14 +29,14 @@ fn running() -> World {
     w
 }
 
-fn stopped() -> World {
+pub fn stopped() -> World {
     let mut w = running();
     w.c.ok(stop("vm1"));
     w.round();
     w
 }
 
-fn pools(w: &World) -> [&str; 3] {
+pub fn pools(w: &World) -> [&str; 3] {
     let snapshot = w.c.state.snapshot("s1").unwrap();
     [w.pool_of("root"), w.pool_of("data"), snapshot.pool.as_str()]
 }
@@ -86,7 +86,11 @@ fn cancelling_a_drain_cancels_its_moves() {
     let active = w.c.state.operations(true).into_iter();
     let mut moves: Vec<_> = active.map(|found| found.record(&w.c.state, &|_| None)).collect();
     moves.retain(|record| record.parent == "drain-host1");
-    assert_eq!(moves.len(), drain::migrations_at_once(&w.c.state, "host1"));
+    assert_eq!(
+        moves.len(),
+        1,
+        "the two volumes of vm1 are all that may move at once"
+    );
     w.c.ok(cancel("drain-host1"));
     w.round();
     for record in moves {

@@ -6,18 +6,21 @@ use std::collections::BTreeSet;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BootMode, ConfirmHostOffRequest, CreateVm, CreateVolume, MoveSnapshotRequest, MoveVolumeRequest,
-    ResizeVolume, SnapshotPhase, StateSnapshot, VmState, Volume,
+    BootMode, ConfirmHostOffRequest, CreateVm, CreateVolume, MoveSnapshotRequest, MoveVmRequest,
+    MoveVolumeRequest, RenameVmRequest, RenameVolumeRequest, ResizeVolume, Snapshot, SnapshotPhase,
+    StateSnapshot, VmState, Volume,
 };
 use drover_state::{State, content_to_fill, epoch_of, host_of, occupies};
 use prost::Message;
 
 use crate::common::*;
+use crate::disk_snapshots::take_disks;
+use crate::operations::clone_vm;
 use crate::world::{BYTES, HOSTS, Pools, World, drain_with_data, is_of_host1, remove_host1};
 
 const SEEDS: u64 = 120;
 /// Users' commands before the administrator begins.
-const COMMANDS: usize = 70;
+const COMMANDS: usize = 80;
 /// Drains or removals after which the administrator gives up.
 const ATTEMPTS_MAX: usize = 8;
 /// Enough for all work in progress to end.
@@ -77,16 +80,14 @@ fn end_run(w: &World, name: &str, code: Code) -> Option<Kind> {
     Some(report_failure(host_of(vm), name, epoch_of(vm), code))
 }
 
-/// A command for a snapshot. Only one restore is pending at a time, and no user moves a snapshot away from it.
+/// A command for a snapshot.
 fn snapshot_command(w: &mut World, new_name: &str, pool: &str) -> Option<Kind> {
     let ids: Vec<String> = w.c.state.snapshots().map(|found| found.id.clone()).collect();
     let id = pick(w, &ids);
     let snapshot = w.c.state.snapshot(&id)?.clone();
-    let is_busy = snapshot.moving.is_some() || w.c.state.vms().any(|vm| vm.restore.is_some());
     Some(match w.roll(6) {
         0 => drop_snapshot(&snapshot.vm, &id),
         1 => delete(&snapshot.vm),
-        _ if is_busy => return None,
         2 => restore(&snapshot.vm, &id, ""),
         3 | 4 => restore(&snapshot.vm, &id, new_name),
         _ => Kind::MoveSnapshot(MoveSnapshotRequest {
@@ -102,7 +103,7 @@ fn user_command(w: &mut World) -> Option<Kind> {
     let (vms, volumes) = (w.vm_names(), volume_names(&w.c.state));
     let (vm, volume) = (pick(w, &vms), pick(w, &volumes));
     let (new_name, pool) = (format!("n{}", w.c.now_ms), POOLS[w.roll(POOLS.len())]);
-    Some(match w.roll(28) {
+    Some(match w.roll(34) {
         0..=3 if vms.len() < 6 => new_vm(w, &new_name, pool),
         0..=7 => take(&vm, ""),
         8..=11 => snapshot_command(w, &new_name, pool)?,
@@ -136,6 +137,24 @@ fn user_command(w: &mut World) -> Option<Kind> {
         24 => plan(&vm, HOSTS[w.roll(HOSTS.len())]),
         25 => end_run(w, &vm, Code::GuestReset)?,
         26 => pin(&vm, "host1"),
+        27 => take_disks(&vm, ""),
+        28 if vms.len() < 8 && !occupies(w.c.state.vm(&vm)?) => clone_vm(&vm, &new_name),
+        28 | 29 => Kind::MoveVm(MoveVmRequest {
+            vm,
+            to: HOSTS[w.roll(HOSTS.len())].into(),
+            ..MoveVmRequest::default()
+        }),
+        30 => Kind::RenameVm(RenameVmRequest {
+            name: vm,
+            new_name,
+            ..RenameVmRequest::default()
+        }),
+        31 => Kind::RenameVolume(RenameVolumeRequest {
+            name: volume,
+            new_name,
+            ..RenameVolumeRequest::default()
+        }),
+        32 => detach_disk(&vm, &w.c.state.vm(&vm)?.spec.as_ref()?.disks.last()?.volume),
         _ if w.roll(2) == 0 => end_run(w, &vm, Code::VmmDied)?,
         _ => delete_volume(&volume),
     })
@@ -156,7 +175,7 @@ fn act(w: &mut World, commands: usize) {
 fn random_world(seed: u64) -> World {
     let pools = [Pools::None, Pools::SecondLocal, Pools::Shared, Pools::Ceph];
     let mut w = World::new(pools[usize::try_from(seed).unwrap() % pools.len()], seed);
-    w.is_rough = true;
+    (w.is_rough, w.keeps_disks) = (true, seed.is_multiple_of(3));
     w.c.ok(create_volume("base", "local-host1", BYTES));
     act(&mut w, COMMANDS);
     w
@@ -174,7 +193,17 @@ fn situations(state: &State) -> BTreeSet<&'static str> {
             .vms_with_volume(&volume.name)
             .filter(|vm| occupies(vm))
             .count();
+        let specs: Vec<_> = state
+            .vms_with_volume(&volume.name)
+            .flat_map(|vm| &vm.spec)
+            .collect();
+        let mut disks = specs.iter().flat_map(|spec| &spec.disks);
+        let is_detaching = disks.any(|disk| disk.volume == volume.name && disk.detach_revision > 0);
+        let is_pinned = specs.iter().any(|spec| spec.host == "host1");
         found.extend([
+            (is_detaching, "detach"),
+            (running == 0 && is_pinned, "pinned stopped VM"),
+            (!volume.stored_name.is_empty(), "renamed"),
             (volume.unplaced, "unplaced"),
             (volume.importing && volume.reason.is_none(), "import"),
             (volume.reason.is_some(), "failed import"),
@@ -187,6 +216,7 @@ fn situations(state: &State) -> BTreeSet<&'static str> {
     }
     for snapshot in state.snapshots().filter(|snapshot| is_of_host1(&snapshot.pool)) {
         found.extend([
+            (snapshot.disks_only, "disk snapshot"),
             (true, snapshot.phase().as_str_name()),
             (state.vm(&snapshot.vm).is_none(), "deleted VM"),
             (state.vms().any(|vm| vm.restore.is_some()), "restore"),
@@ -196,7 +226,12 @@ fn situations(state: &State) -> BTreeSet<&'static str> {
     found.map(|(_, kind)| kind).collect()
 }
 
-/// The volumes and snapshots that must stay: all but failed imports, and the disks of VMs that are restored or deleted.
+/// Whether the snapshot may be that of a clone. On Ceph it is not linked.
+fn may_be_temporary(snapshot: &Snapshot) -> bool {
+    snapshot.linked || snapshot.of_stopped_vm && snapshot.pool == "ceph1"
+}
+
+/// The volumes and snapshots that must stay: all but failed imports, temporary snapshots, and the disks of VMs that are restored or deleted.
 fn data(state: &State, counts: impl Fn(&str) -> bool) -> BTreeSet<String> {
     let is_settled = |volume: &Volume| {
         let mut users = state.vms_with_volume(&volume.name);
@@ -205,8 +240,9 @@ fn data(state: &State, counts: impl Fn(&str) -> bool) -> BTreeSet<String> {
     let volumes = state.volumes_with_users().into_iter();
     let volumes = volumes.filter(|volume| is_settled(volume) && (volume.unplaced || counts(&volume.pool)));
     let snapshots = state.snapshots();
-    let snapshots =
-        snapshots.filter(|snapshot| snapshot.phase() == SnapshotPhase::Ready && counts(&snapshot.pool));
+    let snapshots = snapshots.filter(|snapshot| {
+        snapshot.phase() == SnapshotPhase::Ready && !may_be_temporary(snapshot) && counts(&snapshot.pool)
+    });
     (volumes.map(|volume| format!("volume/{}", volume.name)))
         .chain(snapshots.map(|snapshot| format!("snapshot/{}", snapshot.id)))
         .collect()
@@ -317,6 +353,10 @@ fn a_live_host_is_emptied_and_removed_without_losing_data_or_stopping_a_guest() 
         watch(&w);
     }
     let expected = [
+        "detach",
+        "pinned stopped VM",
+        "renamed",
+        "disk snapshot",
         "unplaced",
         "import",
         "failed import",
@@ -360,6 +400,9 @@ fn a_dead_host_is_removed_with_nothing_left_pending() {
         if w.roll(2) == 0 {
             w.c.ok(drain_with_data());
             act(&mut w, 12);
+        }
+        if w.roll(2) == 0 {
+            w.drop_second_pool();
         }
         w.c.ok(host_down("host1"));
         w.is_rough = false;

@@ -1,4 +1,4 @@
-//! The images from which a team creates volumes.
+//! The volumes that a team creates, and their images.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -6,9 +6,10 @@ use drover_proto::v1::{
     Command, CreateVolume, Image, RecordImage, Role, RoleBinding, UpdateSettingsRequest, Volume,
 };
 use drover_state::access::{Permissions, list_images};
+use drover_state::limits::TEAM_VOLUMES_MAX;
 use drover_state::{apply, download_name, into_result};
 
-use crate::common::host_spec;
+use crate::common::{create_volume, host_spec};
 use crate::operations::{begin_operation, by_ada, cancel, with_team};
 
 fn create_from(image: &str) -> Kind {
@@ -114,4 +115,26 @@ fn a_team_cancels_only_the_imports_of_its_own_volumes() {
     assert_eq!(c.state.volume("root").unwrap().kept_for, ["team=web"]);
     by_ada(&mut c, &token, cancel(&id)).unwrap();
     assert!(c.state.volume("root").is_none());
+}
+
+#[test]
+fn only_an_operator_of_the_cluster_exceeds_a_teams_number_of_volumes() {
+    let (mut c, token) = with_team();
+    let for_team = |number: usize| {
+        let volume = Some(Volume {
+            name: format!("v{number}"),
+            size_bytes: 1 << 20,
+            kept_for: vec!["team=web".into()],
+            ..Volume::default()
+        });
+        Kind::CreateVolume(CreateVolume { volume })
+    };
+    let written = c.vm("vm1").spec.as_ref().unwrap().disks.len();
+    for number in written + 1..TEAM_VOLUMES_MAX {
+        c.ok(for_team(number));
+    }
+    by_ada(&mut c, &token, create_volume("last", "", 1 << 20)).unwrap();
+    let fault = by_ada(&mut c, &token, create_volume("more", "", 1 << 20)).unwrap_err();
+    assert_eq!(fault.code, Code::QuotaExceeded);
+    c.ok(for_team(0));
 }

@@ -176,12 +176,11 @@ fn deleting_a_moving_snapshot_removes_both_copies() {
 }
 
 #[test]
-fn a_waiting_restore_yields_to_a_move_and_a_placed_one_does_not() {
+fn a_snapshot_does_not_move_away_from_its_restore() {
     let mut c = stopped();
     c.ok(restore("vm1", "a", ""));
-    let id = c.ok(move_snapshot("a", "local-host2")).operation;
-    assert_eq!(host_for(&c, "vm1"), None);
-    c.ok(cancel(&id));
+    let fault = c.fault(move_snapshot("a", "local-host2"));
+    assert!(fault.message.contains("`ctl vm stop vm1`"), "{fault}");
     c.ok(place("vm1", "host1", c.epoch("vm1")));
     assert_eq!(c.refused(move_snapshot("a", "local-host2")), Code::SnapshotInUse);
 }

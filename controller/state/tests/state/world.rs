@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::job::Work;
 use drover_proto::v1::{
-    DrainHostRequest, DrainPhase, EndSnapshotMove, GrowthReport, HostCapacity, Image, MigrationPhase,
-    RemoveHostRequest, ReportSnapshotRequest, ReportVmRequest, ReportVolumeRequest, Snapshot, SnapshotPhase,
-    SnapshotUpdate, VmDevice, VmDeviceState, VmDevices, VmPending, VmState, Volume, VolumeUpdate,
-    WatchDesiredRequest,
+    DrainHostRequest, DrainPhase, EndSnapshotMove, GatherVolumes, GrowthReport, HostCapacity, Image,
+    JobUpdate, MigrationPhase, RemoveHostRequest, ReportJobRequest, ReportSnapshotRequest, ReportVmRequest,
+    ReportVolumeRequest, Snapshot, SnapshotPhase, SnapshotUpdate, Vm, VmDevice, VmDeviceState, VmDevices,
+    VmPending, VmState, Volume, VolumeUpdate, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code, LOCAL_ADDR};
 use drover_state::start_queue::{self, Situation};
@@ -38,7 +38,11 @@ pub enum Pools {
 type File = (String, String, u64);
 
 fn file_of(volume: &Volume) -> File {
-    (volume.pool.clone(), volume.name.clone(), volume.content_id)
+    (
+        volume.pool.clone(),
+        volume.stored_as().to_owned(),
+        volume.content_id,
+    )
 }
 
 fn files_of(snapshot: &Snapshot) -> File {
@@ -47,6 +51,19 @@ fn files_of(snapshot: &Snapshot) -> File {
         number => format!("s{number}"),
     };
     (snapshot.pool.clone(), id, 0)
+}
+
+fn end_of_job(host: &str, work: &Work, has_succeeded: bool) -> Kind {
+    let update = match has_succeeded {
+        true => JobUpdate::Done,
+        false => JobUpdate::Failed,
+    };
+    let report = ReportJobRequest {
+        host: host.into(),
+        update: update.into(),
+        ..ReportJobRequest::default()
+    };
+    work.command(&report).unwrap()
 }
 
 pub fn is_of_host1(pool: &str) -> bool {
@@ -75,6 +92,8 @@ pub struct World {
     pub is_rough: bool,
     /// Every copy into this pool fails.
     pub full_pool: &'static str,
+    /// Whether guests ignore requests to release a disk.
+    pub keeps_disks: bool,
     files: BTreeSet<File>,
     seed: u64,
     dice: u64,
@@ -122,12 +141,15 @@ impl World {
             });
             (spec.supports_volume_moves, spec.supports_transfers) = (true, true);
             (spec.supports_growth_trials, spec.restores_across_pools) = (true, true);
+            (spec.supports_disk_snapshots, spec.supports_content_ids) = (true, true);
+            spec.moves_detaching_disks = true;
             c.ok(Kind::RegisterHost(spec));
         }
         Self {
             c,
             is_rough: false,
             full_pool: "",
+            keeps_disks: false,
             files: BTreeSet::new(),
             seed,
             dice: seed,
@@ -168,6 +190,14 @@ impl World {
 
     pub fn files_on_host1(&self) -> Vec<&File> {
         self.files.iter().filter(|(pool, ..)| is_of_host1(pool)).collect()
+    }
+
+    /// The agent of host1 restarts without its second local pool.
+    pub fn drop_second_pool(&mut self) {
+        let mut spec = self.c.state.host("host1").unwrap().spec.clone().unwrap();
+        spec.pools.retain(|pool| pool != "nvme-host1");
+        spec.more_local_pools.clear();
+        self.c.ok(Kind::RegisterHost(spec));
     }
 
     /// Everybody takes a step.
@@ -237,9 +267,10 @@ impl World {
             knows_jobs: true,
             ..WatchDesiredRequest::default()
         };
-        let jobs = HostView::new(&self.c.state, host).answer(&request).jobs;
-        for job in jobs {
-            if !self.is_late() {
+        let jobs = |w: &Self| HostView::new(&w.c.state, host).answer(&request).jobs;
+        for (at, job) in jobs(self).into_iter().enumerate() {
+            // The failure of one job can withdraw others.
+            if !self.is_late() && (at == 0 || jobs(self).contains(&job)) {
                 let report = self.do_job(host, job.work);
                 self.c.ok(report);
             }
@@ -285,7 +316,16 @@ impl World {
                 }),
                 ..ReportVolumeRequest::default()
             }),
-            other => panic!("no agent of this test does {other:?}"),
+            Some(Work::DiskSnapshot(snapshot)) => {
+                let is_written = self.write(files_of(&snapshot));
+                end_of_job(host, &Work::DiskSnapshot(snapshot), is_written)
+            }
+            Some(Work::DiskRestore(restore)) => {
+                let mut volumes = restore.disks.iter().flat_map(|disk| &disk.volume);
+                let is_written = volumes.all(|volume| self.write(file_of(volume)));
+                end_of_job(host, &Work::DiskRestore(restore), is_written)
+            }
+            None => panic!("a job has no work"),
         }
     }
 
@@ -359,21 +399,31 @@ impl World {
         }
         if let Some(restore) = &vm.restore {
             for disk in spec.disks.iter().filter(|disk| !disk.read_only) {
-                let pool = self.pool_of(&disk.volume).to_owned();
-                self.files.insert((pool, disk.volume.clone(), restore.number));
+                let (pool, stored, _) = file_of(self.c.state.volume(&disk.volume).unwrap());
+                self.files.insert((pool, stored, restore.number));
             }
             self.c.ok(begin(host, name, epoch, restore.number));
         }
         for volume in self.volumes_of(name) {
             self.files.extend((!volume.initialized).then(|| file_of(&volume)));
         }
-        let plugged = spec.disks.iter().filter(|disk| disk.detach_revision == 0);
-        let devices = plugged.map(|disk| VmDevice {
-            slot: disk.slot,
-            volume: disk.volume.clone(),
-            state: VmDeviceState::Attached.into(),
-            ..VmDevice::default()
-        });
+        let state = &self.c.state;
+        let is_kept = |volume: &str| self.keeps_disks && state.volume(volume).unwrap().initialized;
+        let plugged = spec
+            .disks
+            .iter()
+            .filter(|disk| disk.detach_revision == 0 || is_kept(&disk.volume));
+        let devices: Vec<VmDevice> = plugged
+            .map(|disk| VmDevice {
+                slot: disk.slot,
+                volume: state.volume(&disk.volume).unwrap().stored_as().to_owned(),
+                state: match disk.detach_revision {
+                    0 => VmDeviceState::Attached.into(),
+                    _ => VmDeviceState::Ejecting.into(),
+                },
+                ..VmDevice::default()
+            })
+            .collect();
         self.c.ok(Kind::ReportVm(ReportVmRequest {
             host: host.into(),
             vm: name.into(),
@@ -381,7 +431,7 @@ impl World {
             state: VmState::Running.into(),
             vmm: Some(vmm_build()),
             devices: Some(VmDevices {
-                devices: devices.collect(),
+                devices,
                 revision: spec.devices_revision,
                 ..VmDevices::default()
             }),
@@ -391,7 +441,8 @@ impl World {
 
     fn take_snapshots(&mut self) {
         let snapshots = self.c.state.snapshots();
-        let creating = snapshots.filter(|snapshot| snapshot.phase() == SnapshotPhase::Creating);
+        let creating = snapshots
+            .filter(|snapshot| snapshot.phase() == SnapshotPhase::Creating && !snapshot.of_stopped_vm);
         for snapshot in creating.cloned().collect::<Vec<_>>() {
             if !self.is_late() {
                 let outcome = match self.write(files_of(&snapshot)) {
@@ -422,8 +473,17 @@ impl World {
                 reason: Some(fault.into()),
             }));
         }
+        let gather = |(vm, host): (&Vm, String)| GatherVolumes {
+            vm: vm.spec.as_ref().unwrap().name.clone(),
+            host,
+        };
+        let gatherings: Vec<GatherVolumes> = plan.gatherings.into_iter().map(gather).collect();
         for command in commands {
             self.c.ok(command);
+        }
+        for gathering in gatherings {
+            // An earlier command may have taken a volume that two VMs read.
+            let _ = self.c.apply(Kind::GatherVolumes(gathering));
         }
     }
 }

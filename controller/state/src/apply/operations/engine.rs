@@ -38,7 +38,7 @@ impl Tx<'_> {
             self.update_disk_jobs();
             self.advance_touched();
             // Steps may have started or ended such jobs.
-            while self.withdraw_failed_restores() || self.update_disk_jobs() {
+            while self.withdraw_failed_restores() || self.update_disk_jobs() || self.skip_dropped_removals() {
                 self.advance_touched();
             }
         }

@@ -15,6 +15,7 @@ use super::action::{
 use super::snapshots::add_snapshot;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::disk_snapshots::{disk_restore_of, restore_host};
+use crate::storage::snapshot_moves::can_restore_from;
 use crate::vms::checks::has_reason;
 
 pub(crate) struct Restore;
@@ -81,6 +82,14 @@ impl Action for Restore {
         }
         if let Some(restore) = disk_restore_of(vm) {
             return (restore.failure.as_ref()).map_or(Status::Running, |why| failed(Some(why)));
+        }
+        // It may have relied on a move that a user or another restore had begun.
+        if let Some((_, snapshot)) = state.restore_source(vm)
+            && snapshot.move_failure.is_some()
+            && !occupies(vm)
+            && !can_restore_from(state, vm, &snapshot.pool)
+        {
+            return failed(snapshot.move_failure.as_ref());
         }
         let waits_for_host = clone_request(operation).is_none_or(|request| request.waits_for_host);
         match vm.state() {

@@ -1,0 +1,93 @@
+//! Pools that were removed from the configuration of their only agent.
+//!
+//! Such a pool stays its host's own while records name it. Its data prevents the host's removal, and is usable again when an
+//! agent has the pool. Until then nobody can copy or remove its files: moves end, and removals count as done.
+
+use drover_proto::Code;
+use drover_proto::v1::{Host, HostSpec, Removal, ReportSnapshotRequest, SnapshotUpdate};
+
+use super::{Tx, reason};
+use crate::levels::HOST_DATA;
+use crate::state::State;
+use crate::state::index::By;
+use crate::storage::host_data::{Item, items_on};
+use crate::storage::local_pools::{dropped_by, named_pools, pools_lost_with};
+use crate::storage::snapshots::files_id;
+
+/// `Host.dropped_pools` after the host has registered with `spec`.
+pub(super) fn dropped_pools(state: &State, spec: &HostSpec) -> Vec<String> {
+    // An older agent does not tell a pool that it lacks from one that it cannot use at the moment.
+    if state.feature_level() < HOST_DATA || !spec.supports_transfers {
+        return Vec::new();
+    }
+    let host = Host {
+        spec: Some(spec.clone()),
+        ..Host::default()
+    };
+    let named = named_pools(&host);
+    let is_used = |pool: &str| {
+        !state.volumes.tagged(By::Pool, pool).is_empty()
+            || !state.snapshots.tagged(By::Pool, pool).is_empty()
+            || !state.removals.tagged((), pool).is_empty()
+    };
+    let own = pools_lost_with(state, &spec.name).into_iter();
+    own.filter(|&pool| !named.contains(pool) && is_used(pool))
+        .map(str::to_owned)
+        .collect()
+}
+
+impl Tx<'_> {
+    /// Ends the copies from and into the pools that the host has dropped. A migration reads the files that its VMM has open,
+    /// and ends by itself.
+    pub(super) fn abort_moves_in_dropped_pools(&mut self, host: &str) {
+        let state = &*self.state;
+        if state.host(host).is_none_or(|host| host.dropped_pools.is_empty()) {
+            return;
+        }
+        let is_hopeless = |item: &Item<'_>| {
+            let has_job = match item {
+                Item::Volume(volume) => volume.moving.as_ref().is_some_and(|to| to.migration.is_empty()),
+                Item::Snapshot(snapshot) => snapshot.moving.is_some(),
+            };
+            let pools = [item.pool(), item.final_pool()];
+            has_job && pools.iter().any(|pool| dropped_by(state, pool).is_some())
+        };
+        let hopeless = items_on(state, host).into_iter().filter(is_hopeless);
+        let subjects: Vec<String> = hopeless.map(Item::subject).collect();
+        let message = format!("its pool was removed from the configuration of the agent on {host}");
+        let why = reason(Code::PoolNotFound, message);
+        for subject in &subjects {
+            self.abort_move_of(subject, why.clone());
+        }
+    }
+
+    /// Completes the removals in dropped pools, whose files stay. Returns whether there were any.
+    pub(super) fn skip_dropped_removals(&mut self) -> bool {
+        let state = &*self.state;
+        let is_dropped = |pool: &str| dropped_by(state, pool).is_some();
+        let totals = state.removals.totals();
+        let pools: Vec<String> = totals.keys().filter(|pool| is_dropped(pool)).cloned().collect();
+        let snapshots: Vec<Removal> = (state.snapshots.find(By::Task, ""))
+            .filter(|snapshot| is_dropped(&snapshot.pool))
+            .map(|snapshot| Removal {
+                pool: snapshot.pool.clone(),
+                snapshot: files_id(snapshot),
+                ..Removal::default()
+            })
+            .collect();
+        let pending = |state: &State| state.removals.len() + state.snapshots.tagged(By::Task, "").len();
+        let before = pending(state);
+        if !pools.is_empty() {
+            self.state.removals.retain(|_, pool| !pools.contains(pool));
+        }
+        for removal in snapshots {
+            // It is refused only without a removal.
+            let _ = self.report_snapshot(&ReportSnapshotRequest {
+                news: SnapshotUpdate::Removed.into(),
+                removal: Some(removal),
+                ..ReportSnapshotRequest::default()
+            });
+        }
+        pending(self.state) < before
+    }
+}
