@@ -19,6 +19,7 @@ use crate::identities::{CLUSTER_ID, CONTROLLERS, Identities};
 use crate::kernel::{self, MachineId, ProcessId, lock, random};
 use crate::server::Server;
 use crate::shape::Shape;
+use crate::{pools, storage};
 
 /// Clocks run at most this much fast or slow. The default margin of a lease allows 10 % between two machines.
 const DRIFT_PPM_MAX: u64 = 30_000;
@@ -79,6 +80,8 @@ pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf)
     let made = AtomicU32::new(0);
     let (folders, drift_ppm) = (Folders { parent, made }, random::one_of([0, 100, DRIFT_PPM_MAX]));
     let shape = Shape::choose();
+    pools::choose(&identities.hosts[..shape.hosts_mib.len()]);
+    storage::create_pools(&folders.parent, CLUSTER_ID);
     let members: Vec<_> = (1..=3)
         .zip(CONTROLLERS)
         .map(|(number, name)| (name, shape.controller_ip(number)))

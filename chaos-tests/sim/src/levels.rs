@@ -11,6 +11,7 @@ use drover_state::levels::FEATURE_LEVEL;
 
 use crate::cluster::{cluster, until};
 use crate::kernel::random;
+use crate::pools;
 use crate::timeline::{note, violation};
 
 const OLDEST_WITH_FAULTS: u32 = 2;
@@ -26,9 +27,9 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Mostly the newest.
+    /// Mostly the newest. Always with local pools, for which the rules expect what that level has brought.
     pub fn choose() -> Self {
-        let first = if random::chance(25) {
+        let first = if !pools::has_local() && random::chance(40) {
             random::one_of([1, OLDEST_WITH_FAULTS])
         } else {
             FEATURE_LEVEL

@@ -21,6 +21,7 @@ mod identities;
 mod kernel;
 mod levels;
 mod logs;
+mod pools;
 mod run;
 mod search;
 mod server;

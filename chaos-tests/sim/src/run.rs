@@ -1,5 +1,5 @@
 //! One run: the cluster starts, users work while faults strike, and the cluster must cope with the permanent ones.
-//! After their repair it must come to rest.
+//! After their repair it must come to rest, and let the administrator remove a host.
 
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -70,5 +70,6 @@ async fn direct() {
     note!("all faults have healed");
     tokio::spawn(users::end_shutdowns());
     checks::settle(users::list_operations).await;
+    users::retire_host().await;
     timeline::end(None);
 }

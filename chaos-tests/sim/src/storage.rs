@@ -1,4 +1,4 @@
-//! The storage that all hosts share: two pools, and the exports of an NBD server.
+//! The storage of a run: its [`pools`], and the exports of an NBD server.
 //!
 //! A pool is a real folder of sparse files, so that hosts create, grow, copy and remove contents and snapshots with
 //! the agent's own code (`drover_node_agent::storage::{volumes, snapshots}`). Such work comes after [`delay`], and after
@@ -7,7 +7,7 @@
 //!
 //! Locks and tokens are the last line of defence, and would hide a mistake of the controllers; so a run can go without.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
@@ -20,10 +20,9 @@ use drover_proto::{ApiError, Code};
 use drover_vmm_config::DiskConfig;
 
 use crate::kernel::{MachineId, random};
+use crate::pools;
 use crate::timeline::violation;
 
-/// The names of the pools, which every host has.
-pub const POOLS: [&str; 2] = ["default", "fast"];
 /// The only NBD server. It has an export of every name.
 const NBD_HOST: &str = "10.0.9.1";
 /// Size of the disk on each export.
@@ -91,7 +90,7 @@ pub fn set_full(on: bool) {
     storage().full = on;
 }
 
-/// Sets whether `machine` has lost the first pool.
+/// Sets whether `machine` has lost the pool [`pools::DEFAULT`].
 pub fn set_cut_off(machine: MachineId, on: bool) {
     storage().cut_off.insert(machine, on);
 }
@@ -101,27 +100,51 @@ pub fn check_flush(machine: MachineId, contents: &[String]) -> Result<(), ApiErr
     let is_cut_off = storage().cut_off.get(&machine) == Some(&true);
     let lost = contents
         .iter()
-        .find(|content| is_cut_off && content.starts_with(POOLS[0]));
+        .find(|content| is_cut_off && content.starts_with(pools::DEFAULT));
     lost.map_or(Ok(()), |content| Err(unusable(content, "cannot be flushed")))
 }
 
-/// The pools' folders, by name. The first call creates them in `parent`, with the mark of the cluster.
-pub fn mount(parent: &Path, cluster_id: &str) -> BTreeMap<String, PathBuf> {
-    let create = || {
-        let folder = parent.join("pools");
-        for pool in POOLS {
-            let mark = Mark {
-                cluster_id: cluster_id.to_owned(),
-                pool: pool.to_owned(),
-            };
-            fs::create_dir_all(folder.join(pool))
-                .and_then(|()| fs::write(folder.join(pool).join(MARK_FILE), mark.to_string()))
-                .expect("the run's folder is writable");
-        }
-        folder
+/// Creates the pools' folders in `parent`, with the mark of the cluster.
+pub fn create_pools(parent: &Path, cluster_id: &str) {
+    storage().folder = Some(parent.join("pools"));
+    for pool in pools::all() {
+        let mark = Mark {
+            cluster_id: cluster_id.to_owned(),
+            pool: pool.to_owned(),
+        };
+        let folder = folder_of(pool);
+        fs::create_dir_all(&folder)
+            .and_then(|()| fs::write(folder.join(MARK_FILE), mark.to_string()))
+            .expect("the run's folder is writable");
+    }
+}
+
+/// The folder of a pool.
+pub fn folder_of(pool: &str) -> PathBuf {
+    storage()
+        .folder
+        .as_ref()
+        .expect("the pools were created")
+        .join(pool)
+}
+
+/// A file of a content: its pool, its volume's stored name, and its own name.
+pub type ContentFile = (&'static str, String, String);
+
+/// The files of all contents, complete or not.
+pub fn content_files() -> BTreeSet<ContentFile> {
+    let names_in = |folder: PathBuf| {
+        let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned())
     };
-    let folder = storage().folder.get_or_insert_with(create).clone();
-    POOLS.map(|pool| (pool.to_owned(), folder.join(pool))).into()
+    let mut files = BTreeSet::new();
+    for pool in pools::all() {
+        for volume in names_in(folder_of(pool)) {
+            let names = names_in(folder_of(pool).join(&volume)).filter(|name| name.contains("data-"));
+            files.extend(names.map(|name| (pool, volume.clone(), name)));
+        }
+    }
+    files
 }
 
 /// A host begins to copy the content `from` to `to`. If several do, the first counts.
@@ -206,6 +229,11 @@ fn key_of(path: &Path) -> String {
     relative.unwrap_or(path).display().to_string()
 }
 
+/// The stored name of the volume in a content's key.
+fn volume_in(key: &str) -> Option<&str> {
+    key.split('/').nth(1)
+}
+
 /// A content or an export that a VMM has opened. Dropping it releases its lock.
 pub struct Disk {
     vmm: u32,
@@ -247,9 +275,10 @@ impl Disk {
         (self.key.clone(), version.unwrap_or_default())
     }
 
-    /// For the target: if the disk moves, it is a copy of this version.
+    /// For the target: if the disk moves, it is a copy of this version. A reader's own copy is another volume, whose original
+    /// may get writers later.
     pub fn note_mirrored(&self, original: (String, u64)) {
-        if self.mirror.is_some() {
+        if self.mirror.is_some() && volume_in(&original.0) == volume_in(&self.key) {
             storage().copies.insert(self.key.clone(), original);
         }
     }
@@ -306,15 +335,18 @@ impl Disk {
             let message = format!("{} is used, but has only its temporary name", self.key);
             violation("no-write-lost", message);
         }
-        if let Some((original, copied)) = storage.copies.remove(&self.key)
-            && storage.versions.get(&original).is_some_and(|now| *now != copied)
-        {
-            drop(storage);
-            let message = format!(
-                "{} is used, but {original} had a writer after it was copied",
-                self.key
-            );
-            violation("no-write-lost", message);
+        // A content may have moved several times since its last use.
+        let mut copy = self.key.clone();
+        while let Some((original, copied)) = storage.copies.remove(&copy) {
+            if storage.versions.get(&original).is_some_and(|now| *now != copied) {
+                drop(storage);
+                let message = format!(
+                    "{} is used, but {original} had a writer after it was copied",
+                    self.key
+                );
+                violation("no-write-lost", message);
+            }
+            copy = original;
         }
         Ok(())
     }

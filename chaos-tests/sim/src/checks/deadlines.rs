@@ -1,7 +1,7 @@
 //! Rules for a cluster with permanent faults: it must bring its VMs back in time, without a repair.
 //!
-//! A deadline applies while a quorum exists and a healthy host has room. Its clock stops during the waits that the manual
-//! describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay. A hung
+//! A deadline applies while a quorum exists and a healthy host has room and the VM's local pools. Its clock stops during the
+//! waits that the manual describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay. A hung
 //! VMM that holds a lock must be fenced too, which its agent does by killing it.
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ mod operations;
 mod priorities;
 mod readiness;
 mod replicas;
+mod retirement;
 mod room;
 mod settled;
 mod teams;
@@ -24,7 +25,8 @@ pub use self::deadlines::{await_recovery, deadline_rules};
 use self::operations::Temporaries;
 pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
-pub use self::settled::settle;
+pub use self::retirement::{RETIREMENT, Retirement, has_room_elsewhere};
+pub use self::settled::{await_rest, settle};
 use crate::cluster::cluster;
 use crate::kernel::{self, ProcessId, lock};
 use crate::timeline::violation;
@@ -55,6 +57,8 @@ struct Log {
     off: BTreeSet<String>,
     /// VMs whose users last asked them to stop.
     stopped: BTreeSet<String>,
+    /// The names of the VMs, by UUID.
+    names: BTreeMap<String, String>,
     /// VMs that the team's user may not change.
     foreign: BTreeSet<String>,
     teams: teams::Teams,

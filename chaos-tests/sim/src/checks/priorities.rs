@@ -12,7 +12,9 @@ use drover_proto::v1::{Host, NetworkKind, Vm, VmSpec, VmState};
 use drover_state::{State, host_of};
 
 use super::causes::Outages;
-use super::room::{fit, healthy_hosts, hosts_of, is_highly_available, is_open, rank, spec_of};
+use super::room::{
+    fit, healthy_hosts, hosts_of, is_highly_available, is_open, local_pools_of, rank, spec_of,
+};
 use crate::cluster::cluster;
 use crate::server::Server;
 use crate::timeline::violation;
@@ -25,8 +27,8 @@ struct Wait {
     since: Duration,
     /// The usable hosts and their labels.
     hosts: Vec<(&'static str, Vec<String>)>,
-    /// The VMs of the same or a higher priority that are to run, this one included.
-    rivals: Vec<VmSpec>,
+    /// The VMs of the same or a higher priority that are to run, this one included, and their local pools.
+    rivals: Vec<(VmSpec, Vec<String>)>,
     overtaken_by: Vec<String>,
 }
 
@@ -110,7 +112,9 @@ impl Priorities {
             let mut wait = Wait {
                 since: outages.prompt_time,
                 hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),
-                rivals: rivals.map(|other| spec_of(other).clone()).collect(),
+                rivals: rivals
+                    .map(|other| (spec_of(other).clone(), local_pools_of(state, other)))
+                    .collect(),
                 overtaken_by: Vec::new(),
             };
             let name = &spec_of(vm).name;

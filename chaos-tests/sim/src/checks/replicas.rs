@@ -6,8 +6,9 @@ use drover_proto::feature_hold;
 use drover_proto::v1::{ListAuditRequest, Vm, VmPower, VmState};
 use drover_state::access::list_audit;
 use drover_state::levels::FEATURE_LEVEL;
-use drover_state::{State, broken_references, epoch_of, host_of, occupies, power};
+use drover_state::{State, broken_references, epoch_of, host_of, occupies, power, uuid_of};
 
+use super::room::spec_of;
 use super::{Memory, Wanted};
 use crate::controller::Controller;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
@@ -72,6 +73,24 @@ impl Memory {
                 "acknowledged-commands-stay",
                 format!("{leader} has lost {method} with the id {id}"),
             );
+        }
+    }
+
+    /// A renamed VM stays stopped, and inherits nothing from an earlier VM of its new name. Epochs rise for each name.
+    fn follow_renames(&mut self, state: &State) {
+        let before = std::mem::take(&mut self.log.names);
+        for vm in state.vms().filter(|vm| !uuid_of(vm).is_empty()) {
+            let (uuid, name) = (uuid_of(vm), &spec_of(vm).name);
+            if let Some(old) = before.get(uuid).filter(|old| *old != name) {
+                self.at_rest.remove(name);
+                // The same entry may have started it under its new name.
+                if self.log.stopped.contains(old) && !vm.desired_running {
+                    self.log.stopped.insert(name.clone());
+                } else {
+                    self.log.stopped.remove(name);
+                }
+            }
+            self.log.names.insert(uuid.to_owned(), name.clone());
         }
     }
 
@@ -148,6 +167,7 @@ impl Memory {
                 }
             }
         }
+        self.follow_renames(state);
         let specs = state.vms().filter_map(|vm| vm.spec.as_ref());
         let foreign = specs.filter(|spec| spec.labels.iter().all(|label| label != TEAM_LABEL));
         self.log.foreign = foreign.map(|spec| spec.name.clone()).collect();

@@ -6,6 +6,7 @@ use drover_state::{State, host_of, occupies};
 use super::health::Quorum;
 use crate::cluster::cluster;
 use crate::kernel::lock;
+use crate::pools;
 use crate::server::Server;
 
 pub fn spec_of(vm: &Vm) -> &VmSpec {
@@ -60,6 +61,30 @@ pub fn is_in_group(vm: &Vm, rule: &PlacementRule) -> bool {
         .any(|own| own.kind == rule.kind && own.name == rule.name)
 }
 
+/// The local pools that the VM's next start depends on: those of its volumes and of the snapshot to restore, and the targets
+/// of their moves. A VM whose data is on two hosts fits on none.
+pub fn local_pools_of(state: &State, vm: &Vm) -> Vec<String> {
+    let mut needed = Vec::new();
+    let volumes = spec_of(vm)
+        .disks
+        .iter()
+        .filter_map(|disk| state.volume(&disk.volume));
+    for volume in volumes.filter(|volume| !volume.unplaced) {
+        needed.push(&volume.pool);
+        needed.extend(volume.moving.as_ref().map(|to| &to.pool));
+    }
+    if let Some(snapshot) = vm
+        .restore
+        .as_ref()
+        .and_then(|restore| state.snapshot(&restore.snapshot))
+    {
+        needed.push(&snapshot.pool);
+        needed.extend(snapshot.moving.as_ref().map(|to| &to.pool));
+    }
+    needed.retain(|pool| pools::owner(pool).is_some());
+    needed.into_iter().cloned().collect()
+}
+
 /// Whether all of `vms` could start on the host, if the VMs `absent` took no memory and attracted no group. No
 /// simulated host runs out of vCPUs.
 pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bool {
@@ -100,7 +125,13 @@ pub fn fit(state: &State, vms: &[&Vm], server: &Server, absent: &[String]) -> bo
         (spec.host.is_empty() || spec.host == server.name)
             && spec.rules.iter().all(|rule| rule.preferred || is_met(rule))
     };
-    needed_mib <= lock(&server.host).memory_mib() && vms.iter().all(|vm| is_allowed(spec_of(vm)))
+    let has_data = |vm: &Vm| {
+        local_pools_of(state, vm)
+            .iter()
+            .all(|pool| pools::owner(pool) == Some(server.name))
+    };
+    needed_mib <= lock(&server.host).memory_mib()
+        && vms.iter().all(|vm| is_allowed(spec_of(vm)) && has_data(vm))
 }
 
 /// Rises with the priority.

@@ -64,7 +64,8 @@ pub async fn settle<F: Future<Output = Listed>>(list_operations: fn() -> F) {
     note!("settled");
 }
 
-async fn await_rest<F: Future<Output = Listed>>(list_operations: fn() -> F) {
+/// Waits until the cluster is at rest.
+pub async fn await_rest<F: Future<Output = Listed>>(list_operations: fn() -> F) {
     let end = kernel::now() + SETTLE_TIMEOUT;
     loop {
         let is_at_rest = until(end.saturating_sub(kernel::now()), || unsettled().is_none()).await;
@@ -175,14 +176,15 @@ fn unended_operation(state: &State) -> Option<String> {
         )
     });
     let snapshots = state.snapshots().filter(|snapshot| {
-        matches!(
-            snapshot.phase(),
-            SnapshotPhase::Creating | SnapshotPhase::Deleting
-        )
+        snapshot.moving.is_some()
+            || matches!(
+                snapshot.phase(),
+                SnapshotPhase::Creating | SnapshotPhase::Deleting
+            )
     });
     let snapshots = snapshots.map(|snapshot| {
         format!(
-            "snapshot {} of {} is {:?}",
+            "snapshot {} of {} is {:?}, or moves",
             snapshot.id,
             snapshot.vm,
             snapshot.phase()

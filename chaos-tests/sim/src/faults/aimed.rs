@@ -17,8 +17,8 @@ use crate::cluster::{cluster, until};
 use crate::disk::Kind;
 use crate::host::Defect;
 use crate::kernel::{self, lock, random};
+use crate::pools;
 use crate::server::Server;
-use crate::storage::POOLS;
 use crate::timeline::note;
 use crate::users::steps;
 use crate::vmm;
@@ -176,7 +176,7 @@ fn movable_disk(state: &State) -> Option<(String, String, &'static str)> {
     for spec in running.filter_map(|vm| vm.spec.as_ref()) {
         let written = spec.disks.iter().filter(|disk| !disk.read_only);
         for volume in written.filter_map(|disk| state.volume(&disk.volume)) {
-            let pool = POOLS.into_iter().find(|pool| *pool != volume.pool)?;
+            let pool = pools::other_than(&volume.pool)?;
             if !volume.is_on_export() {
                 found.push((spec.name.clone(), volume.name.clone(), pool));
             }

@@ -73,7 +73,7 @@ const FIRST_KINDS: &[Kind] = &[
     ("busy slow log", 25, 0, |fault| Box::pin(aimed::busy_slow_log(fault))),
     ("cut at a shorter lease", 40, 0, |fault| Box::pin(aimed::cut_at_shorter_lease(fault))),
     ("cut with a restarted BMC", 25, 0, |fault| Box::pin(aimed::cut_with_restarted_bmc(fault))),
-    ("start in a move", 15, 0, |fault| Box::pin(aimed::start_in_move(fault))),
+    ("start in a move", 25, 0, |fault| Box::pin(aimed::start_in_move(fault))),
 ];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);

@@ -4,7 +4,7 @@ use drover_proto::v1::{Vm, VmDisk};
 use drover_state::State;
 use tokio::sync::watch;
 
-use crate::storage::POOLS;
+use crate::pools;
 
 /// The network of kind bridge that every host offers.
 pub const BRIDGE: &str = "lan";
@@ -16,7 +16,7 @@ pub enum Defect {
     FullDisk,
     /// Syncs in the data folder do not return.
     HungDisk,
-    /// The host does not reach the first pool.
+    /// The host does not reach the pool [`pools::DEFAULT`], if the run has that.
     LostPool,
     /// The guests' bridge has no carrier.
     LostUplink,
@@ -28,7 +28,7 @@ impl Defect {
         let is_in_pool = |disk: &VmDisk| {
             state
                 .volume(&disk.volume)
-                .is_some_and(|volume| volume.pool == POOLS[0])
+                .is_some_and(|volume| volume.pool == pools::DEFAULT)
         };
         vm.spec.as_ref().is_some_and(|spec| match self {
             Self::FullDisk | Self::HungDisk => false,

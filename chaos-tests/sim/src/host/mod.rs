@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   process "agent" ── real tasks and data folder ─┬─ processes ──► process "vmms" (crate::vmm)
-//!                                                  ├─ storage ────► its images, the shared pool (crate::storage)
+//!                                                  ├─ storage ────► its images and pools (crate::storage)
 //!                                                  └─ networks      devices that carry nothing
 //! ```
 
@@ -12,6 +12,7 @@ mod networks;
 mod processes;
 mod storage;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,6 +27,7 @@ use drover_node_agent::network::config::{BridgeConfig, NetworksConfig};
 use drover_node_agent::sandbox::SandboxMode;
 use drover_node_agent::{Agent, AgentError, Config, leave_through};
 use drover_pki::Credentials;
+use drover_proto::pool_mark::local_pool_name;
 use drover_proto::v1::HostCapacity;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -40,6 +42,7 @@ use self::processes::Vmms;
 use self::storage::Folders;
 use crate::identities::CLUSTER_ID;
 use crate::kernel::{MachineId, ProcessId, net, random};
+use crate::pools;
 use crate::timeline::{note, violation};
 
 /// The port of the Agent service.
@@ -69,8 +72,7 @@ struct Boot {
 }
 
 impl Host {
-    /// A host that is off, with the kernel "probe" and the disk image "base". `folder` is its disk; the shared pool is
-    /// beside it.
+    /// A host that is off, with the kernel "probe" and the disk image "base". `folder` is its system disk.
     pub fn new(
         machine: MachineId,
         name: &str,
@@ -79,7 +81,10 @@ impl Host {
         controllers: Vec<SocketAddr>,
         credentials: Arc<Credentials>,
     ) -> Self {
-        let pools = crate::storage::mount(folder.parent().expect("it is in the run's folder"), CLUSTER_ID);
+        let with_folder = |pool: &str| (pool.to_owned(), crate::storage::folder_of(pool));
+        let folders: BTreeMap<_, _> = pools::of_host(name).into_iter().map(with_folder).collect();
+        let second = folders.get(&pools::second_pool_name(name));
+        let second = second.map(|folder| (pools::SECOND_KIND.to_owned(), folder.clone()));
         let (disk, addr) = (Disk::install(folder), (machine.ip(), PORT).into());
         let config = Config {
             cluster_id: CLUSTER_ID.to_owned(),
@@ -97,9 +102,9 @@ impl Host {
             cpus: None,
             huge_pages: false,
             post_copy: true,
-            pools,
-            local_pool: None,
-            local_pools: Default::default(),
+            local_pool: folders.get(&local_pool_name(name)).cloned(),
+            local_pools: second.into_iter().collect(),
+            pools: folders,
             exports: true,
             numa: false,
             networks: NetworksConfig {
@@ -200,7 +205,7 @@ impl Host {
         }))
     }
 
-    /// A host that is off, on another machine, with a copy of this one's disk in `folder`.
+    /// A host that is off, on another machine, with a copy of this one's system disk in `folder`, and the same pools.
     pub fn copy_to(&self, machine: MachineId, folder: PathBuf, credentials: Arc<Credentials>) -> Self {
         let (disk, addr) = (self.disk.copy_to(folder), (machine.ip(), PORT).into());
         let config = Config {

@@ -22,25 +22,32 @@ use drover_node_agent::storage::parts::Part;
 use drover_node_agent::storage::sizes;
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
-    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, Removal, Snapshot, Volume, VolumeContent,
+    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot,
+    SnapshotCopy, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::defects::{Defect, Defects};
+use crate::pools;
 use crate::storage::{
-    FILE_BYTES_MAX, POOLS, check_file_size, check_space, delay, note_copy, status, writer_generation,
+    FILE_BYTES_MAX, check_file_size, check_space, delay, folder_of, note_copy, status, writer_generation,
 };
 
 pub struct Folders {
     real: LinuxStorage,
     defects: Defects,
-    pools: BTreeMap<String, PathBuf>,
+    pools: Vec<String>,
     images_dir: PathBuf,
     firmware: Vec<String>,
     digests: Arc<Digests>,
     images: watch::Sender<Vec<Image>>,
+}
+
+/// The file of a content, also in another host's pool.
+fn path(volume: &Volume) -> PathBuf {
+    volumes::path(&folder_of(&volume.pool), volume)
 }
 
 impl Folders {
@@ -49,7 +56,7 @@ impl Folders {
         let folders = Self {
             real: LinuxStorage::start(config, unwatched, Confinement::default()),
             defects,
-            pools: config.pools.clone(),
+            pools: config.pools.keys().cloned().collect(),
             images_dir: config.images_dir.clone(),
             firmware: firmware::names(&config.firmware_dirs),
             digests: Arc::new(Digests::load(&config.data_dir)),
@@ -59,19 +66,16 @@ impl Folders {
         folders
     }
 
-    fn path(&self, volume: &Volume) -> PathBuf {
-        volumes::path(&self.pools[&volume.pool], volume)
-    }
-
     fn reachable_pools(&self) -> Vec<String> {
-        let pools = POOLS
-            .into_iter()
+        let reachable = self
+            .pools
+            .iter()
             .filter(|pool| self.check_reachable(pool).is_ok());
-        pools.map(str::to_owned).collect()
+        reachable.cloned().collect()
     }
 
     fn check_reachable(&self, pool: &str) -> Result<(), ApiError> {
-        if pool == POOLS[0] && self.defects.has(Defect::LostPool) {
+        if pool == pools::DEFAULT && self.defects.has(Defect::LostPool) {
             return Err(ApiError::new(
                 Code::PoolNotFound,
                 format!("pool {pool} does not answer"),
@@ -111,7 +115,7 @@ impl Storage for Folders {
     }
 
     fn pool_statuses(&self) -> Vec<PoolStatus> {
-        let with_problem = |pool| PoolStatus {
+        let with_problem = |pool: &String| PoolStatus {
             problem: self
                 .check_reachable(pool)
                 .err()
@@ -120,7 +124,7 @@ impl Storage for Folders {
             unresponsive: self.check_reachable(pool).is_err(),
             ..status(pool)
         };
-        POOLS.map(with_problem).into()
+        self.pools.iter().map(with_problem).collect()
     }
 
     async fn before_data_write(&self) -> io::Result<()> {
@@ -144,11 +148,24 @@ impl Storage for Folders {
         Ok((volumes, last_snapshot))
     }
 
+    async fn list_snapshot_copies(&self, pool: &str) -> Result<Vec<SnapshotCopy>, ApiError> {
+        self.real.list_snapshot_copies(pool).await
+    }
+
+    async fn prepare_adoption(&self, request: PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
+        delay().await;
+        self.check_reachable(&request.pool)?;
+        let pool = request.pool.clone();
+        let mut found = self.real.prepare_adoption(request).await?;
+        found.writer_generation = writer_generation(&pool, &found.name);
+        Ok(found)
+    }
+
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
         delay().await;
         self.check_reachable(&volume.pool)?;
         let mut volume = volume.clone();
-        match fs::metadata(self.path(&volume)) {
+        match fs::metadata(path(&volume)) {
             Err(_) => check_file_size(volume.size_bytes)?,
             // The file cannot grow, and is used as it is.
             Ok(file) if volume.size_bytes > FILE_BYTES_MAX => volume.size_bytes = file.len(),
@@ -180,19 +197,21 @@ impl Storage for Folders {
         may_continue: MayContinue,
     ) -> Result<(), ApiError> {
         check_space(Code::DiskUnusable)?;
-        note_copy(&self.path(volume), &self.path(&target));
+        note_copy(&path(volume), &path(&target));
         self.real.copy_content(volume, target, may_continue).await?;
         tokio::time::sleep(crate::kernel::random::millis(1, 6000)).await;
         Ok(())
     }
 
+    /// The second delay lets VMs start, and faults strike, while a volume is on its way.
     async fn open_part(&self, part: &Part) -> Result<Option<Box<dyn Content>>, ApiError> {
         delay().await;
         self.check_reachable(part.pool())?;
         if let Part::Volume(volume) = part
             && let Some(target) = volume.move_target()
         {
-            note_copy(&self.path(volume), &self.path(&target));
+            note_copy(&path(volume), &path(&target));
+            tokio::time::sleep(crate::kernel::random::millis(1, 3000)).await;
         }
         self.real.open_part(part).await
     }

@@ -12,6 +12,7 @@ use crate::host::ISO;
 use crate::identities::TEAM_LABEL;
 use crate::kernel::lock;
 use crate::kernel::random::{self, chance, one_of};
+use crate::pools;
 
 /// The state that a user looks at.
 pub struct Choices<'a>(pub &'a State);
@@ -41,6 +42,11 @@ pub fn sometimes<T: Default>(percent: u64, value: T) -> T {
 /// The name of a host.
 pub fn host_name() -> String {
     cluster().any_server().name.to_owned()
+}
+
+/// The name of a pool.
+pub fn pool_name() -> String {
+    pools::any_of(&host_name())
 }
 
 /// The label of one of two teams.
@@ -158,11 +164,17 @@ impl Choices<'_> {
         })
     }
 
-    /// A disk on a volume that no VM has.
+    /// A disk on a volume that no VM has, or that other VMs read.
     pub fn new_disk(&self) -> Option<VmDisk> {
+        let disks = self.0.vms().flat_map(|vm| &vm.spec).flat_map(|spec| &spec.disks);
+        let read: Vec<_> = disks.filter(|disk| disk.read_only).collect();
+        let shared = random::pick(&read).filter(|_| chance(40));
         Some(VmDisk {
-            volume: self.free_volume()?.name,
-            read_only: chance(5),
+            read_only: shared.is_some() || chance(if pools::has_local() { 15 } else { 5 }),
+            volume: match shared {
+                Some(disk) => disk.volume.clone(),
+                None => self.free_volume()?.name,
+            },
             ..VmDisk::default()
         })
     }
@@ -195,14 +207,24 @@ impl Choices<'_> {
         of_vm.or_else(|| self.volume(is_idle))
     }
 
+    /// A name for a new volume.
+    pub fn new_volume_name(&self) -> Option<String> {
+        unused_name("d", 5, |name| self.0.volume(name).is_some())
+    }
+
     /// A new volume: empty, of an image, or on an export.
     pub fn new_volume(&self) -> Option<Volume> {
-        let name = unused_name("d", 5, |name| self.0.volume(name).is_some())?;
+        let name = self.new_volume_name()?;
         let mut volume = Volume::default();
         match random::below(10) {
             0 => volume.image = "base".to_owned(),
             1 | 2 => volume.export = format!("nbd://10.0.9.1/{name}"),
             _ => volume.size_bytes = 64 << 20,
+        }
+        if !volume.is_on_export() {
+            // Beside the pool "default", a local pool gets only the volumes that name it.
+            let is_mixed = pools::has_local() && pools::all().any(|pool| pool == pools::DEFAULT);
+            volume.pool = sometimes(if is_mixed { 90 } else { 15 }, pool_name());
         }
         if self.0.feature_level() >= TEAM_STORAGE {
             volume.kept_for = sometimes(30, team_label());

@@ -5,8 +5,8 @@ use drover_state::access::{list_tokens, list_users, new_secret};
 use drover_state::{drain_phase, occupies};
 
 use super::choices::{
-    Choices, boot_mode, host_name, migration_policy, migration_policy_change, name, rule, sometimes,
-    team_label,
+    Choices, boot_mode, host_name, migration_policy, migration_policy_change, name, pool_name, rule,
+    sometimes, team_label,
 };
 use super::client::Request;
 use crate::bmc;
@@ -14,6 +14,7 @@ use crate::checks::USER_SNAPSHOT;
 use crate::cluster::cluster;
 use crate::host::{BRIDGE, ISO};
 use crate::kernel::random::{self, between, chance, one_of};
+use crate::pools;
 
 /// A command.
 pub struct Command {
@@ -117,6 +118,7 @@ pub const COMMANDS: &[Command] = &[
     command!("RestartVm", 5, |of| let force = chance(40);
         RestartVmRequest { name: of.vm(|vm| vm.desired_running)?, force: force, force_after_ms: if force { 0 } else { one_of([0, 2_000, 8_000]) } }),
     command!("DeleteVm", 4, |of| DeleteVmRequest { name: of.vm(|_| true)? }),
+    command!("RenameVm", 3, |of| RenameVmRequest { name: of.vm(|vm| !occupies(vm))?, new_name: of.new_vm_name()? }),
     command!("SetVmAvailability", 12, |of| let spec = of.spec(|_| true)?;
         SetVmAvailabilityRequest { vm: spec.name.clone(), restart: other_policy(spec.restart()), priority: one_of([0, 1, 3]) }),
     command!("SetVmMemory", 1, |of| SetVmMemoryRequest { vm: of.running_vm()?, memory_mib: one_of([64, 128]) }),
@@ -143,16 +145,15 @@ pub const COMMANDS: &[Command] = &[
     command!("DetachNic", 1, |of| let spec = of.spec(|vm| vm.spec.as_ref().is_some_and(|spec| !spec.nics.is_empty()))?;
         DetachNicFromVmRequest { vm: spec.name.clone(), nic: spec.nics.first()?.mac.clone() }),
     // Migrations.
-    command!("MigrateVm", 10, |of| let upgrade = chance(15);
+    command!("MigrateVm", 10, |of| let upgrade = chance(15); let to = host_name();
         MigrateVmRequest {
-            vm: of.running_vm()?, upgrade: upgrade, to: if upgrade { String::new() } else { sometimes(60, host_name()) },
-            pool: sometimes(15, one_of(crate::storage::POOLS).to_owned()),
+            vm: of.running_vm()?, upgrade: upgrade, pool: sometimes(15, pools::any_of(&to)),
+            to: if upgrade { String::new() } else { sometimes(60, to) },
             options: Some(v1::MigrationOptions { allow_postcopy: !upgrade && chance(35), deadline_ms: sometimes(15, between(200, 5_000)), ..Default::default() }),
             overrides: (!upgrade && chance(20)).then(migration_policy), balancing: chance(10),
         }),
-    command!("MoveVm", 3, |of| MoveVmRequest {
-        vm: of.vm(|vm| !occupies(vm))?, to: sometimes(70, host_name()), pool: sometimes(80, one_of(crate::storage::POOLS).to_owned()),
-    }),
+    command!("MoveVm", 3, |of| let to = host_name();
+        MoveVmRequest { vm: of.vm(|vm| !occupies(vm))?, pool: sometimes(if pools::has_local() { 30 } else { 80 }, pools::any_of(&to)), to: sometimes(70, to) }),
     command!("CancelMigration", 4, |of| CancelMigrationRequest { id: of.migration(|_| true)? }),
     command!("PostcopyMigration", 6, |of| PostcopyMigrationRequest { id: of.migration(|migration| migration.options.is_some_and(|options| options.allow_postcopy))? }),
     // Snapshots.
@@ -160,19 +161,20 @@ pub const COMMANDS: &[Command] = &[
     command!("DeleteSnapshot", 2, |of| let snapshot = of.snapshot(|_| true)?;
         DeleteSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone() }),
     command!("MoveSnapshot", 2, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready && snapshot.name.starts_with(USER_SNAPSHOT))?;
-        MoveSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone(), pool: crate::storage::POOLS.into_iter().find(|pool| *pool != snapshot.pool)?.to_owned() }),
+        MoveSnapshotRequest { vm: snapshot.vm.clone(), name: snapshot.id.clone(), pool: pools::other_than(&snapshot.pool)?.to_owned() }),
     command!("RestoreVm", 5, |of| let snapshot = of.snapshot(|snapshot| snapshot.phase() == SnapshotPhase::Ready)?;
         let is_stopped = of.0.vm(&snapshot.vm).is_some_and(|vm| !vm.desired_running);
         let clone = if is_stopped && chance(85) { String::new() } else { of.new_vm_name()? };
-        RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), new_addresses: !clone.is_empty(), clone: clone }),
-    command!("CloneVm", 4, |of| CloneVmRequest { vm: of.vm_to_copy()?, clone: of.new_vm_name()?, waits_for_host: chance(30) }),
+        RestoreVmRequest { vm: snapshot.vm.clone(), snapshot: snapshot.id.clone(), new_addresses: !clone.is_empty(), pool: sometimes(if clone.is_empty() { 0 } else { 20 }, pool_name()), clone: clone }),
+    command!("CloneVm", 4, |of| CloneVmRequest { vm: of.vm_to_copy()?, clone: of.new_vm_name()?, waits_for_host: chance(30), pool: sometimes(20, pool_name()) }),
     // Volumes, networks and images.
     command!("CreateVolume", 2, |of| CreateVolumeRequest { volume: Some(of.new_volume()?) }),
     command!("ResizeVolume", 2, |of| let volume = of.volume(|_| true)?;
         ResizeVolumeRequest { size_bytes: volume.size_bytes + (16 << 20), name: volume.name }),
     command!("MoveVolume", 9, |of| let volume = if chance(35) { of.volume(|volume| !volume.vms.is_empty())? } else { of.idle_volume()? };
-        MoveVolumeRequest { pool: crate::storage::POOLS.into_iter().find(|pool| *pool != volume.pool)?.to_owned(), name: volume.name }),
+        MoveVolumeRequest { pool: pools::other_than(&volume.pool)?.to_owned(), name: volume.name }),
     command!("CancelVolumeMove", 1, |of| CancelVolumeMoveRequest { name: of.volume(|volume| volume.moving.is_some())?.name }),
+    command!("RenameVolume", 2, |of| RenameVolumeRequest { name: of.idle_volume()?.name, new_name: of.new_volume_name()? }),
     command!("DeleteVolume", 1, |of| DeleteVolumeRequest { name: of.free_volume()?.name, remove_content: chance(70) }),
     // No simulated host reaches Ceph, so these pools stay empty.
     command!("AddPool", 1, |_| AddPoolRequest { name: name("ceph", 2), conf: "/ceph.conf".to_owned(), rbd_pool: "vms".to_owned(), keyring: "/keyring".to_owned() }),
@@ -185,7 +187,7 @@ pub const COMMANDS: &[Command] = &[
     // Hosts.
     command!("CordonHost", 1, |_| CordonHostRequest { name: host_name() }),
     command!("UncordonHost", 2, |of| UncordonHostRequest { name: of.host(|host| host.cordon.is_some())? }),
-    command!("DrainHost", 3, |_| DrainHostRequest { name: host_name(), within_ms: between(2_000, 20_000), on_stuck: one_of([1, 2, 3]) }),
+    command!("DrainHost", 3, |_| DrainHostRequest { name: host_name(), within_ms: between(2_000, 20_000), on_stuck: one_of([1, 2, 3]), with_data: pools::has_local() && chance(50) }),
     command!("AbortDrain", 2, |of| AbortDrainRequest { name: of.host(|host| drain_phase(host) == DrainPhase::Moving)? }),
     command!("RestoreHost", 4, |of| RestoreHostRequest { name: of.host(|host| host.drain.is_some())?, none: chance(15) }),
     command!("ReleaseHost", 1, |of| ReleaseHostRequest { name: of.host(|host| host.quarantined_ms != 0)? }),

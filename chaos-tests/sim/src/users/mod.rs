@@ -1,11 +1,13 @@
 //! The workload: users who send random commands, and an administrator who changes and restores the controllers.
 
+mod adoption;
 mod choices;
 mod client;
 mod commands;
 mod hold;
 mod operations;
 mod procedures;
+mod retirement;
 mod shutdown;
 pub mod steps;
 mod teams;
@@ -21,6 +23,7 @@ use self::choices::Choices;
 use self::commands::{COMMANDS, Command, command_for};
 pub use self::hold::hold_level;
 pub use self::operations::list_operations;
+pub use self::retirement::retire_host;
 pub use self::shutdown::end_shutdowns;
 use crate::checks;
 use crate::cluster::cluster;
@@ -51,6 +54,7 @@ pub fn methods() -> impl Iterator<Item = &'static str> {
         .map(|command| command.method)
         .chain(procedures::METHODS)
         .chain(operations::METHODS)
+        .chain(adoption::METHODS)
 }
 
 fn new_request_id() -> String {
@@ -127,6 +131,9 @@ pub async fn work(end: Duration) {
     if random::chance(20) {
         users.spawn(operations::keep_driving(end));
     }
+    if random::chance(20) {
+        users.spawn(adoption::keep_adopting(end));
+    }
     procedures::administer(end).await;
     HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);
     users.join_all().await;
@@ -154,14 +161,11 @@ mod tests {
         "RenewOperation",
     ];
 
-    /// The checks know VMs and volumes by their names.
-    const NOT_SIMULATED: [&str; 3] = ["RenameVm", "RenameVolume", "AdoptVolume"];
-
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
         let changes = drover_proto::rpc::METHODS
             .iter()
-            .filter(|method| method.is_change && !NOT_SIMULATED.contains(&method.name));
+            .filter(|method| method.is_change);
         let changing: BTreeSet<_> = changes.map(|method| method.name).chain(STEPS).collect();
         assert_eq!(
             methods().collect::<BTreeSet<_>>(),

@@ -28,13 +28,15 @@ pub const METHODS: [&str; 6] = [
 ];
 
 /// Commands that start an operation.
-const STARTS: [&str; 8] = [
+const STARTS: [&str; 10] = [
     "CloneVm",
     "CloneVm",
     "CreateSnapshot",
     "RestoreVm",
     "CreateVolume",
     "MoveVolume",
+    "MoveVm",
+    "MoveSnapshot",
     "MigrateVm",
     "DrainHost",
 ];
