@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 24] = [
+pub const SEEDED_BUGS: [&str; 26] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -29,6 +29,8 @@ pub const SEEDED_BUGS: [&str; 24] = [
     "off-while-stopping",
     "first-off-counts",
     "move-survives-start",
+    "move-keeps-original",
+    "removal-ignores-data",
     "slow-syncs-depose-leader",
     "stale-leader-stays-ready",
     "broken-host-attracts-vms",

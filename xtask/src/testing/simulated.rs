@@ -11,7 +11,7 @@ use crate::{Outcome, sim};
 const SEEDS: &str = "2000";
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 17] = [
+pub const FOUND_BY: [(&str, &[&str]); 19] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -35,6 +35,8 @@ pub const FOUND_BY: [(&str, &[&str]); 17] = [
     ("off-while-stopping", &["off-means-off"]),
     ("first-off-counts", &["one-runner", "one-writer", "off-means-off"]),
     ("move-survives-start", &["no-write-lost"]),
+    ("move-keeps-original", &["hosts-can-be-retired"]),
+    ("removal-ignores-data", &["hosts-can-be-retired"]),
     ("slow-syncs-depose-leader", &["harm-has-a-cause"]),
     ("stale-leader-stays-ready", &["ready-means-current"]),
     ("broken-host-attracts-vms", &["failover-in-time"]),

@@ -32,7 +32,8 @@ impl Tx<'_> {
         if asked.abandon_data {
             self.check_host_data_enabled("abandon_data")?;
         }
-        check_host_unused(self.state, name, asked.abandon_data)?;
+        let abandons_data = asked.abandon_data || drover_failpoints::seeded_bug("removal-ignores-data");
+        check_host_unused(self.state, name, abandons_data)?;
         let answer = self.host_response(name);
         let cleans_up = self.state.feature_level >= HOST_DATA;
         let why = reason(Code::HostDown, format!("{name} was removed from the cluster"));

@@ -154,7 +154,9 @@ impl Tx<'_> {
         let Some((old, new)) = self.move_of(name) else {
             return CommandResponse::default();
         };
-        self.remove_content(&old, old.content_id);
+        if !drover_failpoints::seeded_bug("move-keeps-original") {
+            self.remove_content(&old, old.content_id);
+        }
         if self.state.feature_level >= TRANSFERS {
             self.follow_in_snapshots(&old, &new);
         }
