@@ -124,7 +124,7 @@ impl Tour {
             MigrateVm MigrateVmRequest { vm: team, pool: "far" } => Denied;
             MoveVm MoveVmRequest { vm: team, to: "host2" } => VmState;
             MoveVm MoveVmRequest { vm: team, pool: "far" } => Denied;
-            MoveSnapshot MoveSnapshotRequest { vm: team, name: snap(team), pool: "far" } => Denied;
+            MoveSnapshot MoveSnapshotRequest { vm: team, name: format!("{team}-snap"), pool: "far" } => Denied;
         }
         let request = message!(MigrateVmRequest {
             vm: OTHER,
