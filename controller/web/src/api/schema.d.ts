@@ -187,7 +187,7 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the lease, the start delay or the migration policy */
+        /** Change the lease, the start delay, the migration policy or teams' images */
         patch: operations["change_settings"];
         trace?: never;
     };
@@ -491,7 +491,7 @@ export interface paths {
             };
             cookie?: never;
         };
-        /** Show the migrations that a drain would perform */
+        /** Show the migrations that a drain would perform, and the host's other data */
         get: operations["plan_drain"];
         put?: never;
         post?: never;
@@ -611,7 +611,10 @@ export interface paths {
             path?: never;
             cookie?: never;
         };
-        /** List the images with the hosts that have them */
+        /**
+         * List the images with the hosts that have them
+         * @description A team does not see images that were uploaded or downloaded for one VM.
+         */
         get: operations["list_images"];
         put?: never;
         post?: never;
@@ -1051,6 +1054,96 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/pools/{pool}/adopt": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the pool */
+                pool: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Adopt data in a pool as a volume
+         * @description Nothing is copied. A foreign RBD image is renamed.
+         */
+        post: operations["adopt_volume"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/pools/{pool}/scan": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the pool */
+                pool: string;
+            };
+            cookie?: never;
+        };
+        /**
+         * Scan a pool
+         * @description Lists data that belongs to no volume, volumes whose data is missing, and foreign RBD images. Changes nothing.
+         */
+        get: operations["scan_pool"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/quotas": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the quotas with their usage
+         * @description A team sees only its own quota.
+         */
+        get: operations["list_quotas"];
+        put?: never;
+        /**
+         * Create a quota or change its limits
+         * @description A limit below the current usage only prevents growth.
+         */
+        post: operations["set_quota"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/quotas/{label}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Label of the team, such as `team=web`; percent-encoded */
+                label: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /** Delete a quota */
+        delete: operations["delete_quota"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/revocations": {
         parameters: {
             query?: never;
@@ -1131,6 +1224,29 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/snapshots/{id}/move": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Move a snapshot to another pool
+         * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         */
+        post: operations["move_snapshot"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/snapshots/{id}/restore": {
         parameters: {
             query?: never;
@@ -1143,7 +1259,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Start a VM from a snapshot, in place or as a new VM */
+        /**
+         * Restore a snapshot, in place or as a new VM
+         * @description With a snapshot of memory the VM starts. With a snapshot of only disks it stays stopped, and a new VM gets new addresses.
+         */
         post: operations["restore_snapshot"];
         delete?: never;
         options?: never;
@@ -1340,7 +1459,10 @@ export interface paths {
         };
         get?: never;
         put?: never;
-        /** Attach a volume as a disk */
+        /**
+         * Attach a volume as a disk
+         * @description A local volume of another host is first moved to a running VM's host. The answer then lacks the disk, and has an `operation`.
+         */
         post: operations["attach_disk"];
         delete?: never;
         options?: never;
@@ -1439,6 +1561,29 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/vms/{vm}/move": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Move a stopped VM's volumes to another host
+         * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         */
+        post: operations["move_vm"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/vms/{vm}/nics": {
         parameters: {
             query?: never;
@@ -1522,6 +1667,29 @@ export interface paths {
         get: operations["connect_port"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/rename": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Rename a stopped VM
+         * @description The VM keeps its UUID, snapshots, disks and addresses.
+         */
+        post: operations["rename_vm"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1629,7 +1797,7 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * Take a snapshot of a running VM's memory and disks
+         * Take a snapshot of a VM's memory and disks, or only of its disks
          * @description The request returns immediately; the snapshot can be restored when its phase is `ready`.
          */
         post: operations["create_snapshot"];
@@ -1740,7 +1908,11 @@ export interface paths {
         delete: operations["delete_volume"];
         options?: never;
         head?: never;
-        /** Grow a volume */
+        /**
+         * Grow a volume
+         * @description A host first tries the size in the pool. If that takes more than a moment, the response has `requested_size_bytes`. The
+         *     resize has ended when that is null; if it has failed, `resize_failure` says why.
+         */
         patch: operations["resize_volume"];
         trace?: never;
     };
@@ -1806,6 +1978,29 @@ export interface paths {
         put?: never;
         /** Cancel the move of a volume */
         post: operations["cancel_volume_move"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/volumes/{volume}/rename": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Rename a volume
+         * @description Its VMs must be stopped. They keep the disk and its serial number.
+         */
+        post: operations["rename_volume"];
         delete?: never;
         options?: never;
         head?: never;
@@ -1935,10 +2130,14 @@ export interface components {
         CephPoolView: {
             /** @description Path of Ceph's configuration file on the hosts. */
             conf: string;
+            /** @description Ceph pool for the images' data. Null: as in Ceph's configuration, by default `rbd_pool`. */
+            data_pool: string | null;
             /** @description Path of the keyring on the hosts. */
             keyring: string;
             /** @description Name of the pool. */
             name: string;
+            /** @description RBD namespace. Null: the default one. */
+            namespace: string | null;
             /** @description Name of the pool in Ceph. */
             rbd_pool: string;
             /** @description Name of the Ceph user, without `client.`. */
@@ -1986,6 +2185,8 @@ export interface components {
         };
         /** @description A pool: storage for volumes and snapshots. */
         ClusterPoolView: {
+            /** @description Whether all hosts that report it can clone data in the pool instantly, by reflinks or RBD clones; null if none does. */
+            clones_instantly: boolean | null;
             /**
              * Format: int64
              * @description Free space, in bytes, as the host with the least reports it; null if `size_bytes` is null.
@@ -2006,6 +2207,11 @@ export interface components {
             size_bytes: number | null;
             /** @description Names of the hosts that are configured with the pool, but cannot use it. The host shows the reason. */
             unusable_hosts: string[];
+            /**
+             * Format: int64
+             * @description Size of the largest volume that the pool's file system allows, in bytes; null for Ceph, and if unknown.
+             */
+            volume_bytes_max: number | null;
             /**
              * Format: int64
              * @description Number of volumes in the pool.
@@ -2081,6 +2287,7 @@ export interface components {
             leader: string | null;
             /** @description Controllers of the cluster. */
             members: components["schemas"]["MemberView"][];
+            no_failover: components["schemas"]["ReasonView"] | null;
             no_spare: components["schemas"]["ReasonView"] | null;
             /** @description Placement policy. */
             policy: components["schemas"]["PolicyView"];
@@ -2212,6 +2419,11 @@ export interface components {
             on_stuck?: components["schemas"]["OnStuck"] | null;
             /** @description Reason for the drain, shown as the reason of the host's cordon. */
             reason?: string | null;
+            /**
+             * @description Also move the volumes and snapshots in pools that only this host has. Default: `false`, or unchanged for a drain
+             *     in progress.
+             */
+            with_data?: boolean | null;
         };
         /**
          * @description Phase of a drain.
@@ -2228,6 +2440,11 @@ export interface components {
         /** @description The migrations that a drain would perform now. */
         DrainPlanView: {
             /**
+             * @description Volumes and snapshots in pools that only this host has, except for the disks that move with a VM. They stay on
+             *     the host unless the drain has `with_data`.
+             */
+            data: components["schemas"]["PlannedDataView"][];
+            /**
              * Format: int64
              * @description Estimated duration of the whole drain, in milliseconds; null if no VM would be migrated.
              */
@@ -2242,6 +2459,7 @@ export interface components {
         };
         /** @description The progress of a drain, or of the return of the VMs after it. */
         DrainView: {
+            data_obstacle: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
              * @description Time at which the drain fails unless it has finished, in Unix milliseconds.
@@ -2252,6 +2470,11 @@ export interface components {
             /** @description Current phase of the drain. */
             phase: components["schemas"]["DrainPhase"];
             reason: components["schemas"]["ReasonView"] | null;
+            /**
+             * @description Human-readable list of the volumes and snapshots that were still on the host when the drain ended; null if there
+             *     were none. The drain plan lists them individually.
+             */
+            remaining_data: string | null;
             /** @description Identity that requested the drain, such as `user/admin`. */
             requested_by: string;
             /**
@@ -2261,6 +2484,8 @@ export interface components {
             started_ms: number;
             /** @description VMs that were migrated, were shut down, or cannot be migrated, sorted by name. */
             vms: components["schemas"]["DrainedVmView"][];
+            /** @description Whether the drain also moves the volumes and snapshots in pools that only this host has. */
+            with_data: boolean;
         };
         /** @description The result of a drain for one VM. */
         DrainedVmView: {
@@ -3079,6 +3304,8 @@ export interface components {
         };
         /** @description A volume that changes its pool in a migration. */
         MovedDiskView: {
+            /** @description Name of the new volume that the VM gets instead, because other VMs need this one in its pool; null if it moves. */
+            copy: string | null;
             /** @description Name of its pool before the migration. */
             from_pool: string;
             /**
@@ -3186,6 +3413,19 @@ export interface components {
              */
             vni: number | null;
         };
+        /** @description Data in a pool, and the volume that gets it. */
+        NewAdoption: {
+            /** @description The `data` of an entry in the scan of the pool. */
+            data: string;
+            /** @description Name of the volume. Default: its last known name, or that of the RBD image. */
+            name?: string | null;
+            /** @description Whether an existing volume gets the data. Its previous data stays in its pool. Default: false. */
+            replace?: boolean | null;
+            /** @description Label of the team that gets the volume, such as `team=web`. */
+            team?: string | null;
+            /** @description Name of a stopped VM that gets the volume as its UEFI variables. */
+            variables_of?: string | null;
+        };
         /** @description The certificate authority (CA) of the cluster, as `ctl ca` stores it. */
         NewAuthority: {
             /** @description Certificate of the CA, followed by those of its predecessors, in PEM: the file `ca.pem`. */
@@ -3215,6 +3455,8 @@ export interface components {
         NewClone: {
             /** @description Name of the new VM. */
             name: string;
+            /** @description Pool for the clone's volumes. Default: the pools of the original's volumes. */
+            pool?: string | null;
             /** @description Wait for a host if none fits the clone. Default: the operation fails. */
             waits_for_host?: boolean;
         };
@@ -3526,10 +3768,14 @@ export interface components {
         NewPool: {
             /** @description Absolute path of Ceph's configuration file on the hosts. */
             conf: string;
+            /** @description Ceph pool for the images' data, such as an erasure-coded one. Default: as in Ceph's configuration, or `rbd_pool`. */
+            data_pool?: string | null;
             /** @description Absolute path of the keyring on the hosts. */
             keyring: string;
             /** @description Name of the pool: 1 to 63 lower-case letters, digits and inner hyphens. */
             name: string;
+            /** @description RBD namespace, which must exist. Default: none. */
+            namespace?: string | null;
             /** @description Name of the pool in Ceph. */
             rbd_pool: string;
             /** @description Name of the Ceph user. Default: `admin`. */
@@ -3559,6 +3805,8 @@ export interface components {
         };
         /** @description A new snapshot. */
         NewSnapshot: {
+            /** @description Leave out memory and device state. This is implied for a stopped VM. Needs feature level 3. */
+            disks_only?: boolean;
             /** @description Name of the snapshot. Default: its ID. */
             name?: string | null;
         };
@@ -3700,6 +3948,11 @@ export interface components {
             /** @description Add a vsock device, through which users can connect to ports of the guest. */
             vsock?: boolean;
         };
+        /** @description The new name of a VM. */
+        NewVmName: {
+            /** @description New name of the VM. */
+            name: string;
+        };
         /**
          * @description A new volume: empty, copied from an image, or on an NBD export.
          * @example {
@@ -3725,11 +3978,21 @@ export interface components {
              *     the default is the size of the image's disk.
              */
             size_bytes?: number | null;
+            /**
+             * @description Label of the team that gets the volume, such as `team=web`. Default: the caller's team; none for an operator of the
+             *     whole cluster.
+             */
+            team?: string | null;
         };
         /** @description The target of a move. */
         NewVolumeMove: {
             /** @description Name of the pool to which the volume moves. */
             pool: string;
+        };
+        /** @description The new name of a volume. */
+        NewVolumeName: {
+            /** @description New name of the volume. */
+            name: string;
         };
         /** @description A NIC of a VM. */
         NicView: {
@@ -3935,6 +4198,13 @@ export interface components {
             next_page: string | null;
         };
         /** @description One page of a list. */
+        Page_QuotaView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["QuotaView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
         Page_RevocationView: {
             /** @description Items of this page, in the order of the list. */
             items: components["schemas"]["RevocationView"][];
@@ -4011,6 +4281,23 @@ export interface components {
             /** @description Name of the host; null if the VM was never placed. */
             host: string | null;
         };
+        /** @description A volume or a snapshot of a host that is to be drained. */
+        PlannedDataView: {
+            /** @description Human-readable name, such as `snapshot nightly of web`. */
+            description: string;
+            obstacle: components["schemas"]["ReasonView"] | null;
+            /** @description Name of its pool. */
+            pool: string;
+            /**
+             * Format: int64
+             * @description Size in bytes. The holes of a volume are not copied.
+             */
+            size_bytes: number;
+            /** @description `volume/NAME` or `snapshot/ID`. */
+            subject: string;
+            /** @description Name of the target pool; null if it stays, or if its target is chosen later. */
+            to_pool: string | null;
+        };
         /** @description The planned migration of one VM in a drain. */
         PlannedMoveView: {
             /**
@@ -4064,8 +4351,46 @@ export interface components {
              */
             failures_to_tolerate: number;
         };
+        /**
+         * @description Kind of a difference between a pool and the cluster's volumes.
+         *
+         *     - `unused`: The pool has a volume's data that belongs to no volume of the cluster.
+         *     - `missing`: The pool lacks the data of a volume.
+         *     - `foreign`: The pool has an RBD image that this cluster has not created.
+         * @enum {string}
+         */
+        PoolEntryKind: "unused" | "missing" | "foreign";
+        /** @description A difference between a pool and the cluster's volumes. */
+        PoolEntryView: {
+            /** @description Name by which the data is adopted: `NAME.NUMBER`, or `rbd:IMAGE`. */
+            data: string;
+            /** @description Kind of the difference. */
+            kind: components["schemas"]["PoolEntryKind"];
+            /** @description Reason why the data cannot be adopted; null if none is known. */
+            problem: string | null;
+            /**
+             * Format: int64
+             * @description Size of the data, in bytes.
+             */
+            size_bytes: number;
+            /** @description UUID of the volume; null if it is unknown. */
+            uuid: string | null;
+            /** @description Name of the VM whose UEFI variables the data is; null for a disk, and if it is unknown. */
+            variables_of: string | null;
+            /** @description Last known name of the volume; null for a foreign image. */
+            volume: string | null;
+        };
+        /** @description The differences between a pool and the cluster's volumes. */
+        PoolScanView: {
+            /** @description The differences. */
+            entries: components["schemas"]["PoolEntryView"][];
+            /** @description Name of the host that has listed the pool. */
+            host: string;
+        };
         /** @description The status of a pool as reported by one host. */
         PoolView: {
+            /** @description Whether the host can clone data in the pool instantly, by reflinks or RBD clones; null if unknown. */
+            clones_instantly: boolean | null;
             /**
              * Format: int64
              * @description Space that the host can still write to, in bytes.
@@ -4173,6 +4498,68 @@ export interface components {
              * @description Current throttle, in percent of each vCPU's time.
              */
             throttle_percent: number;
+        };
+        /**
+         * @description The limits of a team. A missing limit stays as it is, and null removes it.
+         * @example {
+         *       "label": "team=web",
+         *       "memory_mib": 65536,
+         *       "vcpus": 32
+         *     }
+         */
+        QuotaChange: {
+            /** @description Label of the team, such as `team=web`. */
+            label: string;
+            /**
+             * Format: int64
+             * @description Maximum memory of the team's VMs, including stopped ones, in MiB.
+             */
+            memory_mib?: number | null;
+            /**
+             * Format: int64
+             * @description Maximum provisioned size of the team's volumes and snapshots, in MiB.
+             */
+            storage_mib?: number | null;
+            /**
+             * Format: int64
+             * @description Maximum number of vCPUs of the team's VMs, including stopped ones.
+             */
+            vcpus?: number | null;
+        };
+        /** @description The limits of a team, and what it uses. */
+        QuotaView: {
+            /** @description Label of the team, such as `team=web`. */
+            label: string;
+            /**
+             * Format: int64
+             * @description Maximum memory, in MiB; null if there is no limit.
+             */
+            memory_mib: number | null;
+            /**
+             * Format: int64
+             * @description Maximum storage, in MiB; null if there is no limit.
+             */
+            storage_mib: number | null;
+            /**
+             * Format: int64
+             * @description Memory of the team's VMs, including stopped ones, in MiB.
+             */
+            used_memory_mib: number;
+            /**
+             * Format: int64
+             * @description Provisioned size of the team's volumes and snapshots, in MiB.
+             */
+            used_storage_mib: number;
+            /**
+             * Format: int64
+             * @description Number of vCPUs of the team's VMs, including stopped ones.
+             */
+            used_vcpus: number;
+            /**
+             * Format: int64
+             * @description Maximum number of vCPUs; null if there is no limit.
+             */
+            vcpus: number | null;
         };
         /** @description The reason for a state, a failure or a refusal. */
         ReasonView: {
@@ -4299,6 +4686,11 @@ export interface components {
              * @default false
              */
             new_addresses?: boolean;
+            /**
+             * @description Pool for the clone's volumes. Default: their original pools, as far as a host that is up has them.
+             * @default null
+             */
+            pool?: string | null;
         };
         /** @description Certificates that the cluster refuses. */
         RevocationView: {
@@ -4356,6 +4748,8 @@ export interface components {
              *     milliseconds; at most 3600000.
              */
             start_delay_ms?: number | null;
+            /** @description Whether teams may create volumes from disk images, and so read these. */
+            team_images?: boolean | null;
         };
         /** @description The settings of the cluster. */
         SettingsView: {
@@ -4404,6 +4798,8 @@ export interface components {
              * @description Time allowed from the pause of a migration's source to the hand-over, in milliseconds.
              */
             switchover_timeout_ms: number;
+            /** @description Whether teams may create volumes from disk images, and so read these. */
+            team_images: boolean;
         };
         /** @description The options of a shutdown. */
         Shutdown: {
@@ -4423,6 +4819,16 @@ export interface components {
          */
         ShutdownPhase: "stopping" | "stopped" | "unspecified";
         /**
+         * @description The destination of a snapshot.
+         * @example {
+         *       "pool": "local-host2"
+         *     }
+         */
+        SnapshotDestination: {
+            /** @description Name of the pool to which the snapshot moves. */
+            pool: string;
+        };
+        /**
          * @description Phase of a snapshot.
          *
          *     - `creating`: The snapshot is being written.
@@ -4433,7 +4839,7 @@ export interface components {
          * @enum {string}
          */
         SnapshotPhase: "creating" | "ready" | "failed" | "deleting" | "unspecified";
-        /** @description A snapshot: the memory, devices and disks of a VM at one instant. */
+        /** @description A snapshot: the memory, devices and disks of a VM at one instant, or only its disks. */
         SnapshotView: {
             /**
              * Format: int64
@@ -4442,7 +4848,7 @@ export interface components {
             bytes_stored: number;
             /**
              * Format: int64
-             * @description Size of the VM's memory and writable disks, in bytes.
+             * @description Size of the memory and the writable disks that the snapshot contains, in bytes.
              */
             bytes_total: number;
             /**
@@ -4455,9 +4861,11 @@ export interface components {
              * @description Time at which the snapshot was requested, in Unix milliseconds.
              */
             created_ms: number;
+            /** @description Whether the snapshot contains only disks. A VM that is restored from it stays stopped, and then boots. */
+            disks_only: boolean;
             /**
              * Format: int64
-             * @description Run epoch of the VM at the time of the snapshot.
+             * @description Run epoch of the VM at the time of the snapshot; 0 if it was stopped.
              */
             epoch: number;
             /** @description Name of the host that took the snapshot. */
@@ -4756,6 +5164,24 @@ export interface components {
              */
             vcpus?: number | null;
         };
+        /**
+         * @description The destination of a stopped VM.
+         * @example {
+         *       "to": "host2"
+         *     }
+         */
+        VmDestination: {
+            /**
+             * @description Name of the pool into which the volumes move. If absent, only those move that the target cannot reach.
+             * @default null
+             */
+            pool?: string | null;
+            /**
+             * @description Name of the target host. If absent, placement chooses one.
+             * @default null
+             */
+            to?: string | null;
+        };
         /** @description The current load of a VM. */
         VmLoadView: {
             /** @description Name of the VM's host. */
@@ -4810,6 +5236,7 @@ export interface components {
              * @description Time of the next automatic restart of a failed VM, in Unix milliseconds; null if none is scheduled.
              */
             next_start_ms: number | null;
+            no_failover: components["schemas"]["ReasonView"] | null;
             /** @description ID of the operation that the request has started, or else of the restore in progress; null if there is none. */
             operation: string | null;
             /** @description CPU features that the guest sees in addition to its CPU profile, because all hosts had them when it booted. */
@@ -4867,7 +5294,8 @@ export interface components {
         VolumeChange: {
             /**
              * Format: int64
-             * @description New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink.
+             * @description New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink, unless it was created too large for its
+             *     pool. The current size cancels a resize that waits.
              */
             size_bytes: number;
         };
@@ -4914,7 +5342,7 @@ export interface components {
             name: string;
             /** @description ID of the operation that fills or moves the volume; null if there is none. */
             operation: string | null;
-            /** @description Reason why no host works on the import or the move at the moment; null if neither is waiting. */
+            /** @description Reason why no host works on the import, the move or the resize at the moment; null if none is waiting. */
             pending_reason: string | null;
             /** @description Name of the pool that stores the volume; empty for a volume on an NBD export. */
             pool: string;
@@ -4934,13 +5362,28 @@ export interface components {
             reason: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
+             * @description Size that a host has yet to try in the pool, in bytes; null if no resize is in progress.
+             */
+            requested_size_bytes: number | null;
+            resize_failure: components["schemas"]["ReasonView"] | null;
+            /**
+             * Format: int64
              * @description Size of the disk that a guest sees, in bytes.
              */
             size_bytes: number;
             /** @description Current state of the volume. */
             state: components["schemas"]["VolumeState"];
+            /** @description Name of the volume's folder or RBD images. A rename does not change it. */
+            stored_name: string;
+            /**
+             * @description Reason why no VM can use the volume now, whatever `state` is: the only host of its pool is down, or cannot use the
+             *     pool. Null otherwise.
+             */
+            unavailable_reason: string | null;
             /** @description Whether a VM has run with the volume, so that its file exists. */
             used: boolean;
+            /** @description UUID of the volume, which is stored with its data; null for an older volume with which no VM has started since. */
+            uuid: string | null;
             /** @description Names of the VMs that have the volume as a disk. */
             vms: string[];
             /** @description Old name of `pending_reason`, with the same value. */
@@ -5576,7 +6019,15 @@ export interface operations {
     };
     remove_host: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description Forget the volumes and snapshots in pools that only this host has. VMs lose these disks. */
+                abandon_data?: boolean;
+                /**
+                 * @description Only revoke the identity of a host that is down, so that a reinstalled machine can join under its name and keep
+                 *     its data.
+                 */
+                keep_record?: boolean;
+            };
             header?: {
                 /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
                 "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
@@ -5850,7 +6301,10 @@ export interface operations {
     };
     plan_drain: {
         parameters: {
-            query?: never;
+            query?: {
+                /** @description Plan a drain that also moves the host's volumes and snapshots. */
+                with_data?: boolean;
+            };
             header?: never;
             path: {
                 /** @description Name of the host */
@@ -6849,6 +7303,150 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    adopt_volume: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the pool */
+                pool: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewAdoption"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VolumeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    scan_pool: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the pool */
+                pool: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PoolScanView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_quotas: {
+        parameters: {
+            query?: {
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_QuotaView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    set_quota: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path?: never;
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["QuotaChange"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QuotaView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    delete_quota: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Label of the team, such as `team=web`; percent-encoded */
+                label: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["QuotaView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     list_revocations: {
         parameters: {
             query?: {
@@ -7035,6 +7633,39 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["SnapshotView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    move_snapshot: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description ID of the object */
+                id: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["SnapshotDestination"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -7682,6 +8313,39 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    move_vm: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["VmDestination"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     attach_nic: {
         parameters: {
             query?: never;
@@ -7790,6 +8454,39 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    rename_vm: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewVmName"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VmView"];
+                };
             };
             default: components["responses"]["Refusal"];
         };
@@ -8261,6 +8958,39 @@ export interface operations {
             cookie?: never;
         };
         requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VolumeView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    rename_volume: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the volume */
+                volume: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewVolumeName"];
+            };
+        };
         responses: {
             /** @description Success */
             200: {
