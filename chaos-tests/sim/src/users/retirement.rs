@@ -1,4 +1,4 @@
-//! The administrator removes a host for good, by docs/guides/operations.md: a live one with a drain, or a dead one with its data.
+//! The administrator removes a host, by docs/guides/removing-a-host.md: a live one with a drain, or a dead one with its data.
 
 use std::sync::Arc;
 use std::time::Duration;
