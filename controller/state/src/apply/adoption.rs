@@ -360,6 +360,7 @@ impl Tx<'_> {
                 boot_once: 0,
                 ..spec.clone()
             });
+            self.forget_lost_volumes(name);
         }
         if let Some(migration) = &desired.migration {
             self.adopt_migration(name, migration);

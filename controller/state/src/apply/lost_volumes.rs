@@ -63,6 +63,13 @@ impl Tx<'_> {
         }
     }
 
+    /// A restore or a host's report has replaced all disks of the VM.
+    pub(super) fn forget_lost_volumes(&mut self, name: &str) {
+        if !std::mem::take(&mut self.vm_mut(name).lost_volumes).is_empty() {
+            self.explain_lost_volumes(name);
+        }
+    }
+
     /// Makes the reason of the stopped VM say what it lacks.
     fn explain_lost_volumes(&mut self, name: &str) {
         let vm = self.vm_mut(name);

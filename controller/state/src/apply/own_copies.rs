@@ -14,6 +14,11 @@ use crate::migrations::own_copies::use_copy;
 use crate::state::{snapshot_number, spec_of};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};
 
+/// Whether the volume is a copy whose migration has not been committed.
+pub(super) fn is_unfinished(volume: &Volume) -> bool {
+    (volume.moving.as_ref()).is_some_and(|moving| !moving.copy_of.is_empty())
+}
+
 impl Tx<'_> {
     pub(super) fn begin_own_copy(&mut self, vm: &str, disk: &MovedDisk, migration: &str) {
         // A team must not get storage beyond its quota, and nobody else may use that quota up.

@@ -262,6 +262,10 @@ impl Tx<'_> {
         let now_s = u32::try_from(self.now_ms / 1_000).unwrap_or(u32::MAX);
         backup.lineage.restores = now_s.max(backup.lineage.restores.saturating_add(1));
         backup.skip_ids();
+        // Such a copy may have no file. If its migration was committed, the VM's host reports it, or a scan finds it.
+        backup
+            .volumes
+            .retain(|_, volume| !super::own_copies::is_unfinished(volume));
         backup.volumes.update_all(super::volume_moves::forget_move);
         // Another team may have had them since.
         backup.volumes.update_all(|volume| volume.kept_for.clear());

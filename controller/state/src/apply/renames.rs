@@ -3,7 +3,7 @@
 //! Agents remember the highest epoch of each VM name. So a renamed VM continues above the epochs of both names, and its old name
 //! is retired like that of a deleted VM. A volume keeps its [stored name](crate::storage::stored_names).
 
-use drover_proto::v1::{RenameVmRequest, RenameVolumeRequest, Snapshot, VmRun, VmState, Volume};
+use drover_proto::v1::{RenameVmRequest, RenameVolumeRequest, Snapshot, VmRun, VmSpec, VmState, Volume};
 use drover_proto::{ApiError, Code};
 
 use super::conflicts::is_unconfirmed;
@@ -15,7 +15,7 @@ use crate::limits::EPOCH_MAX;
 use crate::operations::conflicts::{Intent, check_free, check_no_operation};
 use crate::operations::table::OperationBy;
 use crate::state::index::By;
-use crate::state::{epoch_of, snapshot_number, spec_of};
+use crate::state::{epoch_of, snapshot_number, spec_of, specs_of};
 use crate::storage::stored_names::{free_name, rename_disk};
 use crate::storage::volumes::check_at_rest;
 use crate::vms::checks::wrong_vm_state;
@@ -67,6 +67,12 @@ impl Tx<'_> {
         }
         for spec in vm.spec.iter_mut().chain(&mut vm.spec_before_restore) {
             new.clone_into(&mut spec.name);
+        }
+        for name in specs_of(&vm).filter_map(VmSpec::variables_volume) {
+            let volume = self.state.volumes.get_mut(name);
+            if let Some(volume) = volume.filter(|volume| volume.variables_of == old) {
+                new.clone_into(&mut volume.variables_of);
+            }
         }
         self.state.vms.insert(new.to_owned(), vm);
         for number in snapshots {

@@ -174,6 +174,7 @@ impl Tx<'_> {
         }
         let vm = self.vm_mut(name);
         (vm.restore, vm.spec_before_restore, vm.restored) = (None, None, number);
+        self.forget_lost_volumes(name);
         if let Some(restore) = &run.restore {
             self.release_snapshot(restore);
         }

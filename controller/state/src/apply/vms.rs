@@ -289,8 +289,6 @@ impl Tx<'_> {
         vm.started_devices_revision = if notes_devices { spec.devices_revision } else { 0 };
         vm.started_ms = now_ms;
         vm.started_because.clear();
-        // Only a restore gets here with lost volumes, and it has replaced the disks.
-        vm.lost_volumes.clear();
         self.update_lease(name);
         self.clear_devices(name);
         self.set_vm_state(name, VmState::Starting, None);

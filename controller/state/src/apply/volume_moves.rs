@@ -204,7 +204,7 @@ impl Tx<'_> {
             return CommandResponse::default();
         };
         self.remove_content(&target, target.content_id);
-        if (volume.moving.as_ref()).is_some_and(|moving| !moving.copy_of.is_empty()) {
+        if super::own_copies::is_unfinished(&volume) {
             self.delete_own_copy(name);
             return CommandResponse::default();
         }

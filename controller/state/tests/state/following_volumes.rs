@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BootMode, CordonHostRequest, GatherVolumes, HostSpec, MoveVmRequest, OperationState, PlacementRule,
-    PlacementRuleKind, SnapshotUpdate, VmSpec, VolumeUpdate,
+    BootMode, ConfirmHostOffRequest, CordonHostRequest, GatherVolumes, HostSpec, MoveVmRequest,
+    OperationState, PlacementRule, PlacementRuleKind, RenameVmRequest, SnapshotUpdate, VmSpec, VolumeUpdate,
 };
 use drover_state::start_queue::{self, GATHERING_PAUSE_MS, Situation};
 use drover_state::{broken_references, content_to_fill, desired};
 
-use crate::adoption::end;
+use crate::adoption::{end, recover, restored};
 use crate::common::*;
 use crate::operations::cancel;
 use crate::recovery::formed;
 use crate::volume_moves::{begin_move, copied, removals};
+use crate::world::remove_host1;
 
 fn local_host(host: &str) -> HostSpec {
     HostSpec {
@@ -394,4 +395,62 @@ fn an_aborted_migration_deletes_the_copy_of_a_shared_volume() {
     assert!(c.state.volume("vm1-tools").is_none());
     assert!(removals(&c).contains(&("local-host2".to_owned(), copy)));
     assert_eq!(spec(&c, "vm1").disks[1].volume, "tools");
+}
+
+#[test]
+fn a_restored_cluster_keeps_an_own_copy_only_if_its_vm_runs_with_it() {
+    for is_committed in [false, true] {
+        let mut old = two_readers();
+        let id = old.copying("vm1", "host2");
+        let backup = old.state.clone();
+        if is_committed {
+            commit_with_disks(&mut old, &id, "vm1", "host2");
+        } else {
+            old.ok(abort(&id, "host1", Code::LinkLost));
+        }
+        let mut c = restored(&backup, &old);
+        recover(&mut c, &["host1", "host2", "host3"], &old);
+        assert_eq!(c.state.volume("vm1-tools").is_some(), is_committed);
+        assert_eq!(spec(&c, "vm1").disks[1].volume, spec(&old, "vm1").disks[1].volume);
+    }
+}
+
+#[test]
+fn uefi_variables_name_their_renamed_vm() {
+    let mut c = cluster(&[("root", "host1", 8)]);
+    c.ok(create_with("vm1", &["root"], |spec| {
+        spec.kernel.clear();
+        spec.set_boot(BootMode::Uefi);
+    }));
+    c.run("vm1", "host1");
+    end(&mut c, "vm1", stop);
+    c.ok(Kind::RenameVm(RenameVmRequest {
+        request_id: String::new(),
+        name: "vm1".into(),
+        new_name: "web".into(),
+    }));
+    assert_eq!(c.state.volume("vm1-efivars").unwrap().variables_of, "web");
+}
+
+#[test]
+fn a_vm_that_has_started_since_the_backup_lacks_no_disk() {
+    let mut old = cluster(&[("root", "host1", 8)]);
+    old.ok(create_with_disks("vm1", &["root"]));
+    old.run("vm1", "host1");
+    end(&mut old, "vm1", stop);
+    old.ok(host_down("host1"));
+    old.ok(Kind::ConfirmHostOff(ConfirmHostOffRequest {
+        name: "host1".into(),
+        ..ConfirmHostOffRequest::default()
+    }));
+    old.ok(remove_host1(true));
+    assert_eq!(old.vm("vm1").lost_volumes, ["root"]);
+    let backup = old.state.clone();
+    old.ok(detach_disk("vm1", "root"));
+    old.ok(start("vm1"));
+    old.run("vm1", "host2");
+    let mut c = restored(&backup, &old);
+    recover(&mut c, &["host2", "host3"], &old);
+    end(&mut c, "vm1", stop);
+    c.ok(start("vm1"));
 }
