@@ -52,7 +52,8 @@ pub trait Backend: Send + Sync {
         Err(no_adoption())
     }
 
-    /// What a VMM opens for the volume. Creates its content if the VMM `creator` may.
+    /// What a VMM opens for the volume. Creates its content if the VMM `creator` may. Stores its identity, unless the source of
+    /// a migration has done that.
     fn files(
         &self,
         config: &Config,
@@ -66,7 +67,7 @@ pub trait Backend: Send + Sync {
         Ok(())
     }
 
-    /// Creates the empty content into which a migration mirrors the volume. It is not listed until it is complete.
+    /// Creates the empty content into which a migration mirrors the volume, with its identity. It is not listed until it is complete.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
 
     /// Marks that content as complete, durably; may be repeated. Fails if it was removed.
@@ -93,6 +94,11 @@ pub trait Backend: Send + Sync {
             Some(pool) => Space::of_folder(pool.claim(Code::DiskUnusable).ok()?),
             None => self.free_bytes().map(Space::with_fixed_reserve),
         }
+    }
+
+    /// See [`super::Storage::content_bytes`].
+    fn content_bytes(&self, _volume: &Volume) -> Option<u64> {
+        None
     }
 
     /// The space that the volume's content takes, if it is known.
@@ -180,8 +186,17 @@ pub(super) fn no_adoption() -> ApiError {
 
 /// Stores the identity of a content that exists or is being copied. A volume works without it, so a failure is only logged.
 pub(super) fn mark(pool: &dyn Backend, config: &Config, volume: &Volume) {
+    mark_with(config, volume, |identity| pool.store_identity(volume, identity));
+}
+
+/// Like [`mark`], for a caller that has a connection to the storage.
+pub(super) fn mark_with(
+    config: &Config,
+    volume: &Volume,
+    store: impl FnOnce(&VolumeIdentity) -> io::Result<()>,
+) {
     if let Some(identity) = volume.identity(&config.cluster_id)
-        && let Err(error) = pool.store_identity(volume, &identity)
+        && let Err(error) = store(&identity)
     {
         tracing::warn!(volume = volume.name, "cannot store its identity: {error}");
     }
@@ -301,7 +316,11 @@ impl Backend for Pool {
         let folder = self
             .claim(Code::DiskUnusable)
             .map_err(|fault| fault.field("disks"))?;
-        volumes::files(folder, volume, &config.name, creator, writes)
+        let files = volumes::files(folder, volume, &config.name, creator, writes)?;
+        if creator.migration().is_none() {
+            mark(self, config, volume);
+        }
+        Ok(files)
     }
 
     fn try_size(&self, config: &Config, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
@@ -309,8 +328,9 @@ impl Backend for Pool {
             .map_err(|error| sizes::refusal(volume, bytes, &error))
     }
 
-    fn begin_mirror(&self, _: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
+    fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         mirrors::begin(self.claim(Code::DiskUnusable)?, volume, writes)
+            .inspect(|_| mark(self, config, volume))
     }
 
     fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
@@ -335,6 +355,13 @@ impl Backend for Pool {
 
     fn free_bytes(&self) -> Option<u64> {
         pools::free_bytes(self.claim(Code::DiskUnusable).ok()?).ok()
+    }
+
+    fn content_bytes(&self, volume: &Volume) -> Option<u64> {
+        match volumes::open_content(self.claim(Code::DiskUnusable).ok()?, volume).ok()? {
+            Some(file) => Content::bytes(&file).ok(),
+            None => Some(0),
+        }
     }
 
     fn used_bytes(&self, volume: &Volume) -> Option<u64> {

@@ -268,20 +268,17 @@ impl Storage for LinuxStorage {
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
         let pool = self.backend_of(volume).map_err(|fault| fault.field("disks"))?;
         let (config, volume, creator) = (self.config.clone(), volume.clone(), creator.clone());
-        blocking(move || {
-            let files = pool.files(&config, &volume, &creator, writes)?;
-            // The source of a migration has stored it.
-            if creator.migration().is_none() {
-                mark(&*pool, &config, &volume);
-            }
-            Ok(files)
-        })
-        .await
+        blocking(move || pool.files(&config, &volume, &creator, writes)).await
     }
 
     async fn try_size(&self, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
         let (pool, config, volume) = (self.backend_of(volume)?, self.config.clone(), volume.clone());
         blocking(move || pool.try_size(&config, &volume, bytes)).await
+    }
+
+    async fn content_bytes(&self, volume: &Volume) -> Option<u64> {
+        let (pool, volume) = (self.backend_of(volume).ok()?, volume.clone());
+        blocking(move || Ok(pool.content_bytes(&volume))).await.ok()?
     }
 
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError> {
@@ -343,11 +340,7 @@ impl Storage for LinuxStorage {
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         let (pool, volume) = (self.backend_of(volume)?, volume.clone());
         let config = self.config.clone();
-        blocking(move || {
-            pool.begin_mirror(&config, &volume, writes)
-                .inspect(|_| mark(&*pool, &config, &volume))
-        })
-        .await
+        blocking(move || pool.begin_mirror(&config, &volume, writes)).await
     }
 
     async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {

@@ -96,6 +96,11 @@ pub trait Storage: Send + Sync {
         Ok(())
     }
 
+    /// The size of the volume's content: 0 if it was never used, `None` if it is unknown. Never disturbs a writer.
+    async fn content_bytes(&self, _volume: &Volume) -> Option<u64> {
+        None
+    }
+
     /// Creates the volume's content from its image, unless it exists; fails with `vm_stopped` if it is cancelled.
     async fn import_image(&self, volume: &Volume, may_continue: MayContinue) -> Result<(), ApiError>;
 

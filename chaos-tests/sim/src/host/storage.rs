@@ -253,6 +253,10 @@ impl Storage for Folders {
             .await
     }
 
+    async fn content_bytes(&self, volume: &Volume) -> Option<u64> {
+        self.real.content_bytes(volume).await
+    }
+
     async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError> {
         self.real.open_content(content).await
     }

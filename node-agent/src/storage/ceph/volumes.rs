@@ -23,7 +23,7 @@ use super::images::{self, ImageContent};
 use crate::config::Config;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
-use crate::storage::backend::{Backend, RestoreTarget, kept_volumes, restore_by_copy};
+use crate::storage::backend::{Backend, RestoreTarget, kept_volumes, mark_with, restore_by_copy};
 use crate::storage::content::{Content, Fill, Sink};
 use crate::storage::partial::{Partial, Piped};
 use crate::storage::parts::Part;
@@ -224,6 +224,12 @@ fn was_used(volume: &Volume) -> bool {
     volume.initialized || !volume.image.is_empty()
 }
 
+fn mark_image(pool: &Pool, image: &str, config: &Config, volume: &Volume) {
+    mark_with(config, volume, |identity| {
+        pool.set_identity(image, Some(&identity.to_text()))
+    });
+}
+
 fn missing(image: &str) -> io::Error {
     io::Error::other(format!(
         "the RBD image {image} is missing, but the volume was used before: does this host use the right Ceph cluster?"
@@ -279,8 +285,8 @@ impl Backend for CephPool {
         writes: bool,
     ) -> Result<Files, ApiError> {
         let image = self.image(&volume.name, volume.content_id);
+        let pool = self.connect().map_err(self.unusable(&volume.name))?;
         let ensure = || {
-            let pool = self.connect()?;
             if pool.open(&image, false)?.is_some() {
                 return Ok(());
             }
@@ -299,6 +305,9 @@ impl Backend for CephPool {
             }
         };
         ensure().map_err(self.unusable(&volume.name))?;
+        if creator.migration().is_none() {
+            mark_image(&pool, &image, config, volume);
+        }
         Ok(Files {
             content: self.served_path(config, volume, writes),
             fence: None,
@@ -328,6 +337,7 @@ impl Backend for CephPool {
         let create = |pool: Pool| {
             drover_rbd::mark_copy(&pool, &image, false)?;
             pool.create(&image, volume.size_bytes)
+                .inspect(|()| mark_image(&pool, &image, config, volume))
         };
         self.connect()
             .and_then(create)
@@ -374,6 +384,17 @@ impl Backend for CephPool {
 
     fn free_bytes(&self) -> Option<u64> {
         self.connect().ok()?.space().ok()?.map(|(_, free)| free)
+    }
+
+    /// A VM may be writing, so this must not free the image's lock as [`Backend::open_content`] does.
+    fn content_bytes(&self, volume: &Volume) -> Option<u64> {
+        let pool = self.connect().ok()?;
+        let name = self.image(&volume.name, volume.content_id);
+        let image = pool.open(&name, false).ok()?;
+        match image {
+            Some(image) => image.bytes().ok(),
+            None => (!was_used(volume)).then_some(0),
+        }
     }
 
     fn used_bytes(&self, volume: &Volume) -> Option<u64> {

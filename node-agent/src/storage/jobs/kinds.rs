@@ -1,9 +1,8 @@
 //! The work of each kind of job. It must be safe to repeat, because a restarted agent or another host begins it again.
 
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{Job, Volume, VolumeContent};
+use drover_proto::v1::{Job, Volume};
 use drover_proto::{ApiError, Code};
-use tokio::task::spawn_blocking;
 
 use super::{disk_snapshots, transfer};
 use crate::context::Context;
@@ -61,14 +60,7 @@ pub(super) async fn file_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> 
     if volume.growth?.size_bytes > volume.size_bytes {
         return None;
     }
-    let content = VolumeContent {
-        volume: Some(volume.clone()),
-        ..VolumeContent::default()
-    };
-    match storage.open_content(&content).await.ok()? {
-        Some(file) => spawn_blocking(move || file.bytes()).await.ok()?.ok(),
-        None => Some(0),
-    }
+    storage.content_bytes(volume).await
 }
 
 async fn import_image(
