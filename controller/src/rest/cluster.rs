@@ -8,7 +8,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::Revised;
-use drover_views::requests::MigrationPolicyChange;
+use drover_views::requests::{MigrationPolicyChange, check_team_images_applied};
 use drover_views::{BalanceMoveView, ClusterView, PolicyView};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
@@ -89,7 +89,10 @@ async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> An
         team_images: change.team_images,
         migration_policy: change.migration_policy.map(v1::MigrationPolicyChange::from),
     };
-    answer(call.api.update_settings(call.with(request))).await
+    let changed: Answer<ClusterView> = answer(call.api.update_settings(call.with(request))).await;
+    let cluster = changed?;
+    check_team_images_applied(change.team_images, cluster.settings.team_images)?;
+    Ok(cluster)
 }
 
 /// A change to the hold of the feature level.

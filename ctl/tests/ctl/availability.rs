@@ -49,6 +49,20 @@ fn autostart_is_set_kept_and_cleared() {
 }
 
 #[test]
+fn team_images_fail_if_the_controller_drops_them() {
+    let fake = Fake::start();
+    fake.state().feature_level = 2;
+    assert_says(
+        &fake,
+        "cluster set --team-images on",
+        1,
+        "upgrade all controllers",
+    );
+    fake.state().feature_level = 3;
+    assert_says(&fake, "cluster set --team-images on", 0, "team images: on");
+}
+
+#[test]
 fn autostart_is_not_sent_to_a_controller_that_would_drop_it() {
     let fake = with_vm1(vm("vm1", VmState::Running));
     fake.state().feature_level = 2;

@@ -913,10 +913,12 @@ impl Controller for Service {
     async fn update_settings(&self, request: Request<v1::UpdateSettingsRequest>) -> Answer<v1::Cluster> {
         let request = request.into_inner();
         let mut state = self.enter("update_settings", &request.request_id)?;
+        // An older controller drops the field.
+        let team_images = request.team_images.filter(|_| state.feature_level >= 3);
         let settings = &mut state.settings;
         settings.lease_ms = request.lease_ms.unwrap_or(settings.lease_ms);
         settings.start_delay_ms = request.start_delay_ms.unwrap_or(settings.start_delay_ms);
-        settings.team_images = request.team_images.unwrap_or(settings.team_images);
+        settings.team_images = team_images.unwrap_or(settings.team_images);
         settings.migration_policy = request
             .migration_policy
             .unwrap_or_default()

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use drover_proto::{Code, feature_hold, rpc, v1};
 use drover_views::ClusterView;
+use drover_views::requests::check_team_images_applied;
 
 use crate::client::RetryPolicy;
 use crate::commands::Session;
@@ -106,13 +107,14 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
 }
 
 async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) -> Result<()> {
-    let shows_images = request.team_images.is_some();
+    let team_images = request.team_images;
     let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
+    check_team_images_applied(team_images, view.settings.team_images)?;
     let mut sentence = format!(
         "lease: {} ms; start delay: {} ms; migration policy: {}",
         view.settings.lease_ms, view.settings.start_delay_ms, view.settings.migration_policy
     );
-    if shows_images {
+    if team_images.is_some() {
         sentence += match view.settings.team_images {
             true => "; team images: on",
             false => "; team images: off",

@@ -31,6 +31,15 @@ pub fn check_team_supported(feature_level: u32) -> Result<(), ApiError> {
     check_supported("team", feature_level)
 }
 
+/// Fails if the cluster's answer shows that it has dropped the requested `team_images`.
+pub fn check_team_images_applied(requested: Option<bool>, actual: bool) -> Result<(), ApiError> {
+    if requested.is_none_or(|requested| requested == actual) {
+        return Ok(());
+    }
+    let message = "the controller does not know team_images, and has applied only the other settings; upgrade all controllers";
+    Err(ApiError::new(Code::ProtocolVersion, message).field("team_images"))
+}
+
 fn check_supported(field: &str, feature_level: u32) -> Result<(), ApiError> {
     if feature_level >= LEVEL {
         return Ok(());
