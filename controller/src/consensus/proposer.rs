@@ -276,7 +276,7 @@ type WriteError = ClientWriteError<u64, super::types::Address>;
 
 fn outcome(written: Written) -> Outcome {
     match written {
-        Ok(written) => Ok(written.data.0),
+        Ok(written) => Ok(*written.data.0),
         Err(ClientWriteError::ForwardToLeader(to)) => Err(not_leader(to.leader_node.as_ref())),
         Err(ClientWriteError::ChangeMembershipError(error)) => {
             Err(ApiError::new(Code::Internal, error.to_string()))

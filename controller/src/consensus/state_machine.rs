@@ -248,7 +248,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     hands_over |= holds_hand_over(&command);
                     let (answer, effects) = drover_state::apply_with_details(&mut applied.state, &command);
                     handle_effects(effects, &mut topics);
-                    Answer(answer)
+                    Answer(Box::new(answer))
                 }
             };
             answers.push(answer);

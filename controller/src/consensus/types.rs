@@ -11,9 +11,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Proposal(pub(crate) v1::Command);
 
-/// The response to an entry; empty for Raft's own entries.
+/// The response to an entry; empty for Raft's own entries. It is boxed because openraft's futures hold many copies of it.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Answer(pub(crate) v1::CommandResponse);
+pub(crate) struct Answer(pub(crate) Box<v1::CommandResponse>);
 
 /// Name and address of a member; the membership stores its id beside it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -66,7 +66,7 @@ impl<'de> Deserialize<'de> for Answer {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let bytes = Vec::<u8>::deserialize(deserializer)?;
         v1::CommandResponse::decode(bytes.as_slice())
-            .map(Self)
+            .map(|response| Self(Box::new(response)))
             .map_err(de::Error::custom)
     }
 }

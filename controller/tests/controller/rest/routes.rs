@@ -381,12 +381,13 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     let vm = program.read("POST /vms/{vm}/stop", &["web"]).await;
     assert_eq!(vm["wanted_running"], false);
     assert!(report(&mut host1, "host1", "web", 1, VmState::Stopped).await);
-    for (old, new) in [("web", "www"), ("www", "web")] {
-        let vm = program
-            .done("POST /vms/{vm}/rename", &[old], json!({"name": new}))
-            .await;
-        assert_eq!(vm["name"], new);
-    }
+    let new = json!({"name": "draft", "kernel": "probe", "memory_mib": 64});
+    program.done("POST /vms", &[], new).await;
+    let vm = program
+        .done("POST /vms/{vm}/rename", &["draft"], json!({"name": "final"}))
+        .await;
+    assert_eq!(vm["name"], "final");
+    program.read("DELETE /vms/{vm}", &["final"]).await;
     program.read("DELETE /vms/{vm}", &["web"]).await;
     program
         .read("DELETE /volumes/{volume}?keep_data=true", &["data"])

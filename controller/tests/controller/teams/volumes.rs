@@ -78,7 +78,7 @@ async fn a_team_reaches_only_the_volumes_that_were_created_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_reuses_the_name_of_a_clone_after_deleting_its_volume() {
+async fn a_team_reuses_the_name_of_a_clone_and_deletes_the_volume_that_it_left() {
     let mut t = Teams::start().await;
     let clone = || {
         message!(RestoreVmRequest {
@@ -95,11 +95,11 @@ async fn a_team_reuses_the_name_of_a_clone_after_deleting_its_volume() {
     t.admin::<rpc::DeleteVm>(message!(DeleteVmRequest { name: "web-2" }))
         .await;
     t.settle(|state| state.vm("web-2").is_none()).await;
-    assert_eq!(t.refused::<rpc::RestoreVm>(clone()).await, Code::VolumeExists);
+    let again = t.ada::<rpc::RestoreVm>(clone()).await.unwrap();
+    assert_eq!(again.spec.unwrap().disks[0].volume, "web-2-web-data-2");
     t.ada::<rpc::DeleteVolume>(delete("web-2-web-data", true))
         .await
         .unwrap();
-    t.ada::<rpc::RestoreVm>(clone()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

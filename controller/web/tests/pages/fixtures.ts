@@ -533,6 +533,8 @@ export const pools: Pool[] = [
 export function volume(name: string, changes: Partial<Volume> = {}): Volume {
   return {
     name,
+    stored_name: name,
+    uuid: null,
     pool: "default",
     export: null,
     image: null,

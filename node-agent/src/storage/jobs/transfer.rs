@@ -315,7 +315,10 @@ mod tests {
     #[test]
     fn a_piece_must_advance_within_its_file() {
         let transfer = Transfer {
-            snapshot: Some(SnapshotTransfer::default()),
+            snapshot: Some(SnapshotTransfer {
+                memory_bytes: 1 << 20,
+                ..SnapshotTransfer::default()
+            }),
             ..Transfer::default()
         };
         let file = files_of(&transfer).remove(0);

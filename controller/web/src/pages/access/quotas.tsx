@@ -7,7 +7,6 @@ import { quotas } from "../../api/sources";
 import type { Quota } from "../../api/types";
 import { count, mib } from "../../lib/format";
 import { parseMib } from "../../lib/size";
-import { Button } from "../../parts/button";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
