@@ -21,10 +21,16 @@ export async function actOnHost<A extends HostAction>(
   return changed;
 }
 
-export async function removeHost(host: string, abandonData: boolean): Promise<void> {
+/** What becomes of the data in a removed host's local pools; empty: the removal is refused if there is any. */
+export type HostData = "" | "abandon_data" | "keep_record";
+
+export async function removeHost(host: string, data: HostData): Promise<void> {
   await change("DELETE", "/hosts/{host}", {
     path: { host },
-    query: abandonData ? { abandon_data: true } : {},
+    query: {
+      ...(data === "abandon_data" && { abandon_data: true }),
+      ...(data === "keep_record" && { keep_record: true }),
+    },
   });
   touch(`host/${host}`);
 }

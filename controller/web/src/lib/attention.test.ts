@@ -71,7 +71,13 @@ test("certificates are named sixty days before they end", () => {
 
 test("a pool that hosts share is named once, a host that cannot use it by itself", () => {
   const full = { name: "fast", size_bytes: 1000, free_bytes: 50, clones_instantly: null, problem: null };
-  const broken = { name: "fast", size_bytes: 0, free_bytes: 0, clones_instantly: null, problem: "not mounted" };
+  const broken = {
+    name: "fast",
+    size_bytes: 0,
+    free_bytes: 0,
+    clones_instantly: null,
+    problem: "not mounted",
+  };
   const hosts = ["a", "b", "c"].map((name) => host({ name, pool_status: [name === "c" ? broken : full] }));
   const matters = ofHosts(hosts, NOW);
   expect(matters.map(({ title }) => title)).toEqual([

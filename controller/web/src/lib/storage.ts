@@ -19,7 +19,8 @@ export function isLocal(
 }
 
 export function volumeState(
-  volume: Pick<Volume, "state" | "moving"> & Partial<Pick<Volume, "requested_size_bytes" | "unavailable_reason">>,
+  volume: Pick<Volume, "state" | "moving"> &
+    Partial<Pick<Volume, "requested_size_bytes" | "unavailable_reason">>,
 ): State {
   const { state, moving } = volume;
   if (moving) return { tone: "busy", word: `moving to ${moving.pool}` };

@@ -237,7 +237,7 @@ test.describe("on a phone", () => {
     await page.goto("/vms/web-00000");
     const panel = page.getByRole("region", { name: "Snapshots" });
     const old = panel.getByRole("row").filter({ hasText: "of a deleted VM" });
-    await expect(old.getByRole("button")).toHaveText(["New VM", "Delete"]);
+    await expect(old.getByRole("button")).toHaveText(["New VM", "Move", "Delete"]);
     expect(await overflow(panel.locator(".scroll"))).toBe(0);
     await click(page, "Delete nightly (s3)");
     await submit(page, "Delete the snapshot");

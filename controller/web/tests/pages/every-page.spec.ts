@@ -11,6 +11,7 @@ const PAGES = [
   "/vms/web-00000",
   "/vms/build-2",
   "/vms/web-00000/migrate",
+  "/vms/build-2/migrate",
   "/vms/web-00000/console",
   "/vms/web-00000/screen",
   "/add/vm",

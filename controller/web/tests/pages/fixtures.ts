@@ -74,7 +74,13 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     certificate_until_s: now / 1000 + 300 * 86_400,
     pools: ["default", "fast"],
     pool_status: [
-      { name: "default", size_bytes: 4000 * GIB, free_bytes: 1900 * GIB, clones_instantly: null, problem: null },
+      {
+        name: "default",
+        size_bytes: 4000 * GIB,
+        free_bytes: 1900 * GIB,
+        clones_instantly: null,
+        problem: null,
+      },
       { name: "fast", size_bytes: 800 * GIB, free_bytes: 46 * GIB, clones_instantly: null, problem: null },
     ],
     networks: ["lan", "storage"],

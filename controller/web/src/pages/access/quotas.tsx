@@ -40,9 +40,7 @@ export function QuotasPanel() {
               <thead>
                 <tr>
                   <th>Team</th>
-                  <th>vCPUs</th>
-                  <th>Memory</th>
-                  <th>Storage</th>
+                  <th>Usage</th>
                   <th>
                     <span class="for-readers">Actions</span>
                   </th>
@@ -80,10 +78,12 @@ function Line({ quota }: { quota: Quota }) {
   return (
     <tr>
       <th class="wrap">{label}</th>
-      <Usage used={quota.used_vcpus} limit={quota.vcpus} shown={count} />
-      <Usage used={quota.used_memory_mib} limit={quota.memory_mib} shown={mib} />
-      <Usage used={quota.used_storage_mib} limit={quota.storage_mib} shown={mib} />
-      <td class="number wrap">
+      <td>
+        <Usage label="vCPUs" used={quota.used_vcpus} limit={quota.vcpus} shown={count} />
+        <Usage label="Memory" used={quota.used_memory_mib} limit={quota.memory_mib} shown={mib} />
+        <Usage label="Storage" used={quota.used_storage_mib} limit={quota.storage_mib} shown={mib} />
+      </td>
+      <td class="number">
         <DialogButton
           little
           look="quiet"
@@ -102,18 +102,15 @@ function Line({ quota }: { quota: Quota }) {
 }
 
 interface UsageProps {
+  label: string;
   used: number;
   limit: number | null;
   shown: (value: number) => string;
 }
 
-function Usage({ used, limit, shown }: UsageProps) {
-  if (limit === null) return <td class="wrap">{shown(used)} (no limit)</td>;
-  return (
-    <td class={used >= limit ? "wrap text-warn" : "wrap"}>
-      {shown(used)} of {shown(limit)}
-    </td>
-  );
+function Usage({ label, used, limit, shown }: UsageProps) {
+  if (limit === null) return <div>{`${label}: ${shown(used)} (no limit)`}</div>;
+  return <div class={used >= limit ? "text-warn" : ""}>{`${label}: ${shown(used)} of ${shown(limit)}`}</div>;
 }
 
 /** `quota` is null for a new one. */

@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 
-import { actOnHost, type HostAction, removeHost } from "../../api/host-actions";
+import { actOnHost, type HostAction, type HostData, removeHost } from "../../api/host-actions";
 import { forbidden } from "../../api/session";
 import type { Host } from "../../api/types";
 import { at } from "../../lib/path";
@@ -9,8 +9,20 @@ import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { ButtonLink } from "../../parts/button-link";
 import { Confirm } from "../../parts/confirm";
-import { Check } from "../../parts/field";
+import { Check, Choice } from "../../parts/field";
 import { say } from "../../parts/toasts";
+
+const DATA_CHOICES = [
+  ["", "refuse if there is any"],
+  ["abandon_data", "give it up"],
+  ["keep_record", "keep it for a reinstallation"],
+] as const;
+
+const DATA_HINTS: Record<HostData, string> = {
+  "": "The refusal lists the volumes and snapshots",
+  abandon_data: "The cluster forgets these volumes and snapshots. VMs lose these disks",
+  keep_record: "The host must be down. It stays listed, and a machine can join under its name",
+};
 
 export function Actions({ host }: { host: Host }) {
   const { name, state, cordon, drain, quarantined_ms, vms } = host;
@@ -57,24 +69,28 @@ export function Actions({ host }: { host: Host }) {
   );
 }
 
-/** A refusal lists the host's data, which the user can then give up. */
+/** A refusal lists the host's data, which the user can then give up or keep. */
 function ConfirmRemoval({ name, onClose }: { name: string; onClose: () => void }) {
-  const [abandonData, setAbandonData] = useState(false);
+  const [data, setData] = useState<HostData>("");
   return (
     <Confirm
       title={`Remove ${name} from the cluster?`}
       submit={`Remove ${name}`}
       loses="The host's certificate will be rejected. To use the host again, it must rejoin the cluster."
       onSubmit={async () => {
-        await removeHost(name, abandonData);
-        say(`${name} removed`);
+        await removeHost(name, data);
+        say(data === "keep_record" ? `A reinstalled machine can join as ${name}` : `${name} removed`);
         navigate("/hosts");
       }}
       onClose={onClose}
     >
-      <Check checked={abandonData} onValue={setAbandonData}>
-        Give up the volumes and snapshots in its local pools. VMs lose these disks.
-      </Check>
+      <Choice
+        label="Data in its local pools"
+        hint={DATA_HINTS[data]}
+        value={data}
+        onValue={setData}
+        options={DATA_CHOICES}
+      />
     </Confirm>
   );
 }

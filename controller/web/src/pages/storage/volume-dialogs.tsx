@@ -2,7 +2,7 @@ import { useState } from "preact/hooks";
 
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";
-import { ownTeams } from "../../api/session";
+import { ownTeams, seesCluster } from "../../api/session";
 import { images, pools } from "../../api/sources";
 import type { Volume } from "../../api/types";
 import { imageNames } from "../../lib/images";
@@ -96,7 +96,7 @@ export function MoveDialog({ volume, onClose }: Props) {
 
 export function ResizeDialog({ volume, onClose }: Props) {
   const { name, used, requested_size_bytes, resize_failure } = volume;
-  const pool = useLive(pools).value?.find((each) => each.name === volume.pool);
+  const pool = useLive(seesCluster() ? pools : null).value?.find((each) => each.name === volume.pool);
   const maxMib = (pool?.volume_bytes_max ?? Infinity) / MIB;
   const hasMib = Math.ceil(volume.size_bytes / MIB);
   // A volume that was created too large for its pool has no data, and may shrink.

@@ -147,6 +147,7 @@ function Actions({ volume, onAsk }: LineProps) {
   const cancelling = useAction();
   const denied = forbidden("operator");
   const notOwn = forbidden("operator", volume.export === null ? volume.kept_for : []);
+  const attached = forbiddenForAllVms("operator") ?? "A VM has the volume as a disk";
   const cancel = async () => {
     await change("POST", "/volumes/{volume}/move/cancel", { path: { volume: name } });
     touch(`volume/${name}`);
@@ -175,7 +176,7 @@ function Actions({ volume, onAsk }: LineProps) {
       {button("Move", denied ?? fixed)}
       {button("Resize", forbidden("operator", labelsOfNewVm()) ?? fixed)}
       {button("Rename", forbidden("operator", labelsOfNewVm()))}
-      {button("Delete", vms.length > 0 ? "A VM has the volume as a disk" : notOwn)}
+      {button("Delete", vms.length > 0 ? attached : notOwn)}
     </>
   );
 }
