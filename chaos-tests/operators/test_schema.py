@@ -72,6 +72,9 @@ def make_plausible(case: schemathesis.Case[Any]) -> None:
     """Generated names and headers are mostly refused before the other values are looked at."""
     case.headers.clear()
     usable: dict[str, Any] = EXISTING | {"name": next(NEW_NAMES), "kernel": "probe", "start": False}
+    if case.path.endswith("/rename"):
+        # The other operations need the objects under their names.
+        usable["name"] = "known"
     for values in (case.path_parameters, case.body):
         if isinstance(values, dict):
             values.update({key: usable[key] for key in values if key in usable})
