@@ -212,6 +212,8 @@ pub(crate) struct HostFacts {
     pub(crate) addresses: OnceLock<BTreeMap<Ipv4Addr, String>>,
     /// The only host of each pool; `None` if it has several.
     pub(crate) pool_hosts: OnceLock<BTreeMap<String, Option<String>>>,
+    /// The largest file that any host can create in each pool with a limit, in bytes.
+    pub(crate) pool_limits: OnceLock<BTreeMap<String, u64>>,
 }
 
 /// A cache is no part of the state's value.

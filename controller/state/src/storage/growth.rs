@@ -1,6 +1,8 @@
 //! The sizes that pools allow, and which host tries a volume's new size. Derived from the state alone; the entries are in
 //! `apply::growth`.
 
+use std::collections::BTreeMap;
+
 use drover_proto::ApiError;
 use drover_proto::v1::{Host, HostState, Volume};
 
@@ -60,12 +62,9 @@ pub(crate) fn check_users_idle(state: &State, name: &str) -> Result<(), ApiError
 /// Refuses a volume of `bytes` in a pool in which no host can create such a file. Hosts have no limits below
 /// [`crate::levels::GROWTH_TRIALS`].
 pub(crate) fn check_fits(state: &State, field: &str, pool: &str, bytes: u64) -> Result<(), ApiError> {
-    let specs = state.hosts().filter_map(|host| host.spec.as_ref());
-    let limits = specs
-        .flat_map(|spec| &spec.pool_limits)
-        .filter(|limit| limit.pool == pool);
-    match limits.map(|limit| limit.file_bytes_max).max() {
-        Some(limit) if bytes > limit => {
+    let facts = state.hosts.totals();
+    match facts.pool_limits.get_or_init(|| pool_limits(state)).get(pool) {
+        Some(&limit) if bytes > limit => {
             let message = format!(
                 "a volume of {} MiB is too large for pool {pool}, whose file system allows at most {} MiB; choose a smaller size or another pool",
                 bytes >> 20,
@@ -75,6 +74,16 @@ pub(crate) fn check_fits(state: &State, field: &str, pool: &str, bytes: u64) -> 
         }
         _ => Ok(()),
     }
+}
+
+fn pool_limits(state: &State) -> BTreeMap<String, u64> {
+    let mut limits: BTreeMap<String, u64> = BTreeMap::new();
+    let specs = state.hosts().filter_map(|host| host.spec.as_ref());
+    for limit in specs.flat_map(|spec| &spec.pool_limits) {
+        let largest = limits.entry(limit.pool.clone()).or_default();
+        *largest = limit.file_bytes_max.max(*largest);
+    }
+    limits
 }
 
 /// Whether the volume has a size that its file cannot have, so that no guest has seen that size.
