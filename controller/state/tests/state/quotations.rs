@@ -21,6 +21,8 @@ const ALLOWED: &[(&str, usize)] = &[
     ("scheduling/placement.rs", 1),
     ("scheduling/start_queue/hosts.rs", 3),
     ("storage/images.rs", 1),
+    ("storage/pool_scan.rs", 2),
+    ("storage/volume_moves.rs", 1),
     ("vms/boot.rs", 2),
     ("vms/cpu.rs", 1),
 ];

@@ -189,7 +189,7 @@ impl Tx<'_> {
                     continue;
                 }
                 Status::Failed(why) => {
-                    (step.kept, *expired) = (keeps_failed, false);
+                    (step.kept, *expired) = (keeps_failed && !action.is_stranded(self.state, step), false);
                     why
                 }
                 _ if std::mem::take(expired) => {

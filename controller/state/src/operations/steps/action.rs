@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, OperationVm, Reason, StepState, StoredOperation, StoredStep, Vm};
 use drover_proto::{ApiError, Code};
@@ -56,6 +57,11 @@ pub(crate) trait Action {
     /// For a step that the leader undoes: the refusal that it would get, if that ends by itself.
     fn check_undo(&self, _state: &State, _step: &StoredStep) -> Result<(), ApiError> {
         Ok(())
+    }
+
+    /// Whether the object of the failed step would wait for ever. It is then undone, even if its kind keeps failed objects.
+    fn is_stranded(&self, _state: &State, _step: &StoredStep) -> bool {
+        false
     }
 
     /// Whether the hosts have finished undoing it.
@@ -141,7 +147,7 @@ impl Work {
     }
 
     /// No host that is up can do the work.
-    pub(crate) fn without_host(message: String, pools: &[&str]) -> Self {
+    pub(crate) fn without_host(message: impl Into<Text>, pools: &[&str]) -> Self {
         Self {
             waits_for: Some(ApiError::new(Code::HostDown, message).to_reason()),
             is_limited: true,

@@ -6,7 +6,8 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CloneVmRequest, CommandResponse, DeleteVm, RestoreVm, StopVm, StoredOperation, StoredStep, Vm, VmState,
+    CloneVmRequest, CommandResponse, DeleteVm, Reason, RestoreVm, StopVm, StoredOperation, StoredStep, Vm,
+    VmState,
 };
 
 use super::action::{
@@ -83,13 +84,8 @@ impl Action for Restore {
         if let Some(restore) = disk_restore_of(vm) {
             return (restore.failure.as_ref()).map_or(Status::Running, |why| failed(Some(why)));
         }
-        // It may have relied on a move that a user or another restore had begun.
-        if let Some((_, snapshot)) = state.restore_source(vm)
-            && snapshot.move_failure.is_some()
-            && !occupies(vm)
-            && !can_restore_from(state, vm, &snapshot.pool)
-        {
-            return failed(snapshot.move_failure.as_ref());
+        if let Some(why) = failure_of_needed_move(state, step) {
+            return failed(Some(why));
         }
         let waits_for_host = clone_request(operation).is_none_or(|request| request.waits_for_host);
         match vm.state() {
@@ -109,7 +105,7 @@ impl Action for Restore {
             return match restore_host(state, vm) {
                 Ok(Some(host)) => Work::on(host, ProgressSource::Content(step.number)),
                 Ok(None) => Work::default(),
-                Err(fault) => Work::without_host(fault.message, &[]),
+                Err(fault) => Work::without_host(&fault, &[]),
             };
         }
         if vm.state() == VmState::Unknown {
@@ -143,6 +139,10 @@ impl Action for Restore {
         })
     }
 
+    fn is_stranded(&self, state: &State, step: &StoredStep) -> bool {
+        failure_of_needed_move(state, step).is_some()
+    }
+
     fn is_undone(&self, state: &State, step: &StoredStep) -> bool {
         vm_of(state, step)
             .is_none_or(|vm| !is_pending(vm, step) || !vm.deleting && vm.state() != VmState::Stopping)
@@ -169,6 +169,15 @@ pub(crate) fn clone_request(operation: &StoredOperation) -> Option<&CloneVmReque
         Kind::CloneVm(request) => Some(request),
         _ => None,
     }
+}
+
+/// Why the snapshot has not reached a pool from which the waiting VM can start. Anybody may have begun that move.
+fn failure_of_needed_move<'a>(state: &'a State, step: &StoredStep) -> Option<&'a Reason> {
+    let vm = vm_of(state, step).filter(|vm| is_pending(vm, step))?;
+    let (_, snapshot) = state.restore_source(vm)?;
+    let why = snapshot.move_failure.as_ref()?;
+    let waits = vm.desired_running && !step.disks_only && !occupies(vm);
+    (waits && !can_restore_from(state, vm, &snapshot.pool)).then_some(why)
 }
 
 fn is_pending(vm: &Vm, step: &StoredStep) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! `RestoreVm` may start a move together with its restore. Then both steps run from the start, and the VM waits for this one.
 
+use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CommandResponse, EndSnapshotMove, Snapshot, SnapshotMove, StepState, StoredOperation, StoredStep,
@@ -46,8 +47,9 @@ impl Action for Move {
     }
 
     fn examine(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Status {
-        // The engine then goes on to that step, and undoes this one.
+        // The engine then goes on to that step, and undoes this one. A stranded restore is this step's failure.
         let has_restore_failed = (operation.steps.get(1))
+            .filter(|restore| !Restore.is_stranded(state, restore))
             .is_some_and(|restore| matches!(Restore.examine(state, operation, restore), Status::Failed(_)));
         match state.snapshot(&step.name) {
             _ if has_restore_failed => Status::Done,
@@ -66,8 +68,8 @@ impl Action for Move {
         match state.snapshot_route(snapshot) {
             Some(route) => Work::on(host_name(route.to), ProgressSource::Content(step.number)),
             None => {
-                let why = check_route(state, from, to).err().map(|fault| fault.message);
-                Work::without_host(why.unwrap_or_default(), &[from, to])
+                let why = check_route(state, from, to).err();
+                Work::without_host(why.as_ref().map_or_else(Text::default, Text::from), &[from, to])
             }
         }
     }
