@@ -699,7 +699,12 @@ fn a_missing_invalid_or_taken_uuid_in_a_report_is_not_adopted() {
         c.ok(Kind::AdoptHost(said));
         end_recovery(&mut c);
         assert_eq!(uuid_of(c.vm("one")), of_one);
-        assert_ne!(uuid_of(c.vm("two")), uuid);
+        if uuid == of_one {
+            // An earlier run of the same VM, from before a rename.
+            assert!(c.state.vm("two").is_none());
+        } else {
+            assert_ne!(uuid_of(c.vm("two")), uuid);
+        }
     }
 }
 
