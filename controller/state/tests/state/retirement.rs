@@ -2,6 +2,8 @@
 //! and can remove a dead host with nothing left pending. The administrator does only what the cluster's messages say.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -322,10 +324,18 @@ fn assert_forgotten(w: &mut World) {
     assert!(operations.is_empty(), "{operations:#?}");
 }
 
+/// Runs all seeds, and names those that fail.
+fn for_each_seed(seeds: Range<u64>, mut run: impl FnMut(u64)) {
+    let failed: Vec<u64> = seeds
+        .filter(|seed| catch_unwind(AssertUnwindSafe(|| run(*seed))).is_err())
+        .collect();
+    assert!(failed.is_empty(), "these seeds fail: {failed:?}");
+}
+
 #[test]
 fn a_live_host_is_emptied_and_removed_without_losing_data_or_stopping_a_guest() {
     let mut seen = BTreeSet::new();
-    for seed in 0..SEEDS {
+    for_each_seed(0..SEEDS, |seed| {
         let mut w = random_world(seed);
         seen.extend(situations(&w.c.state));
         w.c.ok(drain_with_data());
@@ -351,7 +361,7 @@ fn a_live_host_is_emptied_and_removed_without_losing_data_or_stopping_a_guest() 
         assert_forgotten(&mut w);
         assert_kept(&w.c.state, &kept);
         watch(&w);
-    }
+    });
     let expected = [
         "detach",
         "pinned stopped VM",
@@ -395,7 +405,7 @@ fn disks_on_host1(state: &State) -> Vec<(String, String)> {
 
 #[test]
 fn a_dead_host_is_removed_with_nothing_left_pending() {
-    for seed in SEEDS..2 * SEEDS {
+    for_each_seed(SEEDS..2 * SEEDS, |seed| {
         let mut w = random_world(seed);
         if w.roll(2) == 0 {
             w.c.ok(drain_with_data());
@@ -437,5 +447,5 @@ fn a_dead_host_is_removed_with_nothing_left_pending() {
             w.c.clone().ok(delete(vm));
             w.c.clone().ok(start(vm));
         }
-    }
+    });
 }

@@ -246,7 +246,10 @@ impl World {
         let state = &self.c.state;
         assert_eq!(broken_references(state), [""; 0]);
         for volume in state.volumes_with_users() {
-            let is_filled = volume.initialized || !volume.image.is_empty() && !volume.importing;
+            // A VM's own copy gets its file from the migration that creates it.
+            let is_planned = volume.moving.as_ref().is_some_and(|to| !to.copy_of.is_empty());
+            let is_filled =
+                volume.initialized && !is_planned || !volume.image.is_empty() && !volume.importing;
             let has_file = volume.is_on_export() || self.files.contains(&file_of(&volume));
             assert!(!is_filled || has_file, "no file: {volume:?}");
         }
