@@ -149,7 +149,7 @@ impl Work {
     /// No host that is up can do the work.
     pub(crate) fn without_host(message: impl Into<Text>, pools: &[&str]) -> Self {
         Self {
-            waits_for: Some(ApiError::new(Code::HostDown, message).to_reason()),
+            waits_for: Some(Text::into_reason(message.into(), Code::HostDown.as_str())),
             is_limited: true,
             pools: pools.iter().map(|pool| (*pool).to_owned()).collect(),
             ..Self::default()
