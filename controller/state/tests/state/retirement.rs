@@ -233,11 +233,13 @@ fn may_be_temporary(snapshot: &Snapshot) -> bool {
     snapshot.linked || snapshot.of_stopped_vm && snapshot.pool == "ceph1"
 }
 
-/// The volumes and snapshots that must stay: all but failed imports, temporary snapshots, and the disks of VMs that are restored or deleted.
+/// The volumes and snapshots that must stay: all but failed imports, unfinished copies, temporary snapshots, and the disks
+/// of VMs that are restored or deleted.
 fn data(state: &State, counts: impl Fn(&str) -> bool) -> BTreeSet<String> {
     let is_settled = |volume: &Volume| {
         let mut users = state.vms_with_volume(&volume.name);
-        volume.reason.is_none() && users.all(|vm| !vm.deleting && vm.restore.is_none())
+        let is_unfinished_copy = volume.moving.iter().any(|moving| !moving.copy_of.is_empty());
+        volume.reason.is_none() && !is_unfinished_copy && users.all(|vm| !vm.deleting && vm.restore.is_none())
     };
     let volumes = state.volumes_with_users().into_iter();
     let volumes = volumes.filter(|volume| is_settled(volume) && (volume.unplaced || counts(&volume.pool)));
