@@ -7,6 +7,7 @@ use super::ceph::{POOL, await_pool, ctl, with_pool};
 use super::ceph_fencing::{ACQUIRE, BLOCK, RELEASE, TRIM, WRITE, Writer, with_image};
 use super::*;
 
+const DISCONNECT: u16 = 2;
 const HOLDS_WRITES: u16 = 1 << 15;
 const HOLE_LENGTH: u16 = 0x4410;
 const ENOSPC: u8 = 28;
@@ -42,9 +43,16 @@ fn acquire(writer: &mut Writer, generation: u64, epoch: u64) {
     writer.read();
 }
 
+/// Releases the disk and lets its process close the image. A killed one would remain a watcher, for which librbd waits 5 s
+/// before the next writer can release the lock.
 fn release(mut writer: Writer, ceph: &Ceph) {
     writer.send_at((RELEASE, 0), 0, 0, &[]);
     await_no_lock(ceph);
+    writer.send_at((DISCONNECT, 0), 0, 0, &[]);
+    await_some("the image to be closed", || {
+        let status = ceph.run(&format!("rbd status {RBD_POOL}/disk"));
+        status.contains("Watchers: none").then_some(()).ok_or(status)
+    });
 }
 
 fn await_no_lock(ceph: &Ceph) {
@@ -82,7 +90,7 @@ fn a_foreign_image_is_adopted_without_a_copy_once_it_has_no_snapshots() {
     assert!(adopt().expect_err("it has a snapshot").contains("has snapshots"));
     ceph.run(&format!("rbd snap purge {RBD_POOL}/legacy"));
     adopt().expect("the image is adopted");
-    ctl(&cluster, "volume rename taken data").expect("the volume is renamed");
+    ctl(&cluster, "volume rename taken renamed").expect("the volume is renamed");
     assert!(!scan().contains("legacy") && !scan().contains("taken"));
     let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
     let image = images
@@ -164,8 +172,11 @@ fn a_move_fences_a_lost_writer_but_never_one_of_a_later_generation() {
     ceph.run("ceph config set osd osd_client_watch_timeout 8");
     let contents = ["started", "lost"].map(|volume| import(&cluster, volume, POOL));
     let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
-    for (volume, generation) in [(".started.", 1 << 40), (".lost.", 0)] {
-        let image = images.lines().find(|image| image.contains(volume)).unwrap();
+    for (volume, later_by) in [("started", 1), ("lost", 0)] {
+        let part = format!(".{volume}.");
+        let image = images.lines().find(|image| image.contains(&part)).unwrap();
+        let listed = cluster.client.await_volume(volume, "listed", |_| true);
+        let generation = listed.writer_generation + later_by;
         // It is killed when it is dropped.
         acquire(&mut Writer::of(&cluster, &ceph, image), generation, 1);
     }

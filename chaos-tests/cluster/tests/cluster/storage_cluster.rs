@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use drover_chaos_cluster::cluster::CLUSTER_ID;
 use drover_chaos_cluster::{await_some, await_within, wait_timeout};
 use drover_proto::ApiError;
-use drover_proto::fd_passing::SNAPSHOT_MANIFEST;
+use drover_proto::fd_passing::{SNAPSHOT_MANIFEST, SNAPSHOT_MEMORY, SNAPSHOT_STATE};
 use drover_proto::pool_mark::{MARK_FILE, Mark, local_pool_name};
 use drover_proto::v1::{
     HostState, ListOperationsRequest, ListSnapshotsRequest, OperationRecord, Snapshot, SnapshotPhase, VmDisk,
@@ -277,7 +277,11 @@ impl StorageCluster {
                 .unwrap_or_default()
                 .to_string_lossy()
                 .into_owned();
-            if name != SNAPSHOT_MANIFEST {
+            // The agent creates these for every sandboxed VMM. Without memory they stay empty, and a move leaves them out.
+            let is_unused = snapshot.disks_only && [SNAPSHOT_MEMORY, SNAPSHOT_STATE].contains(&name.as_str());
+            if is_unused {
+                assert_eq!(fs::metadata(&file).expect("the file exists").len(), 0, "{name}");
+            } else if name != SNAPSHOT_MANIFEST {
                 let order = (!name.starts_with("disk-"), name.len(), name);
                 contents.insert(order, fs::read(&file).expect("the file is readable"));
             }

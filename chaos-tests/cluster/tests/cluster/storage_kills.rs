@@ -77,7 +77,11 @@ fn kill(cluster: &mut StorageCluster, party: Party, meanwhile: impl FnOnce(&Stor
 /// Starts an operation with `ctl`, and returns its ID once it waits at `point`.
 fn begin(cluster: &StorageCluster, line: &str, point: &str) -> String {
     cluster.hold(point);
-    cluster.run(&format!("{line} --no-wait"));
+    let flag = match line.starts_with("migrate ") {
+        true => "--detach",
+        false => "--no-wait",
+    };
+    cluster.run(&format!("{line} {flag}"));
     cluster.await_reached(point);
     let active = cluster.operations(true).expect("operations are listed");
     let operation = active.iter().find(|operation| operation.parent.is_empty());
