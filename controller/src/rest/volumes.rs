@@ -90,17 +90,21 @@ async fn create_volume(call: Call, Input(new): Input<NewVolume>) -> Answer<Volum
 /// Show a volume
 #[utoipa::path(get, path = "/volumes/{volume}", responses((status = 200, body = VolumeView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn get_volume(call: Call, At(name): At<String>) -> Result<impl IntoResponse, RestError> {
+    let volume = read_volume(&call, &name).await?;
+    Ok(tagged(&volume.revision(), VolumeView::from(volume)))
+}
+
+async fn read_volume(call: &Call, name: &str) -> Result<Volume, RestError> {
     let request = ListVolumesRequest {
-        name: Some(name.clone()),
+        name: Some(name.to_owned()),
         ..ListVolumesRequest::default()
     };
     let listed = message(call.api.list_volumes(call.with(request))).await?;
     let found = listed.volumes.into_iter().find(|volume| volume.name == name);
-    let volume = found.ok_or_else(|| {
+    found.ok_or_else(|| {
         let fault = ApiError::new(Code::VolumeNotFound, format!("volume {name:?} not found"));
         RestError::from(fault.field("volume"))
-    })?;
-    Ok(tagged(&volume.revision(), VolumeView::from(volume)))
+    })
 }
 
 /// Changes to a volume.
@@ -127,7 +131,11 @@ async fn resize_volume(
         name,
         size_bytes: change.size_bytes,
     };
-    let volume = message(call.api.resize_volume(call.with(request))).await?;
+    let mut volume = message(call.api.resize_volume(call.with(request))).await?;
+    // The response has the requested size, which the volume may not have yet.
+    if volume.growth.is_some() {
+        volume = read_volume(&call, &volume.name).await?;
+    }
     Ok(tagged(&volume.revision(), volume.into()))
 }
 

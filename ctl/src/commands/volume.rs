@@ -211,8 +211,15 @@ async fn resize(session: &Session, name: String, size_bytes: u64, args: &WaitArg
         size_bytes,
     };
     let asked = VolumeView::from(session.client.ask::<rpc::ResizeVolume>(request).await?);
-    let view = if args.no_wait || asked.requested_size_bytes.is_none() {
+    let view = if asked.requested_size_bytes.is_none() {
         asked
+    } else if args.no_wait {
+        // The response has the requested size, which the volume may not have yet.
+        let now = session.client.volume_again(&asked).await?;
+        if let WaitStatus::Failed(failure) = resize_status(&now, size_bytes) {
+            return Err(failure);
+        }
+        now
     } else {
         let what = format!("the resize of {}", asked.name);
         let ask = async || session.client.volume_again(&asked).await;

@@ -98,7 +98,8 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
     call.change(&request.request_id, create).await
 }
 
-/// Resizes a volume, and waits briefly for the outcome, because older clients take the response for it.
+/// Resizes a volume, and waits briefly for the outcome, because older clients take the response for it. For the same
+/// reason, the response to a growth that still waits has the requested size; newer clients see `growth` and read the volume.
 pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<Volume, ApiError> {
     let ResizeVolumeRequest {
         request_id,
@@ -131,5 +132,5 @@ pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<V
         }
         sleep(GROWTH_POLL_INTERVAL).await;
     }
-    Ok(asked)
+    Ok(Volume { size_bytes, ..asked })
 }
