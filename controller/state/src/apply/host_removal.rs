@@ -17,7 +17,7 @@ use crate::state::{is_importing, snapshot_number, spec_of};
 use crate::storage::host_data::{Item, items_on};
 use crate::storage::images::image_on;
 use crate::storage::local_pools::pools_lost_with;
-use crate::storage::pool_choice::best_other_pool;
+use crate::storage::pool_choice::{any_other_pool, best_other_pool};
 
 impl Tx<'_> {
     pub(super) fn remove_host(&mut self, asked: &RemoveHostRequest) -> Applied {
@@ -114,7 +114,8 @@ impl Tx<'_> {
 
     /// The volume has no file, and follows its first VM from any pool.
     fn repoint_unplaced(&mut self, mut volume: Volume, host: &str) {
-        if let Some(pool) = best_other_pool(self.state, host, 0, volume.size_bytes, &volume.pool) {
+        let best = best_other_pool(self.state, host, 0, volume.size_bytes, &volume.pool);
+        if let Some(pool) = best.or_else(|| any_other_pool(self.state, host, volume.size_bytes)) {
             volume.pool = pool.to_owned();
             self.state.volumes.insert(volume.name.clone(), volume);
         }

@@ -11,7 +11,7 @@ use crate::levels::{HOST_DATA, LOCAL_POOLS};
 use crate::limits::POOL_DEFAULT;
 use crate::state::State;
 use crate::storage::growth::check_fits;
-use crate::storage::local_pools::{local_pools, pool_owner};
+use crate::storage::local_pools::{is_local, local_pools, named_pools, pool_owner};
 use crate::storage::pool_space::{load, room_bytes, shortage, wanted_bytes};
 
 /// The pools of one host, while several volumes are assigned to them.
@@ -144,6 +144,16 @@ pub(crate) fn best_other_pool<'a>(
         .filter(|pool| *pool != from && pool_owner(state, pool).is_none() && allows(state, pool, file_bytes))
         .min_by_key(|pool| (*pool != POOL_DEFAULT, *pool));
     shared.or(local.map(|(pool, _)| pool))
+}
+
+/// A pool of a host other than `except`, for a volume without a file. The host may be down or cordoned. Local pools come first,
+/// and among them those that allow a file of `file_bytes`.
+pub(crate) fn any_other_pool<'a>(state: &'a State, except: &str, file_bytes: u64) -> Option<&'a str> {
+    let others = state.hosts().filter(|host| host_name(host) != except);
+    others
+        .flat_map(named_pools)
+        .filter(|pool| pool_owner(state, pool).is_none_or(|owner| host_name(owner) != except))
+        .min_by_key(|pool| Reverse((is_local(state, pool), allows(state, pool, file_bytes))))
 }
 
 /// The local pool that replaces a missing default pool for a new volume. The volume's VM will run on that host, so among the

@@ -8,9 +8,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BootMode, ConfirmHostOffRequest, CreateVm, CreateVolume, MoveSnapshotRequest, MoveVmRequest,
-    MoveVolumeRequest, RenameVmRequest, RenameVolumeRequest, ResizeVolume, Snapshot, SnapshotPhase,
-    StateSnapshot, VmState, Volume,
+    BootMode, ConfirmHostOffRequest, CordonHostRequest, CreateVm, CreateVolume, MoveSnapshotRequest,
+    MoveVmRequest, MoveVolumeRequest, RenameVmRequest, RenameVolumeRequest, ResizeVolume, Snapshot,
+    SnapshotPhase, StateSnapshot, VmState, Volume,
 };
 use drover_state::{State, content_to_fill, epoch_of, host_of, occupies};
 use prost::Message;
@@ -385,6 +385,28 @@ fn a_live_host_is_emptied_and_removed_without_losing_data_or_stopping_a_guest() 
         SnapshotPhase::Deleting.as_str_name(),
     ];
     assert_eq!(seen, BTreeSet::from(expected), "the seeds miss some situations");
+}
+
+#[test]
+fn an_unplaced_volume_leaves_a_removed_host_while_no_other_host_is_open() {
+    let cordon: fn(&str) -> Kind = |host| {
+        Kind::CordonHost(CordonHostRequest {
+            name: host.into(),
+            ..CordonHostRequest::default()
+        })
+    };
+    for close in [cordon, host_down] {
+        let mut w = World::new(Pools::None, 0);
+        w.c.ok(close("host2"));
+        w.c.ok(close("host3"));
+        w.c.ok(create_volume("data", "", BYTES));
+        assert_eq!(w.pool_of("data"), "local-host1");
+        w.c.ok(host_down("host1"));
+        w.c.ok(remove_host1(false));
+        assert_eq!(w.pool_of("data"), "local-host2");
+        assert!(w.c.state.volume("data").unwrap().unplaced);
+        w.check();
+    }
 }
 
 /// Each VM and guest disk whose data is on host1. The disks of a pending restore do not count.
