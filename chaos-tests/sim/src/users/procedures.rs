@@ -130,6 +130,16 @@ fn scrap(down: Down) {
     std::mem::forget(down);
 }
 
+/// Switches on the controllers' machines that a BMC has switched off.
+fn switch_on_controller_machines() {
+    for machine in cluster().controller_machines() {
+        let off = cluster()
+            .server_on(machine)
+            .and_then(|server| lock(&server.switched_off).take());
+        drop(off);
+    }
+}
+
 fn has_entries(controller: &Controller) -> bool {
     let consensus = controller.consensus();
     consensus.is_some_and(|consensus| consensus.read_at(|index, _| index > 0))
@@ -146,8 +156,16 @@ async fn admit(new: &Controller, replaces: &str) {
             ..Default::default()
         })
     };
-    // The repetition of a request that has succeeded is refused once the controller is a member.
-    insist("AddController", request, || has_entries(new).then_some(true)).await;
+    let patient_until = kernel::now() + STEP_TIMEOUT / 4;
+    let is_done = || {
+        // A lost disk and a machine that is switched off leave no majority, and only a leader would switch it on again.
+        if !replaces.is_empty() && kernel::now() >= patient_until && cluster().leader().is_none() {
+            switch_on_controller_machines();
+        }
+        // The repetition of a request that has succeeded is refused once the controller is a member.
+        has_entries(new).then_some(true)
+    };
+    insist("AddController", request, is_done).await;
     await_members().await;
     new.set_joining(false);
 }
@@ -252,12 +270,7 @@ async fn restore(backup: &[u8]) {
         }
         note!("admin: empties the new controllers again");
         // The lost controllers may have switched off a machine that a new one needs.
-        for machine in cluster().controller_machines() {
-            let off = cluster()
-                .server_on(machine)
-                .and_then(|server| lock(&server.switched_off).take());
-            drop(off);
-        }
+        switch_on_controller_machines();
         checks::note_loss_of_controllers();
         start_new_controllers()
             .into_iter()
