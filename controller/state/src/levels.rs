@@ -185,6 +185,9 @@ pub const FORECAST_RANGES: u32 = 3;
 /// A post-copy records that its source has ended, so that its target does not wait for a new connection.
 pub const ENDED_SOURCES: u32 = 3;
 
+/// A VM that is lost during a post-copy may fail over into the room that it holds on the source.
+pub const FAILOVER_TO_SOURCES: u32 = 3;
+
 /// The event of a post-copy that was lost has the reason.
 pub const POST_COPY_REASONS: u32 = 3;
 

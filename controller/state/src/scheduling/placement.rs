@@ -16,11 +16,13 @@ use std::collections::BinaryHeap;
 use drover_proto::text::Text;
 use drover_proto::v1::{
     Cordon, Host, HostCapacity, HostFit, HostState, MovedDisk, Obstacle, PlacementExplanation, Vm, VmSpec,
+    VmState,
 };
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{listed, quoted};
 use crate::hosts::host_name;
+use crate::levels::FAILOVER_TO_SOURCES;
 use crate::limits::{
     FAILED_HOSTS_MAX, HOST_LOSSES_MAX, MODEL_RNG, REASON_BYTES_MAX, REFUSALS_SHOWN_MAX, VCPUS_PER_CPU_MAX,
 };
@@ -31,7 +33,7 @@ use crate::reasons::{obstacle_of, unsuitable};
 use crate::scheduling::affinity::{Rules, broken_rules};
 use crate::scheduling::cordons::{ignores_cordon, is_sent_away};
 pub use crate::scheduling::purpose::Purpose;
-use crate::state::{State, Usage, host_of, occupies, spec_of};
+use crate::state::{State, Usage, host_of, occupies, post_copy_source, spec_of};
 use crate::storage::images::check_images;
 use crate::storage::{pool_choice, restore_pools, snapshots, volumes};
 use crate::vms::boot;
@@ -59,7 +61,12 @@ pub fn select_host_among(
     purpose: Purpose<'_>,
     free: impl Fn(&str) -> bool,
 ) -> Result<Option<String>, ApiError> {
-    let (hosts, rules) = (state.hosts_with_usage(), Rules::new(state, spec, purpose));
+    let (mut hosts, rules) = (state.hosts_with_usage(), Rules::new(state, spec, purpose));
+    if let Some(lost) = lost_vm(state, spec) {
+        for (host, usage) in &mut hosts {
+            *usage = without_own_source(state, lost, host_name(host), *usage);
+        }
+    }
     let evaluate = |&(host, usage): &(&Host, Usage)| {
         check_cordon_for(state, spec, purpose, host)
             .and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage))
@@ -113,7 +120,7 @@ pub fn check_current_host(
     purpose: Purpose<'_>,
     host: &str,
 ) -> Result<(), ApiError> {
-    let usage = state.usage(host);
+    let usage = usage_for(state, spec, host, state.usage(host));
     let Some(host) = state.host(host) else {
         return Err(ApiError::new(
             Code::HostNotFound,
@@ -397,6 +404,33 @@ fn check_group_capacity(
     })
 }
 
+/// The VM, if its host is down during a migration.
+fn lost_vm<'a>(state: &'a State, spec: &VmSpec) -> Option<&'a Vm> {
+    state.vm(&spec.name).filter(|vm| {
+        state.feature_level() >= FAILOVER_TO_SOURCES
+            && vm.state() == VmState::Unknown
+            && !vm.migration.is_empty()
+    })
+}
+
+/// The part of the host's `usage` that competes with the VM's next run.
+fn usage_for(state: &State, spec: &VmSpec, host: &str, usage: Usage) -> Usage {
+    lost_vm(state, spec).map_or(usage, |lost| without_own_source(state, lost, host, usage))
+}
+
+/// A failover ends the VM's post-copy, so the room that the source holds is free for this VM, and only for it.
+fn without_own_source(state: &State, lost: &Vm, host: &str, usage: Usage) -> Usage {
+    if post_copy_source(state, lost, host).is_none_or(|migration| migration.is_upgrade()) {
+        return usage;
+    }
+    let own = spec_of(lost);
+    Usage {
+        memory_mib: usage.memory_mib.saturating_sub(own.memory_mib),
+        vcpus: usage.vcpus.saturating_sub(own.vcpus),
+        ..usage
+    }
+}
+
 fn with_followers(usage: Usage, followers: Usage) -> Usage {
     Usage {
         memory_mib: usage.memory_mib.saturating_add(followers.memory_mib),
@@ -536,6 +570,7 @@ fn evaluate_hosts(state: &State, vm: &Vm, purpose: Purpose<'_>) -> Vec<HostFit> 
     let rules = Rules::new(state, spec, purpose);
     let fit = |host: &Host| {
         let usage = usages.get(host_name(host)).copied().unwrap_or_default();
+        let usage = usage_for(state, spec, host_name(host), usage);
         let judged = check_cordon_for(state, spec, purpose, host)
             .and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage));
         let (score, obstacle) = match judged {

@@ -4,11 +4,11 @@ use crate::common::*;
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    MigrationOptions, MigrationPhase, PlanMigration, RaiseFeatureLevel, ReportVmRequest, RequestPostCopy,
-    VmRole, VmState,
+    CreateVm, FailOverVm, MigrationOptions, MigrationPhase, PlanMigration, RaiseFeatureLevel,
+    ReportVmRequest, RequestPostCopy, RestartPolicy, VmRole, VmSpec, VmState,
 };
 use drover_state::desired;
-use drover_state::levels::{ENDED_SOURCES, POST_COPY_REASONS};
+use drover_state::levels::{ENDED_SOURCES, FAILOVER_TO_SOURCES, POST_COPY_REASONS};
 use drover_state::preflight::preflight;
 
 fn commit_with_pages_missing(c: &mut Cluster, allowed: bool) -> String {
@@ -170,6 +170,38 @@ fn a_source_whose_host_is_down_has_ended_only_when_the_host_is_confirmed_off() {
         ..Default::default()
     }));
     assert!(target_knows_that_the_source_ended(&c));
+}
+
+#[test]
+fn a_vm_that_loses_its_target_fails_over_into_its_own_room_on_the_source() {
+    for level in [FAILOVER_TO_SOURCES - 1, FAILOVER_TO_SOURCES] {
+        let mut c = Cluster::new();
+        let spec = Some(VmSpec {
+            memory_mib: HOST_MEMORY_MIB,
+            restart: RestartPolicy::OnFailure.into(),
+            ..vm_spec("vm1")
+        });
+        c.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+        c.run("vm1", "host1");
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let id = commit_with_pages_missing(&mut c, true);
+        c.ok(missing(&id));
+        c.ok(host_down("host2"));
+
+        let fail_over = Kind::FailOverVm(FailOverVm {
+            vm: "vm1".into(),
+            expected_epoch: 2,
+            host: "host1".into(),
+            reason: None,
+        });
+        if level < FAILOVER_TO_SOURCES {
+            assert!(c.apply(fail_over).is_err());
+            continue;
+        }
+        c.ok(fail_over);
+        assert_eq!((c.epoch("vm1"), c.phase(&id)), (3, MigrationPhase::Done));
+        assert_eq!(c.state.usage("host1").memory_mib, HOST_MEMORY_MIB);
+    }
 }
 
 #[test]
