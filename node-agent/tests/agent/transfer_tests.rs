@@ -149,7 +149,10 @@ pub async fn a_sparse_volume_and_a_snapshot_are_copied_from_another_host() {
     let mut disks_only = snapshot.clone();
     let of = disks_only.snapshot.as_mut().unwrap();
     (of.number, of.memory_bytes) = (3, 0);
-    let offers = vec![volume, snapshot, disks_only];
+    let mut empty = disks_only.clone();
+    let of = empty.snapshot.as_mut().unwrap();
+    (of.id, of.from_id, of.number, of.disks) = ("s4".into(), "s4".into(), 5, Vec::new());
+    let offers = vec![volume, snapshot, disks_only, empty];
     (source.fleet).say(|script| script.desired.offers = offers.clone());
     for transfer in offers {
         perform(&world, Work::Transfer(transfer)).await;
@@ -173,8 +176,10 @@ pub async fn a_sparse_volume_and_a_snapshot_are_copied_from_another_host() {
         names
     );
     assert_eq!([files_in(&pool.join("data")), files_in(&new)], [1, 4]);
-    // A restored cluster finds the copy that has no memory. The other manifest of this test has no id.
-    assert_eq!(snapshots::copies(pool, "test").unwrap(), [("s1".to_owned(), 3)]);
+    // A restored cluster finds the copies that have no memory. The other manifest of this test has no id.
+    let mut copies = snapshots::copies(pool, "test").unwrap();
+    copies.sort();
+    assert_eq!(copies, [("s1".to_owned(), 3), ("s4".to_owned(), 5)]);
 }
 
 pub async fn a_source_serves_only_offered_files_and_only_to_the_named_host() {

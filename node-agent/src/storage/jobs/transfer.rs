@@ -60,7 +60,8 @@ pub(super) async fn run(
     may_continue: MayContinue,
 ) -> Result<(), ApiError> {
     let files = files_of(transfer);
-    if files.is_empty() {
+    // A snapshot without memory of a VM without writable disks has no file to copy. It only gets its manifest.
+    if files.is_empty() && transfer.snapshot.is_none() {
         return Err(ApiError::new(Code::Internal, "the transfer names no data"));
     }
     let mut done_before = 0;
