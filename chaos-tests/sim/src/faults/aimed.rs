@@ -13,9 +13,11 @@ use drover_state::placement::{Purpose, select_host_among};
 use tokio::time::sleep;
 
 use super::{Fault, controllers, hosts, network, power};
+use crate::checks;
 use crate::cluster::{cluster, until};
 use crate::disk::Kind;
 use crate::host::Defect;
+use crate::kernel::net::{Effect, impair};
 use crate::kernel::{self, lock, random};
 use crate::pools;
 use crate::server::Server;
@@ -32,8 +34,10 @@ const PROBE_TIME: Duration = Duration::from_secs(8);
 /// The most entries that are written only to let a controller fall behind.
 const LAG_MAX: u64 = 64;
 const LONG_LEASE_MS: u64 = 12_000;
+/// The longest lease that every flap outlasts.
+const FLAP_LEASE_MS_MAX: u64 = 5_000;
 /// No other VM gets this name.
-const PINNED_VM: &str = "vm9";
+const OWN_VM: &str = "vm9";
 
 /// One of the running guests with or without a lease: its VM and its host.
 fn some_guest(has_lease: bool) -> Option<(String, Arc<Server>)> {
@@ -63,8 +67,8 @@ pub(super) async fn copy_at_return(mut fault: Fault) {
     const SYNC_TIME: Duration = Duration::from_millis(350);
     let server = cluster().any_server().clone();
     // This VM cannot fail over, so it continues when its host returns.
-    if !steps::create_pinned_vm(PINNED_VM, server.name, RestartPolicy::OnFailure).await
-        || !until(STEP_TIME, || is_in_state(PINNED_VM, VmState::Running)).await
+    if !steps::create_pinned_vm(OWN_VM, server.name, RestartPolicy::OnFailure).await
+        || !until(STEP_TIME, || is_in_state(OWN_VM, VmState::Running)).await
     {
         return;
     }
@@ -156,7 +160,7 @@ pub(super) async fn cut_at_shorter_lease(mut fault: Fault) {
 /// A BMC restarts, and its host is then cut off until the cluster ends its guests that have no lease.
 pub(super) async fn cut_with_restarted_bmc(mut fault: Fault) {
     if some_guest(false).is_none() {
-        steps::create_pinned_vm(PINNED_VM, cluster().any_server().name, RestartPolicy::Never).await;
+        steps::create_pinned_vm(OWN_VM, cluster().any_server().name, RestartPolicy::Never).await;
         until(STEP_TIME, || some_guest(false).is_some()).await;
     }
     let Some((_, server)) = some_guest(false) else {
@@ -167,6 +171,48 @@ pub(super) async fn cut_with_restarted_bmc(mut fault: Fault) {
     *lock(&server.bmc_has_lost_track) = true;
     fault.duration = Duration::from_millis(POWER_CUT_DELAY_MS) + random::millis(12_000, 25_000);
     network::cut_from_controllers(&fault, server.machine).await;
+}
+
+/// A calm cluster loses all its hosts at once, and a VM could fail over to the first one that returns.
+pub(super) async fn flap_when_calm(fault: Fault) {
+    if !holds(|state| state.settings().lease_ms <= FLAP_LEASE_MS_MAX) {
+        return;
+    }
+    steps::create_unpinned_vm(OWN_VM).await;
+    until(STEP_TIME, || is_in_state(OWN_VM, VmState::Running)).await;
+    if until(WAIT_TIME, || checks::was_calm(network::CALM_TIME)).await {
+        network::flap(fault).await;
+    }
+}
+
+/// The leader answers two heartbeats of a host in reverse order, and a VM gets a lease in between. The host receives the
+/// answers in the order of its requests, so the last one has the older terms.
+pub(super) async fn crossed_heartbeats(fault: Fault) {
+    const STALL: Effect = Effect::Stall(Duration::from_secs(3));
+    /// With the default settings, the agent has by then sent a heartbeat and repeated it through a follower.
+    const REPEAT_TIME: Duration = Duration::from_millis(2_100);
+    let mut controllers = cluster().controller_machines();
+    let mut servers = cluster().servers.clone();
+    servers.retain(|server| !controllers.contains(&server.machine));
+    let Some(server) = random::take(&mut servers) else {
+        return;
+    };
+    if !steps::create_pinned_vm(OWN_VM, server.name, RestartPolicy::Never).await
+        || !until(STEP_TIME, || is_in_state(OWN_VM, VmState::Running)).await
+    {
+        return;
+    }
+    let Some(leader) = cluster().leader().map(|(leader, _)| leader.machine) else {
+        return;
+    };
+    controllers.retain(|machine| *machine != leader);
+    fault.begin(&format!("two heartbeats of {} cross", server.name));
+    let _calls = impair(&[server.machine], &[leader], STALL);
+    let _forwarded_answers = impair(&controllers, &[server.machine], STALL);
+    sleep(REPEAT_TIME).await;
+    steps::set_restart_policy(OWN_VM, RestartPolicy::OnFailure).await;
+    // The next heartbeat must not overtake the delayed answer.
+    sleep(REPEAT_TIME).await;
 }
 
 /// A running VM, a volume in a pool that it writes to, and another pool.

@@ -75,6 +75,12 @@ const FIRST_KINDS: &[Kind] = &[
     ("cut with a restarted BMC", 25, 0, |fault| Box::pin(aimed::cut_with_restarted_bmc(fault))),
     ("start in a move", 25, 0, |fault| Box::pin(aimed::start_in_move(fault))),
 ];
+/// The same, for runs that have none of those. A kind that is appended here changes only the runs that get it.
+#[rustfmt::skip]
+const FURTHER_FIRST_KINDS: &[Kind] = &[
+    ("flap in a calm cluster", 50, 0, |fault| Box::pin(aimed::flap_when_calm(fault))),
+    ("crossed heartbeats", 40, 0, |fault| Box::pin(aimed::crossed_heartbeats(fault))),
+];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);
 /// One of these ends each run that allows permanent faults.
@@ -189,7 +195,13 @@ impl Faults {
     pub async fn strike_first(&mut self) {
         let kinds: Vec<_> = FIRST_KINDS.iter().map(|kind| (kind.1, kind)).collect();
         let runs_per_mille: u64 = FIRST_KINDS.iter().map(|kind| kind.1).sum();
-        if let Some(kind) = random::weighted(&kinds).filter(|_| random::below(1_000) < runs_per_mille) {
+        let further: Vec<_> = FURTHER_FIRST_KINDS.iter().map(|kind| (kind.1, kind)).collect();
+        let drawn = random::weighted(&kinds);
+        let chosen = match random::below(1_000).checked_sub(runs_per_mille) {
+            Some(position) => random::at_weight(&further, position),
+            None => drawn,
+        };
+        if let Some(kind) = chosen {
             sleep(WARM_UP_TIME).await;
             let (changing, mut ended) = mpsc::channel(1);
             self.begin(kind, false, changing);

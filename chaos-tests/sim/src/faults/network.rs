@@ -11,6 +11,9 @@ use crate::cluster::cluster;
 use crate::kernel::net::{Effect, Impairment, impair};
 use crate::kernel::{self, MachineId, random};
 
+/// A flap is judged only if the cluster has been calm for this long.
+pub(super) const CALM_TIME: Duration = Duration::from_secs(6);
+
 fn hosts() -> Vec<MachineId> {
     cluster().servers.iter().map(|server| server.machine).collect()
 }
@@ -134,7 +137,7 @@ pub(super) async fn flap(mut fault: Fault) {
         )
     };
     let (before, began) = (others(), kernel::now());
-    let is_alone = before.0 == HEALED.load(Ordering::Relaxed) + 1 && checks::was_calm(Duration::from_secs(6));
+    let is_alone = before.0 == HEALED.load(Ordering::Relaxed) + 1 && checks::was_calm(CALM_TIME);
     let controllers = cluster().controller_machines();
     let mut cuts: Vec<_> = hosts()
         .iter()

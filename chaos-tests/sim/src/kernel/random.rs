@@ -55,7 +55,12 @@ pub fn one_of<T: Copy, const N: usize>(items: [T; N]) -> T {
 
 /// One of the items, which come with their weights.
 pub fn weighted<T>(items: &[(u64, T)]) -> Option<&T> {
-    let mut left = below(items.iter().map(|(weight, _)| weight).sum());
+    at_weight(items, below(items.iter().map(|(weight, _)| weight).sum()))
+}
+
+/// The item that covers `position` if their weights are laid end to end; `None` beyond the last.
+pub fn at_weight<T>(items: &[(u64, T)], position: u64) -> Option<&T> {
+    let mut left = position;
     let found = items.iter().find(|(weight, _)| {
         let is_it = left < *weight;
         left = left.saturating_sub(*weight);

@@ -39,6 +39,23 @@ pub async fn create_pinned_vm(vm: &str, host: &str, restart: RestartPolicy) -> b
     ask("CreateVm", request).await
 }
 
+/// Creates and starts a small VM that can fail over to any host.
+pub async fn create_unpinned_vm(vm: &str) -> bool {
+    create_pinned_vm(vm, "", RestartPolicy::OnFailure).await
+}
+
+/// Sets the restart policy of a VM.
+pub async fn set_restart_policy(vm: &str, restart: RestartPolicy) -> bool {
+    let vm = vm.to_owned();
+    let request = move |request_id| v1::SetVmAvailabilityRequest {
+        request_id,
+        vm,
+        restart: restart.into(),
+        ..Default::default()
+    };
+    ask("SetVmAvailability", request).await
+}
+
 /// Starts a VM.
 pub async fn start_vm(vm: &str) -> bool {
     let name = vm.to_owned();
