@@ -21,8 +21,9 @@ fn count_visit() {
     }
 }
 
+/// The values are boxed, because an insertion keeps copies of its value on the stack at every level of the tree.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Map<K: Ord, V>(RedBlackTreeMapSync<K, V>);
+pub(crate) struct Map<K: Ord, V>(RedBlackTreeMapSync<K, Box<V>>);
 
 impl<K: Ord, V> Default for Map<K, V> {
     fn default() -> Self {
@@ -32,7 +33,12 @@ impl<K: Ord, V> Default for Map<K, V> {
 
 impl<K: Ord, V> FromIterator<(K, V)> for Map<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
-        Self(entries.into_iter().collect())
+        Self(
+            entries
+                .into_iter()
+                .map(|(key, value)| (key, Box::new(value)))
+                .collect(),
+        )
     }
 }
 
@@ -50,7 +56,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         K: Borrow<Q>,
     {
         count_visit();
-        self.0.get_key_value(key)
+        self.0.get_key_value(key).map(|(key, value)| (key, &**value))
     }
 
     pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
@@ -68,7 +74,10 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (&K, &V)> {
-        self.0.iter().inspect(|_| count_visit())
+        self.0
+            .iter()
+            .inspect(|_| count_visit())
+            .map(|(key, value)| (key, &**value))
     }
 
     pub(crate) fn keys(&self) -> impl DoubleEndedIterator<Item = &K> {
@@ -82,32 +91,34 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
     /// The values whose keys are greater than `key`.
     pub(crate) fn after(&self, key: K) -> impl Iterator<Item = &V> {
         let entries = self.0.range((Bound::Excluded(key), Bound::Unbounded));
-        entries.inspect(|_| count_visit()).map(|(_, value)| value)
+        entries.inspect(|_| count_visit()).map(|(_, value)| &**value)
     }
 
     /// The entries whose keys are at least `key`.
     pub(crate) fn starting_at(&self, key: K) -> impl Iterator<Item = (&K, &V)> {
         let entries = self.0.range((Bound::Included(key), Bound::Unbounded));
-        entries.inspect(|_| count_visit())
+        entries
+            .inspect(|_| count_visit())
+            .map(|(key, value)| (key, &**value))
     }
 
     pub(crate) fn first(&self) -> Option<&V> {
-        self.0.first().map(|(_, value)| value)
+        self.0.first().map(|(_, value)| &**value)
     }
 
     pub(crate) fn last(&self) -> Option<&V> {
-        self.0.last().map(|(_, value)| value)
+        self.0.last().map(|(_, value)| &**value)
     }
 
     pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
     {
-        self.0.get_mut(key)
+        self.0.get_mut(key).map(Box::as_mut)
     }
 
     pub(crate) fn insert(&mut self, key: K, value: V) {
-        self.0.insert_mut(key, value);
+        self.0.insert_mut(key, Box::new(value));
     }
 
     /// Inserts a value, and drops the first ones beyond `len_max`.
@@ -146,5 +157,23 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         for key in self.clone().keys() {
             self.get_mut(key).map(&mut change);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Map;
+
+    #[test]
+    fn the_stack_that_an_insertion_needs_does_not_multiply_the_size_of_the_value_by_the_depth() {
+        let fill = || {
+            let mut map = Map::default();
+            for key in 0..5_000 {
+                map.push(key, [0_u8; 8 << 10], 4_096);
+            }
+            map.len()
+        };
+        let thread = std::thread::Builder::new().stack_size(256 << 10).spawn(fill);
+        assert_eq!(thread.unwrap().join().unwrap(), 4_096);
     }
 }
