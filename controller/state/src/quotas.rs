@@ -7,7 +7,7 @@
 //! | snapshot, unless it has failed or is being deleted | memory and writable disks | its VM |
 //!
 //! Only users' commands are checked, so nothing else may raise the usage. That is why stopped VMs count, why UEFI variables
-//! do not, and why a pending restore counts with the larger of its two outcomes.
+//! do not, and why a pending restore or resize counts with the larger of its two outcomes.
 //!
 //! Usage is derived, and never stored. A check reads only the changed rows, unless a limited resource has grown. Then it reads
 //! the objects of that label.
@@ -191,12 +191,15 @@ fn charge_for_volume<'a>(state: &'a State, volume: &'a Volume) -> Option<Charge<
     let user = users.keys().next().and_then(|(_, name)| state.vm(name));
     let writes = |disk: &&VmDisk| disk.volume == volume.name && !disk.read_only && disk.detach_revision == 0;
     let disk = user.and_then(|vm| specs_of(vm).flat_map(|spec| &spec.disks).find(writes));
+    let bytes = volume
+        .size_bytes
+        .max(volume.growth.unwrap_or_default().size_bytes);
     match user.zip(disk) {
-        None => Some((volume.kept_for.as_slice(), storage(volume.size_bytes))),
+        None => Some((volume.kept_for.as_slice(), storage(bytes))),
         Some((_, disk)) if disk.uefi_variables => None,
         Some((vm, _)) => {
             let restored_bytes = volume_for_run(state, vm, &volume.name).map_or(0, |next| next.size_bytes);
-            Some((labels_of(vm), storage(volume.size_bytes.max(restored_bytes))))
+            Some((labels_of(vm), storage(bytes.max(restored_bytes))))
         }
     }
 }

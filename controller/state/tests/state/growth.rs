@@ -4,12 +4,13 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::job::Work;
 use drover_proto::v1::{
-    HostSpec, JobUpdate, MoveVolumeRequest, PoolLimit, ReportJobRequest, ResizeVolume, SnapshotUpdate,
-    Volume, WatchDesiredRequest,
+    CreateVolume, HostSpec, JobUpdate, MoveVolumeRequest, PoolLimit, ReportJobRequest, ResizeVolume,
+    SnapshotUpdate, Volume, WatchDesiredRequest,
 };
 use drover_state::HostView;
 
 use crate::common::*;
+use crate::quotas::{quota, used};
 use crate::recovery::formed;
 use crate::volume_moves::with_both_pools;
 
@@ -90,6 +91,37 @@ fn a_size_counts_only_after_its_trial() {
     assert_eq!(sizes(&c), (8, Some(16)));
     c.ok(passed(&c, "host2"));
     assert_eq!((sizes(&c), data(&c).initial_bytes), ((16, None), 8 * MIB));
+}
+
+#[test]
+fn a_quota_charges_a_size_from_its_request_until_it_is_withdrawn() {
+    let mut c = cluster();
+    c.ok(update("vm1", |change| {
+        change.set_labels = vec!["team=web".into()]
+    }));
+    let volume = Some(Volume {
+        name: "kept".into(),
+        size_bytes: 8 * MIB,
+        kept_for: vec!["team=web".into()],
+        ..Volume::default()
+    });
+    c.ok(Kind::CreateVolume(CreateVolume { volume }));
+    c.ok(quota([0, 0, 24]));
+    for name in ["data", "kept"] {
+        assert_eq!(c.refused(resize(name, 17)), Code::QuotaExceeded, "{name}");
+    }
+
+    c.ok(resize("data", 16));
+    assert_eq!((sizes(&c), used(&c)[2]), ((8, Some(16)), 24));
+    assert_eq!(c.refused(resize("kept", 9)), Code::QuotaExceeded);
+    c.ok(tried(&c, "host2", JobUpdate::Failed, None).unwrap());
+    assert_eq!(used(&c)[2], 16);
+
+    c.ok(resize("kept", 16));
+    assert_eq!(used(&c)[2], 24);
+    c.ok(passed(&c, "host2"));
+    assert_eq!(c.state.volume("kept").unwrap().size_bytes, 16 * MIB);
+    assert_eq!(used(&c)[2], 24);
 }
 
 #[test]

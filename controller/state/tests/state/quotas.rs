@@ -15,7 +15,7 @@ use crate::recovery::{formed, formed_at_level, pieces};
 
 const MIB: u64 = 1 << 20;
 
-fn quota([vcpus, memory_mib, storage_mib]: [u64; 3]) -> Kind {
+pub fn quota([vcpus, memory_mib, storage_mib]: [u64; 3]) -> Kind {
     Kind::SetQuota(SetQuotaRequest {
         request_id: String::new(),
         label: "team=web".into(),
@@ -25,7 +25,7 @@ fn quota([vcpus, memory_mib, storage_mib]: [u64; 3]) -> Kind {
     })
 }
 
-fn used(c: &Cluster) -> [u64; 3] {
+pub fn used(c: &Cluster) -> [u64; 3] {
     let used = c.state.quotas_with_usage(|_| true)[0].used.unwrap();
     [used.vcpus, used.memory_mib, used.storage_mib]
 }
