@@ -28,6 +28,7 @@ pub const FOUND_BY: [(&str, &[&str]); 19] = [
             "replicas-agree",
             "acknowledged-commands-stay",
             "ready-means-current",
+            "operation-ends",
             "no-panic",
         ],
     ),
