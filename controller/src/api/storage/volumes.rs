@@ -8,7 +8,7 @@ use drover_proto::v1::{
     ResizeVolumeRequest, Volume,
 };
 use drover_proto::{ApiError, Code, text};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout_at};
 
 use super::exports::probe_nbd_export;
 use super::images::wait_for_digest;
@@ -19,8 +19,6 @@ use crate::api::calls::on_leader::Call;
 
 /// How long a resize waits for the trial of its size, which normally takes milliseconds. It is below the clients' time limits.
 pub(crate) const GROWTH_WAIT: Duration = Duration::from_millis(1_500);
-/// How often it looks for the outcome.
-const GROWTH_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) fn list(
     api: &Shared,
@@ -109,7 +107,9 @@ pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<V
     let command = Kind::ResizeVolume(ResizeVolume { name, size_bytes });
     let asked: Volume = call.change(&request_id, command).await?;
     let deadline = Instant::now() + GROWTH_WAIT;
+    let mut changed = call.api.consensus.changed();
     while asked.size_bytes < size_bytes && Instant::now() < deadline {
+        changed.borrow_and_update();
         let now = call
             .api
             .consensus
@@ -130,7 +130,9 @@ pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<V
             let message = text!["volume ", &now.name, " keeps its size: ", why];
             return Err(ApiError::typed(code, message).field("size_bytes"));
         }
-        sleep(GROWTH_POLL_INTERVAL).await;
+        if !matches!(timeout_at(deadline, changed.changed()).await, Ok(Ok(()))) {
+            break;
+        }
     }
     Ok(Volume { size_bytes, ..asked })
 }
