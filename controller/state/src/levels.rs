@@ -196,6 +196,8 @@ pub const TYPED_REASONS: u32 = 3;
 
 /// A host tries a volume's new size before it counts, and pools have a largest file size.
 pub const GROWTH_TRIALS: u32 = 3;
+/// A snapshot that a pending detach prevents is refused with the advice to repeat the detach. Refusals are replicated state.
+pub(crate) const DETACH_REMEDY: u32 = 3;
 
 /// The volumes of a clone get names that fit and are free.
 pub const CLONE_VOLUME_NAMES: u32 = 3;

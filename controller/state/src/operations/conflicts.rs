@@ -6,6 +6,7 @@
 use drover_proto::v1::{Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::levels::DETACH_REMEDY;
 use crate::reasons::vm_name;
 use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
@@ -44,8 +45,8 @@ pub(crate) enum Intent<'a> {
     Snapshot,
     /// Taking a snapshot of a stopped VM.
     SnapshotStopped,
-    /// Recording the devices of a running VM in its snapshot.
-    SnapshotDevices,
+    /// Recording the devices of a running VM in its snapshot, at this feature level.
+    SnapshotDevices(u32),
     /// Moving a snapshot to another pool.
     MoveSnapshot,
     /// Restoring a clone in place.
@@ -89,7 +90,7 @@ impl Intent<'_> {
             | Self::SnapshotStopped
             | Self::MoveDisk
             | Self::ExportDisk => &[Restore],
-            Self::SnapshotDevices | Self::MigrateDisk => &[DeviceChange],
+            Self::SnapshotDevices(_) | Self::MigrateDisk => &[DeviceChange],
             Self::UseVolume => &[Import, Move],
             Self::ReleaseVolume => &[Move],
             Self::Rename => &[Deletion, Migration, Snapshot, Restore, Import, Move],
@@ -156,7 +157,7 @@ impl Busy for Vm {
             Activity::Migration => check_no_migration(intent, field, self),
             Activity::Snapshot => check_no_snapshot(field, self),
             Activity::Restore => check_not_restoring(intent, field, self),
-            Activity::DeviceChange => check_no_device_change(field, self),
+            Activity::DeviceChange => check_no_device_change(intent, field, self),
             Activity::Import | Activity::Move => Ok(()),
         }
     }
@@ -225,13 +226,19 @@ fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), A
     }
 }
 
-fn check_no_device_change(field: &str, vm: &Vm) -> Result<(), ApiError> {
+fn check_no_device_change(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {
     let Some(what) = pending_device_change(vm) else {
         return Ok(());
     };
     let name = &spec_of(vm).name;
+    let remedy = match intent {
+        Intent::SnapshotDevices(level) if level < DETACH_REMEDY => "restart the VM",
+        _ => {
+            "repeat a pending detach to ask the guest again; a guest without a driver for hot-unplug needs a restart"
+        }
+    };
     let message = format!(
-        "{what} is being attached to {name} or detached from it; wait until this is complete, or restart the VM"
+        "{what} is being attached to {name} or detached from it; wait until this is complete, or {remedy}"
     );
     Err(ApiError::new(Code::DeviceBusy, message).field(field))
 }

@@ -891,6 +891,7 @@ fn a_pending_restore_and_a_pending_device_are_conflicts() {
     assert_eq!((fault.code, fault.field.as_str()), (Code::DeviceBusy, "vm"));
     let expected = "volume spare is being attached to vm1 or detached from it";
     assert!(fault.message.starts_with(expected), "{fault:?}");
+    assert!(fault.message.contains("repeat a pending detach"), "{fault:?}");
 }
 
 #[test]
