@@ -119,9 +119,14 @@ impl Pool {
         Ok(self.find_images("")?.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// The names that continue `prefix` of images whose removal has begun. librbd moves an image from the directory to the trash
-    /// before it removes the data; [`Self::remove`] finds it there.
+    /// The names that continue `prefix` of images whose removal was given up. librbd moves an image from the directory to the
+    /// trash before it removes the data; [`Self::remove`] finds it there, unless another image has the name now.
     pub fn interrupted_removals(&self, prefix: &str) -> io::Result<Vec<String>> {
+        // A client that removes the data has the image open. Late in a removal it cannot be opened any more.
+        let is_in_progress = |id: &str| {
+            let watchers = self.open_by_id(id).and_then(|image| image.watchers());
+            watchers.is_ok_and(|watchers| !watchers.is_empty())
+        };
         let (mut names, mut after) = (Vec::new(), String::new());
         loop {
             let input = [encode(&after), (PAGE_ENTRIES as u64).to_le_bytes().to_vec()].concat();
@@ -132,7 +137,7 @@ impl Pool {
             let page = decode_trash(&output).ok_or_else(malformed)?;
             let is_last = page.len() < PAGE_ENTRIES;
             for (id, source, name) in page {
-                if source == REMOVING && name.starts_with(prefix) {
+                if source == REMOVING && name.starts_with(prefix) && !is_in_progress(&id) {
                     names.push(name);
                 }
                 after = id;

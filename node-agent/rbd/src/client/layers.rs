@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::ptr::{null, null_mut};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::{Image, check, text};
+use super::{Image, Pool, check, text};
 use crate::library::{ImageInfo, LinkedImage, LinkedSnapshot};
 
 /// The longest comparison that Ceph 16 accepts, bytes.
@@ -18,6 +18,16 @@ struct Parent {
     snapshot_id: u64,
     /// Whether it is in the clone's pool and namespace.
     is_local: bool,
+}
+
+impl Pool {
+    /// Opens an image for reading, also one in the trash.
+    pub(super) fn open_by_id(&self, id: &str) -> io::Result<Image<'_>> {
+        let (id, mut handle) = (CString::new(id)?, null_mut());
+        // SAFETY: the handle is valid, the string is terminated, and null selects no snapshot.
+        check(unsafe { (self.ceph.rbd_open_by_id_read_only)(self.io, id.as_ptr(), &mut handle, null()) })?;
+        Ok(Image { pool: self, handle })
+    }
 }
 
 impl<'a> Image<'a> {
@@ -68,15 +78,10 @@ impl<'a> Image<'a> {
             if !parent.is_local {
                 return Err(ErrorKind::Unsupported.into());
             }
-            let (id, mut handle) = (CString::new(parent.id)?, null_mut());
-            // SAFETY: the handle is valid, the string is terminated, and null selects no snapshot.
-            check(unsafe {
-                (pool.ceph.rbd_open_by_id_read_only)(pool.io, id.as_ptr(), &mut handle, null())
-            })?;
-            let image = Image { pool, handle };
+            let image = pool.open_by_id(&parent.id)?;
             // A removed snapshot has only its id.
             // SAFETY: the handle is valid.
-            check(unsafe { (pool.ceph.rbd_snap_set_by_id)(handle, parent.snapshot_id) })?;
+            check(unsafe { (pool.ceph.rbd_snap_set_by_id)(image.handle, parent.snapshot_id) })?;
             next = image.parent()?;
             ancestors.push(image);
         }

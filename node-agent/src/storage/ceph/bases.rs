@@ -100,7 +100,7 @@ impl Import<'_> {
 }
 
 impl CephPool {
-    fn bases_prefix(&self) -> String {
+    pub(super) fn bases_prefix(&self) -> String {
         format!("{}{BASE}", self.prefix)
     }
 
@@ -185,12 +185,6 @@ impl CephPool {
             }
         }
         released
-    }
-
-    /// Completes the removals of bases that were interrupted.
-    pub(super) fn finish_base_removals(&self, pool: &Pool) -> io::Result<()> {
-        let bases = pool.interrupted_removals(&self.bases_prefix())?;
-        bases.iter().try_for_each(|base| pool.remove(base))
     }
 }
 

@@ -150,12 +150,35 @@ impl CephPool {
         }
     }
 
+    /// Whether the image can only be a leftover once its removal has begun. The removal of a content or an index is repeated by
+    /// its name instead, which a new image may have meanwhile.
+    fn is_found_only_by_sweep(&self, image: &str) -> bool {
+        image.starts_with(&self.bases_prefix())
+            || image.ends_with(REMOVED)
+            || image.ends_with(PIN)
+            || image[self.prefix.len()..].contains(".part-")
+    }
+
+    /// Completes the removals that were interrupted. Their images are in Ceph's trash, and in no listing.
+    fn finish_removals(&self, pool: &Pool) -> io::Result<()> {
+        let finish = |image: &String| -> io::Result<()> {
+            let is_leftover = self.is_found_only_by_sweep(image)
+                || match self.snapshot_of(image) {
+                    Some(id) => *image != self.index(id) && !self.has_index(pool, id)?,
+                    None => false,
+                };
+            if is_leftover { pool.remove(image) } else { Ok(()) }
+        };
+        let images = pool.interrupted_removals(&self.prefix)?;
+        images.iter().map(finish).fold(Ok(()), Result::and)
+    }
+
     /// The sweep: removes the files that have no index, and releases all removed contents and pins.
     pub(super) fn collect(&self, pool: &Pool) -> io::Result<()> {
-        if let Err(error) = self.finish_base_removals(pool) {
+        if let Err(error) = self.finish_removals(pool) {
             tracing::warn!(
                 pool = self.name,
-                "a partly removed base stays until the next sweep: {error}"
+                "a partly removed image stays until the next sweep: {error}"
             );
         }
         let images: BTreeMap<String, String> = pool.find_images(&self.prefix)?.into_iter().collect();
@@ -173,5 +196,31 @@ impl CephPool {
             .keys()
             .filter_map(|image| image.strip_suffix(REMOVED).or(image.strip_suffix(PIN)));
         self.release(pool, contents.map(str::to_owned).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn a_sweep_never_takes_the_name_of_a_content_or_an_index_from_the_trash() {
+        let pool = CephPool::new("prod", &v1::CephPool::default());
+        for (name, expected) in [
+            ("web.7.removed", true),
+            ("web.7.pin", true),
+            ("web.7.part-host1-1", true),
+            ("snapshot_s7.memory.part-host1-1", true),
+            ("base_0f.7.host1-1", true),
+            ("web.7", false),
+            ("part-1.7", false),
+            ("removed.7", false),
+            ("snapshot_s7", false),
+        ] {
+            let image = format!("drover.prod.{name}");
+            assert_eq!(pool.is_found_only_by_sweep(&image), expected, "{name}");
+        }
     }
 }
