@@ -58,6 +58,9 @@ pub(super) struct PartialFile {
     path: PathBuf,
     temp: PathBuf,
     data: File,
+    /// The same file, opened again for checkpoints. Linux reports lost data once to each opening, and the writer's own syncs
+    /// must not take that report away.
+    data_to_sync: File,
     writer: Mutex<GuardedWriter>,
     checkpoint: File,
     resumes_at: u64,
@@ -128,6 +131,7 @@ impl PartialFile {
                 .filter(|at| *at <= bytes)
                 .unwrap_or(0),
             path: path.to_owned(),
+            data_to_sync: open(&temp)?,
             temp,
             data,
             writer: Mutex::default(),
@@ -165,7 +169,7 @@ impl Partial for PartialFile {
 
     fn checkpoint(&self, at: u64) -> Result<(), ApiError> {
         let words = [at, !at].map(u64::to_le_bytes);
-        (self.data.sync_data())
+        (self.data_to_sync.sync_data())
             .and_then(|()| self.checkpoint.write_all_at(words.as_flattened(), 0))
             .and_then(|()| self.checkpoint.sync_data())
             .map_err(unusable(&self.path))
