@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use drover_migration::zero::is_zero;
 use drover_proto::space::{Guard, Space, allocated_bytes};
 use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
 use rustix::io::Errno;
@@ -84,7 +85,7 @@ impl GuardedWriter {
     /// Writes `data` at byte `at`, but skips zeros: many file systems do not report holes.
     pub fn write(&self, to: &File, data: &[u8], at: u64) -> io::Result<()> {
         for (piece, at) in data.chunks(PIECE_BYTES).zip((at..).step_by(PIECE_BYTES)) {
-            if piece.iter().any(|byte| *byte != 0) {
+            if !is_zero(piece) {
                 self.admit(to, piece.len() as u64)?;
                 to.write_all_at(piece, at)?;
             }

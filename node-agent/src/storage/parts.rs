@@ -5,6 +5,7 @@ use std::io;
 use std::ops::RangeInclusive;
 use std::pin::Pin;
 
+use drover_migration::zero::is_zero;
 use drover_proto::fd_passing::{SNAPSHOT_MANIFEST, SNAPSHOT_MEMORY, SNAPSHOT_STATE};
 use drover_proto::v1::{Transfer, TransferPiece, Volume};
 use drover_proto::{ApiError, Code};
@@ -20,7 +21,7 @@ use crate::host::priority;
 /// Most data in a piece, bytes.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Zeros at the end of a piece are left out in blocks of this size.
-static ZEROS: [u8; 4096] = [0; 4096];
+const BLOCK_BYTES: usize = 4096;
 /// Bounds a snapshot's state and manifest, and the firmware in its memory file, bytes.
 const OVERHEAD_BYTES_MAX: u64 = 1 << 30;
 
@@ -189,11 +190,10 @@ impl Reader {
         let mut data = vec![0; (end - offset).min(PIECE_BYTES_MAX as u64) as usize];
         content.read(&mut data, offset)?;
         self.at += data.len() as u64;
-        let mut blocks = data.chunks(ZEROS.len());
-        let Some(last) = blocks.rposition(|block| block != &ZEROS[..block.len()]) else {
+        let Some(last) = data.chunks(BLOCK_BYTES).rposition(|block| !is_zero(block)) else {
             return Ok(without_data(self.at));
         };
-        data.truncate((last + 1) * ZEROS.len());
+        data.truncate((last + 1) * BLOCK_BYTES);
         Ok(TransferPiece {
             size_bytes,
             offset,

@@ -55,7 +55,7 @@ pub fn limits(pools: Vec<PoolStatus>) -> Vec<PoolLimit> {
 pub(super) fn try_file_size(folder: &Path, host: &str, bytes: u64) -> io::Result<()> {
     // Trials of one host may overlap, so each has its own name. The file loses it before it grows.
     let mut random = [0; 8];
-    rustix::rand::getrandom(&mut random[..], rustix::rand::GetRandomFlags::empty())?;
+    getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
     let path = folder.join(format!(".trial.{host}.{:x}", u64::from_le_bytes(random)));
     let file = OpenOptions::new()
         .write(true)

@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use drover_migration::zero::is_zero;
 use drover_proto::space::{Guard, Space};
 use drover_rbd::{Holes, Pool, Reader};
 
@@ -132,7 +133,7 @@ pub fn write(
     };
     fill(&|data, at| {
         let pieces = data.chunks(SPARSE_BYTES).zip((at..).step_by(SPARSE_BYTES));
-        let mut pieces = pieces.filter(|(piece, _)| piece.iter().any(|byte| *byte != 0));
+        let mut pieces = pieces.filter(|(piece, _)| !is_zero(piece));
         pieces.try_for_each(|(piece, at)| {
             guard.admit(piece.len() as u64, measure)?;
             image.write(piece, at)
