@@ -49,7 +49,7 @@ pub use desired::host_view::{HostView, desired};
 pub use desired::touched::Topic;
 pub use fields::quoted;
 pub use hosts::identity::{check_host_ids, check_takeover};
-pub use hosts::{check_not_switching_off, drain_phase, id_changed};
+pub use hosts::{check_not_switching_off, drain_phase, has_pool, id_changed};
 pub use migrations::recent_times::{commit_us, pause_us, round_trip_us, state_us};
 pub use operations::conflicts::can_relocate;
 pub use operations::{Operation, ProgressSource, operation_not_found};

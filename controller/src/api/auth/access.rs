@@ -270,6 +270,18 @@ mod tests {
     }
 
     #[test]
+    fn a_team_can_neither_scan_a_pool_nor_adopt_from_it() {
+        use drover_proto::v1::{AdoptVolumeRequest, ScanPoolRequest};
+
+        let (scan, adopt) = (ScanPoolRequest::default(), AdoptVolumeRequest::default());
+        for (label, expected) in [("team=web", Err(Code::Denied)), ("", Ok(()))] {
+            let roles = [role(Role::Admin, label)];
+            assert_eq!(ask::<rpc::ScanPool>(&roles, &scan), expected);
+            assert_eq!(ask::<rpc::AdoptVolume>(&roles, &adopt), expected);
+        }
+    }
+
+    #[test]
     fn user_data_is_no_viewers() {
         let request = GetVmRequest {
             name: "web".into(),

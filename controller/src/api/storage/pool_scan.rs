@@ -1,7 +1,7 @@
 //! Scans pools and adopts volumes from them. A host that has the pool looks at the data, and the state decides.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -9,7 +9,7 @@ use drover_proto::v1::{
     PrepareAdoptionRequest, ScanPoolRequest, Volume,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{State, adoption_target, check_adoption, check_data_free, pool_entries, quoted};
+use drover_state::{State, adoption_target, check_adoption, check_data_free, has_pool, pool_entries, quoted};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Response, Status};
 
@@ -34,13 +34,9 @@ where
 {
     let locations: Vec<VmLocation> = call.api.consensus.read(|state| {
         let up = state.hosts().filter(|host| host.state() == HostState::Up);
-        up.filter(|host| {
-            host.spec
-                .iter()
-                .any(|spec| spec.pools.iter().any(|has| has == pool))
-        })
-        .map(VmLocation::of_host)
-        .collect()
+        up.filter(|host| has_pool(host, pool))
+            .map(VmLocation::of_host)
+            .collect()
     });
     let message = format!(
         "no host that is up has a pool {}; see `ctl pool list`",
@@ -109,7 +105,7 @@ pub(crate) async fn adopt(call: Call, mut asked: AdoptVolumeRequest) -> Result<V
         let content_id = if data.rbd_image.is_empty() {
             data.content_id
         } else {
-            new_content_id()
+            consensus.read(|state| state.new_content_id(consensus.now_ms(state)))
         };
         request.rename_to = Some(DataName::of_content(&stored_name, content_id));
         found.name = stored_name;
@@ -137,10 +133,4 @@ async fn prepare(
         async move { agent.prepare_adoption(request).await }
     };
     Ok(ask_pool(call, &request.pool, deadline, ask).await?.1)
-}
-
-/// Like the content id of a new volume: the time in microseconds.
-fn new_content_id() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }

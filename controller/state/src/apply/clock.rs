@@ -23,6 +23,18 @@ use crate::state::State;
 const RECENT_MS: u64 = LOSSES_WITHIN_MS;
 
 impl State {
+    /// A time for ids: it never goes back, and is never behind the cluster's time `now_ms`.
+    pub(super) fn rising_ms(&self, now_ms: u64) -> u64 {
+        now_ms.saturating_add(self.clock.set_back_ms)
+    }
+
+    /// A new content id. It names the volume's file and is unique, also among clusters on the same storage, so nobody
+    /// mistakes an old file for this one and a late removal cannot hit it. The id combines the time and the event
+    /// counter, which rises with every created, moved or deleted volume. JSON represents it exactly.
+    pub fn new_content_id(&self, now_ms: u64) -> u64 {
+        self.rising_ms(now_ms).saturating_mul(1_000) + self.next_event % 1_000
+    }
+
     /// The cluster's time for the stamp of a command, Unix milliseconds.
     pub fn time_at(&self, stamp_ms: u64) -> u64 {
         stamp_ms.saturating_add_signed(self.clock.offset_ms)
@@ -204,9 +216,9 @@ impl Tx<'_> {
         backup.clock.set_back_ms = set_back_ms;
     }
 
-    /// A time for ids: it never goes back, and is never behind the cluster's time.
+    /// The time for ids at this command.
     pub(super) fn rising_ms(&self) -> u64 {
-        self.now_ms.saturating_add(self.state.clock.set_back_ms)
+        self.state.rising_ms(self.now_ms)
     }
 }
 

@@ -148,11 +148,8 @@ impl Tx<'_> {
         Ok(answer(volume))
     }
 
-    /// A new content id. It names the volume's file and is unique, also among clusters on the same storage, so nobody
-    /// mistakes an old file for this one and a late removal cannot hit it. The id combines the time and the event
-    /// counter, which rises with every created, moved or deleted volume. JSON represents it exactly.
     pub(super) fn new_content_id(&self) -> u64 {
-        self.rising_ms().saturating_mul(1_000) + self.state.next_event % 1_000
+        self.state.new_content_id(self.now_ms)
     }
 
     /// The volume that the field `name` of a request names.

@@ -16,7 +16,7 @@ pub(crate) fn host_name(host: &Host) -> &str {
 }
 
 /// Whether the host has the pool.
-pub(crate) fn has_pool(host: &Host, pool: &str) -> bool {
+pub fn has_pool(host: &Host, pool: &str) -> bool {
     let pools = host.spec.as_ref().map(|spec| spec.pools.as_slice());
     pools.unwrap_or_default().iter().any(|has| has == pool)
 }
