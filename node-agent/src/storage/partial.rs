@@ -295,6 +295,19 @@ mod tests {
     }
 
     #[test]
+    fn data_that_cannot_be_synced_gets_no_checkpoint_and_no_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("memory");
+        let mut partial = PartialFile::open(&path, "host1").unwrap().unwrap();
+        // It refuses every sync.
+        partial.data = File::open("/dev/null").unwrap();
+        partial.checkpoint(4096).unwrap_err();
+        assert_eq!(read_checkpoint(&partial.checkpoint), None);
+        partial.finish().unwrap_err();
+        assert!(!path.exists());
+    }
+
+    #[test]
     fn a_late_host_leaves_the_complete_file_alone() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");

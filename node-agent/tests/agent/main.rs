@@ -115,6 +115,7 @@ tests! {
     disk_snapshot_tests::a_stopped_vm_is_cloned_through_a_linked_snapshot,
     transfer_tests::a_sparse_volume_and_a_snapshot_are_copied_from_another_host,
     transfer_tests::a_source_serves_only_offered_files_and_only_to_the_named_host,
+    transfer_tests::a_source_ends_a_stream_when_its_offer_is_withdrawn,
     transfer_tests::a_copy_resumes_after_a_restart_and_fails_on_an_invalid_piece,
     volume_tests::a_volume_is_filled_from_its_image_and_reported_and_what_does_not_work_too,
     volume_tests::a_vm_with_a_seed_gets_it_as_a_disk_beside_its_volumes_and_for_the_agents_eyes_only,

@@ -230,3 +230,12 @@ fn the_newest_copy_of_a_snapshot_that_moved_after_the_backup_is_found() {
     let snapshot = c.state.snapshot(&id).unwrap();
     assert_eq!((&*snapshot.pool, snapshot.copy_number), ("fast", 9));
 }
+
+#[test]
+fn a_volume_is_not_replaced_by_the_data_of_another_one() {
+    let mut c = cluster();
+    let found = marked(&c);
+    c.ok(forget("db", false));
+    c.ok(create_volume("new", "", MIB));
+    assert_eq!(c.refused(adopt("new", &found, true)), Code::VolumeChanged);
+}

@@ -3,13 +3,13 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Command, CreateVolume, Image, RecordImage, Role, RoleBinding, UpdateSettingsRequest, Volume,
+    Command, CreateVolume, DeleteVolume, Image, RecordImage, Role, RoleBinding, UpdateSettingsRequest, Volume,
 };
 use drover_state::access::{Permissions, list_images};
 use drover_state::limits::TEAM_VOLUMES_MAX;
 use drover_state::{apply, download_name, into_result};
 
-use crate::common::{create_volume, host_spec};
+use crate::common::{create_volume, delete_volume, host_spec};
 use crate::operations::{begin_operation, by_ada, cancel, with_team};
 
 fn create_from(image: &str) -> Kind {
@@ -137,4 +137,21 @@ fn only_an_operator_of_the_cluster_exceeds_a_teams_number_of_volumes() {
     let fault = by_ada(&mut c, &token, create_volume("more", "", 1 << 20)).unwrap_err();
     assert_eq!(fault.code, Code::QuotaExceeded);
     c.ok(for_team(0));
+}
+
+#[test]
+fn a_team_deletes_only_its_own_volumes_and_only_with_their_data() {
+    let (mut c, token) = with_team();
+    c.ok(create_volume("theirs", "", 1 << 20));
+    let fault = by_ada(&mut c, &token, delete_volume("theirs")).unwrap_err();
+    assert_eq!(fault.code, Code::VolumeNotFound);
+
+    by_ada(&mut c, &token, create_volume("own", "", 1 << 20)).unwrap();
+    let keeping_data = Kind::DeleteVolume(DeleteVolume {
+        name: "own".into(),
+        remove_content: false,
+    });
+    let fault = by_ada(&mut c, &token, keeping_data).unwrap_err();
+    assert_eq!(fault.code, Code::Denied);
+    by_ada(&mut c, &token, delete_volume("own")).unwrap();
 }
