@@ -3,11 +3,13 @@
 use std::path::Path;
 use std::time::Instant;
 
-use drover_chaos_cluster::await_some;
 use drover_chaos_cluster::ceph::{Ceph, RBD_POOL, USER, fetch_or_skip};
 use drover_chaos_cluster::process::{find, kill_all};
-use drover_proto::v1::VmState;
+use drover_chaos_cluster::{await_some, await_within, wait_timeout};
+use drover_proto::v1::{VmSpec, VmState};
 
+use super::ceph_pools::set_full;
+use super::scratch::shell;
 use super::snapshots::stop;
 use super::volumes::{acknowledged, with_volume};
 use super::*;
@@ -248,6 +250,54 @@ fn moves_count_only_data_and_respect_the_quota_and_no_disk_runs_with_a_cache() {
 }
 
 #[test]
+fn the_volume_of_a_guest_that_waits_on_a_full_pool_is_exported_and_moved_with_all_its_writes() {
+    let is_possible = require(&[Capability::QemuUtils]) && fetch_or_skip();
+    let Some(mut cluster) = is_possible.then(cluster).flatten() else {
+        return;
+    };
+    let mut ceph = with_pool(&mut cluster);
+    ceph.start_manager(&cluster);
+    // The guest gives a request up after 10,000 ticks. Slower ticks would make it write too slowly.
+    let spec = with_volume(VM, "data");
+    let cmdline = format!("{} hz=400", spec.cmdline);
+    cluster
+        .client
+        .create_vm(&VmSpec { cmdline, ..spec }, true)
+        .unwrap();
+    let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    let mut console = Console::new(VM);
+    await_writes(&cluster, &mut console);
+
+    set_full(&ceph, true);
+    // It overwrites up to 64 MiB first.
+    await_within(wait_timeout() * 3, "the guest to wait for space", || {
+        let written = acknowledged(&cluster, &mut console, 1);
+        let shown = ctl(&cluster, &format!("vm show {VM}"))?;
+        shown
+            .contains("its storage is full")
+            .then_some(())
+            .ok_or(format!("{written} writes; {shown}"))
+    });
+    let durable = acknowledged(&cluster, &mut console, 1);
+    stop(&cluster);
+
+    ctl(&cluster, "volume export data data.qcow2").unwrap();
+    ctl(&cluster, "volume move data --pool default").unwrap();
+    let moved = cluster.volume_file("data");
+    shell(
+        &cluster,
+        &format!("qemu-img compare -f raw -F qcow2 {} data.qcow2", moved.display()),
+    );
+    cluster.client.start_vm(VM).unwrap();
+    await_writes(&cluster, &mut await_new_run(&cluster, epoch, durable));
+    await_some("the original to be removed", || {
+        let objects = ceph.run(&format!("rados -p {RBD_POOL} ls"));
+        (!objects.contains("rbd_data")).then_some(()).ok_or(objects)
+    });
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
 fn a_vm_fails_over_from_a_dead_host() {
     let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
         return;
@@ -264,10 +314,7 @@ fn a_vm_fails_over_from_a_dead_host() {
     let mut console = await_new_run(&cluster, epoch, durable);
     let found = console.journal_found(durable).sequence;
     while console.acknowledged() <= found {
-        assert!(
-            lost.elapsed() < drover_chaos_cluster::wait_timeout(),
-            "the guest does not write"
-        );
+        assert!(lost.elapsed() < wait_timeout(), "the guest does not write");
         console.await_more(&cluster.client, 1);
     }
     println!(

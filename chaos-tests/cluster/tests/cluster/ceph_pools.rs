@@ -62,7 +62,7 @@ fn await_no_lock(ceph: &Ceph) {
     });
 }
 
-fn set_full(ceph: &Ceph, is_full: bool) {
+pub(super) fn set_full(ceph: &Ceph, is_full: bool) {
     ceph.run(&format!(
         "ceph osd pool set-quota {RBD_POOL} max_objects {}",
         u8::from(is_full)
