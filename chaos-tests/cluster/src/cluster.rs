@@ -1,5 +1,6 @@
 //! Starting a cluster, breaking its parts, and taking it down.
 
+mod replacement;
 mod setup;
 
 use std::ffi::OsString;
@@ -607,7 +608,7 @@ impl Cluster {
         await_some("a leader", || {
             let cluster = self.client.cluster().map_err(|fault| fault.to_string())?;
             (0..CONTROLLERS)
-                .find(|&index| controller_name(index) == cluster.leader)
+                .find(|&index| self.controllers[index].config()["name"] == cluster.leader.as_str())
                 .ok_or_else(|| format!("leader {:?}", cluster.leader))
         })
     }

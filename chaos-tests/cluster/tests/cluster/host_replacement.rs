@@ -1,4 +1,7 @@
-//! All hosts of a cluster with only local pools are replaced, one by one. No guest restarts, and no data is lost.
+//! All machines of a cluster are replaced, one by one. No guest restarts, and no data is lost.
+//!
+//! As in the quick start, there are only local pools, and the daemons have the packaged privileges. A machine is a host and
+//! the controller of the same number, which are lost together.
 
 use std::fs;
 
@@ -101,7 +104,9 @@ fn all_three_hosts_are_replaced_and_every_snapshot_restores() {
         cluster.await_no_leftovers();
         cluster.run(&format!("host remove {name}"));
         cluster.kill_host(host);
+        cluster.kill_controller(host);
         fs::remove_dir_all(cluster.folder(&local_pool(host))).unwrap();
+        cluster.replace_controller(host);
         cluster.join(HOSTS + host..HOSTS + host + 1);
 
         for ((what, before), (_, now)) in expected.iter().zip(data(&cluster)) {
@@ -124,6 +129,10 @@ fn all_three_hosts_are_replaced_and_every_snapshot_restores() {
     let hosts = cluster.client.hosts().unwrap().into_iter();
     let names: Vec<_> = hosts.map(|host| host.spec.unwrap().name).collect();
     assert_eq!(names, ["host4", "host5", "host6"]);
+    let members = cluster.client.cluster().unwrap().members.into_iter();
+    let mut names: Vec<_> = members.map(|member| member.name).collect();
+    names.sort();
+    assert_eq!(names, ["c4", "c5", "c6"]);
 
     for vm in ["web"].into_iter().chain(READERS) {
         assert!(cluster.await_runs_exactly_once(vm).0 >= HOSTS);
