@@ -77,6 +77,12 @@ pub const BEFORE_IMPORT: &str = "agent.before_fill";
 /// See [`BEFORE_IMPORT`].
 pub const AFTER_IMPORT: &str = "agent.after_fill";
 
+/// The agent's point between its trial of a volume's new size and its report.
+pub const AFTER_SIZE_TRIAL: &str = "agent.after_size_trial";
+
+/// The agent's point between its renaming of data for an adoption and its answer.
+pub const AFTER_ADOPTION_RENAME: &str = "agent.after_adoption_rename";
+
 /// The agent's point before it sends the last response of a volume's export.
 pub const BEFORE_EXPORT_END: &str = "agent.before_export_end";
 

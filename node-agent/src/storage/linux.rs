@@ -29,6 +29,7 @@ use crate::images::digests::Digests;
 use crate::images::folder::Images;
 use crate::images::writer;
 use crate::util::error_logger::ErrorLogger;
+use crate::util::pause::pause_point;
 use crate::vmm::id::VmmId;
 
 /// How often the folders of the images and of the firmware are scanned.
@@ -262,7 +263,12 @@ impl Storage for LinuxStorage {
 
     async fn prepare_adoption(&self, request: PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
         let pool = self.backend(&request.pool, "the data to adopt")?;
-        blocking(move || pool.prepare_adoption(&request)).await
+        let renames = request.rename_to.is_some();
+        let found = blocking(move || pool.prepare_adoption(&request)).await;
+        if renames {
+            pause_point("agent.after_adoption_rename").await;
+        }
+        found
     }
 
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError> {
@@ -273,7 +279,9 @@ impl Storage for LinuxStorage {
 
     async fn try_size(&self, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
         let (pool, config, volume) = (self.backend_of(volume)?, self.config.clone(), volume.clone());
-        blocking(move || pool.try_size(&config, &volume, bytes)).await
+        let outcome = blocking(move || pool.try_size(&config, &volume, bytes)).await;
+        pause_point("agent.after_size_trial").await;
+        outcome
     }
 
     async fn content_bytes(&self, volume: &Volume) -> Option<u64> {

@@ -289,7 +289,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "storage",
         tier: Tier::Rotating,
-        minutes: 7,
+        minutes: 8,
         paths: &[
             "node-agent/",
             "migration/src/disks/",
@@ -307,7 +307,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "storage-kills",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 6,
         paths: &[
             "controller/state/",
             "node-agent/",

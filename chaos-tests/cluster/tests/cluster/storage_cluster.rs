@@ -133,8 +133,8 @@ impl StorageCluster {
         folder
     }
 
-    /// Runs `ctl`, which must end within the usual wait; returns its output, as an error if it has failed.
-    pub(super) fn try_run(&self, line: &str) -> Result<String, String> {
+    /// Starts `ctl`. Only one can run at a time.
+    pub(super) fn spawn(&self, line: &str) -> Ctl {
         eprintln!("ctl {line}");
         let path = self.scratch().join("ctl.out");
         let output = File::create(&path).expect("the folder is writable");
@@ -143,17 +143,16 @@ impl StorageCluster {
         command
             .stdout(output.try_clone().expect("the file is open"))
             .stderr(output);
-        let mut child = Ctl(command.spawn().expect("ctl is built"));
-        let printed = || fs::read_to_string(&path).unwrap_or_default();
-        // A drain consists of many operations.
-        let waits = if line.starts_with("host drain") { 3 } else { 1 };
-        let status = await_within(wait_timeout() * waits, &format!("`ctl {line}` to end"), || {
-            child.0.try_wait().expect("ctl is a child").ok_or_else(printed)
-        });
-        match status.success() {
-            true => Ok(printed()),
-            false => Err(printed()),
+        Ctl {
+            child: command.spawn().expect("ctl is built"),
+            line: line.to_owned(),
+            output: path,
         }
+    }
+
+    /// Runs `ctl`; see [`Ctl::wait`].
+    pub(super) fn try_run(&self, line: &str) -> Result<String, String> {
+        self.spawn(line).wait()
     }
 
     /// Runs a `ctl` that must succeed.
@@ -352,12 +351,33 @@ impl StorageCluster {
 }
 
 /// A `ctl` that is killed if the test gives up on it.
-struct Ctl(std::process::Child);
+pub(super) struct Ctl {
+    child: std::process::Child,
+    line: String,
+    output: PathBuf,
+}
+
+impl Ctl {
+    /// Waits for its end, which must come within the usual wait. Returns its output, as an error if it has failed.
+    pub(super) fn wait(&mut self) -> Result<String, String> {
+        let Self { child, line, output } = self;
+        let printed = || fs::read_to_string(output.as_path()).unwrap_or_default();
+        // A drain consists of many operations.
+        let waits = if line.starts_with("host drain") { 3 } else { 1 };
+        let status = await_within(wait_timeout() * waits, &format!("`ctl {line}` to end"), || {
+            child.try_wait().expect("ctl is a child").ok_or_else(printed)
+        });
+        match status.success() {
+            true => Ok(printed()),
+            false => Err(printed()),
+        }
+    }
+}
 
 impl Drop for Ctl {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 

@@ -4,13 +4,16 @@
 use drover_chaos_cluster::await_some;
 use drover_chaos_cluster::client::request_id;
 use drover_chaos_cluster::points::{
-    AFTER_DISK_RESTORED, AFTER_DISK_SAVED, AFTER_IMPORT, AFTER_NAMING, AFTER_SNAPSHOT,
-    AFTER_TRANSFER_CHECKPOINT, BEFORE_IMPORT, BEFORE_NAMING, BEFORE_SNAPSHOT, DISK_SNAPSHOT, TRANSFER,
+    AFTER_ADOPTION_RENAME, AFTER_DISK_RESTORED, AFTER_DISK_SAVED, AFTER_IMPORT, AFTER_NAMING,
+    AFTER_SIZE_TRIAL, AFTER_SNAPSHOT, AFTER_TRANSFER_CHECKPOINT, BEFORE_IMPORT, BEFORE_NAMING,
+    BEFORE_SNAPSHOT, DISK_SNAPSHOT, TRANSFER,
 };
-use drover_proto::v1::{OperationRecord, OperationState, ResizeVolumeRequest, VmState};
+use drover_proto::v1::{
+    OperationRecord, OperationState, ResizeVolumeRequest, ScanPoolRequest, VmDeviceState, VmState,
+};
 
 use super::snapshots::{SNAPSHOTS, restored_console};
-use super::storage_cluster::{JOURNAL_BYTES, Layout, MIB, StorageCluster, local_pool};
+use super::storage_cluster::{IMAGE, JOURNAL_BYTES, Layout, MIB, StorageCluster, local_pool, pattern};
 use super::volumes::acknowledged;
 use super::*;
 
@@ -31,6 +34,9 @@ enum Party {
 
 /// The parties of a job on the first host.
 const JOB: [Party; 2] = [Party::Agent(0), Party::Leader];
+
+/// The parties of a copy between the first two hosts.
+const COPY: [Party; 3] = [Party::Agent(0), Party::Agent(1), Party::Leader];
 
 /// All pairs of a point and a party.
 fn steps(points: &[&'static str], parties: &[Party]) -> Vec<(&'static str, Party)> {
@@ -370,7 +376,7 @@ fn a_snapshot_of_the_disks_of_a_running_vm_is_whole_or_fails_with_a_reason() {
     cluster.at_most_one_runner.assert_clean();
 }
 
-/// The trial of a size has no pause point, so the growth is requested while the agent is dead.
+/// Before the trial of a size there is no pause point, so there the growth is requested while the agent is dead.
 #[test]
 fn a_volume_grows() {
     let Some((mut cluster, written)) = with_stopped_vm() else {
@@ -379,7 +385,12 @@ fn a_volume_grows() {
     let volume = format!("{VM}-a");
     let mut expected = cluster.content(&volume);
     let mut console = cluster.boot(VM, written);
-    for other in [None, Some(Party::Leader), Some(Party::Vmm)] {
+    let parties = [Party::Agent(0), Party::Leader, Party::Vmm];
+    for step in [false, true]
+        .into_iter()
+        .flat_map(|tried| parties.map(|party| (tried, party)))
+    {
+        let (is_after_trial, party) = step;
         expected.resize(expected.len() + (1 << 20), 0);
         let size_bytes = expected.len() as u64;
         let request = ResizeVolumeRequest {
@@ -387,26 +398,35 @@ fn a_volume_grows() {
             name: volume.clone(),
             size_bytes,
         };
-        cluster.kill_agent(0);
+        match is_after_trial {
+            true => cluster.hold(AFTER_SIZE_TRIAL),
+            false => cluster.kill_agent(0),
+        }
         let asked = cluster.client.call(&request, |mut client, request| async move {
             client.resize_volume(request).await
         });
         asked.expect("the growth is accepted");
-        if let Some(party) = other {
-            kill(&mut cluster, party, |_| ());
+        if is_after_trial {
+            cluster.await_reached(AFTER_SIZE_TRIAL);
+            assert_eq!(cluster.volume(&volume).size_bytes, size_bytes - MIB, "{step:?}");
+            kill(&mut cluster, party, |cluster| cluster.release(AFTER_SIZE_TRIAL));
+        } else {
+            if party != Party::Agent(0) {
+                kill(&mut cluster, party, |_| ());
+            }
+            cluster.start_agent(0);
         }
-        cluster.start_agent(0);
         let grown = cluster
             .client
             .await_volume(&volume, "grown", |volume| volume.growth.is_none());
-        assert_eq!(grown.size_bytes, size_bytes, "{other:?}: {grown:?}");
-        if other == Some(Party::Vmm) {
+        assert_eq!(grown.size_bytes, size_bytes, "{step:?}: {grown:?}");
+        if party == Party::Vmm {
             console = boot_after_kill(&cluster, console.acknowledged());
         }
         await_some("the file to grow", || match cluster.content(&volume) {
             content if content[JOURNAL_BYTES..] == expected[JOURNAL_BYTES..] => Ok(()),
             content => Err(format!(
-                "{other:?}: other data, {} of {size_bytes} bytes",
+                "{step:?}: other data, {} of {size_bytes} bytes",
                 content.len()
             )),
         });
@@ -415,4 +435,186 @@ fn a_volume_grows() {
         cluster.await_no_leftovers();
     }
     cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_volume_is_filled_from_its_image() {
+    let Some(mut cluster) = StorageCluster::or_skip(Layout::Local, 0) else {
+        return;
+    };
+    let expected = [vec![0; JOURNAL_BYTES], pattern(0)].concat();
+    for (number, step) in steps(&[BEFORE_IMPORT, AFTER_IMPORT], &JOB)
+        .into_iter()
+        .enumerate()
+    {
+        let name = format!("new{number}");
+        let line = format!("volume create {name} --image {IMAGE} --pool {}", local_pool(0));
+        survive(&mut cluster, &line, step);
+        assert!(cluster.content(&name) == expected, "{step:?}: the volume differs");
+    }
+}
+
+#[test]
+fn a_drain_takes_a_stopped_vm_and_its_snapshot_along() {
+    let Some((mut cluster, written)) = with_stopped_vm() else {
+        return;
+    };
+    let contents = cluster.contents(VM);
+    cluster.run(&format!("vm snapshot create {VM} saved"));
+    // The data goes back and forth between the other two hosts.
+    cluster.run(&format!("host cordon {}", host_name(2)));
+    let mut source = 0;
+    for point in TRANSFER {
+        for victim in 0..3 {
+            let (name, target) = (host_name(source), 1 - source);
+            let step = (
+                point,
+                [Party::Agent(source), Party::Agent(target), Party::Leader][victim],
+            );
+            survive(&mut cluster, &format!("host drain {name} --with-data"), step);
+            let mut pools: Vec<_> = cluster
+                .disks(VM)
+                .iter()
+                .map(|disk| cluster.volume(disk).pool)
+                .collect();
+            pools.push(cluster.client.snapshot(VM, "saved").unwrap().pool);
+            assert_eq!(pools, vec![local_pool(target); 3], "{step:?}");
+            assert!(
+                cluster.contents(VM) == contents && cluster.snapshot_contents(VM, "saved") == contents,
+                "{step:?}: other data"
+            );
+            cluster.run(&format!("host uncordon {name}"));
+            source = target;
+        }
+    }
+    cluster.boot(VM, written);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_restore_fetches_its_snapshot_from_another_host() {
+    let Some((mut cluster, written)) = with_stopped_vm() else {
+        return;
+    };
+    let contents = cluster.contents(VM);
+    cluster.run(&format!("vm snapshot create {VM} saved"));
+    for step in steps(&TRANSFER, &COPY) {
+        cluster.run(&format!("vm snapshot move {VM} saved --pool {}", local_pool(1)));
+        cluster.await_no_leftovers();
+        for volume in cluster.disks(VM) {
+            cluster.write(&volume, 1, 99);
+        }
+        survive(&mut cluster, &format!("vm snapshot restore {VM} saved"), step);
+        assert!(cluster.contents(VM) == contents, "{step:?}: the volumes differ");
+    }
+    cluster.boot(VM, written);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_vm_starts_once_its_volumes_are_gathered() {
+    let Some((mut cluster, written)) = with_stopped_vm() else {
+        return;
+    };
+    let beyond_journal = |cluster: &StorageCluster| cluster.contents(VM).concat().split_off(JOURNAL_BYTES);
+    let expected = beyond_journal(&cluster);
+    let mut host = 0;
+    for step in steps(&TRANSFER, &COPY) {
+        cluster.run(&format!("volume move {VM}-b --pool {}", local_pool(1 - host)));
+        cluster.await_no_leftovers();
+        survive(&mut cluster, &format!("vm start {VM}"), step);
+        host = cluster.await_runs_exactly_once(VM).0;
+        cluster.stop(VM);
+        assert!(beyond_journal(&cluster) == expected, "{step:?}: other data");
+    }
+    cluster.boot(VM, written);
+    cluster.await_no_leftovers();
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_running_vm_gets_a_volume_from_another_host() {
+    let Some((mut cluster, written)) = with_stopped_vm() else {
+        return;
+    };
+    let mut console = cluster.boot(VM, written);
+    let parties = [Party::Agent(0), Party::Agent(1), Party::Leader, Party::Vmm];
+    for (seed, step) in (10..).zip(steps(&TRANSFER, &parties)) {
+        let volume = format!("extra{seed}");
+        cluster.create_disk(&volume, &local_pool(1), SMALL_MIB, seed);
+        let (content, run) = (cluster.content(&volume), cluster.await_runs_exactly_once(VM));
+        let id = begin(&cluster, &format!("vm attach-disk {VM} {volume}"), step.0);
+        let ended = interrupt(&mut cluster, &id, step);
+        assert!(cluster.content(&volume) == content, "{step:?}: other data");
+        if step.1 != Party::Vmm {
+            assert_succeeded(&ended, step);
+            cluster.client.await_vm(VM, "given the disk", |vm| {
+                let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
+                devices.any(|device| device.volume == volume && device.state() == VmDeviceState::Attached)
+            });
+            assert_eq!(cluster.await_runs_exactly_once(VM), run, "{step:?}");
+            continue;
+        }
+        let disks = cluster.disks(VM);
+        match disks.contains(&volume) {
+            true => assert_succeeded(&ended, step),
+            false => assert!(ended.reason.is_some(), "{step:?}: {ended:?}"),
+        }
+        // Frees the slots for the next point.
+        cluster
+            .client
+            .await_vm(VM, "failed", |vm| vm.state() == VmState::Failed);
+        for extra in &disks[2..] {
+            cluster.run(&format!("vm detach-disk {VM} {extra}"));
+        }
+        console = cluster.boot(VM, console.acknowledged());
+    }
+    cluster.await_no_leftovers();
+    cluster.at_most_one_runner.assert_clean();
+}
+
+/// An adoption is a single call. If that is lost, a scan must find the renamed data.
+#[test]
+fn data_that_was_renamed_for_an_adoption_is_not_lost() {
+    let Some(mut cluster) = StorageCluster::or_skip(Layout::Local, 0) else {
+        return;
+    };
+    let pool = local_pool(0);
+    for (seed, party) in (1..).zip(JOB) {
+        let (old, new) = (format!("old{seed}"), format!("new{seed}"));
+        cluster.create_disk(&old, &pool, SMALL_MIB, seed);
+        let (content, content_id) = (cluster.content(&old), cluster.volume(&old).content_id);
+        cluster.run(&format!("volume delete {old} --keep-data"));
+        // The data must leave the folder, which now belongs to another volume.
+        cluster.create_disk(&old, &pool, SMALL_MIB, 99);
+        let other = cluster.content(&old);
+
+        cluster.hold(AFTER_ADOPTION_RENAME);
+        let mut adoption = cluster.spawn(&format!("volume adopt {pool} {old}.{content_id} --name {new}"));
+        cluster.await_reached(AFTER_ADOPTION_RENAME);
+        kill(&mut cluster, party, |cluster| {
+            cluster.release(AFTER_ADOPTION_RENAME)
+        });
+        if let Err(printed) = adoption.wait() {
+            eprintln!("{party:?}: {printed}");
+            let request = ScanPoolRequest { pool: pool.clone() };
+            let scan = await_some("the pool to be scanned", || {
+                let scan = cluster.client.call(&request, |mut client, request| async move {
+                    client.scan_pool(request).await
+                });
+                scan.map_err(|fault| fault.to_string())
+            });
+            assert_eq!(scan.entries.len(), 1, "{party:?}: {scan:?}");
+            cluster.run(&format!(
+                "volume adopt {pool} {} --name {new}",
+                scan.entries[0].data
+            ));
+        }
+        assert!(
+            cluster.content(&new) == content && cluster.content(&old) == other,
+            "{party:?}: other data"
+        );
+        cluster.await_ready();
+        cluster.await_no_leftovers();
+    }
 }
