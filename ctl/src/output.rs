@@ -117,6 +117,11 @@ impl Output {
         }
     }
 
+    /// A warning that data may be lost. Unlike a note, it is also printed for scripts.
+    pub fn warn(text: &str) {
+        eprintln!("warning: {}", readable(text));
+    }
+
     /// A note while a console is attached. The terminal is raw then, and does not return the carriage by itself.
     pub fn console_note(self, text: &str) {
         if self.is_verbose() {

@@ -34,12 +34,17 @@ pub struct AdoptArgs {
     pub variables_of: Option<String>,
 }
 
-pub async fn scan(session: &Session, pool: &str) -> Result<()> {
+/// The differences between the pool and the cluster's volumes.
+pub async fn ask(session: &Session, pool: &str) -> Result<v1::PoolScan> {
     let request = v1::ScanPoolRequest {
         pool: pool.to_owned(),
     };
     let answer = (session.client).ask_with::<rpc::ScanPool>(request, RetryPolicy::default(), CALL_TIMEOUT);
-    let PoolScanView { host, entries } = PoolScanView::from(answer.await?);
+    answer.await
+}
+
+pub async fn scan(session: &Session, pool: &str) -> Result<()> {
+    let PoolScanView { host, entries } = PoolScanView::from(ask(session, pool).await?);
     session.out.list(&entries)?;
     for entry in &entries {
         if let Some(problem) = &entry.problem {

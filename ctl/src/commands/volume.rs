@@ -126,8 +126,14 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<()> {
                 _ if view.export.is_some() => {
                     format!("{name} deleted; its data stays on the NBD server")
                 }
+                true if view.state != VolumeState::Ready => {
+                    format!("{name} deleted; its import was incomplete, so there is no data to keep")
+                }
+                true if !view.used && view.image.is_none() => {
+                    format!("{name} deleted; no VM has run with it, so there is no data to keep")
+                }
                 true => format!(
-                    "{name} deleted; its data, if there is any, stays in pool {pool}: {}",
+                    "{name} deleted; its data stays in pool {pool}: {}",
                     kept_data(session, &view).await
                 ),
                 false => format!("{name} deleted; a host with pool {pool} removes its data"),

@@ -12,6 +12,7 @@ use drover_views::units::millis;
 use drover_views::{BytesView, DrainPlanView, DrainView, HostView, OnStuck, ReasonView};
 
 use super::drain_delays;
+use super::unused_data::UnusedData;
 use crate::commands::Session;
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
@@ -126,7 +127,17 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         .as_ref()
         .map_or("", |drain| drain.remaining_data.as_str());
     let restore = format!("`ctl host restore {name}` migrates its VMs back");
+    let unused = UnusedData::scan(session, &name).await;
+    unused.warn(moves_data(&host));
     let sentence = match data {
+        "" if !unused.found.is_empty() => format!(
+            "{name} runs no VMs, safe to reboot, but it still has data without a volume; to keep that when the host is removed, adopt it and run `ctl host drain {name} --with-data`; {restore}"
+        ),
+        "" if moves_data(&host) && !unused.unknown.is_empty() => {
+            format!(
+                "{name} has no VMs, volumes or snapshots, but its pools may contain other data; {restore}"
+            )
+        }
         "" if moves_data(&host) => format!("{name} is empty and has no data, safe to remove; {restore}"),
         "" => format!("{name} is empty, safe to reboot; {restore}"),
         _ if with_data => {
@@ -298,6 +309,7 @@ async fn show_plan(session: &Session, name: &str, with_data: bool) -> Result<()>
     };
     let request = drain.request(name.to_owned());
     let plan = DrainPlanView::from(session.client.ask::<rpc::PlanDrain>(request).await?);
+    UnusedData::scan(session, name).await.warn(with_data);
     if session.out.json() {
         return session.out.stream(&plan, "");
     }

@@ -3,6 +3,7 @@
 pub mod check;
 pub mod drain;
 mod drain_delays;
+mod unused_data;
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -13,6 +14,7 @@ use drover_proto::v1::{self, HostState, SetHostBmcRequest, Vm, VmState};
 use drover_proto::{Code, rpc};
 use drover_views::HostView;
 
+use self::unused_data::UnusedData;
 use super::{Global, Session};
 use crate::client::{Client, RetryPolicy};
 use crate::confirm::confirm;
@@ -195,11 +197,20 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
         abandon_data: args.abandon_data,
         keep_record: args.keep_record,
     };
+    let unused = match args.keep_record {
+        true => UnusedData::default(),
+        false => UnusedData::scan(session, name).await,
+    };
+    unused.warn(!args.abandon_data);
     let host = session.client.ask::<rpc::RemoveHost>(request).await?;
     // An older controller ignores the option, and removes a host that has no data.
     let sentence = if args.keep_record && session.client.host(name).await.is_ok() {
         format!(
             "the identity of {name} is no longer accepted, and its data stays; to let the machine join again, begin with `ctl cluster join-token`"
+        )
+    } else if !unused.found.is_empty() {
+        format!(
+            "removed {name}, its identity is no longer accepted; the data without a volume is still on its disks: to adopt it, let the machine join again under this name, beginning with `ctl cluster join-token`"
         )
     } else {
         format!(

@@ -19,7 +19,7 @@ const DATA_CHOICES = [
 ] as const;
 
 const DATA_HINTS: Record<HostData, string> = {
-  "": "The refusal lists the volumes and snapshots",
+  "": "The refusal lists the volumes and snapshots. Only a scan of the pools finds data without a volume",
   abandon_data: "The cluster forgets these volumes and snapshots. VMs lose these disks",
   keep_record: "The host must be down. It stays listed, and a machine can join under its name",
 };
