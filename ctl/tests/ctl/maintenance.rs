@@ -95,6 +95,11 @@ fn a_dry_run_shows_the_plan_says_that_its_times_are_assumed_and_drains_nothing()
         fake.run("host drain host1 --dry-run -o json").json()["times_assumed"],
         true
     );
+    let notes = fake.run("host drain host1 --dry-run --with-data").stderr;
+    assert!(
+        notes.contains("can be migrated\n") && notes.contains("the drain takes about 2.3 s"),
+        "{notes}"
+    );
     assert_eq!(fake.calls("drain_host"), 0);
 }
 

@@ -33,6 +33,7 @@ pub fn micros(value: u64) -> String {
 /// Milliseconds for people.
 pub fn millis(value: u64) -> String {
     match value {
+        3_600_000.. => format!("{}h{:02}m", value / 3_600_000, value % 3_600_000 / 60_000),
         60_000.. => format!("{}m{:02}s", value / 60_000, value % 60_000 / 1_000),
         1_000.. => format!("{} s", one_decimal(value, 1_000)),
         _ => format!("{value} ms"),
@@ -53,5 +54,6 @@ mod tests {
         assert_eq!(micros(12_345), "12.3 ms");
         assert_eq!(millis(1_250), "1.3 s");
         assert_eq!(millis(61_000), "1m01s");
+        assert_eq!(millis(285_976_000), "79h26m");
     }
 }

@@ -19,7 +19,7 @@ use crate::scheduling::drain_data::{DataDrain, Step};
 pub use crate::scheduling::leaving::leave_order;
 use crate::scheduling::leaving::{assign_to, simulate_drains};
 use crate::state::{State, host_of, occupies, spec_of};
-use crate::storage::host_data::{Item, bytes_on, data_on};
+use crate::storage::host_data::{Item, allocated_on, bytes_on, data_on};
 use crate::storage::local_pools::pool_owner;
 
 /// Recent migrations that the estimate is based on.
@@ -98,7 +98,11 @@ pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator
 
 /// The time that a drain gets in addition for the host's data, ms. The disks of running VMs count again, as a margin.
 pub(crate) fn data_limit_ms(state: &State, host: &str) -> u64 {
-    let bytes = bytes_on(state, host);
+    leaving_ms(state, host, bytes_on(state, host))
+}
+
+/// The assumed time to copy data from the host, ms.
+fn leaving_ms(state: &State, host: &str, bytes: u64) -> u64 {
     copy_ms(bytes).max(limited_ms(bytes, host_limit(state, host)))
 }
 
@@ -155,6 +159,8 @@ pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, 
     };
     let mut bytes_by_target: BTreeMap<String, u64> = BTreeMap::new();
     let mut disks = Vec::new();
+    let allocated = allocated_on(state, name);
+    let bytes_of = |subject: &str, size_bytes: u64| allocated.get(subject).copied().unwrap_or(size_bytes);
     for vm in leave_order(state, name) {
         let spec = spec_of(vm);
         let asked = automatic_plan(state, &spec.name, String::new(), MigrationNeed::Required);
@@ -186,10 +192,13 @@ pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, 
             plan.times_assumed |= expected.is_none();
             (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or(assumed);
             planned.disk_bytes = found.disks.iter().map(|disk| disk.size_bytes).sum();
-            // The state does not know how much of a thin volume is used, nor how fast the pools are.
+            // The state knows only roughly how much of a thin volume is used, and not how fast the pools are.
             plan.times_assumed |= planned.disk_bytes > 0;
-            planned.expected_ms += copy_ms(planned.disk_bytes);
-            let bytes = expected_bytes(vm, last, speed.as_ref()).saturating_add(planned.disk_bytes);
+            let copied = (found.disks.iter())
+                .map(|disk| bytes_of(&format!("volume/{}", disk.volume), disk.size_bytes));
+            let copied_bytes = copied.fold(0, u64::saturating_add);
+            planned.expected_ms += copy_ms(copied_bytes);
+            let bytes = expected_bytes(vm, last, speed.as_ref()).saturating_add(copied_bytes);
             planned.expected_ms = planned
                 .expected_ms
                 .max(limited_ms(bytes, limit_alone(state, &found)));
@@ -205,7 +214,12 @@ pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, 
     plan.no_spare = missing_capacity(&later);
     plan.data = data_left(&mut later, name, disks);
     if with_data && !plan.data.is_empty() {
-        plan.expected_ms += data_limit_ms(&later, name);
+        let copied = plan
+            .data
+            .iter()
+            .map(|data| bytes_of(&data.subject, data.size_bytes));
+        let copied_bytes = copied.fold(0, u64::saturating_add);
+        plan.expected_ms += leaving_ms(state, name, copied_bytes);
         plan.times_assumed = true;
         choose_pools(&mut later, name, &mut plan.data);
     }

@@ -1,5 +1,7 @@
 //! The volumes and snapshots in the pools that only one host has. Drains move them, and they prevent the host's removal.
 
+use std::collections::BTreeMap;
+
 use drover_proto::v1::{Reason, Snapshot, VmSpec, Volume};
 
 use crate::fields::listed;
@@ -7,7 +9,7 @@ use crate::hosts::host_name;
 use crate::state::index::By;
 use crate::state::{State, awaits_removal};
 use crate::storage::local_pools::{pool_owner, pools_lost_with};
-use crate::storage::pool_space::wanted_bytes;
+use crate::storage::pool_space::{used_bytes, wanted_bytes};
 use crate::storage::snapshots::is_usable;
 
 /// A volume or a snapshot.
@@ -148,6 +150,26 @@ pub(crate) fn data_on<'a>(state: &'a State, host: &str) -> Vec<Item<'a>> {
 pub(crate) fn bytes_on(state: &State, host: &str) -> u64 {
     let sizes = data_on(state, host).into_iter().map(Item::size_bytes);
     sizes.fold(0, u64::saturating_add)
+}
+
+/// The estimated bytes that a copy of each item of [`data_on`] reads, by its subject. Only the use of a whole pool is known, so
+/// its thin volumes share that in proportion to their sizes.
+pub(crate) fn allocated_on(state: &State, host: &str) -> BTreeMap<String, u64> {
+    let most = |item: Item<'_>| match item {
+        Item::Volume(volume) if !volume.initialized && volume.image.is_empty() => 0,
+        _ => item.size_bytes(),
+    };
+    let (items, mut totals) = (data_on(state, host), BTreeMap::<&str, u128>::new());
+    for &item in items.iter().filter(|item| matches!(item, Item::Volume(_))) {
+        *totals.entry(item.pool()).or_default() += u128::from(most(item));
+    }
+    let share = |item: Item<'_>| {
+        let Item::Volume(volume) = item else { return None };
+        let weighted = u128::from(used_bytes(state, &volume.pool)?) * u128::from(most(item));
+        u64::try_from(weighted.checked_div(*totals.get(volume.pool.as_str())?)?).ok()
+    };
+    let estimate = |item: Item<'_>| (item.subject(), most(item).min(share(item).unwrap_or(u64::MAX)));
+    items.into_iter().map(estimate).collect()
 }
 
 /// The first items of [`data_on`] for a message; empty if there are none.

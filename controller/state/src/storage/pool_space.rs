@@ -51,6 +51,12 @@ pub fn pool_space_update(state: &State, host: &str, reported: &[PoolStatus]) -> 
     })
 }
 
+/// The bytes in use on the file system of the host's pool, if they are known.
+pub(crate) fn used_bytes(state: &State, pool: &str) -> Option<u64> {
+    let space = recorded(pool_owner(state, pool)?, pool)?;
+    Some(space.size_bytes.saturating_sub(space.free_bytes))
+}
+
 fn recorded<'a>(host: &'a Host, pool: &str) -> Option<&'a LocalPoolSpace> {
     host.pool_space.iter().find(|space| space.pool == pool)
 }

@@ -217,3 +217,19 @@ fn an_image_that_no_live_host_has_prevents_failover_until_one_returns() {
     c.ok(host_up("host3", "boot-1"));
     assert_eq!(failover_obstacle(&c.state, c.vm("vm1")), None);
 }
+
+#[test]
+fn the_plan_of_a_drain_counts_no_more_data_than_the_pool_contains() {
+    let mut c = cluster(&[]);
+    run_with_disk(&mut c, "local-host1");
+    let expected_ms = |c: &Cluster| {
+        drover_state::drain::plan_as(&c.state, "host1", true)
+            .unwrap()
+            .expected_ms
+    };
+    let full_ms = expected_ms(&c);
+    c.ok(create_volume("empty", "local-host1", 500 * GIB));
+    report_space(&mut c, "host1", [999, 1_000]);
+    // 1 GiB instead of 10, at 110 MiB/s.
+    assert_eq!(full_ms - expected_ms(&c), 93_090 - 9_309);
+}

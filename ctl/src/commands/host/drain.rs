@@ -316,7 +316,7 @@ async fn show_plan(session: &Session, name: &str, with_data: bool) -> Result<()>
     if plan.moves.is_empty() {
         session.out.done(&plan, &format!("{name} has no VMs"))?;
     } else {
-        show_moves(session, &plan)?;
+        show_moves(session, &plan, with_data)?;
     }
     if !plan.data.is_empty() {
         session.out.note(&match with_data {
@@ -331,7 +331,7 @@ async fn show_plan(session: &Session, name: &str, with_data: bool) -> Result<()>
     Ok(())
 }
 
-fn show_moves(session: &Session, plan: &DrainPlanView) -> Result<()> {
+fn show_moves(session: &Session, plan: &DrainPlanView, with_data: bool) -> Result<()> {
     session.out.list(&plan.moves)?;
     let count = plan.moves.len();
     let stuck = plan
@@ -339,8 +339,10 @@ fn show_moves(session: &Session, plan: &DrainPlanView) -> Result<()> {
         .iter()
         .filter(|planned| planned.obstacle.is_some())
         .count();
+    // The time includes that of the data, and is then shown with it.
     let takes = plan
         .expected_ms
+        .filter(|_| !with_data || plan.data.is_empty())
         .map_or_else(String::new, |ms| format!(", in about {}", millis(ms)));
     session.out.note(&format!(
         "\n{} of {count} VMs can be migrated{takes}",
@@ -348,7 +350,7 @@ fn show_moves(session: &Session, plan: &DrainPlanView) -> Result<()> {
     ));
     if plan.times_assumed {
         session.out.note(
-            "The times are assumed: no migration has been measured yet, or disks count with their full size",
+            "The times are assumed: no migration has been measured yet, or the data on disks is estimated",
         );
     }
     if let Some(why) = &plan.no_spare {

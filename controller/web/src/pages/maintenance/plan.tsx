@@ -158,7 +158,7 @@ function Moves({ plan: { moves, expected_ms, times_assumed, no_spare } }: { plan
           {diskBytes > 0 && ` Disks of ${bytes(diskBytes)} move with them.`}
           {times_assumed &&
             movable > 0 &&
-            " The times are rough estimates: no migration has been measured yet, or disks count with their full size."}
+            " The times are rough estimates: no migration has been measured yet, or the data on disks is not known exactly."}
         </p>
         {no_spare && (
           <Notice tone="warn">
