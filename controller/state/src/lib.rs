@@ -60,6 +60,7 @@ pub use requests::subjects::action_and_subject;
 pub use requests::validate::export;
 pub use scheduling::affinity::{broken_rule_texts, broken_rules, group_members, rules_of_clone};
 pub use scheduling::failover::{failover_obstacle, vms_without_failover};
+pub use scheduling::vm_moves::preview_vm_move;
 pub use state::codec::DecodeError;
 pub use state::collections::rows_visited;
 pub use state::dependents::{check_image_unused, snapshot_reads};

@@ -108,3 +108,26 @@ fn a_dry_run_is_a_table_of_findings_and_figures() {
     }
     assert_eq!(fake.run("migrate vm1 host2 --dry-run --quiet").stdout, "");
 }
+
+#[test]
+fn the_dry_run_of_a_stopped_vm_ends_as_its_move_would() {
+    let fake = Fake::start();
+    let finding = |check: &str, code: &str| v1::PreflightCheck {
+        check: check.into(),
+        passed: code.is_empty(),
+        code: code.into(),
+        ..Default::default()
+    };
+    for (code, exit) in [("", 0), ("host_not_found", 3)] {
+        fake.state().forecast = Some(v1::MigrationForecast {
+            findings: vec![finding("state", "vm_state"), finding("move", code)],
+            refusal: reason("vm_state"),
+            forecast: None,
+            ..reported()
+        });
+        let ended = fake.run("migrate vm1 host2 --dry-run -o json");
+        assert_eq!(ended.code, Some(exit), "{ended:?}");
+        assert_eq!(ended.json()["feasible"], exit == 0);
+        assert!(!ended.stdout.contains("vm_state"), "{ended:?}");
+    }
+}

@@ -103,6 +103,7 @@ pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<Migr
                 outcome: Ok(format!("the limits of the hosts leave it {mib_s} MiB/s now")),
             });
         }
+        drover_state::preview_vm_move(state, &plan, &mut found);
         let link = link_bandwidth(state, &found.from, &found.to, found.options.plaintext);
         Ok::<_, ApiError>((found, link))
     })?;

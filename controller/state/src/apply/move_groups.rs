@@ -14,6 +14,8 @@ use drover_proto::v1::{CommandResponse, Host, MoveGroup};
 use super::volumes::answer;
 use super::{Applied, Tx, reason};
 use crate::state::{State, spec_of};
+use crate::storage::local_pools::local_pool;
+use crate::storage::pool_choice::is_open;
 use crate::storage::volume_moves::group_of;
 use crate::vms::uuid::uuid_of;
 
@@ -96,9 +98,23 @@ impl Tx<'_> {
             .find(|vm| uuid_of(vm) == group.vm_uuid && spec_of(vm).host == group.old_pin)
             .map(|vm| spec_of(vm).name.clone());
         if let Some(vm) = vm {
-            self.move_pin(&vm, &group.host);
+            self.arrive(&vm, &group.host);
         }
         self.note_moved_volume(last);
+    }
+
+    /// The VM has moved to `host`. Its pin follows, and so do its unplaced volumes, which need no copy.
+    pub(super) fn arrive(&mut self, name: &str, host: &str) {
+        let takes_volumes =
+            (self.state.host(host)).is_some_and(|host| is_open(host) && local_pool(host).is_some());
+        let spec = self.state.vm(name).map(|vm| spec_of(vm).clone());
+        if let Some(spec) = spec.filter(|_| takes_volumes) {
+            self.assign_pools(&spec, host);
+            for disk in &spec.disks {
+                self.recheck_size(&disk.volume);
+            }
+        }
+        self.move_pin(name, host);
     }
 
     /// Pins the VM to `host` if it is pinned to another one.

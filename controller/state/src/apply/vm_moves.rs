@@ -2,7 +2,7 @@
 //! volume to the running VM that is to get it. Each of these starts an operation.
 
 use drover_proto::v1::{
-    CommandResponse, GatherVolumes, MoveGroup, MoveVmRequest, MovedDisk, OperationState, Vm, VmSpec,
+    CommandResponse, GatherVolumes, MoveGroup, MoveVmRequest, MovedDisk, OperationState, Vm, VmSpec, Volume,
 };
 use drover_proto::{ApiError, Code};
 
@@ -21,8 +21,18 @@ impl Tx<'_> {
         self.check_operation_fits()?;
         let vm = self.known_vm("vm", &request.vm)?;
         let (host, moves) = requested_moves(self.state, vm, &request.to, &request.pool)?;
+        // An unplaced volume that happens to name the requested pool must stay there.
+        let disks = spec_of(vm).disks.clone();
+        for disk in &disks {
+            let is_there = |volume: &Volume| volume.unplaced && volume.pool == request.pool;
+            if self.state.volume(&disk.volume).is_some_and(is_there)
+                && let Some(volume) = self.state.volumes.get_mut(&disk.volume)
+            {
+                volume.unplaced = false;
+            }
+        }
         if moves.is_empty() {
-            self.move_pin(&request.vm, &host);
+            self.arrive(&request.vm, &host);
             return Ok(self.vm_response(&request.vm, true));
         }
         self.begin_vm_move(&request.vm, &host, &moves)

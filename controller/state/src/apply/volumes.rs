@@ -241,6 +241,15 @@ impl Tx<'_> {
 
     /// A VMM on `host` is about to get these disks, and may create their files.
     pub(super) fn place_volumes(&mut self, spec: &VmSpec, host: &str) {
+        self.assign_pools(spec, host);
+        for disk in &spec.disks {
+            self.recheck_size(&disk.volume);
+            self.update_identity(&spec.name, disk);
+        }
+    }
+
+    /// Binds the VM's unplaced volumes to pools of `host`.
+    pub(super) fn assign_pools(&mut self, spec: &VmSpec, host: &str) {
         let state = &*self.state;
         let placed = state
             .host(host)
@@ -261,8 +270,6 @@ impl Tx<'_> {
             {
                 volume.pool = pool;
             }
-            self.recheck_size(&disk.volume);
-            self.update_identity(&spec.name, disk);
         }
     }
 

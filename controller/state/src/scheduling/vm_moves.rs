@@ -3,12 +3,14 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use drover_proto::v1::{Host, MovedDisk, Vm, VmSpec, Volume};
+use drover_proto::v1::{Host, MovedDisk, PlanMigration, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, quoted};
 use crate::hosts::{check_pool, has_pool, host_name};
+use crate::levels::FOLLOWING_VOLUMES;
 use crate::migrations::following::{bound_volumes, check_moves, moves_to, without};
+use crate::migrations::preflight::{Preflight, PreflightCheck};
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::obstacle_of;
 use crate::scheduling::affinity::has_labels;
@@ -16,7 +18,7 @@ use crate::scheduling::placement::{check_cordon, check_feasible_on, select_host,
 use crate::scheduling::purpose::Purpose;
 use crate::state::{State, occupies, spec_of};
 use crate::storage::local_pools::pool_owner;
-use crate::storage::pool_choice::shortage_on;
+use crate::storage::pool_choice::{HostPools, shortage_on};
 use crate::storage::pool_space::wanted_bytes;
 use crate::vms::checks::wrong_vm_state;
 
@@ -105,6 +107,47 @@ pub(crate) fn requested_moves(
     })?;
     check_moves(state, name, &moves).map_err(|fault| fault.field("vm"))?;
     Ok((to, moves))
+}
+
+/// Adapts the dry run of a live migration to a VM that does not run. The refusal stays. The other checks do not apply, and are
+/// replaced by the check `move`, which tells what `MoveVm` would do.
+pub fn preview_vm_move(state: &State, plan: &PlanMigration, found: &mut Preflight) {
+    let applies = !plan.upgrade
+        && state.feature_level() >= FOLLOWING_VOLUMES
+        && found
+            .refusal()
+            .is_some_and(|refusal| refusal.code == Code::VmState);
+    let Some(vm) = state.vm(&plan.vm).filter(|vm| applies && !occupies(vm)) else {
+        return;
+    };
+    found
+        .checks
+        .retain(|check| check.check == "state" && check.outcome.is_err());
+    (found.to, found.disks, found.network_delay_s) = (plan.to.clone(), Vec::new(), 0);
+    let outcome = requested_moves(state, vm, &plan.to, &plan.pool).map(|(to, moves)| {
+        let steps = describe_moves(state, spec_of(vm), &to, &moves);
+        (found.to, found.disks) = (to, moves);
+        format!("{} does not run, so only its volumes move: {steps}", plan.vm)
+    });
+    found.checks.push(PreflightCheck {
+        check: "move",
+        outcome,
+    });
+}
+
+fn describe_moves(state: &State, spec: &VmSpec, to: &str, moves: &[MovedDisk]) -> String {
+    let copy = |disk: &MovedDisk| format!("{} is copied into pool {}", disk.volume, disk.to_pool);
+    let mut steps: Vec<String> = moves.iter().map(copy).collect();
+    let placed = state.host(to).map(|host| HostPools::new(state, host).place(spec));
+    for (volume, _) in placed.unwrap_or_default() {
+        if moves.iter().all(|disk| disk.volume != volume) {
+            steps.push(format!("{volume} is empty, and needs no copy"));
+        }
+    }
+    match steps.is_empty() {
+        true => format!("{to} reaches all of them already"),
+        false => steps.join("; "),
+    }
 }
 
 fn choose_target(state: &State, spec: &VmSpec, into: Option<&str>) -> Result<String, ApiError> {

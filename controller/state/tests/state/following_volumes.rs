@@ -454,3 +454,34 @@ fn a_vm_that_has_started_since_the_backup_lacks_no_disk() {
     end(&mut c, "vm1", stop);
     c.ok(start("vm1"));
 }
+
+#[test]
+fn an_unplaced_volume_moves_with_its_vm_as_the_dry_run_says() {
+    for disks in [&["new"][..], &["new", "root"][..]] {
+        let mut c = cluster(&[("root", "host1", 8)]);
+        c.ok(create_volume("new", "", 8 << 20));
+        c.ok(create_with_disks("vm1", disks));
+        let plan = drover_proto::v1::PlanMigration {
+            vm: "vm1".into(),
+            to: "host3".into(),
+            ..Default::default()
+        };
+        let mut found = drover_state::preflight::preflight(&c.state, &plan).unwrap();
+        drover_state::preview_vm_move(&c.state, &plan, &mut found);
+        let checks: Vec<_> = found
+            .checks
+            .iter()
+            .map(|check| (check.check, check.outcome.is_ok()))
+            .collect();
+        assert_eq!(checks, [("state", false), ("move", true)]);
+        assert_eq!(found.disks.len(), disks.len() - 1);
+
+        c.ok(move_vm("vm1", "host3", ""));
+        if disks.contains(&"root") {
+            assert!(c.state.volume("new").unwrap().unplaced, "it waits for the commit");
+            report_copy(&mut c, "host3", "root", VolumeUpdate::Filled);
+        }
+        let new = c.state.volume("new").unwrap();
+        assert_eq!((new.pool.as_str(), new.unplaced), ("local-host3", false));
+    }
+}

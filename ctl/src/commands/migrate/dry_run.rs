@@ -23,11 +23,27 @@ pub async fn forecast(session: &Session, new: MigrationRequest) -> Result<DryRun
 
 /// `ctl migrate … --dry-run`
 pub async fn run(session: &Session, new: MigrationRequest) -> Result<()> {
-    let view = forecast(session, new).await?;
+    let view = as_move(forecast(session, new).await?);
     if session.out.json() || !session.out.quiet {
         session.out.show(&view)?;
     }
     verdict(&view)
+}
+
+/// A VM that does not run cannot migrate live, and `ctl migrate` moves its volumes instead. The check `move` then decides.
+fn as_move(view: DryRunView) -> DryRunView {
+    let Some(found) = view.findings.iter().find(|found| found.check == "move").cloned() else {
+        return view;
+    };
+    let message = found.message.clone();
+    DryRunView {
+        feasible: found.passed,
+        works: found.passed,
+        refusal: found.code.clone().map(|code| ReasonView { code, message }),
+        refusal_field: None,
+        findings: vec![found],
+        ..view
+    }
 }
 
 /// A refusal has the exit code that the migration's would have, one that would be given up that of an aborted one, and one of
