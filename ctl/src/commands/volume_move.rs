@@ -80,13 +80,26 @@ async fn moved(session: &Session, begun: &VolumeView, deadline: Deadline) -> Res
     session.client.volume_again(begun).await
 }
 
-/// Warns if the VM is highly available, but no other host could start it.
+fn highly_available_spec(vm: &v1::Vm) -> Option<&v1::VmSpec> {
+    vm.spec
+        .as_ref()
+        .filter(|spec| spec.restart() == v1::RestartPolicy::OnFailure)
+}
+
+/// [`warn_of_failover_obstacle`] for the response to a change, which lacks the obstacle.
 pub async fn warn_if_no_failover(session: &Session, vm: &v1::Vm) {
-    let is_concerned = |spec: &&v1::VmSpec| spec.restart() == v1::RestartPolicy::OnFailure;
-    let Some(spec) = vm.spec.as_ref().filter(is_concerned) else {
+    if let Some(spec) = highly_available_spec(vm) {
+        let read = session.client.vm(&spec.name).await;
+        warn_of_failover_obstacle(session, read.as_ref().unwrap_or(vm)).await;
+    }
+}
+
+/// Warns if the VM is highly available, but no other host could start it.
+pub async fn warn_of_failover_obstacle(session: &Session, vm: &v1::Vm) {
+    let Some(spec) = highly_available_spec(vm) else {
         return;
     };
-    if let Some(why) = (session.client.vm(&spec.name).await.ok()).and_then(|now| now.no_failover) {
+    if let Some(why) = &vm.no_failover {
         let warning = format!("warning: {} cannot fail over: {}", spec.name, why.message);
         return session.out.note(&warning);
     }
@@ -94,19 +107,25 @@ pub async fn warn_if_no_failover(session: &Session, vm: &v1::Vm) {
     if spec.disks.is_empty() {
         return;
     }
-    let volumes = session.client.volumes().await.unwrap_or_default().into_iter();
-    let volumes = volumes.filter(|volume| spec.disks.iter().any(|disk| disk.volume == volume.name));
-    for pool in volumes.map(|volume| volume.pool).collect::<BTreeSet<_>>() {
-        warn_if_local(session, &pool).await;
-    }
+    let volumes = session.client.volumes().await.unwrap_or_default();
+    let own = (volumes.iter()).filter(|volume| spec.disks.iter().any(|disk| disk.volume == volume.name));
+    let pools: BTreeSet<&str> = own.map(|volume| volume.pool.as_str()).collect();
+    warn_of_local_pools(session, &pools).await;
 }
 
-/// The move or migration was accepted, so errors do not matter here.
+/// Warns if only one host has the pool.
 pub async fn warn_if_local(session: &Session, name: &str) {
-    let pools = pool::list(session).await.unwrap_or_default();
-    if pools.iter().any(|pool| pool.name == name && !pool.shared) {
-        let warning =
-            format!("warning: only one host has pool {name}; a VM with a volume there cannot fail over");
-        session.out.note(&warning);
+    warn_of_local_pools(session, &BTreeSet::from([name])).await;
+}
+
+/// The change was accepted, so errors do not matter here.
+async fn warn_of_local_pools(session: &Session, names: &BTreeSet<&str>) {
+    for pool in pool::list(session).await.unwrap_or_default() {
+        if !pool.shared && names.contains(pool.name.as_str()) {
+            let name = pool.name;
+            let warning =
+                format!("warning: only one host has pool {name}; a VM with a volume there cannot fail over");
+            session.out.note(&warning);
+        }
     }
 }

@@ -29,7 +29,7 @@ use crate::reasons::with_code;
 use crate::state::{host_of, spec_of};
 use crate::storage::snapshots::is_unchanged;
 use crate::storage::variables::following_variables;
-use crate::storage::volume_moves::{check_move, check_unused_by_others, group_of};
+use crate::storage::volume_moves::{check_move, group_of};
 
 impl Tx<'_> {
     pub(super) fn move_volume(&mut self, request: &MoveVolumeRequest) -> Applied {
@@ -38,7 +38,7 @@ impl Tx<'_> {
         let Some(vm) = check_move(self.state, volume, pool)? else {
             let moved = (name.as_str(), pool.as_str());
             let Some(variables) = following_variables(self.state, name, pool) else {
-                return self.move_idle_volumes(&[moved]);
+                return Ok(self.begin_move(name, pool, ""));
             };
             check_move(self.state, variables, pool)?;
             let variables = variables.name.clone();
@@ -59,20 +59,6 @@ impl Tx<'_> {
             _ => fault.field("name"),
         })?;
         Ok(answer(self.known_volume(name)?.clone()))
-    }
-
-    /// Begins the moves of distinct volumes with which no VM runs, each into its pool: all of them or none. The answer has the
-    /// last volume.
-    pub(super) fn move_idle_volumes(&mut self, moves: &[(&str, &str)]) -> Applied {
-        for (name, pool) in moves {
-            check_unused_by_others(self.state, name, "")?;
-            check_move(self.state, self.known_volume(name)?, pool)?;
-        }
-        let mut response = CommandResponse::default();
-        for (name, pool) in moves {
-            response = self.begin_move(name, pool, "");
-        }
-        Ok(response)
     }
 
     /// Begins a move that has been checked. `migration`: the one that copies the volume, or empty.

@@ -1,12 +1,12 @@
 //! `ctl migrate` of a VM that does not run: an operation moves its volumes. Ctrl-C cancels it.
 
 use drover_proto::{Code, rpc, v1};
-use drover_views::{OperationState, OperationView};
+use drover_views::OperationView;
 
 use crate::commands::Session;
-use crate::commands::operation::follow::{self, UNDO_TIMEOUT, with_wait_hint};
-use crate::commands::volume_move::warn_if_no_failover;
-use crate::failure::{CliError, Exit, Result};
+use crate::commands::operation::follow::{until_succeeded_or_cancel, with_wait_hint};
+use crate::commands::volume_move::warn_of_failover_obstacle;
+use crate::failure::{CliError, Result};
 use crate::wait::{Deadline, Wait};
 
 /// Moves the VM whose live migration got `refusal`, and waits for that if there is a deadline.
@@ -35,33 +35,13 @@ pub async fn run(
         sequel: format!("the operation continues, `ctl operation cancel {id}` cancels it"),
         ..Wait::new(session.out, format!("the move of {name}"), deadline)
     };
-    let ended = match follow::until_succeeded(client, id, wait.clone()).await {
-        Err(failure) if failure.exit == Exit::Interrupted => cancel(session, id, &name, wait).await?,
-        ended => ended?,
-    };
+    let cancelled = CliError::interrupted(format!(
+        "move cancelled, the volumes of {name} stay in their pools"
+    ));
+    let ended = until_succeeded_or_cancel(client, id, wait, cancelled).await?;
     if let Ok(vm) = client.vm(&name).await {
-        warn_if_no_failover(session, &vm).await;
+        warn_of_failover_obstacle(session, &vm).await;
     }
     let sentence = format!("operation {id} ({}) succeeded", ended.title);
     session.out.done(&ended, &sentence)
-}
-
-/// Returns the operation if it has succeeded all the same.
-async fn cancel(session: &Session, id: &str, name: &str, wait: Wait) -> Result<OperationView> {
-    let note = format!("cancelling {} (Ctrl-C again: stop waiting)", wait.what);
-    session.out.note(&note);
-    follow::try_cancel(&session.client, id).await?;
-    let wait = Wait {
-        deadline: wait.deadline.within(UNDO_TIMEOUT),
-        sequel: "its cleanup continues".to_owned(),
-        ..wait
-    };
-    let ended = follow::until_ended(&session.client, id, wait).await?;
-    match ended.state {
-        OperationState::Succeeded => Ok(ended),
-        OperationState::Cancelled => Err(CliError::interrupted(format!(
-            "move cancelled, the volumes of {name} stay in their pools"
-        ))),
-        _ => Err(follow::failure(&ended)),
-    }
 }

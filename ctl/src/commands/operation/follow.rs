@@ -65,32 +65,50 @@ impl<'a> Started<'a> {
 
     /// Waits for its success. Ctrl-C cancels it, and the result is then `cancelled`, unless it was too late.
     pub async fn wait_or_cancel(self, client: &Client, wait: Wait, cancelled: CliError) -> Result<()> {
-        match self.wait(client, wait.clone()).await {
-            Err(failure) if failure.exit == Exit::Interrupted => {}
+        if let Some(id) = self.operation {
+            let ended = until_succeeded_or_cancel(client, id, wait, cancelled).await;
+            return ended.map(drop).map_err(|failure| self.of_job(failure));
+        }
+        match self.job.wait(client, wait.clone()).await {
+            Err(failure) if failure.exit == Exit::Interrupted => note_cancelling(&wait),
             ended => return ended,
         }
-        let note = format!("cancelling {} (Ctrl-C again: stop waiting)", wait.what);
-        wait.out.note(&note);
-        let Some(id) = self.operation else {
-            return self.job.cancel(client, wait).await.and(Err(cancelled));
-        };
-        if !try_cancel(client, id).await? {
-            return self.wait(client, wait).await;
-        }
-        let wait = Wait {
-            what: format!("operation {id} to be undone"),
-            deadline: wait.deadline.within(UNDO_TIMEOUT),
-            sequel: "it was cancelled, and its cleanup continues".to_owned(),
-            ..wait
-        };
-        match until_ended(client, id, wait).await {
-            Ok(ended) if ended.state == OperationState::Succeeded => Ok(()),
-            // It had failed before, and keeps its object.
-            Ok(ended) if ended.state == OperationState::Failed => Err(self.of_job(failure(&ended))),
-            Ok(ended) => Err(leftovers(&ended).map_or(cancelled, |left| CliError::interrupted(left.message))),
-            Err(failure) => Err(CliError::interrupted(failure.message)),
-        }
+        self.job.cancel(client, wait).await.and(Err(cancelled))
     }
+}
+
+/// [`until_succeeded`], but Ctrl-C cancels the operation. The result is then `cancelled`, unless it was too late.
+pub async fn until_succeeded_or_cancel(
+    client: &Client,
+    id: &str,
+    wait: Wait,
+    cancelled: CliError,
+) -> Result<OperationView> {
+    match until_succeeded(client, id, wait.clone()).await {
+        Err(failure) if failure.exit == Exit::Interrupted => note_cancelling(&wait),
+        ended => return ended,
+    }
+    if !try_cancel(client, id).await? {
+        return until_succeeded(client, id, wait).await;
+    }
+    let wait = Wait {
+        what: format!("operation {id} to be undone"),
+        deadline: wait.deadline.within(UNDO_TIMEOUT),
+        sequel: "it was cancelled, and its cleanup continues".to_owned(),
+        ..wait
+    };
+    match until_ended(client, id, wait).await {
+        Ok(ended) if ended.state == OperationState::Succeeded => Ok(ended),
+        // It had failed before, and keeps its object.
+        Ok(ended) if ended.state == OperationState::Failed => Err(failure(&ended)),
+        Ok(ended) => Err(leftovers(&ended).map_or(cancelled, |left| CliError::interrupted(left.message))),
+        Err(failure) => Err(CliError::interrupted(failure.message)),
+    }
+}
+
+fn note_cancelling(wait: &Wait) {
+    let note = format!("cancelling {} (Ctrl-C again: stop waiting)", wait.what);
+    wait.out.note(&note);
 }
 
 /// What a command prints if it does not wait: `sentence`, and the ID of the operation if there is one.
