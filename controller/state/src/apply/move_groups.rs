@@ -118,7 +118,7 @@ impl Tx<'_> {
     }
 
     /// Pins the VM to `host` if it is pinned to another one.
-    pub(super) fn move_pin(&mut self, name: &str, host: &str) {
+    fn move_pin(&mut self, name: &str, host: &str) {
         let pin = self.state.vm(name).map_or("", |vm| spec_of(vm).host.as_str());
         if pin.is_empty() || pin == host || self.state.host(host).is_none() {
             return;
