@@ -130,12 +130,15 @@ impl RunPermission {
         }
     }
 
-    /// A lease until the grant's deadline, or `without_lease` a permission without an end. A grant with a lower
-    /// deadline than the last one arrived late, and changes nothing. Refused are another epoch than this VMM's, and
-    /// any grant before an incoming VMM is ready, since none can exist before the hand-over is committed.
+    /// A lease until the grant's deadline, or `without_lease` a permission without an end. The deadline never moves
+    /// back. Refused are another epoch than this VMM's, and any grant before an incoming VMM is ready, since none can
+    /// exist before the hand-over is committed.
     ///
     /// A higher deadline does not prove newer terms: the leader may have answered that heartbeat first. So a grant with
     /// a lower revision than an earlier one counts only as a lease. The cluster may already rely on that lease to end.
+    ///
+    /// Nor does a lower deadline prove older terms: the cluster may have shortened its lease. So a higher revision that
+    /// requires a lease applies at once, with the deadline that the VMM already has. The cluster waits for that one.
     pub fn grant(&mut self, grant: &GrantRequest) -> Result<(), ApiError> {
         let epoch = grant.epoch;
         if epoch != self.epoch {
@@ -165,7 +168,10 @@ impl RunPermission {
         }
         // Older agents send no revision.
         let revision = grant.lease_revision.unwrap_or(self.lease_revision);
-        self.lease_revision = self.lease_revision.max(revision);
+        if revision > self.lease_revision {
+            self.lease_revision = revision;
+            self.without_lease &= grant.without_lease;
+        }
         if grant.deadline_boottime_ns >= self.deadline_ns {
             self.deadline_ns = grant.deadline_boottime_ns;
             self.without_lease = grant.without_lease && revision == self.lease_revision;
@@ -466,5 +472,24 @@ mod tests {
         assert!(permission.may_run(1_000_000));
         permission.grant(&grant(EPOCH, 400, true)).unwrap();
         assert!(permission.may_run(1_000_000), "an older agent has taken over");
+    }
+
+    #[test]
+    fn newer_terms_impose_a_lease_even_after_the_lease_was_shortened() {
+        let revised = |deadline, without_lease, revision| GrantRequest {
+            lease_revision: Some(revision),
+            ..grant(EPOCH, deadline, without_lease)
+        };
+        let mut permission = RunPermission::new_cold_start(EPOCH);
+        permission.grant(&revised(500, true, 2)).unwrap();
+        for late in [revised(100, false, 1), revised(100, true, 3)] {
+            permission.grant(&late).unwrap();
+            assert!(permission.without_lease(), "{late:?}");
+        }
+        permission.grant(&revised(200, false, 4)).unwrap();
+        assert!(!permission.without_lease());
+        assert!(permission.may_run(499) && !permission.may_run(500));
+        permission.grant(&revised(600, true, 3)).unwrap();
+        assert!(permission.may_run(599) && !permission.may_run(600));
     }
 }
