@@ -64,6 +64,9 @@ pub const TAKEOVER_CHECKS: u32 = 2;
 /// `apply` refuses a registration that the removal of its host, or the registration of another boot, has overtaken.
 pub const HOST_UPDATES: u32 = 2;
 
+/// `apply` ignores the spec of a registration that a later one of the same boot has overtaken.
+pub const ORDERED_REGISTRATIONS: u32 = 3;
+
 /// An agent that returns with its data folder, after another installation had the host, keeps its runs without a lease.
 pub const RETURNING_AGENTS: u32 = 2;
 
@@ -246,6 +249,7 @@ pub fn level_of(kind: &Kind) -> u32 {
 fn level_of_host(spec: &HostSpec) -> u32 {
     let fields = [
         (spec.kvm_cpu.is_some(), KVM_CPUS),
+        (spec.taken_boottime_ns != 0, ORDERED_REGISTRATIONS),
         (spec.supports_transfers, TRANSFERS),
         (spec.moves_detaching_disks, HOST_DATA),
         (spec.restores_across_pools, LOCAL_POOLS),

@@ -137,7 +137,10 @@ fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
 
 async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, ApiError> {
     let mut request = RegisterHostRequest {
-        spec: Some(spec.clone()),
+        spec: Some(HostSpec {
+            taken_boottime_ns: boottime_ns(),
+            ..spec.clone()
+        }),
         lineage: Some(context.controllers.registration().lineage()),
         has_runs: runs::has_runs(context),
         runs: None,

@@ -114,8 +114,16 @@ impl Tx<'_> {
     }
 
     pub(super) fn register_host(&mut self, spec: &HostSpec) -> Applied {
-        let spec = validate::host_spec(spec)?;
+        let mut spec = validate::host_spec(spec)?;
         let known = self.state.host(&spec.name).and_then(|host| host.spec.as_ref());
+        if let Some(known) = known.filter(|known| shares_clock(known, &spec)) {
+            // Older agents send no time, and neither do leaders below `ORDERED_REGISTRATIONS`.
+            if spec.taken_boottime_ns == 0 {
+                spec.taken_boottime_ns = known.taken_boottime_ns;
+            } else if spec.taken_boottime_ns < known.taken_boottime_ns {
+                return Ok(self.host_response(&spec.name));
+            }
+        }
         let has_new_limits =
             !spec.pool_limits.is_empty() && known.is_none_or(|known| known.pool_limits != spec.pool_limits);
         let (name, dropped) = (spec.name.clone(), dropped_pools(self.state, &spec));
@@ -151,7 +159,13 @@ impl Tx<'_> {
             self.host_event("host.registered", &name, format!("{name} joined"));
             return Ok(self.host_response(&name));
         };
-        if host.spec.as_ref() == Some(&spec) {
+        // A later time alone is no change, but it must outrank the registrations that are still on their way.
+        let repeated = host.spec.clone().map(|known| HostSpec {
+            taken_boottime_ns: spec.taken_boottime_ns,
+            ..known
+        });
+        if repeated.as_ref() == Some(&spec) {
+            host.spec = repeated;
             return Ok(self.host_response(&name));
         }
         let rebooted = detect_reboot(host, &name, "spec.boot_id", &spec.boot_id)?;
@@ -239,7 +253,9 @@ impl Tx<'_> {
         let rebooted = detect_reboot(host, &up.host, "boot_id", &up.boot_id)?;
         if let Some(spec) = host.spec.as_mut()
             && !up.boot_id.is_empty()
+            && spec.boot_id != up.boot_id
         {
+            spec.taken_boottime_ns = 0;
             spec.boot_id.clone_from(&up.boot_id);
         }
         let was_down = host.state() == HostState::Down;
@@ -355,6 +371,11 @@ impl Tx<'_> {
             ..CommandResponse::default()
         }
     }
+}
+
+/// Whether the times of both specs can be compared: they are from one installation in one boot.
+fn shares_clock(known: &HostSpec, new: &HostSpec) -> bool {
+    !new.boot_id.is_empty() && known.boot_id == new.boot_id && known.installation == new.installation
 }
 
 /// The host's last VXLAN address. Older controllers do not keep it.

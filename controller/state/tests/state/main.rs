@@ -56,6 +56,7 @@ mod receipt_levels;
 mod recent_times;
 mod recovery;
 mod references;
+mod registration_order;
 mod releases;
 mod restarts;
 mod retirement;
