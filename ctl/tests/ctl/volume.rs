@@ -195,6 +195,7 @@ fn a_volume_of_an_image_is_waited_for_and_what_goes_wrong_is_the_commands_failur
 fn deleting_a_volume_tells_what_becomes_of_its_file_and_a_refusal_has_its_exit_code() {
     let fake = Fake::start();
     fake.state().volumes = vec![volume("base", &["vm1"]), volume("data", &[]), volume("more", &[])];
+    fake.state().volumes[1].initialized = true;
     let ended = fake.run("volume delete base -o json");
     assert_eq!(ended.code, Some(4), "{ended:?}");
     assert!(ended.stderr.contains("volume_in_use"), "{ended:?}");

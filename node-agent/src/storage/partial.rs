@@ -301,6 +301,7 @@ mod tests {
         let mut partial = PartialFile::open(&path, "host1").unwrap().unwrap();
         // It refuses every sync.
         partial.data = File::open("/dev/null").unwrap();
+        partial.data_to_sync = File::open("/dev/null").unwrap();
         partial.checkpoint(4096).unwrap_err();
         assert_eq!(read_checkpoint(&partial.checkpoint), None);
         partial.finish().unwrap_err();

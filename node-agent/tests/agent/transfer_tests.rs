@@ -233,23 +233,29 @@ pub async fn a_source_ends_a_stream_when_its_offer_is_withdrawn() {
     let world = World::new().await;
     let source = source(&world).await;
     // More than the connection buffers.
-    fs::write(source.pool.join("data/data-1.raw"), vec![7; 32 << 20]).unwrap();
+    let file = File::options().write(true).open(source.pool.join("data/data-1.raw"));
+    file.unwrap().write_all_at(&vec![7; 32 << 20], 0).unwrap();
     let addr = source.agent.addr();
     let offer = volume_from(addr);
     let credentials = Arc::new(Credentials::load(&world.config.tls, "test").unwrap());
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).unwrap();
     // Each call has its own connection, so that an unread stream blocks no other.
-    let read_when = async |is_offered: bool| loop {
+    let read_when = async |is_offered: bool| {
         let link = credentials.link(&endpoint, &host_dns("host2"), move || dial(addr.to_string()));
         let mut client = TransfersClient::new(link.unwrap());
-        let request = ReadTransferRequest {
-            job: offer.job_id(),
-            file: "volume".into(),
-            offset: 0,
-        };
-        let answer = client.read_transfer(request).await;
-        if answer.is_ok() == is_offered {
-            break (client, answer);
+        loop {
+            let request = ReadTransferRequest {
+                job: offer.job_id(),
+                file: "volume".into(),
+                offset: 0,
+            };
+            let answer = client.read_transfer(request).await;
+            if let Err(status) = &answer {
+                assert_eq!(ApiError::from(status).code, Code::Denied, "{status}");
+            }
+            if answer.is_ok() == is_offered {
+                break (client, answer);
+            }
         }
     };
     (source.fleet).say(|script| script.desired.offers = vec![offer.clone()]);
