@@ -6,6 +6,7 @@ mod directory;
 mod holes;
 mod layers;
 mod layout;
+mod removal;
 mod rename;
 mod snapshots;
 mod space;
@@ -16,7 +17,6 @@ use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::ops::Range;
 use std::ptr::{null, null_mut};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use drover_failpoints::seeded_bug;
@@ -298,22 +298,11 @@ impl Pool {
 
     /// Creates a thin image; fails with `AlreadyExists` if there is one.
     pub fn create(&self, name: &str, bytes: u64) -> io::Result<()> {
+        self.create_trash();
         let (name, mut default_order) = (CString::new(name)?, 0);
         // SAFETY: the handle is valid, and the string is terminated.
         check(unsafe { (self.ceph.rbd_create2)(self.io, name.as_ptr(), bytes, FEATURES, &mut default_order) })
             .map(drop)
-    }
-
-    /// Removes an image; succeeds if it does not exist, and fails while a client has it open for writing. Fails with
-    /// `DirectoryNotEmpty` if it has snapshots or clones.
-    pub fn remove(&self, name: &str) -> io::Result<()> {
-        // Two removals of one image at once can fail with `ESTALE`, and leave objects that no name leads to.
-        static REMOVING: Mutex<()> = Mutex::new(());
-        let _removing = REMOVING.lock().unwrap_or_else(PoisonError::into_inner);
-        self.fence_lost_owner(name)?;
-        let name = CString::new(name)?;
-        // SAFETY: the handle is valid, and the string is terminated.
-        unless_missing(check(unsafe { (self.ceph.rbd_remove)(self.io, name.as_ptr()) }))
     }
 
     /// Opens an image, without its lock; `None` if it does not exist.

@@ -268,6 +268,8 @@ fn the_volume_of_a_guest_that_waits_on_a_full_pool_is_exported_and_moved_with_al
     let mut console = Console::new(VM);
     await_writes(&cluster, &mut console);
 
+    // Earlier releases did not create the trash, and a full pool refuses to.
+    ceph.run(&format!("rados -p {RBD_POOL} rm rbd_trash"));
     set_full(&ceph, true);
     // It overwrites up to 64 MiB first.
     await_within(wait_timeout() * 3, "the guest to wait for space", || {

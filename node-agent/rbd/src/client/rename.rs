@@ -4,7 +4,7 @@
 //! removes the old object. After the first step it refuses to start again, so the other two are repeated here. If the
 //! image was removed in between, the new object leads nowhere and would block its name for good, so it is removed here.
 
-use std::ffi::CString;
+use std::ffi::{CStr, CString};
 use std::io::{self, ErrorKind};
 use std::ptr::null_mut;
 
@@ -62,11 +62,18 @@ impl Pool {
         let Some(id) = old_id.filter(|id| Some(id) == new_id.as_ref()) else {
             return Ok(());
         };
-        let (ceph, input) = (self.ceph, [encode(from), encode(to), id].concat());
+        let input = [encode(from), encode(to), id].concat();
+        unless_missing(self.change_directory(c"dir_rename_image", &input))?;
+        self.remove_object(&id_object(from))
+    }
+
+    /// Calls a method of Ceph's object class `rbd` that writes to the directory.
+    pub(super) fn change_directory(&self, method: &CStr, input: &[u8]) -> io::Result<usize> {
+        let ceph = self.ceph;
         // SAFETY: the operation is released once, after its use; names are terminated, and the input has the given length.
         let result = unsafe {
             let operation = (ceph.rados_create_write_op)();
-            let (class, method) = (c"rbd".as_ptr(), c"dir_rename_image".as_ptr());
+            let (class, method) = (c"rbd".as_ptr(), method.as_ptr());
             (ceph.rados_write_op_exec)(
                 operation,
                 class,
@@ -80,11 +87,10 @@ impl Pool {
             (ceph.rados_release_write_op)(operation);
             result
         };
-        unless_missing(check(result))?;
-        self.remove_object(&id_object(from))
+        check(result)
     }
 
-    fn encoded_id(&self, image: &str) -> io::Result<Option<Vec<u8>>> {
+    pub(super) fn encoded_id(&self, image: &str) -> io::Result<Option<Vec<u8>>> {
         let (object, mut id) = (CString::new(id_object(image))?, [0_u8; VALUE_BYTES_MAX]);
         // SAFETY: the string is terminated, and the buffer has the given length.
         match check(unsafe {
