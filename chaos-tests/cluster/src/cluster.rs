@@ -757,6 +757,13 @@ impl Cluster {
         self.root.path().join("images")
     }
 
+    /// Adds an image in one step, so that no agent reports the digest of a part of it.
+    pub fn add_image(&self, name: &str, content: &[u8]) {
+        let staged = self.scratch().join(format!("{name}.staged"));
+        fs::write(&staged, content).expect("the folder is writable");
+        fs::rename(staged, self.images().join(name)).expect("the folder is writable");
+    }
+
     /// A folder for a test's own files.
     pub fn scratch(&self) -> &Path {
         self.root.path()

@@ -358,7 +358,7 @@ fn volumes_are_imported_attached_moved_and_deleted() {
     let ceph = with_pool(&mut cluster);
     let mut content = vec![0; 12 << 20];
     content[(5 << 20) - 100..][..5000].fill(7);
-    std::fs::write(cluster.images().join("disk.raw"), &content).unwrap();
+    cluster.add_image("disk.raw", &content);
     await_image(&cluster, "disk.raw", |image| !image.blake3.is_empty());
     ctl(
         &cluster,

@@ -21,7 +21,7 @@ fn without_guests() -> Option<(Cluster, Ceph)> {
 /// Creates a volume of 8 MiB from an image, and returns its content.
 fn import(cluster: &Cluster, volume: &str, pool: &str) -> Vec<u8> {
     let (content, file) = (vec![7; 8 << 20], format!("{volume}.raw"));
-    std::fs::write(cluster.images().join(&file), &content).expect("the folder is writable");
+    cluster.add_image(&file, &content);
     await_image(cluster, &file, |image| !image.blake3.is_empty());
     ctl(
         cluster,

@@ -73,10 +73,10 @@ impl StorageCluster {
             machines,
         };
         let image = [vec![0; JOURNAL_BYTES], pattern(0)].concat();
-        fs::write(cluster.images().join(IMAGE), image).expect("the folder is writable");
+        cluster.add_image(IMAGE, &image);
         let mut small = vec![0; 1 << 20];
         small[4096] = 1;
-        fs::write(cluster.images().join(SMALL_IMAGE), small).expect("the folder is writable");
+        cluster.add_image(SMALL_IMAGE, &small);
         // Hosts accept a VM with UEFI if they have these files. No test here boots one.
         let firmware = cluster.scratch().join("firmware");
         fs::create_dir(&firmware).expect("the folder is new");
