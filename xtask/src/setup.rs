@@ -67,7 +67,7 @@ const TO_TEST: [Package; 6] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 10] = [
+const TO_TEST_ALL: [Package; 11] = [
     DPKG_DEV,
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
@@ -78,6 +78,7 @@ const TO_TEST_ALL: [Package; 10] = [
     ["seabios", "", ""],
     ["mtools", "", ""],
     ["xorriso", "", ""],
+    ["spin", "", ""],
 ];
 
 /// An emulated host boots the first of these that apt knows: Debian's and Ubuntu's. On a fresh machine it knows none before its

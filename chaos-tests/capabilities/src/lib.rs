@@ -125,6 +125,8 @@ capabilities! {
     NewNode = "new-node",
     /// The browser that `$CHROMIUM` names, by default `chromium`.
     Chromium = "chromium",
+    /// The model checker Spin, and gcc for the programs that it generates.
+    Spin = "spin",
     /// Python 3.11 or newer, with venv.
     Python = "python",
     /// Prometheus is installed or available through apt.
@@ -195,6 +197,7 @@ impl Capability {
             Self::Node => programs::node((18, 0)),
             Self::NewNode => programs::node((20, 19)),
             Self::Chromium => programs::chromium(),
+            Self::Spin => programs::spin(),
             Self::Python => programs::python(),
             Self::Prometheus => packages::prometheus(),
             Self::Proxies => packages::proxies(),

@@ -70,6 +70,11 @@ pub fn chromium() -> Probe {
     installed(&[&browser], "chromium")
 }
 
+pub fn spin() -> Probe {
+    installed(&["spin"], "spin")?;
+    installed(&["gcc"], "gcc")
+}
+
 /// The major and minor number of a version such as `v20.19.1` or `3.11`.
 fn parse_version(text: &str) -> Option<(u32, u32)> {
     let mut numbers = text.trim_start_matches('v').split('.');

@@ -13,6 +13,7 @@ mod binaries;
 mod checks;
 mod emulated;
 mod job;
+mod model;
 mod plan;
 mod pool;
 mod process;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::job::{Job, Load};
-use super::{Context, checks, python, seeded, simulated};
+use super::{Context, checks, model, python, seeded, simulated};
 
 /// When a suite runs. Each command also runs the tiers before its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -194,6 +194,13 @@ pub const SUITES: &[Suite] = &[
             "controller/raft-log/",
         ],
         content: Content::Jobs(seeded::jobs),
+    },
+    Suite {
+        name: "model",
+        tier: Tier::Rotating,
+        minutes: 2,
+        paths: &["chaos-tests/model/", "xtask/src/testing/model"],
+        content: Content::Jobs(model::jobs),
     },
     Suite {
         name: "cluster-kills",
