@@ -233,7 +233,9 @@ pub async fn a_source_ends_a_stream_when_its_offer_is_withdrawn() {
     let world = World::new().await;
     let source = source(&world).await;
     // More than the connection buffers.
-    let file = File::options().write(true).open(source.pool.join("data/data-1.raw"));
+    let file = File::options()
+        .write(true)
+        .open(source.pool.join("data/data-1.raw"));
     file.unwrap().write_all_at(&vec![7; 32 << 20], 0).unwrap();
     let addr = source.agent.addr();
     let offer = volume_from(addr);
