@@ -32,8 +32,11 @@ fn kill(dev: &Dev, names: &[&str]) {
     assert_eq!(ended.code, Some(0), "{ended:?}");
 }
 
+/// The console's complete lines. The start of a report would read as a report without a disk.
 fn console(dev: &Dev) -> String {
-    dev.run("vm console vm1 --no-follow").stdout
+    let mut text = dev.run("vm console vm1 --no-follow").stdout;
+    text.truncate(text.rfind('\n').unwrap_or(0));
+    text
 }
 
 fn last_report(dev: &Dev) -> Option<Second> {
@@ -71,8 +74,8 @@ fn await_sound_run(dev: &Dev, epoch: u64) -> (Run, Second) {
             .ok_or_else(|| format!("{report:?}"))
     });
     assert_eq!(
-        (report.lost, report.back, report.disk.unwrap().lost),
-        (0, 0, 0),
+        (report.lost, report.back, report.disk.map(|disk| disk.lost)),
+        (0, 0, Some(0)),
         "{report}"
     );
     (run, report)
