@@ -219,6 +219,8 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::ImageUnusable
         | Code::StaleEpoch
         | Code::HostDown
+        | Code::HeardByWitnesses
+        | Code::WitnessesMissing
         | Code::HostUp
         | Code::BmcFailed
         | Code::Held

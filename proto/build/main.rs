@@ -24,6 +24,7 @@ fn main() -> Result<()> {
         "save",
         "state",
         "raft",
+        "witness",
     ]
     .map(|name| format!("proto/drover/v1/{name}.proto"));
     let mut compiler = protox::Compiler::new(["proto"])?;

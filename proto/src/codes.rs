@@ -108,6 +108,10 @@ codes! {
     HostNameTaken = "host_name_taken", AlreadyExists;
     /// The host is declared down.
     HostDown = "host_down", FailedPrecondition;
+    /// The leader does not hear the host, but witnesses do, so its guests may still run.
+    HeardByWitnesses = "heard_by_witnesses", FailedPrecondition;
+    /// The leader does not hear the host, and too few witnesses answer to prove that its guests have stopped.
+    WitnessesMissing = "witnesses_missing", FailedPrecondition;
     /// The host is up, but the operation requires a host that is declared down.
     HostUp = "host_up", FailedPrecondition;
     /// The VM is not restarted automatically: hosts were lost soon after it started, or a restored cluster cannot

@@ -382,3 +382,6 @@ fn uses_network_options(network: &Network) -> bool {
 
 /// Disk images of other hypervisors and compressed ones are refused as kernels, although they have no problem.
 pub const CONVERTED_IMAGES: u32 = 2;
+
+/// Keepers extend leases through witnesses. A host that only witnesses hear is unreachable, and can be fenced.
+pub const WITNESSES: u32 = 3;

@@ -158,6 +158,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-oidc"),
             light("drover-ovf"),
             light("drover-pki"),
+            light("drover-witness"),
             light("drover-priority"),
             light("drover-probe "),
             light("drover-proto"),

@@ -1,0 +1,26 @@
+//! Witnesses record when they last heard each host. Every keeper and every controller can be one.
+//!
+//! ```text
+//!   keeper ── Hear ──► witness ◄── QuerySilence ── leader
+//! ```
+//!
+//! A keeper extends leases after a majority has heard it. The leader declares a host down only after a majority has not
+//! heard it for a whole lease. ARCHITECTURE.md explains why these two rules keep a VM from running twice.
+
+mod links;
+mod service;
+mod table;
+
+pub use links::{Silences, WitnessLinks};
+pub use service::WitnessService;
+pub use table::FENCE_MAX;
+
+/// Most witnesses in one set.
+pub const WITNESSES_MAX: usize = 5;
+/// Most addresses of a witness: one for each link.
+pub const ADDRS_MAX: usize = 2;
+
+/// How many of `witnesses` are a majority.
+pub const fn majority(witnesses: usize) -> usize {
+    witnesses / 2 + 1
+}
