@@ -26,6 +26,7 @@ pub mod config;
 pub mod context;
 pub mod host;
 pub mod images;
+pub mod keeper;
 pub mod network;
 pub mod reconcile;
 pub mod storage;

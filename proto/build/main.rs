@@ -17,6 +17,7 @@ fn main() -> Result<()> {
         "common",
         "controller",
         "fleet",
+        "keeper",
         "load",
         "operation",
         "screen",

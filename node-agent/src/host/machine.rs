@@ -13,6 +13,7 @@ use super::meter::Meter;
 use crate::checks::{Inspector, LinuxInspector};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
+use crate::keeper::Keepers;
 use crate::network::Networks;
 use crate::storage::Storage;
 use crate::storage::linux::LinuxStorage;
@@ -27,6 +28,8 @@ pub struct Machine {
     pub hardware: Hardware,
     /// Its VMM processes.
     pub processes: Arc<dyn Processes>,
+    /// Its keeper; without one, only heartbeats renew leases.
+    pub keepers: Option<Arc<dyn Keepers>>,
     /// Its pools and images.
     pub storage: Arc<dyn Storage>,
     /// Its networks.
@@ -61,7 +64,7 @@ pub enum MachineError {
 }
 
 impl Machine {
-    /// The machine on which this process runs. The caller must hold the data folder.
+    /// The machine on which this process runs, without a keeper. The caller must hold the data folder.
     pub async fn linux(config: &Config, kvm_caps: KvmQuery) -> Result<Self, MachineError> {
         let hardware = Hardware {
             capacity: hardware::capacity(config.memory_mib, config.cpus).map_err(MachineError::Measure)?,
@@ -79,6 +82,7 @@ impl Machine {
         Ok(Self {
             hardware,
             processes: Arc::new(LinuxProcesses::start(config, user)),
+            keepers: None,
             storage: Arc::new(LinuxStorage::start(config, pools, confinement).serving_disks()),
             networks: Networks::new(config).await,
             inspector: Arc::new(LinuxInspector::new(config, kvm_caps)),

@@ -287,6 +287,7 @@ async fn start(
             boot_id,
         },
         processes: Arc::new(vmms),
+        keepers: None,
         storage: Arc::new(Folders::new(&config, defects)),
         networks: Networks::with_devices(&config, Box::new(devices.clone())).await,
         inspector: Arc::new(devices),

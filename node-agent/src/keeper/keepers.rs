@@ -1,0 +1,22 @@
+//! How the agent starts, reaches and kills its keeper.
+
+use std::io;
+
+use drover_pki::Link;
+
+/// The keeper's program and its process, which outlives the agent.
+#[tonic::async_trait]
+pub trait Keepers: Send + Sync {
+    /// The build that a keeper reports if [`Keepers::start`] has started it. The agent replaces any other keeper.
+    fn build(&self) -> String;
+
+    /// Starts a keeper unless one is running, and returns whether it did. At most one keeper may ever run for a data folder.
+    /// The agent calls this whenever the keeper does not answer.
+    async fn start(&self) -> io::Result<bool>;
+
+    /// A link to the service `Keeper`. It connects on the first call, and again after the keeper was replaced.
+    fn link(&self) -> Link;
+
+    /// Kills the keeper, if one is running. After a success it sends nothing more.
+    async fn kill(&self) -> io::Result<()>;
+}

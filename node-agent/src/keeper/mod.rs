@@ -1,0 +1,24 @@
+//! The keeper: a process beside the agent that extends valid leases while a majority of witnesses hears this host.
+//!
+//! ```text
+//!   agent ── terms, VMM folders ──► keeper ── Hear, Probe ──► witnesses
+//!         ◄──────── report ────────   │    ◄── Hear, QuerySilence ── other keepers, leader
+//!                                     └── WatchInfo, Grant ──► VMMs
+//! ```
+//!
+//! In the keeper, `rules` decides, `tasks` does the calls, `service` answers the agent, and [`program`] is the process
+//! around them. In the agent, `supervision` starts and configures the keeper through [`Keepers`], and `terms` decides
+//! which terms it gets.
+
+mod keepers;
+pub(crate) mod linux;
+pub mod program;
+mod rules;
+mod service;
+pub(crate) mod supervision;
+mod tasks;
+mod terms;
+
+pub use keepers::Keepers;
+pub use linux::link_to;
+pub use service::{Keeper, KeeperSetup};
