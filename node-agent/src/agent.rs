@@ -28,6 +28,8 @@ use crate::host::hardware::{self, KvmQuery};
 use crate::host::machine::{Hardware, Machine, MachineError};
 use crate::host::owner::{self, Owner, OwnerError};
 use crate::host::store::{Store, StoreError};
+use crate::keeper::linux::LinuxKeepers;
+use crate::keeper::{Keepers, supervision};
 use crate::storage::pools;
 use crate::supervisor::Supervisor;
 use crate::vmm::id::VmmId;
@@ -134,20 +136,35 @@ impl DataFolder {
     }
 }
 
-/// A running agent. Dropping it ends the agent and leaves its VMMs running.
+/// A running agent. Dropping it ends the agent and leaves its VMMs and its keeper running.
 pub struct Agent {
     addr: SocketAddr,
     tasks: JoinSet<()>,
 }
 
 impl Agent {
-    /// Checks the configuration, adopts running VMMs and starts the tasks.
+    /// Checks the configuration, adopts running VMMs and starts the tasks. The agent has no keeper.
     pub async fn start(config: Config) -> Result<Self, AgentError> {
         Self::start_with(config, hardware::kvm_caps).await
     }
 
     /// As [`Agent::start`], with another source of KVM's capabilities. For tests that run no guest.
-    pub async fn start_with(mut config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
+    pub async fn start_with(config: Config, kvm_caps: KvmQuery) -> Result<Self, AgentError> {
+        Self::start_on_linux(config, kvm_caps, None).await
+    }
+
+    /// As [`Agent::start_with`], with a keeper. It executes the calling program, of this `version`, which must pass the
+    /// value of `--keeper` to [`crate::keeper::program::run`].
+    pub async fn start_with_keeper(config: Config, kvm_caps: KvmQuery, version: &str) -> Result<Self, AgentError> {
+        let keepers: Arc<dyn Keepers> = Arc::new(LinuxKeepers::new(&config, version));
+        Self::start_on_linux(config, kvm_caps, Some(keepers)).await
+    }
+
+    async fn start_on_linux(
+        mut config: Config,
+        kvm_caps: KvmQuery,
+        keepers: Option<Arc<dyn Keepers>>,
+    ) -> Result<Self, AgentError> {
         let credentials = Arc::new(certificate::load(&config)?);
         let identity = credentials.identity();
         if identity.kind != IdentityKind::Host || identity.name != config.name {
@@ -168,7 +185,8 @@ impl Agent {
         let addr = listener.local_addr().map_err(unusable)?;
         config.listen = addr;
         check_pools(&config);
-        let machine = Machine::linux(&config, kvm_caps).await?;
+        let mut machine = Machine::linux(&config, kvm_caps).await?;
+        machine.keepers = keepers;
         let (mut agent, service) = Self::start_on(machine, config, credentials.clone(), data)?;
         let server = Server::builder()
             .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
@@ -217,6 +235,7 @@ impl Agent {
             .add_service(TransfersServer::new(Offers(context.clone())));
         let supervisor = Supervisor::new(context.clone(), data.found, events.clone(), inbox);
         let mut tasks = JoinSet::new();
+        tasks.spawn(supervision::supervise(context.clone()));
         tasks.spawn(health::watch(context.clone()));
         tasks.spawn(loops::heartbeat(context.clone()));
         tasks.spawn(certificate::keep_current(context.clone()));

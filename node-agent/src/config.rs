@@ -34,6 +34,9 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address for controllers; port 0 stands for the listening port.
     pub advertise: SocketAddr,
+    /// The port of the keeper's service `Witness`; 0 lets the kernel choose. By default the one after that of `listen`.
+    #[serde(default)]
+    pub witness_port: Option<u16>,
     /// The address on which incoming VMMs listen for migrations.
     pub migration_ip: IpAddr,
     /// The controllers' addresses.
@@ -222,6 +225,9 @@ impl Config {
         if self.advertise.ip().is_unspecified() {
             let problem = format!("{} is not an address that controllers can reach", self.advertise);
             return Err(("advertise", problem));
+        }
+        if let Some(port) = self.witness_port.filter(|port| *port != 0 && *port == self.listen.port()) {
+            return Err(("witness_port", format!("{port} is the port of `listen`; choose another")));
         }
         if self.migration_ip.is_unspecified() {
             let problem = format!(

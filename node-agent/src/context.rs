@@ -15,6 +15,7 @@ use crate::config::Config;
 use crate::host::background::{BackgroundFile, in_place};
 use crate::host::machine::Machine;
 use crate::host::store::{DESIRED_FILE, Epochs, Store, StoreError};
+use crate::keeper::handle::KeeperHandle;
 use crate::network::Networks;
 use crate::storage::Storage;
 use crate::vmm::handle::VmmHandle;
@@ -52,6 +53,8 @@ pub struct Context {
     pub networks: Networks,
     /// The VMM program and its processes.
     pub processes: Arc<dyn Processes>,
+    /// The keeper.
+    pub(crate) keeper: KeeperHandle,
     /// The pools and images.
     pub storage: Arc<dyn Storage>,
     /// The ids of the desired jobs; one whose id disappears is cancelled.
@@ -91,8 +94,10 @@ impl Context {
     ) -> Result<Self, ConnectError> {
         let mut epochs = Epochs::default();
         epochs.update(&store);
+        let controllers = Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?;
         Ok(Self {
-            controllers: Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?,
+            keeper: KeeperHandle::new(machine.keepers, controllers.registration().lineage()),
+            controllers,
             credentials,
             store: Mutex::new(store),
             store_turn: tokio::sync::Mutex::default(),

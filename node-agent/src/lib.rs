@@ -16,7 +16,7 @@
 //! processes, storage and network devices only through a [`host::machine`].
 //!
 //! The agent never decides which VMs may run. It forwards the grants of a leader with a quorum, which count from the time of
-//! its request.
+//! its request. While there are none, its [`keeper`] extends the leases that are still valid.
 
 pub mod agent;
 pub mod checks;

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Parser;
+use drover_node_agent::host::hardware::{self, KvmQuery};
 use drover_node_agent::storage::ceph;
-use drover_node_agent::{Agent, AgentError, Config, leave};
+use drover_node_agent::{Agent, AgentError, Config, keeper, leave};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// On a small host, one slow system call must not hold up half of all tasks.
@@ -29,16 +30,19 @@ struct Args {
 
 fn main() -> ExitCode {
     drover_pki::install_provider();
-    // Only the agent starts itself like this, so it is no option for users.
-    let is_disk = std::env::args_os()
-        .nth(1)
-        .is_some_and(|first| first == "--serve-disk");
-    let args = (!is_disk).then(Args::parse);
+    // Only the agent starts itself like this, so these are no options for users.
+    let first = std::env::args_os().nth(1).unwrap_or_default();
+    let args = (first != "--serve-disk" && first != "--keeper").then(Args::parse);
     if let Err(error) = drover_telemetry::init("info") {
         eprintln!("drover-agent: {error}");
         return ExitCode::FAILURE;
     }
-    match args.map_or_else(serve_disk, run) {
+    let outcome = match args {
+        Some(args) => run(args),
+        None if first == "--keeper" => run_keeper(),
+        None => serve_disk(),
+    };
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             tracing::error!("{error:#}");
@@ -52,12 +56,27 @@ fn serve_disk() -> anyhow::Result<()> {
     ceph::disks::serve(&order.to_string_lossy()).context("serving a disk")
 }
 
+fn run_keeper() -> anyhow::Result<()> {
+    start_log_thread()?;
+    let order = std::env::args_os().nth(2).unwrap_or_default();
+    keeper::program::run(&order.to_string_lossy()).context("keeper")
+}
+
+fn start_log_thread() -> anyhow::Result<()> {
+    std::thread::Builder::new()
+        .name("log".to_owned())
+        .spawn(drover_telemetry::write_forever)
+        .context("starting the log's thread")?;
+    Ok(())
+}
+
 /// With the feature `chaos`, tests that run no guest can set `DROVER_WITHOUT_KVM` to start an agent on any machine.
 async fn start(config: Config) -> Result<Agent, AgentError> {
+    let mut kvm_caps: KvmQuery = hardware::kvm_caps;
     if cfg!(feature = "chaos") && std::env::var_os("DROVER_WITHOUT_KVM").is_some() {
-        return Agent::start_with(config, || Ok(Vec::new())).await;
+        kvm_caps = || Ok(Vec::new());
     }
-    Agent::start(config).await
+    Agent::start_with_keeper(config, kvm_caps, drover_proto::program_version!()).await
 }
 
 fn run(args: Args) -> anyhow::Result<()> {
@@ -72,10 +91,7 @@ fn run(args: Args) -> anyhow::Result<()> {
         .max_blocking_threads(BLOCKING_THREADS_MAX)
         .build()
         .context("starting the runtime")?;
-    std::thread::Builder::new()
-        .name("log".to_owned())
-        .spawn(drover_telemetry::write_forever)
-        .context("starting the log's thread")?;
+    start_log_thread()?;
     let outcome = runtime.block_on(async {
         if let Some(seconds) = args.leave {
             return leave(&config, Duration::from_secs(seconds)).await;

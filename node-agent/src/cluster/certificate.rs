@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::util::error_logger::ErrorLogger;
 
 /// The folder for renewed certificates, in the data folder.
-const RENEWED_FOLDER: &str = "identity";
+pub(crate) const RENEWED_FOLDER: &str = "identity";
 /// How often the files are checked, and the pause after a failed renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Time limit of one attempt to renew.
@@ -41,6 +41,7 @@ pub async fn keep_current(context: Arc<Context>) {
         if outcome.is_ok_and(|is_new| is_new) {
             tracing::info!("loaded a new host certificate");
             context.register_again.notify_one();
+            context.keeper.certificate_changed();
         }
         // Renew at once if the cluster has a new certificate authority.
         let other = grants.wait_for(|now| now.authority != authority);

@@ -7,7 +7,7 @@ use std::time::Duration;
 use drover_proto::lineage::LINEAGE_FIELD;
 use drover_proto::load::REPORT_INTERVAL_MAX;
 use drover_proto::v1::{
-    HeartbeatRequest, HeartbeatResponse, HostDesired, LoadReport, PoolStatus, Reason, Settings,
+    HeartbeatRequest, HeartbeatResponse, HostDesired, Lineage, LoadReport, PoolStatus, Settings,
     WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
@@ -88,15 +88,15 @@ impl Contact<'_> {
         pools: impl Fn() -> Vec<PoolStatus>,
         grants: impl Fn(u64, HeartbeatResponse) -> Grants,
     ) {
-        self.heartbeat_with_problem(pools, || None, grants).await;
+        self.heartbeat_with(|request| request.pools = pools(), |sent_ns, _, answer| grants(sent_ns, answer)).await;
     }
 
-    /// Like [`Self::heartbeat`], and also reports why the host should get no VMs.
-    pub(crate) async fn heartbeat_with_problem(
+    /// Like [`Self::heartbeat`], for a host that reports more than its pools. `complete` fills in each request, and
+    /// `grants` also gets the lineage under which it was sent.
+    pub async fn heartbeat_with(
         self,
-        pools: impl Fn() -> Vec<PoolStatus>,
-        problem: impl Fn() -> Option<Reason>,
-        grants: impl Fn(u64, HeartbeatResponse) -> Grants,
+        complete: impl Fn(&mut HeartbeatRequest),
+        grants: impl Fn(u64, Lineage, HeartbeatResponse) -> Grants,
     ) {
         let mut errors = ErrorLogger::new("heartbeat");
         let request = HeartbeatRequest {
@@ -106,13 +106,13 @@ impl Contact<'_> {
             ..HeartbeatRequest::default()
         };
         let mut call = self.controllers.repeated_call("heartbeat", |mut client| {
-            let request = HeartbeatRequest {
-                pools: pools(),
-                problem: problem(),
+            let mut request = HeartbeatRequest {
                 load: self.load.send_replace(None),
                 known_revocations: Some(self.controllers.known_revocations()),
                 ..request.clone()
             };
+            complete(&mut request);
+            let lineage = self.controllers.registration().lineage();
             // The lease starts now; a second attempt has its own, later start.
             let sent_ns = boottime_ns();
             let register_again = self.register_again;
@@ -123,7 +123,7 @@ impl Contact<'_> {
                         register_again.notify_one();
                     }
                 });
-                Ok((sent_ns, answer?.into_inner()))
+                Ok((sent_ns, lineage, answer?.into_inner()))
             }
         });
         let mut failures = 0_u32;
@@ -141,7 +141,7 @@ impl Contact<'_> {
                 failures.saturating_add(1)
             };
             let wait = match outcome {
-                Ok((sent_ns, mut answer)) => {
+                Ok((sent_ns, lineage, mut answer)) => {
                     if let Some(revocations) = answer.revocations.take() {
                         self.controllers.learn_revocations(revocations);
                     }
@@ -157,7 +157,7 @@ impl Contact<'_> {
                     if answer.register || answer.feature_level > registered_level {
                         self.register_again.notify_one();
                     }
-                    self.grants.send_replace(grants(sent_ns, answer));
+                    self.grants.send_replace(grants(sent_ns, lineage, answer));
                     let period = match period {
                         0 => HEARTBEAT_INTERVAL_DEFAULT,
                         period => Duration::from_millis(period),

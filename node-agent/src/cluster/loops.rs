@@ -48,10 +48,16 @@ pub(crate) fn contact(context: &Context) -> Contact<'_> {
 /// Renews the lease forever.
 pub async fn heartbeat(context: Arc<Context>) {
     contact(&context)
-        .heartbeat_with_problem(
-            || context.storage.pool_statuses(),
-            || context.problem.borrow().clone(),
-            Grants::new,
+        .heartbeat_with(
+            |request| {
+                request.pools = context.storage.pool_statuses();
+                request.problem = context.problem.borrow().clone();
+                request.keeper = context.keeper.known.borrow().report.clone();
+            },
+            |sent_ns, lineage, mut answer| {
+                context.keeper.take_offer(&context.controllers, lineage, &mut answer);
+                Grants::new(sent_ns, answer)
+            },
         )
         .await;
 }
@@ -72,11 +78,12 @@ pub async fn watch_desired(context: Arc<Context>, events: mpsc::Sender<Event>) {
     }
 }
 
-/// Registers the host, and again after its images, pools, VMM or networks have changed or if the controllers do not know it.
+/// Registers the host, and again after its images, pools, VMM, networks or witness's addresses have changed or if the controllers do not know it.
 pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
     let mut complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT;
     let mut pool_errors = ErrorLogger::new("pools");
     let mut errors = ErrorLogger::new("register");
+    context.keeper.wait_for_first_answer().await;
     loop {
         context.storage.describe(&mut spec, complete_by).await;
         pool_errors.log(pool_problems(context.storage.pool_statuses()).as_ref().copied());
@@ -98,6 +105,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
                 seconds: u32::try_from(delay.as_secs()).unwrap_or(u32::MAX),
             })
             .collect();
+        spec.witness_addrs = context.keeper.known.borrow().witness_addrs.clone();
         let outcome = register_once(&context, &spec).await;
         errors.log(outcome.as_ref().map(|_| ()));
         match outcome {
@@ -116,6 +124,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
             () = context.processes.wait_for_change(&spec) => complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT,
             () = context.storage.wait_for_change(&spec) => {}
             () = context.networks.wait_for_change(&offer) => {}
+            () = context.keeper.wait_for_other_addrs(&spec.witness_addrs) => {}
         }
         // Limit the rate of registrations.
         sleep(RETRY_INTERVAL).await;
@@ -156,19 +165,23 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
             if answer.get_ref().lineage.is_some() {
                 join_cluster(context, &answer)?;
             }
-            request.runs = Some(runs::report(context, &spec.pools).await);
+            let mut runs = runs::report(context, &spec.pools).await;
+            runs.terms = context.keeper.terms_to_report().await?;
+            request.runs = Some(runs);
         } else {
             break answer;
         }
     };
+    let (lineage, level) = (check_cluster(context, &answer)?.lineage(), answer.get_ref().feature_level);
+    context.keeper.enter_cluster(lineage, level, request.runs.is_some()).await?;
     join_cluster(context, &answer)?;
     (context.registered_level).store(answer.get_ref().feature_level, Ordering::Relaxed);
     Ok(answer.into_inner().settings.unwrap_or_default())
 }
 
-/// Stores which cluster has answered, and accepts only its controllers from then on.
-fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<(), ApiError> {
-    let (data_dir, known) = (&context.config.data_dir, context.controllers.registration());
+/// The cluster that has answered, if this host may join it.
+fn check_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<Registration, ApiError> {
+    let known = context.controllers.registration();
     let has_formation = answer.metadata().contains_key(FORMATION_KEY);
     let (answer, ours) = (answer.get_ref(), &context.config.cluster_id);
     if answer.cluster_id != *ours {
@@ -184,7 +197,13 @@ fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse
             "the controllers belong to another cluster with this id, and VMs have just started here";
         return Err(ApiError::new(Code::Denied, message).field(LINEAGE_FIELD));
     }
-    if registration != known
+    Ok(registration)
+}
+
+/// Stores which cluster has answered, and accepts only its controllers from then on.
+fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<(), ApiError> {
+    let (data_dir, registration) = (&context.config.data_dir, check_cluster(context, answer)?);
+    if registration != context.controllers.registration()
         && let Err(error) = in_place(|| lineage::save(data_dir, registration))
     {
         return Err(ApiError::new(

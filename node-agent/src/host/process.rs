@@ -108,10 +108,15 @@ pub(crate) fn reset_oom_score() {
 
 /// Connects to the socket of the VMM in `folder`, however long its path is.
 pub async fn connect(folder: &Path) -> io::Result<UnixStream> {
+    connect_to(folder, SOCKET).await
+}
+
+/// Like [`connect`], for the socket `name`.
+pub(crate) async fn connect_to(folder: &Path, name: &'static str) -> io::Result<UnixStream> {
     let folder = folder.to_owned();
     // The lookup of the path may wait for the disk.
     spawn_blocking(move || {
-        let (path, _folder) = short_socket_path(&folder, SOCKET)?;
+        let (path, _folder) = short_socket_path(&folder, name)?;
         Handle::current().block_on(UnixStream::connect(path))
     })
     .await?
@@ -203,12 +208,12 @@ pub(crate) fn is_runnable(pid: u32) -> bool {
     })
 }
 
-/// Kills a VMM. The caller must know that `pid` belongs to it.
+/// Kills a VMM or keeper. The caller must know that `pid` belongs to it.
 pub fn force_kill(pid: u32) -> io::Result<()> {
     match i32::try_from(pid) {
         Ok(pid) if pid > 1 => Ok(kill(Pid::from_raw(pid), Signal::SIGKILL)?),
         _ => Err(io::Error::other(format!(
-            "{pid} cannot be the process id of a VMM"
+            "{pid} cannot be the process id of a VMM or keeper"
         ))),
     }
 }

@@ -7,9 +7,10 @@
 //! ```
 //!
 //! In the keeper, `rules` decides, `tasks` does the calls, `service` answers the agent, and [`program`] is the process
-//! around them. In the agent, `supervision` starts and configures the keeper through [`Keepers`], and `terms` decides
-//! which terms it gets.
+//! around them. In the agent, `supervision` starts and configures the keeper through [`Keepers`], `terms` decides
+//! which terms it gets, and the other tasks use the `handle`.
 
+pub(crate) mod handle;
 mod keepers;
 pub(crate) mod linux;
 pub mod program;

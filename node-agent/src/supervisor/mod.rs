@@ -131,6 +131,7 @@ impl Supervisor {
             .lock()
             .expect("the lock is never poisoned")
             .insert(id.clone(), vmm.clone());
+        self.context.keeper.configure_now.notify_one();
         vmm
     }
 

@@ -27,7 +27,7 @@ pub(crate) enum Liveness {
     /// This agent has sent none.
     Unknown,
     Answered,
-    /// Unanswered. The VMM's lease ends by this time at the latest, `CLOCK_BOOTTIME`.
+    /// Unanswered. The agent's grants to the VMM end by this time at the latest, `CLOCK_BOOTTIME`.
     Awaited {
         lease_end_ns: u64,
     },

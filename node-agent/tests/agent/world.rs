@@ -64,6 +64,7 @@ impl World {
             data_dir: dir.path().join("data"),
             listen: any,
             advertise: any,
+            witness_port: None,
             migration_ip: any.ip(),
             controllers: vec![addr],
             images_dir: images,

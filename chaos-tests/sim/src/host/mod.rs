@@ -113,6 +113,7 @@ impl Host {
             },
             sandbox: SandboxMode::Off,
             vmm_user: None,
+            witness_port: None,
         };
         Self {
             machine,

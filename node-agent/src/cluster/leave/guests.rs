@@ -1,6 +1,7 @@
 //! Shuts this host's guests down through their VMMs' sockets, without controllers and without the agent.
 //!
-//! It grants nothing: a guest whose lease has expired stays frozen, because its VM may already run elsewhere.
+//! It grants nothing. A guest whose lease the keeper extends shuts down like any other. One whose lease has expired stays
+//! frozen, because its VM may already run elsewhere.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -119,7 +120,7 @@ impl Remaining {
             (&self.running, "did not shut down in time"),
             (
                 &self.frozen,
-                "cannot shut down without a lease from the controllers; next time, run `ctl cluster shutdown` first",
+                "cannot shut down without a lease from the controllers or witnesses; next time, run `ctl cluster shutdown` first",
             ),
         ];
         let groups = groups.iter().filter(|(vms, _)| !vms.is_empty());

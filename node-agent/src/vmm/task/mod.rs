@@ -305,7 +305,8 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     }
 }
 
-/// While the host has no lease, sends a grant that every VMM refuses, so that the watchdog still sees a hang.
+/// While the agent has no valid grants, sends one that every VMM refuses, so that the watchdog still sees a hang. The
+/// watchdog adds the keeper's extensions to the end of the lease.
 async fn probe(context: &Context, vmm: &VmmHandle) {
     let mut grants = context.grants.subscribe();
     let lease_end_ns = grants.borrow_and_update().deadline_ns;

@@ -3,8 +3,8 @@
 //! A VMM hangs if it does not answer a grant. Every heartbeat brings one, and the VMM needs its main lock for it. Silence is
 //! counted in steps of a second, so a paused or starved agent adds nothing to it.
 //!
-//! A host without a lease sends invalid grants instead. Its VMs may be failing over, and a hung VMM would keep their disks
-//! locked.
+//! While no heartbeat is answered, the agent sends invalid grants instead. Unless the keeper extends the host's lease, its
+//! VMs may be failing over, and a hung VMM would keep their disks locked.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -115,12 +115,15 @@ impl Watchdog {
     }
 
     /// Returns after it has killed the VMM. A guest may be healthy until `lease_end_ns`, and is never killed before.
-    async fn count_silence(&self, context: &Context, vmm: &VmmHandle, lease_end_ns: u64) {
+    async fn count_silence(&self, context: &Context, vmm: &VmmHandle, mut lease_end_ns: u64) {
         let mut silence = Silence::default();
         loop {
             silence.add(next_step(context, vmm).await);
             if silence.total_s >= REPORT_S {
                 self.set_hangs(vmm, true);
+            } else {
+                // The VMM may have accepted an extension of which the agent has learned only now.
+                lease_end_ns = lease_end_ns.max(context.keeper.known.borrow().deadline_ns);
             }
             let restarts = |vm: &VmDesired| {
                 vm.spec
@@ -149,12 +152,13 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     let began_ns = boottime_ns();
     sleep(STEP).await;
     let now_ns = boottime_ns();
-    let (has_lease, is_granted) = {
+    let (has_grants, is_granted) = {
         let grants = context.grants.borrow();
         let run = (vmm.id.vm.clone(), vmm.id.epoch);
         (grants.deadline_ns > now_ns, grants.granted.contains_key(&run))
     };
-    if (has_lease && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
+    let has_lease = has_grants || context.keeper.known.borrow().deadline_ns > now_ns;
+    if (has_grants && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
         return Step::Disturbed;
     }
     // Without a lease the VM may be failing over, which needs this VMM's locks.

@@ -1,0 +1,133 @@
+//! The agent's access to its keeper, shared by its tasks.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use drover_proto::v1::{HeartbeatResponse, KeeperTerms, Lineage};
+use drover_proto::{ApiError, Code};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::timeout;
+
+use super::keepers::Keepers;
+use super::terms::KnownTerms;
+use crate::cluster::controllers::Controllers;
+
+/// The feature level from which controllers know keepers (`drover_state::levels::WITNESSES`).
+const WITNESSES_LEVEL: u32 = 3;
+/// How long a registration waits for the keeper's first answer.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the report to a restored cluster waits for it. Killing the keeper instead freezes the guests.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Access to the keeper.
+pub(crate) struct KeeperHandle {
+    pub(super) keepers: Option<Arc<dyn Keepers>>,
+    pub(crate) known: watch::Sender<KnownTerms>,
+    /// Held during calls to the keeper, so that no answer of a killed keeper brings its terms back.
+    pub(super) turn: Mutex<()>,
+    /// Requests an immediate configuration.
+    pub(crate) configure_now: Notify,
+    pub(super) has_new_certificate: AtomicBool,
+}
+
+impl KeeperHandle {
+    /// `lineage`: the cluster with which the host has last registered.
+    pub(crate) fn new(keepers: Option<Arc<dyn Keepers>>, lineage: Lineage) -> Self {
+        let mut known = KnownTerms::new(lineage);
+        known.is_complete = keepers.is_none();
+        Self {
+            keepers,
+            known: watch::Sender::new(known),
+            turn: Mutex::default(),
+            configure_now: Notify::new(),
+            has_new_certificate: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn change<T: Default>(&self, change: impl FnOnce(&mut KnownTerms) -> T) -> T {
+        let mut outcome = T::default();
+        self.known.send_modify(|known| outcome = change(known));
+        outcome
+    }
+
+    async fn wait_for(&self, condition: impl Fn(&KnownTerms) -> bool) {
+        let mut known = self.known.subscribe();
+        let _ = known.wait_for(condition).await;
+    }
+
+    /// Makes the keeper load the host's certificate again.
+    pub(crate) fn certificate_changed(&self) {
+        self.has_new_certificate.store(true, Ordering::SeqCst);
+        self.configure_now.notify_one();
+    }
+
+    /// Takes the terms and the survey out of the answer to a heartbeat that was sent under `lineage`.
+    pub(crate) fn take_offer(&self, controllers: &Controllers, lineage: Lineage, answer: &mut HeartbeatResponse) {
+        self.change(|known| {
+            if self.keepers.is_some() && lineage == controllers.registration().lineage() {
+                known.offered(lineage, answer.terms.take(), answer.survey.take());
+            }
+        });
+    }
+
+    /// Waits a moment for the witness's addresses, so that a restarted agent does not register without them.
+    pub(crate) async fn wait_for_first_answer(&self) {
+        if self.keepers.is_some() {
+            let _ = timeout(FIRST_ANSWER_TIMEOUT, self.wait_for_other_addrs(&[])).await;
+        }
+    }
+
+    /// Waits until the witness has other addresses than `addrs`.
+    pub(crate) async fn wait_for_other_addrs(&self, addrs: &[String]) {
+        self.wait_for(|known| known.witness_addrs != addrs).await;
+    }
+
+    /// Kills the keeper. The caller must hold `turn`.
+    pub(super) async fn kill(&self, why: &str) -> Result<(), ApiError> {
+        if let Some(keepers) = &self.keepers {
+            tracing::warn!("replacing the keeper, because {why}");
+            keepers.kill().await.map_err(|error| failed("kill", &error))?;
+        }
+        self.change(KnownTerms::keeper_ended);
+        Ok(())
+    }
+
+    /// All terms that the keeper may be using, for a restored cluster. Kills a keeper that does not tell its own.
+    pub(crate) async fn terms_to_report(&self) -> Result<Vec<KeeperTerms>, ApiError> {
+        let answered = timeout(REPORT_TIMEOUT, self.wait_for(|known| known.is_complete)).await;
+        if answered.is_err() {
+            let _turn = self.turn.lock().await;
+            self.kill("the restored cluster needs its terms, and it does not answer").await?;
+        }
+        Ok(self.known.borrow().terms.clone())
+    }
+
+    /// Ensures that the keeper has only terms of which the cluster that has accepted a registration knows.
+    /// `has_reported`: that registration contained [`Self::terms_to_report`].
+    pub(crate) async fn enter_cluster(&self, lineage: Lineage, level: u32, has_reported: bool) -> Result<(), ApiError> {
+        let enter = |known: &mut KnownTerms| known.enter(lineage, level >= WITNESSES_LEVEL, has_reported);
+        if self.change(enter) {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
+        if self.change(enter) {
+            return Ok(());
+        }
+        if let Err(fault) = self.kill("this cluster may not know its terms").await {
+            if !self.known.borrow().terms.is_empty() {
+                return Err(fault);
+            }
+            // Probably none runs. One that answers later is killed then, if it has terms of another lineage.
+            tracing::warn!("{fault}");
+        }
+        self.change(|known| known.forget(lineage));
+        self.configure_now.notify_one();
+        Ok(())
+    }
+}
+
+pub(super) fn failed(verb: &str, error: &io::Error) -> ApiError {
+    ApiError::new(Code::Internal, format!("cannot {verb} the keeper: {error}"))
+}

@@ -1,0 +1,339 @@
+//! The keeper's decisions, without IO or clock. Times are nanoseconds of `CLOCK_BOOTTIME`.
+//!
+//! ```text
+//!   a lease runs low ──► round: Hear to all witnesses ──majority──► heard until (start of the round + lease)
+//!                          ▲          │ no majority                        │
+//!                          └─ pause ◄─┘              read a VMM, then the clock: extend it if its lease is still valid
+//! ```
+//!
+//! A lease that has expired is never extended, because the host may have been declared down since. Only
+//! [`Rules::keep_running`], which rests on a person's confirmation, overrides that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use drover_failpoints::seeded_bug;
+use drover_proto::v1::{
+    ConfigureKeeperRequest, GrantRequest, KeeperReport, KeeperStatus, KeeperTerms, KeptRun, Lineage, VmmInfo,
+    VmmState, WitnessRef, WitnessSurvey,
+};
+use drover_proto::{ApiError, Code};
+use drover_witness::majority;
+
+/// A lease runs low when less than this part of it is left, percent. Working heartbeats renew it before that.
+const LOW_PERCENT: u64 = 70;
+/// The lease in keep-running mode if neither terms nor a heartbeat have named one.
+const LEASE_DEFAULT_NS: u64 = 5_000_000_000;
+/// Pause after a failed round while a lease can still be saved.
+const RETRY_NS: u64 = 100_000_000;
+/// Time between two readings of a VMM while all is well.
+const POLL_NS: u64 = 1_000_000_000;
+/// Bounds of the time limit of a call to a witness, which is a quarter of the lease.
+const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+
+/// A VMM's latest answer.
+struct Reading {
+    run: KeptRun,
+    state: VmmState,
+    deadline_ns: u64,
+    without_lease: bool,
+    read_ns: u64,
+}
+
+impl Reading {
+    fn new(info: &VmmInfo, read_ns: u64) -> Self {
+        Self {
+            run: KeptRun {
+                vm: info.vm.clone(),
+                epoch: info.epoch,
+            },
+            state: info.state(),
+            deadline_ns: info.deadline_boottime_ns,
+            without_lease: info.without_lease,
+            read_ns,
+        }
+    }
+
+    /// Whether a lease is all that the guest needs to run.
+    fn is_live(&self) -> bool {
+        matches!(self.state, VmmState::Running | VmmState::Frozen)
+    }
+
+    /// A source that is paused for a hand-over counts, because an abort resumes it.
+    fn needs_lease(&self) -> bool {
+        !self.without_lease && (self.is_live() || self.state == VmmState::HandedOver)
+    }
+
+    fn has_valid_lease(&self, now_ns: u64) -> bool {
+        self.needs_lease() && (now_ns < self.deadline_ns || seeded_bug("keeper-revives-lease"))
+    }
+}
+
+/// The calls of one round, for the caller to make.
+pub(super) struct Calls {
+    pub(super) round: u64,
+    pub(super) witnesses: Vec<WitnessRef>,
+    pub(super) timeout: Duration,
+}
+
+/// The round in progress.
+struct Round {
+    began_ns: u64,
+    unanswered: usize,
+    /// The witnesses that have heard it: whether each is a controller, and its name.
+    heard_by: BTreeSet<(bool, String)>,
+}
+
+/// The state of a keeper.
+#[derive(Default)]
+pub(super) struct Rules {
+    /// When the latest accepted configuration was sent.
+    configured_ns: u64,
+    terms: Option<KeeperTerms>,
+    lineage: Option<Lineage>,
+    survey: Option<WitnessSurvey>,
+    /// When the agent's latest answered heartbeat was sent, and when its grants expire.
+    heartbeat_ns: u64,
+    granted_until_ns: u64,
+    /// By folder. `None`: the VMM has not answered yet, or has exited.
+    vmms: BTreeMap<PathBuf, Option<Reading>>,
+    /// The number of the latest round.
+    rounds: u64,
+    round: Option<Round>,
+    retry_at_ns: u64,
+    /// The deadline that the latest majority under the current terms allows.
+    heard_until_ns: u64,
+    /// The highest deadline that was ever allowed.
+    allowed_until_ns: u64,
+    extended_ns: u64,
+    kept: Vec<KeptRun>,
+    kept_since_ns: u64,
+    probed_survey: u64,
+    unreached: BTreeSet<String>,
+}
+
+impl Rules {
+    /// Applies the agent's configuration. Returns false, and changes nothing, if a later one has overtaken it.
+    pub(super) fn configure(&mut self, request: &ConfigureKeeperRequest, folders: &BTreeSet<PathBuf>) -> bool {
+        if request.sent_boottime_ns < self.configured_ns {
+            return false;
+        }
+        self.configured_ns = request.sent_boottime_ns;
+        if request.terms.as_ref().is_some_and(|terms| terms.number > self.terms_number()) {
+            self.terms.clone_from(&request.terms);
+            (self.round, self.heard_until_ns, self.retry_at_ns) = (None, 0, 0);
+        }
+        self.lineage = request.lineage;
+        self.survey.clone_from(&request.survey);
+        if request.heartbeat_boottime_ns > self.heartbeat_ns {
+            self.heartbeat_ns = request.heartbeat_boottime_ns;
+            self.granted_until_ns = request.grant_deadline_boottime_ns;
+        }
+        if self.heartbeat_ns > self.kept_since_ns {
+            self.kept.clear();
+        }
+        self.vmms.retain(|folder, _| folders.contains(folder));
+        for folder in folders {
+            self.vmms.entry(folder.clone()).or_default();
+        }
+        true
+    }
+
+    /// From now on these runs are extended without a majority, even if they are frozen.
+    pub(super) fn keep_running(&mut self, runs: Vec<KeptRun>, now_ns: u64) -> Result<(), ApiError> {
+        let is_live = |run: &KeptRun| self.readings().any(|vmm| vmm.run == *run && vmm.is_live());
+        if let Some(KeptRun { vm, epoch }) = runs.iter().find(|run| !is_live(run)) {
+            let message = format!("VM {vm} with epoch {epoch} is neither running nor frozen on this host");
+            return Err(ApiError::new(Code::VmState, message).field("runs"));
+        }
+        (self.kept, self.kept_since_ns) = (runs, now_ns);
+        Ok(())
+    }
+
+    fn terms_number(&self) -> u64 {
+        self.terms.as_ref().map_or(0, |terms| terms.number)
+    }
+
+    fn witnesses(&self) -> &[WitnessRef] {
+        self.terms.as_ref().map_or(&[], |terms| terms.witnesses.as_slice())
+    }
+
+    fn readings(&self) -> impl Iterator<Item = &Reading> {
+        self.vmms.values().flatten()
+    }
+
+    fn lease_ns(&self) -> u64 {
+        match &self.terms {
+            Some(terms) if !terms.witnesses.is_empty() => terms.lease_ms.saturating_mul(1_000_000),
+            _ if self.granted_until_ns > self.heartbeat_ns => self.granted_until_ns - self.heartbeat_ns,
+            _ => LEASE_DEFAULT_NS,
+        }
+    }
+
+    /// When a lease with this deadline runs low.
+    fn low_at_ns(&self, deadline_ns: u64) -> u64 {
+        deadline_ns.saturating_sub(self.lease_ns() / 100 * LOW_PERCENT)
+    }
+
+    /// A pause that is short enough for the lease.
+    fn short_pause_ns(&self) -> u64 {
+        (self.lease_ns() / 4).clamp(RETRY_NS, POLL_NS)
+    }
+
+    /// From when the guests need a majority. `None`: calls would only keep the host from being declared down.
+    fn needed_at_ns(&self, now_ns: u64) -> Option<u64> {
+        if !self.kept.is_empty() {
+            return Some(0);
+        }
+        let grants_low_ns = self.low_at_ns(self.granted_until_ns);
+        let low_ns = |vmm: &Reading| match self.low_at_ns(vmm.deadline_ns) {
+            low_ns if low_ns <= vmm.read_ns => low_ns,
+            // The agent has probably renewed it since the reading.
+            low_ns => low_ns.max(grants_low_ns),
+        };
+        let valid = self.readings().filter(|vmm| vmm.has_valid_lease(now_ns));
+        valid.map(low_ns).min().or_else(|| {
+            let runs = self.readings().any(|vmm| vmm.state == VmmState::Running);
+            (runs && !self.readings().any(Reading::needs_lease)).then_some(grants_low_ns)
+        })
+    }
+
+    /// When the next round begins, unless another input comes first.
+    pub(super) fn next_round_ns(&self, now_ns: u64) -> Option<u64> {
+        if self.round.is_some() || self.witnesses().is_empty() {
+            return None;
+        }
+        let earliest_ns = self.low_at_ns(self.heard_until_ns).max(self.retry_at_ns);
+        Some(self.needed_at_ns(now_ns)?.max(earliest_ns))
+    }
+
+    /// Begins a round if one is due. The calls must be sent after `now_ns`, and each must end in [`Self::answered`].
+    pub(super) fn begin_round(&mut self, now_ns: u64) -> Option<Calls> {
+        self.next_round_ns(now_ns).filter(|due_ns| *due_ns <= now_ns)?;
+        let witnesses = self.witnesses().to_vec();
+        self.rounds += 1;
+        self.round = Some(Round {
+            began_ns: now_ns,
+            unanswered: witnesses.len(),
+            heard_by: BTreeSet::new(),
+        });
+        Some(Calls {
+            round: self.rounds,
+            witnesses,
+            timeout: Duration::from_nanos(self.lease_ns() / 4).clamp(HEAR_TIMEOUT_MIN, HEAR_TIMEOUT_MAX),
+        })
+    }
+
+    /// Takes the outcome of a call. If that decides the round, returns whether a majority has heard it.
+    pub(super) fn answered(
+        &mut self,
+        round: u64,
+        witness: &WitnessRef,
+        has_heard: bool,
+        now_ns: u64,
+    ) -> Option<bool> {
+        let (needed, is_latest) = (majority(self.witnesses().len()), round == self.rounds);
+        let round = self.round.as_mut().filter(|_| is_latest)?;
+        round.unanswered = round.unanswered.saturating_sub(1);
+        if has_heard {
+            round.heard_by.insert((witness.is_controller, witness.name.clone()));
+        }
+        let (heard, unanswered, began_ns) = (round.heard_by.len(), round.unanswered, round.began_ns);
+        if heard >= needed {
+            let from_ns = if seeded_bug("lease-from-answer") { now_ns } else { began_ns };
+            self.heard_until_ns = from_ns.saturating_add(self.lease_ns());
+            self.allowed_until_ns = self.allowed_until_ns.max(self.heard_until_ns);
+            self.retry_at_ns = began_ns.saturating_add(RETRY_NS);
+        } else if heard + unanswered < needed {
+            let is_urgent = self.kept.is_empty() && self.readings().any(|vmm| vmm.has_valid_lease(now_ns));
+            let pause_ns = if is_urgent { RETRY_NS } else { self.short_pause_ns() };
+            self.retry_at_ns = now_ns.saturating_add(pause_ns);
+        } else {
+            return None;
+        }
+        self.round = None;
+        Some(heard >= needed)
+    }
+
+    /// Takes a VMM's info, and returns the extension to send to it. `now_ns` must be read after the info has arrived, and
+    /// after the latest input.
+    pub(super) fn read(&mut self, folder: &Path, info: &VmmInfo, now_ns: u64) -> Option<GrantRequest> {
+        let vmm = Reading::new(info, now_ns);
+        let is_kept = vmm.needs_lease() && vmm.is_live() && self.kept.contains(&vmm.run);
+        let deadline_ns = if is_kept && self.low_at_ns(vmm.deadline_ns) <= now_ns {
+            now_ns.saturating_add(self.lease_ns())
+        } else if vmm.has_valid_lease(now_ns) {
+            self.heard_until_ns
+        } else {
+            0
+        };
+        *self.vmms.get_mut(folder)? = Some(vmm);
+        self.allowed_until_ns = self.allowed_until_ns.max(deadline_ns);
+        (deadline_ns > info.deadline_boottime_ns).then_some(GrantRequest {
+            epoch: info.epoch,
+            deadline_boottime_ns: deadline_ns,
+            without_lease: false,
+            lease_revision: None,
+        })
+    }
+
+    /// Takes a VMM's answer to an extension.
+    pub(super) fn extended(&mut self, folder: &Path, info: &VmmInfo, now_ns: u64) {
+        self.extended_ns = now_ns;
+        if let Some(vmm) = self.vmms.get_mut(folder) {
+            *vmm = Some(Reading::new(info, now_ns));
+        }
+    }
+
+    /// Nothing listens on the VMM's socket.
+    pub(super) fn gone(&mut self, folder: &Path) {
+        if let Some(vmm) = self.vmms.get_mut(folder) {
+            *vmm = None;
+        }
+    }
+
+    /// The pause before a VMM is read again. It is short for one that may get its first grant at any moment.
+    pub(super) fn poll_interval(&self, folder: &Path, now_ns: u64) -> Duration {
+        let vmm = self.vmms.get(folder).and_then(Option::as_ref);
+        let is_granted = vmm.is_some_and(|vmm| vmm.deadline_ns != 0);
+        let is_calm = is_granted && self.kept.is_empty() && self.heard_until_ns <= now_ns;
+        Duration::from_nanos(if is_calm { POLL_NS } else { self.short_pause_ns() })
+    }
+
+    /// The id of the survey, and its candidates with the witnesses.
+    pub(super) fn to_probe(&self) -> (u64, Vec<WitnessRef>) {
+        let mut all = self.witnesses().to_vec();
+        for candidate in self.survey.iter().flat_map(|survey| &survey.candidates) {
+            if !all.contains(candidate) {
+                all.push(candidate.clone());
+            }
+        }
+        (self.survey.as_ref().map_or(0, |survey| survey.id), all)
+    }
+
+    /// Takes the result of probing what [`Self::to_probe`] has returned.
+    pub(super) fn probed(&mut self, survey: u64, unreached: BTreeSet<String>) {
+        (self.probed_survey, self.unreached) = (survey, unreached);
+    }
+
+    /// Fills in the part of the status that changes.
+    pub(super) fn describe(&self, status: &mut KeeperStatus) {
+        let (survey, probed) = self.to_probe();
+        let is_probed = |addr: &&String| probed.iter().any(|witness| witness.addrs.contains(addr));
+        status.report = Some(KeeperReport {
+            terms_number: self.terms_number(),
+            survey_id: if survey == self.probed_survey { survey } else { 0 },
+            unreached_addrs: self.unreached.iter().filter(is_probed).cloned().collect(),
+        });
+        status.terms.clone_from(&self.terms);
+        status.lineage = self.lineage;
+        status.extended_boottime_ns = self.extended_ns;
+        status.kept_running.clone_from(&self.kept);
+        status.deadline_boottime_ns = self.allowed_until_ns;
+    }
+}
+
+#[cfg(test)]
+mod tests;

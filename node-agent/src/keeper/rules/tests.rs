@@ -1,0 +1,279 @@
+use proptest::prelude::*;
+use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
+
+use super::*;
+
+const MS: u64 = 1_000_000;
+const LEASE_MS: u64 = 2_000;
+/// The time of the last answered heartbeat in the tests, ms.
+const START: u64 = 10_000;
+
+fn witness(index: usize) -> WitnessRef {
+    WitnessRef {
+        name: format!("host{index}"),
+        is_controller: false,
+        addrs: vec![format!("10.0.0.{index}:7102")],
+    }
+}
+
+fn request(number: u64, heartbeat_ms: u64) -> ConfigureKeeperRequest {
+    ConfigureKeeperRequest {
+        sent_boottime_ns: heartbeat_ms * MS,
+        terms: Some(KeeperTerms {
+            number,
+            witnesses: (0..3).map(witness).collect(),
+            lease_ms: LEASE_MS,
+            drift_margin_ms: 500,
+        }),
+        heartbeat_boottime_ns: heartbeat_ms * MS,
+        grant_deadline_boottime_ns: (heartbeat_ms + LEASE_MS) * MS,
+        ..ConfigureKeeperRequest::default()
+    }
+}
+
+fn configure(rules: &mut Rules, request: &ConfigureKeeperRequest) -> bool {
+    rules.configure(request, &["a", "b"].map(PathBuf::from).into())
+}
+
+fn info(vm: &str, state: VmmState, deadline_ms: u64) -> VmmInfo {
+    VmmInfo {
+        vm: vm.to_owned(),
+        epoch: 1,
+        state: state.into(),
+        deadline_boottime_ns: deadline_ms * MS,
+        ..VmmInfo::default()
+    }
+}
+
+fn leased() -> VmmInfo {
+    info("a", VmmState::Running, START + LEASE_MS)
+}
+
+fn unleased() -> VmmInfo {
+    VmmInfo {
+        without_lease: true,
+        deadline_boottime_ns: u64::MAX,
+        ..info("b", VmmState::Running, 0)
+    }
+}
+
+/// Returns the deadline of the extension, ms.
+fn read(rules: &mut Rules, info: &VmmInfo, now_ms: u64) -> Option<u64> {
+    let grant = rules.read(Path::new(&info.vm), info, now_ms * MS)?;
+    assert_eq!((grant.epoch, grant.without_lease, grant.lease_revision), (1, false, None));
+    Some(grant.deadline_boottime_ns / MS)
+}
+
+fn keeper_of(vmms: &[VmmInfo]) -> Rules {
+    let mut rules = Rules::default();
+    configure(&mut rules, &request(1, START));
+    for vmm in vmms {
+        assert_eq!(read(&mut rules, vmm, START), None);
+    }
+    rules
+}
+
+fn next_round_ms(rules: &Rules, now_ms: u64) -> Option<u64> {
+    rules.next_round_ns(now_ms * MS).map(|due_ns| due_ns / MS)
+}
+
+/// Returns the outcome after the last of the witnesses' answers.
+fn round(rules: &mut Rules, began_ms: u64, answers: &[bool], answered_ms: u64) -> Option<bool> {
+    let calls = rules.begin_round(began_ms * MS).unwrap();
+    let mut outcome = None;
+    for (witness, has_heard) in calls.witnesses.iter().zip(answers) {
+        outcome = rules.answered(calls.round, witness, *has_heard, answered_ms * MS);
+    }
+    outcome
+}
+
+fn run(vm: &str) -> KeptRun {
+    KeptRun {
+        vm: vm.to_owned(),
+        epoch: 1,
+    }
+}
+
+#[test]
+fn working_heartbeats_postpone_the_round() {
+    let mut rules = keeper_of(&[leased()]);
+    assert_eq!(next_round_ms(&rules, START), Some(START + 600));
+    configure(&mut rules, &request(1, START + 500));
+    assert_eq!(next_round_ms(&rules, START + 500), Some(START + 1_100));
+    assert!(rules.begin_round((START + 1_099) * MS).is_none());
+}
+
+#[test]
+fn a_lease_that_heartbeats_do_not_renew_begins_a_round() {
+    let mut rules = keeper_of(&[leased()]);
+    configure(&mut rules, &request(1, START + 900));
+    read(&mut rules, &leased(), START + 1_000);
+    assert!(rules.begin_round((START + 1_000) * MS).is_some());
+}
+
+#[test]
+fn a_majority_extends_from_the_start_of_the_round_without_the_last_answer() {
+    for state in [VmmState::Running, VmmState::HandedOver] {
+        let vmm = info("a", state, START + LEASE_MS);
+        let mut rules = keeper_of(std::slice::from_ref(&vmm));
+        assert_eq!(round(&mut rules, START + 600, &[true, true], START + 900), Some(true));
+        assert_eq!(read(&mut rules, &vmm, START + 900), Some(START + 2_600));
+        assert_eq!(next_round_ms(&rules, START + 900), Some(START + 1_200));
+    }
+}
+
+#[test]
+fn only_a_valid_lease_is_extended() {
+    let mut rules = keeper_of(&[leased()]);
+    round(&mut rules, START + 1_900, &[true, true], START + 1_950);
+    assert_eq!(read(&mut rules, &leased(), START + LEASE_MS), None);
+    assert_eq!(read(&mut rules, &unleased(), START + LEASE_MS), None);
+    for state in [VmmState::Waiting, VmmState::Incoming, VmmState::Ready] {
+        assert_eq!(read(&mut rules, &info("a", state, 0), START + LEASE_MS), None);
+    }
+}
+
+#[test]
+fn a_failed_round_extends_nothing_and_is_repeated_soon() {
+    let mut rules = keeper_of(&[leased()]);
+    let outcome = round(&mut rules, START + 600, &[true, false, false], START + 700);
+    assert_eq!(outcome, Some(false));
+    assert_eq!(read(&mut rules, &leased(), START + 700), None);
+    assert_eq!(next_round_ms(&rules, START + 700), Some(START + 800));
+}
+
+#[test]
+fn a_witness_counts_once() {
+    let mut rules = keeper_of(&[leased()]);
+    let calls = rules.begin_round((START + 600) * MS).unwrap();
+    for _ in 0..2 {
+        assert_eq!(rules.answered(calls.round, &witness(0), true, (START + 600) * MS), None);
+    }
+}
+
+#[test]
+fn a_host_without_a_running_guest_or_with_only_frozen_leases_does_not_call() {
+    let frozen = info("a", VmmState::Frozen, START - 1);
+    let due = |vmms: &[VmmInfo]| next_round_ms(&keeper_of(vmms), START);
+    assert_eq!(due(&[]), None);
+    assert_eq!(due(&[info("a", VmmState::Ready, 0)]), None);
+    assert_eq!(due(&[info("a", VmmState::Exited, START + LEASE_MS)]), None);
+    assert_eq!(due(&[unleased()]), Some(START + 600));
+    assert_eq!(due(&[frozen, unleased()]), None);
+}
+
+#[test]
+fn a_target_is_read_often_and_extended_after_its_first_grant() {
+    let mut rules = keeper_of(&[info("a", VmmState::Ready, 0)]);
+    let interval = |rules: &Rules| rules.poll_interval(Path::new("a"), START * MS).as_millis();
+    assert_eq!(interval(&rules), 500);
+    read(&mut rules, &leased(), START + 500);
+    assert_eq!(interval(&rules), 1_000);
+    assert_eq!(next_round_ms(&rules, START + 500), Some(START + 600));
+}
+
+#[test]
+fn terms_never_go_back_and_an_overtaken_configuration_is_ignored() {
+    let mut rules = keeper_of(&[]);
+    assert!(configure(&mut rules, &request(3, START + 1)));
+    assert!(configure(&mut rules, &request(2, START + 2)));
+    assert!(!configure(&mut rules, &request(4, START)));
+    assert_eq!(rules.terms_number(), 3);
+}
+
+#[test]
+fn keep_running_resumes_the_named_run_until_a_later_heartbeat_is_answered() {
+    let [a, b] = ["a", "b"].map(|vm| info(vm, VmmState::Frozen, START));
+    let mut rules = keeper_of(&[a.clone(), b.clone()]);
+    rules.keep_running(vec![run("a")], 20_000 * MS).unwrap();
+    assert_eq!(read(&mut rules, &a, 20_000), Some(22_000));
+    assert_eq!(read(&mut rules, &b, 20_000), None);
+    assert!(rules.begin_round(20_000 * MS).is_some());
+    configure(&mut rules, &request(1, 19_999));
+    assert_eq!(read(&mut rules, &a, 21_000), Some(23_000));
+    configure(&mut rules, &request(1, 20_001));
+    assert_eq!(read(&mut rules, &a, 22_000), None);
+}
+
+#[test]
+fn keep_running_refuses_a_run_that_may_belong_to_another_host() {
+    for state in [VmmState::Waiting, VmmState::Ready, VmmState::HandedOver] {
+        let vmm = info("b", state, 0);
+        let mut rules = keeper_of(&[leased(), vmm.clone()]);
+        let refusal = rules.keep_running(vec![run("a"), run("b")], START * MS);
+        assert_eq!(refusal.unwrap_err().code, Code::VmState);
+        assert_eq!(read(&mut rules, &leased(), 20_000), None);
+    }
+}
+
+#[test]
+fn a_survey_is_reported_only_after_its_candidates_were_probed() {
+    let mut rules = keeper_of(&[]);
+    let report = |rules: &Rules| {
+        let mut status = KeeperStatus::default();
+        rules.describe(&mut status);
+        let report = status.report.unwrap();
+        (report.survey_id, report.unreached_addrs)
+    };
+    let mut surveyed = request(1, START);
+    surveyed.survey = Some(WitnessSurvey {
+        id: 9,
+        candidates: vec![witness(2), witness(3)],
+    });
+    configure(&mut rules, &surveyed);
+    assert_eq!(rules.to_probe(), (9, (0..4).map(witness).collect()));
+    assert_eq!(report(&rules), (0, Vec::new()));
+    rules.probed(9, witness(3).addrs.into_iter().collect());
+    assert_eq!(report(&rules), (9, witness(3).addrs));
+    configure(&mut rules, &request(1, START));
+    assert_eq!(report(&rules), (0, Vec::new()));
+}
+
+/// Answers arrive late and in any order, and terms change at any time.
+#[test]
+fn every_extension_is_of_a_valid_lease_and_backed_by_a_majority_under_the_current_terms() {
+    let config = ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    };
+    let mut runner = TestRunner::new_with_rng(config, TestRng::deterministic_rng(RngAlgorithm::ChaCha));
+    let steps = prop::collection::vec((0..20_u8, 0..150_u64, 0..8_usize), 0..300);
+    let outcome = runner.run(&steps, |steps| {
+        let mut rules = keeper_of(&[leased()]);
+        let (mut now, mut deadline, mut number) = (START, START + LEASE_MS, 1);
+        let mut in_flight: Vec<(u64, WitnessRef)> = Vec::new();
+        // For the rounds under the current terms: when each began, and how many witnesses have heard it.
+        let mut rounds: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
+        for (kind, pause, pick) in steps {
+            now += pause;
+            if let Some(calls) = rules.begin_round(now * MS) {
+                rounds.insert(calls.round, (now, 0));
+                let round = calls.round;
+                in_flight.extend(calls.witnesses.into_iter().map(|witness| (round, witness)));
+            }
+            match kind {
+                0 => {
+                    number += 1;
+                    configure(&mut rules, &request(number, START));
+                    rounds.clear();
+                }
+                1..=12 if !in_flight.is_empty() => {
+                    let (round, witness) = in_flight.remove(pick % in_flight.len());
+                    let has_heard = kind > 3;
+                    rules.answered(round, &witness, has_heard, now * MS);
+                    rounds.entry(round).and_modify(|round| round.1 += usize::from(has_heard));
+                }
+                _ => {
+                    if let Some(until) = read(&mut rules, &info("a", VmmState::Running, deadline), now) {
+                        prop_assert!(now < deadline);
+                        let backs = |(began, heard): &(u64, usize)| *heard >= 2 && until == began + LEASE_MS;
+                        prop_assert!(rounds.values().any(backs));
+                        deadline = until;
+                    }
+                }
+            }
+        }
+        Ok(())
+    });
+    outcome.unwrap();
+}

@@ -1,0 +1,216 @@
+//! The keeper's calls to witnesses and VMMs. They never end, and none waits for another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use drover_pki::{Credentials, Link};
+use drover_proto::Code;
+use drover_proto::v1::vmm_client::VmmClient;
+use drover_proto::v1::{ConfigureKeeperRequest, WatchInfoRequest};
+use drover_witness::WitnessLinks;
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::{Notify, watch};
+use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use super::rules::Rules;
+use crate::util::clock::boottime_ns;
+use crate::vmm::handle::call_vmm;
+
+/// Time between two probes of a witness.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// Time limit of a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Pause after the certificate could not be loaded.
+const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Rounds with the same outcome are logged at most this often.
+const LOG_INTERVAL_NS: u64 = 60_000_000_000;
+
+/// The state that the keeper's tasks and its service share.
+pub(super) struct Shared {
+    pub(super) credentials: Arc<Credentials>,
+    links: WitnessLinks,
+    rules: Mutex<Rules>,
+    folders: watch::Sender<BTreeSet<PathBuf>>,
+    /// The time of the next round may have changed.
+    reschedule: Notify,
+    probe_now: Notify,
+    /// Makes every VMM's task read it at once.
+    pub(super) extend_now: watch::Sender<()>,
+    pub(super) certificate_changed: Notify,
+}
+
+impl Shared {
+    pub(super) fn new(credentials: Arc<Credentials>) -> Self {
+        Self {
+            links: WitnessLinks::new(credentials.clone()),
+            credentials,
+            rules: Mutex::default(),
+            folders: watch::Sender::default(),
+            reschedule: Notify::new(),
+            probe_now: Notify::new(),
+            extend_now: watch::Sender::default(),
+            certificate_changed: Notify::new(),
+        }
+    }
+
+    pub(super) fn rules(&self) -> MutexGuard<'_, Rules> {
+        self.rules.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// See [`Rules::configure`].
+    pub(super) fn configure(&self, request: &ConfigureKeeperRequest, folders: BTreeSet<PathBuf>) -> bool {
+        let mut rules = self.rules();
+        let probed = rules.to_probe();
+        if !rules.configure(request, &folders) {
+            return false;
+        }
+        if rules.to_probe() != probed {
+            self.probe_now.notify_one();
+        }
+        if *self.folders.borrow() != folders {
+            self.folders.send_replace(folders);
+        }
+        self.reschedule.notify_one();
+        true
+    }
+}
+
+/// Makes the rounds. Calls that a round no longer needs run to their end.
+pub(super) async fn call_witnesses(shared: Arc<Shared>) {
+    let links = &shared.links;
+    let mut in_flight = FuturesUnordered::new();
+    let mut logged: Option<(bool, u64)> = None;
+    loop {
+        let now_ns = boottime_ns();
+        let calls = shared.rules().begin_round(now_ns);
+        if let Some(calls) = calls {
+            let (round, limit) = (calls.round, calls.timeout);
+            for witness in calls.witnesses {
+                in_flight.push(async move {
+                    let outcome = links.hear(&witness, limit).await;
+                    (round, witness, outcome)
+                });
+            }
+        }
+        let next_ns = shared.rules().next_round_ns(now_ns);
+        let pause = Duration::from_nanos(next_ns.unwrap_or(0).saturating_sub(now_ns));
+        let (round, witness, outcome) = tokio::select! {
+            biased;
+            Some(answer) = in_flight.next() => answer,
+            () = shared.reschedule.notified() => continue,
+            () = sleep(pause), if next_ns.is_some() => continue,
+        };
+        let now_ns = boottime_ns();
+        let Some(is_heard) = shared.rules().answered(round, &witness, outcome.is_ok(), now_ns) else {
+            continue;
+        };
+        if is_heard {
+            shared.extend_now.send_replace(());
+        }
+        if logged.is_none_or(|(was_heard, at_ns)| was_heard != is_heard || now_ns > at_ns + LOG_INTERVAL_NS) {
+            logged = Some((is_heard, now_ns));
+            match outcome {
+                Err(fault) => tracing::warn!("no majority of witnesses hears this host: {fault}"),
+                Ok(()) if is_heard => tracing::info!("heartbeats are late; extending leases through witnesses"),
+                Ok(()) => tracing::warn!("no majority of witnesses hears this host"),
+            }
+        }
+    }
+}
+
+/// Probes the witnesses and the survey's candidates, which also keeps the connections to them open.
+pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
+    loop {
+        let (survey, witnesses) = shared.rules().to_probe();
+        shared.links.keep_only(&witnesses);
+        let mut probes = Vec::new();
+        for witness in &witnesses {
+            probes.push(shared.links.unreached_addrs(witness, PROBE_TIMEOUT));
+        }
+        let unreached = join_all(probes).await;
+        shared.rules().probed(survey, unreached.into_iter().flatten().collect());
+        let _ = timeout(PROBE_INTERVAL, shared.probe_now.notified()).await;
+    }
+}
+
+/// Loads the certificate's files on another thread whenever the agent asks for it.
+pub(super) async fn reload_certificate(shared: Arc<Shared>) {
+    loop {
+        shared.certificate_changed.notified().await;
+        let credentials = shared.credentials.clone();
+        if let Ok(Err(error)) = spawn_blocking(move || credentials.refresh()).await {
+            tracing::warn!("cannot load the host's certificate: {error}; retrying");
+            let _ = timeout(RELOAD_RETRY_INTERVAL, shared.certificate_changed.notified()).await;
+            shared.certificate_changed.notify_one();
+        }
+    }
+}
+
+/// Runs one task for each VMM.
+pub(super) async fn follow_vmms(shared: Arc<Shared>, link_to: impl Fn(&Path) -> Link) {
+    let mut folders = shared.folders.subscribe();
+    let mut tasks = JoinSet::new();
+    let mut followed: BTreeMap<PathBuf, AbortHandle> = BTreeMap::new();
+    loop {
+        let wanted = folders.borrow_and_update().clone();
+        followed.retain(|folder, task| {
+            if !wanted.contains(folder) {
+                task.abort();
+            }
+            wanted.contains(folder)
+        });
+        for folder in wanted {
+            followed.entry(folder).or_insert_with_key(|folder| {
+                tasks.spawn(follow_vmm(shared.clone(), folder.clone(), link_to(folder)))
+            });
+        }
+        tokio::select! {
+            biased;
+            _ = folders.changed() => {}
+            Some(Err(error)) = tasks.join_next() => {
+                if let Ok(panic) = error.try_into_panic() {
+                    std::panic::resume_unwind(panic);
+                }
+            }
+        }
+    }
+}
+
+async fn follow_vmm(shared: Arc<Shared>, folder: PathBuf, link: Link) {
+    let mut client = VmmClient::new(link);
+    let mut extend_now = shared.extend_now.subscribe();
+    loop {
+        // No info has this number, so the VMM answers at once.
+        let request = WatchInfoRequest {
+            seen_seq: u64::MAX,
+            wait_ms: 0,
+        };
+        let answer = call_vmm(client.watch_info(request)).await;
+        let extension = {
+            let mut rules = shared.rules();
+            match answer {
+                Ok(info) => rules.read(&folder, &info, boottime_ns()),
+                // It hangs, and its last reading stays.
+                Err(fault) if fault.code == Code::HostUnreachable => None,
+                Err(_) => {
+                    rules.gone(&folder);
+                    None
+                }
+            }
+        };
+        if let Some(extension) = extension {
+            match call_vmm(client.grant(extension)).await {
+                Ok(info) => shared.rules().extended(&folder, &info, boottime_ns()),
+                Err(fault) => tracing::warn!(vmm = %folder.display(), "cannot extend its lease: {fault}"),
+            }
+        }
+        shared.reschedule.notify_one();
+        let pause = shared.rules().poll_interval(&folder, boottime_ns());
+        let _ = timeout(pause, extend_now.changed()).await;
+    }
+}

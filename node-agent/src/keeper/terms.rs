@@ -1,0 +1,168 @@
+//! What the agent knows of its keeper, and which terms it gives it. Pure.
+//!
+//! The leader relies on knowing all terms that a keeper may use. So terms belong to a lineage: the cluster that offered
+//! them, or a restored one to which the host has reported them. A keeper with terms of any other lineage is killed.
+
+use drover_proto::v1::{KeeperReport, KeeperStatus, KeeperTerms, Lineage, WitnessSurvey};
+
+/// The agent's view of its keeper.
+#[derive(Default)]
+pub(crate) struct KnownTerms {
+    /// The cluster that knows of `terms`.
+    pub(super) lineage: Lineage,
+    /// The terms that a keeper has last acknowledged, and those offered since, oldest first.
+    pub(super) terms: Vec<KeeperTerms>,
+    pub(super) survey: Option<WitnessSurvey>,
+    /// Whether no keeper can have other terms than these. False until the keeper of an earlier agent has answered.
+    pub(super) is_complete: bool,
+    /// The keeper that was last adopted.
+    instance: Option<u64>,
+    /// The keeper's latest report, while it answers.
+    pub(crate) report: Option<KeeperReport>,
+    /// The addresses of the latest keeper that answered.
+    pub(crate) witness_addrs: Vec<String>,
+    /// The latest deadline to which a keeper may have extended a lease, `CLOCK_BOOTTIME`.
+    pub(crate) deadline_ns: u64,
+}
+
+impl KnownTerms {
+    /// The view of an agent that starts as a member of this cluster.
+    pub(super) fn new(lineage: Lineage) -> Self {
+        Self {
+            lineage,
+            ..Self::default()
+        }
+    }
+
+    fn add(&mut self, terms: &KeeperTerms) {
+        if let Err(at) = self.terms.binary_search_by_key(&terms.number, |known| known.number) {
+            self.terms.insert(at, terms.clone());
+        }
+    }
+
+    /// Takes the answer to a heartbeat that was sent under `lineage`.
+    pub(super) fn offered(&mut self, lineage: Lineage, terms: Option<KeeperTerms>, survey: Option<WitnessSurvey>) {
+        if lineage != self.lineage {
+            return;
+        }
+        self.survey = survey;
+        let latest = self.terms.last().map_or(0, |terms| terms.number);
+        self.terms.extend(terms.filter(|terms| terms.number > latest));
+    }
+
+    /// Whether a keeper that was found may stay.
+    pub(super) fn adopt(&mut self, status: &KeeperStatus) -> bool {
+        let may_stay = self.instance == Some(status.instance)
+            || status.terms.is_none()
+            || status.lineage == Some(self.lineage);
+        if may_stay {
+            self.instance = Some(status.instance);
+        }
+        may_stay
+    }
+
+    /// Takes the adopted keeper's answer to a configuration. Returns whether it has switched to other terms.
+    pub(super) fn acknowledged(&mut self, status: KeeperStatus) -> bool {
+        let number = |report: &Option<KeeperReport>| report.as_ref().map_or(0, |report| report.terms_number);
+        let has_switched = number(&self.report) != number(&status.report);
+        if let Some(terms) = &status.terms {
+            self.add(terms);
+            self.terms.retain(|known| known.number >= terms.number);
+        }
+        self.is_complete = true;
+        self.report = status.report;
+        self.witness_addrs = status.witness_addrs;
+        self.deadline_ns = self.deadline_ns.max(status.deadline_boottime_ns);
+        has_switched
+    }
+
+    /// No keeper runs, or only one that has just started.
+    pub(super) fn keeper_ended(&mut self) {
+        (self.is_complete, self.report) = (true, None);
+    }
+
+    /// Changes to the cluster that has accepted a registration. Returns false, and changes nothing, if the keeper must be
+    /// killed first.
+    pub(super) fn enter(&mut self, lineage: Lineage, has_witnesses: bool, has_reported: bool) -> bool {
+        if has_witnesses && (has_reported || lineage == self.lineage) {
+            self.lineage = lineage;
+        } else if self.is_complete && self.terms.is_empty() {
+            self.forget(lineage);
+        } else {
+            return false;
+        }
+        true
+    }
+
+    /// Starts over in the cluster `lineage`.
+    pub(super) fn forget(&mut self, lineage: Lineage) {
+        (self.lineage, self.survey) = (lineage, None);
+        self.terms.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: Lineage = Lineage {
+        formed_ms: 1,
+        restores: 0,
+    };
+    const NEW: Lineage = Lineage {
+        formed_ms: 1,
+        restores: 1,
+    };
+
+    fn terms(number: u64) -> Option<KeeperTerms> {
+        Some(KeeperTerms {
+            number,
+            ..KeeperTerms::default()
+        })
+    }
+
+    fn status(instance: u64, number: u64) -> KeeperStatus {
+        KeeperStatus {
+            instance,
+            terms: terms(number),
+            lineage: Some(OLD),
+            report: Some(KeeperReport {
+                terms_number: number,
+                ..KeeperReport::default()
+            }),
+            ..KeeperStatus::default()
+        }
+    }
+
+    fn numbers(known: &KnownTerms) -> Vec<u64> {
+        known.terms.iter().map(|terms| terms.number).collect()
+    }
+
+    #[test]
+    fn offered_terms_are_reported_only_after_the_keeper_has_acknowledged_them() {
+        let mut known = KnownTerms::new(OLD);
+        known.offered(OLD, terms(3), None);
+        known.offered(OLD, terms(1), None);
+        known.offered(NEW, terms(4), None);
+        assert_eq!(known.report, None);
+        assert!(known.acknowledged(status(7, 2)));
+        assert_eq!(numbers(&known), [2, 3]);
+        assert!(known.acknowledged(status(7, 3)));
+        assert!(!known.acknowledged(status(7, 3)));
+        assert_eq!(numbers(&known), [3]);
+    }
+
+    #[test]
+    fn terms_survive_a_change_of_the_cluster_only_if_they_were_reported_to_it() {
+        let mut known = KnownTerms::new(OLD);
+        assert!(!known.enter(NEW, true, false), "an earlier keeper may have terms");
+        assert!(known.adopt(&status(7, 2)));
+        known.acknowledged(status(7, 2));
+        assert!(!known.enter(NEW, true, false));
+        assert!(!known.enter(OLD, false, true));
+        assert!(known.enter(NEW, true, true));
+        assert_eq!(numbers(&known), [2]);
+        assert!(known.adopt(&status(7, 2)));
+        assert!(!KnownTerms::new(NEW).adopt(&status(7, 2)));
+    }
+}
