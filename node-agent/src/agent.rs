@@ -155,7 +155,11 @@ impl Agent {
 
     /// As [`Agent::start_with`], with a keeper. It executes the calling program, of this `version`, which must pass the
     /// value of `--keeper` to [`crate::keeper::program::run`].
-    pub async fn start_with_keeper(config: Config, kvm_caps: KvmQuery, version: &str) -> Result<Self, AgentError> {
+    pub async fn start_with_keeper(
+        config: Config,
+        kvm_caps: KvmQuery,
+        version: &str,
+    ) -> Result<Self, AgentError> {
         let keepers: Arc<dyn Keepers> = Arc::new(LinuxKeepers::new(&config, version));
         Self::start_on_linux(config, kvm_caps, Some(keepers)).await
     }

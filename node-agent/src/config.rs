@@ -226,8 +226,14 @@ impl Config {
             let problem = format!("{} is not an address that controllers can reach", self.advertise);
             return Err(("advertise", problem));
         }
-        if let Some(port) = self.witness_port.filter(|port| *port != 0 && *port == self.listen.port()) {
-            return Err(("witness_port", format!("{port} is the port of `listen`; choose another")));
+        if let Some(port) = self
+            .witness_port
+            .filter(|port| *port != 0 && *port == self.listen.port())
+        {
+            return Err((
+                "witness_port",
+                format!("{port} is the port of `listen`; choose another"),
+            ));
         }
         if self.migration_ip.is_unspecified() {
             let problem = format!(

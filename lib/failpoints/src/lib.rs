@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 26] = [
+pub const SEEDED_BUGS: [&str; 28] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -22,6 +22,8 @@ pub const SEEDED_BUGS: [&str; 26] = [
     "delays-by-wall-clock",
     "restore-revives-vms",
     "older-lease-terms-win",
+    "keeper-revives-lease",
+    "lease-from-answer",
     "proposals-wait-forever",
     "purge-before-snapshot",
     "no-lineage-check",

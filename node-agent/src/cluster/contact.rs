@@ -88,7 +88,11 @@ impl Contact<'_> {
         pools: impl Fn() -> Vec<PoolStatus>,
         grants: impl Fn(u64, HeartbeatResponse) -> Grants,
     ) {
-        self.heartbeat_with(|request| request.pools = pools(), |sent_ns, _, answer| grants(sent_ns, answer)).await;
+        self.heartbeat_with(
+            |request| request.pools = pools(),
+            |sent_ns, _, answer| grants(sent_ns, answer),
+        )
+        .await;
     }
 
     /// Like [`Self::heartbeat`], for a host that reports more than its pools. `complete` fills in each request, and

@@ -55,7 +55,9 @@ pub async fn heartbeat(context: Arc<Context>) {
                 request.keeper = context.keeper.known.borrow().report.clone();
             },
             |sent_ns, lineage, mut answer| {
-                context.keeper.take_offer(&context.controllers, lineage, &mut answer);
+                context
+                    .keeper
+                    .take_offer(&context.controllers, lineage, &mut answer);
                 Grants::new(sent_ns, answer)
             },
         )
@@ -78,7 +80,8 @@ pub async fn watch_desired(context: Arc<Context>, events: mpsc::Sender<Event>) {
     }
 }
 
-/// Registers the host, and again after its images, pools, VMM, networks or witness's addresses have changed or if the controllers do not know it.
+/// Registers the host, and again after its images, pools, VMM, networks or witness's addresses have changed, or if the
+/// controllers do not know it.
 pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
     let mut complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT;
     let mut pool_errors = ErrorLogger::new("pools");
@@ -172,15 +175,24 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
             break answer;
         }
     };
-    let (lineage, level) = (check_cluster(context, &answer)?.lineage(), answer.get_ref().feature_level);
-    context.keeper.enter_cluster(lineage, level, request.runs.is_some()).await?;
+    let (lineage, level) = (
+        check_cluster(context, &answer)?.lineage(),
+        answer.get_ref().feature_level,
+    );
+    context
+        .keeper
+        .enter_cluster(lineage, level, request.runs.is_some())
+        .await?;
     join_cluster(context, &answer)?;
     (context.registered_level).store(answer.get_ref().feature_level, Ordering::Relaxed);
     Ok(answer.into_inner().settings.unwrap_or_default())
 }
 
 /// The cluster that has answered, if this host may join it.
-fn check_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<Registration, ApiError> {
+fn check_cluster(
+    context: &Context,
+    answer: &tonic::Response<RegisterHostResponse>,
+) -> Result<Registration, ApiError> {
     let known = context.controllers.registration();
     let has_formation = answer.metadata().contains_key(FORMATION_KEY);
     let (answer, ours) = (answer.get_ref(), &context.config.cluster_id);

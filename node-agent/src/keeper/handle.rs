@@ -64,7 +64,12 @@ impl KeeperHandle {
     }
 
     /// Takes the terms and the survey out of the answer to a heartbeat that was sent under `lineage`.
-    pub(crate) fn take_offer(&self, controllers: &Controllers, lineage: Lineage, answer: &mut HeartbeatResponse) {
+    pub(crate) fn take_offer(
+        &self,
+        controllers: &Controllers,
+        lineage: Lineage,
+        answer: &mut HeartbeatResponse,
+    ) {
         self.change(|known| {
             if self.keepers.is_some() && lineage == controllers.registration().lineage() {
                 known.offered(lineage, answer.terms.take(), answer.survey.take());
@@ -99,14 +104,20 @@ impl KeeperHandle {
         let answered = timeout(REPORT_TIMEOUT, self.wait_for(|known| known.is_complete)).await;
         if answered.is_err() {
             let _turn = self.turn.lock().await;
-            self.kill("the restored cluster needs its terms, and it does not answer").await?;
+            self.kill("the restored cluster needs its terms, and it does not answer")
+                .await?;
         }
         Ok(self.known.borrow().terms.clone())
     }
 
     /// Ensures that the keeper has only terms of which the cluster that has accepted a registration knows.
     /// `has_reported`: that registration contained [`Self::terms_to_report`].
-    pub(crate) async fn enter_cluster(&self, lineage: Lineage, level: u32, has_reported: bool) -> Result<(), ApiError> {
+    pub(crate) async fn enter_cluster(
+        &self,
+        lineage: Lineage,
+        level: u32,
+        has_reported: bool,
+    ) -> Result<(), ApiError> {
         let enter = |known: &mut KnownTerms| known.enter(lineage, level >= WITNESSES_LEVEL, has_reported);
         if self.change(enter) {
             return Ok(());

@@ -49,7 +49,9 @@ pub fn link_to(data_dir: &Path) -> Link {
         async move { connect_to(&folder, SOCKET).await.map(TokioIo::new) }
     });
     // The name is a placeholder.
-    Endpoint::from_static("http://keeper.drover").connect_with_connector_lazy(connect).into()
+    Endpoint::from_static("http://keeper.drover")
+        .connect_with_connector_lazy(connect)
+        .into()
 }
 
 pub(crate) struct LinuxKeepers {
@@ -169,7 +171,12 @@ impl Keepers for LinuxKeepers {
     }
 
     async fn kill(&self) -> io::Result<()> {
-        let is_own = self.child().as_mut().map(Child::start_kill).transpose()?.is_some();
+        let is_own = self
+            .child()
+            .as_mut()
+            .map(Child::start_kill)
+            .transpose()?
+            .is_some();
         if is_own {
             return Ok(());
         }
@@ -179,7 +186,9 @@ impl Keepers for LinuxKeepers {
             Ok(stream) => stream,
             // A keeper that does not listen yet has no terms.
             Err(error) => match error.kind() {
-                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::ConnectionRefused => return Ok(()),
+                ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::ConnectionRefused => {
+                    return Ok(());
+                }
                 _ => return Err(error),
             },
         };

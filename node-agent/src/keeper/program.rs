@@ -78,7 +78,9 @@ pub fn run(order: &str) -> anyhow::Result<()> {
     let lock = try_lock(&folder).with_context(|| folder.display().to_string())?;
     // Held until the process has exited, so that no other keeper starts while this one can still send.
     std::mem::forget(lock.context("another keeper is running")?);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     let outcome = runtime.block_on(serve(order, folder));
     runtime.shutdown_background();
     outcome
@@ -92,7 +94,10 @@ async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
     revocations::load(&order.data_dir, &credentials);
     let (port, listeners) = listen(&order, &folder).await?;
     let socket = bind_socket(&folder).with_context(|| folder.join(SOCKET).display().to_string())?;
-    let addrs = order.advertised_ips.iter().map(|ip| SocketAddr::new(*ip, port).to_string());
+    let addrs = order
+        .advertised_ips
+        .iter()
+        .map(|ip| SocketAddr::new(*ip, port).to_string());
     let witness_addrs: Vec<String> = addrs.collect();
     let (mut keeper, control, witness) = Keeper::start(KeeperSetup {
         credentials: credentials.clone(),
@@ -156,7 +161,9 @@ async fn listen(order: &Order, folder: &Path) -> anyhow::Result<(u16, Vec<TcpLis
             outcome => return outcome.with_context(|| format!("witness_port: cannot listen on port {port}")),
         }
     }
-    let (port, listeners) = bind_all(&order.listen_ips, 0).await.context("cannot listen on any port")?;
+    let (port, listeners) = bind_all(&order.listen_ips, 0)
+        .await
+        .context("cannot listen on any port")?;
     if let Err(error) = replace_private(&folder.join(PORT), port.to_string().as_bytes()) {
         tracing::warn!(port, "cannot store the port: {error}");
     }
@@ -188,11 +195,13 @@ fn watch_files(folder: PathBuf, lock_inode: u64) -> io::Result<oneshot::Receiver
         Ok(file) => name == LOCK && file.ino() != lock_inode,
         Err(error) => error.kind() == ErrorKind::NotFound,
     };
-    std::thread::Builder::new().name("files".to_owned()).spawn(move || {
-        while !is_gone(LOCK) && !is_gone(SOCKET) {
-            std::thread::sleep(FILE_CHECK_INTERVAL);
-        }
-        let _ = deleted.send(());
-    })?;
+    std::thread::Builder::new()
+        .name("files".to_owned())
+        .spawn(move || {
+            while !is_gone(LOCK) && !is_gone(SOCKET) {
+                std::thread::sleep(FILE_CHECK_INTERVAL);
+            }
+            let _ = deleted.send(());
+        })?;
     Ok(receiver)
 }

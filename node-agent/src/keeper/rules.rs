@@ -116,12 +116,20 @@ pub(super) struct Rules {
 
 impl Rules {
     /// Applies the agent's configuration. Returns false, and changes nothing, if a later one has overtaken it.
-    pub(super) fn configure(&mut self, request: &ConfigureKeeperRequest, folders: &BTreeSet<PathBuf>) -> bool {
+    pub(super) fn configure(
+        &mut self,
+        request: &ConfigureKeeperRequest,
+        folders: &BTreeSet<PathBuf>,
+    ) -> bool {
         if request.sent_boottime_ns < self.configured_ns {
             return false;
         }
         self.configured_ns = request.sent_boottime_ns;
-        if request.terms.as_ref().is_some_and(|terms| terms.number > self.terms_number()) {
+        if request
+            .terms
+            .as_ref()
+            .is_some_and(|terms| terms.number > self.terms_number())
+        {
             self.terms.clone_from(&request.terms);
             (self.round, self.heard_until_ns, self.retry_at_ns) = (None, 0, 0);
         }
@@ -157,7 +165,9 @@ impl Rules {
     }
 
     fn witnesses(&self) -> &[WitnessRef] {
-        self.terms.as_ref().map_or(&[], |terms| terms.witnesses.as_slice())
+        self.terms
+            .as_ref()
+            .map_or(&[], |terms| terms.witnesses.as_slice())
     }
 
     fn readings(&self) -> impl Iterator<Item = &Reading> {
@@ -238,17 +248,27 @@ impl Rules {
         let round = self.round.as_mut().filter(|_| is_latest)?;
         round.unanswered = round.unanswered.saturating_sub(1);
         if has_heard {
-            round.heard_by.insert((witness.is_controller, witness.name.clone()));
+            round
+                .heard_by
+                .insert((witness.is_controller, witness.name.clone()));
         }
         let (heard, unanswered, began_ns) = (round.heard_by.len(), round.unanswered, round.began_ns);
         if heard >= needed {
-            let from_ns = if seeded_bug("lease-from-answer") { now_ns } else { began_ns };
+            let from_ns = if seeded_bug("lease-from-answer") {
+                now_ns
+            } else {
+                began_ns
+            };
             self.heard_until_ns = from_ns.saturating_add(self.lease_ns());
             self.allowed_until_ns = self.allowed_until_ns.max(self.heard_until_ns);
             self.retry_at_ns = began_ns.saturating_add(RETRY_NS);
         } else if heard + unanswered < needed {
             let is_urgent = self.kept.is_empty() && self.readings().any(|vmm| vmm.has_valid_lease(now_ns));
-            let pause_ns = if is_urgent { RETRY_NS } else { self.short_pause_ns() };
+            let pause_ns = if is_urgent {
+                RETRY_NS
+            } else {
+                self.short_pause_ns()
+            };
             self.retry_at_ns = now_ns.saturating_add(pause_ns);
         } else {
             return None;

@@ -49,7 +49,9 @@ impl Keeper {
         tasks.spawn(tasks::probe_witnesses(shared.clone()));
         tasks.spawn(tasks::reload_certificate(shared.clone()));
         let link_to_vmm = setup.link_to_vmm;
-        tasks.spawn(tasks::follow_vmms(shared.clone(), move |folder: &Path| link_to_vmm(folder)));
+        tasks.spawn(tasks::follow_vmms(shared.clone(), move |folder: &Path| {
+            link_to_vmm(folder)
+        }));
         let identity = KeeperStatus {
             instance: setup.instance,
             build: setup.build,

@@ -138,7 +138,9 @@ fn configuration(context: &Context) -> ConfigureKeeperRequest {
     };
     for vmm in context.vmms.lock().expect("the lock is never poisoned").values() {
         if !vmm.exited.load(Ordering::SeqCst) {
-            request.vmm_folders.push(vmm.folder.as_os_str().as_bytes().to_vec());
+            request
+                .vmm_folders
+                .push(vmm.folder.as_os_str().as_bytes().to_vec());
         }
     }
     {
@@ -155,7 +157,9 @@ fn configuration(context: &Context) -> ConfigureKeeperRequest {
 
 async fn call<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {
     match timeout(CALL_TIMEOUT, call).await {
-        Ok(answer) => answer.map(Response::into_inner).map_err(|status| ApiError::from(&status)),
+        Ok(answer) => answer
+            .map(Response::into_inner)
+            .map_err(|status| ApiError::from(&status)),
         Err(_) => Err(ApiError::new(Code::HostUnreachable, "it does not answer")),
     }
 }

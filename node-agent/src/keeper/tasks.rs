@@ -116,7 +116,9 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
             logged = Some((is_heard, now_ns));
             match outcome {
                 Err(fault) => tracing::warn!("no majority of witnesses hears this host: {fault}"),
-                Ok(()) if is_heard => tracing::info!("heartbeats are late; extending leases through witnesses"),
+                Ok(()) if is_heard => {
+                    tracing::info!("heartbeats are late; extending leases through witnesses")
+                }
                 Ok(()) => tracing::warn!("no majority of witnesses hears this host"),
             }
         }
@@ -133,7 +135,9 @@ pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
             probes.push(shared.links.unreached_addrs(witness, PROBE_TIMEOUT));
         }
         let unreached = join_all(probes).await;
-        shared.rules().probed(survey, unreached.into_iter().flatten().collect());
+        shared
+            .rules()
+            .probed(survey, unreached.into_iter().flatten().collect());
         let _ = timeout(PROBE_INTERVAL, shared.probe_now.notified()).await;
     }
 }

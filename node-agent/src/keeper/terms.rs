@@ -35,13 +35,21 @@ impl KnownTerms {
     }
 
     fn add(&mut self, terms: &KeeperTerms) {
-        if let Err(at) = self.terms.binary_search_by_key(&terms.number, |known| known.number) {
+        if let Err(at) = self
+            .terms
+            .binary_search_by_key(&terms.number, |known| known.number)
+        {
             self.terms.insert(at, terms.clone());
         }
     }
 
     /// Takes the answer to a heartbeat that was sent under `lineage`.
-    pub(super) fn offered(&mut self, lineage: Lineage, terms: Option<KeeperTerms>, survey: Option<WitnessSurvey>) {
+    pub(super) fn offered(
+        &mut self,
+        lineage: Lineage,
+        terms: Option<KeeperTerms>,
+        survey: Option<WitnessSurvey>,
+    ) {
         if lineage != self.lineage {
             return;
         }
@@ -96,7 +104,7 @@ impl KnownTerms {
 
     /// Starts over in the cluster `lineage`.
     pub(super) fn forget(&mut self, lineage: Lineage) {
-        (self.lineage, self.survey) = (lineage, None);
+        (self.lineage, self.survey, self.instance) = (lineage, None, None);
         self.terms.clear();
     }
 }

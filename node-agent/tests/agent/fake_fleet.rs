@@ -43,6 +43,10 @@ pub struct Script {
     pub grants: Vec<(String, u64)>,
     /// The terms of all grants.
     pub terms: LeaseTerms,
+    /// The keeper's terms in heartbeats.
+    pub keeper_terms: Option<KeeperTerms>,
+    /// The feature level in the answer to a registration.
+    pub feature_level: u32,
     /// The leader in heartbeats.
     pub leader: String,
     /// Answer every call with "no leader".
@@ -72,6 +76,8 @@ pub enum Call {
     Runs(HostRuns),
     /// A heartbeat with a problem.
     Problem(Reason),
+    /// A heartbeat with the keeper's report.
+    Keeper(KeeperReport),
     Vm(ReportVmRequest),
     Migration(ReportMigrationRequest),
     Commit(CommitHandoverRequest),
@@ -239,11 +245,13 @@ impl Fleet for FakeFleet {
             ..Settings::default()
         };
         let lineage = self.script.borrow().lineage;
+        let feature_level = self.script.borrow().feature_level;
         self.answer(Ok(RegisterHostResponse {
             lineage,
             settings: Some(settings),
             cluster_id: "test".into(),
             tell_runs,
+            feature_level,
             ..RegisterHostResponse::default()
         }))
     }
@@ -266,6 +274,9 @@ impl Fleet for FakeFleet {
         }
         if let Some(problem) = request.get_ref().problem.clone() {
             self.note(Call::Problem(problem))?;
+        }
+        if let Some(report) = request.get_ref().keeper.clone() {
+            self.note(Call::Keeper(report))?;
         }
         self.script.send_modify(|script| script.heartbeats += 1);
         let grants = script
@@ -290,6 +301,7 @@ impl Fleet for FakeFleet {
             grants,
             revision,
             leader: script.leader,
+            terms: script.keeper_terms,
             ..HeartbeatResponse::default()
         }))
     }

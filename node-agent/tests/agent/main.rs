@@ -1,7 +1,7 @@
 //! Tests the agent with a fake controller and fake VMMs, which are separate processes.
 //!
-//! This program has its own main function because it plays two roles: started as a VMM, it acts as one; otherwise it runs the
-//! tests like the standard harness.
+//! This program has its own main function because it plays several roles: started as a VMM or keeper, it acts as one;
+//! otherwise it runs the tests like the standard harness.
 #![allow(
     clippy::unwrap_used,
     missing_docs,
@@ -16,6 +16,7 @@ mod fake_vmm;
 mod fleet_tests;
 mod image_tests;
 mod job_tests;
+mod keeper_tests;
 mod memory_tests;
 mod migration_tests;
 mod nic_tests;
@@ -77,6 +78,10 @@ tests! {
     fleet_tests::an_agent_without_kvm_does_not_start,
     fleet_tests::an_error_in_the_configurations_json_is_printed_once,
     image_tests::an_image_is_stored_registered_with_its_digest_and_removed_for_controllers_only,
+    keeper_tests::the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers,
+    keeper_tests::a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_without_controllers,
+    keeper_tests::terms_are_reported_to_a_restored_cluster_and_dropped_for_a_new_one,
+    keeper_tests::a_host_runs_vms_while_its_keeper_cannot_start_and_registers_it_later,
     vm_tests::a_vm_is_started_granted_and_reported_running,
     vm_tests::a_vm_waits_for_the_installed_vmm_to_say_what_sandbox_it_has_and_starts_in_it,
     vm_tests::older_terms_with_a_later_deadline_do_not_take_a_lease_away,
@@ -141,6 +146,12 @@ fn main() -> ExitCode {
     }
     drover_pki::install_provider();
     let args: Vec<String> = std::env::args().skip(1).collect();
+    if let [option, order] = args.as_slice()
+        && option == "--keeper"
+    {
+        drover_node_agent::keeper::program::run(order).unwrap();
+        return ExitCode::SUCCESS;
+    }
     let has = |option: &str| args.iter().any(|arg| arg == option);
     // The value of `--list --format terse` is not a filter.
     let mut words = args.iter().skip_while(|arg| arg.starts_with('-'));

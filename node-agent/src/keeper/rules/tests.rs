@@ -60,7 +60,10 @@ fn unleased() -> VmmInfo {
 /// Returns the deadline of the extension, ms.
 fn read(rules: &mut Rules, info: &VmmInfo, now_ms: u64) -> Option<u64> {
     let grant = rules.read(Path::new(&info.vm), info, now_ms * MS)?;
-    assert_eq!((grant.epoch, grant.without_lease, grant.lease_revision), (1, false, None));
+    assert_eq!(
+        (grant.epoch, grant.without_lease, grant.lease_revision),
+        (1, false, None)
+    );
     Some(grant.deadline_boottime_ns / MS)
 }
 
@@ -116,7 +119,10 @@ fn a_majority_extends_from_the_start_of_the_round_without_the_last_answer() {
     for state in [VmmState::Running, VmmState::HandedOver] {
         let vmm = info("a", state, START + LEASE_MS);
         let mut rules = keeper_of(std::slice::from_ref(&vmm));
-        assert_eq!(round(&mut rules, START + 600, &[true, true], START + 900), Some(true));
+        assert_eq!(
+            round(&mut rules, START + 600, &[true, true], START + 900),
+            Some(true)
+        );
         assert_eq!(read(&mut rules, &vmm, START + 900), Some(START + 2_600));
         assert_eq!(next_round_ms(&rules, START + 900), Some(START + 1_200));
     }
@@ -147,7 +153,10 @@ fn a_witness_counts_once() {
     let mut rules = keeper_of(&[leased()]);
     let calls = rules.begin_round((START + 600) * MS).unwrap();
     for _ in 0..2 {
-        assert_eq!(rules.answered(calls.round, &witness(0), true, (START + 600) * MS), None);
+        assert_eq!(
+            rules.answered(calls.round, &witness(0), true, (START + 600) * MS),
+            None
+        );
     }
 }
 
@@ -261,7 +270,9 @@ fn every_extension_is_of_a_valid_lease_and_backed_by_a_majority_under_the_curren
                     let (round, witness) = in_flight.remove(pick % in_flight.len());
                     let has_heard = kind > 3;
                     rules.answered(round, &witness, has_heard, now * MS);
-                    rounds.entry(round).and_modify(|round| round.1 += usize::from(has_heard));
+                    rounds
+                        .entry(round)
+                        .and_modify(|round| round.1 += usize::from(has_heard));
                 }
                 _ => {
                     if let Some(until) = read(&mut rules, &info("a", VmmState::Running, deadline), now) {
