@@ -36,6 +36,12 @@ groups:
         annotations:
           summary: "{{ $value }} hosts are declared down."
           runbook: docs/runbooks/alerts.md#droverhostdown
+      - alert: DroverHostUnreachable
+        expr: max without (instance) (drover_hosts{state="unreachable"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} hosts are unreachable, and their VMs do not fail over; ctl host show says why."
+          runbook: docs/runbooks/alerts.md#droverhostunreachable
       - alert: DroverHostOutage
         expr: max without (instance) (drover_host_outages) > 0
         labels: { severity: critical }

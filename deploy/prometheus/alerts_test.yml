@@ -61,6 +61,21 @@ tests:
               summary: The controller c1 does not answer. Of three controllers only one may be missing.
               runbook: docs/runbooks/alerts.md#drovercontrollermissing
 
+  - name: A host is unreachable until it is fenced
+    interval: 1m
+    input_series:
+      - { series: 'drover_hosts{cluster="prod",instance="c1",state="unreachable"}', values: "1x5 stale" }
+    alert_rule_test:
+      - alertname: DroverHostUnreachable
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod, state: unreachable }
+            exp_annotations:
+              summary: 1 hosts are unreachable, and their VMs do not fail over; ctl host show says why.
+              runbook: docs/runbooks/alerts.md#droverhostunreachable
+      - { alertname: DroverHostDown, eval_time: 2m }
+      - { alertname: DroverHostUnreachable, eval_time: 8m }
+
   - name: A host is lost, with VMs that wait for a person; the leader changes meanwhile, the alerts stay the same
     interval: 1m
     input_series:

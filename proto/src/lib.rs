@@ -25,6 +25,7 @@ mod secrets;
 pub mod slots;
 pub mod space;
 pub mod text;
+mod unreachable;
 pub mod version;
 
 /// The generated messages, clients and servers of package `drover.v1`.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::HostState;
 use drover_proto::v1::command::Kind;
 use drover_proto::{ApiError, Code};
 use drover_state::levels::BMC_CHECKS;
@@ -93,11 +92,17 @@ async fn check_and_record(consensus: Consensus, bmcs: Arc<dyn Bmcs>, name: Strin
     let Some(access) = consensus.read(|state| bmc_access(state, &name)) else {
         return;
     };
-    let host = || consensus.read(|state| state.host(&name).map(|host| (host.state(), host.bmc.clone())));
+    let host = || {
+        consensus.read(|state| {
+            state
+                .host(&name)
+                .map(|host| (host.is_reachable(), host.bmc.clone()))
+        })
+    };
     let attempt = || async {
         let bmc = bmcs.open(&access.url, &access.login);
         let bmc = bmc.map_err(|fault| BmcError::Other(fault.message))?;
-        check(bmc, matches!(host(), Some((HostState::Up, _))), CHECK_TIMEOUT).await
+        check(bmc, matches!(host(), Some((true, _))), CHECK_TIMEOUT).await
     };
     let is_rejected = |result: &Result<(), BmcError>| matches!(result, Err(BmcError::LoginRejected(_)));
     let mut result = attempt().await;
@@ -113,9 +118,9 @@ async fn check_and_record(consensus: Consensus, bmcs: Arc<dyn Bmcs>, name: Strin
     });
     let note = access.note(problem, login_rejected);
     // Only a check beside a running host shows that "off" can be believed again.
-    let is_new = matches!(host(), Some((state, Some(bmc))) if {
+    let is_new = matches!(host(), Some((is_running, Some(bmc))) if {
         let misreports = bmc.check_problem.as_ref().is_some_and(|why| why.code == Code::HostUp.as_str());
-        bmc.check_problem != note.problem && (state == HostState::Up || login_rejected || !misreports)
+        bmc.check_problem != note.problem && (is_running || login_rejected || !misreports)
     });
     if is_new && let Err(fault) = consensus.propose_as_leader(Kind::NoteBmcCheck(note)).await {
         tracing::info!(host = name, %fault, "the result of a BMC's check was not recorded");

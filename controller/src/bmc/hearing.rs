@@ -2,6 +2,8 @@
 //!
 //! The state calls hosts up until their leases have expired. So a new leader could otherwise carry out a pending order
 //! although it is cut off, or although the hosts obey a cluster that was restored from a backup since.
+//!
+//! Unreachable hosts stay up and unheard. If they are the majority, no power is cut, and a person must confirm a host off.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -153,7 +153,7 @@ async fn switch_off(
     // The host may be about to return, or other hosts about to be lost.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
-    // Silent hosts are declared down within half of this time, and `is_due` then decides.
+    // Silent hosts are declared down or unreachable within half of this time, and `is_due` then decides.
     let limit = Duration::from_millis(consensus.read(State::host_timeout_ms) * 2);
     let count = || is_due().map(|_| consensus.read(|state| Heard::count(state, hears)));
     hearing::wait_for_half(limit, count).await?;

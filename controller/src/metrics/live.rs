@@ -208,7 +208,7 @@ impl LeaderView {
         }
         view.is_shut_down = state.shutdown().is_some();
         for (host, used) in state.hosts_with_usage() {
-            *view.hosts.entry(host.state().into()).or_default() += 1;
+            *view.hosts.entry(HostState::of(host)).or_default() += 1;
             view.host_outages += u64::from(host.outage.is_some());
             view.unusable_bmcs += u64::from(host.bmc.as_ref().is_some_and(|bmc| bmc.check_problem.is_some()));
             if let Some(spec) = &host.spec {
@@ -222,7 +222,7 @@ impl LeaderView {
                 let vmm_version = spec.vmm.as_ref().map(|vmm| label_value(&vmm.version));
                 view.host_infos.push(vec![
                     ("host", spec.name.clone()),
-                    ("state", HostState::from(host.state()).to_string()),
+                    ("state", HostState::of(host).to_string()),
                     ("version", label_value(&spec.version)),
                     ("vmm_version", vmm_version.unwrap_or_default()),
                 ]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Host, HostState, MigrationNeed};
+use drover_proto::v1::{Host, MigrationNeed};
 use drover_state::State;
 use drover_state::migration_policy::automatic_plan;
 
@@ -41,7 +41,7 @@ impl Reconciler for Balance {
     }
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
-        let is_quiet = |host: &Host| host.state() == HostState::Up && host.drain.is_none();
+        let is_quiet = |host: &Host| host.is_reachable() && host.drain.is_none();
         let is_due = |last: Instant| now.instant.saturating_duration_since(last) >= INTERVAL;
         let due = state.policy().balance
             && self.last.is_none_or(is_due)

@@ -4,6 +4,8 @@
 //! | --- | --- | --- |
 //! | Planned | – | Preparing: the target's agent starts a VMM |
 //! | any, uncommitted | target declared down | abort `target_down` |
+//! | any, uncommitted | target unreachable | abort `target_down` |
+//! | any, source not paused | source unreachable, and a lease without progress | abort `source_failed` |
 //! | any, uncommitted, the VM waits to fail over | a lease without progress | abort `source_failed` |
 //! | any, source not paused | requested deadline | abort `deadline_exceeded`, unless the next line applies |
 //! | PreCopy, source not paused, post-copy allowed and supported | requested deadline | request post-copy, once |
@@ -76,7 +78,9 @@ impl Reconciler for Migrations {
                 discards: progress.target_discards(migration),
             };
             let next = next(migration, times, target, state.settings(), now.unix_ms);
-            next.or_else(|| on_lost_source(state, migration, times))
+            on_unreachable_host(state, migration, times)
+                .or(next)
+                .or_else(|| on_lost_source(state, migration, times))
                 .map(|next| match next {
                     Next::Prepare => Kind::AdvanceMigration(AdvanceMigration {
                         id: migration.id.clone(),
@@ -174,12 +178,29 @@ fn on_lost_source(state: &State, migration: &Migration, times: PhaseTimes) -> Op
         && !state.host_is_up(&migration.from)
         && state.grace_period().is_none()
         && state.vm(&migration.vm).is_some_and(drover_state::fails_over);
-    let advances = migration.phase() == MigrationPhase::PreCopy
-        && times.without_progress <= Duration::from_millis(state.settings().lease_ms);
-    (delays_failover && !advances).then(|| {
+    (delays_failover && !advances(state, migration, times)).then(|| {
         let message = format!("{} is down, and the migration makes no progress", migration.from);
         Next::Abort(ApiError::new(Code::SourceFailed, message))
     })
+}
+
+/// An unreachable source may still save its guest. If it has paused, only the commit lets the guest run without the source's
+/// agent, so the switchover keeps its time.
+fn on_unreachable_host(state: &State, migration: &Migration, times: PhaseTimes) -> Option<Next> {
+    if drover_state::is_committed(migration) {
+        return None;
+    }
+    if let Err(fault) = state.check_not_unreachable(&migration.to) {
+        return Some(Next::Abort(ApiError::new(Code::TargetDown, fault.message)));
+    }
+    let fault = state.check_not_unreachable(&migration.from).err()?;
+    (times.paused.is_none() && !advances(state, migration, times))
+        .then(|| Next::Abort(ApiError::new(Code::SourceFailed, fault.message)))
+}
+
+fn advances(state: &State, migration: &Migration, times: PhaseTimes) -> bool {
+    migration.phase() == MigrationPhase::PreCopy
+        && times.without_progress <= Duration::from_millis(state.settings().lease_ms)
 }
 
 /// The action at the deadline, if it has passed: post-copy if possible, else an abort.
@@ -300,6 +321,38 @@ mod tests {
             Some(Code::DeadlineExceeded)
         );
         assert_eq!(code(&copying, times(0, 0, Some(1)), true), None);
+    }
+
+    #[test]
+    fn an_unreachable_host_aborts_only_a_migration_that_cannot_go_on() {
+        let outcome = |host: &str, phase: MigrationPhase, times: PhaseTimes| {
+            let mut state = crate::reconcile::tests_support::cluster();
+            let note = drover_proto::v1::NoteUnreachable {
+                host: host.into(),
+                reason: Some(ApiError::new(Code::HeardByWitnesses, "for the test").into()),
+            };
+            crate::reconcile::tests_support::apply(&mut state, Kind::NoteUnreachable(note));
+            let leaving = Migration {
+                from: "host1".into(),
+                ..migration(phase)
+            };
+            match on_unreachable_host(&state, &leaving, times)? {
+                Next::Abort(fault) => Some(fault.code),
+                other => panic!("not an abort: {other:?}"),
+            }
+        };
+        let (copying, committed) = (MigrationPhase::PreCopy, MigrationPhase::Committed);
+        assert_eq!(
+            outcome("host2", copying, times(0, 0, None)),
+            Some(Code::TargetDown)
+        );
+        assert_eq!(outcome("host2", committed, times(0, 0, None)), None);
+        assert_eq!(outcome("host1", copying, times(0, 0, None)), None);
+        assert_eq!(outcome("host1", copying, times(0, 9_000, Some(9_000))), None);
+        assert_eq!(
+            outcome("host1", copying, times(0, 9_000, None)),
+            Some(Code::SourceFailed)
+        );
     }
 
     #[test]

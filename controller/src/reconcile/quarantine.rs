@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use drover_proto::v1::ReleaseHostRequest;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{HostState, ReleaseHostRequest};
 use drover_state::State;
 use drover_state::limits::LOSSES_WITHIN_MS;
 
@@ -23,7 +23,7 @@ impl Reconciler for Quarantine {
         let hosts = state.hosts().filter(|host| {
             let since_ms = host.quarantined_ms;
             since_ms != 0
-                && host.state() == HostState::Up
+                && host.is_reachable()
                 && (is_needed && host.cordon.is_none()
                     || now.unix_ms.saturating_sub(since_ms) >= LOSSES_WITHIN_MS)
         });

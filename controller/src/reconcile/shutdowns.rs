@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{ForceOffVm, VmState};
-use drover_state::{State, Topic, epoch_of};
+use drover_state::{State, Topic, epoch_of, host_of};
 
 use super::{Clock, Reconciler};
 
@@ -30,7 +30,8 @@ impl Reconciler for Shutdowns {
         let mut commands = Vec::new();
         for vm in state.vms_shutting_down() {
             // A restart is not forced while the host is lost; its time begins again when the host returns.
-            let waits = vm.state() == VmState::Stopping || (vm.restarting && vm.state() == VmState::Unknown);
+            let is_lost = vm.state() == VmState::Unknown || state.check_not_unreachable(host_of(vm)).is_err();
+            let waits = vm.state() == VmState::Stopping || (vm.restarting && is_lost);
             if vm.force_after_ms == 0 || waits {
                 continue;
             }

@@ -5,9 +5,9 @@ use axum::response::IntoResponse;
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
-    AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, GetHostRequest, Host,
-    ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest, SetHostBandwidthRequest,
-    SetHostLabelsRequest, UncordonHostRequest,
+    AbortDrainRequest, CheckHostRequest, ConfirmHostOffRequest, CordonHostRequest, FenceHostRequest,
+    GetHostRequest, Host, ListHostsRequest, ReleaseHostRequest, RemoveHostRequest, RestoreHostRequest,
+    SetHostBandwidthRequest, SetHostLabelsRequest, UncordonHostRequest,
 };
 use drover_state::Revised;
 use drover_views::requests::{Drain, LabelChange};
@@ -35,6 +35,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
         .routes(routes!(plan_drain))
         .routes(routes!(abort_drain))
         .routes(routes!(restore_host))
+        .routes(routes!(fence_host))
         .routes(routes!(confirm_host_off))
         .routes(routes!(release_host))
 }
@@ -258,6 +259,17 @@ async fn restore_host(call: Call, At(name): At<String>, Input(vms): Input<HostRe
         none: vms.none,
     };
     answer(call.api.restore_host(call.with(request))).await
+}
+
+/// Fence an unreachable host, so that its highly available VMs start elsewhere
+///
+/// Guests with a lease pause and restart on other hosts; the others keep running. The host's `fenced_ms` is set until the
+/// host is down or reachable again.
+#[utoipa::path(post, path = "/hosts/{host}/fence", responses((status = 200, body = HostView)))]
+async fn fence_host(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<HostView> {
+    let request_id = call.id();
+    let request = FenceHostRequest { request_id, name };
+    answer(call.api.fence_host(call.with(request))).await
 }
 
 /// Confirm that a lost host is off, so that its VMs may start elsewhere

@@ -288,6 +288,7 @@ fn level_of_other_fields(kind: &Kind) -> u32 {
         }
         Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
         Kind::AddPool(add) if !add.namespace.is_empty() || !add.data_pool.is_empty() => CEPH_LAYOUTS,
+        Kind::ReportVm(report) if report.killed => WITNESSES,
         Kind::ReportVm(report) if report.host_left => DEPARTURES,
         Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
         Kind::UpdateVm(update) if update.autostart.is_some() => AUTOSTART,

@@ -30,5 +30,6 @@ mod slow_callers;
 mod slow_disks;
 mod support;
 mod teams;
+mod unreachable;
 mod vms;
 mod watches;

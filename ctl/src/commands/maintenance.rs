@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use drover_proto::rpc;
-use drover_proto::v1::{self, HostState};
+use drover_proto::v1::{self};
 use drover_views::requests::Drain;
 use drover_views::{MemberRole, OnStuck};
 use futures_util::future::join_all;
@@ -403,7 +403,7 @@ async fn await_back(session: &Session, args: &MaintenanceArgs, name: &str, boot_
             // A new leader takes a host for up until its lease has expired.
             up_since = None;
         }
-        let is_up = host.state() == HostState::Up;
+        let is_up = host.is_reachable();
         let since = *up_since.get_or_insert_with(Instant::now);
         if !is_up {
             up_since = None;
@@ -412,7 +412,11 @@ async fn await_back(session: &Session, args: &MaintenanceArgs, name: &str, boot_
         if is_up && (is_anew || since.elapsed() >= args.settle) {
             return WaitStatus::Done;
         }
-        WaitStatus::Pending(if is_up { "" } else { "it is down" }.to_owned())
+        WaitStatus::Pending(match host.check_not_unreachable() {
+            Ok(()) if is_up => String::new(),
+            Ok(()) => "it is down".to_owned(),
+            Err(fault) => fault.message,
+        })
     };
     let wait = wait_for(session, args, &format!("{name} to be up"), "it stays drained");
     wait.until(ask, status).await.map(drop)

@@ -51,6 +51,7 @@ impl Tabular for HostView {
 
     fn row(&self) -> Vec<String> {
         let mut state = vec![self.state.to_string()];
+        state.extend(self.fenced_ms.map(|_| "fencing".to_owned()));
         state.extend(self.cordon.as_ref().map(|_| "cordoned".to_owned()));
         state.extend(
             self.problem
@@ -85,6 +86,11 @@ impl Detailed for HostView {
             )
         });
         let mut fields = vec![("name", self.name.clone()), ("state", self.state.to_string())];
+        fields.extend(self.unreachable.as_ref().map(|why| ("reason", why.line())));
+        fields.extend(
+            self.fenced_ms
+                .map(|since| ("fencing", format!("since {}", instant(since)))),
+        );
         fields.extend(self.problem.as_ref().map(|why| ("problem", why.line())));
         fields.extend(self.outage.as_ref().map(|why| ("outage", why.line())));
         fields.extend(quarantine.map(|line| ("quarantine", line)));

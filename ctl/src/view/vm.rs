@@ -1,5 +1,6 @@
 //! VMs: the table, and one in full.
 
+use drover_proto::Code;
 use drover_views::VmView;
 
 use super::cell::dash;
@@ -15,8 +16,11 @@ fn started(vm: &VmView) -> String {
 
 /// The state, with a deletion or restart in progress.
 fn state_cell(vm: &VmView) -> String {
+    let code = vm.reason.as_ref().and_then(|why| Code::parse(&why.code));
+    let is_unreachable = matches!(code, Some(Code::HeardByWitnesses | Code::WitnessesMissing));
     match (vm.deleting, vm.restarting) {
         (true, _) => format!("{},deleting", vm.state),
+        _ if is_unreachable => format!("{},unreachable", vm.state),
         (false, true) => format!("{},restarting", vm.state),
         (false, false) => match vm
             .reason

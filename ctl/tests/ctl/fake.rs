@@ -678,6 +678,21 @@ impl Controller for Service {
         update(state, part)
     }
 
+    /// A host that witnesses hear goes down at once.
+    async fn fence_host(&self, request: Request<v1::FenceHostRequest>) -> Answer<v1::Host> {
+        let request = request.into_inner();
+        let mut state = self.enter("fence_host", &request.request_id)?;
+        let host = state.hosts.first_mut().expect("the test has a host");
+        if host.is_heard_by_witnesses() {
+            host.unreachable = None;
+            host.set_state(v1::HostState::Down);
+        } else if host.lacks_witnesses() {
+            host.fenced_ms = 1;
+        }
+        let host = host.clone();
+        answer(state, host)
+    }
+
     async fn confirm_host_off(&self, request: Request<v1::ConfirmHostOffRequest>) -> Answer<v1::Host> {
         let request = request.into_inner();
         let state = self.enter("confirm_host_off", &request.request_id)?;

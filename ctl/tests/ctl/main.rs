@@ -31,6 +31,7 @@ mod snapshot;
 mod support;
 mod terminal;
 mod top;
+mod unreachable;
 mod unused_data;
 mod vm;
 mod vm_import;

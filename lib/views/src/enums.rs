@@ -149,7 +149,7 @@ mod tests {
         assert_words::<CheckResult>("ok warning failed");
         assert_words::<Compression>("auto off lz4 zstd");
         assert_words::<DrainPhase>("moving empty failed aborted returning unspecified");
-        assert_words::<HostState>("up down unspecified");
+        assert_words::<HostState>("up down unreachable unspecified");
         assert_words::<MemberRole>("leader follower unreachable joining awaited unspecified");
         assert_words::<MigrationPhase>(
             "planned preparing pre-copy switchover ready committed post-copy done aborted unspecified",

@@ -18,6 +18,11 @@ pub struct HostView {
     pub name: String,
     /// Current state of the host.
     pub state: HostState,
+    /// Reason why the host is unreachable (`heard_by_witnesses`, `witnesses_missing`), with the remedy; null in any other
+    /// state.
+    pub unreachable: Option<ReasonView>,
+    /// Time at which the fencing of the unreachable host was requested, in Unix milliseconds; null if it is not being fenced.
+    pub fenced_ms: Option<u64>,
     /// Problem of the agent's data folder; null if there is none. With `data_folder_slow` the host gets only VMs that no
     /// other host can take, with `data_folder_unusable` none.
     pub problem: Option<ReasonView>,
@@ -129,24 +134,60 @@ pub struct HostImageView {
 
 view_enum! {
     /// State of a host.
-    HostState from HostState {
+    HostState {
         /// The host renews its lease.
         Up = "up",
         /// The lease of the host has expired.
         Down = "down",
+        /// The leader does not hear the host, but its guests may still run. Its VMs do not fail over.
+        Unreachable = "unreachable",
         /// A value that this version does not know.
         Unspecified = "unspecified",
     }
 }
 
+impl HostState {
+    /// The state of the host. In gRPC an unreachable host is up.
+    pub fn of(host: &v1::Host) -> Self {
+        if host.unreachable.is_some() {
+            Self::Unreachable
+        } else {
+            host.state().into()
+        }
+    }
+}
+
+impl From<v1::HostState> for HostState {
+    fn from(state: v1::HostState) -> Self {
+        match state {
+            v1::HostState::Up => Self::Up,
+            v1::HostState::Down => Self::Down,
+            v1::HostState::Unspecified => Self::Unspecified,
+        }
+    }
+}
+
+impl From<HostState> for v1::HostState {
+    fn from(state: HostState) -> Self {
+        match state {
+            HostState::Up | HostState::Unreachable => Self::Up,
+            HostState::Down => Self::Down,
+            HostState::Unspecified => Self::Unspecified,
+        }
+    }
+}
+
 impl From<v1::Host> for HostView {
     fn from(host: v1::Host) -> Self {
-        let state = HostState::from(host.state());
+        let state = HostState::of(&host);
+        let unreachable = host.check_not_unreachable().err().map(v1::Reason::from);
         let spec = host.spec.unwrap_or_default();
         let capacity = spec.capacity.unwrap_or_default();
         Self {
             name: spec.name,
             state,
+            unreachable: ReasonView::from_proto(unreachable),
+            fenced_ms: some(host.fenced_ms),
             problem: ReasonView::from_proto(host.problem),
             outage: ReasonView::from_proto(host.outage),
             labels: host.labels,

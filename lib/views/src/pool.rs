@@ -45,7 +45,7 @@ impl ClusterPoolView {
                 let pool = pools.entry(&limit.pool).or_default();
                 pool.volume_bytes_max = pool.volume_bytes_max.max(Some(limit.file_bytes_max));
             }
-            for status in host.pools.iter().filter(|_| host.state() == v1::HostState::Up) {
+            for status in host.pools.iter().filter(|_| host.is_reachable()) {
                 let pool = pools.entry(&status.name).or_default();
                 let kind = if status.kind.is_empty() {
                     "folder"

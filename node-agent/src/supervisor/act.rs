@@ -315,7 +315,11 @@ async fn destroy(context: &Context, vmm: &VmmHandle, reason: Reason, kill: bool)
 /// Kills the process of a VMM that has ignored its request to end.
 async fn force_kill(context: &Context, vmm: &VmmHandle) {
     match context.processes.kill(vmm).await {
-        Ok(pid) => tracing::error!(vmm = %vmm.id, pid, "killed, because it ignored the request to end"),
+        Ok(pid) => {
+            tracing::error!(vmm = %vmm.id, pid, "killed, because it ignored the request to end");
+            // The next attempt to end the VMM repeats a lost report.
+            let _ = timeout(VMM_CALL_TIMEOUT, task::report_killed(context, vmm)).await;
+        }
         Err(error) => {
             tracing::error!(vmm = %vmm.id, "it ignores the request to end and cannot be killed: {error}")
         }

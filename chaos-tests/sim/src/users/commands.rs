@@ -190,6 +190,7 @@ pub const COMMANDS: &[Command] = &[
     command!("DrainHost", 3, |_| DrainHostRequest { name: host_name(), within_ms: between(2_000, 20_000), on_stuck: one_of([1, 2, 3]), with_data: pools::has_local() && chance(50) }),
     command!("AbortDrain", 2, |of| AbortDrainRequest { name: of.host(|host| drain_phase(host) == DrainPhase::Moving)? }),
     command!("RestoreHost", 4, |of| RestoreHostRequest { name: of.host(|host| host.drain.is_some())?, none: chance(15) }),
+    command!("FenceHost", 2, |of| FenceHostRequest { name: of.host(|host| host.unreachable.is_some())? }),
     command!("ReleaseHost", 1, |of| ReleaseHostRequest { name: of.host(|host| host.quarantined_ms != 0)? }),
     command!("SetHostLabels", 1, |_| SetHostLabelsRequest { name: host_name(), set: vec![one_of(["rack=a", "rack=b"]).to_owned()] }),
     command!("SetHostBandwidth", 2, |_| SetHostBandwidthRequest { name: host_name(), bandwidth_mib_s: one_of([0, 200, 2_000]) }),

@@ -1,6 +1,6 @@
 //! Hosts as physical systems. They have no reset: that is for their own BMCs.
 
-use drover_proto::v1::{GetHostRequest, Host, HostState};
+use drover_proto::v1::{GetHostRequest, Host};
 use serde_json::json;
 
 use super::vms::{self, OEM_TYPE, memory_summary};
@@ -21,11 +21,11 @@ pub(super) async fn find(call: &Call<'_>, name: &str) -> Result<Host, Fault> {
 pub(super) async fn system(call: &Call<'_>, name: &str) -> Result<Resource, Fault> {
     let host = find(call, name).await?;
     let vms: Vec<_> = vms::uris(call, Some(name)).await?.into_iter().map(link).collect();
-    let is_up = host.state() == HostState::Up;
+    let is_up = host.is_reachable();
     let has_problem = host.problem.is_some() || host.outage.is_some();
     let health = if has_problem { "Warning" } else { "OK" };
     let (word, state, health) = match (is_up, host.quarantined_ms != 0, host.cordon.is_some()) {
-        (false, ..) => ("down", "UnavailableOffline", "Critical"),
+        (false, ..) => (host.absence(), "UnavailableOffline", "Critical"),
         (true, true, _) => ("quarantined", "Quiesced", "Warning"),
         (true, false, true) => ("cordoned", "Quiesced", health),
         (true, false, false) => ("up", "Enabled", health),

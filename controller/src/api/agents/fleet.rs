@@ -323,7 +323,16 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         Code::DiskUnusable.as_str().clone_into(&mut why.code);
     }
     request.host_left &= call.api.consensus.read(State::feature_level) >= DEPARTURES;
-    if request.unresponsive.is_some() {
+    // The agent repeats this report for as long as the process exists.
+    let needs_kill_report = |state: &State| {
+        state.vm(&request.vm).is_some_and(|vm| {
+            drover_state::epoch_of(vm) == request.epoch && vm.state() == VmState::Stopping && !vm.vmm_killed
+        })
+    };
+    if request.killed && !call.api.consensus.read(needs_kill_report) {
+        return Ok(ReportVmResponse { current: true });
+    }
+    if request.unresponsive.is_some() || request.killed {
         let current = call.propose("", Kind::ReportVm(request)).await?.current;
         return Ok(ReportVmResponse { current });
     }

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Drain, DrainHostRequest, DrainPhase, Host, HostState, Member, OnStuck, ReleaseControllerRequest,
+    Drain, DrainHostRequest, DrainPhase, Host, Member, OnStuck, ReleaseControllerRequest,
     ReleaseControllerResponse, ShutdownPhase, StopLeasedVms,
 };
 use drover_proto::{ApiError, Code};
@@ -118,7 +118,7 @@ fn other_drains(state: &State, name: &str) -> Vec<(IpAddr, Stage)> {
     let turn = (own.map_or(u64::MAX, |drain| drain.changed_ms), name);
     let stage_of = |host: &Host| {
         let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
-        if spec.name == name || host.state() != HostState::Up || drain.boot_id != spec.boot_id {
+        if spec.name == name || !host.is_reachable() || drain.boot_id != spec.boot_id {
             return None;
         }
         let is_earlier = (drain.changed_ms, spec.name.as_str()) < turn;

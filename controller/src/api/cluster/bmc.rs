@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{BmcLogin, Host, HostState, SetHostBmcRequest};
+use drover_proto::v1::{BmcLogin, Host, SetHostBmcRequest};
 
 use crate::api::calls::on_leader::Call;
 use crate::bmc::check;
@@ -17,7 +17,7 @@ pub(crate) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host
     call.linearize().await?;
     let is_up = call.api.consensus.read(|state| {
         let host = state.host(&asked.name)?;
-        Some(host.state() == HostState::Up)
+        Some(host.is_reachable())
     });
     if !asked.url.is_empty() && is_up.is_some() {
         let login = BmcLogin {

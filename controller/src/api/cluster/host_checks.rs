@@ -57,7 +57,7 @@ pub(crate) async fn check(call: Call, request: CheckHostRequest) -> Result<HostC
 
 /// The hosts that are up and follow `name` in a ring, so that checking all hosts lets each of them probe.
 fn probers(state: &State, name: &str) -> Vec<Host> {
-    let up = || state.hosts().filter(|host| host.state() == HostState::Up);
+    let up = || state.hosts().filter(|host| host.is_reachable());
     let (after, before) = (
         up().filter(|host| name_of(host) > name),
         up().filter(|host| name_of(host) < name),

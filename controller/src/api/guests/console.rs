@@ -156,6 +156,9 @@ pub(crate) fn location_in(state: &State, vm: &Vm) -> Result<VmLocation, ApiError
         let message = format!("{shown} {why}, so it has no console and no guest to connect to");
         return Err(ApiError::new(Code::VmState, message).field("vm"));
     };
+    if let Err(fault) = host.check_not_unreachable() {
+        return Err(ApiError::new(Code::HostUnreachable, fault.message));
+    }
     if host.state() == HostState::Down {
         let message = format!("{shown} is on {name}, which is down");
         return Err(ApiError::new(Code::HostUnreachable, message));

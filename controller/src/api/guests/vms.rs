@@ -6,7 +6,7 @@ use drover_proto::v1::{
     PlacementExplanation, UpdateVmRequest, Vm, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::{cloud_input, with_field_of_request};
+use drover_state::{State, cloud_input, with_field_of_request};
 use drover_views::vm_state_word;
 
 use crate::api::Shared;
@@ -93,7 +93,9 @@ pub(crate) fn list(
             operation: state.operation_of_vm(vm),
             ..drover_state::without_secrets(vm)
         });
-        shown.map(|vm| freezes.merge(term, vm)).collect()
+        shown
+            .map(|vm| with_host_reason(state, freezes.merge(term, vm)))
+            .collect()
     });
     Ok(ListVmsResponse { vms })
 }
@@ -152,5 +154,14 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
         })
     });
     let vm = vm.map(|vm| api.memory.freezes.merge(term, api.memory.snapshots.merge_vm(vm)));
+    let vm = vm.map(|vm| api.consensus.read(|state| with_host_reason(state, vm)));
     vm.ok_or_else(|| not_found(Code::VmNotFound, "name", &request.name, "no VM has this name"))
+}
+
+/// Every request about a VM on an unreachable host waits for that host, so the VM's reason names it.
+fn with_host_reason(state: &State, mut vm: Vm) -> Vm {
+    if let Some(why) = state.unreachable_reason(&vm) {
+        vm.reason = Some(why);
+    }
+    vm
 }

@@ -1,5 +1,5 @@
-//! VMs that are frozen because their host's lease has expired. Only in the leader's memory: the next heartbeat ends
-//! this state, and entries for a thousand frozen VMs would delay exactly that.
+//! VMs that are frozen because neither a heartbeat nor their host's keeper has extended their lease. Only in the leader's
+//! memory: the next heartbeat ends this state, and entries for a thousand frozen VMs would delay exactly that.
 //!
 //! Reports can be delayed and arrive out of order or through an earlier leader. The highest sequence number of the VMM
 //! counts, and a new term starts with an empty table.

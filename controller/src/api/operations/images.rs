@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
-use drover_proto::v1::{DeleteImageRequest, HostState, Reason, ReportImageRemoval};
+use drover_proto::v1::{DeleteImageRequest, Reason, ReportImageRemoval};
 use drover_proto::{ApiError, Code};
 use drover_state::{Operation, State, Topic};
 use futures_util::future::join_all;
@@ -102,7 +102,7 @@ impl Api {
 }
 
 fn hosts_up(state: &State) -> BTreeSet<String> {
-    let up = state.hosts().filter(|host| host.state() == HostState::Up);
+    let up = state.hosts().filter(|host| host.is_reachable());
     up.filter_map(|host| Some(host.spec.as_ref()?.name.clone()))
         .collect()
 }
@@ -125,15 +125,17 @@ fn unreported_copy(
     let Some(Operation::Stored(stored)) = state.operation(operation) else {
         return Ok(None);
     };
-    let mut down = state.hosts().filter(|host| host.state() != HostState::Up);
+    let mut down = state.hosts().filter(|host| !host.is_reachable());
     let lost = down.find(|host| host.changed_ms >= stored.created_ms);
-    Ok(lost.and_then(|host| host.spec.as_ref()).map(|spec| {
-        let message = format!(
-            "{} is down and may have a copy; delete the image again when it is up",
-            spec.name
-        );
-        ApiError::new(Code::HostDown, message).into()
-    }))
+    Ok(lost
+        .and_then(|host| Some((host.spec.as_ref()?, host.absence())))
+        .map(|(spec, absence)| {
+            let message = format!(
+                "{} is {absence} and may have a copy; delete the image again when it is up",
+                spec.name
+            );
+            ApiError::new(Code::HostDown, message).into()
+        }))
 }
 
 #[cfg(test)]

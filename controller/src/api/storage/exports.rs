@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use drover_proto::v1::{HostState, LookAtExportRequest, Volume};
+use drover_proto::v1::{LookAtExportRequest, Volume};
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
 
@@ -34,7 +34,7 @@ pub(crate) async fn probe_nbd_export(
         format!("cannot probe the export {export}: no suitable host is up"),
     );
     let locations = call.api.consensus.read(|state| {
-        let hosts = state.hosts().filter(|host| host.state() == HostState::Up);
+        let hosts = state.hosts().filter(|host| host.is_reachable());
         let mut locations = Vec::new();
         for host in hosts {
             match (drover_state::check_nbd_support(host), VmLocation::of_host(host)) {

@@ -21,7 +21,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
-    DeleteImageRequest, DeleteImageResponse, Host, HostState, Image, ImageOnHost, ImportImageRequest,
+    DeleteImageRequest, DeleteImageResponse, Host, Image, ImageOnHost, ImportImageRequest,
     ImportImageResponse, ListHostsRequest, NoteImportRequest, NoteImportResponse, Reason, RecordImage,
     RemoveImageRequest, VmSpec, Volume,
 };
@@ -229,7 +229,7 @@ async fn pass_on(
     first: ImportImageRequest,
     mut requests: impl Pieces,
 ) -> Result<ImportImageResponse, ApiError> {
-    let (up, down): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.state() == HostState::Up);
+    let (up, down): (Vec<_>, Vec<_>) = hosts.iter().partition(|host| host.is_reachable());
     if up.is_empty() {
         return Err(ApiError::new(Code::HostUnreachable, "no host is up"));
     }
@@ -346,7 +346,7 @@ fn check_no_other_file(hosts: &[Host], first: &ImportImageRequest, blake3: &str)
         blake3: blake3.to_owned(),
         ..first.clone()
     };
-    let up = hosts.iter().filter(|host| host.state() == HostState::Up);
+    let up = hosts.iter().filter(|host| host.is_reachable());
     up.filter_map(|host| known_outcome(host, &known))
         .try_for_each(|outcome| outcome.map(drop))
 }
@@ -444,14 +444,17 @@ async fn remove_everywhere(call: Call, name: String) -> Outcome {
     let mut tasks = JoinSet::new();
     for host in &hosts {
         let location = VmLocation::of_host(host);
-        if host.state() == HostState::Up {
+        if host.is_reachable() {
             let (call, name) = (call.clone(), name.clone());
             tasks.spawn(request_id::inherit(async move {
                 let outcome = remove(&call, &location, name).await;
                 (location.host, outcome)
             }));
         } else if image_on(host, &name).is_some() {
-            let message = "the host is down; delete the image again when it is up";
+            let message = format!(
+                "the host is {}; delete the image again when it is up",
+                host.absence()
+            );
             outcomes.insert(location.host, Err(ApiError::new(Code::HostDown, message)));
         }
     }
@@ -460,7 +463,7 @@ async fn remove_everywhere(call: Call, name: String) -> Outcome {
             outcomes.insert(host, outcome);
         }
     }
-    let up = |host: &&Host| host.state() == HostState::Up;
+    let up = |host: &&Host| host.is_reachable();
     let reporting = hosts.iter().filter(up).map(|host| VmLocation::of_host(host).host);
     let reporting: Vec<String> = reporting
         .filter(|host| outcomes.get(host).is_some_and(Result::is_ok))

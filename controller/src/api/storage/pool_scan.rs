@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdoptVolume, AdoptVolumeRequest, DataName, HostState, ListPoolRequest, PoolScan, PoolVolume,
-    PrepareAdoptionRequest, ScanPoolRequest, Volume,
+    AdoptVolume, AdoptVolumeRequest, DataName, ListPoolRequest, PoolScan, PoolVolume, PrepareAdoptionRequest,
+    ScanPoolRequest, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, adoption_target, check_adoption, check_data_free, has_pool, pool_entries, quoted};
@@ -33,7 +33,7 @@ where
     Fut: Future<Output = Result<Response<T>, Status>>,
 {
     let locations: Vec<VmLocation> = call.api.consensus.read(|state| {
-        let up = state.hosts().filter(|host| host.state() == HostState::Up);
+        let up = state.hosts().filter(|host| host.is_reachable());
         up.filter(|host| has_pool(host, pool))
             .map(VmLocation::of_host)
             .collect()

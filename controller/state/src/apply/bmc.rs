@@ -10,6 +10,9 @@
 //! The order is a log entry. Only the leader can switch a host off, and only if the host has not returned before that
 //! entry; after it, the host cannot return. No order is given during a grace period. A host that was on must be switched on
 //! again; this is in the state too, so that a new leader does it.
+//!
+//! A host that is unreachable for lack of witnesses counts as lost here, and is down once its BMC reports "off". One that
+//! witnesses hear is never switched off.
 
 use drover_proto::v1::{
     Bmc, BmcLogin, EndSwitchOff, EndSwitchOn, HostState, OrderSwitchOff, SetHostBmcRequest, VmState,
@@ -19,11 +22,11 @@ use drover_proto::{ApiError, Code};
 use super::{Applied, Tx, bounded};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
-use crate::hosts::fencing::{is_needed, power_cut};
+use crate::hosts::fencing::{is_lost, is_needed, power_cut};
 use crate::levels::{SELECTIVE_FENCING, SWITCH_ONS};
 use crate::limits::TEXT_BYTES_MAX;
 use crate::requests::labels::changed_labels;
-use crate::state::State;
+use crate::state::{State, occupies};
 use crate::vms::checks::is_highly_available;
 
 /// The name under which a BMC confirms that a host is off.
@@ -85,7 +88,7 @@ impl Tx<'_> {
     /// The host is lost. Without VMs it may just be rebooting, so it is left alone.
     pub(super) fn schedule_switch_off(&mut self, name: &str) {
         let now_ms = self.now_ms;
-        if self.unreachable_vms_on(name).is_empty() {
+        if !self.state.vms_on(name).any(occupies) {
             return;
         }
         if let Some(bmc) = self.state.hosts.get_mut(name).and_then(|host| host.bmc.as_mut()) {
@@ -114,7 +117,7 @@ impl Tx<'_> {
             ("remove_labels", &asked.remove_labels),
         )?;
         host.changed_ms = now_ms;
-        let is_down = host.state() == HostState::Down;
+        let (is_down, may_be_dead) = (host.state() == HostState::Down, is_lost(host));
         let message = if asked.url.is_empty() {
             host.bmc = None;
             self.state.bmc_logins.remove(name);
@@ -141,7 +144,7 @@ impl Tx<'_> {
         self.store_host_labels(name, labels);
         if is_down && asked.url.is_empty() {
             self.finish_leased_stops(name);
-        } else if is_down {
+        } else if may_be_dead {
             self.schedule_switch_off(name);
         }
         Ok(self.host_response(name))
@@ -165,9 +168,9 @@ impl Tx<'_> {
     /// The BMC of a host for which this order is still valid.
     fn pending_switch_off(&mut self, name: &str, since_ms: u64) -> Result<&mut Bmc, ApiError> {
         let host = self.known_host("host", name)?;
-        let is_down = host.state() == HostState::Down;
+        let may_be_dead = is_lost(host);
         let bmc = host.bmc.as_mut().filter(|bmc| bmc.switching_off_ms == since_ms);
-        bmc.filter(|_| is_down && since_ms > 0).ok_or_else(|| {
+        bmc.filter(|_| may_be_dead && since_ms > 0).ok_or_else(|| {
             let message = format!("{name} need not be switched off any more");
             ApiError::new(Code::HostUp, message).field("host")
         })
@@ -199,6 +202,7 @@ impl Tx<'_> {
             self.finish_leased_stops(name);
             return Ok(self.host_response(name));
         }
+        self.set_down_if_unreachable(name);
         self.on_host_off(name, BMC);
         if stays_off {
             let message = format!(
@@ -230,9 +234,10 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// No BMC will switch the lost host off, so the runs that were stopping there have ended with their leases.
+    /// No BMC will switch the lost host off, so the runs that were stopping there have ended with their leases. The
+    /// leases of an unreachable host may still be valid.
     fn finish_leased_stops(&mut self, host: &str) {
-        if self.state.feature_level < SELECTIVE_FENCING {
+        if self.state.feature_level < SELECTIVE_FENCING || self.state.host_is_up(host) {
             return;
         }
         for name in self.vms_on(host) {

@@ -2,12 +2,12 @@
 //!
 //! | guest | shut down by | starts again |
 //! | --- | --- | --- |
-//! | needs a lease | `StopLeasedVms`, while a quorum is left | when the leaving host is declared down or reopened |
-//! | needs none | its own host, without the controllers | when that host reports it |
+//! | needs a lease, and its host loses its witnesses | `StopLeasedVms`, while a quorum is left | when the leaving host is declared down or unreachable, or reopened |
+//! | any other | its own host, without the controllers | when that host reports it |
 //!
-//! An entry that declares the leaving host down proves that there is a quorum again. It precedes every new boot.
+//! An entry that declares the leaving host down or unreachable proves that there is a quorum again. It precedes every new boot.
 
-use drover_proto::v1::{DrainPhase, Host, StopLeasedVms, Vm, VmState};
+use drover_proto::v1::{DrainPhase, Host, KeeperTerms, StopLeasedVms, Vm, VmState, WitnessRef};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx};
@@ -17,10 +17,23 @@ use crate::levels::DEPARTURES;
 use crate::state::{State, host_of, occupies, spec_of};
 
 impl State {
-    /// The VMs whose guests would freeze without a quorum. Visits all VMs.
+    /// The VMs whose guests would freeze without a quorum, and can be shut down before. Visits all VMs.
     pub fn leased_vms(&self) -> impl Iterator<Item = &Vm> {
-        self.vms()
-            .filter(|vm| occupies(vm) && !vm.without_lease && self.host_is_up(host_of(vm)))
+        let needs_quorum = move |host: &Host| host.is_reachable() && !self.keeps_witnesses(host);
+        self.vms().filter(move |vm| {
+            occupies(vm) && !vm.without_lease && self.host(host_of(vm)).is_some_and(needs_quorum)
+        })
+    }
+
+    /// Whether a majority of the host's witnesses stays when the controllers and all drained hosts are switched off.
+    fn keeps_witnesses(&self, host: &Host) -> bool {
+        let stays = |witness: &&WitnessRef| {
+            let host = self.host(&witness.name).filter(|_| !witness.is_controller);
+            host.is_some_and(|host| host.is_reachable() && host.drain.is_none())
+        };
+        let has_majority =
+            |terms: &KeeperTerms| terms.witnesses.iter().filter(stays).count() * 2 > terms.witnesses.len();
+        !host.terms.is_empty() && host.terms.iter().all(has_majority)
     }
 }
 

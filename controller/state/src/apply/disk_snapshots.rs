@@ -105,6 +105,9 @@ fn check_valid(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
         let message = format!("its host {} is down", snapshot.host);
         return Err(ApiError::new(Code::HostDown, message));
     }
+    if snapshot.phase() == SnapshotPhase::Creating {
+        state.check_not_unreachable(&snapshot.host)?;
+    }
     check_volumes_unchanged(state, snapshot)
 }
 

@@ -110,6 +110,8 @@ impl Tx<'_> {
             data_bytes = bytes_on(self.state, name);
         }
         let host = self.known_host("name", name)?;
+        host.check_not_unreachable()
+            .map_err(|fault| fault.field("name"))?;
         if host.state() != HostState::Up {
             let message = format!(
                 "{name} is down: highly available VMs fail over automatically, and other VMs cannot be migrated from it; wait for it, or run `ctl host confirm-off {name}` after it is off"
@@ -207,6 +209,8 @@ impl Tx<'_> {
         let limit_ms = default_limit_ms(self.state, name, away);
         let host = self.known_host("name", name)?;
         refuse_while_moving(name, host)?;
+        host.check_not_unreachable()
+            .map_err(|fault| fault.field("name"))?;
         if host.state() != HostState::Up {
             let message = format!("{name} is down; it takes VMs again after it is up");
             return Err(ApiError::new(Code::HostDown, message).field("name"));

@@ -71,6 +71,7 @@ impl Tx<'_> {
             let message = "keep_record keeps the host's data: omit it or abandon_data".to_owned();
             return Err(invalid("keep_record", message));
         }
+        (self.state.check_not_unreachable(name)).map_err(|fault| fault.field("name"))?;
         if self.state.host_is_up(name) {
             let message = format!("{name} is up: switch it off, and wait until it is down");
             return Err(ApiError::new(Code::HostUp, message).field("name"));

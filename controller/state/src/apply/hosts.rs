@@ -196,22 +196,47 @@ impl Tx<'_> {
     }
 
     pub(super) fn host_down(&mut self, down: &HostDown) -> Applied {
-        let now_ms = self.now_ms;
-        let host = self.known_host("host", &down.host)?;
+        let name = &down.host;
+        let host = self.known_host("host", name)?;
         if host.state() == HostState::Down {
-            return Ok(self.host_response(&down.host));
+            return Ok(self.host_response(name));
         }
-        host.set_state(HostState::Down);
-        host.changed_ms = now_ms;
-        self.schedule_switch_off(&down.host);
-        let message = format!("{} is down: lease expired", down.host);
-        self.host_event("host.down", &down.host, message);
-        self.record_host_loss(&down.host);
-        self.end_departure(&down.host);
-        for name in self.vms_on(&down.host) {
-            self.on_host_lost(&name, &down.host);
+        let is_scheduled =
+            host.unreachable.is_some() && host.bmc.as_ref().is_some_and(|bmc| bmc.switching_off_ms != 0);
+        self.set_down(name);
+        if !is_scheduled {
+            self.schedule_switch_off(name);
         }
-        Ok(self.host_response(&down.host))
+        self.on_host_down(name, "lease expired");
+        Ok(self.host_response(name))
+    }
+
+    /// The host is known to be off. If it was unreachable, that replaces the silence of its witnesses.
+    pub(super) fn set_down_if_unreachable(&mut self, name: &str) {
+        if self
+            .state
+            .host(name)
+            .is_some_and(|host| host.unreachable.is_some())
+        {
+            self.set_down(name);
+            self.on_host_down(name, "it is off");
+        }
+    }
+
+    fn set_down(&mut self, name: &str) {
+        if let Some(host) = self.state.hosts.get_mut(name) {
+            host.set_state(HostState::Down);
+            (host.unreachable, host.fenced_ms, host.changed_ms) = (None, 0, self.now_ms);
+        }
+    }
+
+    fn on_host_down(&mut self, host: &str, cause: &str) {
+        self.host_event("host.down", host, format!("{host} is down: {cause}"));
+        self.record_host_loss(host);
+        self.end_departure(host);
+        for name in self.vms_on(host) {
+            self.on_host_lost(&name, host);
+        }
     }
 
     /// The VM's agent cannot report its state any more.
@@ -272,6 +297,7 @@ impl Tx<'_> {
             self.host_event("host.up", &up.host, format!("{} is up again", up.host));
             self.extend_grace_period(&up.host);
         }
+        self.end_unreachable(&up.host);
         if rebooted {
             self.host_rebooted(&up.host);
         }
@@ -317,6 +343,7 @@ impl Tx<'_> {
             host,
             format!("{host} was rebooted: its VMs have ended"),
         );
+        self.end_unreachable(host);
         self.note_reboot_in_shutdown(host);
         self.fail_runs(self.vms_on(host), host, "was rebooted");
     }

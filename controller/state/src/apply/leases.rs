@@ -10,7 +10,7 @@
 //! Only the agent installation that started a run can report about it. A reinstalled agent, or another machine, knows
 //! nothing of it.
 
-use drover_proto::v1::{ConfirmHostOffRequest, HostState, RestartPolicy, Vm, VmState};
+use drover_proto::v1::{ConfirmHostOffRequest, RestartPolicy, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, reason};
@@ -93,12 +93,20 @@ impl Tx<'_> {
 
     pub(super) fn confirm_host_off(&mut self, confirm: &ConfirmHostOffRequest) -> Applied {
         let host = &confirm.name;
-        let is_up = self.known_host("name", host)?.state() == HostState::Up;
+        let known = self.known_host("name", host)?;
+        if known.is_heard_by_witnesses() {
+            let message = format!(
+                "{host} is not off, because witnesses hear it; `ctl host fence {host}` makes it go down safely"
+            );
+            return Err(ApiError::new(Code::HeardByWitnesses, message).field("name"));
+        }
+        let is_up = known.is_reachable();
         if is_up && self.unreachable_vms_on(host).is_empty() {
             let message = format!("{host} is up: only a host that is down can be confirmed off");
             return Err(ApiError::new(Code::HostUp, message).field("name"));
         }
         let caller = self.caller;
+        self.set_down_if_unreachable(host);
         self.on_host_off(host, caller);
         for name in self.unreachable_vms_on(host) {
             self.release_lost_run(&name, host, caller);

@@ -62,6 +62,7 @@ mod revocations;
 mod settings;
 mod snapshot_moves;
 mod snapshots;
+mod unreachable;
 mod unresponsive;
 mod vm_moves;
 mod vm_uuids;

@@ -77,7 +77,11 @@ impl Tx<'_> {
                     | Kind::AdoptHost(_)
             )
         );
-        if !concerns {
+        let concerns_unreachable = matches!(
+            kind,
+            Some(Kind::NoteUnreachable(_) | Kind::ConfirmHostOff(_) | Kind::EndSwitchOff(_))
+        );
+        if !(concerns || concerns_unreachable && self.state.feature_level >= crate::levels::WITNESSES) {
             return;
         }
         let with_nat = self.state.networks().filter(|network| network.nat);

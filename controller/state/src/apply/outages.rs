@@ -65,7 +65,9 @@ impl Tx<'_> {
         let vm = self.vm_at_epoch(name, evacuate.expected_epoch)?;
         let is_due = match vm.state() {
             VmState::Running | VmState::Paused => !evacuate.abandon,
-            VmState::Stopping => evacuate.abandon && !relies_on_bmc(self.state, vm),
+            VmState::Stopping => {
+                evacuate.abandon && self.state.lease_runs_out(vm) && !relies_on_bmc(self.state, vm)
+            }
             _ => false,
         };
         if !is_due || !may_end_run(self.state, vm, pool) {

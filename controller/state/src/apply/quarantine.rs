@@ -2,7 +2,7 @@
 //! through the cluster.
 
 use drover_proto::Code;
-use drover_proto::v1::{Host, HostState, ReleaseHostRequest, VmState};
+use drover_proto::v1::{Host, ReleaseHostRequest, VmState};
 
 use super::{Applied, Tx, reason};
 use crate::levels::{FAILOVER, GRACE_PERIODS};
@@ -14,7 +14,7 @@ impl State {
     /// Whether any host is up and neither cordoned nor in quarantine.
     pub fn has_usable_host(&self) -> bool {
         self.hosts()
-            .any(|host| host.state() == HostState::Up && host.cordon.is_none() && !is_quarantined(host))
+            .any(|host| host.is_reachable() && host.cordon.is_none() && !is_quarantined(host))
     }
 
     /// Whether a host that is down may be quarantined: another one is usable, and at least half of all stay out of quarantine.

@@ -129,6 +129,8 @@ fn is_allowed_in_recovery(kind: &Kind) -> bool {
             | Kind::UpdateHost(_)
             | Kind::HostDown(_)
             | Kind::HostUp(_)
+            | Kind::NoteUnreachable(_)
+            | Kind::FenceHost(_)
             | Kind::BeginGracePeriod(_)
             | Kind::EndGracePeriod(_)
             | Kind::RaiseFeatureLevel(_)
@@ -275,6 +277,7 @@ impl Tx<'_> {
                 (bmc.switching_off_ms, bmc.ordered, bmc.switching_on) = (0, false, false);
                 bmc.found_off = false;
             }
+            (host.unreachable, host.fenced_ms) = (None, 0);
             // These drains were interrupted together with the controllers.
             if let Some(drain) = host
                 .drain

@@ -31,6 +31,7 @@ impl Tx<'_> {
             true => check_no_exports(self.state, vm).and_then(|()| place_snapshot(self.state, vm))?,
             false => (snapshot_pool(self.state, vm)?, host_of(vm).to_owned()),
         };
+        (self.state.check_not_unreachable(&host)).map_err(|fault| fault.field("vm"))?;
         let disks_only = create.disks_only || of_stopped_vm;
         if let Some(host) = self.state.host(&host).filter(|_| disks_only) {
             check_agent(host).map_err(|fault| fault.field("vm"))?;

@@ -250,6 +250,7 @@ impl Tx<'_> {
             let message = format!("{host} is down");
             return Err(ApiError::new(Code::HostDown, message).field("host"));
         }
+        (self.state.check_not_unreachable(host)).map_err(|fault| fault.field("host"))?;
         let purpose = start_purpose(self.state, vm);
         placement::check_host(self.state, spec, purpose, host).map_err(|fault| fault.field("host"))
     }
@@ -334,6 +335,11 @@ impl Tx<'_> {
         let matches_epoch = epoch_of(vm) == report.epoch || drover_failpoints::seeded_bug("no-epoch-check");
         if !matches_epoch || host_of(vm) != report.host {
             return Ok(self.vm_response(name, false));
+        }
+        if report.killed {
+            let vm = self.vm_mut(name);
+            vm.vmm_killed = vm.state() == VmState::Stopping;
+            return Ok(self.vm_response(name, true));
         }
         if let Some(unresponsive) = report.unresponsive {
             return self.on_liveness_report(name, unresponsive);
@@ -621,6 +627,7 @@ impl Tx<'_> {
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);
         vm.set_state(state);
+        vm.vmm_killed &= state == VmState::Stopping;
         vm.reason = why.map(|why| stored(level, why));
         explain_restart(level, vm);
         vm.changed_ms = now_ms;

@@ -9,10 +9,10 @@
 //! The VMs stay desired to run, and wait as pending. So no list of them is needed, and a VM that a user stops in the meantime
 //! stays stopped. The leader asks [`next_step`] whether to propose an entry, and `apply` asks again.
 
-use drover_proto::v1::{ClusterShutdown, HostState, ShutdownPhase, Vm, VmState};
+use drover_proto::v1::{ClusterShutdown, ShutdownPhase, Vm, VmState};
 use drover_proto::{ApiError, Code};
 
-use crate::state::{State, occupies, spec_of};
+use crate::state::{State, host_of, occupies, spec_of};
 use crate::vms::checks::priority_rank;
 
 /// Guests that one log entry shuts down, so that it does not delay the following entries.
@@ -37,7 +37,7 @@ pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
     }
     let running: Vec<&Vm> = state
         .vms()
-        .filter(|vm| occupies(vm) && state.agent_is_reachable(vm))
+        .filter(|vm| occupies(vm) && can_shut_down(state, vm))
         .collect();
     let phase = if running.is_empty() {
         ShutdownPhase::Stopped
@@ -59,10 +59,15 @@ pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
     (!due.is_empty()).then_some(Step::ShutDown(due))
 }
 
+/// Whether an agent would act on the request. The shutdown does not wait for the other VMs.
+fn can_shut_down(state: &State, vm: &Vm) -> bool {
+    state.host_is_reachable(host_of(vm)) && state.agent_has_run(vm)
+}
+
 /// Whether more than half of the hosts that are up have rebooted since the shutdown began.
 pub fn most_hosts_rebooted(state: &State) -> bool {
     let rebooted = rebooted_hosts(state);
-    rebooted > 0 && rebooted * 2 > state.hosts().filter(|host| host.state() == HostState::Up).count()
+    rebooted > 0 && rebooted * 2 > state.hosts().filter(|host| host.is_reachable()).count()
 }
 
 fn rebooted_hosts(state: &State) -> usize {
@@ -70,14 +75,14 @@ fn rebooted_hosts(state: &State) -> usize {
         .shutdown()
         .into_iter()
         .flat_map(|shutdown| &shutdown.rebooted_hosts);
-    rebooted.filter(|host| state.host_is_up(host)).count()
+    rebooted.filter(|host| state.host_is_reachable(host)).count()
 }
 
 /// The shutdown with its numbers of VMs, for users.
 pub fn progress(state: &State) -> Option<ClusterShutdown> {
     let mut shutdown = state.shutdown()?.clone();
     for vm in state.vms().filter(|vm| occupies(vm)) {
-        match state.agent_is_reachable(vm) {
+        match can_shut_down(state, vm) {
             true => shutdown.vms_running += 1,
             false => shutdown.vms_unreachable += 1,
         }

@@ -7,9 +7,9 @@
 //! | without a lease | may be healthy: perhaps only the agent is silent | yes |
 //!
 //! A power cut ends all guests of the host. So it is prompt only if a VM of the second kind gains by it, and there is none
-//! of the third.
+//! of the third. All guests of an unreachable host are of the third kind, because their leases may be valid.
 
-use drover_proto::v1::{HostState, Vm, VmDisk};
+use drover_proto::v1::{Host, HostState, Vm, VmDisk};
 use drover_proto::{ApiError, Code};
 
 use crate::levels::SELECTIVE_FENCING;
@@ -36,10 +36,10 @@ pub enum PowerCut {
 /// - `host_up`: it is not scheduled any more.
 /// - `host_down`: it waits for the end of a grace period or of a cluster shutdown.
 /// - `cancelled`: no VM needs it any more.
-/// - `bmc_failed`: most hosts are down, so the controllers are probably the ones that are cut off.
+/// - `bmc_failed`: most hosts are down or unreachable, so the controllers are probably the ones that are cut off.
 pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, ApiError> {
     let refused = |code, message: String| Err(ApiError::new(code, message).field("host"));
-    let host = state.host(name).filter(|host| host.state() == HostState::Down);
+    let host = state.host(name).filter(|host| is_lost(host));
     let bmc = host.and_then(|host| host.bmc.as_ref());
     let Some(bmc) = bmc.filter(|bmc| since_ms > 0 && bmc.switching_off_ms == since_ms) else {
         return refused(Code::HostUp, format!("{name} need not be switched off any more"));
@@ -60,7 +60,8 @@ pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, A
     if !is_needed(state, name) {
         return refused(Code::Cancelled, format!("no VM needs {name} to be switched off"));
     }
-    let (lost, all) = (state.hosts_down(), state.hosts.len());
+    let unreachable = state.hosts().filter(|host| host.unreachable.is_some()).count();
+    let (lost, all) = (state.hosts_down() + unreachable, state.hosts.len());
     if lost * 2 > all {
         let message = format!(
             "{lost} of {all} hosts are lost: this may be a network failure, and their VMs may still be running"
@@ -83,6 +84,11 @@ pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, A
     })
 }
 
+/// Whether a BMC may switch the host off: it is down, or nobody can tell whether it runs.
+pub(crate) fn is_lost(host: &Host) -> bool {
+    host.state() == HostState::Down || host.lacks_witnesses()
+}
+
 /// Whether a VM still depends on the host. That includes one that fits no other: the host may hang until it is restarted.
 pub(crate) fn is_needed(state: &State, host: &str) -> bool {
     state.feature_level < SELECTIVE_FENCING
@@ -92,7 +98,8 @@ pub(crate) fn is_needed(state: &State, host: &str) -> bool {
 }
 
 fn may_run_guests(state: &State, host: &str) -> bool {
-    state.vms_on(host).any(|vm| occupies(vm) && vm.without_lease)
+    let is_unreachable = state.host(host).is_some_and(|host| host.unreachable.is_some());
+    is_unreachable || state.vms_on(host).any(|vm| occupies(vm) && vm.without_lease)
 }
 
 /// The reason of a lost VM with a lease, if it waits for the BMC.

@@ -39,10 +39,16 @@ pub fn check_host_ids(state: &State, host: &str, boot_id: &str, installation: &s
     } else {
         return Ok(());
     };
+    let remedy = match state.check_not_unreachable(host) {
+        Ok(()) => format!(
+            "If the other agent has stopped, this one is accepted {} s after its last heartbeat; otherwise give this one another name and its own certificate",
+            state.host_timeout_ms().div_ceil(1_000)
+        ),
+        Err(fault) => format!("This one is accepted once the host is down: {}", fault.message),
+    };
     let message = format!(
-        "{host} is already registered by the agent at {}, and this is {what}. If the other agent has stopped, this one is accepted {} s after its last heartbeat; otherwise give this one another name and its own certificate",
-        known.agent_addr,
-        state.host_timeout_ms().div_ceil(1_000)
+        "{host} is already registered by the agent at {}, and this is {what}. {remedy}",
+        known.agent_addr
     );
     Err(ApiError::new(Code::HostNameTaken, message).field("host"))
 }
@@ -63,7 +69,7 @@ impl State {
         !id_changed(of_run, self.installation_of(host_of(vm)))
     }
 
-    /// Whether an agent can report the state of the VM's run now.
+    /// Whether only its agent can end the VM's run. That includes a run on an unreachable host, whose lease may be valid.
     pub(crate) fn agent_is_reachable(&self, vm: &Vm) -> bool {
         self.host_is_up(host_of(vm)) && self.agent_has_run(vm)
     }

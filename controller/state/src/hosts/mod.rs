@@ -4,6 +4,7 @@ pub mod cluster_shutdown;
 pub mod fencing;
 pub(crate) mod identity;
 pub(crate) mod outages;
+mod unreachable;
 
 use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
 use drover_proto::{ApiError, Code};

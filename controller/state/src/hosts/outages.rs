@@ -125,7 +125,7 @@ pub(crate) fn must_leave(state: &State, spec: &VmSpec, host: &str) -> bool {
 
 /// Whether the VM's run may be ended for the loss of this pool, as far as the state can tell.
 pub(crate) fn may_end_run(state: &State, vm: &Vm, pool: &str) -> bool {
-    let has_lost_pool = |host: &Host| host.outage.is_some() && !has_pool(host, pool);
+    let has_lost_pool = |host: &Host| host.is_reachable() && host.outage.is_some() && !has_pool(host, pool);
     is_highly_available(vm)
         && !vm.without_lease
         && vm.desired_running

@@ -202,6 +202,7 @@ pub fn post_copy_obstacle(host: &Host) -> Option<&str> {
 fn check_running(state: &State, vm: &Vm, plan: &PlanMigration) -> Result<String, ApiError> {
     let name = &plan.vm;
     if vm.state() == VmState::Running && vm.desired_running && !vm.deleting {
+        (state.check_not_unreachable(host_of(vm))).map_err(|fault| fault.field("vm"))?;
         return Ok(format!("{name} is running on {}", host_of(vm)));
     }
     let mut right = "only a running VM can be migrated".to_owned();
@@ -364,7 +365,9 @@ fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found:
     found.add(
         "host_up",
         if state.host_is_up(&to) {
-            Ok(format!("{to} is up"))
+            (host.check_not_unreachable())
+                .map(|()| format!("{to} is up"))
+                .map_err(|fault| fault.field("to"))
         } else {
             refused(Code::HostDown, format!("{to} is down"))
         },

@@ -87,9 +87,10 @@ pub(crate) fn select_gateway(state: &State, network: &Network) -> String {
         let spec = host.spec.as_ref();
         host.state() == HostState::Up && spec.is_some_and(|spec| spec.nat == "ok") && offers(spec, network)
     };
-    let stays = |host: &Host| can(host) && host.drain.is_none();
+    let stays = |host: &Host| can(host) && host.is_reachable() && host.drain.is_none();
     let current = state.host(&network.gateway_host);
-    if current.is_some_and(stays) {
+    // A host that witnesses hear still forwards packets, and its agent could not give up the gateway's address.
+    if current.is_some_and(|host| stays(host) || can(host) && host.is_heard_by_witnesses()) {
         return network.gateway_host.clone();
     }
     // The host with the fewest gateways; cordoned and quarantined ones last.
@@ -100,11 +101,14 @@ pub(crate) fn select_gateway(state: &State, network: &Network) -> String {
     if let Some((name, _)) = next {
         return name.clone();
     }
-    // All suitable hosts are being drained: keep the current one.
+    // All suitable hosts are being drained or unreachable: keep the current one.
     if current.is_some_and(can) {
         return network.gateway_host.clone();
     }
-    let any = state.hosts.iter().find(|(_, host)| can(host));
+    let any = state
+        .hosts
+        .iter()
+        .find(|(_, host)| can(host) && host.is_reachable());
     any.map_or_else(String::new, |(name, _)| name.clone())
 }
 

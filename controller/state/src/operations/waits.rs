@@ -17,6 +17,9 @@ impl State {
             .iter()
             .find(|step| step.state() == StepState::Running);
         let mut work = running.map_or_else(Work::default, |step| action_of(step).work(self, step));
+        if work.waits_for.is_none() {
+            work.waits_for = self.check_not_unreachable(&work.host).err().map(Into::into);
+        }
         // Its command was refused, and is retried.
         work.is_limited |= running.is_some_and(|step| step.problem.is_some());
         work

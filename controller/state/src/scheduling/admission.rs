@@ -33,7 +33,7 @@ fn tolerated_failures(state: &State) -> u32 {
 }
 
 fn is_open(host: &Host) -> bool {
-    host.state() == HostState::Up && host.cordon.is_none()
+    host.is_reachable() && host.cordon.is_none()
 }
 
 fn capacity_mib(host: &Host) -> u64 {

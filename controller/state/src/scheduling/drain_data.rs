@@ -11,8 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    DrainData, DrainedData, Host, HostState, MovedDisk, Reason, Snapshot, SnapshotPhase, Vm, VmSpec, VmState,
-    Volume,
+    DrainData, DrainedData, Host, MovedDisk, Reason, Snapshot, SnapshotPhase, Vm, VmSpec, VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -330,7 +329,7 @@ impl<'a> DataDrain<'a> {
         let (specs, near) = (self.specs_without(group), self.pool_of_owner(group));
         let hosts = state
             .hosts()
-            .filter(|host| host.state() == HostState::Up && is_open(host) && host_name(host) != self.host);
+            .filter(|host| host.is_reachable() && is_open(host) && host_name(host) != self.host);
         let candidates = hosts.filter_map(|host| self.moves_to(group, host, near));
         candidates.min_by_key(|Destination { host, moves }| {
             let is_used_elsewhere =

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    Drain, DrainPhase, DrainedVm, EndDrain, ForceOffVm, HostState, Migration, MigrationNeed, MigrationPhase,
+    Drain, DrainPhase, DrainedVm, EndDrain, ForceOffVm, Migration, MigrationNeed, MigrationPhase,
     MigrationPolicy, NoteDataObstacle, NoteDrain, OnStuck, PlanMigration, Reason, RestoreHostRequest, Vm,
     VmState,
 };
@@ -43,7 +43,7 @@ pub fn plan(state: &State, now_ms: u64) -> Vec<Kind> {
         let host_drain = HostDrain {
             state,
             host: &spec.name,
-            is_up: host.state() == HostState::Up,
+            is_up: host.is_reachable(),
             drain,
             cordoned_by: host
                 .cordon
@@ -85,6 +85,9 @@ enum Next {
 impl HostDrain<'_> {
     /// The next step of a drain. One at a time, because each changes the free capacity.
     fn plan_drain(&self) -> Option<Kind> {
+        if let Err(fault) = self.state.check_not_unreachable(self.host) {
+            return self.end(Some((fault.code, fault.message)));
+        }
         if !self.is_up {
             return self.end(Some((Code::HostDown, "the host was lost".to_owned())));
         }

@@ -6,9 +6,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::text::Text;
-use drover_proto::v1::{
-    Host, HostState, Obstacle, PlacementRuleKind, Reason, RestartPolicy, Vm, VmDisk, VmSpec,
-};
+use drover_proto::v1::{Host, Obstacle, PlacementRuleKind, Reason, RestartPolicy, Vm, VmDisk, VmSpec};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::listed;
@@ -157,8 +155,8 @@ pub(crate) fn obstacle<'a>(
 
 /// Messages continue after the host's name.
 fn check_open(host: &Host) -> Result<(), ApiError> {
-    if host.state() != HostState::Up {
-        return Err(ApiError::new(Code::HostDown, "down"));
+    if !host.is_reachable() {
+        return Err(ApiError::new(Code::HostDown, host.absence()));
     }
     if host.quarantined_ms != 0 {
         return Err(ApiError::typed(

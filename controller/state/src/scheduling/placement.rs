@@ -15,8 +15,7 @@ use std::collections::BinaryHeap;
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
-    Cordon, Host, HostCapacity, HostFit, HostState, MovedDisk, Obstacle, PlacementExplanation, Vm, VmSpec,
-    VmState,
+    Cordon, Host, HostCapacity, HostFit, MovedDisk, Obstacle, PlacementExplanation, Vm, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -76,7 +75,7 @@ pub fn select_host_among(
     let candidates = hosts
         .iter()
         .enumerate()
-        .filter(|(_, (host, _))| host.state() == HostState::Up);
+        .filter(|(_, (host, _))| host.is_reachable());
     let mut candidates: BinaryHeap<(Score, Reverse<usize>)> = candidates
         .filter_map(|(at, (host, usage))| {
             Some((
@@ -227,6 +226,12 @@ fn evaluate_host(
     let name = host_name(host);
     if !state.host_is_up(name) {
         return Err(ApiError::new(Code::HostDown, "down, lease expired"));
+    }
+    if host.unreachable.is_some() {
+        return Err(ApiError::new(
+            Code::HostDown,
+            format!("unreachable, see `ctl host show {name}`"),
+        ));
     }
     if host.quarantined_ms != 0 {
         return Err(ApiError::typed(Code::HostDown, quarantine_message(name)));

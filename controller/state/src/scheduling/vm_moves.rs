@@ -94,6 +94,7 @@ pub(crate) fn requested_moves(
         let message = format!("host {} not found", quoted(&to));
         return Err(ApiError::new(Code::HostNotFound, message).field("to"));
     };
+    host.check_not_unreachable().map_err(|fault| fault.field("to"))?;
     if !state.host_is_up(&to) {
         return Err(ApiError::new(
             Code::HostDown,

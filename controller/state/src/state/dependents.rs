@@ -135,7 +135,10 @@ fn run_obstacles(state: &State, name: &str) -> [Option<String>; 2] {
     let migrations: Vec<String> = migrations.map(|migration| migration.id.clone()).collect();
     // A reinstalled agent does not know the runs of its predecessor, so no drain can migrate them.
     let move_vms = match placed().any(|vm| state.agent_is_reachable(vm)) {
-        true => format!("migrate them with `ctl host drain {name}`"),
+        true => match state.check_not_unreachable(name) {
+            Ok(()) => format!("migrate them with `ctl host drain {name}`"),
+            Err(fault) => fault.message,
+        },
         false if state.host_is_up(name) => {
             format!("after their VMMs have ended, run `ctl host confirm-off {name}`")
         }
@@ -182,7 +185,7 @@ fn data_obstacle(state: &State, name: &str) -> Option<String> {
     });
     let data: Vec<String> = items.into_iter().map(Item::description).collect();
     let abandon = format!("or give it up with `ctl host remove {name} --abandon-data`");
-    let remedy = match state.host_is_up(name) {
+    let remedy = match state.host_is_reachable(name) {
         _ if is_old => "move or delete it".to_owned(),
         true => format!("move it with `ctl host drain {name} --with-data`, {abandon}"),
         false => format!(

@@ -4,7 +4,7 @@
 //! No lock keeps a stopped VM's volumes still. Every change of their data is preceded by an entry that changes their records,
 //! and that entry fails the snapshot.
 
-use drover_proto::v1::{DiskRestore, Host, HostState, Restore, RestoredDisk, Snapshot, Vm, VmState, Volume};
+use drover_proto::v1::{DiskRestore, Host, Restore, RestoredDisk, Snapshot, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::listed;
@@ -67,10 +67,11 @@ fn able_hosts<'a>(state: &'a State, pools: &[&str]) -> Result<Vec<&'a Host>, Api
     if hosts.is_empty() {
         check_agent(first)?;
     }
-    let name = host_name(hosts.first().copied().unwrap_or(first));
-    hosts.retain(|host| host.state() == HostState::Up);
+    let named = hosts.first().copied().unwrap_or(first);
+    let (name, absence) = (host_name(named), named.absence());
+    hosts.retain(|host| host.is_reachable());
     if hosts.is_empty() {
-        let message = format!("{name}, which has the pools for the disks, is down; wait until it is up");
+        let message = format!("{name}, which has the pools for the disks, is {absence}; wait until it is up");
         return Err(ApiError::new(Code::HostDown, message));
     }
     Ok(hosts)
@@ -132,7 +133,7 @@ pub(crate) fn restore_host<'a>(state: &'a State, vm: &Vm) -> Result<Option<&'a s
     let pools: Vec<&str> = pools.chain([snapshot.pool.as_str()]).collect();
     let can_continue = |host: &&Host| {
         let has_pools = pools.iter().all(|pool| has_pool(host, pool));
-        host.state() == HostState::Up && has_pools && check_agent(host).is_ok()
+        host.is_reachable() && has_pools && check_agent(host).is_ok()
     };
     if let Some(host) = state.host(&restore.host).filter(can_continue) {
         return Ok(Some(host_name(host)));

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use drover_proto::ApiError;
-use drover_proto::v1::{Host, HostState, Volume};
+use drover_proto::v1::{Host, Volume};
 
 use crate::fields::invalid;
 use crate::hosts::{has_pool, host_name};
@@ -39,7 +39,7 @@ impl State {
     pub(crate) fn trial_host(&self, pool: &str) -> Option<&str> {
         let can = |host: &&Host| {
             let supports = host.spec.as_ref().is_some_and(|spec| spec.supports_growth_trials);
-            supports && host.state() == HostState::Up && has_pool(host, pool)
+            supports && host.is_reachable() && has_pool(host, pool)
         };
         self.hosts().find(can).map(host_name)
     }

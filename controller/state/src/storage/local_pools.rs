@@ -99,6 +99,7 @@ pub(crate) fn pools_lost_with<'a>(state: &'a State, name: &str) -> BTreeSet<&'a 
 pub(crate) fn unavailable_reason(state: &State, pool: &str) -> Option<String> {
     let owner = pool_owner(state, pool)?;
     let problem = match owner.state() {
+        _ if owner.unreachable.is_some() => "is unreachable",
         HostState::Up if has_pool(owner, pool) => return None,
         _ if dropped_by(state, pool).is_some() => "is no longer configured with it",
         HostState::Up => "cannot use it",

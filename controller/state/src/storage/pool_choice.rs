@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use drover_proto::pool_mark::{LOCAL_KIND, kind_and_host};
-use drover_proto::v1::{Host, HostState, MovedDisk, VmSpec, Volume};
+use drover_proto::v1::{Host, MovedDisk, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::hosts::{has_pool, host_name};
@@ -126,7 +126,7 @@ pub(crate) fn best_other_pool<'a>(
     from: &str,
 ) -> Option<&'a str> {
     let others = || {
-        let hosts = state.hosts().filter(|host| host.state() == HostState::Up);
+        let hosts = state.hosts().filter(|host| host.is_reachable());
         hosts.filter(move |host| is_open(host) && host_name(host) != except)
     };
     let local = others()
@@ -173,7 +173,7 @@ pub(crate) fn instead_of_default<'a>(state: &'a State, volume: &Volume) -> Optio
         let waiting = local_pools(host).map(|pool| u64::from(load(state, pool).unused_volumes));
         let shares = if spreads { 1 + waiting.sum::<u64>() } else { 1 };
         let rank = (
-            host.state() == HostState::Up,
+            host.is_reachable(),
             allows(state, pool, volume.size_bytes),
             image.is_some(),
             is_open(host),

@@ -1,6 +1,6 @@
 //! The pools of the volumes that a restore creates.
 
-use drover_proto::v1::{Host, HostState, RestoreVm, Snapshot, VmSpec, Volume};
+use drover_proto::v1::{Host, RestoreVm, Snapshot, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{self, invalid, quoted};
@@ -16,7 +16,7 @@ use crate::storage::transfers::supports_transfers;
 
 fn is_reachable(state: &State, pool: &str) -> bool {
     let mut hosts = state.hosts();
-    hosts.any(|host| host.state() == HostState::Up && has_pool(host, pool))
+    hosts.any(|host| host.is_reachable() && has_pool(host, pool))
 }
 
 /// The pool of the copy of each of the snapshot's volumes: the requested one, else [`usual_pool`]. If no host that is up has

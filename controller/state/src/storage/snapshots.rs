@@ -13,7 +13,7 @@
 //! are never used again. So an interrupted restore changes nothing, a late agent finds the file in place, and any host
 //! with the pool can remove leftovers.
 
-use drover_proto::v1::{Host, HostState, Restore, Snapshot, SnapshotPhase, StepState, Vm, VmSpec, Volume};
+use drover_proto::v1::{Host, Restore, Snapshot, SnapshotPhase, StepState, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
 
 use crate::fields::{listed, quoted};
@@ -90,7 +90,7 @@ impl State {
     pub(crate) fn removal_host(&self, pool: &str, first: &str) -> Option<&str> {
         let mut hosts = self.host(first).into_iter().chain(self.hosts());
         hosts
-            .find(|host| host.state() == HostState::Up && has_pool(host, pool))
+            .find(|host| host.is_reachable() && has_pool(host, pool))
             .map(host_name)
     }
 }

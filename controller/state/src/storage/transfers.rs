@@ -1,6 +1,6 @@
 //! Which hosts copy data from one pool to another. Derived from the state alone, so others take over when one goes down.
 
-use drover_proto::v1::{Host, HostState, Transfer};
+use drover_proto::v1::{Host, Transfer};
 use drover_proto::{ApiError, Code};
 
 use crate::hosts::{has_pool, host_name};
@@ -36,7 +36,7 @@ pub(crate) fn supports_transfers(host: &Host) -> bool {
 }
 
 fn is_up_with(host: &Host, pool: &str) -> bool {
-    host.state() == HostState::Up && has_pool(host, pool)
+    host.is_reachable() && has_pool(host, pool)
 }
 
 /// The route from one pool to another; through a single host if possible.

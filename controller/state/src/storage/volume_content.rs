@@ -3,9 +3,7 @@
 //! An export takes no lock and writes nothing to the log. Every change of a volume's data is preceded by an entry that changes
 //! its record, so an export is consistent if it began without a writer and the record is the same after its last read.
 
-use drover_proto::v1::{
-    ExportVolumeRequest, Host, HostState, Snapshot, SnapshotPhase, Vm, Volume, VolumeContent,
-};
+use drover_proto::v1::{ExportVolumeRequest, Host, Snapshot, SnapshotPhase, Vm, Volume, VolumeContent};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{invalid, listed, quoted};
@@ -120,7 +118,7 @@ pub fn content_hosts<'a>(state: &'a State, content: &'a VolumeContent) -> impl I
     let pool = content.volume.as_ref().map_or("", |volume| &volume.pool);
     state
         .hosts()
-        .filter(move |host| host.state() == HostState::Up && has_pool(host, pool))
+        .filter(move |host| host.is_reachable() && has_pool(host, pool))
 }
 
 /// Fails if the content may have changed since [`volume_content`] returned it.

@@ -2,7 +2,7 @@
 //! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, HostState, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};
+use drover_proto::v1::{Host, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, invalid, listed_texts, quoted};
@@ -60,7 +60,7 @@ impl State {
     fn hosts_with_pools<'s>(&'s self, one: &str, other: &str) -> impl Iterator<Item = &'s Host> {
         let has_both = move |host: &&Host| has_pool(host, one) && has_pool(host, other);
         let hosts = self.hosts.values().filter(has_both);
-        hosts.filter(|host| host.state() == HostState::Up)
+        hosts.filter(|host| host.is_reachable())
     }
 }
 

@@ -6,7 +6,7 @@
 //! disk. The VMM's lock on the file is only the second guard.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{Host, HostState, Image, Obstacle, Vm, VmSpec, Volume};
+use drover_proto::v1::{Host, Image, Obstacle, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{self, quoted};
@@ -22,7 +22,7 @@ impl State {
     /// The host that imports the image into the volume.
     pub(crate) fn import_host(&self, volume: &Volume) -> Option<&str> {
         let can = |(_, host): &(&String, &Host)| {
-            let up = host.state() == HostState::Up && has_pool(host, &volume.pool);
+            let up = host.is_reachable() && has_pool(host, &volume.pool);
             let same = |image: &Image| image.blake3 == volume.image_blake3;
             up && disk_image(host, &volume.image).is_some_and(same)
         };
@@ -128,7 +128,7 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
     let named = quoted(&volume.image);
     let reach = || {
         let hosts = state.hosts.values();
-        hosts.filter(|host| host.state() == HostState::Up && has_pool(host, &volume.pool))
+        hosts.filter(|host| host.is_reachable() && has_pool(host, &volume.pool))
     };
     let mut found = reach().filter_map(|host| Some((host, disk_image(host, &volume.image)?)));
     let Some((first, image)) = found.next() else {

@@ -440,6 +440,39 @@ fn a_vmm_that_does_not_exit_is_given_up_after_its_lease() {
 }
 
 #[test]
+fn a_vmm_that_a_keeper_extends_is_given_up_only_after_it_was_killed() {
+    use drover_proto::v1::{KeeperTerms, StateSnapshot, WitnessRef};
+    use prost::Message;
+
+    let mut world = World::stuck(Fault::PoolHangs, unchanged);
+    world.assert_restarts_after_a_minute();
+    let mut snapshot = StateSnapshot::decode(world.c.state.encode().as_slice()).unwrap();
+    snapshot.hosts[0].terms = vec![KeeperTerms {
+        witnesses: vec![WitnessRef::default()],
+        ..KeeperTerms::default()
+    }];
+    world.c.state = drover_state::State::decode(&snapshot.encode_to_vec()).unwrap();
+    world.pass(100);
+    let abandon = Kind::EvacuateVm(EvacuateVm {
+        vm: "vm1".into(),
+        expected_epoch: 1,
+        pool: "default".into(),
+        abandon: true,
+    });
+    assert_eq!(world.c.refused(abandon), Code::VmState);
+    world.c.ok(Kind::ReportVm(ReportVmRequest {
+        host: "host1".into(),
+        vm: "vm1".into(),
+        epoch: 1,
+        killed: true,
+        ..ReportVmRequest::default()
+    }));
+    world.pass(40);
+    world.c.run("vm1", "host2");
+    assert!(!world.c.vm("vm1").vmm_killed);
+}
+
+#[test]
 fn a_vmm_that_only_the_bmc_could_fence_is_not_given_up() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.c.ok(Kind::SetHostBmc(drover_proto::v1::SetHostBmcRequest {

@@ -66,6 +66,7 @@ mod snapshots;
 mod start_queue;
 mod team_volumes;
 mod transfers;
+mod unreachable;
 mod unresponsive;
 mod upgrade;
 mod volume_content;

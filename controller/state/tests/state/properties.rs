@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::*;
 use crate::operations::{begin_operation, cancel, clone_vm};
+use crate::unreachable::{HEARD, MISSING, fence, note_unreachable};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -69,6 +70,8 @@ enum Step {
     /// What its VMM has: slots, by a bit each; how far behind it was told.
     Has(usize, u32, u64),
     Down(usize),
+    Unreachable(usize, Option<Code>),
+    Fence(usize),
     RaiseLevel,
     CancelStart(usize, i64),
     ShutdownCluster,
@@ -174,6 +177,10 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..2_usize).prop_map(Step::Cancel),
         1 => Just(Step::Expire),
         1 => host.clone().prop_map(Step::Down),
+        1 => prop_oneof![
+            3 => (host.clone(), prop::sample::select(vec![HEARD, MISSING, None])).prop_map(|(h, why)| Step::Unreachable(h, why)),
+            1 => host.clone().prop_map(Step::Fence),
+        ],
         1 => Just(Step::RaiseLevel),
         1 => (0..VMS.len(), -1..1_i64).prop_map(|(v, s)| Step::CancelStart(v, s)),
         9 => prop_oneof![1 => Just(Step::ShutdownCluster), 9 => Just(Step::AdvanceShutdown), 9 => Just(Step::StartCluster)],
@@ -547,6 +554,8 @@ fn resolve(state: &State, step: &Step) -> Kind {
                 ..ReportVmRequest::default()
             })
         }
+        Step::Unreachable(host, why) => note_unreachable(HOSTS[host], why),
+        Step::Fence(host) => fence(HOSTS[host]),
         Step::Down(host) => host_down(HOSTS[host]),
         Step::Up(host, reboot) => host_up(HOSTS[host], if reboot { "boot-2" } else { "" }),
     }
@@ -563,6 +572,10 @@ impl Watch {
     fn at_most_one_runner(&mut self, state: &State) {
         let mut now: BTreeMap<String, &str> = BTreeMap::new();
         for host in HOSTS {
+            if let Some(known) = state.host(host) {
+                assert!(known.unreachable.is_none() || state.host_is_up(host), "{known:?}");
+                assert!(known.fenced_ms == 0 || known.unreachable.is_some(), "{known:?}");
+            }
             for vm in grants(state, host) {
                 assert_eq!(
                     now.insert(vm.vm.clone(), host),

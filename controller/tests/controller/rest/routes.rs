@@ -460,6 +460,9 @@ async fn hosts(program: &mut Program) {
         .done("POST /hosts/{host}/restore", &["host2"], json!({"none": true}))
         .await;
     program
+        .refused("POST /hosts/{host}/fence", &["host2"], "host_up")
+        .await;
+    program
         .refused("POST /hosts/{host}/confirm-off", &["host2"], "host_up")
         .await;
     program.read("POST /hosts/{host}/release", &["host2"]).await;

@@ -54,7 +54,7 @@ impl Tour {
             GetCluster AddController RemoveController MoveController StepDown GetBackup RestoreCluster EndRecovery
             SetAuthority IssueAdminCertificate RevokeCertificates ListRevocations SetPolicy PlanBalance
             UpdateSettings ShutdownCluster StartCluster
-            ListHosts GetHost CheckHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
+            ListHosts GetHost CheckHost FenceHost ConfirmHostOff ReleaseHost CordonHost UncordonHost DrainHost AbortDrain
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
             SetQuota DeleteQuota

@@ -6,7 +6,7 @@ import type { Body } from "./routes";
 import type { Host } from "./types";
 
 export type HostAction =
-  "cordon" | "uncordon" | "drain" | "abort-drain" | "restore" | "confirm-off" | "release";
+  "cordon" | "uncordon" | "drain" | "abort-drain" | "restore" | "fence" | "confirm-off" | "release";
 
 type Bodies = { [A in HostAction]: Body<"POST", `/hosts/{host}/${A}`> };
 

@@ -31,10 +31,9 @@ const INDIRECT: Record<string, RegExp> = {
   "POST /migrations/{id}/cancel": /post\("cancel"\)/,
   "POST /migrations/{id}/postcopy": /post\("postcopy"\)/,
   ...Object.fromEntries(
-    ["cordon", "uncordon", "drain", "abort-drain", "restore", "confirm-off", "release"].map((action) => [
-      `POST /hosts/{host}/${action}`,
-      new RegExp(`\\b(act|actOnHost)\\([^()]*"${action}"`),
-    ]),
+    ["cordon", "uncordon", "drain", "abort-drain", "restore", "fence", "confirm-off", "release"].map(
+      (action) => [`POST /hosts/{host}/${action}`, new RegExp(`\\b(act|actOnHost)\\([^()]*"${action}"`)],
+    ),
   ),
 };
 

@@ -134,6 +134,9 @@ function ofHost(host: Host, nowMs: number): Finding[] {
       null,
     );
   }
+  if (host.unreachable) {
+    add("bad", `Host ${name} is unreachable`, "are unreachable", host.unreachable.message, null);
+  }
   if (host.problem) {
     const isSlow = host.problem.code === "data_folder_slow";
     const state = isSlow ? "slow" : "unusable";

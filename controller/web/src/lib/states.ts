@@ -35,6 +35,8 @@ export const VM_STATES = (Object.keys(VM_TONES) as VmState[]).filter((state) => 
 /** Reasons for which a guest does not work although its VM is running, and the word for each. */
 const IMPAIRMENTS: Partial<Record<string, string>> = {
   vmm_unresponsive: "unresponsive",
+  heard_by_witnesses: "unreachable",
+  witnesses_missing: "unreachable",
   pool_lost: "storage lost",
   network_lost: "network lost",
 };
@@ -60,6 +62,7 @@ export function hostState(
   host: Pick<Host, "state" | "drain" | "cordon" | "quarantined_ms" | "problem" | "outage">,
 ): State {
   if (host.state === "down") return { tone: "bad", word: "down" };
+  if (host.state === "unreachable") return { tone: "bad", word: "unreachable" };
   if (host.quarantined_ms !== null) return { tone: "warn", word: "quarantined" };
   switch (host.drain?.phase) {
     case "moving":

@@ -94,6 +94,8 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     bmc_problem: null,
     problem: null,
     outage: null,
+    unreachable: null,
+    fenced_ms: null,
     quarantined_ms: null,
     cordon: null,
     drain: null,

@@ -3,6 +3,7 @@
 pub mod check;
 pub mod drain;
 mod drain_delays;
+pub mod fence;
 mod unused_data;
 
 use std::net::IpAddr;
@@ -54,6 +55,8 @@ pub enum HostCommand {
         #[arg(long, value_parser = parse_duration, default_value = WAIT_DEFAULT, value_name = "DURATION")]
         timeout: Duration,
     },
+    /// Make an unreachable host go down, so that its highly available VMs restart on other hosts
+    Fence(fence::FenceArgs),
     /// Confirm that a lost host is powered off, so that its VMs can start on other hosts
     ConfirmOff {
         /// Name of the host
@@ -153,6 +156,7 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
         HostCommand::Show { host } => show(&open().await?, &host).await,
         HostCommand::Check { host, all } => check::run(&open().await?, host.as_deref(), all).await,
         HostCommand::EnableTunnels { address, timeout } => setup::enable_tunnels(address, timeout, out).await,
+        HostCommand::Fence(args) => fence::run(&open().await?, args).await,
         HostCommand::ConfirmOff { host, yes } => confirm_off(&open().await?, host, yes).await,
         HostCommand::Set(args) => set(&open().await?, &args).await,
         HostCommand::Remove(args) => remove(&open().await?, args).await,
@@ -224,9 +228,13 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
 async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
     let host = session.client.host(&name).await?;
     // Of one that is up the cluster takes nobody's word.
-    if !yes && host.state() == HostState::Down {
+    if !yes && (host.state() == HostState::Down || host.unreachable.is_some()) {
+        if host.is_heard_by_witnesses() {
+            // Not left to the cluster: it would accept the request without a prompt if the witnesses were lost meanwhile.
+            host.check_not_unreachable()?;
+        }
         let vms = session.client.vms(RetryPolicy::default()).await?;
-        ask(&name, &vms)?;
+        ask(&name, host.absence(), &vms)?;
     }
     let request_id = String::new();
     let request = v1::ConfirmHostOffRequest { request_id, name };
@@ -342,13 +350,13 @@ fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
     })
 }
 
-fn ask(host: &str, vms: &[Vm]) -> Result<()> {
+fn ask(host: &str, absence: &str, vms: &[Vm]) -> Result<()> {
     let may_run = |vm: &&Vm| {
         let is_there = vm
             .placement
             .as_ref()
             .is_some_and(|placement| placement.host == host);
-        is_there && matches!(vm.state(), VmState::Unknown | VmState::Stopping)
+        is_there && !matches!(vm.state(), VmState::Stopped | VmState::Pending | VmState::Failed)
     };
     let names = vms.iter().filter(may_run).filter_map(|vm| vm.spec.as_ref());
     let names: Vec<&str> = names.map(|spec| spec.name.as_str()).collect();
@@ -361,7 +369,7 @@ fn ask(host: &str, vms: &[Vm]) -> Result<()> {
         )
     };
     let question = format!(
-        "{host} is down. {which}\nIf a host is only disconnected, its VMs run twice and damage their disks.\nType {host} to confirm that it is powered off: "
+        "{host} is {absence}. {which}\nIf a host is only disconnected, its VMs run twice and damage their disks.\nType {host} to confirm that it is powered off: "
     );
     let without_terminal = format!(
         "cannot ask whether {host} is powered off, standard input is not a terminal; add --yes if it is"

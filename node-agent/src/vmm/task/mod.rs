@@ -205,6 +205,22 @@ async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog: &Watchdog
     }
 }
 
+/// Reports that the VMM was sent SIGKILL. An evacuation can then give up on a process that is stuck in the kernel.
+pub(crate) async fn report_killed(context: &Context, vmm: &VmmHandle) -> Result<(), ApiError> {
+    // The target of an aborted migration may share its epoch with a later run.
+    let is_run = *vmm.epoch_confirmed.borrow();
+    if !is_run || !knows_hung_vmms(context) {
+        return Ok(());
+    }
+    let request = ReportVmRequest {
+        vm: vmm.id.vm.clone(),
+        epoch: vmm.id.epoch,
+        killed: true,
+        ..ReportVmRequest::default()
+    };
+    report_vm(context, request).await
+}
+
 /// Reports the devices of a running VMM.
 pub async fn report_devices(context: &Context, vmm: &VmmHandle, devices: VmDevices) -> Result<(), ApiError> {
     let request = ReportVmRequest {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use drover_proto::v1::HostState;
 use drover_state::{State, check_image_unused, is_download};
 use tokio::time::{Instant, sleep};
 
@@ -20,7 +19,7 @@ struct Unused(BTreeMap<String, Instant>);
 impl Unused {
     /// The images to remove now.
     fn update(&mut self, state: &State, now: Instant) -> Vec<String> {
-        let up = state.hosts().filter(|host| host.state() == HostState::Up);
+        let up = state.hosts().filter(|host| host.is_reachable());
         let images = up.flat_map(|host| &host.spec).flat_map(|spec| &spec.images);
         let since = |name: &String| self.0.get(name).copied().unwrap_or(now);
         let mut unused: BTreeMap<&String, Instant> = images

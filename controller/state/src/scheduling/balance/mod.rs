@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use drover_proto::Code;
-use drover_proto::v1::{BalanceMove, BalancePlan, HostState, Vm, VmState};
+use drover_proto::v1::{BalanceMove, BalancePlan, Vm, VmState};
 
 pub use self::cpu::{CpuUse, CpuUses, SUSTAINED_MINUTES};
 use crate::operations::conflicts::{Intent, is_free};
@@ -77,7 +77,7 @@ fn loads(state: &State) -> Vec<(String, Load)> {
     }
     let open = state
         .hosts()
-        .filter(|host| host.state() == HostState::Up && host.cordon.is_none() && host.quarantined_ms == 0);
+        .filter(|host| host.is_reachable() && host.cordon.is_none() && host.quarantined_ms == 0);
     let mut loads: Vec<(String, Load)> = open
         .filter_map(|host| {
             let spec = host.spec.as_ref()?;

@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{Host, HostSpec, HostState, NoteOutage, PoolStatus, Reason};
+use drover_proto::v1::{Host, HostSpec, NoteOutage, PoolStatus, Reason};
 
 use self::steps::{Attempts, Loss, Steps};
 use crate::fields::truncate;
@@ -114,7 +114,7 @@ impl Planner {
     fn observe(&mut self, state: &State, now_ms: u64, pools: impl Fn(&str) -> Option<Vec<PoolStatus>>) {
         let uplinks = state.networks().map(Resource::uplink_of).collect();
         let mut reports: BTreeMap<&str, (&HostSpec, BTreeMap<Resource, Problem>)> = BTreeMap::new();
-        let up = state.hosts().filter(|host| host.state() == HostState::Up);
+        let up = state.hosts().filter(|host| host.is_reachable());
         for spec in up.flat_map(|host| &host.spec) {
             if let Some(pools) = pools(&spec.name) {
                 reports.insert(&spec.name, (spec, lost_resources(spec, pools, &uplinks)));

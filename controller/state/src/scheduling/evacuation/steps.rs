@@ -279,9 +279,10 @@ impl Steps<'_> {
         Some(end_run(vm, pool, false))
     }
 
-    /// Gives up on a VMM that does not exit. A stopping VM gets no grants, so its lease expires as on a lost host.
+    /// Gives up on a VMM that does not exit. A stopping VM gets no grants, so its lease expires unless a keeper extends it.
     fn abandon(&self, state: &State, vm: &Vm, attempts: &mut Attempts) -> Option<Kind> {
         let pool = self.pools().find(|(pool, _)| may_end_run(state, vm, pool));
+        let pool = pool.filter(|_| state.lease_runs_out(vm));
         track(&mut attempts.stopping_since_ms, pool.is_some(), self.now_ms);
         let due_ms = attempts
             .stopping_since_ms?

@@ -89,7 +89,9 @@ fn is_due(state: &State, vm: &Vm, now_ms: u64) -> bool {
 
 /// The VMs that are about to lose their host: it has fallen silent, or cannot start them.
 fn endangered<'a>(state: &'a State, is_responsive: &dyn Fn(&str) -> bool) -> impl Iterator<Item = &'a Vm> {
-    let hosts = state.hosts().filter_map(move |host| {
+    // A host that witnesses hear keeps its VMs until somebody fences it.
+    let hosts = (state.hosts()).filter(|host| !host.is_heard_by_witnesses() || host.fenced_ms != 0);
+    let hosts = hosts.filter_map(move |host| {
         let is_up = host.state() == HostState::Up;
         let is_silent = is_up && !is_responsive(host_name(host));
         let vms = (is_silent || !is_up || host.problem.is_some() || host.outage.is_some())

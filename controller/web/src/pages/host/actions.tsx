@@ -25,15 +25,20 @@ const DATA_HINTS: Record<HostData, string> = {
 };
 
 export function Actions({ host }: { host: Host }) {
-  const { name, state, cordon, drain, quarantined_ms, vms } = host;
-  const [question, setQuestion] = useState<"off" | "remove" | null>(null);
+  const { name, state, unreachable, fenced_ms, cordon, drain, quarantined_ms, vms } = host;
+  const [question, setQuestion] = useState<"fence" | "off" | "remove" | null>(null);
   const direct = useAction();
   const operator = forbidden("operator");
   const admin = forbidden("admin");
   const act = (action: HostAction, done: string) => () => direct.run(() => actOnHost(name, action), done);
   return (
     <>
-      {state === "down" && (
+      {unreachable?.code === "heard_by_witnesses" && fenced_ms === null && (
+        <Button look="main danger" why={admin} onClick={() => setQuestion("fence")}>
+          Fence
+        </Button>
+      )}
+      {(state === "down" || unreachable?.code === "witnesses_missing") && (
         <Button look="main danger" why={admin} onClick={() => setQuestion("off")}>
           Confirm power-off
         </Button>
@@ -63,6 +68,7 @@ export function Actions({ host }: { host: Host }) {
       >
         Remove
       </Button>
+      {question === "fence" && <ConfirmFence name={name} onClose={() => setQuestion(null)} />}
       {question === "off" && <ConfirmOff name={name} onClose={() => setQuestion(null)} />}
       {question === "remove" && <ConfirmRemoval name={name} onClose={() => setQuestion(null)} />}
     </>
@@ -92,6 +98,21 @@ function ConfirmRemoval({ name, onClose }: { name: string; onClose: () => void }
         options={DATA_CHOICES}
       />
     </Confirm>
+  );
+}
+
+function ConfirmFence({ name, onClose }: { name: string; onClose: () => void }) {
+  return (
+    <Confirm
+      title={`Fence ${name}?`}
+      submit={`Fence ${name}`}
+      loses="Guests with a lease will pause and restart on other hosts, and lose the contents of their memory. Guests without a lease keep running."
+      onSubmit={async () => {
+        await actOnHost(name, "fence");
+        say(`${name} is being fenced`);
+      }}
+      onClose={onClose}
+    />
   );
 }
 

@@ -23,7 +23,7 @@ export function Standing({ host }: { host: Host }) {
           automatically. Other VMs wait until the host is back, or until you confirm that it is powered off.
         </Notice>
       )}
-      {[host.problem, host.outage].map(
+      {[host.unreachable, host.problem, host.outage].map(
         (reason) =>
           reason && (
             <Notice key={reason.code} tone={reason.code === "data_folder_slow" ? "warn" : "bad"}>

@@ -42,7 +42,7 @@ export function ChooseHostPage() {
                             little
                             look={isBegun ? "main" : undefined}
                             href={at`/maintenance/${host.name}`}
-                            why={host.state === "down" ? "The host is down" : null}
+                            why={host.state === "up" ? null : `The host is ${host.state}`}
                           >
                             {isBegun ? "Continue" : "See the plan"}
                             <span class="for-readers"> for {host.name}</span>

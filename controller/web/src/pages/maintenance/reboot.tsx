@@ -16,7 +16,8 @@ export function RebootStep({ host }: { host: Host }) {
   const moveData = () => moving.run(() => actOnHost(name, "drain", { with_data: true }));
   const data = drain?.remaining_data ?? null;
   const condition = data === null ? "is empty" : "runs no VMs";
-  const whileOff = data === null ? "is empty and off" : "is off";
+  const absence = state === "unreachable" ? state : "off";
+  const whileOff = data === null ? `is empty and ${absence}` : `is ${absence}`;
   const title = state === "up" ? `${name} ${condition}: safe to reboot` : `${name} ${whileOff}`;
   return (
     <section class="safe" aria-labelledby="safe">

@@ -30,7 +30,7 @@ pub async fn check(
             "the controllers refuse a second VM; Ceph's own fencing was not tried, because it leaves a blocklist entry",
         ));
     }
-    let up = hosts.iter().filter(|host| host.state() == v1::HostState::Up);
+    let up = hosts.iter().filter(|host| host.is_reachable());
     let names: Vec<&str> = up.map(|host| name_of(host)).collect();
     let attempts = stream::iter(&names).map(|host| try_lock(run, host, &pool.name));
     let attempts: Vec<_> = attempts.buffered(CONCURRENT_MAX).try_collect().await?;

@@ -45,7 +45,7 @@ pub async fn check(run: &Run, hosts: &[v1::Host], report: &mut Report) -> Result
 
 /// A host that is configured with the pool, but does not offer it, has failed.
 fn report_unusable(hosts: &[v1::Host], pool: &str, report: &mut Report) {
-    for host in hosts.iter().filter(|host| host.state() == v1::HostState::Up) {
+    for host in hosts.iter().filter(|host| host.is_reachable()) {
         let status = host.pools.iter().find(|status| status.name == pool);
         if let Some(status) = status.filter(|status| !status.problem.is_empty()) {
             let subject = Subject::pool(pool).on(name_of(host));

@@ -202,7 +202,7 @@ impl<'a> Creation<'a> {
         let hosts = hosts?;
         let ask = async || {
             let mut all = session.client.hosts(RetryPolicy::default()).await?;
-            all.retain(|host| host.state() == v1::HostState::Up);
+            all.retain(|host| host.is_reachable());
             let mut specs: Vec<v1::HostSpec> = all.into_iter().filter_map(|host| host.spec).collect();
             specs.retain(|host| pool.is_none_or(|pool| host.pools.iter().any(|has| has == pool)));
             usable_image(&specs, &hosts, name).map_err(|failure| CliError {

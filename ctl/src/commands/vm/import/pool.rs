@@ -28,7 +28,7 @@ fn local_pool<'a>(vm: &v1::VmSpec, hosts: &'a [v1::Host]) -> Option<&'a str> {
         if offers(DEFAULT) {
             return None;
         }
-        if host.state() != v1::HostState::Up {
+        if !host.is_reachable() {
             continue;
         }
         let memory_mib = spec.capacity.map_or(0, |has| has.memory_mib);

@@ -1,0 +1,239 @@
+//! Hosts that the leader does not hear but cannot declare down.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    ConfirmHostOffRequest, DrainHostRequest, EndSwitchOff, FenceHostRequest, Host, HostState,
+    NoteUnreachable, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest, ShutdownClusterRequest, VmPower,
+    VmState,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::fencing::{PowerCut, power_cut};
+use drover_state::levels::WITNESSES;
+use drover_state::placement::{Purpose, select_host};
+use drover_state::{check_takeover, cluster_shutdown, needs_failover, power, power_orders};
+
+use crate::common::*;
+
+pub const HEARD: Option<Code> = Some(Code::HeardByWitnesses);
+pub const MISSING: Option<Code> = Some(Code::WitnessesMissing);
+
+pub fn note_unreachable(host: &str, why: Option<Code>) -> Kind {
+    Kind::NoteUnreachable(NoteUnreachable {
+        host: host.into(),
+        reason: why.map(|code| ApiError::new(code, "for the test").into()),
+    })
+}
+
+pub fn fence(host: &str) -> Kind {
+    Kind::FenceHost(FenceHostRequest {
+        name: host.into(),
+        ..FenceHostRequest::default()
+    })
+}
+
+fn confirm_off(host: &str) -> Kind {
+    Kind::ConfirmHostOff(ConfirmHostOffRequest {
+        name: host.into(),
+        ..ConfirmHostOffRequest::default()
+    })
+}
+
+/// The highly available vm1 runs on host1.
+fn running() -> Cluster {
+    let mut c = Cluster::new();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: WITNESSES }));
+    c.ok(highly_available(create("vm1")));
+    c.run("vm1", "host1");
+    c
+}
+
+fn with_host1(why: Option<Code>) -> Cluster {
+    let mut c = running();
+    c.ok(note_unreachable("host1", why));
+    c
+}
+
+fn with_bmc(why: Option<Code>) -> Cluster {
+    let mut c = running();
+    c.ok(Kind::SetHostBmc(SetHostBmcRequest {
+        name: "host1".into(),
+        url: "http://bmc1".into(),
+        ..SetHostBmcRequest::default()
+    }));
+    c.ok(note_unreachable("host1", why));
+    c
+}
+
+fn host1(c: &Cluster) -> &Host {
+    c.state.host("host1").unwrap()
+}
+
+fn order(since_ms: u64) -> Kind {
+    Kind::OrderSwitchOff(OrderSwitchOff {
+        host: "host1".into(),
+        since_ms,
+        found_off: false,
+    })
+}
+
+fn end_switch_off(since_ms: u64, failure: Option<Code>) -> Kind {
+    Kind::EndSwitchOff(EndSwitchOff {
+        host: "host1".into(),
+        since_ms,
+        reason: failure.map(|code| ApiError::new(code, "for the test").into()),
+    })
+}
+
+#[test]
+fn only_changes_of_a_host_that_is_up_are_events() {
+    let mut c = running();
+    assert_eq!(
+        c.events_of(note_unreachable("host1", HEARD)),
+        ["host.unreachable"]
+    );
+    assert!(c.events_of(note_unreachable("host1", HEARD)).is_empty());
+    assert_eq!(c.events_of(note_unreachable("host1", None)), ["host.reachable"]);
+    c.ok(host_down("host1"));
+    assert!(c.events_of(note_unreachable("host1", HEARD)).is_empty());
+    assert_eq!(host1(&c).unreachable, None);
+}
+
+#[test]
+fn a_stop_on_an_unreachable_host_waits_and_names_the_remedy() {
+    for (why, remedy) in [
+        (HEARD, "ctl host fence host1"),
+        (MISSING, "ctl host confirm-off host1"),
+    ] {
+        let mut c = with_host1(why);
+        assert!(!needs_failover(&c.state, c.vm("vm1")));
+        c.ok(stop("vm1"));
+        assert_eq!(c.vm("vm1").state(), VmState::Stopping);
+        assert_eq!(power(&c.state, c.vm("vm1"), c.now_ms), VmPower::On);
+        let shown = c.state.unreachable_reason(c.vm("vm1")).unwrap();
+        assert!(shown.message.contains(remedy), "{shown:?}");
+    }
+}
+
+#[test]
+fn an_unreachable_host_gets_no_work() {
+    let mut c = with_host1(HEARD);
+    c.ok(create("vm2"));
+    c.run("vm2", "host2");
+    c.ok(create("vm3"));
+    let drain = Kind::DrainHost(DrainHostRequest {
+        name: "host1".into(),
+        ..DrainHostRequest::default()
+    });
+    let work = [
+        place("vm3", "host1", 0),
+        plan("vm2", "host1"),
+        plan("vm1", "host3"),
+        take("vm1", "first"),
+        drain,
+    ];
+    for kind in work {
+        assert_eq!(c.refused(kind.clone()), Code::HeardByWitnesses, "{kind:?}");
+    }
+    c.ok(note_unreachable("host3", MISSING));
+    assert_eq!(
+        select_host(&c.state, &vm_spec("vm3"), Purpose::Start).unwrap(),
+        "host2"
+    );
+}
+
+#[test]
+fn a_cluster_shutdown_does_not_wait_for_an_unreachable_host() {
+    let mut c = with_host1(HEARD);
+    c.ok(Kind::ShutdownCluster(ShutdownClusterRequest::default()));
+    let progress = cluster_shutdown::progress(&c.state).unwrap();
+    assert_eq!((progress.vms_running, progress.vms_unreachable), (0, 1));
+}
+
+#[test]
+fn a_fence_lasts_until_the_host_is_down_or_heard_again() {
+    assert_eq!(running().refused(fence("host1")), Code::HostUp);
+    for end in [
+        host_down("host1"),
+        host_up("host1", ""),
+        note_unreachable("host1", None),
+    ] {
+        let mut c = with_host1(HEARD);
+        c.ok(fence("host1"));
+        let fenced_ms = c.now_ms;
+        c.ok(note_unreachable("host1", MISSING));
+        c.ok(Kind::RegisterHost(host_spec("host1")));
+        c.ok(fence("host1"));
+        assert_eq!(
+            (host1(&c).fenced_ms, c.vm("vm1").state()),
+            (fenced_ms, VmState::Running)
+        );
+        c.ok(end);
+        assert_eq!((host1(&c).fenced_ms, &host1(&c).unreachable), (0, &None));
+    }
+}
+
+#[test]
+fn a_host_that_witnesses_hear_cannot_be_confirmed_off() {
+    let fault = with_host1(HEARD).fault(confirm_off("host1"));
+    assert_eq!(fault.code, Code::HeardByWitnesses);
+    assert!(fault.message.contains("ctl host fence host1"), "{fault}");
+}
+
+#[test]
+fn two_of_three_hosts_can_be_confirmed_off_without_witnesses() {
+    let mut c = with_bmc(MISSING);
+    let since_ms = c.now_ms;
+    c.ok(note_unreachable("host2", MISSING));
+    assert_eq!(c.refused(order(since_ms)), Code::BmcFailed);
+    for host in ["host1", "host2"] {
+        c.ok(confirm_off(host));
+        assert!(!c.state.host_is_up(host));
+    }
+    c.run("vm1", "host3");
+}
+
+#[test]
+fn a_rebooted_host_without_witnesses_registers_after_it_is_confirmed_off() {
+    let mut c = with_host1(MISSING);
+    let fault = check_takeover(&c.state, "host1", "another-boot", "").unwrap_err();
+    assert!(fault.message.contains("ctl host confirm-off host1"), "{fault}");
+    c.ok(confirm_off("host1"));
+    c.ok(host_up("host1", "another-boot"));
+    assert!(host1(&c).is_reachable());
+}
+
+#[test]
+fn a_bmc_acts_only_while_witnesses_are_missing() {
+    assert_eq!(power_orders(&with_bmc(HEARD).state), []);
+    for why in [HEARD, None] {
+        let mut c = with_bmc(MISSING);
+        let since_ms = c.now_ms;
+        assert_eq!(power_cut(&c.state, "host1", since_ms).unwrap(), PowerCut::Delayed);
+        c.ok(note_unreachable("host1", why));
+        assert_eq!(c.refused(order(since_ms)), Code::HostUp);
+        assert_eq!(power_orders(&c.state), []);
+    }
+}
+
+#[test]
+fn an_unreachable_host_is_down_once_its_bmc_reports_off() {
+    let mut c = with_bmc(MISSING);
+    let since_ms = c.now_ms;
+    c.ok(order(since_ms));
+    assert_eq!(c.refused(note_unreachable("host1", None)), Code::HostDown);
+    c.ok(end_switch_off(since_ms, None));
+    assert_eq!(host1(&c).state(), HostState::Down);
+    assert!(needs_failover(&c.state, c.vm("vm1")));
+}
+
+#[test]
+fn a_failed_power_cut_ends_no_run_on_an_unreachable_host() {
+    let mut c = with_bmc(MISSING);
+    let since_ms = c.now_ms;
+    c.ok(stop("vm1"));
+    c.ok(end_switch_off(since_ms, Some(Code::BmcFailed)));
+    assert_eq!(
+        (host1(&c).state(), c.vm("vm1").state()),
+        (HostState::Up, VmState::Stopping)
+    );
+}
