@@ -30,6 +30,5 @@ mod slow_callers;
 mod slow_disks;
 mod support;
 mod teams;
-mod unreachable;
 mod vms;
 mod watches;

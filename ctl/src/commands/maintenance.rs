@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use drover_proto::rpc;
-use drover_proto::v1::{self};
+use drover_proto::v1;
 use drover_views::requests::Drain;
 use drover_views::{MemberRole, OnStuck};
 use futures_util::future::join_all;

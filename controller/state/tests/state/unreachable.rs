@@ -87,12 +87,14 @@ fn end_switch_off(since_ms: u64, failure: Option<Code>) -> Kind {
 #[test]
 fn only_changes_of_a_host_that_is_up_are_events() {
     let mut c = running();
-    assert_eq!(
-        c.events_of(note_unreachable("host1", HEARD)),
-        ["host.unreachable"]
+    let events = c.events_of(note_unreachable("host1", HEARD));
+    assert!(
+        matches!(&events[..], [only] if only.starts_with("host.unreachable: ")),
+        "{events:?}"
     );
     assert!(c.events_of(note_unreachable("host1", HEARD)).is_empty());
-    assert_eq!(c.events_of(note_unreachable("host1", None)), ["host.reachable"]);
+    let events = c.events_of(note_unreachable("host1", None));
+    assert_eq!(events, ["host.reachable: host1 is reachable again"]);
     c.ok(host_down("host1"));
     assert!(c.events_of(note_unreachable("host1", HEARD)).is_empty());
     assert_eq!(host1(&c).unreachable, None);

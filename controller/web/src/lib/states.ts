@@ -32,7 +32,7 @@ const VM_TONES: Record<VmState, Tone> = {
 
 export const VM_STATES = (Object.keys(VM_TONES) as VmState[]).filter((state) => state !== "unspecified");
 
-/** Reasons for which a guest does not work although its VM is running, and the word for each. */
+/** Reasons for which a guest may not work although its VM is running, and the word for each. */
 const IMPAIRMENTS: Partial<Record<string, string>> = {
   vmm_unresponsive: "unresponsive",
   heard_by_witnesses: "unreachable",
