@@ -250,6 +250,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
     let fields = [
         (spec.kvm_cpu.is_some(), KVM_CPUS),
         (spec.taken_boottime_ns != 0, ORDERED_REGISTRATIONS),
+        (!spec.witness_addrs.is_empty(), WITNESSES),
         (spec.supports_transfers, TRANSFERS),
         (spec.moves_detaching_disks, HOST_DATA),
         (spec.restores_across_pools, LOCAL_POOLS),

@@ -34,7 +34,7 @@ mod state;
 mod storage;
 mod vms;
 
-pub use hosts::{cluster_shutdown, fencing};
+pub use hosts::{cluster_shutdown, fencing, terms};
 pub use migrations::{former_limits, host_bandwidth, migration_policy, preflight};
 pub use scheduling::{admission, balance, drain, drain_steps, evacuation, placement, start_queue};
 pub use vms::cloud_input;

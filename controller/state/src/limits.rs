@@ -284,7 +284,9 @@ pub const BOOT_WAIT_MS: u64 = 120_000;
 pub const START_DELAY_MS_MAX: u64 = 3_600_000;
 /// The hosts on which a VM has failed that it remembers, and that it tries without a growing backoff.
 pub const FAILED_HOSTS_MAX: usize = 8;
-/// The shortest lease that can be set, ms. It must outlast an election, and a host needs 3 s to give up an NBD connection.
-pub const LEASE_MS_MIN: u64 = 3_500;
+/// The shortest lease that can be set, ms.
+pub const LEASE_MS_MIN: u64 = 2_000;
+/// The same while some host has no witnesses, ms. Its leases must outlast an election.
+pub const LEASE_WITHOUT_WITNESSES_MS_MIN: u64 = 3_500;
 /// The longest lease that can be set, ms. Every recovery waits this long, because its backup may predate the change.
 pub const LEASE_MS_MAX: u64 = 30_000;

@@ -70,6 +70,9 @@ pub(crate) async fn register_host(
         if state.feature_level() < drover_state::levels::ORDERED_REGISTRATIONS {
             spec.taken_boottime_ns = 0;
         }
+        if state.feature_level() < drover_state::levels::WITNESSES {
+            spec.witness_addrs.clear();
+        }
         if state.feature_level() < FIRMWARE {
             spec.firmware.clear();
             spec.supports_firmware = false;

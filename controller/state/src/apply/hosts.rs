@@ -345,6 +345,7 @@ impl Tx<'_> {
         );
         self.end_unreachable(host);
         self.note_reboot_in_shutdown(host);
+        self.drop_terms(host);
         self.fail_runs(self.vms_on(host), host, "was rebooted");
     }
 

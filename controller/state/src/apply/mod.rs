@@ -6,7 +6,7 @@
 //! `quarantine`, `vms`, `restarts`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
 //! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
-//! `volume_adoption`; `authorization` checks the caller,
+//! `volume_adoption`, `witnesses`; `authorization` checks the caller,
 //! `quotas` takes back a command that exceeds a quota, and `audit` writes the audit log.
 
 mod access;
@@ -70,6 +70,7 @@ mod vms;
 mod volume_adoption;
 mod volume_moves;
 mod volumes;
+mod witnesses;
 
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
 pub use bmc::{PowerChange, PowerOrder, power_orders};

@@ -6,19 +6,25 @@
 //! ```text
 //!   lease shortened ──> the earlier timeout still applies ── a leader has waited that long ──> the new timeout applies
 //! ```
+//!
+//! This covers grants. The lease that keepers extend changes with each host's terms: see [`crate::terms`].
 
-use drover_proto::v1::{EndLeaseChange, LeaseChange, Settings, UpdateSettingsRequest};
+use drover_proto::v1::{EndLeaseChange, HostState, LeaseChange, Settings, UpdateSettingsRequest};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, applied};
-use crate::fields::{check_range, invalid};
+use crate::fields::{check_range, invalid, listed};
+use crate::hosts::host_name;
+use crate::hosts::terms::has_witnesses;
 use crate::levels::TEAM_STORAGE;
-use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, START_DELAY_MS_MAX};
+use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, LEASE_WITHOUT_WITNESSES_MS_MIN, START_DELAY_MS_MAX};
 use crate::migrations::migration_policy::changed_policy;
 use crate::state::{State, timeout_ms};
 
-/// Heartbeats within the shortest lease, so that one may be lost. Agents learn the interval only when they register.
+/// Heartbeats within the shortest lease, so that one may be lost. Only agents with keepers adapt their interval to the lease.
 const HEARTBEATS_MIN: u64 = 3;
+/// The least drift margin after a change of the lease, ms. It also covers the 200 ms in which a VMM may still send to an NBD server.
+const DRIFT_MARGIN_MS_MIN: u64 = 500;
 
 impl State {
     /// The longest host timeout that can have been set after this state was saved in a backup, ms. The feature level
@@ -38,13 +44,7 @@ impl Tx<'_> {
         let mut settings = self.state.settings;
         if let Some(lease_ms) = asked.lease_ms.filter(|ms| *ms != settings.lease_ms) {
             check_range("lease_ms", lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX)?;
-            if lease_ms / HEARTBEATS_MIN < settings.heartbeat_ms {
-                let message = format!(
-                    "lease_ms must be at least {HEARTBEATS_MIN} times the heartbeat interval of {} ms, got {lease_ms}",
-                    settings.heartbeat_ms
-                );
-                return Err(invalid("lease_ms", message));
-            }
+            check_short_lease(self.state, lease_ms)?;
             settings = with_lease(settings, lease_ms);
         }
         if let Some(delay_ms) = asked.start_delay_ms {
@@ -108,12 +108,43 @@ impl Tx<'_> {
     }
 }
 
+/// A lease that an election or a lost heartbeat could outlast needs witnesses on every host.
+fn check_short_lease(state: &State, lease_ms: u64) -> Result<(), ApiError> {
+    let heartbeat_ms = state.settings.heartbeat_ms;
+    let least_ms = LEASE_WITHOUT_WITNESSES_MS_MIN.max(heartbeat_ms.saturating_mul(HEARTBEATS_MIN));
+    if lease_ms >= least_ms {
+        return Ok(());
+    }
+    let lacking: Vec<String> = state
+        .hosts()
+        .filter(|host| host.state() == HostState::Up && !has_witnesses(host))
+        .map(|host| host_name(host).to_owned())
+        .collect();
+    let why = if state.witnesses().is_empty() {
+        "the cluster has no witnesses, which need three machines".to_owned()
+    } else if lacking.is_empty() {
+        return Ok(());
+    } else {
+        format!(
+            "these hosts have no witnesses yet, or their agents must be upgraded: {}",
+            listed(&lacking)
+        )
+    };
+    let message = format!(
+        "lease_ms must be at least {least_ms} with a heartbeat interval of {heartbeat_ms} ms, got {lease_ms}; a shorter lease needs witnesses, but {why}"
+    );
+    Err(invalid("lease_ms", message))
+}
+
 /// Clocks drift in proportion to the lease, so the margin is at least a tenth of it. A larger margin shrinks with the lease.
 fn with_lease(settings: Settings, lease_ms: u64) -> Settings {
     let margin_ms = settings.drift_margin_ms.saturating_mul(lease_ms) / settings.lease_ms.max(1);
     Settings {
         lease_ms,
-        drift_margin_ms: margin_ms.min(settings.drift_margin_ms).max(lease_ms / 10),
+        drift_margin_ms: margin_ms
+            .min(settings.drift_margin_ms)
+            .max(lease_ms / 10)
+            .max(DRIFT_MARGIN_MS_MIN),
         ..settings
     }
 }

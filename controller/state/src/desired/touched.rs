@@ -17,7 +17,7 @@ use crate::storage::transfers::Route;
 pub enum Topic {
     /// Includes all other topics.
     Everything,
-    /// Hosts, the policy, a grace period, a recovery or a cluster shutdown.
+    /// Hosts, the policy, the witnesses, a grace period, a recovery or a cluster shutdown.
     Cluster,
     /// VMs wait for a host, and something has changed that they may depend on.
     Starts,
@@ -88,6 +88,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
         || (before.policy, before.mass_loss) != (after.policy, after.mass_loss)
         || !before.recovery.is_shared_with(&after.recovery)
         || !before.shutdown.is_shared_with(&after.shutdown)
+        || !before.witnesses.is_shared_with(&after.witnesses)
         || !before.bmc_logins.is_shared_with(&after.bmc_logins);
     let objects = changes
         .vms

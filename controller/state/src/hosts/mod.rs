@@ -5,6 +5,7 @@ pub mod fencing;
 pub(crate) mod identity;
 pub(crate) mod outages;
 mod unreachable;
+pub mod terms;
 
 use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
 use drover_proto::{ApiError, Code};

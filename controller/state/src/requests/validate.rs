@@ -286,6 +286,7 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
         ));
     }
     host_lists(&spec)?;
+    crate::hosts::terms::check_addrs("spec.witness_addrs", &spec.witness_addrs)?;
     let own = drover_proto::pool_mark::local_pool_name(&spec.name);
     if !spec.local_pool.is_empty() && spec.local_pool != own {
         let message = format!(

@@ -49,6 +49,7 @@ fn host(host: &Host) -> Host {
     Host {
         spec,
         state: host.state,
+        terms: host.terms.clone(),
         ..Host::default()
     }
 }

@@ -26,7 +26,7 @@ use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
     Quota, Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot,
-    StoredOperation, Token, User, Vm, Volume,
+    StoredOperation, Token, User, Vm, Volume, WitnessRef,
 };
 use rpds::QueueSync;
 
@@ -71,6 +71,8 @@ pub struct State {
     pub(crate) recovery: CopyOnWrite<Option<Recovery>>,
     pub(crate) mass_loss: Option<MassLoss>,
     pub(crate) lease_change: Option<LeaseChange>,
+    /// The chosen witnesses. Those that a host uses are in its terms.
+    pub(crate) witnesses: CopyOnWrite<Vec<WitnessRef>>,
     pub(crate) shutdown: CopyOnWrite<Option<ClusterShutdown>>,
     pub(crate) restored_backup: Option<RestoredBackup>,
     /// The received part of a backup that is being restored.
@@ -167,6 +169,7 @@ impl Default for State {
             recovery: CopyOnWrite::default(),
             mass_loss: None,
             lease_change: None,
+            witnesses: CopyOnWrite::default(),
             shutdown: CopyOnWrite::default(),
             restored_backup: None,
             restoring: Pieces::default(),
@@ -197,7 +200,7 @@ impl State {
         &self.settings
     }
 
-    /// How long a host may be silent before it is declared down, ms.
+    /// How long every host may be silent before it is declared down, ms. See also [`State::timeout_ms_of`].
     pub fn host_timeout_ms(&self) -> u64 {
         let earlier_ms = self.lease_change.map_or(0, |change| change.earlier_timeout_ms);
         timeout_ms(self.settings).max(earlier_ms)

@@ -27,6 +27,7 @@
 //! | move, removal, unplaced volume → the only host of a pool | the move ends; the removal is dropped; the volume gets another pool | |
 //! | drain → volume, snapshot | stays | by the number of the move |
 //! | network's gateway, BMC login, leader's leases → host | removed | |
+//! | chosen witnesses, terms → host, controller | stays until the leader has replaced the witness | a new witness reports no silence from before its start |
 //! | join token, `removed_hosts` → host | stays | by time of the removal |
 //! | stopped VM, failed start, ended migration, snapshot, drain, cluster shutdown → host | history | |
 //! | quota, volume → label | stays; a label is never deleted | |

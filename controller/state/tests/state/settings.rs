@@ -49,8 +49,8 @@ fn a_backup_knows_a_bound_for_leases_that_are_set_after_it() {
 #[test]
 fn a_lease_out_of_range_is_refused_with_the_range() {
     let mut c = Cluster::with_hosts(&[1_024]);
-    for lease_ms in [0, 3_499, 30_001, u64::MAX] {
-        let expected = format!("lease_ms must be between 3500 and 30000, got {lease_ms}");
+    for lease_ms in [0, 1_999, 30_001, u64::MAX] {
+        let expected = format!("lease_ms must be between 2000 and 30000, got {lease_ms}");
         assert_eq!(c.fault(lease(lease_ms)).message, expected);
     }
 }

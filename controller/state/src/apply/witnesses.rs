@@ -1,0 +1,100 @@
+//! The choice of witnesses, and changes of hosts' terms: see [`crate::terms`].
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::{ConfirmTerms, HostState, KeeperTerms, OfferTerms, ReportedTerms, SetWitnesses};
+
+use super::{Applied, Tx, applied};
+use crate::fields::{self, invalid};
+use crate::hosts::terms::{check_addrs, has_keeper, latest_number};
+
+/// The sizes of a set of witnesses.
+const SET_SIZES: [usize; 3] = [0, 3, 5];
+
+impl Tx<'_> {
+    pub(super) fn set_witnesses(&mut self, SetWitnesses { witnesses }: &SetWitnesses) -> Applied {
+        let mut distinct = BTreeSet::new();
+        for witness in witnesses {
+            fields::text("witnesses.name", &witness.name)?;
+            check_addrs("witnesses.addrs", &witness.addrs)?;
+            distinct.insert((witness.is_controller, &witness.name));
+        }
+        if distinct.len() != witnesses.len() || !SET_SIZES.contains(&witnesses.len()) {
+            let message = format!(
+                "witnesses has {} entries for {} machines, expected 0, 3 or 5 different ones",
+                witnesses.len(),
+                distinct.len()
+            );
+            return Err(invalid("witnesses", message));
+        }
+        if self.state.witnesses() == witnesses.as_slice() {
+            return Ok(applied());
+        }
+        self.state.witnesses = witnesses.clone().into();
+        let names: Vec<&str> = witnesses.iter().map(|witness| witness.name.as_str()).collect();
+        let message = match names.is_empty() {
+            true => "the cluster has no witnesses any more: highly available guests need the controllers"
+                .to_owned(),
+            false => format!("the witnesses are now {}", names.join(", ")),
+        };
+        self.cluster_event("cluster.witnesses", message);
+        Ok(applied())
+    }
+
+    pub(super) fn offer_terms(&mut self, offer: &OfferTerms) -> Applied {
+        offer
+            .hosts
+            .iter()
+            .for_each(|reported| self.offer_terms_to(reported));
+        Ok(applied())
+    }
+
+    fn offer_terms_to(&mut self, reported: &ReportedTerms) {
+        let state = &*self.state;
+        let host = state.host(&reported.host);
+        let Some(host) = host.filter(|host| host.state() == HostState::Up && has_keeper(host)) else {
+            return;
+        };
+        // The number of the next event keeps the numbers rising after the host's terms were dropped.
+        let least = (u64::from(state.lineage.restores) << 32).saturating_add(state.next_event);
+        let known = host.terms.iter().map(|terms| terms.number);
+        let number = known.fold(reported.number, u64::max).saturating_add(1).max(least);
+        // Such a keeper has terms from before its host was removed, or from another cluster. It ignores lower numbers.
+        let is_ahead = reported.number > latest_number(host);
+        let mut terms = host.terms.clone();
+        if is_ahead && let Some(latest) = terms.last_mut() {
+            latest.number = number;
+        } else if is_ahead || (terms.len() < 2 && state.has_outdated_terms(host)) {
+            if drover_failpoints::seeded_bug("old-terms-dropped") {
+                terms.clear();
+            }
+            terms.push(KeeperTerms {
+                number,
+                witnesses: state.witnesses().to_vec(),
+                lease_ms: state.settings.lease_ms,
+                drift_margin_ms: state.settings.drift_margin_ms,
+            });
+        }
+        if let Some(host) = self.state.hosts.get_mut(&reported.host) {
+            host.terms = terms;
+        }
+    }
+
+    pub(super) fn confirm_terms(&mut self, confirm: &ConfirmTerms) -> Applied {
+        for reported in &confirm.hosts {
+            let host = self.state.hosts.get_mut(&reported.host);
+            if let Some(host) = host.filter(|host| latest_number(host) == reported.number) {
+                let earlier = host.terms.len().saturating_sub(1);
+                host.terms.drain(..earlier);
+            }
+        }
+        Ok(applied())
+    }
+
+    /// The host has booted again, so no keeper has its terms any more.
+    pub(super) fn drop_terms(&mut self, host: &str) {
+        if let Some(host) = self.state.hosts.get_mut(host) {
+            host.terms.clear();
+        }
+    }
+}
