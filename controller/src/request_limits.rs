@@ -206,7 +206,10 @@ impl RequestLimits {
         let is_one = !STREAMING_CALLS.iter().any(|call| path.ends_with(call));
         let caller = match path.split('/').nth(1).unwrap_or_default() {
             "drover.v1.Controller" => Some(Caller::from_request(&call, &self.cluster, Service::Controller)?),
-            "drover.v1.Fleet" => Some(Caller::from_request(&call, &self.cluster, Service::Fleet)?),
+            // Both are for hosts and controllers.
+            "drover.v1.Fleet" | "drover.v1.Witness" => {
+                Some(Caller::from_request(&call, &self.cluster, Service::Fleet)?)
+            }
             "drover.v1.Raft" => only_controllers(&peer_identity(&call, &self.cluster)?).map(|()| None)?,
             // Metrics, which check the caller themselves, and unknown paths.
             _ => None,

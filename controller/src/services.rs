@@ -10,7 +10,9 @@ use axum::middleware::{Next, from_fn, from_fn_with_state, map_response_with_stat
 use axum::response::Response;
 use drover_pki::Credentials;
 use drover_proto::request_id::named;
+use drover_proto::v1::witness_server::WitnessServer;
 use drover_storage::{LogStore, StorageError};
+use drover_witness::WitnessService;
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
 use tonic::service::Routes;
@@ -50,6 +52,8 @@ pub struct Services {
     memory: Arc<LeaderMemory>,
     tasks: JoinSet<()>,
     cluster_id: String,
+    /// Needs neither a leader nor a current state.
+    witness: WitnessServer<WitnessService>,
     pub(crate) api: Api,
     pub(crate) limits: RequestLimits,
     pub(crate) http: HttpMetrics,
@@ -91,6 +95,7 @@ impl Services {
         };
         let consensus = Threads::Raft.run(Consensus::start(member)).await?;
 
+        let witness = WitnessService::server(credentials.clone());
         let memory = Arc::new(LeaderMemory::default());
         let api = Api::new(
             consensus.clone(),
@@ -127,6 +132,7 @@ impl Services {
             folder,
             memory,
             tasks,
+            witness,
             cluster_id: config.cluster_id.clone(),
             api,
             http: HttpMetrics::default(),
@@ -142,7 +148,9 @@ impl Services {
             .route_layer(limits.clone())
             .route_layer(from_fn_with_state(self.api.clone(), identify_request))
             .route_layer(from_fn(on_users_threads));
-        let for_machines = Routes::new(self.consensus.raft_service()).add_service(self.api.fleet());
+        let for_machines = Routes::new(self.consensus.raft_service())
+            .add_service(self.api.fleet())
+            .add_service(self.witness.clone());
         let routes = for_machines
             .into_axum_router()
             .layer(limits)

@@ -482,6 +482,11 @@ impl Consensus {
         self.inner.members_now.relocate(name, addr).await
     }
 
+    /// The certificate of this controller.
+    pub(crate) fn credentials(&self) -> Arc<Credentials> {
+        self.inner.credentials.clone()
+    }
+
     /// Whether the member of this name has answered recently.
     pub fn answers(&self, name: &str) -> bool {
         let metrics = self.inner.raft.metrics().borrow().clone();

@@ -1,4 +1,5 @@
-//! Declares a host down if its lease and the drift margin have expired since the last heartbeat.
+//! Declares a host down if its lease and the drift margin have expired since the last heartbeat, and its witnesses have not
+//! heard it either: see `silences`. Otherwise records why the host is unreachable. `lease_watch` is the shell.
 //!
 //! A new leader has received no heartbeats yet, so it waits a full lease and margin for every host. While a HostDown
 //! entry is being written, the host gets no grants: see `api::memory::leases`.
@@ -8,23 +9,27 @@
 //!
 //! What it does not do: it never declares a host up; the host's next heartbeat does.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{BeginGracePeriod, EndGracePeriod, HostDown, HostState};
+use drover_proto::v1::{
+    BeginGracePeriod, EndGracePeriod, Host, HostDown, HostState, NoteUnreachable, Reason,
+};
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::GRACE_PERIODS;
 
-use super::{Clock, Reconciler};
+use super::Clock;
+use super::silences::{Inquiry, Obstacle, Suspect};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::api::memory::leases::long_silence;
-use crate::threads::Threads;
 
 pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
     term: u64,
+    pub(super) inquiry: Inquiry,
     /// When this leader last planned a grace period, and whether that has begun. It covers all hosts that were silent then.
     planned: Option<(Instant, bool)>,
     /// The id of the grace period, and since when it elapses.
@@ -36,9 +41,86 @@ impl Leases {
         Self {
             memory,
             term: 0,
+            inquiry: Inquiry::default(),
             planned: None,
             elapsing: None,
         }
+    }
+
+    pub(super) fn begin(&mut self, term: u64) {
+        (self.term, self.planned, self.elapsing) = (term, None, None);
+        self.inquiry = Inquiry::default();
+    }
+
+    pub(super) fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        let now = now.instant;
+        self.update_suspects(state, now);
+        // Alone, because a leader that is cut off waits for this entry; hosts that return meanwhile are not declared down.
+        if let Some(begin) = self.begin_grace_period(state, now) {
+            return vec![begin];
+        }
+        let end = self.end_grace_period(state, now);
+        let is_lost = |host: &str, received: Instant| self.inquiry.is_lost(host, received);
+        let leases = &self.memory.leases;
+        let lost = leases.begin_host_down_by(self.term, hosts(state), timeout(state), now, is_lost);
+        if lost.is_empty() {
+            let notes = state
+                .hosts()
+                .filter_map(|host| self.note_unreachable(state, host, now));
+            return end.into_iter().chain(notes).collect();
+        }
+        lost.into_iter()
+            .map(|host| Kind::HostDown(HostDown { host }))
+            .collect()
+    }
+
+    pub(super) fn on_result(&mut self, kind: &Kind, outcome: &Result<(), ApiError>) {
+        let unknown = matches!(outcome, Err(fault) if fault.code == Code::NoLeader);
+        match kind {
+            Kind::HostDown(down) if !unknown => self.memory.leases.finish_host_down(self.term, &down.host),
+            Kind::BeginGracePeriod(_) => self.planned = self.planned.map(|(at, _)| (at, outcome.is_ok())),
+            _ => {}
+        }
+    }
+
+    fn update_suspects(&mut self, state: &State, now: Instant) {
+        let silent = self
+            .memory
+            .leases
+            .silent_hosts(self.term, hosts(state), timeout(state), now);
+        let suspects = silent.into_iter().filter_map(|(name, received)| {
+            let host = state.host(name)?;
+            let timeout = Duration::from_millis(state.timeout_ms_of(host));
+            (now.saturating_duration_since(received) > timeout).then_some(Suspect {
+                name,
+                received,
+                timeout,
+                terms: &host.terms,
+                is_fenced: host.fenced_ms != 0,
+            })
+        });
+        self.inquiry.update(&suspects.collect::<Vec<_>>(), now);
+    }
+
+    /// The command that corrects `Host.unreachable`. A new leader leaves it as it is until it knows better.
+    fn note_unreachable(&self, state: &State, host: &Host, now: Instant) -> Option<Kind> {
+        let name = &host.spec.as_ref()?.name;
+        let known = host.unreachable.as_ref().map(|why| why.code.as_str());
+        let is_back = || {
+            let is_heard = self.memory.leases.is_responsive(name, timeout(state), now);
+            is_heard && !self.inquiry.is_suspected(name)
+        };
+        let reason = match self.inquiry.obstacle(name, now) {
+            Some(obstacle) if known != Some(code_of(obstacle).as_str()) => {
+                Some(explain(name, host, obstacle))
+            }
+            None if known.is_some() && is_back() => None,
+            _ => return None,
+        };
+        Some(Kind::NoteUnreachable(NoteUnreachable {
+            host: name.clone(),
+            reason,
+        }))
     }
 
     fn begin_grace_period(&mut self, state: &State, now: Instant) -> Option<Kind> {
@@ -46,8 +128,10 @@ impl Leases {
         {
             return None;
         }
-        let leases = &self.memory.leases;
-        let silence = leases.mass_silence(self.term, hosts(state), timeout(state), now)?;
+        let (leases, inquiry) = (&self.memory.leases, &self.inquiry);
+        let is_lost = |host: &str, received: Instant| inquiry.is_lost(host, received);
+        let heard = |host: &str| inquiry.heard(host);
+        let silence = leases.mass_silence_by(self.term, hosts(state), timeout(state), now, is_lost, heard)?;
         let is_covered = matches!(self.planned, Some((at, true)) if silence.since < at);
         if is_covered && state.grace_period().is_some() {
             return None;
@@ -90,42 +174,27 @@ fn timeout(state: &State) -> Duration {
     Duration::from_millis(state.host_timeout_ms())
 }
 
-impl Reconciler for Leases {
-    const NAME: &'static str = "leases";
-    const PERIOD: Duration = Duration::from_millis(100);
-    const IN_RECOVERY: bool = true;
-    /// It shares a lock with the heartbeats.
-    const THREADS: Threads = Threads::Current;
-
-    fn begin(&mut self, term: u64) {
-        (self.term, self.planned, self.elapsing) = (term, None, None);
+fn code_of(obstacle: Obstacle) -> Code {
+    match obstacle {
+        Obstacle::Heard => Code::HeardByWitnesses,
+        Obstacle::WitnessesMissing => Code::WitnessesMissing,
     }
+}
 
-    fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
-        // Alone, because a leader that is cut off waits for this entry; hosts that return meanwhile are not declared down.
-        if let Some(begin) = self.begin_grace_period(state, now.instant) {
-            return vec![begin];
-        }
-        let end = self.end_grace_period(state, now.instant);
-        let leases = &self.memory.leases;
-        let expired = leases.begin_host_down(self.term, hosts(state), timeout(state), now.instant);
-        if expired.is_empty() {
-            return end.into_iter().collect();
-        }
-        expired
-            .into_iter()
-            .map(|host| Kind::HostDown(HostDown { host }))
-            .collect()
-    }
-
-    fn on_result(&mut self, kind: &Kind, outcome: &Result<(), ApiError>) {
-        let unknown = matches!(outcome, Err(fault) if fault.code == Code::NoLeader);
-        match kind {
-            Kind::HostDown(down) if !unknown => self.memory.leases.finish_host_down(self.term, &down.host),
-            Kind::BeginGracePeriod(_) => self.planned = self.planned.map(|(at, _)| (at, outcome.is_ok())),
-            _ => {}
-        }
-    }
+/// The reason of an unreachable host, with the remedy.
+fn explain(name: &str, host: &Host, obstacle: Obstacle) -> Reason {
+    let witnesses = host.terms.iter().flat_map(|terms| &terms.witnesses);
+    let names: BTreeSet<&str> = witnesses.map(|witness| witness.name.as_str()).collect();
+    let names = Vec::from_iter(names).join(", ");
+    let message = match obstacle {
+        Obstacle::Heard => format!(
+            "the leader does not hear {name}, but its witnesses ({names}) do, so its guests may still run. Repair its agent or its link, or run `ctl host fence {name}` to restart its highly available VMs elsewhere"
+        ),
+        Obstacle::WitnessesMissing => format!(
+            "the leader does not hear {name}, and too few of its witnesses ({names}) answer to prove that its guests have stopped. Bring the witnesses back, or switch the host off and run `ctl host confirm-off {name}`"
+        ),
+    };
+    ApiError::new(code_of(obstacle), message).to_reason()
 }
 
 #[cfg(test)]

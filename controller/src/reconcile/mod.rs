@@ -18,6 +18,7 @@ mod evacuations;
 pub mod failover;
 mod host_problems;
 mod lease_changes;
+mod lease_watch;
 pub mod leases;
 pub mod levels;
 mod members;
@@ -30,7 +31,9 @@ pub mod quarantine;
 mod recovery;
 pub mod restarts;
 pub mod shutdowns;
+mod silences;
 mod starts;
+mod witnesses;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -38,6 +41,7 @@ use std::time::{Duration, Instant};
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_state::{State, Topic};
+use drover_witness::WitnessLinks;
 use futures_util::future::join_all;
 use tokio::task::{JoinSet, unconstrained};
 use tokio::time::{MissedTickBehavior, interval, sleep};
@@ -83,12 +87,20 @@ trait Reconciler: Send + 'static {
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind>;
     /// A command of the last run was applied or refused, or its outcome is unknown (`no_leader`).
     fn on_result(&mut self, _kind: &Kind, _outcome: &Result<(), ApiError>) {}
+    /// Returns when something outside the state calls for a run. The future may be dropped at any time.
+    fn has_news(&mut self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }
 
 /// Starts all tasks. They end with the consensus, or when the set is dropped.
 pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    start(&mut tasks, consensus, leases::Leases::new(memory.clone()));
+    let links = Arc::new(WitnessLinks::new(consensus.credentials()));
+    let watch = lease_watch::LeaseWatch::new(memory.clone(), links.clone());
+    start(&mut tasks, consensus, watch);
+    let witnesses = witnesses::Witnesses::new(consensus.clone(), memory.clone(), links);
+    start(&mut tasks, consensus, witnesses);
     start(&mut tasks, consensus, levels::Levels::new(consensus.clone()));
     start(&mut tasks, consensus, members::Members::new(consensus.clone()));
     start(&mut tasks, consensus, balance::Balance::new(memory.clone()));
@@ -145,6 +157,7 @@ async fn run<R: Reconciler>(consensus: Consensus, mut task: R) {
             }
             tokio::select! {
                 () = change.wait() => {}
+                () = task.has_news() => {}
                 alive = leadership.changed() => if alive.is_err() { return },
                 _ = period.tick() => {}
             }
@@ -207,7 +220,7 @@ fn pause_point(kind: &Kind) -> Option<&'static str> {
 pub(crate) mod tests_support {
     //! A cluster state for tests.
 
-    use drover_proto::v1::{Command, HostCapacity, HostSpec, Image, VmSpec};
+    use drover_proto::v1::{Command, HostCapacity, HostSpec, Image, RaiseFeatureLevel, VmSpec};
 
     use super::*;
 
@@ -269,6 +282,23 @@ pub(crate) mod tests_support {
                 }),
                 images: vec![image],
                 ..HostSpec::default()
+            };
+            apply(&mut state, Kind::RegisterHost(spec));
+        }
+        state
+    }
+
+    /// host1, host2 and so on at 10.0.0.1, 10.0.0.2 and so on, each with a keeper.
+    pub(crate) fn cluster_with_keepers(hosts: usize) -> State {
+        let mut state = State::default();
+        let level = drover_state::levels::WITNESSES;
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let model = cluster().host("host1").unwrap().spec.clone().unwrap();
+        for number in 1..=hosts {
+            let spec = HostSpec {
+                name: format!("host{number}"),
+                witness_addrs: vec![format!("10.0.0.{number}:7102")],
+                ..model.clone()
             };
             apply(&mut state, Kind::RegisterHost(spec));
         }

@@ -25,6 +25,8 @@ pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const NAME_TAKEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
+/// Heartbeats within a lease, so that it is renewed before the keeper calls its witnesses.
+const HEARTBEATS_PER_LEASE_MIN: u64 = 4;
 /// Time between heartbeats until the cluster's settings are known.
 const HEARTBEAT_INTERVAL_DEFAULT: Duration = Duration::from_millis(500);
 /// Bounds for one heartbeat attempt, which lasts a fifth of the lease, so that the agent can try every controller before it
@@ -164,7 +166,8 @@ impl Contact<'_> {
                     self.grants.send_replace(grants(sent_ns, lineage, answer));
                     let period = match period {
                         0 => HEARTBEAT_INTERVAL_DEFAULT,
-                        period => Duration::from_millis(period),
+                        // The lease may have been shortened since the registration.
+                        period => Duration::from_millis(period.min(lease / HEARTBEATS_PER_LEASE_MIN)),
                     };
                     // Counted from the request: after an outage several old answers wait, and a pause after each would keep
                     // the host silent for a whole lease.

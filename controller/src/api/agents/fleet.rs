@@ -21,6 +21,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::{DEPARTURES, FAILOVER, FIRMWARE, NETWORKS, TAKEOVER_CHECKS, receipt_for_level};
+use drover_state::terms::has_keeper;
 use drover_state::{HostView, State};
 use prost::Message;
 use tonic::{Request, Response, Status};
@@ -215,6 +216,9 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     call.api.memory.host_problems.note(host, request.problem.take());
     let lease_ms_max = note_contact(&call, host);
     call.api.memory.leases.note_pools(call.term, host, &request.pools);
+    let terms_number = request.keeper.as_ref().map_or(0, |keeper| keeper.terms_number);
+    let witnesses = &call.api.memory.witnesses;
+    witnesses.note_report(host, request.keeper.take(), Instant::now());
     call.api.pacing.linearize_together(&call.api.consensus).await?;
     may_answer(&call, host)?;
     let (down, boot_id) = call.api.consensus.read(|state| {
@@ -263,11 +267,25 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
         let outdated = request
             .known_revocations
             .filter(|known| *known != state.revocations().daemon_revision);
+        let with_keeper = state
+            .host(host)
+            .filter(|host| has_keeper(host) && state.recovery().is_none());
+        let terms = with_keeper.and_then(|host| host.terms.last());
+        // The keeper would extend a grant through witnesses that the leader does not query. It gets other terms first.
+        let has_unknown_terms = with_keeper.is_some_and(|host| {
+            terms_number != 0 && host.terms.iter().all(|terms| terms.number != terms_number)
+        });
         Ok(HeartbeatResponse {
             revocations: outdated.map(|_| state.revocations().of_daemons()),
             controllers: controllers.clone(),
             lease_ms: state.settings().lease_ms.min(lease_ms_max),
-            grants: view.grants(),
+            grants: if has_unknown_terms {
+                Vec::new()
+            } else {
+                view.grants()
+            },
+            terms: terms.filter(|terms| terms.number != terms_number).cloned(),
+            survey: with_keeper.and_then(|_| witnesses.survey()),
             revision: view.revision(),
             base_revision: view.base_revision(),
             leader: call.api.consensus.me().addr.clone(),

@@ -12,6 +12,7 @@ use super::lost_leases::LostLeases;
 use super::progress::ProgressTable;
 use super::renewals::Renewals;
 use super::snapshot_progress::SnapshotTable;
+use super::witnesses::Witnesses;
 use crate::api::auth::attempts::Attempts;
 use crate::metrics::finished::MigrationCounters;
 
@@ -20,6 +21,8 @@ use crate::metrics::finished::MigrationCounters;
 pub struct LeaderMemory {
     /// Time of each host's last heartbeat.
     pub leases: Leases,
+    /// Keepers' reports, and probes of witnesses.
+    pub witnesses: Witnesses,
     /// Problems of the hosts' data folders.
     pub host_problems: HostProblems,
     /// The leases from before a restore.

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   heartbeat: note(received) -> confirm with a quorum -> refuse if `may_answer` says no -> read the state -> answer
-//!   watcher:   expired for lease + margin -> begin_host_down -> entry HostDown -> finish_host_down
+//!   watcher:   expired for lease + margin -> query the witnesses -> begin_host_down -> entry HostDown -> finish_host_down
 //! ```
 //!
 //! The order makes it safe. A heartbeat that was received before `begin_host_down` can only grant a lease that has
@@ -12,6 +12,9 @@
 //!
 //! The lease can be lengthened between these steps. So a heartbeat grants no longer lease than the state had before `note`,
 //! and the watcher reads its clock before the state.
+//!
+//! Keepers also extend leases. So a host with witnesses is only suspected at first, and still gets grants: `reconcile::silences`
+//! decides, and its proof counts only if no heartbeat was received since.
 //!
 //! What it does not do: it reads no clock; callers pass the time.
 
@@ -71,7 +74,7 @@ impl Leases {
         let Some(table) = table.as_mut() else { return };
         let timeout = table.timeout;
         if let Some(lease) = table.lease(host, now) {
-            lease.last_silence = timeout.and_then(|timeout| lease.silence(timeout, now));
+            lease.last_silence = timeout.and_then(|timeout| lease.silence(lease.received, timeout, now));
             lease.received = lease.received.max(now);
             lease.heard = lease.heard.max(Some(now));
         }
@@ -118,6 +121,22 @@ impl Leases {
         lease.is_some_and(|lease| !lease.going_down)
     }
 
+    /// The `hosts` that are up and have sent no heartbeat for `timeout`, each with the time of its last one.
+    pub(crate) fn silent_hosts<'a>(
+        &self,
+        term: u64,
+        hosts: impl IntoIterator<Item = (&'a str, bool)>,
+        timeout: Duration,
+        now: Instant,
+    ) -> Vec<(&'a str, Instant)> {
+        let table = self.lock_for_term(term);
+        let silent = hosts.into_iter().filter_map(|(host, up)| {
+            let lease = table.as_ref()?.hosts.get(host)?;
+            (up && lease.has_expired(timeout, now)).then_some((host, lease.received))
+        });
+        silent.collect()
+    }
+
     /// Whether the lease of one of `hosts` has expired, and most of them fell silent together with it. Takes the arguments of
     /// [`Leases::begin_host_down`]; call it first. One host alone is never a mass silence.
     pub fn mass_silence<'a>(
@@ -127,19 +146,36 @@ impl Leases {
         timeout: Duration,
         now: Instant,
     ) -> Option<MassSilence> {
+        let has_expired = |_: &str, received: Instant| now.saturating_duration_since(received) > timeout;
+        self.mass_silence_by(term, hosts, timeout, now, has_expired, |_| None)
+    }
+
+    /// Like [`Leases::mass_silence`], with the `is_lost` of [`Leases::begin_host_down_by`]. A host's silence begins only when a
+    /// witness has last `heard` it.
+    pub(crate) fn mass_silence_by<'a>(
+        &self,
+        term: u64,
+        hosts: impl IntoIterator<Item = (&'a str, bool)>,
+        timeout: Duration,
+        now: Instant,
+        is_lost: impl Fn(&str, Instant) -> bool,
+        heard: impl Fn(&str) -> Option<Instant>,
+    ) -> Option<MassSilence> {
         let table = self.lock_for_term(term);
         let table = table.as_ref()?;
-        let leases: Vec<(&Lease, bool)> = hosts
+        let leases: Vec<(&str, &Lease, bool)> = hosts
             .into_iter()
-            .filter_map(|(host, up)| Some((table.hosts.get(host)?, up)))
+            .filter_map(|(host, up)| Some((host, table.hosts.get(host)?, up)))
             .collect();
+        let contact =
+            |host: &str, lease: &Lease| heard(host).map_or(lease.received, |at| at.max(lease.received));
         let expired = leases
             .iter()
-            .filter(|(lease, up)| *up && !lease.going_down && lease.has_expired(timeout, now));
-        let since = expired.map(|(lease, _)| lease.received).min()?;
+            .filter(|(host, lease, up)| *up && !lease.going_down && is_lost(host, lease.received));
+        let since = expired.map(|(host, lease, _)| contact(host, lease)).min()?;
         let (mut lost, mut hosts) = (0, 0);
-        for (lease, up) in leases {
-            let silence = lease.silence(timeout, now);
+        for (host, lease, up) in leases {
+            let silence = lease.silence(contact(host, lease), timeout, now);
             // A host that was down before this term has only the time of the first check.
             let is_lost = (up || lease.heard.is_some())
                 && silence.is_some_and(|from| from + long_silence(timeout) >= since);
@@ -159,6 +195,19 @@ impl Leases {
         timeout: Duration,
         now: Instant,
     ) -> Vec<String> {
+        let has_expired = |_: &str, received: Instant| now.saturating_duration_since(received) > timeout;
+        self.begin_host_down_by(term, hosts, timeout, now, has_expired)
+    }
+
+    /// Like [`Leases::begin_host_down`], but `is_lost` decides, from the host's name and the time of its last heartbeat.
+    pub(crate) fn begin_host_down_by<'a>(
+        &self,
+        term: u64,
+        hosts: impl IntoIterator<Item = (&'a str, bool)>,
+        timeout: Duration,
+        now: Instant,
+        is_lost: impl Fn(&str, Instant) -> bool,
+    ) -> Vec<String> {
         let mut table = self.lock_for_term(term);
         let Some(table) = table.as_mut() else {
             return Vec::new();
@@ -170,7 +219,7 @@ impl Leases {
             let Some(lease) = table.lease(host, now) else {
                 continue;
             };
-            if lease.going_down || (up && lease.has_expired(timeout, now)) {
+            if lease.going_down || (up && is_lost(host, lease.received)) {
                 lease.going_down = true;
                 expired.push(host.to_owned());
             }
@@ -211,10 +260,10 @@ impl Lease {
         now.saturating_duration_since(self.received) > timeout
     }
 
-    /// The start of the current long silence, or else of the last one.
-    fn silence(&self, timeout: Duration, now: Instant) -> Option<Instant> {
-        let is_silent = now.saturating_duration_since(self.received) > long_silence(timeout);
-        is_silent.then_some(self.received).or(self.last_silence)
+    /// The start of the current long silence, which follows the last `contact`, or else of the last one.
+    fn silence(&self, contact: Instant, timeout: Duration, now: Instant) -> Option<Instant> {
+        let is_silent = now.saturating_duration_since(contact) > long_silence(timeout);
+        is_silent.then_some(contact).or(self.last_silence)
     }
 }
 

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `leader_memory` | all parts together |
 //! | `leases` | hosts' leases |
+//! | `witnesses` | keepers' reports, and probes of witnesses |
 //! | `lost_leases` | leases of lost controllers |
 //! | `freezes` | frozen guests |
 //! | `host_problems` | problems of hosts' data folders |
@@ -24,3 +25,4 @@ pub mod lost_leases;
 pub mod progress;
 pub mod renewals;
 pub mod snapshot_progress;
+pub mod witnesses;

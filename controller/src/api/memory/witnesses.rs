@@ -1,0 +1,187 @@
+//! What the leader knows about keepers and witnesses: the keepers' latest reports, its own probes, and the survey in progress.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use drover_proto::v1::{Host, HostState, KeeperReport, WitnessRef, WitnessSurvey};
+use drover_state::State;
+use drover_state::terms::{has_keeper, has_witnesses, latest_number};
+use drover_witness::{ADDRS_MAX, WITNESSES_MAX};
+
+/// Addresses that are kept of a report: those of a keeper's witnesses and of a survey's candidates.
+const UNREACHED_ADDRS_MAX: usize = 2 * WITNESSES_MAX * ADDRS_MAX;
+/// No witness has a longer address, in bytes.
+const ADDR_BYTES_MAX: usize = 64;
+
+/// The leader's knowledge of keepers and witnesses.
+#[derive(Debug, Default)]
+pub struct Witnesses(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    observed: Observations,
+    survey: Option<WitnessSurvey>,
+    obstacle: Option<String>,
+}
+
+/// The latest reports and probes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Observations {
+    /// By host, each with the time since which the keeper has reported that number of terms.
+    pub(crate) reports: BTreeMap<String, (KeeperReport, Instant)>,
+    /// The witnesses that the leader has probed, each with the addresses that did not answer.
+    pub(crate) probes: Vec<(WitnessRef, Vec<String>)>,
+}
+
+/// The state of the cluster's witnesses.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct WitnessSummary {
+    /// The chosen witnesses.
+    pub witnesses: Vec<WitnessStatus>,
+    /// Number of hosts that are up.
+    pub hosts_up: usize,
+    /// Number of those that have a keeper.
+    pub hosts_with_keepers: usize,
+    /// Number of those whose keepers have confirmed terms with the chosen witnesses and the current lease.
+    pub hosts_confirmed: usize,
+    /// Why there are no witnesses, or why a change of them waits.
+    pub obstacle: Option<String>,
+}
+
+/// The state of one witness.
+#[derive(Clone, Debug, PartialEq)]
+pub struct WitnessStatus {
+    /// The witness.
+    pub witness: WitnessRef,
+    /// Its addresses at which the leader's latest probe failed. `None`: this leader has not probed it yet.
+    pub unreached_addrs: Option<Vec<String>>,
+    /// Number of hosts that are up, and whose keepers reach none of its addresses.
+    pub hosts_unreached: usize,
+}
+
+impl Witnesses {
+    /// A heartbeat of the host, received at `now`, had this report or none.
+    pub fn note_report(&self, host: &str, report: Option<KeeperReport>, now: Instant) {
+        let mut table = self.lock();
+        let reports = &mut table.observed.reports;
+        let earlier = reports.remove(host);
+        let Some(mut report) = report else { return };
+        let addrs = report
+            .unreached_addrs
+            .iter()
+            .filter(|addr| addr.len() <= ADDR_BYTES_MAX);
+        report.unreached_addrs = addrs.take(UNREACHED_ADDRS_MAX).cloned().collect();
+        let same = earlier.filter(|(earlier, _)| earlier.terms_number == report.terms_number);
+        reports.insert(host.to_owned(), (report, same.map_or(now, |(_, since)| since)));
+    }
+
+    /// The report in the host's latest heartbeat.
+    pub fn report(&self, host: &str) -> Option<KeeperReport> {
+        self.lock().observed.report(host).cloned()
+    }
+
+    /// The state of the witnesses. Only the leader's is complete.
+    pub fn summary(&self, state: &State) -> WitnessSummary {
+        let observed = self.observations(state);
+        let status = |witness: &WitnessRef| WitnessStatus {
+            witness: witness.clone(),
+            unreached_addrs: observed.unreached_addrs(witness).map(<[String]>::to_vec),
+            hosts_unreached: observed.hosts_unreached(state, witness),
+        };
+        let has_confirmed = |(name, host): &(&str, &Host)| {
+            let reported = observed.report(name).map(|report| report.terms_number);
+            let is_current = host.terms.len() == 1 && !state.has_outdated_terms(host);
+            has_witnesses(host) && is_current && reported == Some(latest_number(host))
+        };
+        WitnessSummary {
+            witnesses: state.witnesses().iter().map(status).collect(),
+            hosts_up: state.hosts().filter(|host| host.state() == HostState::Up).count(),
+            hosts_with_keepers: up_with_keepers(state).count(),
+            hosts_confirmed: up_with_keepers(state).filter(has_confirmed).count(),
+            obstacle: self.lock().obstacle.clone(),
+        }
+    }
+
+    /// A copy of the reports and probes. Forgets the hosts that were removed.
+    pub(crate) fn observations(&self, state: &State) -> Observations {
+        let mut table = self.lock();
+        table
+            .observed
+            .reports
+            .retain(|host, _| state.host(host).is_some());
+        table.observed.clone()
+    }
+
+    pub(crate) fn note_probe(&self, witness: WitnessRef, unreached_addrs: Vec<String>) {
+        let mut table = self.lock();
+        table.observed.probes.retain(|(probed, _)| *probed != witness);
+        table.observed.probes.push((witness, unreached_addrs));
+    }
+
+    /// Forgets the probes of all other witnesses.
+    pub(crate) fn keep_probes(&self, witnesses: &[&WitnessRef]) {
+        self.lock()
+            .observed
+            .probes
+            .retain(|(probed, _)| witnesses.contains(&probed));
+    }
+
+    pub(crate) fn survey(&self) -> Option<WitnessSurvey> {
+        self.lock().survey.clone()
+    }
+
+    pub(crate) fn publish(&self, survey: Option<WitnessSurvey>, obstacle: Option<String>) {
+        let mut table = self.lock();
+        (table.survey, table.obstacle) = (survey, obstacle);
+    }
+
+    /// This controller has become the leader.
+    pub(crate) fn clear(&self) {
+        *self.lock() = Table::default();
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Table> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Observations {
+    pub(crate) fn report(&self, host: &str) -> Option<&KeeperReport> {
+        self.reports.get(host).map(|(report, _)| report)
+    }
+
+    fn unreached_addrs(&self, witness: &WitnessRef) -> Option<&[String]> {
+        let probe = self.probes.iter().find(|(probed, _)| probed == witness);
+        probe.map(|(_, addrs)| addrs.as_slice())
+    }
+
+    /// `None` before the first probe.
+    pub(crate) fn leader_reaches(&self, witness: &WitnessRef) -> Option<bool> {
+        self.unreached_addrs(witness)
+            .map(|addrs| is_reached(witness, addrs))
+    }
+
+    /// Number of hosts that are up, and whose keepers reach none of the witness's addresses.
+    pub(crate) fn hosts_unreached(&self, state: &State, witness: &WitnessRef) -> usize {
+        let reports = self.reports.iter();
+        reports
+            .filter(|(host, (report, _))| {
+                !is_reached(witness, &report.unreached_addrs) && state.host_is_up(host)
+            })
+            .count()
+    }
+}
+
+/// One link is enough.
+pub(crate) fn is_reached(witness: &WitnessRef, unreached_addrs: &[String]) -> bool {
+    witness.addrs.iter().any(|addr| !unreached_addrs.contains(addr))
+}
+
+/// The hosts that are up and have keepers, with their names.
+pub(crate) fn up_with_keepers(state: &State) -> impl Iterator<Item = (&str, &Host)> {
+    let hosts = state
+        .hosts()
+        .filter(|host| host.state() == HostState::Up && has_keeper(host));
+    hosts.filter_map(|host| Some((host.spec.as_ref()?.name.as_str(), host)))
+}

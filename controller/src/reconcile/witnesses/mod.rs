@@ -1,0 +1,138 @@
+//! Chooses the witnesses and changes the hosts' terms.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `choice` | the best set of witnesses among some machines |
+//! | `selection` | which machines are usable, and the survey before a change |
+//! | `terms` | offers and confirmations of terms |
+//!
+//! This file is their shell. It probes the witnesses, which also keeps the connections open for the task `leases`.
+
+mod choice;
+mod selection;
+mod terms;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{HostState, SetWitnesses, WitnessRef, WitnessSurvey};
+use drover_state::State;
+use drover_witness::WitnessLinks;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use self::selection::{Selection, Situation, Step};
+use self::terms::TermChanges;
+use super::{Clock, Reconciler, starts};
+use crate::api::memory::leader_memory::LeaderMemory;
+use crate::consensus::Consensus;
+
+/// Time between two probes of a witness, and the time that it has to answer.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+pub(super) struct Witnesses {
+    consensus: Consensus,
+    memory: Arc<LeaderMemory>,
+    links: Arc<WitnessLinks>,
+    /// The runtime of the task `leases`. On the planning threads, the connections would wait for long plans.
+    runtime: Handle,
+    selection: Selection,
+    terms: TermChanges,
+    probes: JoinSet<()>,
+    /// When the last probes began, and the id of the survey at that time.
+    probed: Option<(Instant, Option<u64>)>,
+}
+
+impl Witnesses {
+    pub(super) fn new(consensus: Consensus, memory: Arc<LeaderMemory>, links: Arc<WitnessLinks>) -> Self {
+        Self {
+            consensus,
+            memory,
+            links,
+            runtime: Handle::current(),
+            selection: Selection::default(),
+            terms: TermChanges::default(),
+            probes: JoinSet::new(),
+            probed: None,
+        }
+    }
+
+    /// Probes the chosen witnesses, the candidates, and those in the terms of hosts that are up.
+    fn probe(&mut self, state: &State, survey: Option<&WitnessSurvey>, now: Instant) {
+        while self.probes.try_join_next().is_some() {}
+        let id = survey.map(|survey| survey.id);
+        if self
+            .probed
+            .is_some_and(|(at, of)| of == id && now < at + PROBE_INTERVAL)
+        {
+            return;
+        }
+        self.probed = Some((now, id));
+        let up = state.hosts().filter(|host| host.state() == HostState::Up);
+        let in_terms = up.flat_map(|host| &host.terms).flat_map(|terms| &terms.witnesses);
+        let candidates = survey.into_iter().flat_map(|survey| &survey.candidates);
+        let mut witnesses: Vec<&WitnessRef> = Vec::new();
+        for witness in state.witnesses().iter().chain(candidates).chain(in_terms) {
+            if !witnesses.contains(&witness) {
+                witnesses.push(witness);
+            }
+        }
+        self.links.keep_only(witnesses.iter().copied());
+        self.memory.witnesses.keep_probes(&witnesses);
+        for witness in witnesses {
+            let (witness, links, memory) = (witness.clone(), self.links.clone(), self.memory.clone());
+            let probe = async move {
+                let unreached_addrs = links.unreached_addrs(&witness, PROBE_INTERVAL).await;
+                memory.witnesses.note_probe(witness, unreached_addrs);
+            };
+            self.probes.spawn_on(probe, &self.runtime);
+        }
+    }
+}
+
+impl Reconciler for Witnesses {
+    const NAME: &'static str = "witnesses";
+    const PERIOD: Duration = Duration::from_millis(250);
+    /// It then only probes.
+    const IN_RECOVERY: bool = true;
+
+    fn begin(&mut self, _term: u64) {
+        (self.selection, self.terms) = (Selection::default(), TermChanges::default());
+        (self.probes, self.probed) = (JoinSet::new(), None);
+        self.memory.witnesses.clear();
+    }
+
+    fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        let memory = self.memory.clone();
+        let (controllers, observed) = (self.consensus.peers(), memory.witnesses.observations(state));
+        let is_responsive = starts::is_responsive(&memory, state, now);
+        let situation = Situation {
+            state,
+            controllers: &controllers,
+            observed: &observed,
+            is_responsive: &is_responsive,
+            now: now.instant,
+        };
+        let (survey, obstacle) = match self.selection.step(&situation) {
+            // Alone, so that no host is offered the set that it replaces.
+            Step::Activate(witnesses) => return vec![Kind::SetWitnesses(SetWitnesses { witnesses })],
+            Step::Keep(obstacle) => (None, obstacle),
+            Step::Survey(survey) => {
+                let names: Vec<&str> = survey
+                    .candidates
+                    .iter()
+                    .map(|witness| witness.name.as_str())
+                    .collect();
+                let waiting = format!(
+                    "waiting for the leader and most hosts to reach {}",
+                    names.join(", ")
+                );
+                (Some(survey), Some(waiting))
+            }
+        };
+        self.probe(state, survey.as_ref(), now.instant);
+        memory.witnesses.publish(survey, obstacle);
+        self.terms.plan(&situation)
+    }
+}
