@@ -105,6 +105,8 @@ impl Leases {
     /// The command that corrects `Host.unreachable`. A new leader leaves it as it is until it knows better.
     fn note_unreachable(&self, state: &State, host: &Host, now: Instant) -> Option<Kind> {
         let name = &host.spec.as_ref()?.name;
+        // The entry would be refused.
+        drover_state::check_not_switching_off(host).ok()?;
         let known = host.unreachable.as_ref().map(|why| why.code.as_str());
         let is_back = || {
             let is_heard = self.memory.leases.is_responsive(name, timeout(state), now);

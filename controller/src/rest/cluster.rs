@@ -66,8 +66,8 @@ async fn step_down(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"start_delay_ms": 30000}))]
 struct SettingsChange {
-    /// Time for which highly available guests run without contact to the controllers, in milliseconds: 3500 to 30000,
-    /// and at least three times `heartbeat_ms`. A longer lease delays failover.
+    /// Time for which highly available guests run without contact to the controllers and the witnesses, in milliseconds:
+    /// 2000 to 30000. Below 3500, or three times `heartbeat_ms`, all hosts need witnesses. A longer lease delays failover.
     lease_ms: Option<u64>,
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
     /// milliseconds; at most 3600000.

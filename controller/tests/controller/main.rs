@@ -32,3 +32,4 @@ mod support;
 mod teams;
 mod vms;
 mod watches;
+mod witnesses;

@@ -35,7 +35,7 @@ pub(super) fn are_enough(machines: &[Machine<'_>]) -> bool {
 
 /// Identifies a witness, whatever its addresses.
 pub(super) fn identity(witness: &WitnessRef) -> (bool, &str) {
-    (witness.is_controller, &witness.name)
+    (witness.is_controller, witness.name.as_str())
 }
 
 /// The witnesses that the cluster should have, sorted.

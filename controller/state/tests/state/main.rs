@@ -65,6 +65,7 @@ mod settings;
 mod snapshots;
 mod start_queue;
 mod team_volumes;
+mod terms;
 mod transfers;
 mod unreachable;
 mod unresponsive;

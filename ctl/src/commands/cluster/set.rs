@@ -19,8 +19,8 @@ use crate::units::{parse_duration, to_ms};
 #[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "team_images", "feature_level"]).args(POLICY_OPTIONS)))]
 #[command(override_usage = "ctl cluster set <OPTIONS>\n       ctl cluster set <COMMAND>")]
 pub struct SetArgs {
-    /// Time for which highly available guests run without contact to the controllers, 3500ms to 30s. A longer lease
-    /// tolerates longer interruptions, but delays failover
+    /// Time for which highly available guests run without contact to the controllers and the witnesses, 2s to 30s;
+    /// below 3500ms all hosts need witnesses. A longer lease tolerates longer interruptions, but delays failover
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     lease: Option<Duration>,
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, 0 to 1h

@@ -71,7 +71,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
     <FormDialog title="Cluster settings" submit="Save" onSubmit={submit} onClose={onClose}>
       <TextField
         label="Lease (ms)"
-        hint="3500 to 30000. Highly available guests run this long without the controllers; a longer lease delays failover"
+        hint="2000 to 30000; below 3500 all hosts need witnesses. Highly available guests run this long without controllers and witnesses; a longer lease delays failover"
         type="number"
         min={1}
         value={lease}

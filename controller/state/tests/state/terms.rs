@@ -1,0 +1,168 @@
+//! The chosen witnesses, hosts' terms, and the timeouts that follow from them.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    ConfirmTerms, CreateVm, CreateVolume, EndLeaseChange, HostSpec, KeeperTerms, OfferTerms, ReportedTerms,
+    SetWitnesses, UpdateSettingsRequest, VmDisk, VmSpec, Volume, WitnessRef,
+};
+use drover_state::State;
+
+use crate::common::*;
+
+fn with_keeper(name: &str) -> HostSpec {
+    HostSpec {
+        witness_addrs: vec!["127.0.0.1:7102".into()],
+        ..host_spec(name)
+    }
+}
+
+fn choose(names: &str) -> Kind {
+    let witness = |name: char| WitnessRef {
+        name: name.to_string(),
+        is_controller: false,
+        addrs: vec!["127.0.0.1:7102".into()],
+    };
+    let witnesses = names.chars().map(witness).collect();
+    Kind::SetWitnesses(SetWitnesses { witnesses })
+}
+
+fn reported(host: &str, number: u64) -> Vec<ReportedTerms> {
+    vec![ReportedTerms {
+        host: host.into(),
+        number,
+    }]
+}
+
+fn offer(host: &str) -> Kind {
+    Kind::OfferTerms(OfferTerms {
+        hosts: reported(host, 0),
+    })
+}
+
+fn confirm(number: u64) -> Kind {
+    Kind::ConfirmTerms(ConfirmTerms {
+        hosts: reported("host1", number),
+    })
+}
+
+fn lease(lease_ms: u64) -> Kind {
+    Kind::UpdateSettings(UpdateSettingsRequest {
+        lease_ms: Some(lease_ms),
+        ..Default::default()
+    })
+}
+
+fn terms_of(c: &Cluster) -> Vec<KeeperTerms> {
+    c.state.host("host1").unwrap().terms.clone()
+}
+
+fn timeout_ms(c: &Cluster) -> u64 {
+    c.state.timeout_ms_of(c.state.host("host1").unwrap())
+}
+
+/// host1 has its first terms.
+fn cluster() -> Cluster {
+    let mut c = Cluster::with_hosts(&[]);
+    c.ok(Kind::RegisterHost(with_keeper("host1")));
+    c.ok(choose("abc"));
+    c.ok(offer("host1"));
+    c
+}
+
+#[test]
+fn a_host_has_at_most_two_terms_and_only_the_latest_can_be_confirmed() {
+    let mut c = cluster();
+    c.ok(offer("host1"));
+    assert_eq!(terms_of(&c).len(), 1);
+    for names in ["bcd", "cde"] {
+        c.ok(choose(names));
+        c.ok(offer("host1"));
+    }
+    assert_eq!(State::decode(&c.state.encode()).unwrap().witnesses()[0].name, "c");
+    let both = terms_of(&c);
+    assert_eq!((both.len(), both[1].witnesses[0].name.as_str()), (2, "b"));
+    assert!(both[0].number < both[1].number);
+    c.ok(confirm(both[0].number));
+    assert_eq!(terms_of(&c), both);
+    c.ok(confirm(both[1].number));
+    assert_eq!(terms_of(&c), both[1..]);
+}
+
+#[test]
+fn a_host_that_loses_its_keeper_keeps_its_terms_until_it_reboots() {
+    let mut c = cluster();
+    let before = terms_of(&c);
+    c.ok(Kind::RegisterHost(host_spec("host1")));
+    c.ok(choose("bcd"));
+    c.ok(offer("host1"));
+    c.ok(host_down("host1"));
+    assert_eq!(terms_of(&c), before);
+    c.ok(Kind::RegisterHost(HostSpec {
+        boot_id: "boot-2".into(),
+        ..host_spec("host1")
+    }));
+    assert!(terms_of(&c).is_empty());
+}
+
+#[test]
+fn a_short_lease_needs_witnesses_on_every_host_that_is_up() {
+    let mut c = Cluster::with_hosts(&[1_024]);
+    assert!(
+        c.fault(lease(3_499))
+            .message
+            .contains("the cluster has no witnesses")
+    );
+    let mut c = cluster();
+    c.ok(Kind::RegisterHost(host_spec("host2")));
+    assert!(c.fault(lease(2_000)).message.ends_with("must be upgraded: host2"));
+    c.ok(host_down("host2"));
+    c.ok(lease(2_000));
+    assert_eq!(c.state.settings().drift_margin_ms, 500);
+}
+
+#[test]
+fn the_timeout_covers_old_terms_and_writes_to_nbd_exports() {
+    let mut c = cluster();
+    c.ok(lease(2_000));
+    let id = c.state.lease_change().unwrap().id;
+    c.ok(Kind::EndLeaseChange(EndLeaseChange { id }));
+    c.ok(offer("host1"));
+    assert_eq!(timeout_ms(&c), 5_500);
+    c.ok(confirm(terms_of(&c)[1].number));
+    assert_eq!(timeout_ms(&c), 2_500);
+
+    let volume = Volume {
+        name: "data".into(),
+        export: "nbd://10.0.0.9:10809/data".into(),
+        size_bytes: 1 << 20,
+        ..Volume::default()
+    };
+    c.ok(Kind::CreateVolume(CreateVolume { volume: Some(volume) }));
+    let disks = vec![VmDisk {
+        volume: "data".into(),
+        ..VmDisk::default()
+    }];
+    let spec = Some(VmSpec {
+        disks,
+        ..vm_spec("vm1")
+    });
+    c.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+    c.run("vm1", "host1");
+    assert_eq!(timeout_ms(&c), 4_000);
+}
+
+#[test]
+fn invalid_witnesses_and_addresses_are_refused() {
+    let mut c = cluster();
+    for names in ["ab", "abb", "abcdefg"] {
+        assert_eq!(c.refused(choose(names)), Code::InvalidArgument);
+    }
+    for witness_addrs in [vec!["host1:7102".to_owned()], vec!["127.0.0.1:1".to_owned(); 3]] {
+        let spec = HostSpec {
+            witness_addrs,
+            ..host_spec("host2")
+        };
+        assert_eq!(c.fault(Kind::RegisterHost(spec)).field, "spec.witness_addrs");
+    }
+}

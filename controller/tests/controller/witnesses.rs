@@ -1,0 +1,210 @@
+//! The leader and real witnesses: activation, and the way of a silent host.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_pki::{IdentityKind, Incoming, Room};
+use drover_proto::Code;
+use drover_proto::v1::fleet_client::FleetClient;
+use drover_proto::v1::{self, KeeperReport, WitnessRef};
+use drover_state::State;
+use drover_state::levels::WITNESSES;
+use drover_witness::{WitnessLinks, WitnessService};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tonic::transport::{Channel, Server};
+
+use crate::support::callers::{agent, credentials, host_spec};
+use crate::support::{Cluster, PATIENCE, name, patient, soon, until, usual};
+
+const ROUND: Duration = Duration::from_millis(50);
+
+/// A scripted agent and keeper, with a real witness.
+struct Host {
+    name: String,
+    fleet: FleetClient<Channel>,
+    links: WitnessLinks,
+    terms: v1::KeeperTerms,
+    report: KeeperReport,
+    sends_heartbeats: bool,
+    calls_witnesses: bool,
+    /// Dropping it closes the witness's port.
+    _server: JoinSet<Result<(), tonic::transport::Error>>,
+}
+
+impl Host {
+    async fn join(cluster: &Cluster, name: &str) -> Self {
+        let own = Arc::new(credentials(cluster, IdentityKind::Host, name));
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let spec = v1::HostSpec {
+            witness_addrs: vec![listener.local_addr().unwrap().to_string()],
+            ..host_spec(name, "127.0.0.1:1")
+        };
+        let room = Room {
+            all: 64,
+            neighbours: 64,
+        };
+        let router = Server::builder().add_service(WitnessService::server(own.clone()));
+        let mut server = JoinSet::new();
+        server.spawn(router.serve_with_incoming(Incoming::new(listener, room).secured(own.clone())));
+        let mut fleet = agent(cluster, 0, name);
+        let request = v1::RegisterHostRequest {
+            spec: Some(spec),
+            ..Default::default()
+        };
+        fleet.register_host(request).await.unwrap();
+        Self {
+            name: name.to_owned(),
+            fleet,
+            links: WitnessLinks::new(own),
+            terms: v1::KeeperTerms::default(),
+            report: KeeperReport::default(),
+            sends_heartbeats: true,
+            calls_witnesses: false,
+            _server: server,
+        }
+    }
+
+    async fn work(&mut self) {
+        if self.calls_witnesses {
+            for witness in &self.terms.witnesses {
+                self.links.hear(witness, PATIENCE).await.unwrap();
+            }
+        }
+        if !self.sends_heartbeats {
+            return;
+        }
+        let request = v1::HeartbeatRequest {
+            host: self.name.clone(),
+            boot_id: "boot-1".into(),
+            keeper: Some(self.report.clone()),
+            ..Default::default()
+        };
+        let Ok(answer) = self.fleet.heartbeat(request).await else {
+            return;
+        };
+        let answer = answer.into_inner();
+        if let Some(terms) = answer.terms {
+            self.terms = terms;
+        }
+        let survey = answer.survey.unwrap_or_default();
+        let mut unreached_addrs = Vec::new();
+        for candidate in &survey.candidates {
+            unreached_addrs.extend(self.links.unreached_addrs(candidate, PATIENCE).await);
+        }
+        self.report = KeeperReport {
+            terms_number: self.terms.number,
+            survey_id: survey.id,
+            unreached_addrs,
+        };
+    }
+}
+
+async fn work_until(
+    cluster: &Cluster,
+    hosts: &mut [Host],
+    what: &str,
+    holds: impl Fn(&State, &[Host]) -> bool,
+) {
+    soon(what, async {
+        while !cluster.node(0).read(|state| holds(state, &*hosts)) {
+            for host in &mut *hosts {
+                host.work().await;
+            }
+            tokio::time::sleep(ROUND).await;
+        }
+    })
+    .await;
+}
+
+/// One controller, and three hosts whose keepers have terms.
+async fn with_witnesses(timing: &serde_json::Value) -> (Cluster, Vec<Host>) {
+    let cluster = Cluster::start(1, timing).await;
+    until("the feature level is raised", || {
+        (cluster.node(0).read(State::feature_level) >= WITNESSES).then_some(())
+    })
+    .await;
+    let mut hosts = Vec::new();
+    for name in ["host1", "host2", "host3"] {
+        hosts.push(Host::join(&cluster, name).await);
+    }
+    work_until(&cluster, &mut hosts, "all keepers have terms", |_, hosts| {
+        hosts.iter().all(|host| host.terms.witnesses.len() == 3)
+    })
+    .await;
+    (cluster, hosts)
+}
+
+fn unreachable_code(state: &State) -> Option<Code> {
+    Code::parse(&state.host("host1")?.unreachable.as_ref()?.code)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_only_witnesses_hear_stays_up_until_they_do_not() {
+    let (cluster, mut hosts) = with_witnesses(&usual()).await;
+    (hosts[0].sends_heartbeats, hosts[0].calls_witnesses) = (false, true);
+    work_until(&cluster, &mut hosts, "host1 is unreachable", |state, _| {
+        assert!(state.host_is_up("host1"));
+        unreachable_code(state) == Some(Code::HeardByWitnesses)
+    })
+    .await;
+    hosts.remove(0);
+    work_until(&cluster, &mut hosts, "host1 is down", |state, _| {
+        !state.host_is_up("host1")
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keeper_that_has_lost_its_terms_or_has_unknown_ones_gets_the_latest() {
+    let (cluster, mut hosts) = with_witnesses(&patient()).await;
+    for number in [0, 1 << 40] {
+        hosts[0].terms = v1::KeeperTerms {
+            number,
+            ..Default::default()
+        };
+        hosts[0].report.terms_number = number;
+        work_until(
+            &cluster,
+            &mut hosts,
+            "the keeper has terms again",
+            |state, hosts| {
+                let own = &hosts[0].terms;
+                own.number > number && state.host("host1").unwrap().terms.last() == Some(own)
+            },
+        )
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_controller_without_a_quorum_is_a_witness_for_hosts_only() {
+    let mut cluster = Cluster::start(3, &patient()).await;
+    cluster.leader().await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let witness = WitnessRef {
+        name: name(0),
+        is_controller: true,
+        addrs: vec![cluster.files.addrs[0].to_string()],
+    };
+    let links =
+        |kind: IdentityKind, name: &str| WitnessLinks::new(Arc::new(credentials(&cluster, kind, name)));
+    let (host, user) = (
+        links(IdentityKind::Host, "host1"),
+        links(IdentityKind::User, "admin"),
+    );
+    host.hear(&witness, PATIENCE).await.unwrap();
+    assert_eq!(
+        user.hear(&witness, PATIENCE).await.unwrap_err().code,
+        Code::Denied
+    );
+    let query = v1::QuerySilenceRequest {
+        hosts: vec!["host1".into(), "host2".into()],
+        ..Default::default()
+    };
+    let controller = links(IdentityKind::Controller, "c2");
+    let answer = controller.query(&witness, &query, PATIENCE).await.unwrap();
+    assert!(answer.hosts[0] < answer.running);
+    assert_eq!(answer.hosts[1], answer.running);
+}
