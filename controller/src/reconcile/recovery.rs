@@ -1,5 +1,5 @@
-//! Ends the recovery of a restored cluster after all hosts have reported their VMs, and the leases from before the restore
-//! have expired.
+//! Ends the recovery of a restored cluster after all hosts have reported their VMs. Below feature level 3, the leases
+//! from before the restore must have expired too.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -54,13 +54,13 @@ impl Reconciler for Recovery {
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{InitCluster, RestoreClusterRequest, Settings};
+    use drover_proto::v1::{InitCluster, RaiseFeatureLevel, RestoreClusterRequest, Settings};
 
     use super::*;
     use crate::reconcile::tests_support::apply;
 
     /// The first whole second after the restore at which a recovery without hosts ends.
-    fn seconds_to_end(lease_ms: u64) -> Option<u64> {
+    fn seconds_to_end(lease_ms: u64, level: u32) -> Option<u64> {
         let mut state = State::default();
         let settings = Some(Settings {
             lease_ms,
@@ -73,6 +73,7 @@ mod tests {
             Kind::InitCluster(InitCluster { cluster_id, settings }),
         );
         let data = state.encode();
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
         let backup = RestoreClusterRequest {
             total: data.len() as u64,
             data,
@@ -89,10 +90,15 @@ mod tests {
     #[test]
     fn a_recovery_outlasts_the_wait_for_unknown_hosts_and_the_leases_of_the_lost_controllers() {
         assert_eq!(
-            seconds_to_end(5_000),
+            seconds_to_end(5_000, 2),
             Some(33),
             "the lease may have been set to 30 s"
         );
-        assert_eq!(seconds_to_end(60_000), Some(66));
+        assert_eq!(seconds_to_end(60_000, 2), Some(66));
+    }
+
+    #[test]
+    fn a_recovery_with_a_final_confirmation_waits_for_no_lease() {
+        assert_eq!(seconds_to_end(60_000, drover_state::levels::WITNESSES), Some(15));
     }
 }

@@ -12,14 +12,14 @@ use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
 use drover_views::ClusterView;
 use serde::Deserialize;
 use tokio::task::{JoinError, spawn_blocking};
-use utoipa::IntoParams;
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::Rest;
 use super::error::RestError;
 use super::file_body::FileBody;
-use super::request::{Answer, Call, Input, Nothing, Params, answer, message};
+use super::request::{Answer, Call, Input, Params, answer, message};
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new()
@@ -56,7 +56,7 @@ async fn get_backup(call: Call, Params(query): Params<BackupQuery>) -> Result<im
 /// Restore a backup in a new cluster with the same ID
 ///
 /// The backup's users and tokens replace the current ones, including the token of this request. No VM starts or stops
-/// until `awaited_hosts` is null.
+/// until `awaited_hosts` is null. VMs that were not running then wait until `awaited_confirmation` is null.
 #[utoipa::path(post, path = "/cluster/restore", request_body(content = inline(FileBody), content_type = "application/octet-stream"), responses((status = 200, body = ClusterView)))]
 async fn restore_cluster(State(rest): State<Rest>, call: Call, file: FileBody) -> Answer<ClusterView> {
     call.api.check_may_restore(&call.signed_in.caller)?;
@@ -107,12 +107,25 @@ fn internal(error: JoinError) -> RestError {
     ApiError::new(Code::Internal, error.to_string()).into()
 }
 
-/// End the recovery after a restore
+/// The final confirmation of a restore.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct RestoreConfirmation {
+    /// Confirms that every machine that has not reported its VMs since the restore is powered off, including hosts that
+    /// the backup does not know. If one is not, VMs can run twice and damage their disks.
+    #[serde(default)]
+    machines_off: bool,
+}
+
+/// End the recovery after a restore, and confirm the restore
 ///
-/// Hosts that have not reported their VMs count as lost, and VMs can start again.
-#[utoipa::path(post, path = "/cluster/end-recovery", responses((status = 200, body = ClusterView)))]
-async fn end_recovery(call: Call, _: Input<Nothing>) -> Answer<ClusterView> {
-    let request_id = call.id();
-    let request = EndRecoveryRequest { request_id };
+/// `machines_off` releases the VMs that wait for `awaited_confirmation`, also after the recovery has ended. Without it, the
+/// request is refused while hosts are missing. Below feature level 3, missing hosts count as lost instead.
+#[utoipa::path(post, path = "/cluster/end-recovery", request_body = Option<RestoreConfirmation>, responses((status = 200, body = ClusterView)))]
+async fn end_recovery(call: Call, Input(body): Input<RestoreConfirmation>) -> Answer<ClusterView> {
+    let request = EndRecoveryRequest {
+        request_id: call.id(),
+        machines_off: body.machines_off,
+    };
     answer(call.api.end_recovery(call.with(request))).await
 }

@@ -264,11 +264,17 @@ fn level_of_host(spec: &HostSpec) -> u32 {
     used.map(|(_, level)| level).max().unwrap_or(0)
 }
 
+fn has_keeper_fields(runs: &drover_proto::v1::HostRuns) -> bool {
+    !runs.terms.is_empty() || runs.vms.iter().any(|run| run.running.is_some())
+}
+
 fn level_of_other_fields(kind: &Kind) -> u32 {
     match kind {
         Kind::RaiseFeatureLevel(raise) => raise.level,
         Kind::UpdateSettings(update) if update.team_images.is_some() => TEAM_STORAGE,
         Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
+        Kind::EndRecovery(end) if end.machines_off => WITNESSES,
+        Kind::AdoptHost(report) if report.runs.as_ref().is_some_and(has_keeper_fields) => WITNESSES,
         Kind::CreateSnapshot(create) if create.disks_only => DISK_SNAPSHOTS,
         Kind::DrainHost(drain) if drain.with_data => HOST_DATA,
         Kind::RemoveHost(remove) if remove.abandon_data || remove.keep_record => HOST_DATA,

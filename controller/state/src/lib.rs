@@ -81,6 +81,7 @@ pub use vms::checks::{awaits_first_report, fails_over};
 pub use vms::cloud::without_secrets;
 pub use vms::cpu::{cpu_features_lacking, unscaled_tsc_rates};
 pub use vms::power::power;
+pub use vms::restore_waits::with_restore_wait;
 pub use vms::run_cpu::UnscaledRates;
 pub use vms::uuid::uuid_of;
 

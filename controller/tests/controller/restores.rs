@@ -1,18 +1,16 @@
 //! A cluster that was restored from a backup: the report of a host, and the end of the recovery.
 
-use std::time::{Duration, Instant};
-
 use drover_proto::{ApiError, Code, v1};
-use drover_state::levels::SAFE_RESTORES;
+use drover_state::levels::WITNESSES;
 
 use crate::support::callers::{agent, host_spec, register, user};
-use crate::support::{Cluster, LEASE_MS, patient, until, usual};
+use crate::support::{Cluster, patient, until};
 
 /// Registers host1, and restores a backup of that.
 async fn restore_own_backup(cluster: &Cluster) {
     cluster.leader().await;
     let level = || cluster.node(0).read(|state| state.feature_level());
-    until("the feature level", || (level() >= SAFE_RESTORES).then_some(())).await;
+    until("the feature level", || (level() >= WITNESSES).then_some(())).await;
     let (mut admin, mut host1) = (user(cluster, 0), agent(cluster, 0, "host1"));
     register(&mut host1, "host1", "127.0.0.1:1").await;
     let backup = admin.get_backup(v1::GetBackupRequest::default()).await;
@@ -25,25 +23,54 @@ async fn restore_own_backup(cluster: &Cluster) {
     admin.restore_cluster(restore).await.unwrap();
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn ending_a_recovery_waits_for_the_leases_of_the_lost_controllers() {
-    let cluster = Cluster::start(1, &usual()).await;
-    let before_restore = Instant::now();
-    restore_own_backup(&cluster).await;
-    let request = v1::EndRecoveryRequest::default();
-    let ended = user(&cluster, 0).end_recovery(request).await.unwrap();
-    assert_eq!(ended.into_inner().recovery, None);
-    assert!(before_restore.elapsed() > Duration::from_millis(LEASE_MS));
+fn confirmation() -> v1::EndRecoveryRequest {
+    v1::EndRecoveryRequest {
+        machines_off: true,
+        ..Default::default()
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ending_a_recovery_is_refused_while_long_leases_last() {
+async fn a_recovery_with_a_missing_host_ends_only_by_the_confirmation_and_waits_for_no_lease() {
     let cluster = Cluster::start(1, &patient()).await;
     restore_own_backup(&cluster).await;
-    let request = v1::EndRecoveryRequest::default();
-    let fault = ApiError::from(&user(&cluster, 0).end_recovery(request).await.unwrap_err());
+    let mut admin = user(&cluster, 0);
+    let refused = admin.end_recovery(v1::EndRecoveryRequest::default()).await;
+    let fault = ApiError::from(&refused.unwrap_err());
     assert_eq!(fault.code, Code::Recovering, "{fault}");
     assert!(cluster.node(0).read(|state| state.recovery().is_some()));
+    let ended = admin.end_recovery(confirmation()).await.unwrap().into_inner();
+    assert_eq!((ended.recovery, ended.awaited_confirmation), (None, None));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_confirmation_is_accepted_after_the_recovery_and_reported_terms_are_adopted() {
+    let cluster = Cluster::start(1, &patient()).await;
+    restore_own_backup(&cluster).await;
+    let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));
+    let terms = vec![v1::KeeperTerms {
+        number: 7,
+        lease_ms: 5_000,
+        ..Default::default()
+    }];
+    let report = v1::RegisterHostRequest {
+        spec: Some(host_spec("host1", "127.0.0.1:1")),
+        runs: Some(v1::HostRuns {
+            terms: terms.clone(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    host1.register_host(report).await.unwrap();
+    let adopted = cluster
+        .node(0)
+        .read(|state| state.host("host1").unwrap().terms.clone());
+    assert_eq!(adopted, terms);
+    let ended = admin.end_recovery(v1::EndRecoveryRequest::default()).await;
+    let ended = ended.unwrap().into_inner();
+    assert!(ended.recovery.is_none() && ended.awaited_confirmation.is_some());
+    let confirmed = admin.end_recovery(confirmation()).await.unwrap().into_inner();
+    assert_eq!(confirmed.awaited_confirmation, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -43,6 +43,9 @@ pub struct ClusterView {
     /// Names of the hosts that have not reported their VMs since the cluster was restored from a backup; null if the
     /// cluster is not recovering.
     pub awaited_hosts: Option<Vec<String>>,
+    /// Describes what waits, after a restore, for the confirmation that all machines without a report are off; null if no
+    /// confirmation is needed.
+    pub awaited_confirmation: Option<ReasonView>,
     /// Shutdown of the cluster; null in normal operation.
     pub shutdown: Option<ClusterShutdownView>,
     /// Feature level; null if the controller is too old to report it.
@@ -248,6 +251,7 @@ impl From<v1::Cluster> for ClusterView {
             ca_until_s: some(cluster.ca_until_s),
             renews_certificates: cluster.renews_certificates,
             awaited_hosts: cluster.recovery.map(|recovery| recovery.hosts),
+            awaited_confirmation: ReasonView::from_proto(cluster.awaited_confirmation),
             shutdown: cluster.shutdown.map(ClusterShutdownView::from),
             feature_level: some(cluster.supported_feature_level).map(|supported| FeatureLevelView {
                 current: cluster.feature_level,

@@ -11,15 +11,17 @@ use std::time::Duration;
 
 use drover_proto::v1::{
     HostDesired, HostRuns, PoolVolume, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState, Volume,
-    VolumeIdentity,
+    VolumeIdentity, WatchInfoRequest,
 };
+use futures_util::future::join_all;
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tracing::warn;
 
 use crate::context::Context;
 use crate::host::store::DESIRED_FILE;
-use crate::vmm::handle::VmmHandle;
+use crate::util::clock::boottime_ns;
+use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, with_timeout};
 use crate::vmm::id::VmmId;
 
 /// Epochs below this are not reported: a restored cluster starts every VM with a higher one (`drover_state::limits::RESTORE_GAP`).
@@ -132,6 +134,7 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
         ..runs(context)
     };
     runs.vms.retain(|run| !has_lost_volume(run, &volumes));
+    ask_whether_running(context, &mut runs.vms).await;
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
         // With its tag and length.
@@ -146,6 +149,36 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
         last_snapshot,
         ..runs
     }
+}
+
+/// Asks each run's VMM for its state now. Its last known state may be from before its lease expired.
+async fn ask_whether_running(context: &Context, runs: &mut [VmRun]) {
+    let vmms: Vec<Arc<VmmHandle>> = {
+        let vmms = context.vmms.lock().expect("the lock is never poisoned");
+        vmms.values().cloned().collect()
+    };
+    let mut calls = Vec::new();
+    for run in runs {
+        let is_its = |vmm: &&Arc<VmmHandle>| {
+            vmm.id.vm == run.vm
+                && vmm.id.epoch == run.epoch
+                && vmm.id.migration().unwrap_or_default() == run.started_by_migration
+        };
+        let Some(mut client) = vmms.iter().find(is_its).map(|vmm| vmm.client.clone()) else {
+            continue;
+        };
+        calls.push(async move {
+            let asked_ns = boottime_ns();
+            let info = with_timeout(VMM_CALL_TIMEOUT, client.watch_info(WatchInfoRequest::default())).await;
+            run.running = info.ok().map(|info| is_permitted(&info, asked_ns));
+        });
+    }
+    join_all(calls).await;
+}
+
+/// Whether the VMM had a valid run permission at some time after `asked_ns`.
+fn is_permitted(info: &VmmInfo, asked_ns: u64) -> bool {
+    info.state() == VmmState::Running && info.deadline_boottime_ns > asked_ns
 }
 
 /// A volume that leaves a folder pool leaves an empty folder, by which the cluster knows that it has moved. Ceph keeps nothing,
@@ -203,6 +236,7 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
         epoch: id.epoch,
         started_by_migration: id.migration().unwrap_or_default().to_owned(),
         desired: of_epoch.or_else(|| known.next()).cloned(),
+        running: None,
     }
 }
 
@@ -260,6 +294,21 @@ mod tests {
         ];
         add_absences(&mut volumes, "ceph");
         assert_eq!(volumes[4..], [found("ceph", "moved", 0)]);
+    }
+
+    #[test]
+    fn only_a_running_vmm_before_its_deadline_is_reported_as_running() {
+        let is_running = |state: VmmState, deadline_boottime_ns| {
+            let info = VmmInfo {
+                state: state.into(),
+                deadline_boottime_ns,
+                ..VmmInfo::default()
+            };
+            is_permitted(&info, 100)
+        };
+        assert!(is_running(VmmState::Running, 101));
+        assert!(!is_running(VmmState::Running, 100));
+        assert!(!is_running(VmmState::HandedOver, u64::MAX));
     }
 
     #[test]

@@ -361,6 +361,10 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         freezes.note(call.term, &request.vm, at, false, None);
     }
     let known = call.api.consensus.read(|state| {
+        let has_ended = matches!(request.state(), VmState::Stopped | VmState::Failed);
+        if has_ended && state.has_stray_run(&request.host, &request.vm, request.epoch) {
+            return None;
+        }
         let vm = state.vm(&request.vm)?;
         let epoch = drover_state::epoch_of(vm);
         if epoch > request.epoch {

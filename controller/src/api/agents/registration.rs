@@ -21,7 +21,7 @@ use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{
     AUTOSTART, CLUSTER_CPUS, ENDED_SOURCES, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, KVM_CPUS,
-    MIGRATION_POLICIES, NETWORKS, OPTIONAL_CPU_FEATURES,
+    MIGRATION_POLICIES, NETWORKS, OPTIONAL_CPU_FEATURES, WITNESSES,
 };
 use prost::Message;
 
@@ -186,6 +186,9 @@ async fn adopt(
 ) -> Result<(), ApiError> {
     let unknown = call.api.consensus.read(|state| {
         state.keep_pool_news(&mut runs);
+        if state.feature_level() < WITNESSES {
+            runs.terms.clear();
+        }
         for run in &mut runs.vms {
             clear_newer_fields(run, state.feature_level());
         }
@@ -237,7 +240,10 @@ async fn adopt(
     call.api.memory.leases.note(call.term, &spec.name, Instant::now());
     let last = AdoptHost {
         spec: Some(spec),
-        runs: None,
+        runs: (!runs.terms.is_empty()).then_some(HostRuns {
+            terms: runs.terms,
+            ..HostRuns::default()
+        }),
         last: true,
         all,
         known_boot_id,
@@ -256,6 +262,7 @@ fn clear_newer_cpu_features(spec: &mut HostSpec) {
 /// An agent may know fields above feature level `level` from the lost cluster. An older controller would stop at an entry that
 /// has them.
 fn clear_newer_fields(run: &mut VmRun, level: u32) {
+    run.running.take_if(|_| level < WITNESSES);
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
     desired.run_cpu.take_if(|_| level < KVM_CPUS);

@@ -94,6 +94,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
             highest: Vec::new(),
             ..recovery
         }),
+        awaited_confirmation: api.consensus.read(State::awaited_confirmation),
         no_spare,
         no_failover: copy.as_ref().and_then(drover_state::vms_without_failover),
         shutdown: api.consensus.read(drover_state::cluster_shutdown::progress),
@@ -114,6 +115,7 @@ pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
         used_vcpus: used.vcpus,
         vms: used.vms,
         pools: api.memory.leases.pools(name_of(host)),
+        stray_runs: Vec::new(),
         ..host.clone()
     }
 }

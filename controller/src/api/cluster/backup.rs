@@ -14,8 +14,8 @@ use crate::api::{Api, Shared};
 
 /// How much longer than other calls a backup may take to get from the leader to a follower.
 pub(crate) const TRANSFER_TIME: Duration = Duration::from_secs(40);
-/// How long the end of a recovery waits for the leases of the lost controllers: enough for the longest lease that can be
-/// set, with its margin.
+/// How long the end of a recovery below feature level 3 waits for the leases of the lost controllers: enough for the longest
+/// lease that can be set, with its margin.
 pub(crate) const LEASE_WAIT_MAX: Duration = Duration::from_secs(35);
 
 pub(crate) fn backup(api: &Shared, _asked: &GetBackupRequest) -> Result<Backup, ApiError> {
@@ -53,12 +53,12 @@ pub(crate) async fn restore(call: Call, mut piece: RestoreClusterRequest) -> Res
 pub(crate) async fn end_recovery(call: Call, mut asked: EndRecoveryRequest) -> Result<Cluster, ApiError> {
     call.linearize().await?;
     let lost_leases = &call.api.memory.lost_leases;
+    asked.machines_off &= call.api.consensus.read(State::awaits_confirmation);
     let remaining = |state: &State| {
-        state
-            .recovery()
-            .map(|_| lost_leases.remaining(state, Instant::now()))
+        let has_effect = state.recovery().is_some() || asked.machines_off && state.awaits_confirmation();
+        has_effect.then(|| lost_leases.remaining(state, Instant::now()))
     };
-    // Without a recovery nothing is proposed: a restore could come before it in the log.
+    // A request without an effect is not proposed: a restore could come before it in the log.
     let Some(remaining) = call.api.consensus.read(remaining) else {
         return Ok(cluster(&call.api, false));
     };

@@ -95,6 +95,7 @@ pub(crate) fn list(
         });
         shown
             .map(|vm| with_host_reason(state, freezes.merge(term, vm)))
+            .map(drover_state::with_restore_wait)
             .collect()
     });
     Ok(ListVmsResponse { vms })
@@ -155,6 +156,7 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
     });
     let vm = vm.map(|vm| api.memory.freezes.merge(term, api.memory.snapshots.merge_vm(vm)));
     let vm = vm.map(|vm| api.consensus.read(|state| with_host_reason(state, vm)));
+    let vm = vm.map(drover_state::with_restore_wait);
     vm.ok_or_else(|| not_found(Code::VmNotFound, "name", &request.name, "no VM has this name"))
 }
 

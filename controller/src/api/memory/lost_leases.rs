@@ -1,4 +1,5 @@
-//! How long leases can last that the controllers from before a restore have granted. No recovery ends earlier.
+//! How long leases can last that the controllers from before a restore have granted. No recovery below feature
+//! level 3 ends earlier. From that level on keepers extend leases, so the final confirmation replaces this wait.
 //!
 //! A report of every host is no proof that they have ended: a copy of a machine can report in the place of its original,
 //! and the backup does not know all hosts.
@@ -15,6 +16,9 @@ pub struct LostLeases(Mutex<Option<(u32, Instant)>>);
 impl LostLeases {
     /// The time until the last of these leases and its margin have expired. The first call after a restore starts it.
     pub fn remaining(&self, state: &State, now: Instant) -> Duration {
+        if state.awaits_confirmation() {
+            return Duration::ZERO;
+        }
         let restores = state.lineage().restores;
         let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         seen.take_if(|(of, _)| *of != restores);

@@ -1,7 +1,8 @@
 //! Adopts the runs that a host reports after a restore of the cluster, with their specifications, volumes and networks.
 //!
 //! During the recovery a reported run is accepted unless a later one is known; every run has its own epoch. A host that
-//! reports later keeps only the VMs about which nobody has decided since. `conflicts` settles what two VMs claim.
+//! reports later keeps only the VMs about which nobody has decided since. `conflicts` settles what two VMs claim,
+//! and `stray_runs` follows the runs that must end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,11 +13,12 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code, text};
 
-use super::conflicts::{is_unconfirmed, keeps_vms_apart};
+use super::conflicts::{has_not_resumed, is_unconfirmed, keeps_vms_apart};
 use super::leases::is_left_alone;
+use super::reported_terms::checked_terms;
 use super::{Applied, Tx, reason};
 use crate::fields::{self, invalid};
-use crate::levels::{ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES, KVM_CPUS};
+use crate::levels::{ADOPTED_STARTS, CLUSTER_CPUS, IDENTITIES, KVM_CPUS, WITNESSES};
 use crate::limits::{
     CPU_EXTENSIONS_MAX, EPOCH_MAX, HOSTS_MAX, NETWORKS_MAX, OPTIONAL_CPU_FEATURES_MAX, RESTORE_GAP,
     VOLUMES_MAX,
@@ -39,6 +41,10 @@ impl Tx<'_> {
             // The host has already reported and may run other VMs by now.
             return self.register_host(spec);
         }
+        let terms = match &report.runs {
+            Some(runs) if self.state.feature_level >= WITNESSES => checked_terms(&runs.terms)?,
+            _ => Vec::new(),
+        };
         // Runs of an earlier boot are over. A new host stays down until its report is complete.
         let is_new = self.state.host(&host).is_none();
         self.register_host(spec)?;
@@ -46,6 +52,10 @@ impl Tx<'_> {
         let known = self.known_host("spec.name", &host)?;
         if is_new {
             (known.restores, known.state) = (restores.wrapping_sub(1), HostState::Down.into());
+        }
+        if report.last {
+            // The host is up from this command on, so it can be declared down only by these terms.
+            known.terms = terms;
         }
         let runs = report.runs.clone().unwrap_or_default();
         if self.state.restored_backup.is_some() {
@@ -57,6 +67,7 @@ impl Tx<'_> {
             if self.follow_rename(&run) {
                 self.adopt_run(&host, &run);
             }
+            self.note_if_refused(&host, &run);
         }
         self.record_highest_epochs(runs.highest);
         if report.last {
@@ -65,6 +76,7 @@ impl Tx<'_> {
                 self.hold_unconfirmed();
             }
         }
+        self.await_stray_runs();
         Ok(self.host_response(&host))
     }
 
@@ -118,6 +130,9 @@ impl Tx<'_> {
         if run.epoch > EPOCH_MAX || awaits_restore && state.restored_backup.is_some() {
             return false;
         }
+        if state.has_stray_run(host, &run.vm, run.epoch) {
+            return false;
+        }
         // After a restore by an earlier version, nothing tells which of two users of a volume is the newer.
         let is_late_and_unchecked =
             state.restored_backup.is_none() && state.recovery.is_none() && keeps_vms_apart(state);
@@ -139,8 +154,8 @@ impl Tx<'_> {
         if is_unconfirmed(vm) {
             return is_later || is_same && run.epoch >= vm.adoptable_epoch;
         }
-        // After the recovery, the known run has a grant.
-        let may_replace = state.recovery.is_some() || !keeps_vms_apart(state);
+        // After the recovery, the known run has a grant, unless it waits for the final confirmation.
+        let may_replace = state.recovery.is_some() || has_not_resumed(vm) || !keeps_vms_apart(state);
         is_later && may_replace || is_same && occupies(vm)
     }
 
@@ -156,6 +171,11 @@ impl Tx<'_> {
             return;
         }
         let desired = run.desired.as_ref();
+        let replaced = self
+            .state
+            .vm(&run.vm)
+            .filter(|vm| epoch_of(vm) != run.epoch)
+            .cloned();
         let mut epoch_floor = 0;
         if let Some(desired) = desired.filter(|desired| self.is_of_namesake(&run.vm, desired)) {
             if desired.epoch > run.epoch {
@@ -170,6 +190,9 @@ impl Tx<'_> {
                 known.spec.iter_mut().for_each(VmSpec::clear_boot_devices);
                 self.finish_run(&run.vm, "another VM has its name");
             }
+        }
+        if let Some(replaced) = &replaced {
+            self.note_abandoned(replaced);
         }
         let known = self.state.vm(&run.vm);
         let is_same = known.is_some_and(|vm| epoch_of(vm) == run.epoch);
@@ -197,7 +220,10 @@ impl Tx<'_> {
         if let Some(desired) = desired {
             self.adopt_desired(host, &run.vm, desired, !continues);
         }
+        // Only a valid run permission shows that the lost cluster has begun no later run.
+        let awaits_confirmation = self.state.awaits_confirmation() && run.running != Some(true);
         let vm = self.vm_mut(&run.vm);
+        vm.awaits_confirmation = awaits_confirmation;
         let was_unconfirmed = std::mem::take(&mut vm.adoptable_epoch) != 0;
         if !continues || vm.state() != VmState::Stopping {
             let keeps_shutdown = continues && !was_unconfirmed && (!vm.desired_running || vm.restarting);
@@ -280,7 +306,7 @@ impl Tx<'_> {
                 self.await_target(name, &migration.to);
             }
         }
-        if is_late && was_unknown && !self.vm_mut(name).left_alone {
+        if is_late && was_unknown && run.running != Some(true) && !self.vm_mut(name).left_alone {
             let why = format!(
                 "it is not in the backup, and may have been stopped, deleted or started elsewhere while {host} was cut off"
             );
@@ -421,7 +447,7 @@ impl Tx<'_> {
                     // After the recovery, the record belongs to whoever has taken the volume.
                     let is_taken = || {
                         let user = self.state.find_user(&volume.name, vm, |_| true);
-                        user.is_some_and(|user| !is_unconfirmed(user))
+                        user.is_some_and(|user| !is_unconfirmed(user) && !has_not_resumed(user))
                     };
                     if !is_same && self.state.recovery.is_none() && is_taken() {
                         continue;

@@ -28,6 +28,12 @@ pub(super) fn is_unconfirmed(vm: &Vm) -> bool {
     vm.adoptable_epoch != 0
 }
 
+/// Whether the VM's adopted run has had no grant, because it waits for the final confirmation. A late report can still show
+/// that it is outdated.
+pub(super) fn has_not_resumed(vm: &Vm) -> bool {
+    vm.awaits_confirmation && vm.state() == VmState::Running
+}
+
 /// Whether the rules of this module apply.
 pub(super) fn keeps_vms_apart(state: &State) -> bool {
     state.feature_level >= SAFE_RESTORES && !drover_failpoints::seeded_bug("restore-revives-vms")
@@ -47,13 +53,15 @@ fn contests_nic(other: &Vm, nic: &VmNic) -> bool {
 }
 
 /// The strength of a reported VM's claim against `other`. Each criterion is evidence that its report is the newer one.
-fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 5] {
+fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 6] {
     let spec = spec_of(vm);
     let disks = || spec.disks.iter().filter(|disk| contests_disk(other, disk));
     let mut nics = spec.nics.iter().filter(|nic| contests_nic(other, nic));
     [
         vm.state() == VmState::Running,
         disks().any(|disk| disk.detach_revision == 0) || nics.any(|nic| nic.detach_revision == 0),
+        // Its run permission was still valid.
+        !vm.awaits_confirmation,
         // A reader that has seen the writer's generation came after that writer.
         disks().any(|disk| disk.read_only),
         // A VM without a lease cannot have been replaced while its host was cut off.
@@ -77,7 +85,9 @@ impl Tx<'_> {
     pub(super) fn hold_reported(&mut self, name: &str, why: impl Into<Text>) {
         let vm = self.vm_mut(name);
         if vm.state() == VmState::Running {
+            let before = vm.clone();
             vm.adoptable_epoch = epoch_of(vm) + 1;
+            self.note_abandoned(&before);
             self.hold(name, why);
         }
     }
@@ -164,9 +174,9 @@ impl Tx<'_> {
     }
 
     /// A report shows later writers of the `volumes` than were known when other hosts reported. After the recovery those
-    /// hosts' runs have continued, and stay.
+    /// hosts' runs stay if they have continued.
     pub(super) fn supersede_users(&mut self, volumes: &BTreeSet<String>, except: &str) {
-        if volumes.is_empty() || self.state.recovery.is_none() || !keeps_vms_apart(self.state) {
+        if volumes.is_empty() || !keeps_vms_apart(self.state) {
             return;
         }
         let uses = |vm: &Vm| {
@@ -175,8 +185,10 @@ impl Tx<'_> {
                 .iter()
                 .any(|disk| volumes.contains(&disk.volume))
         };
+        let in_recovery = self.state.recovery.is_some();
+        let can_yield = |vm: &Vm| in_recovery && vm.state() == VmState::Running || has_not_resumed(vm);
         let users = self.state.vms.iter();
-        let users = users.filter(|(name, vm)| *name != except && vm.state() == VmState::Running && uses(vm));
+        let users = users.filter(|(name, vm)| *name != except && can_yield(vm) && uses(vm));
         let users: Vec<String> = users.map(|(name, _)| name.clone()).collect();
         for name in users {
             self.supersede(&name, volumes);
@@ -197,6 +209,7 @@ impl Tx<'_> {
             }
             // After the recovery, the host is too late for what others have taken.
             let is_stronger = |since_ms| claim(other, &vm, since_ms) >= claim(&vm, other, since_ms);
+            let since_ms = since_ms.or(has_not_resumed(other).then_some(0));
             if !is_unconfirmed(other) && since_ms.is_none_or(is_stronger) {
                 winners.push(other_name.clone());
             } else {
@@ -217,7 +230,7 @@ impl Tx<'_> {
 
     /// Removes the devices of `loser` that conflict with those of `winner`. A guest that still has one cannot continue.
     fn take_contested(&mut self, loser: &str, winner: &str) {
-        let other = self.vm_mut(winner).clone();
+        let (before, other) = (self.vm_mut(loser).clone(), self.vm_mut(winner).clone());
         let lost = self.remove_devices(
             loser,
             |disk| contests_disk(&other, disk),
@@ -225,6 +238,9 @@ impl Tx<'_> {
             text!["VM ", vm_name(&other), " has it now"],
         );
         if let Some(device) = lost {
+            if matches!(before.state(), VmState::Running | VmState::Stopping) {
+                self.note_abandoned(&before);
+            }
             self.hold_reported(loser, text!["VM ", vm_name(&other), " has ", device, " now"]);
         }
     }

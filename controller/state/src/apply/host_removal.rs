@@ -18,6 +18,7 @@ use crate::storage::host_data::{Item, items_on};
 use crate::storage::images::image_on;
 use crate::storage::local_pools::pools_lost_with;
 use crate::storage::pool_choice::{any_other_pool, best_other_pool};
+use crate::vms::restore_waits::until_strays_end;
 
 impl Tx<'_> {
     pub(super) fn remove_host(&mut self, asked: &RemoveHostRequest) -> Applied {
@@ -25,7 +26,10 @@ impl Tx<'_> {
         if self.state.host(name).is_none() && self.state.removed_ms(name).is_some() {
             return Ok(already_removed(name));
         }
-        self.known_host("name", name)?;
+        if !self.known_host("name", name)?.stray_runs.is_empty() {
+            let message = format!("{name} cannot be removed {}", until_strays_end(name));
+            return Err(ApiError::new(Code::Recovering, message).field("name"));
+        }
         if asked.keep_record {
             return self.await_reinstallation(asked);
         }

@@ -346,6 +346,7 @@ impl Tx<'_> {
         self.end_unreachable(host);
         self.note_reboot_in_shutdown(host);
         self.drop_terms(host);
+        self.end_stray_runs(host, |_| true);
         self.fail_runs(self.vms_on(host), host, "was rebooted");
     }
 

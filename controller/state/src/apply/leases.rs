@@ -131,6 +131,7 @@ impl Tx<'_> {
         self.host_event("host.confirmed_off", host, message);
         self.end_post_copy_sources(host);
         self.stop_awaiting_host(host);
+        self.end_stray_runs(host, |_| true);
     }
 
     /// Ends a run that was lost with its host, which is off according to `who`.

@@ -7,6 +7,8 @@
 //! ```
 //!
 //! `adoption` takes the reported runs, `pool_reports` the volumes, and `conflicts` holds the VMs that no host reports.
+//! From [`WITNESSES`] on, a user gives up on hosts only by the final confirmation that all machines without a report are off.
+//! VMs that may run on such a machine wait for it, also after the recovery: see `vms::restore_waits`.
 //! Epochs and ids continue above all that may have been used after the backup, also on hosts that are gone.
 
 use std::collections::BTreeMap;
@@ -19,11 +21,12 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, feature_hold};
 
 use super::restore_specs::undo_restored_spec;
-use super::{Applied, Tx, reason};
+use super::{Applied, Tx, applied, reason};
 use crate::fields::invalid;
-use crate::levels::{ENDED_HOLDS, OPERATIONS, SAFE_RESTORES};
+use crate::levels::{ENDED_HOLDS, OPERATIONS, SAFE_RESTORES, WITNESSES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
+use crate::vms::restore_waits::CONFIRM;
 
 impl State {
     /// Whether the host must still report its VMs after the restore.
@@ -60,6 +63,22 @@ impl State {
             gap: gap.min(RESTORE_GAP_MAX),
             ..self.restored_backup.unwrap_or_default()
         }
+    }
+
+    /// Drops what a backup says about keepers, whose hosts know better, and makes all its VMs wait for evidence.
+    fn forget_keepers(&mut self) {
+        if let Some(backup) = &mut self.restored_backup {
+            backup.confirmed = Some(false);
+        }
+        self.witnesses.clear();
+        self.hosts.update_all(|host| {
+            host.terms.clear();
+            host.stray_runs.clear();
+        });
+        self.vms.update_all(|vm| {
+            vm.awaits_confirmation = true;
+            vm.awaited_hosts.clear();
+        });
     }
 
     /// Makes the counters of a backup skip the values that were used after it. Epochs follow when the recovery ends.
@@ -162,8 +181,20 @@ fn is_allowed_in_recovery(kind: &Kind) -> bool {
     )
 }
 
+fn missing_hosts_message(hosts: &str) -> String {
+    format!(
+        "the cluster is being restored and waits for reports of its hosts: {hosts}. If they are lost, power them off. {CONFIRM}"
+    )
+}
+
 impl Tx<'_> {
     pub(super) fn refuse_in_recovery(&self, kind: Option<&Kind>) -> Result<(), ApiError> {
+        if matches!(kind, Some(Kind::AdoptVolume(_))) && self.state.awaits_confirmation() {
+            let message = format!(
+                "the data may be in use on a machine that the restored cluster has not heard from. {CONFIRM}"
+            );
+            return Err(ApiError::new(Code::Recovering, message));
+        }
         let (Some(recovery), Some(kind)) = (self.state.recovery(), kind) else {
             return Ok(());
         };
@@ -171,6 +202,10 @@ impl Tx<'_> {
             return Ok(());
         }
         let message = match recovery.hosts.join(", ") {
+            none if none.is_empty() && self.state.awaits_confirmation() => {
+                "the cluster is being restored and waits a few seconds for hosts that its backup does not know".to_owned()
+            }
+            hosts if self.state.awaits_confirmation() => missing_hosts_message(&hosts),
             none if none.is_empty() => {
                 "the cluster is being restored and waits for hosts that its backup does not know, and until earlier leases have expired"
                     .to_owned()
@@ -240,6 +275,10 @@ impl Tx<'_> {
         self.check_backup_trusts_members(&backup)?;
         if self.state.feature_level >= SAFE_RESTORES {
             backup.restored_backup = Some(backup.as_restored_at(self.now_ms));
+        }
+        if self.state.feature_level >= WITNESSES {
+            // Whatever the backup's level is, the lost cluster may have had keepers since.
+            backup.forget_keepers();
         }
         self.adjust_times_of(&mut backup);
         // The hold would promise a rollback that the new log does not allow, and would block the next upgrade.
@@ -364,12 +403,51 @@ impl Tx<'_> {
         }
     }
 
-    pub(super) fn end_recovery(&mut self, _asked: &EndRecoveryRequest) -> Applied {
+    pub(super) fn end_recovery(&mut self, asked: &EndRecoveryRequest) -> Applied {
+        let is_unconfirmed = self.state.awaits_confirmation();
+        let missing = self
+            .state
+            .recovery()
+            .filter(|recovery| !recovery.hosts.is_empty());
+        // Old controllers may be alive, and fail a reported VM over to a missing host once its keeper has new witnesses.
+        if let Some(recovery) = missing.filter(|_| is_unconfirmed && !asked.machines_off) {
+            let message = missing_hosts_message(&recovery.hosts.join(", "));
+            return Err(ApiError::new(Code::Recovering, message).field("machines_off"));
+        }
+        self.finish_recovery();
+        if is_unconfirmed && asked.machines_off {
+            self.confirm_machines_off();
+        }
+        Ok(applied())
+    }
+
+    /// The final confirmation: no VM runs on a machine that has not reported.
+    fn confirm_machines_off(&mut self) {
+        if let Some(backup) = &mut self.state.restored_backup {
+            backup.confirmed = Some(true);
+        }
+        self.state.vms.update_all(|vm| vm.awaits_confirmation = false);
+        let caller = self.caller;
+        let message =
+            format!("{caller} confirmed that all machines that have not reported their VMs are off");
+        self.cluster_event("cluster.restore_confirmed", message);
+        let hosts = self.state.hosts.keys();
+        let missing: Vec<String> = hosts
+            .filter(|host| self.state.awaits_report_of(host))
+            .cloned()
+            .collect();
+        for host in missing {
+            self.on_host_off(&host, caller);
+            for name in self.unreachable_vms_on(&host) {
+                self.release_lost_run(&name, &host, caller);
+            }
+        }
+        self.hold_unconfirmed();
+    }
+
+    fn finish_recovery(&mut self) {
         let Some(recovery) = self.state.recovery.take() else {
-            return Ok(CommandResponse {
-                current: true,
-                ..CommandResponse::default()
-            });
+            return;
         };
         if self.state.restored_backup.is_some() {
             let now_ms = self.rising_ms();
@@ -392,9 +470,5 @@ impl Tx<'_> {
             format!("cluster/{}", self.state.cluster_id),
             message,
         );
-        Ok(CommandResponse {
-            current: true,
-            ..CommandResponse::default()
-        })
     }
 }

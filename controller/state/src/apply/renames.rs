@@ -6,7 +6,7 @@
 use drover_proto::v1::{RenameVmRequest, RenameVolumeRequest, Snapshot, VmRun, VmSpec, VmState, Volume};
 use drover_proto::{ApiError, Code};
 
-use super::conflicts::is_unconfirmed;
+use super::conflicts::{has_not_resumed, is_unconfirmed};
 use super::volumes::answer;
 use super::{Applied, Tx};
 use crate::fields::{self, quoted};
@@ -129,16 +129,15 @@ impl Tx<'_> {
             return true;
         };
         let in_recovery = self.state.recovery.is_some();
+        let may_be_outdated = |vm| in_recovery || is_unconfirmed(vm) || has_not_resumed(vm);
         // The VM that has the name now may have been renamed or deleted, unless it has had a later run.
-        let is_name_free = namesake
-            .is_none_or(|other| epoch_of(other) < run.epoch && (in_recovery || is_unconfirmed(other)));
+        let is_name_free = namesake.is_none_or(|other| epoch_of(other) < run.epoch && may_be_outdated(other));
         let is_retired = self
             .state
             .retired
             .get(&run.vm)
             .is_some_and(|last| run.epoch <= *last);
-        let is_later =
-            epoch_of(vm) < run.epoch && run.epoch <= EPOCH_MAX && (in_recovery || is_unconfirmed(vm));
+        let is_later = epoch_of(vm) < run.epoch && run.epoch <= EPOCH_MAX && may_be_outdated(vm);
         if !is_later || !is_name_free || is_retired || fields::name("vm", &run.vm).is_err() {
             return false;
         }

@@ -20,6 +20,7 @@ use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::cloud;
+use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::slots::assign_slots;
 
 /// What is left to do with a snapshot that cannot be restored.
@@ -48,6 +49,7 @@ impl Tx<'_> {
                 "only a stopped VM can be restored in place: stop it first, or restore the snapshot as a new VM",
             ));
         }
+        check_runs_nowhere_else("vm", vm)?;
         if vm.restore.as_ref().is_some_and(|restore| restore.clone) {
             check_free(Intent::RestoreClone, "vm", vm)?;
         }

@@ -28,7 +28,7 @@ const DRIFT_MARGIN_MS_MIN: u64 = 500;
 
 impl State {
     /// The longest host timeout that can have been set after this state was saved in a backup, ms. The feature level
-    /// is no bound: the lost cluster may have raised it since.
+    /// is no bound: the lost cluster may have raised it since. Keepers can extend leases beyond this time.
     pub fn host_timeout_ms_max(&self) -> u64 {
         timeout_ms(with_lease(self.settings, LEASE_MS_MAX)).max(self.host_timeout_ms())
     }

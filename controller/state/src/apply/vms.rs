@@ -43,6 +43,7 @@ use crate::storage::disk_snapshots::disk_restore_of;
 use crate::storage::snapshots::start_purpose;
 use crate::storage::{images, volumes};
 use crate::vms::checks::{stale_epoch, wrong_vm_state};
+use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::{boot, cloud, cpu, serials};
 
 impl Tx<'_> {
@@ -125,6 +126,7 @@ impl Tx<'_> {
     pub(super) fn start_vm(&mut self, StartVm { name }: &StartVm) -> Applied {
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
+        check_runs_nowhere_else("name", vm)?;
         check_no_lost_volumes(vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
@@ -265,6 +267,7 @@ impl Tx<'_> {
         if self.hold_if_unsafe(name) {
             return Ok(self.vm_response(name, true));
         }
+        check_runs_nowhere_else("vm", self.known_vm("vm", name)?)?;
         self.abort_moves_of(spec);
         self.place_volumes(spec, host);
         self.note_local_disks(name);
@@ -328,6 +331,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn report_vm(&mut self, report: &ReportVmRequest) -> Applied {
+        self.on_stray_run_report(report);
         let name = &report.vm;
         let Some(vm) = self.state.vm(name) else {
             return Ok(CommandResponse::default());

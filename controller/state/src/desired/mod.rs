@@ -21,6 +21,7 @@ use crate::storage::snapshots;
 use crate::storage::stored_names::vm_for_agent;
 use crate::vms::checks::is_unresponsive;
 use crate::vms::cloud;
+use crate::vms::restore_waits::may_run_elsewhere;
 
 /// The VMMs that should exist on the host, the VMs that are stopping there, and its jobs. `host_view` adds peers and revisions.
 pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
@@ -85,10 +86,14 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
     let is_stopping =
         |vm: &Vm| host_of(vm) == host && vm.state() == VmState::Stopping && state.agent_has_run(vm);
     let stopping = involved.into_iter().filter(|vm| is_stopping(vm));
+    let strays = state.host(host).into_iter().flat_map(|host| &host.stray_runs);
     let stopping = stopping
-        .map(|vm| VmRef {
-            vm: spec_of(vm).name.clone(),
-            epoch: epoch_of(vm),
+        .map(|vm| (&spec_of(vm).name, epoch_of(vm)))
+        .filter(|(vm, epoch)| !state.has_stray_run(host, vm, *epoch))
+        .chain(strays.map(|run| (&run.vm, run.epoch)))
+        .map(|(vm, epoch)| VmRef {
+            vm: vm.clone(),
+            epoch,
             ..VmRef::default()
         })
         .collect();
@@ -120,7 +125,7 @@ pub fn grants(state: &State, host: &str) -> Vec<VmRef> {
         |vm: &Vm| host_of(vm) == host && is_active(vm) && vm.restore.is_none() && state.agent_has_run(vm);
     state
         .vms_on(host)
-        .filter(|vm| granted(vm))
+        .filter(|vm| granted(vm) && !may_run_elsewhere(vm))
         .map(|vm| VmRef {
             vm: spec_of(vm).name.clone(),
             epoch: epoch_of(vm),

@@ -11,6 +11,7 @@ use crate::reasons::vm_name;
 use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
 use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
+use crate::vms::restore_waits::check_runs_nowhere_else;
 
 /// What is happening to a VM or a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,6 +25,8 @@ pub(crate) enum Activity {
     /// A volume is being filled from an image, or that has failed.
     Import,
     Move,
+    /// The VM may run on a machine that a restored cluster does not control.
+    UnknownRun,
 }
 
 /// What somebody wants to do.
@@ -74,26 +77,25 @@ pub(crate) enum Intent<'a> {
 impl Intent<'_> {
     /// The activities that prevent it. The first one found is the refusal.
     fn conflicts(self) -> &'static [Activity] {
-        use Activity::{Deletion, DeviceChange, Import, Migration, Move, Restore, Snapshot};
+        use Activity::{Deletion, DeviceChange, Import, Migration, Move, Restore, Snapshot, UnknownRun};
         match self {
             Self::Change => &[Deletion],
             Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
-            Self::Restart | Self::MoveVm => &[Deletion, Restore],
-            Self::Migrate | Self::Snapshot => &[Migration, Snapshot],
+            Self::Restart | Self::MoveVm => &[Deletion, Restore, UnknownRun],
+            Self::Migrate | Self::Snapshot => &[Migration, Snapshot, UnknownRun],
             Self::MoveSnapshot => &[Move],
             Self::Relocate | Self::ResizeShared(_) => &[Migration],
-            Self::ResizeWritten => &[Snapshot, Restore],
+            Self::ResizeWritten => &[Snapshot, Restore, UnknownRun],
             Self::ChangeRestoredMemory
             | Self::ChangeNextRun(_)
             | Self::ReplaceVariables
             | Self::RestoreClone
-            | Self::SnapshotStopped
-            | Self::MoveDisk
             | Self::ExportDisk => &[Restore],
+            Self::SnapshotStopped | Self::MoveDisk => &[Restore, UnknownRun],
             Self::SnapshotDevices(_) | Self::MigrateDisk => &[DeviceChange],
             Self::UseVolume => &[Import, Move],
             Self::ReleaseVolume => &[Move],
-            Self::Rename => &[Deletion, Migration, Snapshot, Restore, Import, Move],
+            Self::Rename => &[Deletion, Migration, Snapshot, Restore, Import, Move, UnknownRun],
         }
     }
 }
@@ -158,6 +160,7 @@ impl Busy for Vm {
             Activity::Snapshot => check_no_snapshot(field, self),
             Activity::Restore => check_not_restoring(intent, field, self),
             Activity::DeviceChange => check_no_device_change(intent, field, self),
+            Activity::UnknownRun => check_runs_nowhere_else(field, self),
             Activity::Import | Activity::Move => Ok(()),
         }
     }

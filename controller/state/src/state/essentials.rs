@@ -59,6 +59,8 @@ fn vm(vm: &Vm) -> Vm {
         spec: vm.spec.clone(),
         state: vm.state,
         placement: vm.placement.clone(),
+        awaits_confirmation: vm.awaits_confirmation,
+        awaited_hosts: vm.awaited_hosts.clone(),
         desired_running: vm.desired_running,
         deleting: vm.deleting,
         epoch_floor: vm.epoch_floor,

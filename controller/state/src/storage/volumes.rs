@@ -17,6 +17,7 @@ use crate::operations::conflicts::{Intent, check_free, check_no_operation, check
 use crate::reasons::{unsuitable, vm_name};
 use crate::state::{State, occupies, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
+use crate::vms::restore_waits::check_no_unknown_writer;
 
 impl State {
     /// The host that imports the image into the volume.
@@ -68,6 +69,9 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
                 "; only read-only disks can share a volume"
             ];
             return Err(ApiError::typed(Code::VolumeInUse, message).field(FIELD));
+        }
+        if !disk.read_only {
+            check_no_unknown_writer(state, FIELD, &spec.name, known)?;
         }
     }
     Ok(())

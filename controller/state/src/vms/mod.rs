@@ -7,6 +7,7 @@ pub mod cloud_input;
 pub(crate) mod cpu;
 mod host_only_flags;
 pub(crate) mod power;
+pub(crate) mod restore_waits;
 pub(crate) mod run_cpu;
 pub(crate) mod serials;
 pub(crate) mod slots;

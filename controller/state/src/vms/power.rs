@@ -5,6 +5,7 @@ use drover_proto::v1::{Vm, VmPower, VmState};
 use crate::apply::{is_permanent, may_restart};
 use crate::hosts::fencing::awaits_power_cut;
 use crate::state::{State, host_of, occupies, spec_of};
+use crate::vms::restore_waits::may_run_elsewhere;
 
 /// The power state according to `state` at the cluster time `now_ms`. Only a linearizable read may report it.
 pub fn power(state: &State, vm: &Vm, now_ms: u64) -> VmPower {
@@ -19,20 +20,29 @@ pub fn power(state: &State, vm: &Vm, now_ms: u64) -> VmPower {
     }
 }
 
-/// After a restore of the cluster, a host that has not reported may run any VM, and one that the backup does not know may
-/// run a held VM. An agent that has just reported gets two leases to end the runs that were not adopted.
+/// Whether the VM may have a run that a restored cluster does not know, or has refused.
 fn may_have_unknown_run(state: &State, vm: &Vm, now_ms: u64) -> bool {
     if state.lineage().restores == 0 {
         return false;
     }
+    if state.recovery().is_some() || may_run_elsewhere(vm) {
+        return true;
+    }
+    if state
+        .restored_backup
+        .is_some_and(|backup| backup.confirmed.is_some())
+    {
+        return false;
+    }
+    // After a restore below feature level 3, a host that has not reported may run any VM, and one that the backup does not
+    // know may run a held VM. An agent that has just reported gets two leases to end the runs that were not adopted.
     let since_ms = now_ms.saturating_sub(2 * state.settings().lease_ms);
     let mut recent = state
         .events
         .values()
         .rev()
         .take_while(|event| event.time_ms >= since_ms);
-    state.recovery().is_some()
-        || vm.adoptable_epoch != 0 && vm.desired_running
+    vm.adoptable_epoch != 0 && vm.desired_running
         || state.hosts.keys().any(|host| state.awaits_report_of(host))
         || recent.any(|event| event.kind == "host.adopted")
 }

@@ -2,16 +2,16 @@
 
 use crate::common::*;
 use crate::migration_policy::{GENEROUS, STRICT, policy_of, set_for_vm};
-use crate::recovery::{formed, formed_at_level, is_on, pieces, says};
+use crate::recovery::{confirm_restore, formed_at_level, is_on, pieces, says};
 use crate::volume_moves::{begin_move, copied, removals, run_again, with_both_pools};
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdoptHost, CloudInit, ConfirmHostOffRequest, CreateVm, EndRecoveryRequest, FailOverVm, HostRuns,
-    HostSpec, MigrationPolicy, PoolFile, PoolVolume, RaiseFeatureLevel, ResizeVolume, SnapshotUpdate,
-    StateSnapshot, VmRole, VmRun, VmSpec, VmState,
+    AdoptHost, CloudInit, ConfirmHostOffRequest, CreateVm, FailOverVm, HostRuns, HostSpec, MigrationPolicy,
+    PoolFile, PoolVolume, RaiseFeatureLevel, ResizeVolume, SnapshotUpdate, StateSnapshot, VmRole, VmRun,
+    VmSpec, VmState,
 };
-use drover_state::levels::IDENTITIES;
+use drover_state::levels::{FEATURE_LEVEL, IDENTITIES};
 use drover_state::{State, broken_references, desired, host_of, needs_failover, uuid_of};
 use prost::Message;
 
@@ -21,7 +21,11 @@ const HOUR_MS: u64 = 3_600_000;
 
 /// Three hosts, the network `lan` and the volume `db`.
 pub fn cluster() -> Cluster {
-    let mut c = formed("prod", 1_796_000_000_000);
+    cluster_at_level(FEATURE_LEVEL)
+}
+
+fn cluster_at_level(level: u32) -> Cluster {
+    let mut c = formed_at_level("prod", 1_796_000_000_000, level);
     for host in HOSTS {
         c.ok(Kind::RegisterHost(host_spec(host)));
     }
@@ -47,7 +51,11 @@ pub fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
 
 /// A new cluster with the backup, an hour after `lost` ended.
 pub fn restored(backup: &State, lost: &Cluster) -> Cluster {
-    let mut c = formed("prod", lost.now_ms + HOUR_MS);
+    restored_at_level(backup, lost, FEATURE_LEVEL)
+}
+
+pub fn restored_at_level(backup: &State, lost: &Cluster, level: u32) -> Cluster {
+    let mut c = formed_at_level("prod", lost.now_ms + HOUR_MS, level);
     for piece in pieces(backup) {
         c.ok(piece);
     }
@@ -55,19 +63,20 @@ pub fn restored(backup: &State, lost: &Cluster) -> Cluster {
 }
 
 /// The report of a host that was last in touch with this state.
-fn report_of(host: &str, state: &State) -> Kind {
+pub fn report_of(host: &str, state: &State) -> Kind {
     let runs = desired(state, host).vms.into_iter();
     let runs = runs.filter(|vm| vm.role() == VmRole::Run).map(|vm| VmRun {
         vm: vm.vm.clone(),
         epoch: vm.epoch,
         started_by_migration: vm.started_by_migration.clone(),
         desired: Some(vm),
+        running: None,
     });
     says(host, runs.collect(), &[])
 }
 
 pub fn end_recovery(c: &mut Cluster) {
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
     assert_eq!(broken_references(&c.state), [""; 0]);
 }
@@ -242,15 +251,15 @@ fn vms_that_would_start_by_themselves_are_held_and_stopped_ones_stay_stopped() {
 }
 
 #[test]
-fn a_vm_without_a_lease_waits_for_its_host_and_is_held_once_that_is_off() {
-    let mut old = cluster();
+fn at_level_2_a_vm_without_a_lease_waits_for_its_host_and_is_held_once_that_is_off() {
+    let mut old = cluster_at_level(2);
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-1".into(),
         ..host_spec("host1")
     }));
     old.ok(create("one"));
     old.run("one", "host1");
-    let mut c = restored(&old.state, &old);
+    let mut c = restored_at_level(&old.state, &old, 2);
     recover(&mut c, &["host2", "host3"], &old);
     assert_eq!(c.vm("one").state(), VmState::Unknown);
     c.ok(Kind::ConfirmHostOff(ConfirmHostOffRequest {
@@ -550,7 +559,7 @@ fn a_late_host_keeps_a_vm_whose_name_a_deleted_one_had() {
 
 #[test]
 fn a_start_that_changes_nothing_does_not_cost_a_late_host_its_guest() {
-    let mut old = cluster();
+    let mut old = cluster_at_level(2);
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-3".into(),
         ..host_spec("host3")
@@ -561,7 +570,7 @@ fn a_start_that_changes_nothing_does_not_cost_a_late_host_its_guest() {
     end(&mut old, "one", stop);
     old.ok(start("one"));
     old.run("one", "host3");
-    let mut c = restored(&backup, &old);
+    let mut c = restored_at_level(&backup, &old, 2);
     recover(&mut c, &["host1", "host2"], &old);
     assert_eq!(c.vm("one").state(), VmState::Unknown);
     c.ok(start("one"));
@@ -654,7 +663,7 @@ fn numbers_that_hosts_report_are_skipped_whatever_the_clock_says() {
         vm: "other".into(),
         epoch: 2,
         started_by_migration: format!("m{USED}"),
-        desired: None,
+        ..VmRun::default()
     });
     c.ok(Kind::AdoptHost(said));
     recover(&mut c, &["host1", "host3"], &old);

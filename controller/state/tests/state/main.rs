@@ -59,6 +59,7 @@ mod references;
 mod registration_order;
 mod releases;
 mod restarts;
+mod restore_waits;
 mod retirement;
 mod revocations;
 mod settings;

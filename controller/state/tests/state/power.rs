@@ -8,7 +8,7 @@ use drover_proto::v1::{
 };
 
 use crate::common::*;
-use crate::recovery::{formed, pieces, says};
+use crate::recovery::{formed, formed_at_level, pieces, says};
 
 fn power(c: &Cluster) -> VmPower {
     drover_state::power(&c.state, c.vm("vm1"), c.now_ms)
@@ -116,17 +116,22 @@ fn a_vm_that_will_start_by_itself_is_not_off_until_it_is_stopped() {
 }
 
 #[test]
-fn after_a_restore_no_vm_is_off_while_a_host_may_run_it() {
+fn after_a_restore_at_level_2_no_vm_is_off_while_a_host_may_run_it() {
     use VmPower::{Off, On};
     let restored = |backup: &Cluster| {
-        let mut c = formed("prod", 5_000);
+        let mut c = formed_at_level("prod", 5_000, 2);
         for piece in pieces(&backup.state) {
             c.ok(piece);
         }
         c
     };
     let end = || Kind::EndRecovery(EndRecoveryRequest::default());
-    let mut old = running(highly_available(create("vm1")));
+    let mut old = formed_at_level("prod", 1_000, 2);
+    for host in ["host1", "host2"] {
+        old.ok(Kind::RegisterHost(host_spec(host)));
+    }
+    old.ok(highly_available(create("vm1")));
+    old.run("vm1", "host1");
     let mut c = restored(&old);
     assert_eq!(
         after(

@@ -128,6 +128,14 @@ pub fn says(host: &str, runs: Vec<VmRun>, highest: &[(&str, u64)]) -> Kind {
     })
 }
 
+/// Ends the recovery with the final confirmation.
+pub fn confirm_restore() -> Kind {
+    Kind::EndRecovery(EndRecoveryRequest {
+        machines_off: true,
+        ..EndRecoveryRequest::default()
+    })
+}
+
 pub fn is_on(c: &Cluster, vm: &str, host: &str, epoch: u64) {
     let placement = c.vm(vm).placement.clone().expect("it was placed");
     assert_eq!(
@@ -210,7 +218,7 @@ fn vms_are_where_their_hosts_say_whatever_the_backup_knows() {
     c.ok(says("host3", Vec::new(), &[("vm3", 7)]));
     assert_eq!(c.vm("vm3").state(), VmState::Failed);
     assert!(desired(&c.state, "host3").vms.is_empty());
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     is_on(&c, "vm1", "host1", 1);
     assert_eq!(c.granted("host1"), ["vm1@1", "vm2@2", "vm4@3"]);
     c.ok(start("vm3"));
@@ -250,7 +258,7 @@ fn a_host_that_is_gone_is_given_up_by_a_person_and_comes_back_to_nothing() {
     };
     c.ok(Kind::ConfirmHostOff(confirm));
     assert!(c.state.recovery().expect("it recovers").hosts.is_empty());
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     c.ok(start("vm3"));
     c.ok(place("vm3", "host1", c.epoch("vm3")));
     let epoch = c.epoch("vm3");
@@ -267,7 +275,7 @@ fn a_host_that_comes_late_has_its_vms_unless_others_took_their_place() {
     for host in ["host1", "host2", "host3"] {
         c.ok(says(host, Vec::new(), &[]));
     }
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     c.ok(start("vm2"));
     c.ok(place("vm2", "host2", c.epoch("vm2")));
     let epoch = c.epoch("vm2");
@@ -305,7 +313,7 @@ fn a_source_that_waits_for_a_migration_which_the_backup_does_not_know_reads_its_
     c.ok(says("host1", vec![paused], &[]));
     c.ok(says("host2", vec![run("vm2", 1)], &[]));
     c.ok(says("host3", vec![run("vm3", 1)], &[]));
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     let desired = desired(&c.state, "host1");
     let read = desired.vms[0].migration.as_ref().expect("it is told of it");
     assert_eq!((read.id.as_str(), read.phase()), ("m30", MigrationPhase::Aborted));
@@ -316,7 +324,7 @@ fn whatever_a_host_says_the_state_stays_within_its_bounds() {
     let mut c = restored();
     let absurd = vec![run("vm1", u64::MAX), run("../x", 1), run("vm9", 1)];
     c.ok(says("host1", absurd, &[("vm2", u64::MAX), ("", 1)]));
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     let again = State::decode(&c.state.encode()).expect("it was encoded");
     assert_eq!(again, c.state);
     assert!(again.vm("vm9").is_none() && again.vm("vm2").is_some_and(|vm| vm.epoch_floor < 10_000));

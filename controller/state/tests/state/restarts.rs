@@ -1,12 +1,11 @@
 //! `RestartVm` in each state of a VM, and what may happen before the next run begins.
 
 use crate::common::*;
-use crate::recovery::{formed, pieces};
+use crate::recovery::{confirm_restore, formed, pieces};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest, EndRecoveryRequest, FailOverVm, ForceOffVm,
-    HostSpec, MigrationPhase, NoteDrain, ReportVmRequest, ShutdownVm, SnapshotUpdate, UpdateVmRequest,
-    VmState,
+    ConfirmHostOffRequest, CordonHostRequest, DrainHostRequest, FailOverVm, ForceOffVm, HostSpec,
+    MigrationPhase, NoteDrain, ReportVmRequest, ShutdownVm, SnapshotUpdate, UpdateVmRequest, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, desired, host_of};
@@ -296,7 +295,7 @@ fn a_restored_backup_restarts_nothing() {
     }
     assert!(!c.vm("vm1").restarting);
     assert_eq!(c.refused(graceful()), Code::Recovering);
-    c.ok(Kind::EndRecovery(EndRecoveryRequest::default()));
+    c.ok(confirm_restore());
     assert_eq!(c.refused(graceful()), Code::Held);
 }
 

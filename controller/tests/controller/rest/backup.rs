@@ -61,9 +61,16 @@ async fn a_backup_of_several_chunks_is_restored_once_in_a_new_cluster() {
         upload(&admin, RESTORE, file).await.refusal(409).0,
         "cluster_in_use"
     );
-    // The leases of these tests last for half an hour.
+    // host1 has not reported.
     let ended = admin.post("/cluster/end-recovery", Value::Null).await;
     assert_eq!(ended.refusal(409).0, "recovering");
+    assert_eq!(
+        admin.get("/cluster").await.done()["awaited_confirmation"]["code"],
+        "recovering"
+    );
+    let confirmation = json!({"machines_off": true});
+    let ended = admin.post("/cluster/end-recovery", confirmation).await.done();
+    assert_eq!(ended["awaited_confirmation"], Value::Null);
 }
 
 #[tokio::test(flavor = "multi_thread")]

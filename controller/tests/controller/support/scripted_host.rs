@@ -56,6 +56,7 @@ impl Host {
             epoch: vm.epoch,
             started_by_migration: vm.started_by_migration.clone(),
             desired: Some(vm.clone()),
+            running: None,
         };
         let runs = v1::HostRuns {
             vms: self.desired.vms.iter().map(run).collect(),

@@ -34,6 +34,7 @@ use crate::scheduling::placement::select_host;
 use crate::state::{State, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::vms::checks::priority_rank;
+use crate::vms::restore_waits::check_runs_nowhere_else;
 
 /// Further orders that are tried if a VM loses its only hosts to others of its priority. Each costs a whole plan.
 const RETRIES_MAX: usize = 4;
@@ -158,6 +159,10 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> 
         .rposition(|claim| claim.is_due && !claim.vm.ordered_start);
     for (at, &claim) in queue.iter().enumerate() {
         let Claim { vm, is_due } = claim;
+        if let Err(fault) = check_runs_nowhere_else("", vm) {
+            plan.waiting.extend(is_due.then_some((vm, fault)));
+            continue;
+        }
         // No later VM can start, so this one needs no reservation. The first few get one, to show a lack of capacity.
         if is_due && at >= RESERVATIONS_MAX && Some(at) > last_unordered && order.holds(vm) {
             plan.waiting.push((vm, held(vm)));

@@ -1,0 +1,81 @@
+//! Checks the terms that a host reports to a restored cluster.
+//!
+//! The leader declares the host down only after the witnesses of all these terms have stopped hearing it. Dropping or
+//! repairing one could end that wait early, so a report with invalid terms is refused as a whole.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+
+use drover_proto::ApiError;
+use drover_proto::v1::{KeeperTerms, WitnessRef};
+
+use crate::fields::{self, invalid};
+
+const FIELD: &str = "runs.terms";
+/// A keeper has one, and its agent may have been offered another by each of a few restored clusters.
+const TERMS_MAX: usize = 4;
+const WITNESSES_MAX: usize = 5;
+/// One for each link.
+const ADDRS_MAX: usize = 2;
+/// More than the longest IPv6 address with a scope and a port.
+const ADDR_BYTES_MAX: usize = 64;
+/// The limit of a lease and of a drift margin in a controller's configuration.
+const TIME_MS_MAX: u64 = 3_600_000;
+/// Leaves room for the numbers of later terms.
+const NUMBER_MAX: u64 = u64::MAX - (1 << 32);
+
+/// The reported terms, oldest first and each once.
+pub(super) fn checked_terms(reported: &[KeeperTerms]) -> Result<Vec<KeeperTerms>, ApiError> {
+    if reported.len() > TERMS_MAX {
+        let message = format!(
+            "{FIELD} has {} entries, at most {TERMS_MAX} are allowed",
+            reported.len()
+        );
+        return Err(invalid(FIELD, message));
+    }
+    reported.iter().try_for_each(check_terms)?;
+    let mut terms = reported.to_vec();
+    terms.sort_by_key(|terms| terms.number);
+    terms.dedup();
+    Ok(terms)
+}
+
+fn check_terms(terms: &KeeperTerms) -> Result<(), ApiError> {
+    let bounded = [
+        ("number", terms.number, NUMBER_MAX),
+        ("lease_ms", terms.lease_ms, TIME_MS_MAX),
+        ("drift_margin_ms", terms.drift_margin_ms, TIME_MS_MAX),
+        (
+            "the number of witnesses",
+            terms.witnesses.len() as u64,
+            WITNESSES_MAX as u64,
+        ),
+    ];
+    if let Some((what, value, max)) = bounded.into_iter().find(|(_, value, max)| value > max) {
+        let message = format!("{FIELD}: {what} is {value}, at most {max} is allowed");
+        return Err(invalid(FIELD, message));
+    }
+    let mut seen = BTreeSet::new();
+    for witness in &terms.witnesses {
+        check_witness(witness)?;
+        // It would count twice towards a majority.
+        if !seen.insert((&witness.name, witness.is_controller)) {
+            let message = format!("{FIELD} names the witness {} twice", witness.name);
+            return Err(invalid(FIELD, message));
+        }
+    }
+    Ok(())
+}
+
+fn check_witness(witness: &WitnessRef) -> Result<(), ApiError> {
+    fields::name(FIELD, &witness.name)?;
+    let is_addr = |addr: &String| addr.len() <= ADDR_BYTES_MAX && addr.parse::<SocketAddr>().is_ok();
+    if witness.addrs.len() <= ADDRS_MAX && witness.addrs.iter().all(is_addr) {
+        return Ok(());
+    }
+    let message = format!(
+        "{FIELD}: the witness {} has invalid addresses, expected at most {ADDRS_MAX} of the form ip:port",
+        witness.name
+    );
+    Err(invalid(FIELD, message))
+}

@@ -1,0 +1,322 @@
+//! After a restore, only evidence lets a VM run: a valid run permission, an agent's report, or the final confirmation.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    ConfirmHostOffRequest, EndRecoveryRequest, HostRuns, HostSpec, KeeperTerms, SnapshotUpdate,
+    StateSnapshot, VmPower, VmState, WitnessRef,
+};
+use drover_state::{State, desired, power, with_restore_wait};
+use prost::Message;
+
+use crate::adoption::{cluster, end, report_of, restored, restored_at_level, with_one};
+use crate::common::*;
+use crate::recovery::{confirm_restore, formed_at_level, is_on};
+
+const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
+const REMEDY: &str = "ctl cluster restore --end";
+
+fn changed_report(host: &str, state: &State, change: impl FnOnce(&mut HostRuns)) -> Kind {
+    let Kind::AdoptHost(mut report) = report_of(host, state) else {
+        unreachable!()
+    };
+    change(report.runs.as_mut().unwrap());
+    Kind::AdoptHost(report)
+}
+
+/// The report of a host that was last in touch with `state`.
+fn reports(host: &str, state: &State, running: Option<bool>) -> Kind {
+    changed_report(host, state, |runs| {
+        runs.vms.iter_mut().for_each(|run| run.running = running);
+    })
+}
+
+fn end_by_itself() -> Kind {
+    Kind::EndRecovery(EndRecoveryRequest::default())
+}
+
+/// The backup's hosts report what they had in `state`, and the recovery ends without a confirmation.
+fn recover(c: &mut Cluster, state: &State, running: Option<bool>) {
+    for host in HOSTS {
+        c.ok(reports(host, state, running));
+    }
+    c.ok(end_by_itself());
+    assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
+
+fn confirm_off(host: &str) -> Kind {
+    Kind::ConfirmHostOff(ConfirmHostOffRequest {
+        name: host.into(),
+        ..ConfirmHostOffRequest::default()
+    })
+}
+
+fn power_of(c: &Cluster, vm: &str) -> VmPower {
+    power(&c.state, c.vm(vm), c.now_ms + 3_600_000)
+}
+
+fn shown_reason(c: &Cluster, vm: &str) -> String {
+    with_restore_wait(c.vm(vm).clone())
+        .reason
+        .unwrap_or_default()
+        .message
+}
+
+fn stopping(c: &Cluster, host: &str) -> Vec<String> {
+    let runs = desired(&c.state, host).stopping.into_iter();
+    runs.map(|run| format!("{}@{}", run.vm, run.epoch)).collect()
+}
+
+fn terms(number: u64) -> KeeperTerms {
+    KeeperTerms {
+        number,
+        witnesses: vec![WitnessRef {
+            name: "host2".into(),
+            is_controller: false,
+            addrs: vec!["10.0.0.2:7102".into()],
+        }],
+        lease_ms: 5_000,
+        drift_margin_ms: 500,
+    }
+}
+
+#[test]
+fn a_run_with_a_valid_permission_needs_no_confirmation() {
+    let old = with_one();
+    let mut c = restored(&old.state, &old);
+    c.ok(reports("host1", &old.state, Some(true)));
+    assert!(c.granted("host1").is_empty());
+    recover(&mut c, &old.state, Some(true));
+    assert_eq!(c.granted("host1"), ["one@1"]);
+    end(&mut c, "one", stop);
+    assert_eq!(power_of(&c, "one"), VmPower::Off);
+    c.ok(start("one"));
+    assert_eq!(c.serve_queue(&["host2", "host3"]), ["one@host1"]);
+}
+
+#[test]
+fn a_frozen_run_and_one_of_an_older_agent_wait_for_the_confirmation() {
+    for running in [Some(false), None] {
+        let old = with_one();
+        let mut c = restored(&old.state, &old);
+        recover(&mut c, &old.state, running);
+        assert!(c.granted("host1").is_empty());
+        assert!(shown_reason(&c, "one").contains(REMEDY));
+        assert_eq!(c.refused(plan("one", "host2")), Code::Recovering);
+        assert!(
+            c.state
+                .awaited_confirmation()
+                .unwrap()
+                .message
+                .contains("1 of 1 VMs")
+        );
+        c.ok(confirm_restore());
+        assert_eq!(c.granted("host1"), ["one@1"]);
+        assert_eq!(
+            (shown_reason(&c, "one"), c.state.awaited_confirmation()),
+            (String::new(), None)
+        );
+    }
+}
+
+#[test]
+fn a_waiting_vm_does_not_fail_over() {
+    let old = with_one();
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &old.state, Some(false));
+    c.ok(host_down("host1"));
+    assert_eq!(c.serve_queue(&[]), ["one:recovering"]);
+    c.ok(confirm_off("host1"));
+    assert_eq!(c.refused(place("one", "host2", 1)), Code::Recovering);
+    c.ok(confirm_restore());
+    assert_eq!(c.serve_queue(&["host3"]), ["one@host2"]);
+}
+
+#[test]
+fn a_stopped_vm_is_not_off_and_does_not_start_before_the_confirmation() {
+    let mut old = with_one();
+    old.ok(take("one", ""));
+    old.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
+    end(&mut old, "one", stop);
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &old.state, None);
+    c.ok(stop("one"));
+    assert_eq!(power_of(&c, "one"), VmPower::On);
+    for command in [start("one"), restore("one", "s1", "")] {
+        assert!(c.fault(command).message.contains(REMEDY));
+    }
+    c.ok(confirm_restore());
+    assert_eq!(power_of(&c, "one"), VmPower::Off);
+    c.ok(start("one"));
+}
+
+#[test]
+fn a_new_vm_starts_before_the_confirmation_only_with_new_volumes() {
+    let old = cluster();
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &old.state, None);
+    c.ok(create_volume("new", "", 1 << 20));
+    c.ok(create_with_disks("two", &["new"]));
+    c.run("two", "host1");
+    assert_eq!(c.granted("host1").len(), 1);
+    assert_eq!(c.refused(create_with_disks("three", &["db"])), Code::Recovering);
+    c.ok(confirm_restore());
+    c.ok(create_with_disks("three", &["db"]));
+}
+
+#[test]
+fn a_recovery_ends_without_a_host_only_if_that_is_confirmed_off() {
+    let mut old = cluster();
+    old.ok(Kind::RegisterHost(HostSpec {
+        installation: "disk-1".into(),
+        ..host_spec("host1")
+    }));
+    old.ok(create("one"));
+    old.run("one", "host1");
+    for confirms_all in [false, true] {
+        let mut c = restored(&old.state, &old);
+        for host in ["host2", "host3"] {
+            c.ok(report_of(host, &old.state));
+        }
+        assert_eq!(c.refused(end_by_itself()), Code::Recovering);
+        if confirms_all {
+            c.ok(confirm_restore());
+        } else {
+            c.ok(confirm_off("host1"));
+            c.ok(end_by_itself());
+        }
+        assert_eq!(c.vm("one").reason.as_ref().unwrap().code, "held");
+        assert_eq!(shown_reason(&c, "one").contains(REMEDY), !confirms_all);
+        assert_eq!(c.apply(start("one")).is_ok(), confirms_all);
+    }
+}
+
+#[test]
+fn the_level_of_the_restoring_cluster_decides_whether_a_confirmation_is_needed() {
+    let old = formed_at_level("prod", 1_000, 2);
+    assert!(restored(&old.state, &old).state.awaits_confirmation());
+    assert!(!restored_at_level(&old.state, &old, 2).state.awaits_confirmation());
+    let mut c = formed_at_level("prod", 5_000, 2);
+    let mut pieces = crate::recovery::pieces(&cluster().state).into_iter();
+    let refusal = pieces.find_map(|piece| c.apply(piece).err());
+    assert_eq!(refusal.unwrap().code, Code::ProtocolVersion);
+}
+
+#[test]
+fn a_late_host_with_the_running_guest_replaces_the_frozen_one() {
+    for successor in ["one", "two"] {
+        let mut old = with_one();
+        let backup = old.state.clone();
+        old.ok(Kind::RegisterHost(host_spec("host4")));
+        end(&mut old, "one", delete);
+        old.ok(highly_available(create_with_disks(successor, &["db"])));
+        old.run(successor, "host4");
+        let mut c = restored(&backup, &old);
+        recover(&mut c, &backup, Some(false));
+        c.ok(reports("host4", &old.state, Some(true)));
+        is_on(&c, successor, "host4", old.epoch(successor));
+        assert_eq!(stopping(&c, "host1"), ["one@1"]);
+        c.ok(report("host1", "one", 1, VmState::Stopped));
+        assert_eq!(c.granted("host4").len(), 1);
+    }
+}
+
+/// host1 still runs `one`, although `two` on host2 has had its volume since.
+fn with_stray_run(is_reported_first: bool) -> Cluster {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    end(&mut old, "one", delete);
+    old.ok(highly_available(create_with_disks("two", &["db"])));
+    old.run("two", "host2");
+    let mut c = restored(&backup, &old);
+    let mut all = [
+        reports("host2", &old.state, None),
+        reports("host1", &backup, None),
+    ];
+    if is_reported_first {
+        all.reverse();
+    }
+    for report in all {
+        c.ok(report);
+    }
+    c.ok(confirm_restore());
+    c
+}
+
+#[test]
+fn the_winner_of_a_volume_waits_until_the_agent_has_ended_the_other_run() {
+    for is_reported_first in [false, true] {
+        let mut c = with_stray_run(is_reported_first);
+        assert_eq!(stopping(&c, "host1"), ["one@1"]);
+        c.ok(stop("one"));
+        c.ok(report("host1", "one", 1, VmState::Running));
+        assert!(c.granted("host2").is_empty());
+        assert!(shown_reason(&c, "two").contains("the agent on host1"));
+        assert_eq!(power_of(&c, "one"), VmPower::On);
+        c.ok(report("host1", "one", 1, VmState::Stopped));
+        assert_eq!(c.granted("host2"), ["two@1"]);
+        assert_eq!(
+            (power_of(&c, "one"), stopping(&c, "host1").len()),
+            (VmPower::Off, 0)
+        );
+    }
+}
+
+#[test]
+fn a_stray_run_on_a_lost_host_ends_by_a_confirmation_or_a_reboot() {
+    for proof in [confirm_off("host1"), host_up("host1", "boot-2")] {
+        let mut c = with_stray_run(true);
+        c.ok(host_down("host1"));
+        assert!(c.granted("host2").is_empty());
+        c.ok(proof);
+        assert_eq!(c.granted("host2"), ["two@1"]);
+    }
+}
+
+#[test]
+fn the_volume_of_a_refused_run_is_not_attached_until_that_has_ended() {
+    let old = with_one();
+    let mut c = restored(&old.state, &old);
+    c.ok(confirm_restore());
+    c.ok(delete("one"));
+    c.ok(reports("host1", &old.state, Some(true)));
+    assert_eq!(c.refused(create_with_disks("two", &["db"])), Code::Recovering);
+    c.ok(report("host1", "one", 1, VmState::Stopped));
+    c.ok(create_with_disks("two", &["db"]));
+}
+
+#[test]
+fn the_reported_terms_replace_those_of_the_backup() {
+    let old = cluster();
+    let mut backup = StateSnapshot::decode(old.state.encode().as_slice()).unwrap();
+    backup.hosts[0].terms = vec![terms(1)];
+    backup.witnesses = terms(1).witnesses;
+    let backup = State::decode(&backup.encode_to_vec()).unwrap();
+    let mut c = restored(&backup, &old);
+    assert!(c.state.host("host1").unwrap().terms.is_empty() && c.state.witnesses().is_empty());
+    c.ok(changed_report("host1", &backup, |runs| {
+        runs.terms = vec![terms(9), terms(7), terms(9)];
+    }));
+    assert_eq!(c.state.host("host1").unwrap().terms, [terms(7), terms(9)]);
+}
+
+#[test]
+fn a_report_with_invalid_terms_is_refused() {
+    let old = cluster();
+    let mut c = restored(&old.state, &old);
+    let changes: [fn(&mut Vec<KeeperTerms>); 6] = [
+        |all| all.extend((2..9).map(terms)),
+        |all| all[0].number = u64::MAX,
+        |all| all[0].lease_ms = u64::MAX,
+        |all| all[0].witnesses.extend(terms(1).witnesses),
+        |all| all[0].witnesses[0].name = "../x".into(),
+        |all| all[0].witnesses[0].addrs[0] = "nowhere".into(),
+    ];
+    for change in changes {
+        let report = changed_report("host1", &old.state, |runs| {
+            runs.terms = vec![terms(1)];
+            change(&mut runs.terms);
+        });
+        assert_eq!(c.fault(report).field, "runs.terms");
+    }
+}
