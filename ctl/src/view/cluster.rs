@@ -75,6 +75,9 @@ impl Detailed for ClusterView {
             };
             fields.push(("recovery", recovery));
         }
+        if let Some(awaited) = &self.awaited_confirmation {
+            fields.push(("restore", awaited.message.clone()));
+        }
         if self.spare_known {
             let all = || {
                 "all VMs could restart after the loss of the largest host, unless they are bound to it"

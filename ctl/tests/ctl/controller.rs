@@ -65,3 +65,36 @@ fn a_backup_is_written_once_for_its_owner_and_comes_back_in_pieces() {
     assert_eq!(ended.code, Some(0));
     assert!(ended.stdout.contains("no recovery is in progress"), "{ended:?}");
 }
+
+#[test]
+fn a_restore_is_confirmed_without_a_terminal_only_by_yes() {
+    let fake = Fake::start();
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup");
+    let restore = format!("cluster restore {}", file.display());
+    assert_eq!(
+        fake.run(&format!("cluster backup {}", file.display())).code,
+        Some(0)
+    );
+    for (line, code, is_confirmed) in [
+        (restore.as_str(), 0, false),
+        (format!("{restore} --yes").as_str(), 0, true),
+        ("cluster restore --end", 2, false),
+        ("cluster restore --end --yes", 0, true),
+    ] {
+        fake.state().backup.clear();
+        fake.state().awaited_confirmation = Some(Default::default());
+        let ended = fake.run(line);
+        assert_eq!(ended.code, Some(code), "{ended:?}");
+        assert_eq!(
+            fake.state().awaited_confirmation.is_none(),
+            is_confirmed,
+            "{line}"
+        );
+        assert_eq!(
+            ended.stdout.contains("ctl cluster restore --end"),
+            line == restore,
+            "{ended:?}"
+        );
+    }
+}

@@ -55,6 +55,8 @@ pub struct State {
     pub members: Vec<v1::Member>,
     /// What has come of a backup.
     pub backup: Vec<u8>,
+    /// Set while a restore awaits the final confirmation.
+    pub awaited_confirmation: Option<v1::Reason>,
     /// Networks.
     pub networks: Vec<v1::Network>,
     /// Volumes.
@@ -460,6 +462,7 @@ impl Controller for Service {
         Ok(Response::new(v1::Cluster {
             leader: "c1".into(),
             members: state.members.clone(),
+            awaited_confirmation: state.awaited_confirmation.clone(),
             shutdown,
             ..cluster
         }))
@@ -917,11 +920,17 @@ impl Controller for Service {
         let mut state = self.enter("restore_cluster", &piece.request_id)?;
         assert_eq!(piece.offset, state.backup.len() as u64);
         state.backup.extend(piece.data);
-        answer(state, v1::Cluster::default())
+        let cluster = v1::Cluster {
+            awaited_confirmation: state.awaited_confirmation.clone(),
+            ..Default::default()
+        };
+        answer(state, cluster)
     }
 
     async fn end_recovery(&self, request: Request<v1::EndRecoveryRequest>) -> Answer<v1::Cluster> {
-        let state = self.enter("end_recovery", &request.into_inner().request_id)?;
+        let request = request.into_inner();
+        let mut state = self.enter("end_recovery", &request.request_id)?;
+        state.awaited_confirmation.take_if(|_| request.machines_off);
         answer(state, v1::Cluster::default())
     }
 

@@ -55,6 +55,14 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
       href: "/hosts",
     });
   }
+  if (cluster.awaited_confirmation) {
+    matters.push({
+      tone: "bad",
+      title: "The restore of the cluster needs a confirmation",
+      detail: cluster.awaited_confirmation.message,
+      href: "/vms",
+    });
+  }
   if (cluster.no_failover) {
     matters.push({
       tone: "warn",

@@ -307,6 +307,7 @@ export const cluster: Cluster = {
   ca_until_s: now / 1000 + 3000 * 86_400,
   renews_certificates: true,
   awaited_hosts: null,
+  awaited_confirmation: null,
   shutdown: null,
   feature_level: { current: 3, supported: 3, held: false },
 };

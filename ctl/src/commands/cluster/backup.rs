@@ -19,8 +19,6 @@ use crate::units::instant;
 const FILE_BYTES_MAX: u64 = drover_proto::BACKUP_MESSAGE_BYTES_MAX as u64;
 /// A backup of a large cluster takes a while.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(60);
-/// The leader waits up to 35 s for the leases of the lost controllers.
-const END_RECOVERY_TIMEOUT: Duration = Duration::from_secs(41);
 
 /// `ctl cluster backup`
 pub async fn backup(session: &Session, file: &Path, stale: bool) -> Result<()> {
@@ -44,7 +42,7 @@ pub async fn backup(session: &Session, file: &Path, stale: bool) -> Result<()> {
 }
 
 /// `ctl cluster restore`
-pub async fn restore(session: &Session, file: &Path) -> Result<()> {
+pub async fn restore(session: &Session, file: &Path, yes: bool) -> Result<()> {
     let backup = read(file)?;
     session.out.note(&format!(
         "restoring the state of cluster {} from {}",
@@ -61,22 +59,12 @@ pub async fn restore(session: &Session, file: &Path) -> Result<()> {
         };
         cluster = session.client.ask::<rpc::RestoreCluster>(request).await?;
     }
+    // Scripts that read JSON get the answer at once.
+    if cluster.awaited_confirmation.is_some() && (yes || !session.out.json()) {
+        return super::recovery::follow(session, cluster, yes).await;
+    }
     let sentence = "backup restored; the cluster continues when all hosts have reported their VMs. `ctl cluster status` shows which are missing, `ctl events` \
                     what has changed since the backup";
-    session.out.done(&ClusterView::from(cluster), sentence)
-}
-
-/// `ctl cluster restore --end`
-pub async fn end_recovery(session: &Session) -> Result<()> {
-    let (client, policy) = (&session.client, RetryPolicy::default());
-    let before = client.cluster(false, policy).await?;
-    let cluster = client
-        .ask_with::<rpc::EndRecovery>(Default::default(), policy, END_RECOVERY_TIMEOUT)
-        .await?;
-    let sentence = match before.recovery {
-        Some(_) => "recovery ended; hosts that have not reported their VMs count as lost",
-        None => "no recovery is in progress",
-    };
     session.out.done(&ClusterView::from(cluster), sentence)
 }
 

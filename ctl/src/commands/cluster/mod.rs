@@ -1,6 +1,7 @@
 //! `ctl cluster …`: the cluster as a whole.
 
 mod backup;
+mod recovery;
 mod set;
 mod shutdown;
 mod validate;
@@ -53,9 +54,12 @@ pub enum ClusterCommand {
         /// File written by `ctl cluster backup`
         #[arg(required_unless_present = "end")]
         file: Option<PathBuf>,
-        /// Stop waiting for hosts that have not reported their VMs; they count as lost
+        /// Confirm that all machines that have not reported their VMs are powered off
         #[arg(long, conflicts_with = "file")]
         end: bool,
+        /// Confirm that without a prompt; with FILE, once the backup's hosts have reported
+        #[arg(long)]
+        yes: bool,
     },
 }
 
@@ -71,9 +75,9 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Result<()> {
         ClusterCommand::Shutdown(args) => shutdown::shutdown(&open().await?, &args).await,
         ClusterCommand::Start => shutdown::start(&open().await?).await,
         ClusterCommand::Backup { file, stale } => backup::backup(&open().await?, &file, stale).await,
-        ClusterCommand::Restore { file, .. } => match file {
-            Some(file) => backup::restore(&open().await?, &file).await,
-            None => backup::end_recovery(&open().await?).await,
+        ClusterCommand::Restore { file, yes, .. } => match file {
+            Some(file) => backup::restore(&open().await?, &file, yes).await,
+            None => recovery::end(&open().await?, yes).await,
         },
     }
 }
