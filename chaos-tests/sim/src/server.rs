@@ -1,6 +1,6 @@
 //! The machine of a host as faults and the BMC see it: who keeps it off, and what has happened to it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use crate::controller::{Controller, Down};
@@ -21,6 +21,7 @@ pub struct Server {
     pub bmc_has_lost_track: Mutex<bool>,
     power: Mutex<Power>,
     was_copied: AtomicBool,
+    copies_on: AtomicU32,
 }
 
 #[derive(Default)]
@@ -64,6 +65,7 @@ impl Server {
             bmc_has_lost_track: Mutex::default(),
             power: Mutex::default(),
             was_copied: AtomicBool::new(false),
+            copies_on: AtomicU32::new(0),
         })
     }
 
@@ -111,6 +113,17 @@ impl Server {
     /// Two machines have this host's name and disk.
     pub fn note_copy(&self) {
         self.was_copied.store(true, Ordering::Relaxed);
+        self.copies_on.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// A copy was switched off for good.
+    pub fn note_copy_off(&self) {
+        self.copies_on.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Whether a copy has power.
+    pub fn has_copy_on(&self) -> bool {
+        self.copies_on.load(Ordering::Relaxed) > 0
     }
 
     /// Whether that has happened in the run.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use crate::lab::{Lab, repository};
 
-/// The longest wait, the recovery of a restored cluster, takes nearly the usual timeout on an idle machine.
+/// The longest wait, the recovery of a restored cluster, takes half the usual timeout on an idle machine.
 const TIMEOUT_FACTOR: u32 = 3;
 
 pub struct Procedure<'a> {
@@ -50,7 +50,7 @@ impl<'a> Procedure<'a> {
             "the next step is {command:?}, expected {start:?}"
         );
         // The machines have no terminal for the prompt.
-        let answer = if command.contains("confirm-off") {
+        let answer = if command.contains("confirm-off") || command.contains("restore --end") {
             " --yes"
         } else {
             ""

@@ -1,4 +1,4 @@
-//! All controllers and what they knew are lost: a new cluster goes on from a backup, and no guest notices but by its lease.
+//! All controllers and what they knew are lost: a new cluster goes on from a backup, and no guest notices.
 
 use drover_proto::v1::{RestartPolicy, VmSpec};
 
@@ -35,6 +35,15 @@ fn after_the_loss_of_all_controllers_guests_run_on_under_a_new_cluster_with_the_
     consoles.push(boot_as(&cluster, LATER, RestartPolicy::Never));
     let vms = [VM, LEASED, LATER];
     let places = vms.map(|vm| cluster.await_runs_exactly_once(vm));
+    drover_chaos_cluster::await_some("all keepers to have witnesses", || {
+        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
+        let terms: Vec<_> = hosts.into_iter().map(|host| host.terms).collect();
+        // The leader drops the old terms after the keeper has switched.
+        let is_extended = terms
+            .iter()
+            .all(|all| all.len() == 1 && !all[0].witnesses.is_empty());
+        is_extended.then_some(()).ok_or(format!("{terms:?}"))
+    });
 
     for controller in 0..CONTROLLERS {
         cluster.kill_controller(controller);
@@ -58,7 +67,7 @@ fn after_the_loss_of_all_controllers_guests_run_on_under_a_new_cluster_with_the_
         let restored = cluster.client.restore_cluster(&backup);
         restored.map_err(|fault| fault.to_string())
     });
-    // A recovery outlasts the longest lease that can be set.
+    // A recovery waits for hosts that the backup does not know.
     let timeout = drover_chaos_cluster::wait_timeout() * 2;
     drover_chaos_cluster::await_within(timeout, "the end of the recovery", || {
         let shown = cluster.client.cluster().map_err(|fault| fault.to_string())?;
@@ -67,6 +76,21 @@ fn after_the_loss_of_all_controllers_guests_run_on_under_a_new_cluster_with_the_
             .map_or(Ok(()), |recovery| Err(format!("{recovery:?}")))
     });
     cluster.await_ready();
+    // Nobody confirms the restore, so a guest that was frozen when its host reported would stay frozen.
+    assert!(
+        cluster
+            .client
+            .cluster()
+            .expect("the cluster")
+            .awaited_confirmation
+            .is_some()
+    );
+    for vm in vms {
+        assert!(
+            !cluster.client.vm(vm).expect("it exists").awaits_confirmation,
+            "{vm}"
+        );
+    }
     assert_eq!(vms.map(|vm| cluster.await_runs_exactly_once(vm)), places);
     for console in &mut consoles {
         console.await_more(&cluster.client, 2);

@@ -383,6 +383,7 @@ fn restore(site: &Site, backup: &str, survivors: &[&str]) {
     steps.repeat(ADMIN, "ctl ca entrust", |_| true);
     steps.repeat(ADMIN, "ctl cluster restore", |_| true);
     steps.repeat(ADMIN, "ctl cluster status", |said| !said.contains("recovery"));
+    steps.run(ADMIN, "ctl cluster restore --end");
 
     let steps = site.read(RESTORE, "5. Verify");
     steps.verify(ADMIN, "ctl events", "cluster.recovered", 1);

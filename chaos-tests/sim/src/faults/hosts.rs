@@ -68,6 +68,7 @@ pub(super) async fn run_copy(mut fault: Fault, server: Arc<Server>) {
     fault.duration += random::millis(4_000, 10_000);
     fault.last(&format!("a copy of {} runs", server.name)).await;
     copy.power_off();
+    server.note_copy_off();
     // If the copy has taken the name, the original gets it back only with a new boot.
     drop(server.power_off());
     note!("fault: {} reboots", server.name);

@@ -336,7 +336,37 @@ fn power_up((name, down): (&str, Down)) -> Arc<Controller> {
     old
 }
 
-/// Waits for the end of the recovery. Returns whether all hosts have reported.
+/// Gives the final confirmation if the cluster needs it, once it is true that all machines without a report are off.
+async fn confirm_restore() {
+    let end = kernel::now() + STEP_TIMEOUT;
+    let awaits =
+        || cluster().look(|state| (state.lineage().restores > 0).then(|| state.awaits_confirmation()));
+    while awaits() != Some(false) {
+        cluster().switch_on_forgotten_hosts();
+        let servers = &cluster().servers;
+        let has_reported = |name| cluster().look(|state| Some(!state.awaits_report_of(name))) == Some(true);
+        let missing: Vec<_> = servers
+            .iter()
+            .filter(|server| !has_reported(server.name))
+            .collect();
+        // Either a copy or its original has not reported. The original reboots when its copy is switched off.
+        if missing.iter().all(|server| !server.is_on()) && servers.iter().all(|server| !server.has_copy_on())
+        {
+            let request = Request::new(v1::EndRecoveryRequest {
+                request_id: new_request_id(),
+                machines_off: true,
+            });
+            let request = request.while_off(missing.iter().map(|server| server.power_off()).collect());
+            let _ = client::call("EndRecovery", &request, 1).await;
+        }
+        if kernel::now() >= end {
+            violation("operation-ends", "the restore cannot be confirmed".to_owned());
+        }
+        sleep(RETRY_INTERVAL / 5).await;
+    }
+}
+
+/// Waits for the end of the recovery, and confirms the restore. Returns whether all hosts have reported.
 async fn end_recovery() -> bool {
     let missing = || cluster().look(|state| Some(state.recovery().map(|recovery| recovery.hosts.clone())));
     sleep(random::millis(1_000, 4_000)).await;
@@ -346,9 +376,14 @@ async fn end_recovery() -> bool {
         .iter()
         .all(|server| !server.is_on())
         .then(|| random::below(100));
-    if let Some(choice @ ..60) = choice {
+    if cluster().look(|state| Some(state.awaits_confirmation())) == Some(true) {
+        if random::chance(50) {
+            confirm_restore().await;
+        }
+    } else if let Some(choice @ ..60) = choice {
         let request = Request::new(v1::EndRecoveryRequest {
             request_id: new_request_id(),
+            machines_off: false,
         });
         let off = servers.iter().map(|server| server.power_off()).collect();
         let request = request.while_off(off);
@@ -375,6 +410,9 @@ async fn end_recovery() -> bool {
             ),
         );
     }
+    // Meanwhile users try to start the VMs that wait.
+    sleep(random::millis(0, 3_000)).await;
+    confirm_restore().await;
     let has_reported = |state: &drover_state::State| {
         Some(
             cluster()
