@@ -1,7 +1,7 @@
 //! Reads and checks the controller's configuration file; docs/reference/configuration.md describes its fields.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use drover_pki::TlsFiles;
@@ -68,6 +68,9 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address at which others reach it, `ip:port`.
     pub advertise: SocketAddr,
+    /// Its address on a second link, with the same port; absent: it has one link.
+    #[serde(default)]
+    pub second_ip: Option<IpAddr>,
     /// The initial members.
     pub members: Vec<MemberConfig>,
     /// It joins an existing cluster and never forms one; `members` are its first contacts.

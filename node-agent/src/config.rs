@@ -37,6 +37,9 @@ pub struct Config {
     /// The port of the keeper's service `Witness`; 0 lets the kernel choose. By default the one after that of `listen`.
     #[serde(default)]
     pub witness_port: Option<u16>,
+    /// The host's address on a second link, with the same ports; absent: it has one link.
+    #[serde(default)]
+    pub second_ip: Option<IpAddr>,
     /// The address on which incoming VMMs listen for migrations.
     pub migration_ip: IpAddr,
     /// The controllers' addresses.
