@@ -20,7 +20,7 @@ use tonic::transport::{Certificate, ClientTlsConfig, ServerTlsConfig};
 use crate::files::certificates;
 use crate::loaded::{Loaded, Validity};
 use crate::{
-    ClusterCa, Identity, IdentityKind, Network, PkiError, TlsFiles, VerifiedPeer, check_descent, identity_of,
+    ClusterCa, Identity, IdentityKind, Network, PkiError, SecondIps, TlsFiles, VerifiedPeer, check_descent, identity_of,
     renewal,
 };
 
@@ -53,6 +53,7 @@ pub struct Credentials {
     generation: AtomicU64,
     /// What [`Credentials::link`] uses instead of TLS over TCP.
     pub(crate) network: Option<Arc<dyn Network>>,
+    second_ips: Arc<SecondIps>,
 }
 
 impl fmt::Debug for Credentials {
@@ -73,6 +74,7 @@ impl Credentials {
             revocations: RwLock::default(),
             generation: AtomicU64::new(0),
             network: None,
+            second_ips: Arc::default(),
         }
     }
 
@@ -86,7 +88,13 @@ impl Credentials {
             revocations: RwLock::default(),
             generation: AtomicU64::new(0),
             network: Some(network),
+            second_ips: Arc::default(),
         }
+    }
+
+    /// The second addresses of the peers that this process calls, for [`crate::TwoLinks`].
+    pub fn second_ips(&self) -> &Arc<SecondIps> {
+        &self.second_ips
     }
 
     /// The parts of the certificate by which it can be revoked.

@@ -7,14 +7,15 @@
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io::{self, IoSlice};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Sleep, sleep};
 use tokio_stream::Stream;
 use tonic::transport::server::{Connected, TcpConnectInfo};
@@ -23,6 +24,8 @@ use crate::liveness::minimize_delay;
 
 /// Pause before the next accept if the system is out of descriptors or memory, which would fail again at once.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Connections that wait to be accepted at the second address. All hosts may connect at once.
+const BACKLOG: u32 = 1024;
 /// Shortest time between two log entries about refused connections.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -114,6 +117,8 @@ impl Drop for Place {
 /// Accepts connections within the limits.
 pub struct Incoming {
     listener: TcpListener,
+    /// The listener at the machine's second address. The two change places, so that neither starves the other.
+    other: Option<TcpListener>,
     places: Arc<Places>,
     is_proxy: Box<dyn Fn(IpAddr) -> bool + Send + Sync>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -125,10 +130,46 @@ impl Incoming {
     pub fn new(listener: TcpListener, room: Room) -> Self {
         Self {
             listener,
+            other: None,
             places: Places::new(room),
             is_proxy: Box::new(|_| false),
             pause: None,
             last_logged: None,
+        }
+    }
+
+    /// Also accepts connections at the same port of `second_ip`, even if the machine gets that address only later.
+    ///
+    /// # Errors
+    /// The port is in use there.
+    pub fn also_at(mut self, second_ip: Option<IpAddr>) -> io::Result<Self> {
+        let Some(ip) = second_ip else { return Ok(self) };
+        let first = self.listener.local_addr()?;
+        let has_family = first.is_ipv4() == ip.is_ipv4()
+            || (first.is_ipv6() && !SockRef::from(&self.listener).only_v6()?);
+        if first.ip() == ip || (first.ip().is_unspecified() && has_family) {
+            return Ok(self);
+        }
+        let socket = match ip {
+            IpAddr::V4(_) => TcpSocket::new_v4()?,
+            IpAddr::V6(_) => TcpSocket::new_v6()?,
+        };
+        // Linux applies this option to both families.
+        SockRef::from(&socket).set_freebind_v4(true)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(SocketAddr::new(ip, first.port()))?;
+        self.other = Some(socket.listen(BACKLOG)?);
+        Ok(self)
+    }
+
+    fn poll_accept(&mut self, context: &mut Context<'_>) -> Poll<io::Result<(TcpStream, SocketAddr)>> {
+        let Some(other) = &mut self.other else {
+            return self.listener.poll_accept(context);
+        };
+        std::mem::swap(&mut self.listener, other);
+        match self.listener.poll_accept(context) {
+            Poll::Pending => other.poll_accept(context),
+            accepted => accepted,
         }
     }
 
@@ -159,7 +200,7 @@ impl Stream for Incoming {
                 ready!(pause.as_mut().poll(context));
                 self.pause = None;
             }
-            match ready!(self.listener.poll_accept(context)) {
+            match ready!(self.poll_accept(context)) {
                 Ok((stream, peer)) => {
                     let Room { all, neighbours } = self.places.room;
                     let share = if (self.is_proxy)(peer.ip()) {
@@ -251,7 +292,6 @@ impl AsyncWrite for Connection {
 #[allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
-    use tokio::net::TcpSocket;
     use tokio_stream::StreamExt;
 
     use super::*;

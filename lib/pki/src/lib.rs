@@ -32,6 +32,7 @@ mod renewal;
 mod revocation;
 mod secured;
 mod server_key;
+mod two_links;
 mod web;
 
 pub use ca::{ClusterCa, IssuedCert};
@@ -49,4 +50,5 @@ pub use peer::{KEY_ID_BYTES_MAX, VerifiedPeer, certificate_info, check_descent};
 pub use renewal::SigningRequest;
 pub use rustls_pki_types::CertificateDer;
 pub use secured::Secured;
+pub use two_links::{LinkState, SecondIps, TwoLinks, check_second_ip};
 pub use web::WebCertificate;
