@@ -257,6 +257,11 @@ impl Config {
             );
             return wrong("advertise", problem);
         }
+        if let Some(ip) = self.second_ip
+            && let Err(expected) = drover_pki::check_second_ip(self.advertise.ip(), ip)
+        {
+            return wrong("second_ip", format!("is {ip}, {expected}"));
+        }
         self.check_api()?;
         self.check_raft()
     }

@@ -73,6 +73,8 @@ impl Controller {
 
     async fn start_services(config: &Config, listener: TcpListener) -> anyhow::Result<Self> {
         let credentials = Arc::new(credentials(config)?);
+        let incoming = Incoming::new(listener, CONNECTIONS).also_at(config.second_ip);
+        let incoming = incoming.context("cannot listen on second_ip")?;
         let folder = DataFolder::claim(config)?;
         let raft = config.data_dir.join("raft");
         let store = tokio::task::spawn_blocking(move || open(&raft)).await??;
@@ -98,7 +100,7 @@ impl Controller {
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
             .add_routes(services.routes());
-        let incoming = Incoming::new(listener, CONNECTIONS).secured(credentials);
+        let incoming = incoming.secured(credentials);
         let serving = tokio::spawn(router.serve_with_incoming_shutdown(incoming, async {
             let _ = stopped.await;
         }));

@@ -108,6 +108,7 @@ impl Services {
         let folder = Arc::new(Mutex::new(folder));
         let mut tasks = reconcile::spawn(&consensus, &memory);
         tasks.spawn(note_memory(consensus.clone(), folder.clone()));
+        tasks.spawn(consensus.exchange_links(config.second_ip, &config.data_dir));
         tasks.spawn(certificate::follow_revocations(
             consensus.clone(),
             credentials.clone(),

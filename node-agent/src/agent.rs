@@ -188,6 +188,11 @@ impl Agent {
         let listener = TcpListener::bind(config.listen).await.map_err(unusable)?;
         let addr = listener.local_addr().map_err(unusable)?;
         config.listen = addr;
+        let incoming = Incoming::new(listener, CONNECTIONS).also_at(config.second_ip);
+        let incoming = incoming.map_err(|source| AgentError::Listen {
+            addr: SocketAddr::new(config.second_ip.unwrap_or(addr.ip()), addr.port()),
+            source,
+        })?;
         check_pools(&config);
         let mut machine = Machine::linux(&config, kvm_caps).await?;
         machine.keepers = keepers;
@@ -199,7 +204,7 @@ impl Agent {
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
             .trace_fn(request_span)
             .add_routes(service)
-            .serve_with_incoming(Incoming::new(listener, CONNECTIONS).secured(credentials));
+            .serve_with_incoming(incoming.secured(credentials));
         agent.tasks.spawn(async move {
             if let Err(error) = server.await {
                 tracing::error!("the Agent service ended: {error}");
@@ -301,6 +306,7 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
     HostSpec {
         name: config.name.clone(),
         agent_addr: advertise.to_string(),
+        second_ip: config.second_ip.map(|ip| ip.to_string()).unwrap_or_default(),
         migration_ip: config.migration_ip.to_string(),
         capacity: Some(hardware.capacity),
         cpu_features: hardware.cpu_features.clone(),

@@ -238,6 +238,11 @@ impl Config {
                 format!("{port} is the port of `listen`; choose another"),
             ));
         }
+        if let Some(ip) = self.second_ip
+            && let Err(expected) = drover_pki::check_second_ip(self.advertise.ip(), ip)
+        {
+            return Err(("second_ip", format!("got {ip}, {expected}")));
+        }
         if self.migration_ip.is_unspecified() {
             let problem = format!(
                 "{} is not an address that other hosts can reach",

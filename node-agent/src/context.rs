@@ -94,7 +94,8 @@ impl Context {
     ) -> Result<Self, ConnectError> {
         let mut epochs = Epochs::default();
         epochs.update(&store);
-        let controllers = Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?;
+        let controllers = Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?
+            .with_second_ip(config.second_ip, &config.data_dir);
         Ok(Self {
             keeper: KeeperHandle::new(machine.keepers, controllers.registration().lineage()),
             controllers,

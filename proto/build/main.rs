@@ -18,6 +18,7 @@ fn main() -> Result<()> {
         "controller",
         "fleet",
         "keeper",
+        "links",
         "load",
         "operation",
         "screen",

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, PING_TIMEOUT, controller_dns, dial_watched};
+use drover_pki::{Credentials, Link, LinkState, PING_TIMEOUT, TwoLinks, controller_dns, dial_watched};
 use tonic::transport::Endpoint;
 
 use super::types::Address;
@@ -15,11 +15,11 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// backoff.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// One connection per peer, opened on first use.
+/// One connection per peer and link, opened on first use.
 pub(crate) struct Channels {
     credentials: Arc<Credentials>,
     answer_timeout: Duration,
-    made: BTreeMap<(u64, Address), Result<Link, String>>,
+    made: BTreeMap<(u64, Address), Result<Arc<TwoLinks>, String>>,
 }
 
 impl Channels {
@@ -35,22 +35,40 @@ impl Channels {
 
     /// The connection to `peer`.
     pub(crate) fn to(&mut self, peer: u64, node: &Address) -> Result<Link, String> {
-        let made = self.made.entry((peer, node.clone()));
-        made.or_insert_with(|| connect(&self.credentials, node, self.answer_timeout))
-            .clone()
+        Ok(self.links(peer, node)?.link())
+    }
+
+    /// See [`TwoLinks::state`].
+    pub(crate) fn state(&mut self, peer: u64, node: &Address) -> Option<LinkState> {
+        self.links(peer, node).ok()?.state()
+    }
+
+    fn links(&mut self, peer: u64, node: &Address) -> Result<Arc<TwoLinks>, String> {
+        let made = self.made.entry((peer, node.clone())).or_insert_with(|| {
+            let (credentials, answer_timeout) = (self.credentials.clone(), self.answer_timeout);
+            let dns_name = controller_dns(Some(&node.name));
+            let to = move |addr: &str| connect(&credentials, &dns_name, addr, answer_timeout);
+            TwoLinks::new(&node.addr, self.credentials.second_ips(), may_repeat, to)
+        });
+        made.clone()
     }
 }
 
-fn connect(credentials: &Arc<Credentials>, node: &Address, answer_timeout: Duration) -> Result<Link, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{}", node.addr))
+/// Raft tolerates duplicate messages. But a late first chunk would restart a snapshot, and joining writes to the log.
+fn may_repeat(path: &str) -> bool {
+    !path.ends_with("/InstallSnapshot") && !path.ends_with("/Join")
+}
+
+fn connect(credentials: &Arc<Credentials>, dns_name: &str, addr: &str, answer_timeout: Duration) -> Result<Link, String> {
+    let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|error| error.to_string())?
         .connect_timeout(answer_timeout)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
-    let addr = node.addr.clone();
+    let addr = addr.to_owned();
     let dial = move || dial_watched(addr.clone(), answer_timeout);
     credentials
-        .link(&endpoint, &controller_dns(Some(&node.name)), dial)
+        .link(&endpoint, dns_name, dial)
         .map_err(|error| error.to_string())
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use drover_proto::v1::AppendEntriesResponse;
 
 use super::levels::Levels;
+use super::link_reports::LinkReports;
 
 /// The time of each peer's last response, and what it said.
 #[derive(Default)]
@@ -14,6 +15,8 @@ pub(crate) struct PeerContacts {
     peers: Mutex<BTreeMap<u64, Contact>>,
     /// Their feature levels.
     pub(crate) levels: Levels,
+    /// Their second addresses and links.
+    pub(crate) links: LinkReports,
 }
 
 #[derive(Clone, Copy, Default)]

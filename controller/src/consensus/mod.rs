@@ -25,6 +25,8 @@ mod freshness;
 mod highest_vote;
 mod lead;
 mod levels;
+mod link_exchange;
+mod link_reports;
 mod log;
 pub(crate) mod log_time;
 mod members;
@@ -63,6 +65,7 @@ use tokio::time::{sleep, timeout};
 pub(crate) use self::fatal_error::is_transient;
 pub(crate) use self::formation::{Formation, name_formation};
 pub(crate) use self::levels::is_held;
+pub(crate) use self::link_reports::bounded_report;
 pub use self::peer::Peer;
 pub(crate) use self::proposer::Timed;
 pub use self::service::RaftService;
@@ -639,6 +642,8 @@ impl Consensus {
             role: self.role(&metrics, &peer).to_owned(),
             matched: self.matched(&metrics, peer.id),
             certificate_until_s: self.certificate_until_s(peer.id),
+            second_ip: self.link_report(&peer.addr).unwrap_or_default().second_ip,
+            lost_link: self.read(|state| state.lost_link_of_controller(&peer.name)).into(),
             id: peer.id,
             name: peer.name,
             addr: peer.addr,

@@ -262,6 +262,18 @@ impl RaftRpc for RaftService {
         }))
     }
 
+    async fn exchange_links(
+        &self,
+        request: Request<v1::ExchangeLinksRequest>,
+    ) -> Result<Response<v1::LinkReport>, Status> {
+        self.caller(&request)?;
+        self.check_formation(&request)?;
+        let v1::ExchangeLinksRequest { addr, links } = request.into_inner();
+        let reports = &self.0.members.contacts.links;
+        reports.note(&addr, links.unwrap_or_default());
+        Ok(Response::new(reports.own()))
+    }
+
     async fn recall(
         &self,
         request: Request<v1::RecallRequest>,

@@ -187,6 +187,8 @@ struct LeaderView {
     unresponsive_vms: u64,
     is_shut_down: bool,
     host_outages: u64,
+    /// Role, name and link of each machine that has lost a link.
+    lost_links: Vec<Labels>,
     /// When the agents' certificates expire, Unix seconds.
     certificates: Vec<(Labels, u64)>,
     phases: BTreeMap<MigrationPhase, u64>,
@@ -207,6 +209,9 @@ impl LeaderView {
             view.unresponsive_vms += u64::from(code == Some(Code::VmmUnresponsive.as_str()));
         }
         view.is_shut_down = state.shutdown().is_some();
+        for name in state.controllers_with_lost_link() {
+            view.add_lost_link("controller", name, state.lost_link_of_controller(name));
+        }
         for (host, used) in state.hosts_with_usage() {
             *view.hosts.entry(HostState::of(host)).or_default() += 1;
             view.host_outages += u64::from(host.outage.is_some());
@@ -214,6 +219,7 @@ impl LeaderView {
             if let Some(spec) = &host.spec {
                 let labels = vec![("role", "host".to_owned()), ("name", spec.name.clone())];
                 view.certificates.push((labels, spec.certificate_until_s));
+                view.add_lost_link("host", &spec.name, host.lost_link());
                 if let Some(problem) = &host.problem {
                     let code = label_value(&problem.code);
                     view.host_problems
@@ -247,6 +253,13 @@ impl LeaderView {
         view
     }
 
+    fn add_lost_link(&mut self, role: &str, name: &str, lost: drover_proto::v1::LostLink) {
+        if let Some(link) = drover_views::lost_link_name(lost) {
+            let labels = vec![("role", role.to_owned()), ("name", name.to_owned()), ("link", link)];
+            self.lost_links.push(labels);
+        }
+    }
+
     fn encode(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
         let vms = counted("state", &self.vms);
         gauges(encoder, "vms", "VMs by state", vms)?;
@@ -270,6 +283,12 @@ impl LeaderView {
             "host_outages",
             "Hosts that have lost a pool or a guest uplink",
             [(Labels::new(), self.host_outages as f64)],
+        )?;
+        gauges(
+            encoder,
+            "link_lost",
+            "1 for each host or controller that has lost one of its two links",
+            self.lost_links.iter().map(|labels| (labels.clone(), 1.0)),
         )?;
         gauges(
             encoder,

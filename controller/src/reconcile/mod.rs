@@ -21,6 +21,7 @@ mod lease_changes;
 mod lease_watch;
 pub mod leases;
 pub mod levels;
+mod links;
 mod members;
 pub mod migrations;
 mod operations;
@@ -118,6 +119,7 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     );
     start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
     start(&mut tasks, consensus, pool_space::PoolSpace(memory.clone()));
+    start(&mut tasks, consensus, links::Links::new(consensus.clone(), memory.clone()));
     start(&mut tasks, consensus, lease_changes::LeaseChanges::default());
     start(
         &mut tasks,

@@ -142,6 +142,9 @@ pub const TEAM_STORAGE: u32 = 3;
 /// The state records problems of hosts and the hosts on which a VM has failed, and overdue starts are cancelled.
 pub const HOST_PROBLEMS: u32 = 3;
 
+/// Hosts have second addresses, and the state records lost links.
+pub const SECOND_LINKS: u32 = 3;
+
 /// Autostart, and starts in the order of priority after a power cut.
 pub const AUTOSTART: u32 = 3;
 
@@ -252,6 +255,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
         (spec.taken_boottime_ns != 0, ORDERED_REGISTRATIONS),
         (!spec.witness_addrs.is_empty(), WITNESSES),
         (spec.supports_transfers, TRANSFERS),
+        (!spec.second_ip.is_empty(), SECOND_LINKS),
         (spec.moves_detaching_disks, HOST_DATA),
         (spec.restores_across_pools, LOCAL_POOLS),
         (spec.supports_disk_snapshots, DISK_SNAPSHOTS),

@@ -1,11 +1,13 @@
 //! Reads files that this machine's daemons have written, without trusting them.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use drover_pki::SecondIps;
 use nix::fcntl::OFlag;
 
 use crate::context::Context;
@@ -17,9 +19,12 @@ const LEARNED_MAX: usize = 16;
 /// Most bytes that are read from it.
 const LEARNED_BYTES_MAX: u64 = 4 << 10;
 
-/// Adds the controllers that this machine's agent knows.
+/// Adds the controllers that this machine's agent knows, and last their second addresses.
 pub(super) fn add_learned(context: &mut Context, data_dir: &str) {
-    for addr in learned(&Path::new(data_dir).join(LEARNED_FILE)).unwrap_or_default() {
+    let folder = Path::new(data_dir);
+    let first = learned(&folder.join(LEARNED_FILE));
+    let second = second_addrs(&folder.join("agent").join(SecondIps::FILE));
+    for addr in first.into_iter().chain(second).flatten() {
         if !context.controllers.contains(&addr) {
             context.controllers.push(addr);
         }
@@ -50,6 +55,14 @@ fn learned(path: &Path) -> Option<Vec<String>> {
     // Without an IPv6 scope, which could make the whole context invalid.
     let plain = |addr: &SocketAddr| SocketAddr::new(addr.ip(), addr.port()).to_string();
     Some(addrs.iter().take(LEARNED_MAX).map(plain).collect())
+}
+
+/// The same for the file with the second addresses.
+fn second_addrs(path: &Path) -> Option<Vec<String>> {
+    let text = read_untrusted(path, LEARNED_BYTES_MAX)?;
+    let ips: BTreeMap<SocketAddr, IpAddr> = serde_json::from_str(&text).ok()?;
+    let second = |(first, ip): (SocketAddr, IpAddr)| SocketAddr::new(ip, first.port()).to_string();
+    Some(ips.into_iter().take(LEARNED_MAX).map(second).collect())
 }
 
 #[cfg(test)]

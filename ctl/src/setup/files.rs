@@ -79,6 +79,9 @@ pub fn end_founding() -> Result<()> {
         return Ok(());
     };
     config["join"] = true.into();
+    if let Some(ip) = machine.second_ip {
+        config["second_ip"] = json!(ip);
+    }
     put(CONTROLLER_FILE, 0o644, &format!("{config:#}\n"))?;
     sync()
 }
@@ -117,6 +120,8 @@ pub struct Member {
     pub name: String,
     #[serde(skip_serializing)]
     pub advertise: SocketAddr,
+    #[serde(default, skip_serializing)]
+    pub second_ip: Option<IpAddr>,
     /// `None`: it is no host.
     #[serde(default, skip_serializing)]
     pub migration_ip: Option<IpAddr>,
@@ -352,7 +357,7 @@ fn write_controller(
     let tls = identity("controller", &cluster.controller_certificate, &keys.controller)?;
     give_to(user, &format!("{DIR}/controller.key"))?;
     let members = cluster.controllers.iter();
-    let config = json!({
+    let mut config = json!({
         "cluster_id": cluster.cluster_id,
         "id": members.clone().find(|member| member.name == machine.name).map(|member| member.id),
         "name": machine.name,
@@ -411,6 +416,9 @@ fn write_agent(machine: &Machine, keys: &Keys, cluster: &JoinClusterResponse) ->
         "networks": {"bridges": bridges.collect::<BTreeMap<_, _>>(), "vxlan": {"address": machine.address}},
         "tls": tls,
     });
+    if let Some(ip) = machine.second_ip {
+        config["second_ip"] = json!(ip);
+    }
     if let Some(folder) = local_pool {
         config["local_pool"] = folder.into();
     }

@@ -35,6 +35,9 @@ pub struct MachineArgs {
     /// Address at which the other machines reach this one [default: detected from the routing table]
     #[arg(long, value_name = "IP")]
     pub address: Option<IpAddr>,
+    /// Address of this machine in a second network, which the cluster uses if the first one fails
+    #[arg(long, value_name = "IP")]
+    pub second_ip: Option<IpAddr>,
     /// Address at which this machine receives migrations, e.g. in a faster network [default: that of --address]
     #[arg(long, value_name = "IP")]
     pub migration_address: Option<IpAddr>,
@@ -59,6 +62,7 @@ fn parse_pair(text: &str) -> std::result::Result<(String, String), String> {
 pub struct Machine {
     pub name: String,
     pub address: IpAddr,
+    pub second_ip: Option<IpAddr>,
     pub migration_address: IpAddr,
     /// Absolute folders by name.
     pub pools: BTreeMap<String, String>,
@@ -129,6 +133,7 @@ impl Machine {
         let machine = Self {
             name,
             address,
+            second_ip: args.second_ip.map(|ip| second_ip(ip, address)).transpose()?,
             migration_address: migration_address(args.migration_address, address)?,
             pools: args.pools.iter().map(pool).collect::<Result<_>>()?,
             bridges: args.bridges.iter().cloned().collect(),
@@ -192,6 +197,14 @@ pub fn check_own_address(option: &str, ip: IpAddr) -> Result<()> {
         return Err(CliError::usage(message));
     }
     Ok(())
+}
+
+/// Checks `ip` as the second address of a machine with this first `address`.
+fn second_ip(ip: IpAddr, address: IpAddr) -> Result<IpAddr> {
+    drover_pki::check_second_ip(address, ip)
+        .map_err(|expected| CliError::usage(format!("--second-ip {ip}: {expected}; see `ip address`")))?;
+    check_own_address("--second-ip", ip)?;
+    Ok(ip)
 }
 
 /// The address for incoming migrations: the `given` one, or else the machine's `address`.

@@ -122,6 +122,11 @@ pub fn check_same(args: &MachineArgs, member: &Member) -> Result<()> {
     if let Some(address) = args.address.filter(|address| *address != own) {
         differences.push(format!("--address {address}: it has {own}; {anew}"));
     }
+    if let Some(ip) = args.second_ip.filter(|ip| Some(*ip) != member.second_ip) {
+        differences.push(format!(
+            "--second-ip {ip}: put \"second_ip\": \"{ip}\" in agent.json and controller.json in {DIR}, then restart their daemons"
+        ));
+    }
     let HostOptions { pools, bridges } = HostOptions::of(member);
     let (file, restart) = (format!("{DIR}/agent.json"), "`systemctl restart drover-agent`");
     if let (Some(address), Some(own)) = (args.migration_address, member.migration_ip)

@@ -14,3 +14,12 @@ pub(super) fn joined<T: Borrow<str>>(items: &[T], separator: &str) -> String {
         items => items.join(separator),
     }
 }
+
+/// A machine's addresses, with a mark on the one whose link is `lost`.
+pub fn addresses(first: &str, second: Option<&str>, lost: Option<&str>) -> String {
+    let mark = |link: &str| if lost == Some(link) { " (link lost)" } else { "" };
+    match second {
+        Some(second) => format!("{first}{}, {second}{}", mark("first"), mark("second")),
+        None => first.to_owned(),
+    }
+}

@@ -2,7 +2,7 @@
 
 use drover_views::{ClusterView, MemberView};
 
-use super::cell::dash;
+use super::cell::{addresses, dash};
 use crate::output::{Detailed, Tabular};
 use crate::units::instant;
 
@@ -20,7 +20,7 @@ impl Tabular for MemberView {
                 id => id.to_string(),
             },
             self.name.clone(),
-            self.addr.clone(),
+            addresses(&self.addr, self.second_ip.as_deref(), self.lost_link.as_deref()),
             self.role.to_string(),
             self.matched.to_string(),
         ]

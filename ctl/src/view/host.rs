@@ -2,7 +2,7 @@
 
 use drover_views::{HostView, PoolView, VmmView};
 
-use super::cell::{dash, joined};
+use super::cell::{addresses, dash, joined};
 use crate::output::{Detailed, Tabular};
 use crate::units::instant;
 
@@ -131,7 +131,7 @@ impl Detailed for HostView {
                 "memory",
                 format!("{} of {} MiB used", self.used_memory_mib, self.memory_mib),
             ),
-            ("agent", self.agent_addr.clone()),
+            ("agent", addresses(&self.agent_addr, self.second_ip.as_deref(), self.lost_link.as_deref())),
             ("migration ip", self.migration_ip.clone()),
             ("bandwidth", bandwidth_line(self)),
             ("version", self.version.clone()),

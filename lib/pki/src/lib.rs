@@ -50,5 +50,5 @@ pub use peer::{KEY_ID_BYTES_MAX, VerifiedPeer, certificate_info, check_descent};
 pub use renewal::SigningRequest;
 pub use rustls_pki_types::CertificateDer;
 pub use secured::Secured;
-pub use two_links::{LinkState, SecondIps, TwoLinks, check_second_ip};
+pub use two_links::{LinkState, SecondIps, TwoLinks, check_second_ip, link_report};
 pub use web::WebCertificate;

@@ -177,6 +177,10 @@ pub struct MemberView {
     pub name: String,
     /// Address of the controller, as `ip:port`.
     pub addr: String,
+    /// IP address of the controller on its second link; null if it has one link.
+    pub second_ip: Option<String>,
+    /// Link that the controller has lost, `first` or `second`; null if it has lost none.
+    pub lost_link: Option<String>,
     /// Current role of the controller.
     pub role: MemberRole,
     /// Index of the last Raft log entry known to be replicated to the controller; 0 if unknown.
@@ -264,6 +268,7 @@ impl From<v1::Cluster> for ClusterView {
 
 impl From<v1::Member> for MemberView {
     fn from(member: v1::Member) -> Self {
+        let lost_link = crate::link::lost_link_name(member.lost_link());
         let v1::Member {
             id,
             name,
@@ -271,11 +276,15 @@ impl From<v1::Member> for MemberView {
             role,
             matched,
             certificate_until_s,
+            second_ip,
+            lost_link: _,
         } = member;
         Self {
             id,
             name,
             addr,
+            second_ip: some(second_ip),
+            lost_link,
             role: MemberRole::parse(&role).unwrap_or(MemberRole::Unspecified),
             matched,
             certificate_until_s: some(certificate_until_s),

@@ -6,6 +6,7 @@ use utoipa::ToSchema;
 
 use crate::drain::{CordonView, DrainView};
 use crate::enums::view_enum;
+use crate::link::lost_link_name;
 use crate::reason::ReasonView;
 use crate::upgrade::VmmView;
 use crate::volume::PoolView;
@@ -42,6 +43,10 @@ pub struct HostView {
     pub used_memory_mib: u64,
     /// Address of the host's agent, as `ip:port`.
     pub agent_addr: String,
+    /// IP address of the host on its second link; null if it has one link.
+    pub second_ip: Option<String>,
+    /// Link that the host has lost, `first` or `second`; null if it has lost none.
+    pub lost_link: Option<String>,
     /// IP address at which the host receives migrations.
     pub migration_ip: String,
     /// Bandwidth limit for all migrations that leave the host, and separately for all that arrive, in MiB per second; null
@@ -181,6 +186,7 @@ impl From<v1::Host> for HostView {
     fn from(host: v1::Host) -> Self {
         let state = HostState::of(&host);
         let unreachable = host.check_not_unreachable().err().map(v1::Reason::from);
+        let lost_link = lost_link_name(host.lost_link());
         let spec = host.spec.unwrap_or_default();
         let capacity = spec.capacity.unwrap_or_default();
         Self {
@@ -197,6 +203,8 @@ impl From<v1::Host> for HostView {
             memory_mib: capacity.memory_mib,
             used_memory_mib: host.used_memory_mib,
             agent_addr: spec.agent_addr,
+            second_ip: some(spec.second_ip),
+            lost_link,
             migration_ip: spec.migration_ip,
             migration_bandwidth_mib_s: some(host.migration_bandwidth_mib_s),
             version: spec.version,

@@ -14,6 +14,7 @@ mod forecast;
 mod host;
 mod host_check;
 mod image;
+mod link;
 mod load;
 mod migration;
 mod migration_policy;
@@ -58,6 +59,7 @@ pub use forecast::{
 pub use host::{HostImageView, HostState, HostView};
 pub use host_check::{CheckResult, HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};
+pub use link::lost_link_name;
 pub use load::{HostLoadView, LoadHistoryView, LoadMinuteView, LoadView, VmLoadView};
 pub use migration::{
     BlackoutView, CommitPartsView, DiskReceiptView, EncodingView, MigrationPhase, MigrationView,

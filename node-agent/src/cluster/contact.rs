@@ -114,6 +114,7 @@ impl Contact<'_> {
         let mut call = self.controllers.repeated_call("heartbeat", |mut client| {
             let mut request = HeartbeatRequest {
                 load: self.load.send_replace(None),
+                links: self.controllers.link_report(),
                 known_revocations: Some(self.controllers.known_revocations()),
                 ..request.clone()
             };
@@ -152,6 +153,7 @@ impl Contact<'_> {
                         self.controllers.learn_revocations(revocations);
                     }
                     self.controllers.learn(&answer.controllers);
+                    self.controllers.learn_second_ips(&answer);
                     self.controllers.prefer(&answer.leader);
                     // The lease may have changed since the registration.
                     self.settings.send_if_modified(|settings| {

@@ -22,7 +22,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,9 +30,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, PING_TIMEOUT, PkiError, controller_dns, dial_watched, tls_fault};
-use drover_proto::v1::Revocations;
+use drover_pki::{Credentials, Link, PING_TIMEOUT, PkiError, TwoLinks, controller_dns, dial_watched, link_report, tls_fault};
 use drover_proto::v1::fleet_client::FleetClient;
+use drover_proto::v1::{HeartbeatResponse, LinkReport, Revocations};
 use drover_proto::{ApiError, Code};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepIdle, TcpKeepInterval};
@@ -45,6 +45,7 @@ use tonic::transport::Endpoint;
 use super::lineage::{self, Registration};
 use super::lineage_link::LineageLink;
 use super::revocations;
+use super::second_link::SecondLink;
 use crate::host::background::BackgroundFile;
 
 /// Time limit of one attempt to send a report that controllers write to their log.
@@ -94,6 +95,8 @@ pub struct Controllers {
     learned_file: Option<BackgroundFile>,
     /// The same for revocations.
     revocations_file: Option<BackgroundFile>,
+    /// `None`: this host has one address.
+    second_link: Option<SecondLink>,
     current: watch::Sender<usize>,
     /// The cluster whose answers count.
     registration: Mutex<Registration>,
@@ -103,7 +106,7 @@ pub struct Controllers {
 
 struct Controller {
     addr: SocketAddr,
-    link: Link,
+    links: Arc<TwoLinks>,
     /// When it last failed to answer.
     failed: Mutex<Option<Instant>>,
     /// It is no longer a member.
@@ -125,8 +128,8 @@ struct Attempt<A> {
     answer: Pin<Box<A>>,
 }
 
-async fn connect(addr: SocketAddr) -> io::Result<TcpStream> {
-    let stream = dial_watched(addr.to_string(), SILENCE_MAX).await?;
+async fn connect(addr: String) -> io::Result<TcpStream> {
+    let stream = dial_watched(addr, SILENCE_MAX).await?;
     setsockopt(&stream, TcpKeepIdle, &TCP_KEEPALIVE_INTERVAL_S)?;
     setsockopt(&stream, TcpKeepInterval, &TCP_KEEPALIVE_INTERVAL_S)?;
     setsockopt(&stream, KeepAlive, &true)?;
@@ -139,15 +142,19 @@ fn keep(file: &BackgroundFile, addrs: &[SocketAddr]) -> io::Result<()> {
 
 impl Controller {
     fn new(addr: SocketAddr, credentials: &Arc<Credentials>) -> Result<Self, ConnectError> {
+        let caller = credentials.clone();
+        let to = move |addr: &str| -> Result<Link, ConnectError> {
         let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
             .initial_stream_window_size(ANSWER_WINDOW_BYTES)
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true);
-        let link = credentials.link(&endpoint, &controller_dns(None), move || connect(addr))?;
+        let addr = addr.to_owned();
+        Ok(caller.link(&endpoint, &controller_dns(None), move || connect(addr.clone()))?)
+        };
         Ok(Self {
             addr,
-            link,
+            links: TwoLinks::new(&addr.to_string(), credentials.second_ips(), |_| true, to)?,
             failed: Mutex::default(),
             gone: AtomicBool::new(false),
         })
@@ -175,6 +182,7 @@ impl Controllers {
             credentials: credentials.clone(),
             learned_file: None,
             revocations_file: None,
+            second_link: None,
             current: watch::Sender::new(0),
             registration: Mutex::default(),
             last_duration: Mutex::default(),
@@ -204,6 +212,30 @@ impl Controllers {
             registration: Mutex::new(lineage::load(folder)),
             ..Self::new(&addrs, credentials)?
         })
+    }
+
+    /// Also uses the controllers' second addresses if this host has one, and stores them in `folder`.
+    #[must_use]
+    pub fn with_second_ip(mut self, ip: Option<IpAddr>, folder: &Path) -> Self {
+        self.second_link = ip.map(|ip| SecondLink::load(ip, folder, self.credentials.second_ips().clone()));
+        self
+    }
+
+    /// Which links to the controllers work; `None` if this host has one address. Keeps all of them connected.
+    pub(crate) fn link_report(&self) -> Option<LinkReport> {
+        let ip = self.second_link.as_ref()?.ip;
+        let states = self.members().into_iter().filter_map(|index| {
+            let controller = self.at(index);
+            Some((controller.addr.to_string(), controller.links.state()?))
+        });
+        Some(link_report(Some(ip), states))
+    }
+
+    /// Takes the controllers' second addresses from a heartbeat's answer.
+    pub(crate) fn learn_second_ips(&self, answer: &HeartbeatResponse) {
+        if let Some(second_link) = &self.second_link {
+            second_link.learn(answer);
+        }
     }
 
     /// The revision of the revocations that this host applies.
@@ -454,7 +486,7 @@ where
             self.attempts.remove(0);
         }
         let registration = self.controllers.registration();
-        let link = self.controllers.at(index).link.clone();
+        let link = self.controllers.at(index).links.link();
         let client = FleetClient::new(LineageLink { link, registration });
         self.attempts.push(Attempt {
             registration,

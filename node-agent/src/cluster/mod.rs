@@ -14,5 +14,6 @@ pub mod loops;
 pub(crate) mod older_controllers;
 pub(crate) mod revocations;
 pub mod runs;
+mod second_link;
 pub mod service;
 pub(crate) mod transfers;

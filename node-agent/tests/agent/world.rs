@@ -65,6 +65,7 @@ impl World {
             listen: any,
             advertise: any,
             witness_port: None,
+            second_ip: None,
             migration_ip: any.ip(),
             controllers: vec![addr],
             images_dir: images,

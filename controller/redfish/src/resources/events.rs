@@ -24,14 +24,16 @@ use crate::protocol::schema;
 /// A stream says so often that it lives.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// The kinds of events that report a problem.
-const PROBLEMS: [&str; 21] = [
+const PROBLEMS: [&str; 23] = [
     "cluster.restored",
     "cluster.shutdown",
+    "controller.link_lost",
     "host.bmc_unusable",
     "host.down",
     "host.drain_failed",
     "host.ends_quorum",
     "host.left_off",
+    "host.link_lost",
     "host.not_switched_off",
     "host.not_switched_on",
     "host.outage",

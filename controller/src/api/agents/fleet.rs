@@ -214,6 +214,8 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     call.api.consensus.read(is_known)?;
     sanitize::sanitize(request.problem.as_mut());
     call.api.memory.host_problems.note(host, request.problem.take());
+    let second_ips = request.links.as_ref().map(|_| call.api.consensus.second_ips());
+    call.api.memory.host_links.note(host, request.links.take());
     let lease_ms_max = note_contact(&call, host);
     call.api.memory.leases.note_pools(call.term, host, &request.pools);
     let terms_number = request.keeper.as_ref().map_or(0, |keeper| keeper.terms_number);
@@ -278,6 +280,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
         Ok(HeartbeatResponse {
             revocations: outdated.map(|_| state.revocations().of_daemons()),
             controllers: controllers.clone(),
+            second_ips: second_ips.unwrap_or_default(),
             lease_ms: state.settings().lease_ms.min(lease_ms_max),
             grants: if has_unknown_terms {
                 Vec::new()

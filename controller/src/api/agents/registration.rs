@@ -73,6 +73,9 @@ pub(crate) async fn register_host(
         if state.feature_level() < drover_state::levels::WITNESSES {
             spec.witness_addrs.clear();
         }
+        if state.feature_level() < drover_state::levels::SECOND_LINKS {
+            spec.second_ip.clear();
+        }
         if state.feature_level() < FIRMWARE {
             spec.firmware.clear();
             spec.supports_firmware = false;

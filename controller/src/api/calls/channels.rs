@@ -1,12 +1,12 @@
-//! Connections to other controllers and to agents: one per peer, opened on first use and verified by the peer's DNS
-//! name.
+//! Connections to other controllers and to agents: one per peer and link, opened on first use and verified by the peer's
+//! DNS name.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, PING_TIMEOUT, dial_watched, host_dns};
-use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_pki::{Credentials, Link, PING_TIMEOUT, TwoLinks, dial_watched, host_dns};
+use drover_proto::dedicated_connection::{DedicatedConnection, Tasks};
 use drover_proto::v1::agent_client::AgentClient;
 use drover_proto::{ApiError, Code};
 use drover_state::limits::HOSTS_MAX;
@@ -24,6 +24,8 @@ const SHARED_SILENCE_MAX: Duration = Duration::from_secs(6);
 const STREAM_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings, so that a broken connection is found within seconds.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
+/// How the names of methods begin that have one request and change nothing.
+const READING_METHODS: [&str; 8] = ["Get", "List", "Read", "Watch", "Check", "Inspect", "Probe", "LookAt"];
 
 /// A client of an agent.
 pub(crate) type Agent = AgentClient<InterceptedService<Link, WithRequestId>>;
@@ -67,12 +69,7 @@ impl Channels {
         {
             return Ok(channel.clone());
         }
-        let channel = self.connect(
-            &self.endpoint(dns_name, addr)?,
-            dns_name,
-            addr,
-            SHARED_SILENCE_MAX,
-        )?;
+        let channel = self.connect(dns_name, addr, SHARED_SILENCE_MAX, None)?;
         if open.len() >= 2 * HOSTS_MAX {
             open.clear();
         }
@@ -83,36 +80,49 @@ impl Channels {
     /// A client of a host's agent for one stream, and its connection, which closes when it is dropped.
     pub(crate) fn dedicated(&self, host: &str, addr: &str) -> Result<(Agent, DedicatedConnection), ApiError> {
         let (connection, dns_name) = (DedicatedConnection::default(), host_dns(host));
-        let endpoint = self.endpoint(&dns_name, addr)?.executor(connection.tasks());
-        let link = self.connect(&endpoint, &dns_name, addr, STREAM_SILENCE_MAX)?;
+        let link = self.connect(&dns_name, addr, STREAM_SILENCE_MAX, Some(connection.tasks()))?;
         Ok((agent_at(link), connection))
     }
 
-    /// Opens a separate connection through `endpoint`.
+    /// Opens separate connections, which run as `tasks` if those are given.
     fn connect(
         &self,
-        endpoint: &Endpoint,
         dns_name: &str,
         addr: &str,
         silence_max: Duration,
+        tasks: Option<Tasks>,
     ) -> Result<Link, ApiError> {
-        let addr = addr.to_owned();
-        let dial = move || dial_watched(addr.clone(), silence_max);
-        Ok(self.credentials.link(endpoint, dns_name, dial)?)
-    }
-
-    /// The connection settings for a peer.
-    pub(crate) fn endpoint(&self, dns_name: &str, addr: &str) -> Result<Endpoint, ApiError> {
-        let broken = |error: tonic::transport::Error| {
-            ApiError::new(
-                Code::Internal,
-                format!("{dns_name} at {addr:?} cannot be called: {error}"),
-            )
+        let (credentials, dns_name) = (self.credentials.clone(), dns_name.to_owned());
+        let to = move |addr: &str| -> Result<Link, ApiError> {
+            let mut endpoint = endpoint(&dns_name, addr)?;
+            if let Some(tasks) = &tasks {
+                endpoint = endpoint.executor(tasks.clone());
+            }
+            let addr = addr.to_owned();
+            let dial = move || dial_watched(addr.clone(), silence_max);
+            Ok(credentials.link(&endpoint, &dns_name, dial)?)
         };
-        let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(broken)?;
-        Ok(endpoint
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .keep_alive_while_idle(true))
+        Ok(TwoLinks::new(addr, self.credentials.second_ips(), may_repeat, to)?.link())
     }
+}
+
+/// Whether a call may arrive twice: any call of an agent, which repeats them itself, and the calls that only read.
+fn may_repeat(path: &str) -> bool {
+    let method = path.rsplit('/').next().unwrap_or_default();
+    path.starts_with("/drover.v1.Fleet/") || READING_METHODS.iter().any(|verb| method.starts_with(verb))
+}
+
+/// The connection settings for a peer.
+fn endpoint(dns_name: &str, addr: &str) -> Result<Endpoint, ApiError> {
+    let broken = |error: tonic::transport::Error| {
+        ApiError::new(
+            Code::Internal,
+            format!("{dns_name} at {addr:?} cannot be called: {error}"),
+        )
+    };
+    let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(broken)?;
+    Ok(endpoint
+        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
+        .keep_alive_while_idle(true))
 }

@@ -5,6 +5,7 @@ use drover_state::{ProgressSource, State};
 
 use super::forecasts::Forecasts;
 use super::freezes::Freezes;
+use super::host_links::HostLinks;
 use super::host_problems::HostProblems;
 use super::leases::Leases;
 use super::loads::Loads;
@@ -25,6 +26,8 @@ pub struct LeaderMemory {
     pub witnesses: Witnesses,
     /// Problems of the hosts' data folders.
     pub host_problems: HostProblems,
+    /// The hosts' reports about their links.
+    pub host_links: HostLinks,
     /// The leases from before a restore.
     pub lost_leases: LostLeases,
     /// VMs that are frozen because their lease has expired.

@@ -7,6 +7,7 @@
 //! | `witnesses` | keepers' reports, and probes of witnesses |
 //! | `lost_leases` | leases of lost controllers |
 //! | `freezes` | frozen guests |
+//! | `host_links` | hosts' reports about their links |
 //! | `host_problems` | problems of hosts' data folders |
 //! | `progress` | progress of migrations |
 //! | `snapshot_progress` | progress of snapshots and imports |
@@ -16,6 +17,7 @@
 
 pub mod forecasts;
 pub mod freezes;
+pub mod host_links;
 pub mod host_problems;
 pub mod leader_memory;
 pub mod leases;

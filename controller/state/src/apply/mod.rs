@@ -38,6 +38,7 @@ mod hosts;
 mod join_tokens;
 mod kept_volumes;
 mod leases;
+mod links;
 mod lost_volumes;
 mod memory;
 mod migrations;

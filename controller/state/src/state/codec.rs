@@ -96,6 +96,12 @@ impl State {
             authority: self.authority.clone(),
             revocations: Some(self.revocations().clone()).filter(|list| !list.entries.is_empty()),
             leaving_controllers: self.leaving_controllers.iter().cloned().collect(),
+            controller_links: (self.controller_links.iter())
+                .map(|(name, lost)| drover_proto::v1::NoteControllerLink {
+                    name: name.clone(),
+                    lost: (*lost).into(),
+                })
+                .collect(),
             bmc_logins: self.bmc_logins.values().cloned().collect(),
             controllers: self.controllers.clone(),
             users: self.users.values().cloned().collect(),
@@ -243,6 +249,9 @@ impl State {
             authority: snapshot.authority,
             revocations: checked_revocations(snapshot.revocations.unwrap_or_default())?.into(),
             leaving_controllers: snapshot.leaving_controllers.into_iter().collect(),
+            controller_links: (snapshot.controller_links.iter())
+                .map(|note| (note.name.clone(), note.lost()))
+                .collect(),
             bmc_logins: keyed(snapshot.bmc_logins, HOSTS_MAX, "BMC logins", |login| {
                 Some(login.host.clone())
             })?

@@ -81,6 +81,8 @@ pub struct State {
     pub(crate) revocations: CopyOnWrite<Revocations>,
     /// Only members and awaited controllers are added.
     pub(crate) leaving_controllers: BTreeSet<String>,
+    /// The controllers that have lost a link.
+    pub(crate) controller_links: BTreeMap<String, drover_proto::v1::LostLink>,
     pub(crate) bmc_logins: CopyOnWrite<BTreeMap<String, BmcLogin>>,
     /// The controllers' IP addresses, sorted.
     pub(crate) controllers: Vec<String>,
@@ -176,6 +178,7 @@ impl Default for State {
             authority: None,
             revocations: CopyOnWrite::default(),
             leaving_controllers: BTreeSet::new(),
+            controller_links: BTreeMap::new(),
             bmc_logins: CopyOnWrite::default(),
             controllers: Vec::new(),
             users: CopyOnWrite::default(),

@@ -8,9 +8,10 @@ mod health;
 mod pair;
 mod second_ips;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use drover_proto::v1::{ControllerLinks, LinkReport, LostLink};
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -48,7 +49,7 @@ impl TwoLinks {
     ///
     /// # Errors
     /// That of `connect` for the first address.
-    pub fn new<E>(
+    pub fn new<E: 'static>(
         addr: &str,
         second_ips: &Arc<SecondIps>,
         may_repeat: fn(&str) -> bool,
@@ -111,5 +112,24 @@ impl Transport for TwoLinks {
                 false => second.pair.call_once(request).await,
             }
         })
+    }
+}
+
+/// The report of a machine with this second address, from the states of its links by the controllers' first addresses.
+pub fn link_report(second_ip: Option<IpAddr>, states: impl IntoIterator<Item = (String, LinkState)>) -> LinkReport {
+    let links = |(addr, state): (String, LinkState)| {
+        let lost = match state {
+            LinkState::BothWork => LostLink::Unspecified,
+            LinkState::FirstLost => LostLink::First,
+            LinkState::SecondLost => LostLink::Second,
+        };
+        ControllerLinks {
+            addr,
+            lost: lost.into(),
+        }
+    };
+    LinkReport {
+        second_ip: second_ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        controllers: states.into_iter().map(links).collect(),
     }
 }

@@ -104,7 +104,7 @@ fn connect(config: &Config) -> anyhow::Result<Controllers> {
         &config.data_dir,
         &config.controllers,
         &credentials,
-    )?)
+    )?.with_second_ip(config.second_ip, &config.data_dir))
 }
 
 /// Requests the drain and polls it until it has ended. `answered` gets the time of each answer.

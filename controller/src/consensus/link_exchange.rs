@@ -1,0 +1,169 @@
+//! Controllers tell each other their second addresses and which links work, with or without a leader. Each stores the
+//! addresses in a file, so that it finds the others after a restart while the first link is lost.
+//!
+//! Nothing is sent between two controllers that have one address each.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use drover_pki::{SecondIps, link_report};
+use drover_proto::v1::raft_client::RaftClient;
+use drover_proto::v1::{ControllerSecondIp, ExchangeLinksRequest, LinkReport};
+use drover_state::State;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::Code;
+
+use super::Consensus;
+use super::channels::Channels;
+use super::peer::Peer;
+
+/// Interval of the exchanges, and the time limit of each.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+struct Exchange {
+    consensus: Consensus,
+    channels: Channels,
+    second_ip: Option<IpAddr>,
+    file: PathBuf,
+    /// What was last read from the file or written to it.
+    stored: BTreeMap<String, IpAddr>,
+}
+
+impl Consensus {
+    /// Reads the second addresses that are stored in `folder`, and returns the task that keeps them current.
+    pub(crate) fn exchange_links(
+        &self,
+        second_ip: Option<IpAddr>,
+        folder: &Path,
+    ) -> impl Future<Output = ()> + use<> {
+        let file = folder.join(SecondIps::FILE);
+        // Without a usable file, they are learned again over the first link.
+        let stored = fs::read(&file).unwrap_or_default();
+        let stored: BTreeMap<String, IpAddr> = serde_json::from_slice(&stored).unwrap_or_default();
+        for (addr, ip) in &stored {
+            self.inner.contacts.links.note(addr, link_report(Some(*ip), []));
+        }
+        let window = Duration::from_millis(self.inner.tuning.election_max_ms);
+        let mut exchange = Exchange {
+            consensus: self.clone(),
+            channels: Channels::new(self.inner.credentials.clone(), window),
+            second_ip,
+            file,
+            stored,
+        };
+        exchange.publish(&self.peers());
+        exchange.run()
+    }
+
+    /// What the controller at `addr` has said about its links; `None` if it has said nothing.
+    pub(crate) fn link_report(&self, addr: &str) -> Option<LinkReport> {
+        self.inner.contacts.links.of(addr)
+    }
+
+    /// The second addresses of the members that have named theirs, or have said that they have none.
+    pub(crate) fn second_ips(&self) -> Vec<ControllerSecondIp> {
+        let of = |peer: Peer| {
+            let second_ip = self.link_report(&peer.addr)?.second_ip;
+            Some(ControllerSecondIp {
+                addr: peer.addr,
+                second_ip,
+            })
+        };
+        self.peers().into_iter().filter_map(of).collect()
+    }
+}
+
+impl Exchange {
+    async fn run(mut self) {
+        loop {
+            let (peers, until) = (self.consensus.peers(), Instant::now() + INTERVAL);
+            let own = self.publish(&peers);
+            self.store();
+            self.exchange(&peers, own, until).await;
+            sleep_until(until).await;
+        }
+    }
+
+    /// Gives the known addresses to this process's connections. Returns this controller's report.
+    fn publish(&mut self, peers: &[Peer]) -> LinkReport {
+        let (inner, me) = (&self.consensus.inner, self.consensus.me());
+        inner.contacts.links.prefer(peers);
+        if self.second_ip.is_some() {
+            let mut ips = inner.contacts.links.second_ips();
+            ips.retain(|addr, _| peers.iter().any(|peer| peer.addr == *addr));
+            ips.extend(self.consensus.read(second_ips_of_hosts));
+            inner.credentials.second_ips().replace(ips);
+        }
+        let mut states = Vec::new();
+        for peer in peers.iter().filter(|peer| peer.id != me.id && self.second_ip.is_some()) {
+            let state = self.channels.state(peer.id, &peer.address());
+            states.extend(state.map(|state| (peer.addr.clone(), state)));
+        }
+        let own = link_report(self.second_ip, states);
+        inner.contacts.links.note_own(&me.addr, own.clone());
+        own
+    }
+
+    fn store(&mut self) {
+        let ips = self.consensus.inner.contacts.links.second_ips();
+        if ips == self.stored {
+            return;
+        }
+        match write(&self.file, &ips) {
+            Ok(()) => self.stored = ips,
+            Err(error) => tracing::warn!("cannot write {}: {error}", self.file.display()),
+        }
+    }
+
+    async fn exchange(&mut self, peers: &[Peer], own: LinkReport, until: Instant) {
+        let (inner, me) = (&self.consensus.inner, self.consensus.me());
+        let (reports, formation) = (&inner.contacts.links, &inner.formation);
+        let known = reports.second_ips();
+        let mut calls = Vec::new();
+        for peer in peers {
+            if peer.id == me.id || (self.second_ip.is_none() && !known.contains_key(&peer.addr)) {
+                continue;
+            }
+            let Ok(link) = self.channels.to(peer.id, &peer.address()) else {
+                continue;
+            };
+            let message = ExchangeLinksRequest {
+                addr: me.addr.clone(),
+                links: Some(own.clone()),
+            };
+            let request = formation.call_to(peer.id, message);
+            calls.push(async move {
+                let mut client = RaftClient::new(link);
+                match timeout_at(until, client.exchange_links(request)).await {
+                    Ok(Ok(answer)) if formation.check_metadata(answer.metadata()).is_ok() => {
+                        reports.note(&peer.addr, answer.into_inner());
+                    }
+                    Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                        reports.note(&peer.addr, LinkReport::default());
+                    }
+                    _ => {}
+                }
+            });
+        }
+        join_all(calls).await;
+    }
+}
+
+fn second_ips_of_hosts(state: &State) -> Vec<(String, IpAddr)> {
+    let specs = state.hosts().filter_map(|host| host.spec.as_ref());
+    specs
+        .filter_map(|spec| Some((spec.agent_addr.clone(), spec.second_ip.parse().ok()?)))
+        .collect()
+}
+
+fn write(file: &Path, ips: &BTreeMap<String, IpAddr>) -> io::Result<()> {
+    let staged = file.with_extension("new");
+    fs::write(&staged, serde_json::to_vec(ips)?)?;
+    File::open(&staged)?.sync_all()?;
+    fs::rename(&staged, file)
+}
