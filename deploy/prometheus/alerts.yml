@@ -48,6 +48,13 @@ groups:
         annotations:
           summary: "{{ $value }} hosts have lost a pool or a guest uplink; ctl events says which, and whether their VMs are moved."
           runbook: docs/runbooks/alerts.md#droverhostoutage
+      - alert: DroverLinkLost
+        expr: max without (instance) (drover_link_lost) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The {{ $labels.role }} {{ $labels.name }} has lost its {{ $labels.link }} link, and depends on the other one."
+          runbook: docs/runbooks/alerts.md#droverlinklost
       - alert: DroverHostDataFolder
         expr: max without (instance) (drover_host_problem) > 0
         for: 1m

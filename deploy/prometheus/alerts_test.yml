@@ -181,6 +181,20 @@ tests:
               summary: 2 hosts have lost a pool or a guest uplink; ctl events says which, and whether their VMs are moved.
               runbook: docs/runbooks/alerts.md#droverhostoutage
 
+  - name: A host loses one of two links
+    interval: 1m
+    input_series:
+      - { series: 'drover_link_lost{cluster="prod",instance="c1",role="host",name="host1",link="first"}', values: "1x10" }
+    alert_rule_test:
+      - { alertname: DroverLinkLost, eval_time: 30s }
+      - alertname: DroverLinkLost
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, role: host, name: host1, link: first }
+            exp_annotations:
+              summary: The host host1 has lost its first link, and depends on the other one.
+              runbook: docs/runbooks/alerts.md#droverlinklost
+
   - name: A data folder is full
     interval: 1m
     input_series:

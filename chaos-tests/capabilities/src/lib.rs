@@ -6,6 +6,7 @@
 //! The probes use no product code, so a bug in the product cannot turn a test into a skip. They do not change the
 //! calling process.
 
+mod cable;
 mod cgroups;
 mod kernel;
 mod packages;
@@ -13,6 +14,7 @@ mod ports;
 mod programs;
 mod userfaultfd;
 
+pub use cable::Cable;
 pub use ports::reserved_addr;
 use programs::installed;
 

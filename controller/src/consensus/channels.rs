@@ -59,7 +59,12 @@ fn may_repeat(path: &str) -> bool {
     !path.ends_with("/InstallSnapshot") && !path.ends_with("/Join")
 }
 
-fn connect(credentials: &Arc<Credentials>, dns_name: &str, addr: &str, answer_timeout: Duration) -> Result<Link, String> {
+fn connect(
+    credentials: &Arc<Credentials>,
+    dns_name: &str,
+    addr: &str,
+    answer_timeout: Duration,
+) -> Result<Link, String> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|error| error.to_string())?
         .connect_timeout(answer_timeout)

@@ -100,7 +100,10 @@ impl Exchange {
             inner.credentials.second_ips().replace(ips);
         }
         let mut states = Vec::new();
-        for peer in peers.iter().filter(|peer| peer.id != me.id && self.second_ip.is_some()) {
+        for peer in peers
+            .iter()
+            .filter(|peer| peer.id != me.id && self.second_ip.is_some())
+        {
             let state = self.channels.state(peer.id, &peer.address());
             states.extend(state.map(|state| (peer.addr.clone(), state)));
         }

@@ -41,7 +41,8 @@ impl LinkReports {
     /// The controller at `addr` has just said this.
     pub(crate) fn note(&self, addr: &str, report: LinkReport) {
         let mut reports = self.lock();
-        if addr.len() <= ADDR_BYTES_MAX && (reports.len() < 2 * CONTROLLERS_MAX || reports.contains_key(addr)) {
+        if addr.len() <= ADDR_BYTES_MAX && (reports.len() < 2 * CONTROLLERS_MAX || reports.contains_key(addr))
+        {
             reports.insert(addr.to_owned(), (Instant::now(), bounded_report(report)));
         }
     }

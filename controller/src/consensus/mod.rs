@@ -643,7 +643,9 @@ impl Consensus {
             matched: self.matched(&metrics, peer.id),
             certificate_until_s: self.certificate_until_s(peer.id),
             second_ip: self.link_report(&peer.addr).unwrap_or_default().second_ip,
-            lost_link: self.read(|state| state.lost_link_of_controller(&peer.name)).into(),
+            lost_link: self
+                .read(|state| state.lost_link_of_controller(&peer.name))
+                .into(),
             id: peer.id,
             name: peer.name,
             addr: peer.addr,

@@ -255,7 +255,11 @@ impl LeaderView {
 
     fn add_lost_link(&mut self, role: &str, name: &str, lost: drover_proto::v1::LostLink) {
         if let Some(link) = drover_views::lost_link_name(lost) {
-            let labels = vec![("role", role.to_owned()), ("name", name.to_owned()), ("link", link)];
+            let labels = vec![
+                ("role", role.to_owned()),
+                ("name", name.to_owned()),
+                ("link", link),
+            ];
             self.lost_links.push(labels);
         }
     }

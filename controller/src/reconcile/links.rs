@@ -72,7 +72,10 @@ impl Links {
                 reports.insert(Machine::Controller(name.clone()), LinkReport::default());
             }
         }
-        for peer in peers.into_iter().filter(|peer| self.consensus.answers(&peer.name)) {
+        for peer in peers
+            .into_iter()
+            .filter(|peer| self.consensus.answers(&peer.name))
+        {
             let report = self.consensus.link_report(&peer.addr).unwrap_or_default();
             reports.insert(Machine::Controller(peer.name), report);
         }
@@ -85,7 +88,10 @@ impl Links {
             let to = Machine::Controller(peer.name);
             let Some(target) = reports.get(&to) else { continue };
             // Calls within one machine use no link.
-            for (from, report) in reports.iter().filter(|(_, report)| report.second_ip != target.second_ip) {
+            for (from, report) in reports
+                .iter()
+                .filter(|(_, report)| report.second_ip != target.second_ip)
+            {
                 let links = report.controllers.iter().find(|links| links.addr == peer.addr);
                 paths.extend(links.map(|links| Path {
                     from: from.clone(),
@@ -183,7 +189,13 @@ mod tests {
             true => Machine::Controller(name.to_owned()),
             false => Machine::Host(name.to_owned()),
         };
-        let first_if = |is_lost: bool| if is_lost { LostLink::First } else { LostLink::Unspecified };
+        let first_if = |is_lost: bool| {
+            if is_lost {
+                LostLink::First
+            } else {
+                LostLink::Unspecified
+            }
+        };
         let mut paths = Vec::new();
         for from in names {
             for to in ["c1", "c2", "c3"].into_iter().filter(|to| *to != from) {

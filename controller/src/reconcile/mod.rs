@@ -119,7 +119,11 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     );
     start(&mut tasks, consensus, host_problems::HostProblems(memory.clone()));
     start(&mut tasks, consensus, pool_space::PoolSpace(memory.clone()));
-    start(&mut tasks, consensus, links::Links::new(consensus.clone(), memory.clone()));
+    start(
+        &mut tasks,
+        consensus,
+        links::Links::new(consensus.clone(), memory.clone()),
+    );
     start(&mut tasks, consensus, lease_changes::LeaseChanges::default());
     start(
         &mut tasks,

@@ -103,9 +103,13 @@ impl Port {
         };
         let credentials = api.credentials();
         let proxies = Arc::new(config.trusted_proxies.clone());
+        // A port that is limited to any other address, such as that of a proxy's network, stays limited.
+        let second_ip = config.second_ip.filter(|_| named.ip() == config.advertise.ip());
+        let incoming = Incoming::new(listener, API_CONNECTIONS).also_at(second_ip);
+        let incoming = incoming.context("cannot listen on second_ip at the port of api_listen")?;
         let serving = Threads::Users.handle().spawn(async {
             let trusted = proxies.clone();
-            let incoming = Incoming::new(listener, API_CONNECTIONS)
+            let incoming = incoming
                 .with_proxies(move |peer| trusted.contains(peer))
                 .for_browsers(certificate, credentials);
             serve(incoming, super::router(rest), proxies, stopping).await;

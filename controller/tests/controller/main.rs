@@ -30,6 +30,7 @@ mod slow_callers;
 mod slow_disks;
 mod support;
 mod teams;
+mod two_links;
 mod vms;
 mod watches;
 mod witnesses;

@@ -16,7 +16,7 @@ pub(super) fn joined<T: Borrow<str>>(items: &[T], separator: &str) -> String {
 }
 
 /// A machine's addresses, with a mark on the one whose link is `lost`.
-pub fn addresses(first: &str, second: Option<&str>, lost: Option<&str>) -> String {
+pub(super) fn addresses(first: &str, second: Option<&str>, lost: Option<&str>) -> String {
     let mark = |link: &str| if lost == Some(link) { " (link lost)" } else { "" };
     match second {
         Some(second) => format!("{first}{}, {second}{}", mark("first"), mark("second")),

@@ -131,7 +131,14 @@ impl Detailed for HostView {
                 "memory",
                 format!("{} of {} MiB used", self.used_memory_mib, self.memory_mib),
             ),
-            ("agent", addresses(&self.agent_addr, self.second_ip.as_deref(), self.lost_link.as_deref())),
+            (
+                "agent",
+                addresses(
+                    &self.agent_addr,
+                    self.second_ip.as_deref(),
+                    self.lost_link.as_deref(),
+                ),
+            ),
             ("migration ip", self.migration_ip.clone()),
             ("bandwidth", bandwidth_line(self)),
             ("version", self.version.clone()),

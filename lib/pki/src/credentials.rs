@@ -20,8 +20,8 @@ use tonic::transport::{Certificate, ClientTlsConfig, ServerTlsConfig};
 use crate::files::certificates;
 use crate::loaded::{Loaded, Validity};
 use crate::{
-    ClusterCa, Identity, IdentityKind, Network, PkiError, SecondIps, TlsFiles, VerifiedPeer, check_descent, identity_of,
-    renewal,
+    ClusterCa, Identity, IdentityKind, Network, PkiError, SecondIps, TlsFiles, VerifiedPeer, check_descent,
+    identity_of, renewal,
 };
 
 /// Time limit of a TLS handshake, so that silent peers cannot pile up.

@@ -30,7 +30,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::task::Poll;
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link, PING_TIMEOUT, PkiError, TwoLinks, controller_dns, dial_watched, link_report, tls_fault};
+use drover_pki::{
+    Credentials, Link, PING_TIMEOUT, PkiError, TwoLinks, controller_dns, dial_watched, link_report, tls_fault,
+};
 use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::v1::{HeartbeatResponse, LinkReport, Revocations};
 use drover_proto::{ApiError, Code};
@@ -144,13 +146,13 @@ impl Controller {
     fn new(addr: SocketAddr, credentials: &Arc<Credentials>) -> Result<Self, ConnectError> {
         let caller = credentials.clone();
         let to = move |addr: &str| -> Result<Link, ConnectError> {
-        let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
-            .initial_stream_window_size(ANSWER_WINDOW_BYTES)
-            .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-            .keep_alive_timeout(PING_TIMEOUT)
-            .keep_alive_while_idle(true);
-        let addr = addr.to_owned();
-        Ok(caller.link(&endpoint, &controller_dns(None), move || connect(addr.clone()))?)
+            let endpoint = Endpoint::from_shared(format!("http://{addr}"))?
+                .initial_stream_window_size(ANSWER_WINDOW_BYTES)
+                .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
+                .keep_alive_timeout(PING_TIMEOUT)
+                .keep_alive_while_idle(true);
+            let addr = addr.to_owned();
+            Ok(caller.link(&endpoint, &controller_dns(None), move || connect(addr.clone()))?)
         };
         Ok(Self {
             addr,

@@ -83,7 +83,7 @@ mod tests {
             second_ips: vec![told("dropped", ""), told("new", "192.0.2.1")],
             ..HeartbeatResponse::default()
         };
-        let ips = updated(&known.into(), &answer);
+        let ips = updated(&BTreeMap::from(known), &answer);
         assert_eq!(ips.into_keys().collect::<Vec<_>>(), ["kept", "new"]);
     }
 }

@@ -49,6 +49,8 @@ pub struct Script {
     pub feature_level: u32,
     /// The leader in heartbeats.
     pub leader: String,
+    /// The controllers in heartbeats.
+    pub second_ips: Vec<ControllerSecondIp>,
     /// Answer every call with "no leader".
     pub mute: bool,
     /// The outcome of a hand-over; `None`: no leader.
@@ -78,6 +80,8 @@ pub enum Call {
     Problem(Reason),
     /// A heartbeat with the keeper's report.
     Keeper(KeeperReport),
+    /// A heartbeat of a host with two addresses.
+    Links(LinkReport),
     Vm(ReportVmRequest),
     Migration(ReportMigrationRequest),
     Commit(CommitHandoverRequest),
@@ -278,6 +282,9 @@ impl Fleet for FakeFleet {
         if let Some(report) = request.get_ref().keeper.clone() {
             self.note(Call::Keeper(report))?;
         }
+        if let Some(links) = request.get_ref().links.clone() {
+            self.note(Call::Links(links))?;
+        }
         self.script.send_modify(|script| script.heartbeats += 1);
         let grants = script
             .grants
@@ -302,6 +309,8 @@ impl Fleet for FakeFleet {
             revision,
             leader: script.leader,
             terms: script.keeper_terms,
+            controllers: script.second_ips.iter().map(|one| one.addr.clone()).collect(),
+            second_ips: script.second_ips,
             ..HeartbeatResponse::default()
         }))
     }

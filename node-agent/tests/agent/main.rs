@@ -22,6 +22,7 @@ mod migration_tests;
 mod nic_tests;
 mod snapshot_tests;
 mod transfer_tests;
+mod two_link_tests;
 mod vm_tests;
 mod volume_tests;
 mod world;
@@ -117,6 +118,7 @@ tests! {
     job_tests::each_job_is_reported_as_done_or_as_failed_with_its_reason,
     job_tests::a_job_from_a_newer_leader_is_reported_to_an_older_one,
     job_tests::a_job_from_an_older_leader_is_reported_to_a_newer_one_again_if_that_ignores_it,
+    two_link_tests::heartbeats_continue_without_the_first_link_also_after_a_restart,
     disk_snapshot_tests::a_stopped_vm_is_cloned_through_a_linked_snapshot,
     transfer_tests::a_sparse_volume_and_a_snapshot_are_copied_from_another_host,
     transfer_tests::a_source_serves_only_offered_files_and_only_to_the_named_host,

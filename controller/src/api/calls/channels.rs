@@ -25,7 +25,9 @@ const STREAM_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings, so that a broken connection is found within seconds.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// How the names of methods begin that have one request and change nothing.
-const READING_METHODS: [&str; 8] = ["Get", "List", "Read", "Watch", "Check", "Inspect", "Probe", "LookAt"];
+const READING_METHODS: [&str; 8] = [
+    "Get", "List", "Read", "Watch", "Check", "Inspect", "Probe", "LookAt",
+];
 
 /// A client of an agent.
 pub(crate) type Agent = AgentClient<InterceptedService<Link, WithRequestId>>;

@@ -196,7 +196,8 @@ fn host_addresses(state: &State) -> BTreeMap<Ipv4Addr, String> {
     let of_host = |host: &Host| {
         let spec = host.spec.as_ref()?;
         let agent = spec.agent_addr.parse::<SocketAddr>().map(|address| address.ip());
-        let others = [&spec.second_ip, &spec.migration_ip, &spec.vxlan, &host.tunnel].map(|ip| ip.parse::<IpAddr>());
+        let others =
+            [&spec.second_ip, &spec.migration_ip, &spec.vxlan, &host.tunnel].map(|ip| ip.parse::<IpAddr>());
         Some([agent].into_iter().chain(others).flatten().collect::<Vec<_>>())
     };
     let hosts = state.hosts.iter().flat_map(|(name, host)| {

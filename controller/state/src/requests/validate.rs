@@ -267,7 +267,10 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
         ));
     }
     if !spec.second_ip.is_empty() && spec.second_ip.parse::<IpAddr>().is_err() {
-        let message = format!("spec.second_ip must be an IP address, got {}", quoted(&spec.second_ip));
+        let message = format!(
+            "spec.second_ip must be an IP address, got {}",
+            quoted(&spec.second_ip)
+        );
         return Err(invalid("spec.second_ip", message));
     }
     if spec.migration_ip.parse::<IpAddr>().is_err() {

@@ -139,7 +139,9 @@ impl Health {
     }
 
     fn switch_at(&self) -> Option<Instant> {
-        let overtaken = self.overtaken.filter(|overtaken| overtaken.link == self.current)?;
+        let overtaken = self
+            .overtaken
+            .filter(|overtaken| overtaken.link == self.current)?;
         Some(overtaken.since + self.patience)
     }
 
@@ -162,7 +164,11 @@ impl Health {
         match self.overtaken.filter(|overtaken| overtaken.is_lost) {
             Some(Overtaken { link: 0, .. }) => Some(LinkState::FirstLost),
             Some(_) => Some(LinkState::SecondLost),
-            None => self.heard.iter().all(Option::is_some).then_some(LinkState::BothWork),
+            None => self
+                .heard
+                .iter()
+                .all(Option::is_some)
+                .then_some(LinkState::BothWork),
         }
     }
 }
@@ -197,12 +203,18 @@ mod tests {
         health.on_probe_answered(1, at(600), at(601));
         assert_eq!(health.next_tick(at(601)), at(701));
         health.tick(at(701));
-        assert_eq!((health.current, health.state(at(701))), (1, Some(LinkState::BothWork)));
+        assert_eq!(
+            (health.current, health.state(at(701))),
+            (1, Some(LinkState::BothWork))
+        );
         assert!(health.tick(at(2_700)));
         health.on_probe_answered(1, at(2_700), at(2_701));
         assert_eq!(health.state(at(2_701)), Some(LinkState::FirstLost));
         health.on_probe_answered(0, at(600), at(3_000));
-        assert_eq!((health.current, health.state(at(3_000))), (1, Some(LinkState::BothWork)));
+        assert_eq!(
+            (health.current, health.state(at(3_000))),
+            (1, Some(LinkState::BothWork))
+        );
     }
 
     #[test]
@@ -215,6 +227,9 @@ mod tests {
         health.on_probe_answered(1, at(600), at(9_001));
         health.on_probe_answered(0, at(600), at(9_050));
         health.tick(at(9_500));
-        assert_eq!((health.current, health.state(at(9_500))), (0, Some(LinkState::BothWork)));
+        assert_eq!(
+            (health.current, health.state(at(9_500))),
+            (0, Some(LinkState::BothWork))
+        );
     }
 }

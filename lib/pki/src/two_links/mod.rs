@@ -116,7 +116,10 @@ impl Transport for TwoLinks {
 }
 
 /// The report of a machine with this second address, from the states of its links by the controllers' first addresses.
-pub fn link_report(second_ip: Option<IpAddr>, states: impl IntoIterator<Item = (String, LinkState)>) -> LinkReport {
+pub fn link_report(
+    second_ip: Option<IpAddr>,
+    states: impl IntoIterator<Item = (String, LinkState)>,
+) -> LinkReport {
     let links = |(addr, state): (String, LinkState)| {
         let lost = match state {
             LinkState::BothWork => LostLink::Unspecified,

@@ -121,7 +121,9 @@ impl Pair {
         let mut ticked = self.ticked.subscribe();
         let began = self.probe_now();
         let chosen = async {
-            while !self.with_health(|health, _| health.has_answered(health.current, began)) && ticked.changed().await.is_ok() {}
+            while !self.with_health(|health, _| health.has_answered(health.current, began))
+                && ticked.changed().await.is_ok()
+            {}
         };
         let _ = timeout(CHOICE_TIMEOUT, chosen).await;
         let link = self.with_health(|health, _| health.current);

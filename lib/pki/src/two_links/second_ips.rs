@@ -44,7 +44,11 @@ pub fn check_second_ip(first: IpAddr, second: IpAddr) -> Result<(), &'static str
     if second == first {
         return Err("expected an address on another link than the first address");
     }
-    if is_special || second.is_unspecified() || second.is_multicast() || (second.is_loopback() && !first.is_loopback()) {
+    if is_special
+        || second.is_unspecified()
+        || second.is_multicast()
+        || (second.is_loopback() && !first.is_loopback())
+    {
         return Err("expected an address of this machine that the other machines can reach");
     }
     Ok(())
@@ -60,7 +64,14 @@ mod tests {
         for good in ["198.51.100.1", "2001:db8::1"] {
             assert_eq!(check(good), Ok(()));
         }
-        for bad in ["192.0.2.1", "::ffff:192.0.2.1", "0.0.0.0", "224.0.0.1", "127.0.0.2", "fe80::1"] {
+        for bad in [
+            "192.0.2.1",
+            "::ffff:192.0.2.1",
+            "0.0.0.0",
+            "224.0.0.1",
+            "127.0.0.2",
+            "fe80::1",
+        ] {
             assert!(check(bad).is_err(), "{bad}");
         }
     }

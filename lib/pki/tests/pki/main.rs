@@ -4,3 +4,4 @@
 
 mod handshakes;
 mod renewal;
+mod two_links;

@@ -100,11 +100,10 @@ async fn finish(
 
 fn connect(config: &Config) -> anyhow::Result<Controllers> {
     let credentials = Arc::new(certificate::load(config).context("cannot call the controllers")?);
-    Ok(Controllers::with_learned(
-        &config.data_dir,
-        &config.controllers,
-        &credentials,
-    )?.with_second_ip(config.second_ip, &config.data_dir))
+    Ok(
+        Controllers::with_learned(&config.data_dir, &config.controllers, &credentials)?
+            .with_second_ip(config.second_ip, &config.data_dir),
+    )
 }
 
 /// Requests the drain and polls it until it has ended. `answered` gets the time of each answer.
