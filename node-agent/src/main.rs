@@ -1,5 +1,6 @@
 //! `drover-agent --config FILE`: the host daemon. See the library for what it does.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Parser;
 use drover_node_agent::host::hardware::{self, KvmQuery};
+use drover_node_agent::host::systemd_watchdog::{self, Watchdog};
 use drover_node_agent::storage::ceph;
 use drover_node_agent::{Agent, AgentError, Config, keeper, leave};
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,6 +31,12 @@ struct Args {
 }
 
 fn main() -> ExitCode {
+    let watchdog = systemd_watchdog::VARIABLES.map(std::env::var_os);
+    #[allow(unsafe_code, reason = "no child may inherit these variables")]
+    for name in systemd_watchdog::VARIABLES {
+        // SAFETY: the process has only one thread so far.
+        unsafe { std::env::remove_var(name) };
+    }
     drover_pki::install_provider();
     // Only the agent starts itself like this, so these are no options for users.
     let first = std::env::args_os().nth(1).unwrap_or_default();
@@ -38,7 +46,7 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let outcome = match args {
-        Some(args) => run(args),
+        Some(args) => run(args, watchdog),
         None if first == "--keeper" => run_keeper(),
         None => serve_disk(),
     };
@@ -79,7 +87,7 @@ async fn start(config: Config) -> Result<Agent, AgentError> {
     Agent::start_with_keeper(config, kvm_caps, drover_proto::program_version!()).await
 }
 
-fn run(args: Args) -> anyhow::Result<()> {
+fn run(args: Args, watchdog: [Option<OsString>; 3]) -> anyhow::Result<()> {
     let config = Config::read(&args.config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -92,6 +100,9 @@ fn run(args: Args) -> anyhow::Result<()> {
         .build()
         .context("starting the runtime")?;
     start_log_thread()?;
+    if let Some(watchdog) = Watchdog::new(watchdog).context("NOTIFY_SOCKET")? {
+        runtime.spawn(watchdog.run());
+    }
     let outcome = runtime.block_on(async {
         if let Some(seconds) = args.leave {
             return leave(&config, Duration::from_secs(seconds)).await;

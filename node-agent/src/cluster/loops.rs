@@ -21,6 +21,7 @@ use super::older_controllers::lists_to_jobs;
 use super::runs;
 use crate::context::Context;
 use crate::host::background::in_place;
+use crate::host::systemd_watchdog;
 use crate::supervisor::events::Event;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
@@ -50,6 +51,8 @@ pub async fn heartbeat(context: Arc<Context>) {
     contact(&context)
         .heartbeat_with(
             |request| {
+                let settings = *context.settings.borrow();
+                systemd_watchdog::note_attempt(settings.map_or(0, |settings| settings.heartbeat_ms));
                 request.pools = context.storage.pool_statuses();
                 request.problem = context.problem.borrow().clone();
                 request.keeper = context.keeper.known.borrow().report.clone();

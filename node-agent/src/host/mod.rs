@@ -14,6 +14,7 @@ pub mod owner;
 pub(crate) mod priority;
 pub mod process;
 pub mod store;
+pub mod systemd_watchdog;
 
 #[doc(hidden)]
 pub use crate::compat::host::*;

@@ -21,6 +21,7 @@ mod memory_tests;
 mod migration_tests;
 mod nic_tests;
 mod snapshot_tests;
+mod systemd_tests;
 mod transfer_tests;
 mod two_link_tests;
 mod vm_tests;
@@ -89,6 +90,7 @@ tests! {
     vm_tests::a_vm_runs_on_while_its_agent_is_restarted,
     vm_tests::a_vmm_that_was_killed_is_reported_failed_and_its_epoch_is_never_started_again,
     vm_tests::a_vmm_that_was_killed_while_no_agent_watched_is_reported_failed,
+    vm_tests::a_vmm_that_was_forced_off_on_its_host_is_reported_stopped,
     vm_tests::a_vm_that_is_stopped_is_destroyed_and_reported_stopped,
     vm_tests::a_vm_that_was_stopped_before_its_host_heard_of_it_is_reported_stopped,
     vm_tests::a_guest_that_fails_is_reported_with_its_reason_and_then_destroyed,
@@ -115,6 +117,7 @@ tests! {
     snapshot_tests::an_agent_that_dies_before_the_beginning_leaves_it_to_the_next,
     snapshot_tests::a_restored_run_that_ends_before_its_beginning_is_reported_and_nothing_was_written_over,
     snapshot_tests::what_a_restore_has_replaced_is_removed_when_the_controllers_order_it,
+    systemd_tests::the_agent_notifies_the_watchdog_and_its_vmms_cannot,
     job_tests::each_job_is_reported_as_done_or_as_failed_with_its_reason,
     job_tests::a_job_from_a_newer_leader_is_reported_to_an_older_one,
     job_tests::a_job_from_an_older_leader_is_reported_to_a_newer_one_again_if_that_ignores_it,

@@ -178,6 +178,18 @@ fn what_the_page_says_makes_a_cluster_whose_vms_outlive_restarts_of_daemons_and_
     lab.await_on("c1", "ctl host show host2", |said| said.contains("up"));
     assert_eq!(vm(&lab)["placement"], began, "the VM has run on");
 
+    // The watchdog replaces an agent that hangs, and nothing else.
+    let others = "pgrep -x drover-vmm; pgrep -x drover-keeper";
+    let before = lab.await_on("host2", others, |said| said.lines().count() == 2);
+    let show = |property: &str| format!("systemctl show drover-agent --property {property} --value");
+    assert_eq!(lab.on("host2", &show("WatchdogUSec")).trim(), "30s");
+    assert_eq!(lab.on("host2", &show("NRestarts")).trim(), "0");
+    lab.on("host2", &format!("kill -STOP $({})", show("MainPID")));
+    lab.await_on("host2", &show("NRestarts"), |said| said.trim() == "1");
+    lab.await_on("c1", "ctl host list", |said| said.matches(" up ").count() == 2);
+    assert_eq!(lab.on("host2", others), before);
+    assert_eq!(vm(&lab)["placement"], began, "the VM has run on");
+
     // A host that is switched off has its VMs moved away first.
     lab.on("host2", "systemctl enable --now drover-leave");
     lab.on("c1", "ctl vm set web --any-host");
