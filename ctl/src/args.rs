@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{
-    Global, Session, audit, ca, cluster, controller, events, host, image, maintenance, migrate, network,
-    operation, placement, pool, quota, token, top, user, vm, volume,
+    Global, Session, audit, ca, cluster, controller, events, host, image, local, maintenance, migrate,
+    network, operation, placement, pool, quota, token, top, user, vm, volume,
 };
 use crate::failure::{AFTER_HELP, CliError, Result};
 use crate::help::{Group, grouped};
@@ -36,7 +36,10 @@ pub const COMMAND_GROUPS: &[Group] = &[
             "audit",
         ],
     ),
-    ("This machine", &["join", "support-bundle", "dev", "completion"]),
+    (
+        "This machine",
+        &["join", "local", "support-bundle", "dev", "completion"],
+    ),
 ];
 
 /// Drover's command line.
@@ -136,6 +139,8 @@ pub enum Command {
     Audit(audit::AuditArgs),
     /// Set this machine up as a member of an existing cluster
     Join(setup::JoinArgs),
+    /// List, use and shut down the VMs of this host without the controllers
+    Local(local::LocalArgs),
     /// Collect the cluster's state and this machine's logs, without secrets
     SupportBundle {
         /// File to create
@@ -154,6 +159,18 @@ pub enum Command {
         #[arg(value_enum, hide_possible_values = true)]
         shell: Shell,
     },
+}
+
+impl Command {
+    /// Whether it has the option `--json`, which stands for `--output json`.
+    pub fn asks_for_json(&self) -> bool {
+        match self {
+            Self::Top(args) => args.json,
+            Self::Local(args) => args.host.json,
+            Self::Host(host::HostCommand::KeepRunning(args)) => args.host.json,
+            _ => false,
+        }
+    }
 }
 
 /// The shells that have a completion script.
@@ -201,6 +218,7 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         Command::Whoami => user::who_am_i(&open().await?).await,
         Command::Audit(args) => audit::run(&open().await?, &args).await,
         Command::Join(args) => setup::join(&args, out).await,
+        Command::Local(args) => local::run(&args, out).await,
         Command::SupportBundle { file } => support::bundle(global, &file, out).await,
         Command::Man { dir } => manual(&dir),
         Command::Completion { shell } => completion(shell),

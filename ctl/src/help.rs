@@ -39,7 +39,7 @@ mod tests {
     use crate::commands::vm::{VM_GROUPS, VmCommand};
 
     /// Columns and lines of the terminal that the texts are written for.
-    const SCREEN: (usize, usize) = (100, 48);
+    const SCREEN: (usize, usize) = (100, 50);
 
     /// What `ctl … --help` prints.
     fn help(path: &[&str]) -> String {

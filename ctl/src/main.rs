@@ -1,5 +1,6 @@
 //! `ctl`: Drover's command line. It owns nothing: everything it shows and changes is the cluster's, except for
-//! `ctl dev`, which runs a whole cluster on this machine, and `setup`, which makes this machine a member of one.
+//! `ctl dev`, which runs a whole cluster on this machine, `setup`, which makes this machine a member of one, and
+//! `ctl local`, which talks to the VMMs and the keeper of this host.
 //!
 //! ```text
 //! args ──→ commands / dev / setup ──→ client ──→ any controller
@@ -33,7 +34,7 @@ use clap::Parser;
 use clap::error::ErrorKind;
 use drover_emulated_host::inside::{SERVE, serve};
 
-use crate::args::{Cli, Command};
+use crate::args::Cli;
 use crate::failure::{CliError, Exit};
 use crate::output::Format;
 
@@ -50,7 +51,7 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return wrong_usage(&error),
     };
-    if matches!(&cli.command, Command::Top(top) if top.json) {
+    if cli.command.asks_for_json() {
         cli.global.output = Format::Json;
     }
     let json = cli.global.output == Format::Json;

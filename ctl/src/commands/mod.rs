@@ -7,6 +7,7 @@ pub mod controller;
 pub mod events;
 pub mod host;
 pub mod image;
+pub mod local;
 pub mod maintenance;
 pub mod migrate;
 pub mod network;

@@ -11,12 +11,13 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
+use drover_proto::data_folder::VMM_SOCKET;
+pub use drover_proto::data_folder::short_socket_path;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::{Signal, kill};
@@ -31,10 +32,6 @@ use super::cgroup::CgroupFiles;
 use super::numa::Binding;
 use super::priority;
 
-/// Longest path of a Unix socket: `sun_path` holds 108 bytes with the closing zero (unix(7)).
-const SOCKET_PATH_MAX: usize = 107;
-/// A VMM's socket, in its folder.
-const SOCKET: &str = "vmm.sock";
 /// The end of a log that is searched for an error, bytes.
 const LOG_TAIL_BYTES: u64 = 16 * 1024;
 /// Longest error taken from a log, characters.
@@ -120,17 +117,6 @@ pub(crate) async fn connect_to(folder: &Path, name: &'static str) -> io::Result<
         Handle::current().block_on(UnixStream::connect(path))
     })
     .await?
-}
-
-/// A path for the socket `name` in `folder` that fits into a socket address; valid while the returned file is open.
-pub fn short_socket_path(folder: &Path, name: &str) -> io::Result<(PathBuf, Option<File>)> {
-    let path = folder.join(name);
-    if path.as_os_str().len() <= SOCKET_PATH_MAX {
-        return Ok((path, None));
-    }
-    let folder = File::open(folder)?;
-    let path = format!("/proc/self/fd/{}/{name}", folder.as_raw_fd());
-    Ok((path.into(), Some(folder)))
 }
 
 /// Tries to lock `folder`. Succeeds only if its VMM, which was started by an earlier agent, has exited.
@@ -255,6 +241,7 @@ fn without_escapes(line: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::os::fd::AsRawFd;
     use std::os::unix::fs::PermissionsExt;
 
     use drover_capabilities::{Capability, require};
@@ -311,7 +298,7 @@ mod tests {
     async fn a_listener_is_known_by_the_kernels_word_while_the_lock_is_held() {
         let dir = tempfile::tempdir().unwrap();
         assert!(listener_pid(dir.path()).await.is_err(), "nobody listens");
-        let _socket = tokio::net::UnixListener::bind(dir.path().join(SOCKET)).unwrap();
+        let _socket = tokio::net::UnixListener::bind(dir.path().join(VMM_SOCKET)).unwrap();
         assert!(listener_pid(dir.path()).await.is_err(), "nobody holds the lock");
         let _held = try_lock(dir.path()).unwrap();
         assert_eq!(listener_pid(dir.path()).await.unwrap(), std::process::id());

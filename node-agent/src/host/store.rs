@@ -12,6 +12,7 @@
 //!      restored                       the VM starts from a snapshot: no lease before the log allows it to run
 //!      granted                        an incoming or restored VMM got a lease, or is about to: it owns its epoch
 //!      host_left                      `--leave` has pressed its power button: the VM must start again
+//!      forced_off                     `ctl local shutdown --force` has ended it: the VM must stay stopped
 //!      over                           its end was reported; only marker and log are left
 //! ```
 //!
@@ -32,6 +33,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use drover_proto::data_folder::{FORCED_OFF, OVER, VMS};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 
@@ -44,7 +46,7 @@ const ENDED_KEPT_FOR: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// Old folders that are removed when a VMM ends. Only a few at a time: each costs syncs, which would delay the leases.
 const FORGOTTEN_AT_ONCE: usize = 4;
 /// Files of an ended VMM that are kept.
-const KEPT: [&str; 4] = ["started", GRANTED, "vmm.log", "over"];
+const KEPT: [&str; 4] = ["started", GRANTED, "vmm.log", OVER];
 /// Marks an incoming or restored VMM that may run.
 const GRANTED: &str = "granted";
 /// Marks a VMM that starts from a snapshot and may run only after the log allows it.
@@ -117,7 +119,7 @@ impl Store {
     /// Opens `data_dir`, creates it if it is missing, and reads what was started here. Also returns the VMMs whose end may
     /// not have been reported.
     pub fn open(data_dir: &Path) -> Result<(Self, Vec<VmmId>), StoreError> {
-        let vms = data_dir.join("vms");
+        let vms = data_dir.join(VMS);
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -167,7 +169,7 @@ impl Store {
                 continue; // Without a marker, it was never executed.
             }
             highest = highest.max(id.epoch);
-            if folder.join("over").exists() {
+            if folder.join(OVER).exists() {
                 clear(&folder)?; // The agent may have been killed before it did this.
             } else {
                 open.push(id.clone());
@@ -274,7 +276,7 @@ impl Store {
         if !self.markers.contains(id) {
             return Ok(()); // It was never started.
         }
-        write_synced(&folder.join("over"), b"")?;
+        write_synced(&folder.join(OVER), b"")?;
         clear(&folder)?;
         self.forget(SystemTime::now() - ENDED_KEPT_FOR)?;
         self.prune(&id.vm)
@@ -283,7 +285,7 @@ impl Store {
     /// Removes some folders of VMMs that ended before `before`. Their epochs still cannot be started again.
     fn forget(&mut self, before: SystemTime) -> Result<(), StoreError> {
         let is_old = |id: &&VmmId| {
-            let ended = fs::metadata(self.folder(id).join("over")).and_then(|over| over.modified());
+            let ended = fs::metadata(self.folder(id).join(OVER)).and_then(|over| over.modified());
             ended.is_ok_and(|ended| ended < before)
         };
         let old = self.markers.iter().filter(is_old).take(FORGOTTEN_AT_ONCE);
@@ -302,7 +304,7 @@ impl Store {
         let mut ended: Vec<(u64, u64, VmmId)> = self
             .markers
             .iter()
-            .filter(|id| id.vm == vm && self.folder(id).join("over").exists())
+            .filter(|id| id.vm == vm && self.folder(id).join(OVER).exists())
             .map(|id| {
                 (
                     id.epoch,
@@ -353,12 +355,12 @@ impl Epochs {
 
 /// Like [`Store::folder`], without the store's lock.
 pub(crate) fn folder_of(data_dir: &Path, id: &VmmId) -> PathBuf {
-    data_dir.join("vms").join(&id.vm).join(id.folder_name())
+    data_dir.join(VMS).join(&id.vm).join(id.folder_name())
 }
 
 /// The VMMs whose end has not been reported. Also works while an agent holds the folder.
 pub(crate) fn open_vmms(data_dir: &Path) -> Result<Vec<VmmId>, StoreError> {
-    let (vms, mut open) = (data_dir.join("vms"), Vec::new());
+    let (vms, mut open) = (data_dir.join(VMS), Vec::new());
     for vm in names_in(&vms)? {
         open.extend(
             names_in(&vms.join(&vm))?
@@ -366,7 +368,7 @@ pub(crate) fn open_vmms(data_dir: &Path) -> Result<Vec<VmmId>, StoreError> {
                 .filter_map(|name| VmmId::parse(&vm, name)),
         );
     }
-    open.retain(|id| !folder_of(data_dir, id).join("over").exists());
+    open.retain(|id| !folder_of(data_dir, id).join(OVER).exists());
     Ok(open)
 }
 
@@ -379,6 +381,11 @@ pub(crate) fn note_host_left(folder: &Path) -> Result<(), StoreError> {
 /// Whether [`note_host_left`] was called for `folder`.
 pub(crate) fn has_host_left(folder: &Path) -> bool {
     folder.join(HOST_LEFT).exists()
+}
+
+/// Whether a person on this host has forced off the VMM in `folder`.
+pub(crate) fn was_forced_off(folder: &Path) -> bool {
+    folder.join(FORCED_OFF).exists()
 }
 
 /// Checks that the data folder can create, fill and sync the files of a start; blocks on storage.

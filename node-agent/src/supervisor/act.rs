@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
 use crate::host::background::within;
-use crate::host::store::{folder_of, has_host_left};
+use crate::host::store::{folder_of, has_host_left, was_forced_off};
 use crate::reconcile::action::{Action, Detach, HotplugDevice, cd_change_name};
 use crate::storage::jobs::{runner, snapshots};
 use crate::supervisor::events::Effect;
@@ -195,8 +195,22 @@ pub(super) async fn execute(
             let _guard = vmm.reporting.lock().await;
             let folder = vmm.folder.clone();
             // A VMM that the cluster has ended needs no lookup, which could delay a cancelled start.
-            let host_left = !vmm.cancelled.load(Ordering::SeqCst)
-                && within(LOOKUP_TIMEOUT, move || has_host_left(&folder)).await == Some(true);
+            let marks = match vmm.cancelled.load(Ordering::SeqCst) {
+                true => None,
+                false => {
+                    within(LOOKUP_TIMEOUT, move || {
+                        (was_forced_off(&folder), has_host_left(&folder))
+                    })
+                    .await
+                }
+            };
+            let (state, reason, host_left) = match marks.unwrap_or_default() {
+                (true, _) => {
+                    let why = ApiError::new(Code::VmStopped, "the VM was forced off on its host");
+                    (VmState::Stopped, why.into(), false)
+                }
+                (false, host_left) => (state, reason, host_left),
+            };
             report_end(context, &id.vm, id.epoch, state, reason, host_left).await?;
             Ok(Effect::EndReported(id))
         }

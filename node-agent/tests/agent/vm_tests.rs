@@ -179,6 +179,25 @@ pub async fn a_vmm_that_was_killed_while_no_agent_watched_is_reported_failed() {
     assert_eq!(reason.code, Code::VmmDied.as_str());
 }
 
+pub async fn a_vmm_that_was_forced_off_on_its_host_is_reported_stopped() {
+    let world = World::new().await;
+    let agent = world.agent().await;
+    world.fleet.say(started);
+    let info = world.until_state("e1-start", VmmState::Running).await;
+    drop(agent);
+    std::fs::write(
+        world
+            .folder("e1-start")
+            .join(drover_proto::data_folder::FORCED_OFF),
+        "",
+    )
+    .unwrap();
+    kill_9(&info);
+    let _agent = world.agent().await;
+    let reason = world.fleet.until_vm(VmState::Stopped, 1).await.reason.unwrap();
+    assert_eq!(reason.code, Code::VmStopped.as_str());
+}
+
 pub async fn a_vm_that_is_stopped_is_destroyed_and_reported_stopped() {
     let world = World::new().await;
     let _agent = world.agent().await;

@@ -71,6 +71,7 @@ impl Machine {
             devices,
             revision: core.hotplug.revision,
             power_button_seq: core.hotplug.pressed,
+            supports_unnumbered_press: true,
             hotplug_ready: false,
             power_button_ready: false,
             device_model: vm.device_model(),
@@ -312,8 +313,8 @@ impl Machine {
         Ok(self.info())
     }
 
-    /// Presses the power button, once for each request. Also possible during a migration: an event that the guest has
-    /// not seen migrates with the VM.
+    /// Presses the power button, once for each request. The request 0 is not the cluster's, and uses up none of its
+    /// numbers. Also possible during a migration: an event that the guest has not seen migrates with the VM.
     pub fn power_button(&self, request: &PowerButtonRequest) -> Result<VmmInfo, ApiError> {
         {
             let mut core = self.core();
@@ -322,9 +323,9 @@ impl Machine {
                 let message = format!("cannot press the power button of a VM in {state}");
                 return Err(ApiError::new(Code::VmState, message));
             };
-            if request.request > core.hotplug.pressed {
+            if request.request == 0 || request.request > core.hotplug.pressed {
                 vm.devices().acpi.change(Registers::press_button);
-                core.hotplug.pressed = request.request;
+                core.hotplug.pressed = core.hotplug.pressed.max(request.request);
                 info!(request = request.request, "the power button is pressed");
                 self.publish(&core);
             }

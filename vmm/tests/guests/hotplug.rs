@@ -291,7 +291,7 @@ fn a_button_is_pressed_once_for_each_request_and_who_does_not_heed_it_runs_on() 
     let press = |request| machine.power_button(&PowerButtonRequest { request });
     assert_eq!(press(1).unwrap_err().code, Code::VmState);
     grant(&machine);
-    for (request, pressed) in [(1, 1), (3, 3), (2, 3)] {
+    for (request, pressed) in [(0, 0), (1, 1), (3, 3), (2, 3), (0, 3)] {
         let told = press(request).unwrap();
         assert_eq!(
             (devices(&told).power_button_seq, devices(&told).power_button_ready),

@@ -215,6 +215,7 @@ impl Devices {
             devices: self.slots.iter().map(listed).collect(),
             revision: self.revision,
             power_button_seq: self.pressed,
+            supports_unnumbered_press: false,
             hotplug_ready: has_booted,
             power_button_ready: has_booted && guest.has_button_driver,
             device_model: config.offered_device_model(),

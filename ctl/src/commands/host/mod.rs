@@ -16,6 +16,7 @@ use drover_proto::{Code, rpc};
 use drover_views::HostView;
 
 use self::unused_data::UnusedData;
+use super::local::keep_running::{self, KeepRunningArgs};
 use super::{Global, Session};
 use crate::client::{Client, RetryPolicy};
 use crate::confirm::confirm;
@@ -65,6 +66,8 @@ pub enum HostCommand {
         #[arg(long)]
         yes: bool,
     },
+    /// Resume the frozen VMs of this host when all other machines are powered off
+    KeepRunning(KeepRunningArgs),
     /// Change the labels of a host, its migration bandwidth, or the BMC that powers it off when it is lost
     Set(SetHostArgs),
     /// Remove a host permanently; its identity is no longer accepted
@@ -158,6 +161,7 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
         HostCommand::EnableTunnels { address, timeout } => setup::enable_tunnels(address, timeout, out).await,
         HostCommand::Fence(args) => fence::run(&open().await?, args).await,
         HostCommand::ConfirmOff { host, yes } => confirm_off(&open().await?, host, yes).await,
+        HostCommand::KeepRunning(args) => keep_running::run(&args, out).await,
         HostCommand::Set(args) => set(&open().await?, &args).await,
         HostCommand::Remove(args) => remove(&open().await?, args).await,
         HostCommand::Cordon { host: name, reason } => {

@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Input is sent in order, what the guest did not take yet is offered again. On a terminal Ctrl-] leaves; the VM
-//! notices neither.
+//! notices neither. `ctl local console` runs the same code with another [`Source`].
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};
@@ -26,6 +26,7 @@ use tokio::sync::mpsc;
 use super::terminal::{RawMode, input};
 use crate::commands::{Session, not_too_soon};
 use crate::failure::{CliError, Exit, Result};
+use crate::output::Output;
 use crate::wait::POLL_INTERVAL;
 
 /// Ctrl-].
@@ -54,28 +55,77 @@ pub struct ConsoleArgs {
     pub offset: u64,
 }
 
+/// The way to one VM's console.
+pub trait Source {
+    /// Console bytes from `offset` on, waiting up to `wait_ms` for one.
+    async fn read(&self, offset: u64, wait_ms: u32) -> Result<v1::ReadConsoleResponse>;
+    /// How many bytes of `input` the guest has taken; `None` if that is unknown.
+    async fn write(&self, input: &[u8]) -> Result<Option<u32>>;
+    /// Whether every epoch after `before` up to `now` came by a hand-over, so that the guest is the same one.
+    async fn handed_over(&self, before: u64, now: u64) -> Result<bool>;
+    /// The state of a VM that will say nothing more; `None` when it may.
+    async fn ended_state(&self) -> Result<Option<String>>;
+}
+
+/// A console that is reached through the controllers.
+struct Remote<'a> {
+    session: &'a Session,
+    vm: &'a str,
+}
+
+impl Source for Remote<'_> {
+    async fn read(&self, offset: u64, wait_ms: u32) -> Result<v1::ReadConsoleResponse> {
+        read(self.session, self.vm, offset, wait_ms).await
+    }
+
+    async fn write(&self, input: &[u8]) -> Result<Option<u32>> {
+        self.session.client.write_console(self.vm, input).await
+    }
+
+    async fn handed_over(&self, before: u64, now: u64) -> Result<bool> {
+        let migrations = self.session.client.migrations(self.vm).await?;
+        Ok(is_same_guest(&migrations, before, now))
+    }
+
+    async fn ended_state(&self) -> Result<Option<String>> {
+        let vm = self.session.client.vm(self.vm).await?;
+        Ok(has_ended(&vm).then(|| VmState::from(vm.state()).to_string()))
+    }
+}
+
 /// `ctl vm console`
 pub async fn run(session: &Session, args: &ConsoleArgs) -> Result<()> {
     // A VM that does not exist is an error at once, not something to wait for.
     session.client.vm(&args.vm).await?;
+    attach(
+        &Remote {
+            session,
+            vm: &args.vm,
+        },
+        args,
+        session.out,
+    )
+    .await
+}
+
+/// Shows the console behind `source`, and sends it standard input.
+pub async fn attach(source: &impl Source, args: &ConsoleArgs, out: Output) -> Result<()> {
     if args.no_follow {
-        return dump(session, args).await;
+        return dump(source, args, out).await;
     }
     let raw = RawMode::enter()?;
     if raw.is_some() {
-        session
-            .out
-            .console_note(&format!("attached to {}, Ctrl-] detaches", args.vm));
+        out.console_note(&format!("attached to {}, Ctrl-] detaches", args.vm));
     }
     let ended = tokio::select! {
-        ended = follow(session, args) => ended,
-        ended = send(session, &args.vm, raw.is_some()) => ended,
+        ended = follow(source, args, out) => ended,
+        ended = send(source, &args.vm, raw.is_some(), out) => ended,
         () = asked_to_end() => Ok(()),
     };
     let was_raw = raw.is_some();
     drop(raw);
     if was_raw {
-        session.out.note(&format!("\ndetached from {}", args.vm));
+        out.note(&format!("\ndetached from {}", args.vm));
     }
     ended
 }
@@ -106,20 +156,20 @@ pub async fn read(session: &Session, vm: &str, offset: u64, wait_ms: u32) -> Res
 }
 
 /// Prints what is there. A VM that is on the move is waited for.
-async fn dump(session: &Session, args: &ConsoleArgs) -> Result<()> {
+async fn dump(source: &impl Source, args: &ConsoleArgs, out: Output) -> Result<()> {
     let mut offset = args.offset;
     let begun = Instant::now();
     let mut reads = 0;
     while reads < DUMP_READS_MAX {
-        match read(session, &args.vm, offset, 0).await {
+        match source.read(offset, 0).await {
             Ok(answer) if answer.data.is_empty() => break,
             Ok(answer) => {
                 offset = answer.next_offset;
                 reads += 1;
-                write(session, &answer)?;
+                write(out, &answer)?;
             }
             Err(failure) if passing(&failure) => {
-                if let Some(state) = ended_state(session, &args.vm).await? {
+                if let Some(state) = source.ended_state().await? {
                     let message = format!("{} is {state} and has no console", args.vm);
                     return Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message));
                 }
@@ -135,7 +185,7 @@ async fn dump(session: &Session, args: &ConsoleArgs) -> Result<()> {
 }
 
 /// Prints what is there and what comes, until the VM ends.
-async fn follow(session: &Session, args: &ConsoleArgs) -> Result<()> {
+async fn follow(source: &impl Source, args: &ConsoleArgs, out: Output) -> Result<()> {
     let mut place = Place {
         offset: args.offset,
         epoch: None,
@@ -143,35 +193,31 @@ async fn follow(session: &Session, args: &ConsoleArgs) -> Result<()> {
     let mut heard = Instant::now();
     loop {
         let asked = Instant::now();
-        match read(session, &args.vm, place.offset, WAIT_MS).await {
+        match source.read(place.offset, WAIT_MS).await {
             Ok(answer) => {
                 heard = Instant::now();
                 let moved = match place.epoch {
-                    Some(epoch) if epoch != answer.epoch => {
-                        handed_over(session, &args.vm, epoch, answer.epoch).await?
-                    }
+                    Some(epoch) if epoch != answer.epoch => source.handed_over(epoch, answer.epoch).await?,
                     _ => true,
                 };
                 let missed = place.missed(&answer, moved);
                 if missed > 0 {
-                    session.out.console_note(&format!(
+                    out.console_note(&format!(
                         "\n[{missed} bytes of output lost: the guest wrote them too fast]"
                     ));
                 }
                 if place.advance(&answer, moved) {
-                    write(session, &answer)?;
+                    write(out, &answer)?;
                     if answer.data.is_empty() {
                         not_too_soon(asked).await;
                     }
                 } else {
-                    session
-                        .out
-                        .console_note(&format!("\n[{} was restarted]", args.vm));
+                    out.console_note(&format!("\n[{} was restarted]", args.vm));
                 }
             }
             Err(failure) if passing(&failure) => {
-                if let Some(state) = ended_state(session, &args.vm).await? {
-                    session.out.console_note(&format!("\n[{} is {state}]", args.vm));
+                if let Some(state) = source.ended_state().await? {
+                    out.console_note(&format!("\n[{} is {state}]", args.vm));
                     return Ok(());
                 }
                 if heard.elapsed() >= QUIET_TIMEOUT {
@@ -208,29 +254,17 @@ impl Place {
     }
 }
 
-/// Whether every epoch after `before` up to `now` came by a hand-over, so that the guest is the same one.
-async fn handed_over(session: &Session, vm: &str, before: u64, now: u64) -> Result<bool> {
-    let migrations = session.client.migrations(vm).await?;
-    Ok(is_same_guest(&migrations, before, now))
-}
-
 /// Whether a refusal may be over in a moment.
 fn passing(failure: &CliError) -> bool {
     Code::parse(&failure.code).is_some_and(is_passing)
 }
 
-/// The state of a VM that will say nothing more; `None` when it may.
-async fn ended_state(session: &Session, vm: &str) -> Result<Option<VmState>> {
-    let vm = session.client.vm(vm).await?;
-    Ok(has_ended(&vm).then(|| vm.state().into()))
-}
-
 /// Sends standard input to the guest, until Ctrl-] on a terminal. Elsewhere the end of input ends nothing.
-async fn send(session: &Session, vm: &str, terminal: bool) -> Result<()> {
+async fn send(source: &impl Source, vm: &str, terminal: bool, out: Output) -> Result<()> {
     let mut chunks = input();
     while let Some(chunk) = next_chunk(&mut chunks).await {
         let (typed, detach) = split_at_detach(&chunk, terminal);
-        offer(session, vm, typed).await?;
+        offer(source, vm, typed, out).await?;
         if detach {
             return Ok(());
         }
@@ -256,10 +290,10 @@ fn split_at_detach(chunk: &[u8], terminal: bool) -> (&[u8], bool) {
 }
 
 /// Offers input until the guest's console has taken all of it.
-async fn offer(session: &Session, vm: &str, mut typed: &[u8]) -> Result<()> {
+async fn offer(source: &impl Source, vm: &str, mut typed: &[u8], out: Output) -> Result<()> {
     let mut last_accepted = Instant::now();
     while !typed.is_empty() {
-        match session.client.write_console(vm, typed).await {
+        match source.write(typed).await {
             Ok(Some(accepted)) => {
                 let accepted = usize::try_from(accepted).unwrap_or(usize::MAX).min(typed.len());
                 typed = &typed[accepted..];
@@ -269,16 +303,14 @@ async fn offer(session: &Session, vm: &str, mut typed: &[u8]) -> Result<()> {
                 }
             }
             Ok(None) => {
-                session
-                    .out
-                    .console_note("\n[input may be lost: connection lost while sending it]");
+                out.console_note("\n[input may be lost: connection lost while sending it]");
                 return Ok(());
             }
             Err(failure) if passing(&failure) => {}
             Err(failure) => return Err(failure),
         }
         if last_accepted.elapsed() >= INPUT_TIMEOUT {
-            session.out.console_note(&format!(
+            out.console_note(&format!(
                 "\n[{} bytes of input dropped: {vm} does not read its console]",
                 typed.len()
             ));
@@ -299,11 +331,11 @@ struct Chunk<'a> {
 }
 
 /// Writes console bytes as they are, or as a JSON object on a line.
-fn write(session: &Session, answer: &v1::ReadConsoleResponse) -> Result<()> {
+fn write(out: Output, answer: &v1::ReadConsoleResponse) -> Result<()> {
     if answer.data.is_empty() {
         return Ok(());
     }
-    if session.out.json() {
+    if out.json() {
         let data = String::from_utf8_lossy(&answer.data);
         let v1::ReadConsoleResponse {
             epoch,
@@ -311,7 +343,7 @@ fn write(session: &Session, answer: &v1::ReadConsoleResponse) -> Result<()> {
             next_offset,
             ..
         } = *answer;
-        return session.out.stream(
+        return out.stream(
             &Chunk {
                 epoch,
                 offset,
