@@ -102,14 +102,15 @@ class Vm:
 
     @contextmanager
     def host_lost(self) -> Iterator[str]:
-        """Kills the VMM and its host's agent, and yields the host. Restarts the agent at the end."""
+        """Kills the VMM and its host's agent and keeper, and yields the host. Restarts the agent at the end."""
         host = self.host()
         pids = [
             str(process["pid"])
             for process in self.dev_status()["processes"]
-            if process["name"] == host or process["name"].startswith(f"{self.name} on {host} ")
+            if process["name"] in (host, f"keeper of {host}")
+            or process["name"].startswith(f"{self.name} on {host} ")
         ]
-        assert len(pids) == 2
+        assert len(pids) == 3
         self.on_hosts(f"kill -KILL {' '.join(pids)}")
         try:
             yield host

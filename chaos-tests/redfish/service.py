@@ -83,7 +83,7 @@ def start_probe(cluster: Cluster, name: str, label: str) -> None:
 
 
 def pids(cluster: Cluster, name: str) -> list[int]:
-    """The processes of a controller, an agent or a VM."""
+    """The processes of a controller, an agent, a keeper ("keeper of HOST") or a VM."""
     processes = cluster.ctl("dev", "status", "--state-dir", str(cluster.folder))["processes"]
     return [each["pid"] for each in processes if each["name"].split(" on ")[0] == name and each["pid"]]
 

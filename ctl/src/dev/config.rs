@@ -52,9 +52,10 @@ impl Folder {
             mem_total_mib()?
         };
         let memory_mib = (machine_mib / MEMORY_SHARE).max(MEMORY_MIB_MIN);
-        for node in &self.plan.hosts {
+        for (node, witness_port) in self.plan.hosts.iter().zip(&self.plan.witness_ports) {
             let tls = self.identity(&ca, &node.name, IdentityKind::Host, &node.name)?;
-            let config = self.agent_config(node, vmm, &tls, memory_mib);
+            let mut config = self.agent_config(node, vmm, &tls, memory_mib);
+            config["witness_port"] = json!(witness_port);
             write_json(&self.member_dir(&node.name).join("config.json"), &config)?;
         }
         let tls = self.identity(&ca, "client", IdentityKind::User, "admin")?;

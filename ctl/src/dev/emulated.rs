@@ -128,7 +128,9 @@ impl<'a> EmulatedHosts<'a> {
             memory_mib: memory_mib()?,
             server: std::env::current_exe().map_err(|error| CliError::io("ctl", &error))?,
             copied: copied.into_iter().chain(nft).chain(qemu_img).collect(),
-            ports: self.folder.plan.hosts.iter().map(|node| node.port).collect(),
+            ports: (self.folder.plan.hosts.iter().map(|node| node.port))
+                .chain(self.folder.plan.witness_ports.iter().copied())
+                .collect(),
             disks: vec![(self.disk()?, false)],
             log: self.console(),
         };

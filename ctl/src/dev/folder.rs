@@ -52,6 +52,9 @@ pub struct Plan {
     /// The controllers' ports for browsers and REST, in the same order.
     #[serde(default)]
     pub api_ports: Vec<u16>,
+    /// The ports of the hosts' keepers, in the order of the hosts. Their default, the port after the agent's, may be taken.
+    #[serde(default)]
+    pub witness_ports: Vec<u16>,
     /// Whether the hosts run in an emulated machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub emulated: bool,
@@ -130,9 +133,7 @@ impl Folder {
     /// The folder at `root`, made when it is not there, with hosts that are emulated or not and have these pools.
     pub fn open_or_create(root: &Path, emulated: bool, pools: Pools) -> Result<Self> {
         if let Some(mut folder) = Self::open(root)? {
-            // Made by a version whose controllers had no such ports.
-            if folder.plan.api_ports.len() != folder.plan.controllers.len() {
-                folder.plan.api_ports = free_ports(folder.plan.controllers.len())?;
+            if folder.plan.add_missing_ports()? {
                 write_json(&folder.root.join("dev.json"), &json!(folder.plan))?;
             }
             return Ok(folder);
@@ -239,7 +240,7 @@ impl Folder {
 
 impl Plan {
     fn choose(emulated: bool, pools: Pools) -> Result<Self> {
-        let mut ports = free_ports(CONTROLLERS + HOSTS + CONTROLLERS)?.into_iter();
+        let mut ports = free_ports(CONTROLLERS + HOSTS, &[])?.into_iter();
         let mut nodes = |prefix: &str, count: usize| {
             (1..=count)
                 .zip(&mut ports)
@@ -250,25 +251,50 @@ impl Plan {
                 .collect::<Vec<_>>()
         };
         let (controllers, hosts) = (nodes("c", CONTROLLERS), nodes("host", HOSTS));
-        Ok(Self {
+        let mut plan = Self {
             cluster_id: format!("dev-{}", &request_id()?[..8]),
             controllers,
             hosts,
-            api_ports: ports.collect(),
+            api_ports: Vec::new(),
+            witness_ports: Vec::new(),
             emulated,
             pools,
-        })
+        };
+        plan.add_missing_ports()?;
+        Ok(plan)
+    }
+
+    /// Chooses the ports that a new plan lacks, or one of an older version. Returns whether there were any.
+    fn add_missing_ports(&mut self) -> Result<bool> {
+        let before = self.clone();
+        let mut taken: Vec<u16> = self
+            .controllers
+            .iter()
+            .chain(&self.hosts)
+            .map(|node| node.port)
+            .collect();
+        for (ports, count) in [
+            (&mut self.api_ports, self.controllers.len()),
+            (&mut self.witness_ports, self.hosts.len()),
+        ] {
+            if ports.len() != count {
+                *ports = free_ports(count, &taken)?;
+            }
+            taken.extend_from_slice(ports);
+        }
+        Ok(*self != before)
     }
 }
 
-/// `count` different ports of 127.0.0.1 on which nobody listens.
-fn free_ports(count: usize) -> Result<Vec<u16>> {
+/// `count` different ports of 127.0.0.1 on which nobody listens, and which are not `taken`.
+fn free_ports(count: usize, taken: &[u16]) -> Result<Vec<u16>> {
     let random = u32::from_str_radix(&request_id()?[..8], 16).unwrap_or(0);
     let span = u32::from(PORTS.end - PORTS.start);
     let first = PORTS.start + u16::try_from(random % span).unwrap_or(0);
     // Held until all are chosen, so that they differ.
     let acquired: Vec<_> = (first..PORTS.end)
         .chain(PORTS.start..first)
+        .filter(|port| !taken.contains(port))
         .filter_map(|port| {
             TcpListener::bind(("127.0.0.1", port))
                 .ok()
@@ -376,8 +402,10 @@ mod tests {
             .iter()
             .chain(&made.plan.hosts)
             .map(|node| node.port)
+            .chain(made.plan.api_ports.iter().copied())
+            .chain(made.plan.witness_ports.iter().copied())
             .collect();
-        assert_eq!(ports.len(), CONTROLLERS + HOSTS);
+        assert_eq!(ports.len(), 2 * (CONTROLLERS + HOSTS));
         assert!(ports.iter().all(|port| PORTS.contains(port)));
         assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o700);
     }

@@ -9,7 +9,7 @@ use super::answers::Ended;
 use super::daemons::{Daemon, Kind, Programs, Started, daemons, start_missing};
 use super::folder::Folder;
 use super::process::{self, ProcessId, not_ending};
-use super::{cgroups, network, status, vmms};
+use super::{cgroups, keepers, network, status, vmms};
 use crate::failure::Result;
 use crate::output::print;
 
@@ -56,11 +56,16 @@ pub fn agents(folder: &Folder) -> Vec<ProcessId> {
     agents.filter_map(Daemon::process).collect()
 }
 
-/// Ends the agents, then the VMMs, so that no agent starts what is about to be ended.
+/// Ends the agents, then the keepers and the VMMs, so that no agent starts what is about to be ended.
 pub fn end(folder: &Folder) -> Result<Ended> {
     let agents = agents(folder);
     let groups = cgroups::parents(&agents);
     let mut left = process::end(&agents, GRACE);
+    let keepers: Vec<_> = keepers::running(folder)
+        .into_iter()
+        .map(|(_, keeper)| keeper)
+        .collect();
+    left.extend(process::end(&keepers, GRACE));
     let vmms: Vec<_> = vmms::running(&folder.root)
         .into_iter()
         .map(|vmm| vmm.process)

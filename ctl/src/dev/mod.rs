@@ -1,8 +1,8 @@
 //! `ctl dev`: a whole cluster on this machine, three controllers and three hosts, in one folder.
 //!
 //! The processes are the real ones with real certificates; only the machine is shared. `up` starts whatever is missing
-//! and waits until there is a leader and every host is up. `down` ends it all, VMMs too: they outlive their agents, so
-//! they are found on their own. Neither ever signals a process that is not surely ours.
+//! and waits until there is a leader and every host is up. `down` ends it all, VMMs and keepers too: they outlive their
+//! agents, so they are found on their own. Neither ever signals a process that is not surely ours.
 //!
 //! Without a usable `/dev/kvm` the hosts run in an emulated machine (`emulated`), the controllers here as always.
 
@@ -13,6 +13,7 @@ mod daemons;
 mod emulated;
 mod folder;
 mod hosts;
+mod keepers;
 mod linux;
 mod login;
 mod memory;

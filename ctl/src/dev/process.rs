@@ -88,18 +88,26 @@ pub struct Found {
     pub config: PathBuf,
 }
 
-/// Running `program`s whose configuration `wanted` accepts.
+/// The ids of all processes.
+pub fn pids() -> impl Iterator<Item = i32> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+}
+
+/// Whether `pid` is a keeper, which runs the agent's program.
+pub fn is_keeper(pid: i32) -> bool {
+    let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    cmdline.split(|&byte| byte == 0).nth(1) == Some(b"--keeper".as_slice())
+}
+
+/// Running `program`s whose configuration `wanted` accepts, without keepers.
 pub fn find(program: &str, wanted: impl Fn(&Path) -> bool) -> Vec<Found> {
-    let Ok(entries) = fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    entries
-        .flatten()
-        .filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok())
+    pids()
         .filter_map(|pid| {
             let process = ProcessId::from_pid(pid)?;
             let config = config_of(&fs::read(format!("/proc/{pid}/cmdline")).ok()?)?;
-            (wanted(&config) && runs(pid, program) && process.alive()).then_some(Found { process, config })
+            let is_wanted = wanted(&config) && runs(pid, program) && !is_keeper(pid);
+            (is_wanted && process.alive()).then_some(Found { process, config })
         })
         .collect()
 }

@@ -7,7 +7,7 @@ use super::daemons::{Daemon, Kind, daemons};
 use super::emulated::EmulatedHosts;
 use super::folder::Folder;
 use super::login::Login;
-use super::vmms;
+use super::{keepers, vmms};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::failure::Result;
@@ -29,11 +29,23 @@ struct StatusView {
     processes: Vec<ProcessView>,
 }
 
-/// Agents and VMMs that run on this machine.
+/// Agents, keepers and VMMs that run on this machine.
 pub fn hosts(folder: &Folder) -> Vec<ProcessView> {
     let daemons = daemons(folder);
     let agents = daemons.iter().filter(|daemon| daemon.kind == Kind::Agent);
     let mut processes: Vec<_> = agents.map(process).collect();
+    for (host, keeper) in keepers::running(folder) {
+        let log = format!("{host}/daemon.log");
+        processes.push(ProcessView {
+            name: format!("keeper of {host}"),
+            kind: "keeper".to_owned(),
+            state: "up".to_owned(),
+            pid: Some(keeper.pid),
+            addr: None,
+            log: folder.root.join(&log).display().to_string(),
+            log_inside: log,
+        });
+    }
     for vmm in vmms::running(&folder.root) {
         let log = format!("{}/data/vms/{}/{}/vmm.log", vmm.host, vmm.vm, vmm.instance);
         processes.push(ProcessView {

@@ -111,8 +111,15 @@ impl Dev {
         ended.json()
     }
 
-    /// Process ids by name.
+    /// Process ids by name, without the keepers, which the agents start in their own time.
     pub fn pids(&self) -> Vec<(String, Option<i32>)> {
+        let mut pids = self.all_pids();
+        pids.retain(|(name, _)| !name.starts_with("keeper of "));
+        pids
+    }
+
+    /// Process ids by name.
+    pub fn all_pids(&self) -> Vec<(String, Option<i32>)> {
         let status = self.done("dev status");
         let pid = |process: &Value| process["pid"].as_i64().map(|pid| i32::try_from(pid).unwrap());
         let name = |process: &Value| process["name"].as_str().unwrap().to_owned();
@@ -176,7 +183,20 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
         assert!(new.is_some(), "{name}");
     }
 
+    let keepers = await_some("a keeper for each host", || {
+        let mut all = dev.all_pids();
+        all.retain(|(name, _)| name.starts_with("keeper of "));
+        if all.len() == 3 {
+            Ok(all)
+        } else {
+            Err(format!("{all:?}"))
+        }
+    });
     let down = dev.done("dev down");
+    for (name, pid) in keepers {
+        let cmdline = std::fs::read(format!("/proc/{}/cmdline", pid.unwrap()));
+        assert!(cmdline.unwrap_or_default().is_empty(), "{name} still runs");
+    }
     assert_eq!((&down["controllers"], &down["hosts"]), (&json!(3), &json!(3)));
     assert_eq!(dev.running(), Vec::<String>::new());
     assert!(dev.pids().iter().all(|(_, pid)| pid.is_none()));

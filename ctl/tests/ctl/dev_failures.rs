@@ -15,7 +15,7 @@ type Run = (String, u64);
 /// The ids of the processes whose names in `ctl dev status` begin with `name`.
 fn pids(dev: &Dev, name: &str) -> Vec<i32> {
     let named = dev
-        .pids()
+        .all_pids()
         .into_iter()
         .filter(|(other, _)| other.starts_with(name));
     named.filter_map(|(_, pid)| pid).collect()
@@ -141,7 +141,10 @@ fn a_vm_survives_a_migration_kills_beside_the_commit_a_drain_and_its_hosts_death
     let ((lost, moved), report) = await_sound_run(&dev, epoch + 1);
     assert!(lost != host && moved == epoch + 1, "{lost} in epoch {moved}");
 
-    kill(&dev, &[&lost, &format!("vm1 on {lost}")]);
+    kill(
+        &dev,
+        &[&lost, &format!("keeper of {lost}"), &format!("vm1 on {lost}")],
+    );
     let ((last, restarted), _) = await_sound_run(&dev, moved + 1);
     assert!(
         last != lost && last != host && restarted == moved + 1,
