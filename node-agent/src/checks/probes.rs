@@ -1,4 +1,4 @@
-//! Whether migrations and tunnels of another host reach this one, through all firewalls and switches between them.
+//! Whether migrations, tunnels and witness calls of another host reach this one, through all firewalls and switches.
 //!
 //! ```text
 //!   prober                                 listener, on a port like that of a migration
@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use drover_proto::v1::{HostCheck, ProbeHostRequest};
 use drover_proto::{ApiError, Code, VXLAN_PORT};
+use futures_util::future::join_all;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
@@ -34,6 +35,8 @@ const PROBERS: usize = 2;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two pairs of datagrams: the raw socket drops some while the tunnels are busy.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(50);
+/// A witness has an address for each link.
+const WITNESS_ADDRS_MAX: usize = 2;
 const TCP_BYTES: usize = 64 << 10;
 /// The beginning of each datagram, before the token. It lacks VXLAN's flag for a valid number, so a tunnel discards it.
 const MAGIC: &[u8] = b"\0drover host check";
@@ -123,6 +126,34 @@ async fn step<T>(step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
 
 /// Probes another host from the host `from`, whose address in tunnels is `tunnels`.
 pub async fn probe(
+    from: &str,
+    tunnels: Option<IpAddr>,
+    request: &ProbeHostRequest,
+) -> Result<Vec<HostCheck>, ApiError> {
+    let addrs = request.witness_addrs.iter().take(WITNESS_ADDRS_MAX);
+    let witness = join_all(addrs.filter_map(|addr| Some(probe_witness(from, addr.parse().ok()?))));
+    let (checks, of_witness) = tokio::join!(probe_transfers(from, tunnels, request), witness);
+    Ok(checks?
+        .into_iter()
+        .chain(of_witness.into_iter().flatten())
+        .collect())
+}
+
+/// The problem, if the other host's keeper accepts no connection at `addr`.
+async fn probe_witness(from: &str, addr: SocketAddr) -> Option<HostCheck> {
+    let error = step(TcpStream::connect(addr)).await.err()?;
+    Some(HostCheck::warning(
+        "ports",
+        format!("{from} does not reach the witness at {addr}: {error}"),
+        format!(
+            "allow TCP port {} from hosts and controllers, in all firewalls",
+            addr.port()
+        ),
+    ))
+}
+
+/// Probes the ways of migrations and tunnels.
+async fn probe_transfers(
     from: &str,
     tunnels: Option<IpAddr>,
     request: &ProbeHostRequest,
@@ -237,6 +268,20 @@ mod tests {
             }
         };
         tokio::join!(serve(listener, addr.port(), None), probes);
+    }
+
+    #[tokio::test]
+    async fn a_witness_port_that_is_closed_is_named_in_the_remedy() {
+        let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        assert_eq!(probe_witness("host2", open.local_addr().unwrap()).await, None);
+        let closed = tokio::net::TcpSocket::new_v4().unwrap();
+        closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let addr = closed.local_addr().unwrap();
+        let check = probe_witness("host2", addr).await.unwrap();
+        assert!(
+            check.remedy.contains(&format!("TCP port {}", addr.port())),
+            "{check:?}"
+        );
     }
 
     proptest! {

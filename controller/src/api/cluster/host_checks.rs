@@ -218,6 +218,7 @@ async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) ->
         addr: addr.to_string(),
         vxlan: host.vxlan.clone(),
         tunnel_mtu: host.tunnel_mtu.min(from.tunnel_mtu),
+        witness_addrs: host.witness_addrs.clone(),
     };
     let answer = async { ask(&location, agent(call, &location)?.probe_host(request)).await };
     let why = match answer.await {
