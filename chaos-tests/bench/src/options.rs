@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, bail};
 use drover_chaos_cluster::cluster::HOSTS;
 use drover_chaos_cluster::machine::missing_requirement;
-use drover_chaos_cluster::{Settings, Setup};
+use drover_chaos_cluster::{Machines, Settings, Setup};
 use serde::Serialize;
 
 /// What each host offers to guests: one of the largest, and the rest of its predecessor.
@@ -42,6 +42,7 @@ impl ClusterOptions {
             binaries: self.binaries.clone(),
             probe: self.probe.clone(),
             hosts: HOSTS,
+            machines: Machines::default(),
             host_memory_mib: HOST_MEMORY_MIB,
             watched: false,
             sandbox: None,

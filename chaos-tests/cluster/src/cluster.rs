@@ -1,5 +1,6 @@
 //! Starting a cluster, breaking its parts, and taking it down.
 
+mod keepers;
 mod replacement;
 mod setup;
 
@@ -16,18 +17,17 @@ use drover_capabilities::require;
 use drover_pki::{ClusterCa, Credentials, IdentityKind, TlsFiles};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_proto::v1::{HostState, VmState, VmmState};
-use nix::sys::signal::{Signal, kill};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-pub use self::setup::{Settings, Setup};
+pub use self::setup::{Machines, Settings, Setup};
 use crate::at_most_one_runner::AtMostOneRunner;
 use crate::huge_pages::HugePages;
 use crate::machine::{CLUSTER_NEEDS, FOLDER, KEPT, can_run_guests, sweep};
-use crate::network::Network;
+use crate::network::{Network, second_ip};
 use crate::privileges::{Privileges, needs_root, packaged_user};
-use crate::process::{Daemon, Spawner, find, kill_all};
+use crate::process::{Daemon, Spawner, find, kill_all, pause_all};
 use crate::slowdown::slowdown;
 use crate::vmms::{VmmPoller, VmmSample};
 use crate::{Client, Points, await_some};
@@ -43,6 +43,9 @@ pub const CLUSTER_ID: &str = "chaos";
 
 const CONTROLLER_PORT: u16 = 7001;
 const AGENT_PORT: u16 = 7101;
+
+/// The port on which each keeper serves as a witness.
+pub const WITNESS_PORT: u16 = AGENT_PORT + 1;
 
 /// The VMM's program; what is installed on a host lies in the host's folder.
 const VMM: &str = "drover-vmm";
@@ -83,6 +86,7 @@ pub struct Cluster {
     runtime: Runtime,
     controllers: Vec<ClusterProcess>,
     hosts: Vec<ClusterProcess>,
+    machines: Machines,
     spawner: Spawner,
     binaries: PathBuf,
     /// Whether the agents query KVM. Otherwise no VM can start.
@@ -115,7 +119,7 @@ fn controller_ip(index: usize) -> Ipv4Addr {
     )
 }
 
-/// The address of host number `index`.
+/// The address of host number `index`, unless it shares a controller's machine.
 pub fn host_ip(index: usize) -> Ipv4Addr {
     Ipv4Addr::new(10, 213, 0, 21 + u8::try_from(index).expect("a handful of hosts"))
 }
@@ -163,10 +167,16 @@ impl Cluster {
 
     /// A cluster of only controllers, with machines for `hosts` hosts; see [`Cluster::add_host`].
     pub fn without_hosts_or_skip(settings: &Settings, hosts: usize) -> Option<Self> {
-        can_run_guests().then(|| {
-            Self::launch_controllers(&Setup::of_test(settings, hosts, None), true)
-                .expect("the cluster starts")
-        })
+        Self::on_machines_or_skip(settings, hosts, Machines::default())
+    }
+
+    /// The same on other machines than by default. [`Cluster::start_agents`] adds the hosts.
+    pub fn on_machines_or_skip(settings: &Settings, hosts: usize, machines: Machines) -> Option<Self> {
+        let setup = || Setup {
+            machines,
+            ..Setup::of_test(settings, hosts, None)
+        };
+        can_run_guests().then(|| Self::launch_controllers(&setup(), true).expect("the cluster starts"))
     }
 
     fn of_or_skip(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Option<Self> {
@@ -202,7 +212,10 @@ impl Cluster {
             eprintln!("guests get no huge pages: {error:#}");
             None
         });
-        let network = Network::for_user(&ips, user)?;
+        let mut network = Network::for_user(&ips, user)?;
+        if setup.machines.have_second_links {
+            network.add_second_links()?;
+        }
         let spawner = Spawner::new()?;
         let ca = ClusterCa::create(CLUSTER_ID)?;
         let images = root.path().join("images");
@@ -239,12 +252,13 @@ impl Cluster {
             .collect::<Result<Vec<_>>>()?;
         for (index, controller) in controllers.iter().enumerate() {
             let tls = ca.issue_to(&controller.dir, IdentityKind::Controller, &controller_name(index))?;
-            write_config(controller, &controller_config(index, &tls, settings))?;
+            write_config(controller, &controller_config(index, &tls, setup))?;
         }
         for (index, host) in hosts.iter().enumerate() {
             let tls = ca.issue_to(&host.dir, IdentityKind::Host, &host_name(index))?;
             std::os::unix::fs::symlink(binaries.join(VMM), host.dir.join(VMM))?;
-            write_config(host, &agent_config(index, &tls, &images, setup))?;
+            let ip = ips[setup.machines.of_host(index)];
+            write_config(host, &agent_config(index, ip, &tls, &images, setup))?;
         }
 
         let user = ca.issue_to(&root.path().join("user"), IdentityKind::User, "tester")?;
@@ -265,6 +279,7 @@ impl Cluster {
             runtime,
             controllers,
             hosts,
+            machines: setup.machines,
             spawner,
             binaries: binaries.clone(),
             uses_kvm,
@@ -280,7 +295,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    fn start_agents(&mut self) {
+    /// Starts all agents for the first time, and waits until their hosts are up.
+    pub fn start_agents(&mut self) {
         for index in 0..self.hosts.len() {
             self.start_agent(index);
         }
@@ -293,7 +309,7 @@ impl Cluster {
         self.start_agent(index);
     }
 
-    /// Waits until there is a leader and every host is up.
+    /// Waits until there is a leader, and every host is up and heard by it.
     pub fn await_ready(&mut self) {
         await_some("all hosts to be up", || {
             for process in self.controllers.iter_mut().chain(&mut self.hosts) {
@@ -302,7 +318,10 @@ impl Cluster {
                 }
             }
             let hosts = self.client.hosts().map_err(|fault| fault.to_string())?;
-            let up = hosts.iter().filter(|host| host.state() == HostState::Up).count();
+            let up = hosts
+                .iter()
+                .filter(|host| host.state() == HostState::Up && host.unreachable.is_none())
+                .count();
             if up == self.hosts.len() {
                 Ok(())
             } else {
@@ -312,6 +331,15 @@ impl Cluster {
     }
 
     // --- daemons ---
+
+    /// The number of a host's machine in [`Cluster::network`].
+    pub fn machine_of_host(&self, index: usize) -> usize {
+        self.machines.of_host(index)
+    }
+
+    fn ip_of_host(&self, index: usize) -> Ipv4Addr {
+        self.network.endpoint(self.machine_of_host(index)).ip
+    }
 
     /// Processes that start from now on use the programs in `folder`; running ones stay as they are.
     pub fn use_programs(&mut self, folder: &Path) {
@@ -340,7 +368,8 @@ impl Cluster {
             command.env("DROVER_WITHOUT_KVM", "1");
         }
         command.envs(self.library_path.iter().map(|path| ("LD_LIBRARY_PATH", path)));
-        self.hosts[index].daemon = Some(self.launch(command, CONTROLLERS + index, Privileges::agent()));
+        self.hosts[index].daemon =
+            Some(self.launch(command, self.machine_of_host(index), Privileges::agent()));
     }
 
     /// Starts the agent of a killed host with a new boot id.
@@ -373,7 +402,7 @@ impl Cluster {
 
     /// Starts a program as root in a host's network namespace; it cannot outlive the cluster.
     pub fn start_at_host(&self, index: usize, mut command: Command) -> Result<Daemon> {
-        let namespace = &self.network.endpoint(CONTROLLERS + index).namespace;
+        let namespace = &self.network.endpoint(self.machine_of_host(index)).namespace;
         namespace.adopt(&mut command)?;
         Daemon::start(&self.spawner, command)
     }
@@ -388,7 +417,17 @@ impl Cluster {
         self.controllers[index].daemon = None;
     }
 
-    /// `kill -9` of an agent; its VMMs live on.
+    /// Stops a controller (`SIGSTOP`), or lets it continue.
+    pub fn pause_controller(&self, index: usize, paused: bool) {
+        pause_all(self.controllers[index].daemon.as_ref().map(Daemon::pid), paused);
+    }
+
+    /// Stops an agent (`SIGSTOP`), or lets it continue. Its keeper and its VMMs are not affected.
+    pub fn pause_agent(&self, index: usize, paused: bool) {
+        pause_all(self.hosts[index].daemon.as_ref().map(Daemon::pid), paused);
+    }
+
+    /// `kill -9` of an agent. Its keeper and its VMMs live on, so a host with guests becomes unreachable, not down.
     pub fn kill_agent(&mut self, index: usize) {
         self.hosts[index].daemon = None;
     }
@@ -435,12 +474,12 @@ impl Cluster {
         let mut config = self.hosts[index].config();
         config["data_dir"] = json!("second");
         for address in ["listen", "advertise"] {
-            config[address] = json!(format!("{}:{}", host_ip(index), AGENT_PORT + 1));
+            config[address] = json!(format!("{}:{}", self.ip_of_host(index), WITNESS_PORT + 1));
         }
         fs::write(&config_file, config.to_string()).expect("a configuration can be written");
         let program = self.binaries.join("drover-agent");
         let command = command_of(&program, &config_file, &log, &host.points);
-        let daemon = self.launch(command, CONTROLLERS + index, Privileges::agent());
+        let daemon = self.launch(command, self.machine_of_host(index), Privileges::agent());
         (daemon, log)
     }
 
@@ -473,17 +512,23 @@ impl Cluster {
         String::from_utf8_lossy(&log).contains(words)
     }
 
-    /// Removes the data folder of a host's agent that does not run.
+    /// Removes the data folder of a host's agent that does not run, and waits until the keeper has exited for that reason.
     pub fn lose_agent_folder(&self, index: usize) {
-        let data = self.hosts[index].dir.join("data");
-        fs::rename(&data, data.with_file_name("lost")).expect("the folder is there");
+        let data = self.data_dir(index);
+        let lost = data.with_file_name("lost");
+        fs::rename(&data, &lost).expect("the folder is there");
+        fs::remove_file(lost.join("keeper/lock")).expect("the host has a keeper");
+        await_some("the keeper to exit", || match self.keepers(index).as_slice() {
+            [] => Ok(()),
+            left => Err(format!("{left:?}")),
+        });
     }
 
     /// Gives the last host the pool and the networks that the others have: a VM with a disk and a NIC can then run on every host.
     pub fn add_storage_to_last_host(&mut self) {
         let last = self.hosts.len() - 1;
         self.configure_agent(last, "pools", pools());
-        self.configure_agent(last, "networks", networks(last));
+        self.configure_agent(last, "networks", networks(self.ip_of_host(last)));
         await_some("all hosts to have a pool and networks", || {
             let hosts = self.client.hosts().map_err(|fault| fault.to_string())?;
             let specs = hosts.iter().filter_map(|host| host.spec.as_ref());
@@ -496,22 +541,20 @@ impl Cluster {
         self.await_ready();
     }
 
-    /// `kill -9` of a host's agent and all its VMMs, as if the machine had lost its power.
+    /// `kill -9` of a host's agent, its keeper and all its VMMs, as if the machine had lost its power.
     pub fn kill_host(&mut self, index: usize) {
         self.kill_agent(index);
+        self.kill_keeper(index);
         kill_all(&find("drover-agent", &self.data_dir(index)));
         kill_all(&find("drover-vmm", &self.hosts[index].dir.join("data/vms")));
     }
 
     /// Stops every process of a host (`SIGSTOP`), as if the machine had been paused; or lets them go on.
     pub fn pause_host(&mut self, index: usize, paused: bool) {
-        let signal = if paused { Signal::SIGSTOP } else { Signal::SIGCONT };
         let mut processes = find("drover-vmm", &self.hosts[index].dir.join("data/vms"));
         processes.extend(find("drover-agent", &self.hosts[index].dir));
-        for process in processes {
-            // One that has ended meanwhile needs none.
-            let _ = kill(process, signal);
-        }
+        processes.extend(self.keepers(index));
+        pause_all(processes, paused);
     }
 
     /// `kill -9` of every VMM of `vm` on a host; how many there were.
@@ -554,7 +597,7 @@ impl Cluster {
 
     /// What `ip` or another tool prints in a host's network namespace; empty if it fails.
     pub fn at_host(&self, index: usize, program: &str, words: &str) -> String {
-        let endpoint = self.network.endpoint(CONTROLLERS + index);
+        let endpoint = self.network.endpoint(self.machine_of_host(index));
         let output = endpoint
             .namespace
             .output(program, &words.split(' ').collect::<Vec<_>>());
@@ -563,7 +606,7 @@ impl Cluster {
 
     /// Whether `to` answers a ping from a host within a second.
     pub fn ping(&self, index: usize, to: Ipv4Addr) -> bool {
-        let endpoint = self.network.endpoint(CONTROLLERS + index);
+        let endpoint = self.network.endpoint(self.machine_of_host(index));
         let answered = endpoint.namespace.ping(to, Duration::from_secs(1));
         answered.expect("a ping can be sent")
     }
@@ -580,27 +623,28 @@ impl Cluster {
 
     /// Loses every packet between two hosts.
     pub fn cut_hosts(&self, one: usize, other: usize) {
-        self.network.cut_between(CONTROLLERS + one, CONTROLLERS + other);
+        self.network
+            .cut_between(self.machine_of_host(one), self.machine_of_host(other));
     }
 
     /// Undoes [`Cluster::cut_hosts`].
     pub fn heal_host(&self, one: usize) {
-        self.network.heal(CONTROLLERS + one);
+        self.network.heal(self.machine_of_host(one));
     }
 
     /// Limits the rate at which a host sends, until [`Cluster::unshape_host`].
     pub fn shape_host(&self, index: usize, mbit_s: u32) {
-        self.network.shape(CONTROLLERS + index, mbit_s);
+        self.network.shape(self.machine_of_host(index), mbit_s);
     }
 
     /// Undoes [`Cluster::shape_host`].
     pub fn unshape_host(&self, index: usize) {
-        self.network.unshape(CONTROLLERS + index);
+        self.network.unshape(self.machine_of_host(index));
     }
 
     /// Bytes that a host has sent so far, as the other end of its cable counts them.
     pub fn bytes_sent_by_host(&self, index: usize) -> Result<u64> {
-        self.network.bytes_sent(CONTROLLERS + index)
+        self.network.bytes_sent(self.machine_of_host(index))
     }
 
     /// The leader's number.
@@ -777,6 +821,7 @@ impl Cluster {
             .map(|process| process.dir.join("log"))
             .collect();
         for host in &self.hosts {
+            logs.push(host.dir.join("data/keeper/log"));
             let folders = crate::vmms::folders(&host.dir.join("data"), None);
             logs.extend(folders.iter().rev().take(2).map(|dir| dir.join("vmm.log")));
         }
@@ -812,7 +857,7 @@ pub fn controller_addrs() -> Vec<String> {
         .collect()
 }
 
-fn controller_config(index: usize, tls: &TlsFiles, settings: &Settings) -> serde_json::Value {
+fn controller_config(index: usize, tls: &TlsFiles, setup: &Setup) -> serde_json::Value {
     let members: Vec<_> = controller_addrs()
         .iter()
         .enumerate()
@@ -821,11 +866,15 @@ fn controller_config(index: usize, tls: &TlsFiles, settings: &Settings) -> serde
     let own = &controller_addrs()[index];
     // An emulated processor may not come to a heartbeat for seconds when another one is emulated beside it.
     let slow = if slowdown() == 1 { 1 } else { 10 };
-    json!({
+    let mut config = json!({
         "cluster_id": CLUSTER_ID, "id": index + 1, "name": controller_name(index), "data_dir": "data",
-        "listen": own, "advertise": own, "members": members, "tls": tls, "settings": settings,
+        "listen": own, "advertise": own, "members": members, "tls": tls, "settings": setup.settings,
         "raft": {"heartbeat_ms": 100 * slow, "election_min_ms": 600 * slow, "election_max_ms": 1200 * slow},
-    })
+    });
+    if setup.machines.have_second_links {
+        config["second_ip"] = json!(second_ip(controller_ip(index)));
+    }
+    config
 }
 
 /// The pools that agents are configured with.
@@ -833,22 +882,31 @@ fn pools() -> serde_json::Value {
     json!({"default": format!("../{POOL}")})
 }
 
-/// The networks that the agent of host number `index` is configured with.
-fn networks(index: usize) -> serde_json::Value {
-    json!({"vxlan": {"address": host_ip(index), "dev": "eth0"}})
+/// The networks that the agent with the address `ip` is configured with.
+fn networks(ip: Ipv4Addr) -> serde_json::Value {
+    json!({"vxlan": {"address": ip, "dev": "eth0"}})
 }
 
-fn agent_config(index: usize, tls: &TlsFiles, images: &Path, setup: &Setup) -> serde_json::Value {
-    let own = format!("{}:{AGENT_PORT}", host_ip(index));
+fn agent_config(
+    index: usize,
+    ip: Ipv4Addr,
+    tls: &TlsFiles,
+    images: &Path,
+    setup: &Setup,
+) -> serde_json::Value {
+    let own = format!("{ip}:{AGENT_PORT}");
     let (pools, networks) = match index + 1 < setup.hosts {
-        true => (pools(), networks(index)),
+        true => (pools(), networks(ip)),
         false => (json!({}), json!({})),
     };
     let mut config = json!({
         "cluster_id": CLUSTER_ID, "name": host_name(index), "data_dir": "data", "listen": own, "advertise": own,
-        "migration_ip": host_ip(index), "controllers": controller_addrs(), "images_dir": images,
+        "migration_ip": ip, "controllers": controller_addrs(), "images_dir": images,
         "vmm": VMM, "tls": tls, "memory_mib": setup.host_memory_mib, "cpus": 8, "pools": pools, "networks": networks,
     });
+    if setup.machines.have_second_links {
+        config["second_ip"] = json!(second_ip(ip));
+    }
     if let Some(sandbox) = setup.sandbox {
         config["sandbox"] = sandbox.into();
     }

@@ -4,12 +4,14 @@
 //! ```text
 //!   test's thread (namespace "hub": a bridge, 10.213.0.1)
 //!     ├─ veth ── c1, c2, c3            10.213.0.11 … 13    drover-controller
-//!     └─ veth ── host1, host2, host3   10.213.0.21 … 23    drover-agent → drover-vmm …
+//!     └─ veth ── host1, host2, host3   10.213.0.21 … 23    drover-agent → drover-keeper, drover-vmm …
 //! ```
+//!
+//! With other [`Machines`], hosts run in the controllers' namespaces, or every namespace has a second link in 10.213.1.0/24.
 //!
 //! Nothing survives a test run, however it ends. The network namespaces have no name and no mount: they live as long as a
 //! file descriptor or a process holds them. All processes are in one PID namespace whose first process dies with the
-//! test, and the kernel kills the rest with it, the VMMs that outlive their agents among them.
+//! test, and the kernel kills the rest with it, the keepers and VMMs that outlive their agents among them.
 //!
 //! The binaries are those of a chaos build (pause points, seeded bugs), which `cargo xtask test` puts into
 //! `<target>/chaos-bin`. A test fails if they are missing, and is skipped if the machine lacks a capability such as KVM.
@@ -44,7 +46,7 @@ pub mod soak;
 pub mod vmms;
 
 pub use client::{Client, probe_spec};
-pub use cluster::{Cluster, Settings, Setup};
+pub use cluster::{Cluster, Machines, Settings, Setup};
 pub use console::Console;
 pub use points::Points;
 pub use slowdown::slowed;

@@ -25,6 +25,21 @@ use crate::process::{enter_namespace, leave_namespaces};
 /// The address of the bridge, where tests run.
 pub const HUB_IP: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 1);
 
+/// One of a machine's two links. Each link has a bridge and a subnet of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Link {
+    /// `eth0`, which every machine has.
+    First,
+    /// `eth1`; see [`Network::add_second_links`].
+    Second,
+}
+
+/// The address on the second link of the machine that has `ip` on the first.
+pub fn second_ip(ip: Ipv4Addr) -> Ipv4Addr {
+    let [first, second, _, machine] = ip.octets();
+    Ipv4Addr::new(first, second, 1, machine)
+}
+
 /// A network namespace, gone with the last process in it once this is dropped.
 pub struct Namespace {
     file: File,
@@ -175,6 +190,8 @@ pub struct Endpoint {
     pub ip: Ipv4Addr,
     /// The bridge's end of its link.
     port: String,
+    /// The same for its second link, if it has one.
+    second_port: Option<String>,
 }
 
 /// An endpoint behind a delay line: `br0 ── TAP ┄ delay ┄ TAP ── second bridge ── port`. Dropping it connects the port to
@@ -239,10 +256,35 @@ impl Network {
                 namespace,
                 ip: *ip,
                 port,
+                second_port: None,
             });
         }
         network.hub.enter()?;
         Ok(network)
+    }
+
+    /// Connects every endpoint to a second bridge, with its [`second_ip`].
+    pub fn add_second_links(&mut self) -> Result<()> {
+        self.hub
+            .ip("link add br1 address 02:00:00:00:01:01 type bridge")?;
+        self.hub
+            .ip(&format!("addr add {}/24 dev br1", second_ip(HUB_IP)))?;
+        self.hub.ip("link set br1 up")?;
+        for (number, endpoint) in self.endpoints.iter_mut().enumerate() {
+            let (port, inside) = (format!("second{number}"), endpoint.namespace.path());
+            self.hub.ip(&format!(
+                "link add {port} type veth peer name eth1 netns {inside}"
+            ))?;
+            self.hub.ip(&format!("link set {port} master br1"))?;
+            self.hub.ip(&format!("link set {port} up"))?;
+            let address = second_ip(endpoint.ip);
+            endpoint
+                .namespace
+                .ip(&format!("addr add {address}/24 dev eth1"))?;
+            endpoint.namespace.ip("link set eth1 up")?;
+            endpoint.second_port = Some(port);
+        }
+        Ok(())
     }
 
     /// The endpoint of number `index`, in the order given to [`Network::new`].
@@ -250,20 +292,34 @@ impl Network {
         &self.endpoints[index]
     }
 
-    /// Disconnects an endpoint from the bridge.
+    /// Disconnects all links of an endpoint.
     pub fn unplug(&self, index: usize) {
-        let port = &self.endpoints[index].port;
-        self.hub
-            .ip(&format!("link set {port} down"))
-            .expect("a port that exists can be set down");
+        self.set_links(index, false);
     }
 
     /// Undoes [`Network::unplug`].
     pub fn plug(&self, index: usize) {
-        let port = &self.endpoints[index].port;
+        self.set_links(index, true);
+    }
+
+    fn set_links(&self, index: usize, is_plugged: bool) {
+        self.set_link(index, Link::First, is_plugged);
+        if self.endpoints[index].second_port.is_some() {
+            self.set_link(index, Link::Second, is_plugged);
+        }
+    }
+
+    /// Connects or disconnects one link of an endpoint.
+    pub fn set_link(&self, index: usize, link: Link, is_plugged: bool) {
+        let endpoint = &self.endpoints[index];
+        let port = match link {
+            Link::First => &endpoint.port,
+            Link::Second => endpoint.second_port.as_ref().expect("there are second links"),
+        };
+        let state = if is_plugged { "up" } else { "down" };
         self.hub
-            .ip(&format!("link set {port} up"))
-            .expect("a port that exists can be set up");
+            .ip(&format!("link set {port} {state}"))
+            .expect("a port that exists can be set up and down");
     }
 
     /// Limits what an endpoint sends with a token bucket of `mbit_s` (tc-tbf(8)). A bucket of 256 KiB lets whole segments
@@ -322,7 +378,8 @@ impl Network {
 
     /// From now on every packet between the two is dropped, old connections' packets too.
     pub fn cut_between(&self, one: usize, other: usize) {
-        let peer = self.endpoints[other].ip;
+        let ip = self.endpoints[other].ip;
+        let peer = format!("{{ {ip}, {} }}", second_ip(ip));
         let rules = format!(
             "add table ip cut; add chain ip cut in {{ type filter hook input priority 0; }}; \
              add chain ip cut out {{ type filter hook output priority 0; }}; \
@@ -347,7 +404,20 @@ impl Network {
             .expect("nft takes the rules");
     }
 
-    /// Undoes every [`Network::cut_between`] and [`Network::cut_one_way`] of `one`. The rules of its agent stay.
+    /// Drops the packets that other endpoints send to a TCP port of `one`, as a firewall does.
+    pub fn block_port(&self, one: usize, port: u16) {
+        let rules = format!(
+            "add table ip cut; add chain ip cut in {{ type filter hook input priority 0; }}; \
+             add rule ip cut in iifname != lo tcp dport {port} drop"
+        );
+        self.endpoints[one]
+            .namespace
+            .tool("nft", &[&rules])
+            .expect("nft takes the rules");
+    }
+
+    /// Undoes every [`Network::cut_between`], [`Network::cut_one_way`] and [`Network::block_port`] of `one`. The rules of
+    /// its agent stay.
     pub fn heal(&self, one: usize) {
         self.endpoints[one]
             .namespace

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! test process ── thread "spawner" ── guard (pid 1 inside) : dies with the thread
-//!                        └── drover-controller, drover-agent ── drover-vmm (reparented to the guard when its agent dies)
+//!                        └── drover-controller, drover-agent ── drover-keeper, drover-vmm (reparented to the guard when the agent dies)
 //! ```
 #![allow(unsafe_code)]
 
@@ -222,8 +222,24 @@ impl Drop for Daemon {
     }
 }
 
-/// The processes, by this machine's numbers, that run `program` with `argument` standing in their command line.
+/// The option that makes the agent's program a keeper.
+const KEEPER_OPTION: &str = "--keeper";
+
+/// The processes, by this machine's numbers, that run `program` with `argument` standing in their command line. Keepers are
+/// left out.
 pub fn find(program: &str, argument: &Path) -> Vec<Pid> {
+    find_by(argument, |first, is_keeper| {
+        first.ends_with(program) && !is_keeper
+    })
+}
+
+/// The keepers of the agents whose files are in `folder`.
+pub fn find_keepers(folder: &Path) -> Vec<Pid> {
+    find_by(folder, |_, is_keeper| is_keeper)
+}
+
+/// `fits` gets the first word of a command line, and whether the process is a keeper.
+fn find_by(argument: &Path, fits: impl Fn(&str, bool) -> bool) -> Vec<Pid> {
     let wanted = argument.to_string_lossy();
     let mut found = Vec::new();
     let Ok(processes) = std::fs::read_dir("/proc") else {
@@ -242,7 +258,8 @@ pub fn find(program: &str, argument: &Path) -> Vec<Pid> {
         };
         let line = String::from_utf8_lossy(&line).into_owned();
         let mut words = line.split('\0');
-        let runs = words.next().is_some_and(|first| first.ends_with(program));
+        let is_keeper = words.clone().any(|word| word == KEEPER_OPTION);
+        let runs = words.next().is_some_and(|first| fits(first, is_keeper));
         if runs && words.any(|word| word.starts_with(wanted.as_ref())) {
             found.push(Pid::from_raw(pid));
         }
@@ -260,6 +277,15 @@ pub fn kill_all(processes: &[Pid]) {
             true => Err("it lives".to_owned()),
             false => Ok(()),
         });
+    }
+}
+
+/// Stops processes (`SIGSTOP`), or lets them continue.
+pub(crate) fn pause_all(processes: impl IntoIterator<Item = Pid>, paused: bool) {
+    let signal = if paused { Signal::SIGSTOP } else { Signal::SIGCONT };
+    for process in processes {
+        // One that has ended meanwhile needs none.
+        let _ = kill(process, signal);
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Deserialize;
 
 use crate::machine::missing_requirement;
-use crate::{Settings, Setup};
+use crate::{Machines, Settings, Setup};
 
 /// A run ends after so many failures.
 pub const FAILURES_MAX: u64 = 5;
@@ -62,6 +62,7 @@ impl RunConfig {
             binaries: self.binaries.clone(),
             probe: self.probe.clone(),
             hosts,
+            machines: Machines::default(),
             host_memory_mib: HOST_MEMORY_MIB,
             watched: true,
             sandbox: None,

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
+use super::CONTROLLERS;
 use crate::machine::{assert_built, target_dir};
 use crate::slowdown::slowdown;
 
@@ -43,6 +44,25 @@ impl Default for Settings {
     }
 }
 
+/// How the daemons are spread over machines. By default each has its own machine, with one link.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Machines {
+    /// Whether a host runs on the machine of the controller with the same number, and has its address.
+    pub are_shared: bool,
+    /// Whether each machine has a second link, which its daemons get as `second_ip`.
+    pub have_second_links: bool,
+}
+
+impl Machines {
+    /// The number of a host's machine in the network. A controller's machine has the controller's number.
+    pub(super) fn of_host(self, index: usize) -> usize {
+        match self.are_shared && index < CONTROLLERS {
+            true => index,
+            false => CONTROLLERS + index,
+        }
+    }
+}
+
 /// What a cluster is started from.
 #[derive(Clone, Debug)]
 pub struct Setup {
@@ -54,6 +74,8 @@ pub struct Setup {
     pub probe: PathBuf,
     /// How many hosts there are.
     pub hosts: usize,
+    /// How the daemons are spread over machines.
+    pub machines: Machines,
     /// What each host says that guests may use.
     pub host_memory_mib: u64,
     /// Whether [`AtMostOneRunner`](crate::at_most_one_runner::AtMostOneRunner) polls the VMMs. It asks each many times a second, which costs them time.
@@ -78,6 +100,7 @@ impl Setup {
             binaries,
             probe,
             hosts,
+            machines: Machines::default(),
             host_memory_mib: 2048,
             watched: true,
             sandbox,

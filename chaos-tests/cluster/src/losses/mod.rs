@@ -54,6 +54,7 @@ impl Losses {
     /// Boots the VMs on a cluster of [`HOSTS`] hosts that is up.
     pub fn new(mut cluster: Cluster) -> Self {
         cluster.add_storage_to_last_host();
+        cluster.await_witnesses();
         let storage = NbdServer::start(&cluster, &cluster.scratch().join("export.raw"), VOLUME_BYTES);
         let guests = (0..VMS).map(|number| boot(&cluster, number)).collect();
         let mut losses = Self {
@@ -116,6 +117,7 @@ impl Losses {
             Fault::HostMute(host) => cluster.network.cut_one_way(CONTROLLERS + host, false),
             Fault::HostDeaf(host) => cluster.network.cut_one_way(CONTROLLERS + host, true),
             Fault::AgentDies(host) => cluster.kill_agent(host),
+            Fault::KeeperDies(host) => cluster.kill_keeper(host),
             Fault::ControllerDies(index) => cluster.kill_controller(index),
             Fault::LeaderCutOff => cluster.unplug_controller(leader),
             Fault::AllControllersDie => (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index)),
@@ -126,6 +128,7 @@ impl Losses {
         let cluster = &mut self.cluster;
         match fault {
             Fault::HostDies(host) | Fault::AgentDies(host) => cluster.start_agent(host),
+            Fault::KeeperDies(_) => {}
             Fault::HostPauses(host) => cluster.pause_host(host, false),
             Fault::HostCutOff(host) => cluster.network.plug(CONTROLLERS + host),
             Fault::HostMute(host) | Fault::HostDeaf(host) => cluster.heal_host(host),

@@ -24,8 +24,10 @@ pub enum Fault {
     HostMute(usize),
     /// The host sends but receives nothing.
     HostDeaf(usize),
-    /// The host's agent ends, and its VMMs continue.
+    /// The host's agent ends, and its keeper and VMMs continue.
     AgentDies(usize),
+    /// The host's keeper ends. Its agent starts another, if it can.
+    KeeperDies(usize),
     /// A controller ends.
     ControllerDies(usize),
     /// The leader is cut off.
@@ -104,6 +106,9 @@ impl Round {
         if dice.below(3) == 0 {
             requests.push(UserRequest::Drain(draw(&mut dice, HOSTS)));
         }
+        if dice.below(4) == 0 {
+            faults.push(Fault::KeeperDies(draw(&mut dice, HOSTS)));
+        }
         Self {
             seed,
             number,
@@ -124,6 +129,7 @@ impl Fault {
             Self::HostMute(_) => "a host hears and is not heard",
             Self::HostDeaf(_) => "a host is heard and does not hear",
             Self::AgentDies(_) => "an agent dies",
+            Self::KeeperDies(_) => "a keeper dies",
             Self::ControllerDies(_) => "a controller dies",
             Self::LeaderCutOff => "the leader is cut off",
             Self::AllControllersDie => "all controllers die",
@@ -139,7 +145,8 @@ impl fmt::Display for Fault {
             | Self::HostCutOff(host)
             | Self::HostMute(host)
             | Self::HostDeaf(host)
-            | Self::AgentDies(host) => write!(f, "{} ({})", self.kind(), host_name(host)),
+            | Self::AgentDies(host)
+            | Self::KeeperDies(host) => write!(f, "{} ({})", self.kind(), host_name(host)),
             Self::ControllerDies(index) => write!(f, "{} ({})", self.kind(), controller_name(index)),
             Self::LeaderCutOff | Self::AllControllersDie => f.write_str(self.kind()),
         }
@@ -167,11 +174,11 @@ mod tests {
             .iter()
             .flat_map(|round| round.faults.iter().map(|fault| fault.kind()))
             .collect();
-        assert_eq!(kinds.len(), 9, "{kinds:?}");
+        assert_eq!(kinds.len(), 10, "{kinds:?}");
         for round in &rounds {
             let distinct: BTreeSet<&Fault> = round.faults.iter().collect();
             assert!(
-                distinct.len() == round.faults.len() && round.faults.len() < 4,
+                distinct.len() == round.faults.len() && round.faults.len() < 5,
                 "{round}"
             );
         }

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use drover_proto::v1::MigrationPhase;
 
 use crate::Cluster;
-use crate::cluster::{HOSTS, host_ip, host_name};
-use crate::process::find;
+use crate::cluster::{HOSTS, WITNESS_PORT, host_ip, host_name};
+use crate::process::{find, find_keepers};
 use crate::vmms::folders;
 
 /// How the VMM names guest memory, in a tmpfs of its own or as a memfd.
@@ -47,6 +47,7 @@ pub fn find_leftovers(cluster: &Cluster, vm: &str, vmms: usize) -> Vec<String> {
     let daemons = find("drover-agent", root)
         .into_iter()
         .chain(find("drover-controller", root))
+        .chain(find_keepers(root))
         .chain(running);
     let mut memories = BTreeSet::new();
     for pid in daemons {
@@ -68,6 +69,13 @@ pub fn find_leftovers(cluster: &Cluster, vm: &str, vmms: usize) -> Vec<String> {
     }
     let mut devices = Vec::new();
     for host in 0..HOSTS {
+        let keepers = cluster.keepers(host);
+        if keepers.len() != 1 {
+            left.push(format!(
+                "{} has the keepers {keepers:?}, one is wanted",
+                host_name(host)
+            ));
+        }
         match host_networking(root, host) {
             Ok((sockets, of_nics)) => {
                 tcp_sockets(&sockets, host, &mut left);
@@ -135,13 +143,13 @@ fn nic_devices(table: &str) -> Vec<String> {
         .collect()
 }
 
-/// Sockets of a host that belong to no agent: a migration's port, or its connection to another host.
+/// Sockets of a host that belong to no agent and no keeper: a migration's port, or its connection to another host.
 fn tcp_sockets(sockets: &[Socket], host: usize, left: &mut Vec<String>) {
     let hosts: Vec<_> = (0..HOSTS).map(host_ip).collect();
     let listening = sockets.iter().filter(|socket| socket.state == LISTENING);
-    if listening.clone().count() != 1 {
+    if listening.clone().count() != 2 {
         left.push(format!(
-            "{} listens at {:?}, the agent's port alone is wanted",
+            "{} listens at {:?}, only the ports of the agent and the keeper are wanted",
             host_name(host),
             listening.map(|socket| socket.port).collect::<Vec<_>>()
         ));
@@ -149,6 +157,7 @@ fn tcp_sockets(sockets: &[Socket], host: usize, left: &mut Vec<String>) {
     let between = sockets.iter().filter(|socket| {
         socket.state != LISTENING
             && socket.owned
+            && ![socket.port, socket.remote_port].contains(&WITNESS_PORT)
             && hosts.contains(&socket.local)
             && hosts.contains(&socket.remote)
     });
@@ -163,6 +172,7 @@ struct Socket {
     local: Ipv4Addr,
     port: u16,
     remote: Ipv4Addr,
+    remote_port: u16,
     state: String,
     /// A process has it open.
     owned: bool,
@@ -172,11 +182,12 @@ impl Socket {
     fn parse(line: &str) -> Option<Self> {
         let fields: Vec<_> = line.split_whitespace().collect();
         let (local, port) = end(fields.get(1)?)?;
-        let (remote, _) = end(fields.get(2)?)?;
+        let (remote, remote_port) = end(fields.get(2)?)?;
         Some(Self {
             local,
             port,
             remote,
+            remote_port,
             state: (*fields.get(3)?).to_owned(),
             owned: *fields.get(9)? != "0",
         })
@@ -222,7 +233,7 @@ mod tests {
         let socket = Socket::parse(line).expect("it is a whole line");
         assert_eq!(socket.local, Ipv4Addr::LOCALHOST);
         assert_eq!(socket.port, 7101);
-        assert_eq!(socket.remote, host_ip(1));
+        assert_eq!((socket.remote, socket.remote_port), (host_ip(1), 80));
         assert!(socket.owned && socket.state != LISTENING);
         assert_eq!(
             Socket::parse("  sl  local_address rem_address   st tx_queue rx_queue"),

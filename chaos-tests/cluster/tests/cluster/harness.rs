@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::machine::CLUSTER_NEEDS;
-use drover_chaos_cluster::network::Network;
+use drover_chaos_cluster::network::{Link, Network, second_ip};
 use drover_chaos_cluster::process::{Daemon, Spawner, find};
 
 const ONE: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 11);
@@ -73,6 +73,33 @@ fn a_cut_link_carries_nothing_until_it_is_healed() {
     server
         .read_exact(&mut byte)
         .expect("TCP sends again what was lost");
+}
+
+#[test]
+fn each_of_two_links_is_cut_alone() {
+    if !require(&CLUSTER_NEEDS) {
+        return;
+    }
+    let mut network = Network::new(&[ONE, OTHER]).expect("a network");
+    network.add_second_links().expect("a second bridge");
+    let answers = |to, wait_ms| {
+        let answered = network
+            .endpoint(0)
+            .namespace
+            .ping(to, Duration::from_millis(wait_ms));
+        answered.expect("a ping can be sent")
+    };
+    for (link, cut, other) in [
+        (Link::First, OTHER, second_ip(OTHER)),
+        (Link::Second, second_ip(OTHER), OTHER),
+    ] {
+        network.set_link(1, link, false);
+        assert!(!answers(cut, 300), "{link:?} carried something");
+        drover_chaos_cluster::await_some("the other link to answer", || {
+            answers(other, 1_000).then_some(()).ok_or_else(String::new)
+        });
+        network.set_link(1, link, true);
+    }
 }
 
 #[test]

@@ -1,0 +1,105 @@
+//! The hosts' keepers, the witnesses that the cluster names, and the freezes that they are to prevent.
+
+use std::fs;
+
+use drover_proto::v1::{Host, VmmState, WitnessRef};
+use nix::unistd::Pid;
+
+use super::{Cluster, host_name};
+use crate::await_some;
+use crate::process::{find_keepers, kill_all, pause_all};
+use crate::vmms::folders;
+
+impl Cluster {
+    /// The processes of a host's keeper: one, except while the agent starts it.
+    pub fn keepers(&self, index: usize) -> Vec<Pid> {
+        find_keepers(&self.hosts[index].dir)
+    }
+
+    /// `kill -9` of a host's keeper. An agent that runs starts another.
+    pub fn kill_keeper(&self, index: usize) {
+        kill_all(&self.keepers(index));
+    }
+
+    /// Stops a host's keeper (`SIGSTOP`), or lets it continue.
+    pub fn pause_keeper(&self, index: usize, paused: bool) {
+        pause_all(self.keepers(index), paused);
+    }
+
+    /// Waits until the record of a host satisfies `fits`.
+    pub fn await_host(&self, index: usize, what: &str, fits: impl Fn(&Host) -> bool) -> Host {
+        let name = host_name(index);
+        await_some(&format!("{name} to be {what}"), || {
+            let hosts = self.client.hosts().map_err(|fault| fault.to_string())?;
+            match hosts.into_iter().find(|host| is_named(host, &name)) {
+                Some(host) if fits(&host) => Ok(host),
+                other => Err(format!("{other:?}")),
+            }
+        })
+    }
+
+    /// Waits until the keepers of all hosts have switched to their final witnesses, and returns these.
+    ///
+    /// That comes some seconds after the hosts are up. A test whose outcome depends on witnesses must call this first.
+    pub fn await_witnesses(&self) -> Vec<WitnessRef> {
+        self.await_witnesses_of(&(0..self.hosts.len()).collect::<Vec<_>>())
+    }
+
+    /// The same if only these hosts are up and have keepers.
+    pub fn await_witnesses_of(&self, hosts: &[usize]) -> Vec<WitnessRef> {
+        let names: Vec<String> = hosts.iter().map(|&host| host_name(host)).collect();
+        await_some(&format!("the witnesses of {names:?}"), || {
+            let known = self.client.hosts().map_err(|fault| fault.to_string())?;
+            let mut witnesses = Vec::new();
+            for name in &names {
+                let host = known.iter().find(|host| is_named(host, name));
+                match host.map(|host| host.terms.as_slice()) {
+                    Some([only]) if are_final(&only.witnesses, &names) => {
+                        witnesses.clone_from(&only.witnesses)
+                    }
+                    other => return Err(format!("the terms of {name} are {other:?}")),
+                }
+            }
+            Ok(witnesses)
+        })
+    }
+
+    /// How often the VMMs of `vm` have logged that their lease has expired.
+    pub fn freezes(&self, vm: &str) -> usize {
+        let runs = (0..self.hosts.len()).flat_map(|host| folders(&self.data_dir(host), Some(vm)));
+        runs.filter_map(|run| fs::read(run.join("vmm.log")).ok())
+            .map(|log| {
+                String::from_utf8_lossy(&log)
+                    .matches(VmmState::Frozen.as_str_name())
+                    .count()
+            })
+            .sum()
+    }
+
+    /// Waits until a VMM of `vm` on a host is frozen because its lease has expired.
+    pub fn await_frozen(&self, index: usize, vm: &str) {
+        await_some(&format!("{vm} to freeze on {}", host_name(index)), || {
+            let seen = self.vmms(vm);
+            let mut here = seen.iter().filter(|vmm| vmm.host == index);
+            match here.any(|vmm| vmm.info.state() == VmmState::Frozen) && self.freezes(vm) > 0 {
+                true => Ok(()),
+                false => Err(format!("{seen:?}")),
+            }
+        });
+    }
+}
+
+fn is_named(host: &Host, name: &str) -> bool {
+    host.spec.as_ref().is_some_and(|spec| spec.name == name)
+}
+
+/// Whether the cluster has no reason to change these witnesses while `hosts` are up. Controllers only fill up to three.
+fn are_final(witnesses: &[WitnessRef], hosts: &[String]) -> bool {
+    let wanted = if hosts.len() >= 5 { 5 } else { 3 };
+    let controllers = witnesses.iter().filter(|witness| witness.is_controller).count();
+    witnesses.len() == wanted
+        && controllers == wanted.saturating_sub(hosts.len())
+        && witnesses
+            .iter()
+            .all(|witness| witness.is_controller || hosts.contains(&witness.name))
+}
