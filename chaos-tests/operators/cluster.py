@@ -156,6 +156,7 @@ def agent_config(cluster: Cluster, name: str, **settings: Any) -> Path:
         "data_dir": "data",
         "listen": address,
         "advertise": address,
+        "witness_port": next(PORTS),
         "migration_ip": "127.0.0.1",
         "controllers": cluster.controllers,
         "vmm": str(CTL.with_name("drover-vmm")),

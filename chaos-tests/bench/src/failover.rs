@@ -104,6 +104,7 @@ fn boot_all(cluster: &mut Cluster) -> Result<()> {
     }
     (1..HOSTS).for_each(|host| cluster.start_agent(host));
     await_hosts(&cluster.client, HOSTS);
+    cluster.await_witnesses();
     release_hosts(&cluster.client)
 }
 

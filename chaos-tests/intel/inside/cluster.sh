@@ -54,7 +54,7 @@ END
   for number; do
     cat >"host$number.json" <<END
 {$(identity "host$number"), "name": "host$number", "data_dir": "host$number", "controllers": ["127.0.0.1:7001"],
- "listen": "127.0.0.1:710$number", "advertise": "127.0.0.1:710$number", "migration_ip": "127.0.0.1",
+ "listen": "127.0.0.1:71${number}0", "advertise": "127.0.0.1:71${number}0", "migration_ip": "127.0.0.1",
  "images_dir": "/images", "vmm": "/bin/drover-vmm", "cpus": 2, "memory_mib": 512, "huge_pages": false,
  "pools": {"default": "pool"}}
 END

@@ -24,7 +24,7 @@ pub(super) fn boot_highly_available(cluster: &Cluster) -> Console {
 }
 
 /// Waits until the VM runs on another host than `lost`, as the epoch after `epoch`, with every acknowledged write.
-fn assert_failed_over(cluster: &Cluster, lost: usize, epoch: u64, before: &Console) {
+pub(super) fn assert_failed_over(cluster: &Cluster, lost: usize, epoch: u64, before: &Console) {
     let vm = cluster.client.await_vm(VM, "started elsewhere", |vm| {
         vm.state() == VmState::Running && vm.placement.as_ref().is_some_and(|now| now.epoch > epoch)
     });
@@ -43,8 +43,8 @@ fn a_vm_of_a_host_that_dies_runs_elsewhere_with_all_that_was_written() {
     let Some(mut cluster) = cluster() else { return };
     let console = boot_highly_available(&cluster);
     let (lost, epoch) = cluster.await_runs_exactly_once(VM);
-    cluster.kill_agent(lost);
-    cluster.kill_vmms(lost, VM);
+    cluster.await_witnesses();
+    cluster.kill_host(lost);
     assert_failed_over(&cluster, lost, epoch, &console);
     cluster.await_runs_exactly_once(VM);
     cluster.at_most_one_runner.assert_clean();
@@ -52,18 +52,15 @@ fn a_vm_of_a_host_that_dies_runs_elsewhere_with_all_that_was_written() {
 
 #[test]
 fn a_vm_of_a_host_that_is_cut_off_freezes_there_before_it_runs_elsewhere_and_goes_when_the_host_is_back() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(cluster) = cluster() else { return };
     let console = boot_highly_available(&cluster);
     let (lost, epoch) = cluster.await_runs_exactly_once(VM);
-    // No agent renews its lease, and none ends it.
-    cluster.kill_agent(lost);
+    cluster.await_witnesses();
+    // Its keeper still reaches one of the three witnesses: itself.
+    cluster.network.unplug(CONTROLLERS + lost);
     assert_failed_over(&cluster, lost, epoch, &console);
-    assert_eq!(
-        cluster.vmm_processes(lost, VM),
-        1,
-        "it was not killed, but frozen"
-    );
-    cluster.start_agent(lost);
+    cluster.await_frozen(lost, VM);
+    cluster.network.plug(CONTROLLERS + lost);
     let (runs_on, _) = cluster.await_runs_exactly_once(VM);
     assert_ne!(runs_on, lost, "nothing moves back by itself");
     cluster.at_most_one_runner.assert_clean();
@@ -124,7 +121,7 @@ fn what_runs_without_a_lease_outlives_its_agents_folder_and_starts_elsewhere_onl
 }
 
 #[test]
-fn without_controllers_a_vm_that_is_left_alone_runs_on_and_a_highly_available_one_waits_for_them() {
+fn without_controllers_and_witnesses_only_a_highly_available_vm_freezes() {
     let Some(mut cluster) = cluster() else { return };
     let mut console = boot(&cluster, 1, STEADY);
     let mut spec = probe_spec("ha", "", 32, 1, STEADY);
@@ -134,12 +131,15 @@ fn without_controllers_a_vm_that_is_left_alone_runs_on_and_a_highly_available_on
     cluster
         .client
         .await_vm(VM, "without a lease", |vm| vm.without_lease);
+    cluster.await_witnesses();
     (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index));
+    (0..HOSTS).for_each(|host| cluster.cut_hosts(host, next(host)));
     drover_chaos_cluster::await_some("the end of the lease", || match state_of(&cluster, "ha") {
         Some(VmmState::Frozen) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     assert_eq!(state_of(&cluster, VM), Some(VmmState::Running));
+    (0..HOSTS).for_each(|host| cluster.heal_host(host));
     (0..CONTROLLERS).for_each(|index| cluster.start_controller(index));
     cluster.await_ready();
     for vm in [VM, "ha"] {
@@ -184,7 +184,7 @@ fn a_vm_whose_host_may_still_run_it_is_stopped_and_moved_on_only_by_a_persons_wo
 
 #[test]
 fn a_running_vm_becomes_highly_available_when_it_is_asked_to_be() {
-    let Some(mut cluster) = cluster() else { return };
+    let Some(cluster) = cluster() else { return };
     boot(&cluster, 1, STEADY);
     let (host, epoch) = cluster.await_runs_exactly_once(VM);
     cluster
@@ -192,12 +192,13 @@ fn a_running_vm_becomes_highly_available_when_it_is_asked_to_be() {
         .set_restart(VM, RestartPolicy::OnFailure)
         .expect("it can be changed");
     cluster.client.await_vm(VM, "leased", |vm| !vm.without_lease);
-    cluster.kill_agent(host);
+    cluster.network.unplug(CONTROLLERS + host);
     let vm = cluster.client.await_vm(VM, "started elsewhere", |vm| {
         vm.state() == VmState::Running && vm.placement.as_ref().is_some_and(|now| now.epoch > epoch)
     });
     assert_ne!(vm.placement.unwrap_or_default().host, host_name(host));
-    cluster.start_agent(host);
+    cluster.await_frozen(host, VM);
+    cluster.network.plug(CONTROLLERS + host);
     cluster.await_runs_exactly_once(VM);
     cluster.at_most_one_runner.assert_clean();
 }

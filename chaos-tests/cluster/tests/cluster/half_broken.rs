@@ -20,7 +20,7 @@ struct SmallFolder(PathBuf);
 
 impl SmallFolder {
     fn mount(cluster: &mut Cluster, host: usize) -> Self {
-        cluster.kill_agent(host);
+        cluster.kill_host(host);
         let folder = Self(cluster.data_dir(host));
         let script =
             r#"mv "$0" "$0.old"; mkdir "$0"; mount -t tmpfs -o size=8m tmpfs "$0"; cp -a "$0.old/." "$0""#;

@@ -122,6 +122,9 @@ fn a_reboot_that_ends_the_quorum_stops_no_guest_and_a_frozen_one_never_runs_for_
     };
     lose_first_machine(&mut cluster);
     shut_down(&mut cluster, &[1], 10, "reboot.target");
+    // Here the last controller has an address of its own, so it may have become the second witness that the host needs.
+    cluster.network.cut_between(CONTROLLERS + LAST, LAST);
+    cluster.await_frozen(LAST, "leased");
     let mut last = cluster.start_leave(LAST, 600, "poweroff.target");
     assert_eq!(
         await_some("the last machine", || last.ended().ok_or_else(String::new)),
@@ -129,6 +132,7 @@ fn a_reboot_that_ends_the_quorum_stops_no_guest_and_a_frozen_one_never_runs_for_
     );
     assert!(cluster.agent_said(LAST, "leased cannot shut down without a lease"));
     assert!(has_shut_down(&cluster, "plain"));
+    cluster.heal_host(LAST);
     cluster.start_controller(1);
     assert_eq!(cluster.await_runs_exactly_once("leased"), (LAST, 1));
     cluster.at_most_one_runner.assert_clean();

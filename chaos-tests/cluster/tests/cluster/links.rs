@@ -2,20 +2,9 @@
 
 use std::time::Duration;
 
-use drover_proto::v1::{MigrationOptions, RestartPolicy, VmmState};
+use drover_proto::v1::{MigrationOptions, RestartPolicy};
 
 use super::*;
-
-/// Waits until the VM's only VMM is frozen by its lease.
-fn await_frozen(cluster: &Cluster) {
-    drover_chaos_cluster::await_some("the guest to freeze", || {
-        let seen = cluster.vmms(VM);
-        match seen.as_slice() {
-            [only] if only.info.state() == VmmState::Frozen => Ok(()),
-            _ => Err(format!("{seen:?}")),
-        }
-    });
-}
 
 #[test]
 fn a_link_cut_before_the_commit_aborts_and_after_ready_does_not_matter() {
@@ -69,13 +58,17 @@ fn a_leader_that_was_cut_off_extends_no_lease() {
     let mut console = Console::new(VM);
     console.await_more(&cluster.client, 1);
     let (host, epoch) = cluster.await_runs_exactly_once(VM);
+    cluster.await_witnesses();
     let leader = cluster.leader();
     // The VM's host sees the old leader only, and the old leader sees no other controller.
     for other in (0..CONTROLLERS).filter(|&other| other != leader) {
         cluster.network.cut_between(leader, other);
         cluster.network.cut_between(CONTROLLERS + host, other);
     }
-    await_frozen(&cluster);
+    for other in [next(host), next(next(host))] {
+        cluster.cut_hosts(host, other);
+    }
+    cluster.await_frozen(host, VM);
     cluster.network.heal(leader);
     cluster.network.heal(CONTROLLERS + host);
     assert_eq!(cluster.await_runs_exactly_once(VM), (host, epoch));

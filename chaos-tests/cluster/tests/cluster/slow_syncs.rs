@@ -29,6 +29,7 @@ fn start() -> Option<(Cluster, Console)> {
     cluster.client.await_running(VM);
     let mut console = Console::new(VM);
     console.await_more(&cluster.client, 1);
+    cluster.await_witnesses();
     Some((cluster, console))
 }
 
@@ -83,7 +84,7 @@ fn no_guest_freezes_and_writes_commit_with_syncs_of_one_second() {
     println!("{} writes in {:?}", WRITERS * WRITES_EACH, begun.elapsed());
     assert_eq!(term(&cluster), before);
 
-    // The election takes most of a lease, so a busy machine may freeze the guest here. It must not be restarted.
+    // The election takes most of a lease, which the witnesses extend.
     cluster.kill_controller(cluster.leader());
     let killed = std::time::Instant::now();
     cluster.client.vm(VM).expect("the next leader answers");
@@ -94,6 +95,7 @@ fn no_guest_freezes_and_writes_commit_with_syncs_of_one_second() {
     );
     write(&cluster.client, "last");
     assert_eq!(cluster.await_runs_exactly_once(VM), runs);
+    assert_eq!(cluster.freezes(VM), 0);
     assert_sound_at_the_end(&cluster, &mut console);
 }
 

@@ -41,7 +41,7 @@ fn assert_imported(cluster: &Cluster, import: Child) {
 
 fn assert_no_host_was_down(cluster: &Cluster) {
     let mut events = cluster.client.events_after(0).expect("there is a leader");
-    events.retain(|event| event.kind == "host.down");
+    events.retain(|event| ["host.down", "host.unreachable"].contains(&event.kind.as_str()));
     assert_eq!(events, []);
 }
 
