@@ -134,6 +134,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("kills::a_target_vmm_killed_just_before"),
             cluster!("drains::a_host_is_emptied"),
             cluster!("failover::a_vm_of_a_host_that_dies"),
+            cluster!("witnesses::controllers::a_guest_runs_on_without"),
             cluster!("tour::a_vm_tours_three_hosts", Guest),
         ]),
     },
@@ -244,6 +245,23 @@ pub const SUITES: &[Suite] = &[
             cluster!("recovery::"),
             cluster!("restarts::"),
         ]),
+    },
+    Suite {
+        name: "witnesses-controllers",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["lib/witness/", "node-agent/", "controller/"],
+        content: Content::Tests(&[
+            cluster!("witnesses::controllers::"),
+            cluster!("witnesses::links::"),
+        ]),
+    },
+    Suite {
+        name: "witnesses-hosts",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["lib/witness/", "node-agent/", "controller/", "ctl/src/commands/"],
+        content: Content::Tests(&[cluster!("witnesses::hosts::"), cluster!("witnesses::machines::")]),
     },
     Suite {
         name: "cluster-agents",
@@ -374,7 +392,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "upgrade",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 5,
         paths: &["proto/", "controller/", "node-agent/", "vmm/", "migration/"],
         content: Content::Tests(&[UPGRADE]),
     },

@@ -64,6 +64,7 @@ mod vm_import;
 mod volume_export;
 mod volume_moves;
 mod volumes;
+mod witnesses;
 
 use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::client::probe_spec;

@@ -4,6 +4,7 @@
 
 mod rollback;
 mod stored_data;
+mod witnesses;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use drover_chaos_cluster::machine::{assert_built, can_run_guests, target_dir};
 use drover_chaos_cluster::process::find;
-use drover_chaos_cluster::{Client, Setup, await_some};
+use drover_chaos_cluster::{Client, Machines, Setup, await_some};
 use drover_proto::Code;
 use drover_proto::v1::{
     DrainPhase, OnStuck, RestartPolicy, ShutdownClusterRequest, UpdateVmRequest, VmPriority, VmSpec,
@@ -51,6 +52,7 @@ fn start(released: &Path) -> Cluster {
         binaries: released.to_owned(),
         probe: released.join("probe"),
         hosts: HOSTS,
+        machines: Machines::default(),
         host_memory_mib: 2048,
         watched: true,
         sandbox: None,

@@ -1,0 +1,67 @@
+//! Witnesses become active under guests that were started by the released version.
+
+use drover_proto::v1::HostState;
+
+use super::*;
+use crate::witnesses::{Undisturbed, assert_run_on, boot_pinned, kill_controllers, start_controllers};
+
+/// The host whose agent is upgraded last.
+const LAST: usize = HOSTS - 1;
+
+#[test]
+fn guests_in_released_vmms_run_on_without_controllers_after_the_upgrade() {
+    if !can_run_guests() {
+        return;
+    }
+    let (released, own) = programs();
+    let mut cluster = start(&released);
+    let mut consoles = [(VM, 0), (OTHER, LAST)].map(|(vm, host)| boot_pinned(&cluster, vm, host));
+    let vmms = |cluster: &Cluster| find("drover-vmm", cluster.scratch());
+    let released_vmms = vmms(&cluster);
+
+    cluster.use_programs(&own);
+    for controller in 0..CONTROLLERS {
+        cluster.kill_controller(controller);
+        cluster.start_controller(controller);
+        await_some("the controller to answer", || {
+            cluster
+                .client
+                .cluster_at(controller)
+                .map_err(|fault| fault.to_string())
+        });
+        cluster.await_ready();
+    }
+    await_newest_level(&cluster.client);
+    let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
+    for host in 0..LAST {
+        cluster.install_vmm(host, &vmm);
+        cluster.kill_agent(host);
+        cluster.start_agent(host);
+    }
+    cluster.await_witnesses_of(&[0, 1]);
+    let first = Undisturbed::from_now_on(&cluster, VM);
+
+    // Without a keeper, the host's lease ends with its agent.
+    assert!(cluster.keepers(LAST).is_empty());
+    cluster.kill_agent(LAST);
+    let host = cluster.await_host(LAST, "down", |host| host.state() == HostState::Down);
+    assert!(
+        host.terms.iter().all(|terms| terms.witnesses.is_empty()),
+        "{host:?}"
+    );
+    cluster.await_frozen(LAST, OTHER);
+    cluster.install_vmm(LAST, &vmm);
+    cluster.start_agent(LAST);
+    assert_eq!(cluster.await_runs_exactly_once(OTHER), (LAST, 1));
+    cluster.await_witnesses();
+
+    let other = Undisturbed::from_now_on(&cluster, OTHER);
+    kill_controllers(&mut cluster);
+    assert_run_on(&cluster, &[&first, &other]);
+    start_controllers(&mut cluster);
+    for console in &mut consoles {
+        console.ping(&cluster.client, "upgraded");
+    }
+    assert_eq!(vmms(&cluster), released_vmms);
+    cluster.at_most_one_runner.assert_clean();
+}

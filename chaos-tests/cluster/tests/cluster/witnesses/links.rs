@@ -1,0 +1,64 @@
+//! Machines with two links lose one of them.
+
+use drover_chaos_cluster::network::Link;
+
+use super::*;
+
+/// Waits for an event of this kind about a host.
+fn await_event(cluster: &Cluster, after: u64, kind: &str, host: usize) {
+    let subject = format!("host/{}", host_name(host));
+    await_some(&format!("the event {kind} of {subject}"), || {
+        let found = events(cluster, after, &[kind]);
+        match found.iter().any(|event| event.subject == subject) {
+            true => Ok(()),
+            false => Err(format!("{:?}", cluster.client.events_after(after))),
+        }
+    });
+}
+
+#[test]
+fn the_loss_of_either_link_causes_an_event_and_nothing_else() {
+    let machines = Machines {
+        have_second_links: true,
+        ..SHARED
+    };
+    let Some(mut cluster) = cluster_on(HOSTS, machines) else {
+        return;
+    };
+    let witnesses = cluster.await_witnesses();
+    assert!(
+        witnesses.iter().all(|witness| witness.addrs.len() == 2),
+        "{witnesses:?}"
+    );
+    // One guest's agent is beside the leader, and the other's must reach it over the remaining link.
+    let leader = cluster.leader();
+    let mut console = boot_on(&cluster, VM, leader);
+    boot_on(&cluster, OTHER, next(leader));
+    let guests = [VM, OTHER].map(|vm| Undisturbed::from_now_on(&cluster, vm));
+    let term = |cluster: &Cluster| cluster.client.cluster().expect("there is a leader").term;
+    let (first_term, first_event) = (term(&cluster), last_event(&cluster));
+
+    for link in [Link::First, Link::Second] {
+        let seen = last_event(&cluster);
+        cluster.network.set_link(leader, link, false);
+        assert_run_on(&cluster, &guests.each_ref());
+        await_event(&cluster, seen, "host.link_lost", leader);
+        assert_eq!(
+            (cluster.leader(), term(&cluster)),
+            (leader, first_term),
+            "{link:?}"
+        );
+        cluster.network.set_link(leader, link, true);
+        await_event(&cluster, seen, "host.link_restored", leader);
+    }
+    assert_eq!(events(&cluster, first_event, &["host.unreachable"]), []);
+    assert_no_host_was_lost(&cluster, first_event);
+
+    // Keepers use the second link too.
+    kill_controllers(&mut cluster);
+    cluster.network.set_link(leader, Link::First, false);
+    assert_run_on(&cluster, &guests.each_ref());
+    cluster.network.set_link(leader, Link::First, true);
+    start_controllers(&mut cluster);
+    assert_sound_at_the_end(&cluster, &mut console);
+}
