@@ -4,7 +4,7 @@ import json
 import os
 import signal
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -86,29 +86,6 @@ def pids(cluster: Cluster, name: str) -> list[int]:
     """The processes of a controller, an agent, a keeper ("keeper of HOST") or a VM."""
     processes = cluster.ctl("dev", "status", "--state-dir", str(cluster.folder))["processes"]
     return [each["pid"] for each in processes if each["name"].split(" on ")[0] == name and each["pid"]]
-
-
-def processes_in(folder: Path) -> list[int]:
-    """The processes with a file of this folder on their command line."""
-    found = []
-    for process in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if f"{folder}/".encode() in (process / "cmdline").read_bytes():
-                found.append(int(process.name))
-    return found
-
-
-def agent_and_keeper(cluster: Cluster, host: str) -> tuple[int, int]:
-    """The processes that renew a host's leases. With the keeper alone, the host is unreachable but not down."""
-
-    def is_keeper(pid: int) -> bool:
-        with suppress(OSError):
-            return Path(f"/proc/{pid}/comm").read_text() == "drover-keeper\n"
-        return False
-
-    (agent,) = pids(cluster, host)
-    keeper = until("the keeper", lambda: next(filter(is_keeper, processes_in(cluster.folder / host)), None))
-    return agent, keeper
 
 
 def is_alive(pid: int) -> bool:

@@ -1,5 +1,7 @@
 """The controllers as clients of BMCs. No host is lost three times, so none is quarantined."""
 
+import os
+import signal
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,7 +12,7 @@ from bmc_emulator import Bmc, Machine
 from cluster import PROBE, Cluster, dev_up
 from machine import run, until
 from media_server import serving
-from service import agent_and_keeper, is_alive, kill, pids
+from service import is_alive, kill, pids
 
 
 def set_bmc(cluster: Cluster, host: str, bmc: Bmc, certificate: Path | None = None) -> None:
@@ -43,20 +45,15 @@ def start(cluster: Cluster, name: str, host: str, **options: object) -> int:
     return vmm
 
 
-def cut_off(cluster: Cluster, host: str) -> None:
-    """Neither the leader nor a witness hears the host any more. Its VMMs remain."""
-    for pid in agent_and_keeper(cluster, host):
-        kill(pid)
-
-
 @contextmanager
 def lost_with_a_vm(cluster: Cluster, host: str, machine: Machine, has_lease: bool = True) -> Iterator[int]:
     """Cuts a host off while a VM writes to a folder there. Yields its VMM, which only the BMC ends."""
     cluster.ctl("volume", "create", host, "--size=16MiB")
     restart = "on-failure" if has_lease else "never"
     vmm = start(cluster, "alone", host, restart=restart, disks=[{"volume": host}])
+    (agent,) = pids(cluster, host)
     machine.cut_power = lambda: kill(vmm)
-    cut_off(cluster, host)
+    os.kill(agent, signal.SIGKILL)
     yield vmm
     cluster.ctl("vm", "delete", "alone")
     dev_up(cluster.folder)
@@ -69,7 +66,8 @@ def await_failover(cluster: Cluster, host: str, vm: str = "alone") -> None:
 def test_a_vm_without_disks_fails_over_without_a_power_cut(cluster: Cluster, tmp_path: Path) -> None:
     with attached(cluster, "host2", Bmc(Machine(), tmp_path)) as machine:
         start(cluster, "diskless", "host2", restart="on-failure")
-        cut_off(cluster, "host2")
+        (agent,) = pids(cluster, "host2")
+        os.kill(agent, signal.SIGKILL)
         await_failover(cluster, "host2", "diskless")
         until("the event", lambda: "host.left_on" in events(cluster, "host2"))
         assert machine.resets == []

@@ -3,12 +3,24 @@
 import os
 import signal
 from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
 from clients import fence_redfish
 from machine import until
-from service import Service, agent_and_keeper, is_alive, kill, pids, processes_in, start_probe
+from service import Service, is_alive, kill, pids, start_probe
+
+
+def processes_in(folder: Path) -> list[int]:
+    """The processes with a file of this folder on their command line."""
+    found = []
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if f"{folder}/".encode() in (process / "cmdline").read_bytes():
+                found.append(int(process.name))
+    return found
 
 
 @pytest.fixture
@@ -61,9 +73,8 @@ def test_a_restart_never_shows_off(service: Service, vm: str) -> None:
 
 def test_a_vm_on_a_lost_host_is_not_off_until_somebody_knows(service: Service, vm: str) -> None:
     host = service.cluster.host_of(vm)
-    (vmm,), daemons = pids(service.cluster, vm), agent_and_keeper(service.cluster, host)
-    for pid in daemons:
-        os.kill(pid, signal.SIGSTOP)
+    (vmm,), (agent,) = pids(service.cluster, vm), pids(service.cluster, host)
+    os.kill(agent, signal.SIGSTOP)
     try:
         service.reset(vm, "ForceOff")
         until("the host to be down", lambda: service.get(f"Systems/host.{host}")["PowerState"] is None)
@@ -72,8 +83,7 @@ def test_a_vm_on_a_lost_host_is_not_off_until_somebody_knows(service: Service, v
         service.cluster.call("POST", f"/hosts/{host}/confirm-off")
         assert service.power(vm) == "Off"
     finally:
-        for pid in daemons:
-            os.kill(pid, signal.SIGCONT)
+        os.kill(agent, signal.SIGCONT)
 
 
 def test_a_controller_without_a_majority_reports_no_power_state(service: Service, vm: str) -> None:

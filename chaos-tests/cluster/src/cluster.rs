@@ -506,7 +506,7 @@ impl Cluster {
         fs::rename(&data, data.with_file_name("lost")).expect("the folder is there");
     }
 
-    /// Whether a host's agent has written this to its log.
+    /// Whether a host's agent or keeper has written this to its log.
     pub fn agent_said(&self, index: usize, words: &str) -> bool {
         let log = fs::read(self.hosts[index].dir.join("log")).unwrap_or_default();
         String::from_utf8_lossy(&log).contains(words)
@@ -515,9 +515,7 @@ impl Cluster {
     /// Removes the data folder of a host's agent that does not run, and waits until the keeper has exited for that reason.
     pub fn lose_agent_folder(&self, index: usize) {
         let data = self.data_dir(index);
-        let lost = data.with_file_name("lost");
-        fs::rename(&data, &lost).expect("the folder is there");
-        fs::remove_file(lost.join("keeper/lock")).expect("the host has a keeper");
+        fs::rename(&data, data.with_file_name("lost")).expect("the folder is there");
         await_some("the keeper to exit", || match self.keepers(index).as_slice() {
             [] => Ok(()),
             left => Err(format!("{left:?}")),
@@ -821,7 +819,6 @@ impl Cluster {
             .map(|process| process.dir.join("log"))
             .collect();
         for host in &self.hosts {
-            logs.push(host.dir.join("data/keeper/log"));
             let folders = crate::vmms::folders(&host.dir.join("data"), None);
             logs.extend(folders.iter().rev().take(2).map(|dir| dir.join("vmm.log")));
         }

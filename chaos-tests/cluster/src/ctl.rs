@@ -16,7 +16,17 @@ impl Cluster {
         self.ctl_in(&target.join("chaos-bin"))
     }
 
-    /// The same with the program in the folder `binaries`.
+    /// `ctl` of root on a host, for the commands that take the agent's configuration.
+    pub fn ctl_on_host(&self, index: usize, words: &str) -> Command {
+        let mut ctl = self.ctl();
+        let config = self.data_dir(index).with_file_name("config.json");
+        ctl.args(words.split(' ')).arg("--config").arg(config);
+        let namespace = &self.network.endpoint(self.machine_of_host(index)).namespace;
+        namespace.adopt(&mut ctl).expect("the namespace is open");
+        ctl
+    }
+
+    /// [`Cluster::ctl`] with the program in the folder `binaries`.
     pub fn ctl_in(&self, binaries: &Path) -> Command {
         let context = self.scratch().join("client.json");
         if !context.exists() {

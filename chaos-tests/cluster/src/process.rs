@@ -222,25 +222,24 @@ impl Drop for Daemon {
     }
 }
 
-/// The option that makes the agent's program a keeper.
-const KEEPER_OPTION: &str = "--keeper";
-
-/// The processes, by this machine's numbers, that run `program` with `argument` standing in their command line. Keepers are
-/// left out.
+/// The processes, by this machine's numbers, that run `program` with `argument` standing in their command line. It finds no
+/// keepers, whose paths are inside an argument.
 pub fn find(program: &str, argument: &Path) -> Vec<Pid> {
-    find_by(argument, |first, is_keeper| {
-        first.ends_with(program) && !is_keeper
+    let wanted = argument.to_string_lossy();
+    find_by(|words| match words {
+        [first, rest @ ..] => first.ends_with(program) && rest.iter().any(|word| word.starts_with(&*wanted)),
+        [] => false,
     })
 }
 
-/// The keepers of the agents whose files are in `folder`.
+/// The keepers whose data folder is `folder` or is inside it.
 pub fn find_keepers(folder: &Path) -> Vec<Pid> {
-    find_by(folder, |_, is_keeper| is_keeper)
+    let wanted = folder.to_string_lossy();
+    find_by(|words| matches!(words, [_, "--keeper", order, ..] if order.contains(&*wanted)))
 }
 
-/// `fits` gets the first word of a command line, and whether the process is a keeper.
-fn find_by(argument: &Path, fits: impl Fn(&str, bool) -> bool) -> Vec<Pid> {
-    let wanted = argument.to_string_lossy();
+/// The processes whose command lines satisfy `fits`.
+fn find_by(fits: impl Fn(&[&str]) -> bool) -> Vec<Pid> {
     let mut found = Vec::new();
     let Ok(processes) = std::fs::read_dir("/proc") else {
         return found;
@@ -257,10 +256,8 @@ fn find_by(argument: &Path, fits: impl Fn(&str, bool) -> bool) -> Vec<Pid> {
             continue;
         };
         let line = String::from_utf8_lossy(&line).into_owned();
-        let mut words = line.split('\0');
-        let is_keeper = words.clone().any(|word| word == KEEPER_OPTION);
-        let runs = words.next().is_some_and(|first| fits(first, is_keeper));
-        if runs && words.any(|word| word.starts_with(wanted.as_ref())) {
+        let words: Vec<&str> = line.split('\0').collect();
+        if fits(&words) {
             found.push(Pid::from_raw(pid));
         }
     }

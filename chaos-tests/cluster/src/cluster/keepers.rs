@@ -1,19 +1,26 @@
 //! The hosts' keepers, the witnesses that the cluster names, and the freezes that they are to prevent.
 
 use std::fs;
+use std::time::Duration;
 
-use drover_proto::v1::{Host, VmmState, WitnessRef};
+use anyhow::Result;
+use drover_proto::v1::keeper_client::KeeperClient;
+use drover_proto::v1::{GetKeeperStatusRequest, Host, KeeperStatus, VmmState, WitnessRef};
 use nix::unistd::Pid;
+use tonic::transport::Endpoint;
 
 use super::{Cluster, host_name};
-use crate::await_some;
 use crate::process::{find_keepers, kill_all, pause_all};
 use crate::vmms::folders;
+use crate::{await_some, slowed};
+
+/// The longest that a keeper may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Cluster {
     /// The processes of a host's keeper: one, except while the agent starts it.
     pub fn keepers(&self, index: usize) -> Vec<Pid> {
-        find_keepers(&self.hosts[index].dir)
+        find_keepers(&self.data_dir(index))
     }
 
     /// `kill -9` of a host's keeper. An agent that runs starts another.
@@ -24,6 +31,18 @@ impl Cluster {
     /// Stops a host's keeper (`SIGSTOP`), or lets it continue.
     pub fn pause_keeper(&self, index: usize, paused: bool) {
         pause_all(self.keepers(index), paused);
+    }
+
+    fn keeper_status(&self, index: usize) -> Result<KeeperStatus> {
+        let socket = self.data_dir(index).join("keeper/socket");
+        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display()))?;
+        self.runtime.block_on(async {
+            let channel = endpoint.timeout(slowed(ANSWER_TIMEOUT)).connect().await?;
+            let status = KeeperClient::new(channel)
+                .get_status(GetKeeperStatusRequest {})
+                .await?;
+            anyhow::Ok(status.into_inner())
+        })
     }
 
     /// Waits until the record of a host satisfies `fits`.
@@ -51,14 +70,23 @@ impl Cluster {
         await_some(&format!("the witnesses of {names:?}"), || {
             let known = self.client.hosts().map_err(|fault| fault.to_string())?;
             let mut witnesses = Vec::new();
-            for name in &names {
+            for (&index, name) in hosts.iter().zip(&names) {
                 let host = known.iter().find(|host| is_named(host, name));
-                match host.map(|host| host.terms.as_slice()) {
-                    Some([only]) if are_final(&only.witnesses, &names) => {
-                        witnesses.clone_from(&only.witnesses)
-                    }
+                let terms = match host.map(|host| host.terms.as_slice()) {
+                    Some([only]) if are_final(&only.witnesses, &names) => only,
                     other => return Err(format!("the terms of {name} are {other:?}")),
+                };
+                // A host's first terms are in its record before its keeper has them.
+                let status = self
+                    .keeper_status(index)
+                    .map_err(|error| format!("{name}: {error:#}"))?;
+                if status.terms.as_ref() != Some(terms) {
+                    return Err(format!(
+                        "the keeper of {name} has {:?}, expected {terms:?}",
+                        status.terms
+                    ));
                 }
+                witnesses.clone_from(&terms.witnesses);
             }
             Ok(witnesses)
         })

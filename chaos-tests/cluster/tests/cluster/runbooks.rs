@@ -165,10 +165,11 @@ fn json_on(lab: &Lab, machine: &str, command: &str) -> Value {
 fn revive_a_running_host(site: &Site) {
     let db = site.move_db("node3");
     site.lab.on("node3", "systemctl stop drover-agent");
-    site.await_state("vm", "db", "unknown");
+    site.await_state("host", "node3", "unreachable");
     let mut steps = site.read(HOST_DOWN, "If the machine is running");
     assert_has(&steps.run("node3", "journalctl"), "drover-agent");
     steps.run("node3", "systemctl restart");
+    site.await_state("host", "node3", "up");
     site.read(HOST_DOWN, "Verify")
         .verify(ADMIN, "ctl vm list", "running", 2);
     assert_eq!(site.await_guest("db"), db, "the VM has run on");

@@ -47,8 +47,8 @@ fn witnessed_cluster() -> Option<Cluster> {
 }
 
 /// Boots a highly available guest that is pinned to a host.
-pub(super) fn boot_pinned(cluster: &Cluster, vm: &str, host: usize) -> Console {
-    let mut spec = probe_spec(vm, &host_name(host), 32, 1, QUIET);
+pub(super) fn boot_pinned(cluster: &Cluster, vm: &str, host: usize, parameters: &str) -> Console {
+    let mut spec = probe_spec(vm, &host_name(host), 32, 1, parameters);
     spec.set_restart(RestartPolicy::OnFailure);
     cluster.client.create_vm(&spec, true).expect("the VM is created");
     cluster.client.await_running(vm);
@@ -59,7 +59,7 @@ pub(super) fn boot_pinned(cluster: &Cluster, vm: &str, host: usize) -> Console {
 
 /// Boots a highly available guest on a host, which it may leave.
 fn boot_on(cluster: &Cluster, vm: &str, host: usize) -> Console {
-    let console = boot_pinned(cluster, vm, host);
+    let console = boot_pinned(cluster, vm, host, QUIET);
     ctl(cluster, &format!("vm set {vm} --any-host"));
     console
 }

@@ -15,7 +15,7 @@ fn guests_in_released_vmms_run_on_without_controllers_after_the_upgrade() {
     }
     let (released, own) = programs();
     let mut cluster = start(&released);
-    let mut consoles = [(VM, 0), (OTHER, LAST)].map(|(vm, host)| boot_pinned(&cluster, vm, host));
+    let mut consoles = [(VM, 0), (OTHER, LAST)].map(|(vm, host)| boot_pinned(&cluster, vm, host, STEADY));
     let vmms = |cluster: &Cluster| find("drover-vmm", cluster.scratch());
     let released_vmms = vmms(&cluster);
 

@@ -104,22 +104,18 @@ fn witnesses_behind_a_firewall_are_activated_only_when_it_opens() {
             .block_port(cluster.machine_of_host(host), WITNESS_PORT)
     });
     cluster.start_agents();
-    for host in 0..HOSTS {
-        cluster.await_host(host, "known with its keeper", |host| {
-            host.spec
-                .as_ref()
-                .is_some_and(|spec| !spec.witness_addrs.is_empty())
-        });
-    }
     boot_on(&cluster, VM, 0);
-    throughout(several_leases(), || {
-        for host in cluster.client.hosts().expect("the hosts are listed") {
-            assert!(
-                host.terms.iter().all(|terms| terms.witnesses.is_empty()),
-                "{host:?}"
-            );
-        }
+    await_some("the leader to reject a witness", || {
+        let log = std::fs::read_to_string(cluster.controller_dir(cluster.leader()).join("log"));
+        let log = log.map_err(|error| error.to_string())?;
+        log.contains("passing over a witness").then_some(()).ok_or(log)
     });
+    for host in cluster.client.hosts().expect("the hosts are listed") {
+        assert!(
+            host.terms.iter().all(|terms| terms.witnesses.is_empty()),
+            "{host:?}"
+        );
+    }
     // So a failover does not depend on them.
     cluster.kill_host(0);
     await_failover(&cluster, VM, 0, 1);

@@ -30,11 +30,24 @@ fn the_loss_of_either_link_causes_an_event_and_nothing_else() {
         witnesses.iter().all(|witness| witness.addrs.len() == 2),
         "{witnesses:?}"
     );
-    // One guest's agent is beside the leader, and the other's must reach it over the remaining link.
+    let vms = [VM, OTHER, "vm3"];
+    let mut consoles: Vec<Console> = (0..HOSTS)
+        .map(|host| boot_on(&cluster, vms[host], host))
+        .collect();
+    let guests = vms.map(|vm| Undisturbed::from_now_on(&cluster, vm));
+
+    // Keepers use the second link.
+    kill_controllers(&mut cluster);
+    cluster.network.set_link(0, Link::First, false);
+    assert_run_on(&cluster, &guests.each_ref());
+    cluster.network.set_link(0, Link::First, true);
+    start_controllers(&mut cluster);
+    consoles
+        .iter_mut()
+        .for_each(|console| console.ping(&cluster.client, "back"));
+
+    // So do agents and controllers, which all need the leader's machine.
     let leader = cluster.leader();
-    let mut console = boot_on(&cluster, VM, leader);
-    boot_on(&cluster, OTHER, next(leader));
-    let guests = [VM, OTHER].map(|vm| Undisturbed::from_now_on(&cluster, vm));
     let term = |cluster: &Cluster| cluster.client.cluster().expect("there is a leader").term;
     let (first_term, first_event) = (term(&cluster), last_event(&cluster));
 
@@ -53,12 +66,5 @@ fn the_loss_of_either_link_causes_an_event_and_nothing_else() {
     }
     assert_eq!(events(&cluster, first_event, &["host.unreachable"]), []);
     assert_no_host_was_lost(&cluster, first_event);
-
-    // Keepers use the second link too.
-    kill_controllers(&mut cluster);
-    cluster.network.set_link(leader, Link::First, false);
-    assert_run_on(&cluster, &guests.each_ref());
-    cluster.network.set_link(leader, Link::First, true);
-    start_controllers(&mut cluster);
-    assert_sound_at_the_end(&cluster, &mut console);
+    assert_sound_at_the_end(&cluster, &mut consoles[0]);
 }

@@ -1,6 +1,11 @@
 //! Clusters of three machines, on which controllers and hosts are lost together.
 
+use serde_json::{Value, json};
+
 use super::*;
+
+/// The machine that survives the others.
+const LAST: usize = HOSTS - 1;
 
 /// Cuts the power of a machine, which has a controller and, if `machine` is below `hosts`, a host.
 fn switch_off(cluster: &mut Cluster, machine: usize, hosts: usize) {
@@ -66,4 +71,71 @@ fn two_hosts_and_a_small_third_machine_survive_the_loss_of_each() {
         assert_eq!(cluster.await_runs_exactly_once(VM), (survivor, epoch + 1));
     }
     cluster.at_most_one_runner.assert_clean();
+}
+
+/// The output of a `ctl` on the last machine, or its error.
+fn on_last(cluster: &Cluster, words: &str) -> Result<String, String> {
+    let ended = cluster.ctl_on_host(LAST, words).output().expect("ctl is built");
+    match ended.status.success() {
+        true => Ok(String::from_utf8_lossy(&ended.stdout).into_owned()),
+        false => Err(String::from_utf8_lossy(&ended.stderr).into_owned()),
+    }
+}
+
+fn assert_refused(cluster: &Cluster, words: &str, why: &str) {
+    let error = on_last(cluster, words).expect_err(words);
+    assert!(error.contains(why), "{words}: {error}");
+}
+
+fn local_list(cluster: &Cluster) -> Value {
+    let listed = on_last(cluster, "local list --json").expect("it needs no controller");
+    serde_json::from_str(&listed).expect("ctl prints JSON")
+}
+
+#[test]
+fn the_last_of_three_machines_freezes_its_guests_until_a_person_keeps_them_running() {
+    let Some(mut cluster) = cluster_on(HOSTS, SHARED) else {
+        return;
+    };
+    let mut console = boot_on(&cluster, VM, LAST);
+    boot_pinned(
+        &cluster,
+        OTHER,
+        LAST,
+        &format!("{QUIET} fault=button fault_after=0"),
+    );
+    assert!(on_last(&cluster, "host keep-running --yes").is_err());
+
+    (0..LAST).for_each(|machine| switch_off(&mut cluster, machine, HOSTS));
+    for vm in [VM, OTHER] {
+        cluster.await_frozen(LAST, vm);
+    }
+    let listed = local_list(&cluster);
+    for (at, vm) in [VM, OTHER].into_iter().enumerate() {
+        let guest = &listed["vms"][at];
+        assert!(guest["name"] == vm && guest["state"] == "frozen", "{listed}");
+    }
+    let output = on_last(&cluster, &format!("local console {VM} --no-follow")).unwrap();
+    assert!(output.contains("probe t="), "{output}");
+    assert_refused(&cluster, &format!("local shutdown {OTHER}"), "is frozen");
+    assert_refused(&cluster, "host keep-running", "add --yes");
+    cluster.assert_nobody_runs(VM);
+
+    on_last(&cluster, "host keep-running --yes").unwrap();
+    let guests = [VM, OTHER].map(|vm| Undisturbed::from_now_on(&cluster, vm));
+    assert_eq!(local_list(&cluster)["keeper"]["kept_running"], json!([VM, OTHER]));
+    assert_run_on(&cluster, &guests.each_ref());
+    on_last(&cluster, &format!("local shutdown {OTHER}")).unwrap();
+    cluster.assert_nobody_runs(OTHER);
+
+    (0..LAST).for_each(|machine| switch_on(&mut cluster, machine, HOSTS));
+    await_whole(&mut cluster);
+    assert_eq!(local_list(&cluster)["keeper"]["kept_running"], json!([]));
+    cluster
+        .client
+        .await_vm(OTHER, "stopped", |vm| vm.state() == VmState::Stopped);
+    assert_eq!(cluster.await_runs_exactly_once(VM), (LAST, 1));
+    guests[0].assert_runs(&cluster);
+    console.ping(&cluster.client, "whole");
+    assert_sound_at_the_end(&cluster, &mut console);
 }
