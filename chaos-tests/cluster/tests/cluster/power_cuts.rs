@@ -31,7 +31,6 @@ fn start(cluster: &Cluster, spec: &VmSpec) -> usize {
 
 /// Ends all processes. The controllers and the hosts that `return` then boot.
 fn cut_power(cluster: &mut Cluster, returns: impl Fn(&usize) -> bool) {
-    cluster.await_witnesses();
     (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index));
     (0..HOSTS).for_each(|index| cluster.kill_host(index));
     (0..CONTROLLERS).for_each(|index| cluster.start_controller(index));
@@ -80,6 +79,7 @@ fn after_a_power_cut_the_high_priority_vm_of_a_missing_host_gets_room_first() {
         );
     }
     ctl(&cluster, "vm set auto --autostart");
+    cluster.await_witnesses();
     let before = cluster.client.last_event().expect("the events are listed");
 
     cut_power(&mut cluster, |host| *host != missing);
@@ -124,6 +124,7 @@ fn a_cluster_shutdown_stops_guests_in_reverse_order_and_the_next_boot_brings_the
     let mut console = Console::new("high");
     console.await_more(&cluster.client, 1);
     ctl(&cluster, "cluster set --start-delay 2s");
+    cluster.await_witnesses();
     let before = cluster.client.last_event().expect("the events are listed");
 
     ctl(&cluster, "cluster shutdown --yes --force-after 10s");
