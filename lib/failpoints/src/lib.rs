@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 28] = [
+pub const SEEDED_BUGS: [&str; 33] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -24,6 +24,11 @@ pub const SEEDED_BUGS: [&str; 28] = [
     "older-lease-terms-win",
     "keeper-revives-lease",
     "lease-from-answer",
+    "one-silent-witness",
+    "no-query-round-trip",
+    "own-grants-ignored",
+    "old-terms-dropped",
+    "witness-restart-is-silence",
     "proposals-wait-forever",
     "purge-before-snapshot",
     "no-lineage-check",

@@ -4,8 +4,8 @@ pub mod cluster_shutdown;
 pub mod fencing;
 pub(crate) mod identity;
 pub(crate) mod outages;
-mod unreachable;
 pub mod terms;
+mod unreachable;
 
 use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
 use drover_proto::{ApiError, Code};
