@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use drover_controller::config::Config;
 use drover_controller::consensus::Consensus;
+use drover_pki::Credentials;
 use drover_state::{State, power_orders};
 use serde_json::json;
 use tokio::time::sleep;
@@ -16,9 +17,9 @@ use crate::controller::{Controller, PORT};
 use crate::disk::Disk;
 use crate::host::Host;
 use crate::identities::{CLUSTER_ID, CONTROLLERS, Identities};
-use crate::kernel::{self, MachineId, ProcessId, lock, random};
+use crate::kernel::{self, MachineId, ProcessId, lock, net, random};
 use crate::server::Server;
-use crate::shape::Shape;
+use crate::shape::{HostShape, Shape};
 use crate::{pools, storage};
 
 /// Clocks run at most this much fast or slow. The default margin of a lease allows 10 % between two machines.
@@ -34,6 +35,8 @@ pub struct Cluster {
     pub admin: MachineId,
     /// The hosts.
     pub servers: Vec<Arc<Server>>,
+    /// Whether each machine has a second link.
+    pub has_two_links: bool,
     controllers: Mutex<Vec<Arc<Controller>>>,
     folders: Folders,
     /// Entries between two snapshots of the log, and entries that are kept behind one.
@@ -80,7 +83,7 @@ pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf)
     let made = AtomicU32::new(0);
     let (folders, drift_ppm) = (Folders { parent, made }, random::one_of([0, 100, DRIFT_PPM_MAX]));
     let shape = Shape::choose();
-    pools::choose(&identities.hosts[..shape.hosts_mib.len()]);
+    pools::choose(&identities.hosts[..shape.hosts.len()]);
     storage::create_pools(&folders.parent, CLUSTER_ID);
     let members: Vec<_> = (1..=3)
         .zip(CONTROLLERS)
@@ -90,12 +93,12 @@ pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf)
         .iter()
         .map(|(_, ip)| SocketAddr::from((*ip, PORT)))
         .collect();
-    let server = |((number, &name), &memory_mib): ((u8, &&'static str), &u64)| {
+    let server = |((number, &name), &host): ((u8, &&'static str), &HostShape)| {
         let machine = machine(name, Shape::host_ip(number), drift_ppm);
         let host = Host::new(
             machine,
             name,
-            memory_mib,
+            host,
             folders.make(),
             addrs.clone(),
             identities.of(name),
@@ -104,13 +107,14 @@ pub fn start(identities: &'static Identities, admin: MachineId, parent: PathBuf)
     };
     let servers = (1..)
         .zip(&identities.hosts)
-        .zip(&shape.hosts_mib)
+        .zip(&shape.hosts)
         .map(server)
         .collect();
     let cluster = CLUSTER.get_or_init(|| Cluster {
         identities,
         admin,
         servers,
+        has_two_links: shape.has_two_links,
         controllers: Mutex::default(),
         folders,
         log: random::one_of([(5_000, 1_000), (40, 10), (10, 2), (4, 0)]),
@@ -156,6 +160,7 @@ impl Cluster {
         let config = json!({
             "cluster_id": CLUSTER_ID, "id": at + 1, "name": name, "data_dir": folder, "join": only_joins,
             "listen": addr(machine.ip()), "advertise": addr(machine.ip()),
+            "second_ip": self.has_two_links.then(|| net::on_link(machine.ip(), 1)),
             "members": (1..).zip(members).map(member).collect::<Vec<_>>(),
             "tls": {"ca": files.ca, "cert": files.cert, "key": files.key},
             "raft": {"snapshot_every": self.log.0, "entries_kept": self.log.1},
@@ -221,6 +226,24 @@ impl Cluster {
             .iter()
             .map(|controller| controller.machine)
             .collect()
+    }
+
+    /// Whether all controllers and agents know the second addresses of the controllers that they call.
+    pub fn knows_second_addresses(&self) -> bool {
+        let controllers = self.controllers();
+        let knows_all = |credentials: &Credentials, except: Option<SocketAddr>| {
+            let mut addrs = controllers.iter().map(|controller| controller.addr());
+            addrs.all(|addr| {
+                Some(addr) == except || credentials.second_ips().addr_of(&addr.to_string()).is_some()
+            })
+        };
+        controllers
+            .iter()
+            .all(|one| knows_all(one.credentials(), Some(one.addr())))
+            && self
+                .servers
+                .iter()
+                .all(|server| knows_all(lock(&server.host).credentials(), None))
     }
 
     /// The host of this name.

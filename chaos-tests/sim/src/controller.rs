@@ -93,6 +93,11 @@ impl Controller {
         SocketAddr::from((self.machine.ip(), PORT))
     }
 
+    /// Its credentials.
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
     /// Its log, while it runs.
     pub fn consensus(&self) -> Option<Consensus> {
         lock(&self.life).consensus.clone()
@@ -108,6 +113,7 @@ impl Controller {
         self.machine.set_ip(ip);
         let (mut config, addr) = (lock(&self.config), self.addr());
         (config.listen, config.advertise) = (addr, addr);
+        config.second_ip = config.second_ip.map(|_| net::on_link(ip, 1).into());
     }
 
     /// It is about to be removed from the cluster, and then ends with an error.

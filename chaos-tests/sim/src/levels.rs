@@ -27,9 +27,9 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Mostly the newest. Always with local pools, for which the rules expect what that level has brought.
+    /// Mostly the newest. Always with local pools or two links, for which the rules expect what that level has brought.
     pub fn choose() -> Self {
-        let first = if !pools::has_local() && random::chance(40) {
+        let first = if !pools::has_local() && !cluster().has_two_links && random::chance(40) {
             random::one_of([1, OLDEST_WITH_FAULTS])
         } else {
             FEATURE_LEVEL

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc
-//!                                              │           └─ server ─ host ── real agent, vmm, storage
+//!                                              │           └─ server ─ host ── real agent and keeper, vmm, storage
 //!                                              ├─ users, faults
 //!                                              └─ checks ─► timeline
 //!                                        all on the kernel: processes, clocks, random numbers, network

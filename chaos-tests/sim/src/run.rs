@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use drover_state::levels::FEATURE_LEVEL;
+use drover_state::limits::LEASE_MS_MIN;
+use drover_state::terms::has_witnesses;
 
 use crate::cluster::{self, cluster, until};
 use crate::faults::Faults;
@@ -17,6 +19,8 @@ use crate::{checks, storage, users};
 
 /// How long a new cluster may take until all hosts have registered.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a new cluster gets to name its witnesses, if it can have any.
+const WITNESS_TIME: Duration = Duration::from_secs(8);
 /// How long faults begin and users work, ms.
 const STORM_MS: (u64, u64) = (10_000, 30_000);
 
@@ -55,6 +59,10 @@ async fn direct() {
             levels::support(FEATURE_LEVEL);
         });
     }
+    let all_have_witnesses = || cluster().look(|state| Some(state.hosts().all(has_witnesses))) == Some(true);
+    if levels.first == FEATURE_LEVEL && random::chance(15) && until(WITNESS_TIME, all_have_witnesses).await {
+        users::steps::set_lease(LEASE_MS_MIN).await;
+    }
     let mut faults = Faults::new();
     faults.strike_first().await;
     let end = kernel::now() + random::millis(STORM_MS.0, STORM_MS.1);
@@ -69,6 +77,7 @@ async fn direct() {
     faults.repair().await;
     note!("all faults have healed");
     tokio::spawn(users::end_shutdowns());
+    tokio::spawn(users::rescue_hosts());
     checks::settle(users::list_operations).await;
     users::retire_host().await;
     timeline::end(None);

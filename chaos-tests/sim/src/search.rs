@@ -68,11 +68,7 @@ impl Totals {
     fn check_coverage(&mut self) {
         let unused: Vec<_> = users::methods()
             .filter(|method| !self.accepted.contains_key(*method))
-            .chain(
-                checks::deadline_rules()
-                    .into_iter()
-                    .filter(|rule| !self.met.contains_key(*rule)),
-            )
+            .chain(checks::deadline_rules().filter(|rule| !self.met.contains_key(*rule)))
             .collect();
         if self.seeds >= SEEDS_FOR_ALL_COMMANDS && !unused.is_empty() {
             self.violations += 1;

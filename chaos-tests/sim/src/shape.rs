@@ -11,10 +11,23 @@ const RUNS_PER_LARGE_CLUSTER: u64 = 400;
 
 /// The machines of a run.
 pub struct Shape {
-    /// The memory of each host, MiB.
-    pub hosts_mib: Vec<u64>,
-    /// Whether the first hosts also run the controllers.
+    /// The hosts.
+    pub hosts: Vec<HostShape>,
+    /// Whether the first hosts also run the controllers. With two hosts, the third controller has its own machine.
     pub shares_machines: bool,
+    /// Whether each machine has a second link.
+    pub has_two_links: bool,
+}
+
+/// One host of a run.
+#[derive(Clone, Copy)]
+pub struct HostShape {
+    /// Its memory, MiB.
+    pub memory_mib: u64,
+    /// Whether its agent is new enough to start a keeper.
+    pub has_keeper: bool,
+    /// See [`Shape::has_two_links`].
+    pub has_two_links: bool,
 }
 
 impl Shape {
@@ -22,12 +35,20 @@ impl Shape {
     pub fn choose() -> Self {
         let hosts = match random::below(RUNS_PER_LARGE_CLUSTER) {
             0 => HOSTS_MAX,
+            _ if random::chance(8) => 2,
             _ => random::one_of([3, HOSTS_USUAL, HOSTS_USUAL]),
         };
         let sizes = random::one_of([[8_192; 3], [1_024, 4_096, 16_384], [640, 1_024, 1_536]]);
+        let (keepers_percent, has_two_links) = (random::one_of([100, 100, 65]), random::chance(20));
+        let host = |_| HostShape {
+            memory_mib: random::one_of(sizes),
+            has_keeper: random::chance(keepers_percent),
+            has_two_links,
+        };
         Self {
-            hosts_mib: (0..hosts).map(|_| random::one_of(sizes)).collect(),
-            shares_machines: random::chance(35),
+            hosts: (0..hosts).map(host).collect(),
+            shares_machines: hosts == 2 || random::chance(30),
+            has_two_links,
         }
     }
 
@@ -38,7 +59,7 @@ impl Shape {
 
     /// The address of one of the first controllers, counted from 1.
     pub fn controller_ip(&self, number: u8) -> Ipv4Addr {
-        if self.shares_machines {
+        if self.shares_machines && usize::from(number) <= self.hosts.len() {
             Self::host_ip(number)
         } else {
             Ipv4Addr::new(10, 0, 0, number)

@@ -10,8 +10,11 @@ use crate::{Outcome, sim};
 /// Seeds of each search.
 const SEEDS: &str = "2000";
 
+/// The rules that notice a host that is down although it has, or gets, a valid lease.
+const EARLY_HOST_DOWN: &[&str] = &["down-means-expired", "heard-host-is-spared", "harm-has-a-cause"];
+
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 19] = [
+pub const FOUND_BY: [(&str, &[&str]); 26] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -25,6 +28,7 @@ pub const FOUND_BY: [(&str, &[&str]); 19] = [
         "no-lineage-check",
         &[
             "no-needless-restart",
+            "down-means-expired",
             "replicas-agree",
             "acknowledged-commands-stay",
             "ready-means-current",
@@ -34,7 +38,10 @@ pub const FOUND_BY: [(&str, &[&str]); 19] = [
     ),
     ("no-takeover-check", &["one-runner"]),
     ("off-while-stopping", &["off-means-off"]),
-    ("first-off-counts", &["one-runner", "one-writer", "off-means-off"]),
+    (
+        "first-off-counts",
+        &["one-runner", "one-writer", "off-means-off", "down-means-expired"],
+    ),
     ("move-survives-start", &["no-write-lost"]),
     ("move-keeps-original", &["hosts-can-be-retired"]),
     ("removal-ignores-data", &["hosts-can-be-retired"]),
@@ -45,8 +52,20 @@ pub const FOUND_BY: [(&str, &[&str]); 19] = [
     ("hung-vmm-ignored", &["hung-vmm-is-handled"]),
     (
         "shorter-lease-at-once",
-        &["one-runner", "harm-has-a-cause", "off-means-off"],
+        &[
+            "down-means-expired",
+            "one-runner",
+            "harm-has-a-cause",
+            "off-means-off",
+        ],
     ),
+    ("keeper-revives-lease", EARLY_HOST_DOWN),
+    ("lease-from-answer", EARLY_HOST_DOWN),
+    ("one-silent-witness", EARLY_HOST_DOWN),
+    ("no-query-round-trip", EARLY_HOST_DOWN),
+    ("own-grants-ignored", EARLY_HOST_DOWN),
+    ("old-terms-dropped", EARLY_HOST_DOWN),
+    ("witness-restart-is-silence", EARLY_HOST_DOWN),
 ];
 
 /// The search without bugs, and one job for each bug.

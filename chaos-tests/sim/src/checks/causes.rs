@@ -1,5 +1,5 @@
 //! The rule `harm-has-a-cause`: a guest freezes, restarts or loses its power only directly after its host or the quorum was
-//! out of order for nearly a lease.
+//! out of order for nearly a lease. Only then is a host unreachable, too.
 //!
 //! Faults do not declare whom they excuse. [`super::health`] is sampled, and only the time counts in which a lease could
 //! really not be renewed.
@@ -15,6 +15,7 @@ use drover_state::State;
 use super::guests::check_is_off;
 use super::health::{Quorum, sync_time};
 use super::room::{is_highly_available, spec_of};
+use super::witnesses::Witnessing;
 use super::{Memory, SAMPLE_INTERVAL};
 use crate::cluster::cluster;
 use crate::kernel::net::{Quality, quality};
@@ -27,6 +28,8 @@ const RULE: &str = "harm-has-a-cause";
 /// An outage may be this much shorter than the lease: the last heartbeat came up to 1 s before it, and the next attempt
 /// comes up to 1 s after it.
 const SHORTER_BY: Duration = Duration::from_secs(2);
+/// The least outage that explains the end of the shortest lease.
+const OUTAGE_MIN: Duration = Duration::from_millis(300);
 /// How long the quorum may lack a leader after a fault, without syncs. Too short to excuse a freeze by itself.
 const ELECTION_TIME: Duration = Duration::from_millis(2_500);
 /// How long an agent that has lost its link to the leader takes to find a controller that forwards its heartbeats.
@@ -73,6 +76,11 @@ pub struct Outages {
     boots: BTreeMap<String, String>,
     /// Hosts with an order to switch them off, and when that order ended.
     switch_offs: BTreeMap<String, Duration>,
+    /// The hosts that the newest state calls unreachable.
+    unreachable: BTreeSet<String>,
+    witnessing: Witnessing,
+    /// When the administrator last switched an unreachable host off.
+    pub intervened: Option<Duration>,
     /// Frozen guests, by VM and epoch.
     frozen: Vec<(String, u64)>,
     /// When the cluster last gave a host up, and how.
@@ -129,6 +137,8 @@ impl Outages {
             defective: defective.map(|server| server.name).collect(),
             sync_time,
         });
+        self.witnessing
+            .sample(leader.filter(|_| is_led && !self.is_restoring));
         self.quorum = quorum;
     }
 
@@ -144,6 +154,11 @@ impl Outages {
     pub fn was_calm(&self, period: Duration) -> bool {
         self.last(period)
             .all(|sample| !sample.quorum && sample.hosts.is_empty())
+    }
+
+    /// Whether the administrator has switched a host off after `since`, or has ever fenced one.
+    pub fn has_intervention(&self, since: Duration) -> bool {
+        self.intervened >= Some(since) || self.witnessing.has_seen_fence()
     }
 
     /// Whether the host has had a broken part lately. An agent reports a problem for a while after it has healed.
@@ -164,7 +179,8 @@ impl Outages {
         };
         self.leases.iter().any(|lease| {
             let samples = self.last(*lease + SAMPLE_INTERVAL * 3 + delay).filter(is_out);
-            samples.map(|_| SAMPLE_INTERVAL).sum::<Duration>() + SHORTER_BY >= *lease
+            samples.map(|_| SAMPLE_INTERVAL).sum::<Duration>()
+                >= lease.saturating_sub(SHORTER_BY).max(OUTAGE_MIN)
         })
     }
 
@@ -190,6 +206,26 @@ impl Outages {
         self.given_up = Some((kernel::now(), format!("{host} {how}")));
     }
 
+    /// A leader without a quorum hears nobody, and its entries may still be committed later. So an outage of the quorum counts.
+    /// The entry that ends the state may have to wait for the one that begins it.
+    pub fn check_unreachable_hosts(&self) {
+        for host in &self.unreachable {
+            if !self.explain(host, self.reaction_time() * 2, &[]) {
+                violation(
+                    RULE,
+                    format!("{host} is unreachable without an outage of nearly a lease"),
+                );
+            }
+        }
+    }
+
+    /// The leader's last query may be a timeout old.
+    fn check_unheard(&self, state: &State, host: &str, how: &str) {
+        let timeout = Duration::from_millis(state.host(host).map_or(0, |host| state.timeout_ms_of(host)));
+        self.witnessing
+            .check_given_up(host, how, timeout + self.reaction_time());
+    }
+
     /// Whether `is_out` has held for most of [`PATIENCE`]; clocks drift, and entries take time.
     fn has_lasted(&self, is_out: impl Fn(&Sample) -> bool) -> bool {
         let samples = self
@@ -201,8 +237,16 @@ impl Outages {
     pub fn follow(&mut self, state: &State) {
         self.leases
             .extend(Some(Duration::from_millis(state.settings().lease_ms)).filter(|lease| !lease.is_zero()));
+        self.witnessing.follow(state);
+        let were_unreachable = std::mem::take(&mut self.unreachable);
         for host in state.hosts() {
             let Some(spec) = &host.spec else { continue };
+            if host.unreachable.is_some() {
+                self.unreachable.insert(spec.name.clone());
+                if !were_unreachable.contains(&spec.name) {
+                    self.witnessing.count_kept_guest(&spec.name);
+                }
+            }
             if self.boots.get(&spec.name) != Some(&spec.boot_id) {
                 self.boots.insert(spec.name.clone(), spec.boot_id.clone());
             }
@@ -214,6 +258,10 @@ impl Outages {
                 && has_guest(&spec.name, None)
             {
                 self.check_given_up(&spec.name, "is to be switched off");
+                // Nobody asks the witnesses about a host that is down.
+                if state.host_is_up(&spec.name) {
+                    self.check_unheard(state, &spec.name, "is to be switched off");
+                }
                 let is_healthy =
                     |vmm: &Observed| vmm.runs && vmm.without_lease && vmm.machine.name() == spec.name;
                 if vmm::observe().iter().any(is_healthy)
@@ -262,7 +310,11 @@ impl Memory {
                 true => (self.outages.reaction_time(), "stays frozen"),
                 false => (Duration::ZERO, "freezes"),
             };
-            if is_wanted && !self.ending.contains(&run) && !self.outages.explain(&host, delay, &vmm.hangs) {
+            let must_run = is_wanted && !self.ending.contains(&run);
+            if must_run && !known.contains(&run) {
+                self.outages.witnessing.check_freeze(vmm);
+            }
+            if must_run && !self.outages.explain(&host, delay, &vmm.hangs) {
                 violation(
                     RULE,
                     format!("{} {what} on {host} without an outage of nearly a lease", vmm.vm),
@@ -339,6 +391,11 @@ impl Memory {
             }
             // A user's confirmation was true when it was sent, but may arrive after the host has returned.
             ("host.confirmed_off", _) if event.message.starts_with("its BMC") => check_is_off(name),
+            // A restored cluster does not know how long the grants of the lost one are.
+            ("host.down", _) if !self.is_recovering => {
+                self.outages.check_unheard(state, name, "is declared down");
+                self.log.down.insert(name.to_owned());
+            }
             ("host.quarantined", _) => self.outages.check_given_up(name, "is quarantined"),
             _ => {}
         }

@@ -3,6 +3,9 @@
 //! A deadline applies while a quorum exists and a healthy host has room and the VM's local pools. Its clock stops during the
 //! waits that the manual describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay. A hung
 //! VMM that holds a lock must be fenced too, which its agent does by killing it.
+//!
+//! The deadline of a host with witnesses counts from when a majority of each of its terms last heard it or started. None applies
+//! while the leader reaches no such majority, or while they hear a host that has a guest and that nobody fences.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +21,8 @@ use super::SAMPLE_INTERVAL;
 use super::causes::PATIENCE;
 use super::health::{Quorum, agent_runs};
 use super::room::{fit, healthy_hosts, is_being_fenced, is_highly_available, is_in_group, rank, spec_of};
+use super::testimony::{has_unknown_boot, proven_silence};
+use super::witnesses::KEEPS_GUESTS;
 use crate::cluster::cluster;
 use crate::host::Defect;
 use crate::kernel::{self, lock};
@@ -95,15 +100,18 @@ pub async fn await_recovery() {
     }
 }
 
-/// The names of these rules.
-pub fn deadline_rules() -> [&'static str; 4] {
-    [
+/// The names of these rules, and of the one for the deadlines of leases.
+pub fn deadline_rules() -> impl Iterator<Item = &'static str> {
+    let troubles = [
         Trouble::DeadHost,
         Trouble::HungVmm,
         Trouble::LostPool,
         Trouble::LostUplink,
-    ]
-    .map(|trouble| trouble.rule().0)
+    ];
+    troubles
+        .into_iter()
+        .map(|trouble| trouble.rule().0)
+        .chain([KEEPS_GUESTS])
 }
 
 fn has_reason(vm: &Vm, code: Code) -> bool {
@@ -193,9 +201,34 @@ impl Scene<'_> {
             epoch: epoch_of(vm),
             group: group.map(|member| spec_of(member).name.clone()).collect(),
             began: kernel::now(),
-            limit: patience + Duration::from_millis(self.state.host_timeout_ms()) + FAILOVER_TIME,
+            limit: patience + self.timeout_of(host_of(vm)) + FAILOVER_TIME,
             elapsed: Duration::ZERO,
         })
+    }
+
+    fn timeout_of(&self, host: &str) -> Duration {
+        let of_host = self.state.host(host).map(|host| self.state.timeout_ms_of(host));
+        Duration::from_millis(of_host.unwrap_or_else(|| self.state.host_timeout_ms()))
+    }
+
+    /// For how long the leader has had what it needs to declare the VM's host down; forever if it need not do that. `None`:
+    /// the host rightly stays unreachable.
+    fn silence_at(&self, vm: &Vm) -> Option<Duration> {
+        let is_lost = |server: &&Arc<Server>| {
+            occupies(vm) && (self.quorum.has_lost(server) || has_unknown_boot(self.state, server))
+        };
+        let Some(server) = cluster().server(host_of(vm)).filter(is_lost) else {
+            return Some(Duration::MAX);
+        };
+        let silence = proven_silence(self.state, server)?;
+        let host = self.state.host(server.name);
+        let is_kept = silence < self.timeout_of(server.name)
+            && host.is_some_and(|host| host.unreachable.is_some() && host.fenced_ms == 0)
+            && self
+                .vmms
+                .iter()
+                .any(|vmm| vmm.machine == server.machine && vmm.has_time_left);
+        (!is_kept).then_some(silence)
     }
 
     /// Whether the VMM hangs, and so cannot migrate, while its VM only reads from the lost pool. An evacuation never restarts
@@ -304,7 +337,9 @@ impl Scene<'_> {
         if !self.must_wait(vm) && !self.must_yield(vm) {
             duty.elapsed += SAMPLE_INTERVAL;
         }
-
+        for member in duty.group.iter().filter_map(|name| self.state.vm(name)) {
+            duty.elapsed = duty.elapsed.min(self.silence_at(member)?);
+        }
         if duty.elapsed > duty.limit || kernel::now() > duty.began + WAIT_TIME_MAX.max(duty.limit) {
             let Duty {
                 host, epoch, elapsed, ..

@@ -15,6 +15,8 @@ mod retirement;
 mod room;
 mod settled;
 mod teams;
+mod testimony;
+mod witnesses;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -27,6 +29,7 @@ pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
 pub use self::retirement::{RETIREMENT, Retirement, has_room_elsewhere};
 pub use self::settled::{await_rest, settle};
+pub use self::testimony::{proven_silence, witness_of};
 use crate::cluster::cluster;
 use crate::kernel::{self, ProcessId, lock};
 use crate::timeline::violation;
@@ -55,6 +58,8 @@ struct Log {
     acknowledged: Vec<(String, &'static str)>,
     /// VMs that the newest state reports as off.
     off: BTreeSet<String>,
+    /// Hosts that were declared down, and have not been up since.
+    down: BTreeSet<String>,
     /// VMs whose users last asked them to stop.
     stopped: BTreeSet<String>,
     /// The names of the VMs, by UUID.
@@ -121,6 +126,7 @@ pub fn after_step(process: ProcessId) {
 pub fn watch() {
     with(|memory| {
         memory.outages.sample();
+        memory.outages.check_unreachable_hosts();
         memory.check_frozen_guests();
         memory.check_readiness();
     });
@@ -154,10 +160,32 @@ pub fn was_calm(period: Duration) -> bool {
 
 /// All hosts were cut off together at `since`, and have returned together.
 pub fn check_no_host_given_up(since: Duration) {
-    if let Some((_, what)) = with(|memory| memory.outages.given_up.take_if(|(at, _)| *at >= since)) {
+    let given_up = with(|memory| {
+        let is_undisturbed = !memory.outages.has_intervention(since);
+        memory
+            .outages
+            .given_up
+            .take_if(|(at, _)| is_undisturbed && *at >= since)
+    });
+    if let Some((_, what)) = given_up {
         violation(
             "no-needless-restart",
             format!("{what}, although no fault has concerned it alone"),
+        );
+    }
+}
+
+/// The administrator switches a host off.
+pub fn note_intervention() {
+    with(|memory| memory.outages.intervened = Some(kernel::now()));
+}
+
+/// Only one of two links has failed since the leader of `term` was seen.
+pub fn check_same_leader(term: u64) {
+    if cluster().leader().map(|(_, term)| term) != Some(term) {
+        violation(
+            "harm-has-a-cause",
+            format!("the leader of term {term} has lost its office, although one link still works"),
         );
     }
 }

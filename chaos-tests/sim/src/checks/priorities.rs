@@ -68,7 +68,7 @@ fn seems_to_have_room(state: &State, vm: &Vm, healthy: &[&Server]) -> bool {
     let seems_fit = |host: &Host| {
         let problem = host.problem.as_ref();
         let is_unusable = problem.is_some_and(|why| why.code == Code::DataFolderUnusable.as_str());
-        is_open(host) && !is_unusable && offers_all(state, host, vm)
+        is_open(host) && host.unreachable.is_none() && !is_unusable && offers_all(state, host, vm)
     };
     cluster().servers.iter().any(|server| {
         healthy.iter().all(|other| other.name != server.name)
@@ -104,7 +104,7 @@ impl Priorities {
         }
         for vm in state.vms().filter(|vm| is_waiting(state, vm)) {
             let mut servers = healthy_hosts(state, &outages.quorum);
-            servers.retain(|server| state.host_is_up(server.name));
+            servers.retain(|server| state.host(server.name).is_some_and(Host::is_reachable));
             let labels = |name| Some((name, state.host(name)?.labels.clone()));
             let rivals = state
                 .vms()

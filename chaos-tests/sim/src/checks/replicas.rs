@@ -167,6 +167,8 @@ impl Memory {
                 }
             }
         }
+        let is_down = |host: &String| state.host(host).is_some() && !state.host_is_up(host);
+        self.log.down.retain(is_down);
         self.follow_renames(state);
         let specs = state.vms().filter_map(|vm| vm.spec.as_ref());
         let foreign = specs.filter(|spec| spec.labels.iter().all(|label| label != TEAM_LABEL));

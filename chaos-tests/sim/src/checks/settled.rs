@@ -5,6 +5,7 @@ use std::time::Duration;
 use drover_proto::ApiError;
 use drover_proto::v1::{DrainPhase, HostState, OperationRecord, SnapshotPhase, Vm, VmState};
 use drover_state::placement::select_host;
+use drover_state::terms::has_keeper;
 use drover_state::{State, content_to_fill, drain_phase, epoch_of, host_of, is_permanent, start_purpose};
 use tokio::time::sleep;
 
@@ -199,6 +200,10 @@ fn unended_operation(state: &State) -> Option<String> {
         match drain_phase(host) {
             phase @ (DrainPhase::Moving | DrainPhase::Returning) => {
                 Some(format!("the drain of {name} is {phase:?}"))
+            }
+            _ if host.unreachable.is_some() || host.fenced_ms != 0 => Some(format!("{name} is unreachable")),
+            _ if host.terms.len() > 1 && has_keeper(host) => {
+                Some(format!("the terms of {name} are changing"))
             }
             _ => (host.state() != HostState::Up).then(|| format!("{name} is down")),
         }

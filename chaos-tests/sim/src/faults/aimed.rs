@@ -8,11 +8,11 @@ use std::time::Duration;
 use drover_proto::v1::{RestartPolicy, VmState};
 use drover_state::State;
 use drover_state::fencing::POWER_CUT_DELAY_MS;
-use drover_state::limits::LEASE_MS_MIN;
+use drover_state::limits::LEASE_WITHOUT_WITNESSES_MS_MIN;
 use drover_state::placement::{Purpose, select_host_among};
 use tokio::time::sleep;
 
-use super::{Fault, controllers, hosts, network, power};
+use super::{Fault, controllers, hosts, keepers, network, power};
 use crate::checks;
 use crate::cluster::{cluster, until};
 use crate::disk::Kind;
@@ -28,7 +28,7 @@ use crate::vmm;
 /// How long a healthy cluster gets to start or stop a VM, or to send a snapshot of its log.
 const STEP_TIME: Duration = Duration::from_secs(3);
 /// Longer than any lease that users set, and than the copy of a volume.
-const WAIT_TIME: Duration = Duration::from_secs(15);
+pub(super) const WAIT_TIME: Duration = Duration::from_secs(15);
 /// How long an agent takes to report a data folder that hangs.
 const PROBE_TIME: Duration = Duration::from_secs(8);
 /// The most entries that are written only to let a controller fall behind.
@@ -47,7 +47,7 @@ fn some_guest(has_lease: bool) -> Option<(String, Arc<Server>)> {
     Some((vmm.vm.clone(), cluster().server_on(vmm.machine)?.clone()))
 }
 
-fn holds(test: impl FnOnce(&State) -> bool) -> bool {
+pub(super) fn holds(test: impl FnOnce(&State) -> bool) -> bool {
     cluster().look(|state| Some(test(state))) == Some(true)
 }
 
@@ -75,9 +75,14 @@ pub(super) async fn copy_at_return(mut fault: Fault) {
     let Some(agent) = lock(&server.host).agent() else {
         return;
     };
-    note!("fault: the agent of {} is paused", server.name);
+    note!(
+        "fault: the agent of {} is paused, and its keeper is muted",
+        server.name
+    );
     agent.pause(true);
+    let muted = keepers::mute(&[server.machine]);
     until(WAIT_TIME, || holds(|state| !state.host_is_up(server.name))).await;
+    drop(muted);
     // The other VMs fail over.
     sleep(random::millis(600, 900)).await;
     note!(
@@ -127,6 +132,8 @@ pub(super) async fn busy_slow_log(mut fault: Fault) {
     let sync_time = Duration::from_millis(random::one_of([700, 1_000]));
     fault.duration = random::millis(9_000, 14_000);
     let end = kernel::now() + fault.duration;
+    // Witnesses would hide an outage of the controllers.
+    let _muted = keepers::mute(&network::hosts());
     let script = move || async move {
         while kernel::now() < end {
             steps::label_host().await;
@@ -135,16 +142,22 @@ pub(super) async fn busy_slow_log(mut fault: Fault) {
     let slowness = async move {
         set_syncs(Some(sync_time));
         fault
-            .last(&format!("all syncs take {sync_time:?} under load"))
+            .last(&format!(
+                "all keepers are muted, and all syncs take {sync_time:?} under load"
+            ))
             .await;
         set_syncs(None);
     };
     tokio::join!(slowness, script(), script(), script(), script());
 }
 
-/// A host is cut off right after the lease was shortened, so its guests still have the long one.
+/// A host is cut off right after the lease was shortened, so its guests still have the long one. A host without a keeper is
+/// preferred, because it has no terms that record the long lease.
 pub(super) async fn cut_at_shorter_lease(mut fault: Fault) {
-    let Some((_, server)) = some_guest(true) else {
+    let mut vmms = vmm::observe();
+    vmms.retain(|vmm| vmm.runs && !vmm.without_lease);
+    let first = vmms.iter().min_by_key(|vmm| vmm.keeper.is_some());
+    let Some(machine) = first.map(|vmm| vmm.machine) else {
         return;
     };
     if !steps::set_lease(LONG_LEASE_MS).await {
@@ -152,9 +165,9 @@ pub(super) async fn cut_at_shorter_lease(mut fault: Fault) {
     }
     // Each host gets a grant.
     sleep(random::millis(1_200, 2_000)).await;
-    steps::set_lease(LEASE_MS_MIN).await;
+    steps::set_lease(LEASE_WITHOUT_WITNESSES_MS_MIN).await;
     fault.duration = random::millis(7_000, 16_000);
-    network::cut_from_controllers(&fault, server.machine).await;
+    network::cut_off(&fault, machine).await;
 }
 
 /// A BMC restarts, and its host is then cut off until the cluster ends its guests that have no lease.
@@ -170,7 +183,7 @@ pub(super) async fn cut_with_restarted_bmc(mut fault: Fault) {
     note!("fault: the BMC of {} restarts", server.name);
     *lock(&server.bmc_has_lost_track) = true;
     fault.duration = Duration::from_millis(POWER_CUT_DELAY_MS) + random::millis(12_000, 25_000);
-    network::cut_from_controllers(&fault, server.machine).await;
+    network::cut_off(&fault, server.machine).await;
 }
 
 /// A calm cluster loses all its hosts at once, and a VM could fail over to the first one that returns.
@@ -182,6 +195,18 @@ pub(super) async fn flap_when_calm(fault: Fault) {
     until(STEP_TIME, || is_in_state(OWN_VM, VmState::Running)).await;
     if until(WAIT_TIME, || checks::was_calm(network::CALM_TIME)).await {
         network::flap(fault).await;
+    }
+}
+
+/// A calm cluster loses one of two links, and must keep its leader.
+pub(super) async fn lost_link_when_calm(mut fault: Fault) {
+    if !cluster().has_two_links || !until(WAIT_TIME, || checks::was_calm(STEP_TIME)).await {
+        return;
+    }
+    if let Some((_, term)) = cluster().leader() {
+        fault.duration = random::millis(7_000, 10_000);
+        network::cut_link(&fault).await;
+        checks::check_same_leader(term);
     }
 }
 

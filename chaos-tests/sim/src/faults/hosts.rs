@@ -14,7 +14,7 @@ use crate::server::Server;
 use crate::timeline::note;
 use crate::{bmc, checks, storage, vmm};
 
-/// The agent may return with a new VMM program, as after an upgrade of its package.
+/// The agent may return with new programs, as after an upgrade of its package.
 pub(super) async fn agent_crash(fault: Fault) {
     let server = some_server();
 
@@ -23,7 +23,7 @@ pub(super) async fn agent_crash(fault: Fault) {
     let is_on = server.is_on();
     let mut host = lock(&server.host);
     if random::chance(50) {
-        host.install_new_vmm();
+        host.upgrade();
     }
     if is_on && host.agent().is_none() {
         host.start_agent();

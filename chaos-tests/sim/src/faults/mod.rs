@@ -6,8 +6,10 @@
 mod aimed;
 mod controllers;
 mod hosts;
+mod keepers;
 mod network;
 mod power;
+mod witnessed;
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,13 +59,27 @@ const KINDS: &[Kind] = &[
     ("slow host link", 5, 0, |fault| Box::pin(network::slow_host(fault))),
     ("noise", 2, 0, |fault| Box::pin(network::noise(fault))),
     ("flap", 2, 0, |fault| Box::pin(network::flap(fault))),
+    ("lost link", 4, 15, |fault| Box::pin(network::lost_link(fault))),
+    ("keeper crash", 2, 15, |fault| Box::pin(keepers::crash(fault))),
+    ("keeper pause", 1, 10, |fault| Box::pin(keepers::pause(fault))),
+    ("long agent pause", 1, 0, |fault| Box::pin(keepers::long_agent_pause(fault))),
+    ("no controllers", 1, 0, |fault| Box::pin(keepers::no_controllers(fault))),
+    ("cut from controllers", 2, 15, |fault| Box::pin(keepers::cut_from_controllers(fault))),
+    ("cut from witnesses", 2, 15, |fault| Box::pin(keepers::cut_from_witnesses(fault))),
+    ("slow witnesses", 2, 0, |fault| Box::pin(keepers::slow_witnesses(fault))),
 ];
 /// Kinds that meet in races for a host's lease or for the leadership. Some runs use only one such set.
-const THEMES: [&[&str]; 4] = [
+const THEMES: [&[&str]; 5] = [
     &["copied host", "flap", "slow log"],
     &["isolated host", "slow host link"],
     &["isolated controller", "controller pause"],
     &["flap"],
+    &[
+        "cut from controllers",
+        "cut from witnesses",
+        "slow witnesses",
+        "keeper crash",
+    ],
 ];
 /// One of these may open a run, while nothing else disturbs its timing. The weights are runs in a thousand.
 #[rustfmt::skip]
@@ -80,6 +96,14 @@ const FIRST_KINDS: &[Kind] = &[
 const FURTHER_FIRST_KINDS: &[Kind] = &[
     ("flap in a calm cluster", 50, 0, |fault| Box::pin(aimed::flap_when_calm(fault))),
     ("crossed heartbeats", 40, 0, |fault| Box::pin(aimed::crossed_heartbeats(fault))),
+    ("lost link in a calm cluster", 60, 0, |fault| Box::pin(aimed::lost_link_when_calm(fault))),
+    ("witnesses return first", 25, 0, |fault| Box::pin(witnessed::witnesses_return_first(fault))),
+    ("deaf minority", 25, 0, |fault| Box::pin(witnessed::deaf_minority(fault))),
+    ("late answers of witnesses", 40, 0, |fault| Box::pin(witnessed::late_answers(fault))),
+    ("restarted witnesses", 40, 0, |fault| Box::pin(witnessed::restarted_witnesses(fault))),
+    ("heartbeat in a query", 40, 0, |fault| Box::pin(witnessed::heartbeat_in_query(fault))),
+    ("changing majority in a query", 60, 0, |fault| Box::pin(witnessed::changing_majority(fault))),
+    ("missed terms", 35, 0, |fault| Box::pin(witnessed::missed_terms(fault))),
 ];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);
@@ -88,6 +112,7 @@ const WARM_UP_TIME: Duration = Duration::from_secs(2);
 const LAST_KINDS: &[Kind] = &[
     ("dead host", 9, 100, |fault| Box::pin(power::death(fault))),
     ("dead host, broken successor", 3, 100, |fault| Box::pin(aimed::death_with_broken_successor(fault))),
+    ("dead agent, fenced host", 2, 100, |fault| Box::pin(witnessed::fenced_host(fault))),
     ("blackout", 5, 100, |fault| Box::pin(power::blackout(fault))),
     ("hung VMM", 1, 100, |fault| Box::pin(hosts::hung_vmm(fault))),
     ("lost access", 2, 100, |fault| Box::pin(hosts::lost_access(fault))),

@@ -6,26 +6,26 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::{BEGUN, Fault, HEALED, some_controller, some_server};
-use crate::checks;
 use crate::cluster::cluster;
-use crate::kernel::net::{Effect, Impairment, impair};
+use crate::kernel::net::{Effect, Impairment, LINKS, Scope, impair, impair_only};
 use crate::kernel::{self, MachineId, random};
+use crate::{checks, users};
 
 /// A flap is judged only if the cluster has been calm for this long.
 pub(super) const CALM_TIME: Duration = Duration::from_secs(6);
 
-fn hosts() -> Vec<MachineId> {
+pub(super) fn hosts() -> Vec<MachineId> {
     cluster().servers.iter().map(|server| server.machine).collect()
 }
 
-fn everybody() -> Vec<MachineId> {
+pub(super) fn everybody() -> Vec<MachineId> {
     let mut all = [cluster().controller_machines(), hosts(), vec![cluster().admin]].concat();
     all.sort();
     all.dedup();
     all
 }
 
-fn names(machines: &[MachineId]) -> String {
+pub(super) fn names(machines: &[MachineId]) -> String {
     let names: Vec<_> = machines.iter().map(|machine| machine.name()).collect();
     names.join(",")
 }
@@ -46,12 +46,36 @@ async fn cut(fault: Fault, one: &[MachineId], other: &[MachineId]) {
         .await;
 }
 
-/// Cuts both directions between a host and the controllers on other machines.
-pub(super) async fn cut_from_controllers(fault: &Fault, host: MachineId) {
-    let _cuts = both_ways(&[host], &cluster().controller_machines(), Effect::Cut);
+/// Cuts both directions between a host and all other machines.
+pub(super) async fn cut_off(fault: &Fault, host: MachineId) {
+    let _cuts = both_ways(&[host], &everybody(), Effect::Cut);
     fault
-        .last(&format!("no messages {} <-> controllers", host.name()))
+        .last(&format!("no messages to and from {}", host.name()))
         .await;
+}
+
+/// One machine or all lose one of their two links. Users keep both.
+pub(super) async fn cut_link(fault: &Fault) {
+    let mut all = everybody();
+    all.retain(|machine| *machine != cluster().admin);
+    let victims = match random::below(3) {
+        0 => vec![some_server().machine],
+        1 => vec![some_controller().machine],
+        _ => all.clone(),
+    };
+    let link = random::one_of(LINKS);
+    let _cuts = [(&victims, &all), (&all, &victims)]
+        .map(|(from, to)| impair_only(Scope::Link(link), from, to, Effect::Cut));
+    fault
+        .last(&format!("link {link} of {} is cut", names(&victims)))
+        .await;
+}
+
+/// Machines learn the controllers' second addresses only over the first link.
+pub(super) async fn lost_link(fault: Fault) {
+    if cluster().has_two_links && users::has_finished_procedures() && cluster().knows_second_addresses() {
+        cut_link(&fault).await;
+    }
 }
 
 pub(super) async fn isolate_controller(fault: Fault) {
@@ -127,8 +151,8 @@ pub(super) async fn noise(fault: Fault) {
     fault.last(&format!("{effect:?} among {}", names(&among))).await;
 }
 
-/// The controllers' switch restarts: all hosts are lost for more than a lease, and return within 3 s. By itself that is no
-/// reason to give one of them up.
+/// The controllers' switch restarts, or the only one: all hosts are lost for more than a lease, and return within 3 s. By itself
+/// that is no reason to give one of them up.
 pub(super) async fn flap(mut fault: Fault) {
     let others = || {
         (
@@ -138,13 +162,19 @@ pub(super) async fn flap(mut fault: Fault) {
     };
     let (before, began) = (others(), kernel::now());
     let is_alone = before.0 == HEALED.load(Ordering::Relaxed) + 1 && checks::was_calm(CALM_TIME);
-    let controllers = cluster().controller_machines();
+    let (lost, what) = match random::chance(70) {
+        true => (
+            [cluster().controller_machines(), hosts()].concat(),
+            "no machine reaches a host",
+        ),
+        false => (cluster().controller_machines(), "the controllers reach no host"),
+    };
     let mut cuts: Vec<_> = hosts()
         .iter()
-        .map(|host| both_ways(&[*host], &controllers, Effect::Cut))
+        .map(|host| both_ways(&[*host], &lost, Effect::Cut))
         .collect();
     fault.duration = random::millis(6_500, 10_000);
-    fault.last("the controllers reach no host").await;
+    fault.last(what).await;
     while let Some(healed) = random::take(&mut cuts) {
         drop(healed);
         sleep(random::millis(0, 3_750 / hosts().len() as u64)).await;

@@ -2,12 +2,14 @@
 //!
 //! ```text
 //!   process "agent" ── real tasks and data folder ─┬─ processes ──► process "vmms" (crate::vmm)
+//!                                                  ├─ keeper ─────► process "keeper", also real
 //!                                                  ├─ storage ────► its images and pools (crate::storage)
 //!                                                  └─ networks      devices that carry nothing
 //! ```
 
 mod defects;
 mod disk;
+mod keeper;
 mod networks;
 mod processes;
 mod storage;
@@ -21,6 +23,7 @@ use std::time::Duration;
 use drover_node_agent::agent::DataFolder;
 use drover_node_agent::controllers::Controllers;
 use drover_node_agent::host::store::StoreError;
+use drover_node_agent::keeper::Keepers;
 use drover_node_agent::machine::{Hardware, Machine};
 use drover_node_agent::network::Networks;
 use drover_node_agent::network::config::{BridgeConfig, NetworksConfig};
@@ -36,6 +39,8 @@ use tokio::time::{sleep, timeout};
 pub use self::defects::{BRIDGE, Defect, Defects};
 use self::disk::Disk;
 pub use self::disk::ISO;
+pub use self::keeper::Keeper;
+use self::keeper::Program;
 
 use self::networks::Devices;
 use self::processes::Vmms;
@@ -43,6 +48,7 @@ use self::storage::Folders;
 use crate::identities::CLUSTER_ID;
 use crate::kernel::{MachineId, ProcessId, net, random};
 use crate::pools;
+use crate::shape::HostShape;
 use crate::timeline::{note, violation};
 
 /// The port of the Agent service.
@@ -58,8 +64,10 @@ pub struct Host {
     credentials: Arc<Credentials>,
     disk: Disk,
     defects: Defects,
-    /// The number of the installed VMM's build.
+    /// The number of the installed build.
     build: watch::Sender<u64>,
+    /// Whether the installed agent starts a keeper.
+    has_keeper: bool,
     /// `None` while it is off.
     boot: Option<Boot>,
 }
@@ -69,6 +77,7 @@ struct Boot {
     id: String,
     vmms: ProcessId,
     agent: Option<ProcessId>,
+    keeper: Keeper,
 }
 
 impl Host {
@@ -76,7 +85,7 @@ impl Host {
     pub fn new(
         machine: MachineId,
         name: &str,
-        memory_mib: u64,
+        shape: HostShape,
         folder: PathBuf,
         controllers: Vec<SocketAddr>,
         credentials: Arc<Credentials>,
@@ -92,13 +101,14 @@ impl Host {
             data_dir: disk.data(),
             listen: addr,
             advertise: addr,
+            second_ip: shape.has_two_links.then(|| net::on_link(machine.ip(), 1).into()),
             migration_ip: machine.ip().into(),
             controllers,
             images_dir: disk.images(),
             firmware_dirs: vec![disk.firmware()],
             vmm: PathBuf::new(),
             tls: credentials.files(),
-            memory_mib: Some(memory_mib),
+            memory_mib: Some(shape.memory_mib),
             cpus: None,
             huge_pages: false,
             post_copy: true,
@@ -122,6 +132,7 @@ impl Host {
             disk,
             defects: Defects::default(),
             build: watch::Sender::new(1),
+            has_keeper: shape.has_keeper,
             boot: None,
         }
     }
@@ -133,6 +144,7 @@ impl Host {
                 id: random_id(),
                 vmms: self.machine.start("vmms"),
                 agent: None,
+                keeper: Keeper::new(self.machine),
             });
             self.start_agent();
         }
@@ -151,7 +163,12 @@ impl Host {
         self.boot.as_ref()?.agent.filter(|agent| agent.is_alive())
     }
 
-    /// Kills its agent; the VMMs continue.
+    /// Its keeper, while it is on. An older agent never starts that.
+    pub fn keeper(&self) -> Option<Keeper> {
+        self.boot.as_ref().map(|boot| boot.keeper.clone())
+    }
+
+    /// Kills its agent; the VMMs and the keeper continue.
     pub fn kill_agent(&mut self) {
         if let Some(agent) = self.agent() {
             agent.kill();
@@ -169,11 +186,18 @@ impl Host {
             process: boot.vmms,
             build: self.build.subscribe(),
         };
+        let program: Arc<dyn Keepers> = Arc::new(Program {
+            keeper: boot.keeper.clone(),
+            credentials: self.credentials.clone(),
+            build: *self.build.borrow(),
+            has_two_links: self.config.second_ip.is_some(),
+        });
+        let keepers = self.has_keeper.then_some(program);
         let (config, credentials, boot_id) = (self.config.clone(), self.credentials.clone(), boot.id.clone());
         let (process, defects) = (self.machine.start("agent"), self.defects.clone());
         process.spawn(async move {
             let name = config.name.clone();
-            let why = match start(config, credentials, boot_id, vmms, defects).await {
+            let why = match start(config, credentials, boot_id, vmms, keepers, defects).await {
                 Ok(mut agent) => agent.broken().await,
                 Err(error) => error.to_string(),
             };
@@ -215,6 +239,10 @@ impl Host {
             firmware_dirs: vec![disk.firmware()],
             listen: addr,
             advertise: addr,
+            second_ip: self
+                .config
+                .second_ip
+                .map(|_| net::on_link(machine.ip(), 1).into()),
             migration_ip: machine.ip().into(),
             tls: credentials.files(),
             ..self.config.clone()
@@ -226,12 +254,14 @@ impl Host {
             disk,
             defects: Defects::default(),
             build: watch::Sender::new(*self.build.borrow()),
+            has_keeper: self.has_keeper,
             boot: None,
         }
     }
 
-    /// Installs another build of the VMM.
-    pub fn install_new_vmm(&mut self) {
+    /// Installs another build of the VMM and of the agent, which has a keeper.
+    pub fn upgrade(&mut self) {
+        self.has_keeper = true;
         self.build.send_modify(|build| *build += 1);
     }
 
@@ -240,6 +270,11 @@ impl Host {
         self.defects.set(defect, is_present);
         crate::storage::set_cut_off(self.machine, self.defects.has(Defect::LostPool));
         self.disk.set_full(self.defects.has(Defect::FullDisk));
+    }
+
+    /// Its agent's credentials.
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
     }
 
     /// Its broken parts.
@@ -264,6 +299,7 @@ async fn start(
     credentials: Arc<Credentials>,
     boot_id: String,
     vmms: Vmms,
+    keepers: Option<Arc<dyn Keepers>>,
     defects: Defects,
 ) -> Result<Agent, AgentError> {
     let data = loop {
@@ -288,7 +324,7 @@ async fn start(
             boot_id,
         },
         processes: Arc::new(vmms),
-        keepers: None,
+        keepers,
         storage: Arc::new(Folders::new(&config, defects)),
         networks: Networks::with_devices(&config, Box::new(devices.clone())).await,
         inspector: Arc::new(devices),

@@ -11,6 +11,7 @@ mod retirement;
 mod shutdown;
 pub mod steps;
 mod teams;
+mod unreachable;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -25,6 +26,7 @@ pub use self::hold::hold_level;
 pub use self::operations::list_operations;
 pub use self::retirement::retire_host;
 pub use self::shutdown::end_shutdowns;
+pub use self::unreachable::rescue_hosts;
 use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::{self, random};
@@ -133,6 +135,9 @@ pub async fn work(end: Duration) {
     }
     if random::chance(20) {
         users.spawn(adoption::keep_adopting(end));
+    }
+    if random::chance(30) {
+        users.spawn(unreachable::keep_intervening(end));
     }
     procedures::administer(end).await;
     HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);

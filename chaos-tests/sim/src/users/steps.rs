@@ -101,6 +101,16 @@ pub async fn set_lease(lease_ms: u64) -> bool {
     ask("UpdateSettings", request).await
 }
 
+/// Fences an unreachable host.
+pub async fn fence_host(host: &str) -> bool {
+    let name = host.to_owned();
+    ask("FenceHost", |request_id| v1::FenceHostRequest {
+        request_id,
+        name,
+    })
+    .await
+}
+
 /// Tells the cluster the BMC of a host.
 pub async fn set_bmc(host: &str) -> bool {
     let (name, url) = (host.to_owned(), bmc::url_of(host));

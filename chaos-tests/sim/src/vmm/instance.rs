@@ -50,6 +50,10 @@ pub struct Core {
     is_outdated: bool,
     /// See [`Observed::lease_revision`].
     lease_revision: u64,
+    /// See [`Observed::leased_since`].
+    leased_since: Duration,
+    /// See [`Observed::keeper`].
+    pub keeper: Option<ProcessId>,
     pub devices: Devices,
     pub snapshots: Snapshots,
     pub migrations: Migrations,
@@ -260,6 +264,9 @@ impl Instance {
             has_stale_disk: core.has_stale_disk,
             is_outdated: core.is_outdated,
             without_lease: core.permission.without_lease(),
+            has_time_left: core.machine.boottime_ns() < core.permission.deadline_ns(),
+            leased_since: core.leased_since,
+            keeper: core.keeper,
             lease_revision: core.lease_revision,
             cd_revision: core.devices.cd_revision,
         }
@@ -308,6 +315,8 @@ impl Core {
             has_stale_disk: false,
             is_outdated: false,
             lease_revision: 0,
+            leased_since: Duration::ZERO,
+            keeper: None,
             devices: Devices::default(),
             snapshots: Snapshots::default(),
             migrations: Migrations::default(),
@@ -410,6 +419,7 @@ impl Core {
         self.is_outdated |= !fates::resume(guest, self.number);
         self.has_stale_disk |= is_stale;
         self.has_run = true;
+        self.leased_since = kernel::now();
         note_change();
     }
 
@@ -418,8 +428,8 @@ impl Core {
         let had_lease = !self.permission.without_lease();
         self.permission.grant(request)?;
         self.lease_revision = self.lease_revision.max(request.lease_revision());
-        if had_lease && self.permission.without_lease() {
-            note_change();
+        if !had_lease {
+            self.leased_since = kernel::now();
         }
         note_change();
         self.apply_run_permission();

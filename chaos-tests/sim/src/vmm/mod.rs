@@ -39,7 +39,7 @@ use tonic::service::Routes;
 pub use self::fates::{Cause, endings};
 use self::instance::Instance;
 use self::service::Service;
-use crate::kernel::{MachineId, ProcessId, net, random};
+use crate::kernel::{self, MachineId, ProcessId, net, random};
 
 /// The exit status of a killed VMM, as the agent would see it.
 const KILLED: &str = "signal: 9 (SIGKILL)";
@@ -79,6 +79,16 @@ impl Vmm {
         net::local(self.0.process, Routes::new(service))
     }
 
+    /// Unique in the run.
+    pub fn number(&self) -> u32 {
+        self.0.core().number
+    }
+
+    /// The calling process is a keeper, and knows this VMM.
+    pub fn note_call_of_keeper(&self) {
+        self.0.core().keeper = kernel::running_process();
+    }
+
     /// Waits until it has exited; returns the exit status.
     pub async fn exited(&self) -> String {
         self.0.exited().await.to_owned()
@@ -115,6 +125,12 @@ pub struct Observed {
     pub is_outdated: bool,
     /// Whether it runs on when no grant follows.
     pub without_lease: bool,
+    /// Whether its deadline is in the future, as it always is without a lease.
+    pub has_time_left: bool,
+    /// When its guest last began to run, or to need a lease, by true time.
+    pub leased_since: Duration,
+    /// The keeper that has called it last.
+    pub keeper: Option<ProcessId>,
     /// The highest revision of the lease policy in its grants.
     pub lease_revision: u64,
     /// The revision of its CD, if it has a drive.

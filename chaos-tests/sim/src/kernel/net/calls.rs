@@ -1,11 +1,12 @@
 //! gRPC calls: a request and its answer are one message each. A caller that gives up cancels the handler, as in HTTP/2.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use drover_pki::{Link, Network, PendingAnswer, Transport, VerifiedPeer};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::AbortHandle;
 use tonic::Status;
 use tonic::body::Body;
@@ -14,6 +15,7 @@ use tonic::service::Routes;
 use tonic::transport::server::TcpConnectInfo;
 use tower::Service;
 
+use super::scope::{Channel, Topic, on_link, split};
 use super::{Fate, fate, retransmit_interval};
 use crate::kernel::{self, MachineId, ProcessId, lock, random};
 
@@ -24,11 +26,29 @@ const GIVE_UP_MS: (u64, u64) = (1_000, 4_000);
 struct Server {
     process: ProcessId,
     routes: Routes,
+    /// When it began to serve these routes.
+    since: Duration,
 }
 
-static SERVERS: Mutex<Vec<(SocketAddr, Server)>> = Mutex::new(Vec::new());
+impl Server {
+    fn new(process: ProcessId, routes: Routes) -> Self {
+        Self {
+            process,
+            routes: routes.prepare(),
+            since: kernel::now(),
+        }
+    }
+}
 
-/// Serves `routes` at the machine's address until the calling process ends or serves other routes there.
+/// By their addresses on the first link.
+static SERVERS: Mutex<Vec<(SocketAddr, Server)>> = Mutex::new(Vec::new());
+/// When each witness last accepted a call `Hear` of each machine.
+static HEARD: Mutex<BTreeMap<(ProcessId, MachineId), Duration>> = Mutex::new(BTreeMap::new());
+/// When any witness last refused one.
+static REFUSED: Mutex<BTreeMap<MachineId, Duration>> = Mutex::new(BTreeMap::new());
+static QUERY_SENT: Notify = Notify::const_new();
+
+/// Serves `routes` at the machine's addresses until the calling process ends or serves other routes there.
 pub fn serve(port: u16, routes: Routes) {
     let process = kernel::current_process();
     let addr = SocketAddr::from((process.machine().ip(), port));
@@ -37,8 +57,8 @@ pub fn serve(port: u16, routes: Routes) {
     };
     let replaced: Vec<_> = lock(&SERVERS).extract_if(.., is_replaced).collect();
     drop(replaced);
-    let routes = routes.prepare();
-    lock(&SERVERS).push((addr, Server { process, routes }));
+    let server = Server::new(process, routes);
+    lock(&SERVERS).push((addr, server));
     let listening = Listening(process);
     process.spawn(async move {
         let _listening = listening;
@@ -62,12 +82,57 @@ impl Drop for Listening {
     }
 }
 
-/// The server at `addr`. Of two machines with one address either may get the message.
-fn server_at(addr: SocketAddr) -> Option<Server> {
+/// The server at `addr`. Of two machines with one address either may get the message, unless it is for a witness.
+fn server_at(addr: SocketAddr, topic: Topic) -> Option<Server> {
+    let (servers, (addr, _)) = (lock(&SERVERS), split(addr));
+    let is_on = |server: &&Server| server.process.machine().is_on();
+    if topic != Topic::Other {
+        return newest_at(&servers, addr).filter(is_on).cloned();
+    }
+    let there = servers.iter().filter(|(at, _)| *at == addr);
+    let found: Vec<_> = there.map(|(_, server)| server).filter(is_on).collect();
+    random::pick(&found).map(|server| Server::clone(server))
+}
+
+/// The protocol assumes that each witness is one process, so only the newest machine with its address is that witness.
+fn newest_at(servers: &[(SocketAddr, Server)], addr: SocketAddr) -> Option<&Server> {
+    let there = servers.iter().filter(|(at, _)| *at == addr);
+    there
+        .map(|(_, server)| server)
+        .max_by_key(|server| server.process.machine())
+}
+
+/// A process that serves `Witness`.
+#[derive(Clone, Copy)]
+pub struct Witness {
+    /// A keeper or a controller.
+    pub process: ProcessId,
+    /// When it started.
+    pub since: Duration,
+}
+
+impl Witness {
+    /// When it last accepted a call `Hear` from `machine`.
+    pub fn last_heard(self, machine: MachineId) -> Option<Duration> {
+        lock(&HEARD).get(&(self.process, machine)).copied()
+    }
+}
+
+/// The living witness at `addr`.
+pub fn witness_at(addr: SocketAddr) -> Option<Witness> {
     let servers = lock(&SERVERS);
-    let is_there = |(at, server): &&(SocketAddr, Server)| *at == addr && server.process.machine().is_on();
-    let found: Vec<_> = servers.iter().filter(is_there).collect();
-    random::pick(&found).map(|(_, server)| server.clone())
+    let &Server { process, since, .. } = newest_at(&servers, split(addr).0)?;
+    process.is_alive().then_some(Witness { process, since })
+}
+
+/// When a witness last refused a call `Hear` from `machine`.
+pub fn last_refusal(machine: MachineId) -> Option<Duration> {
+    lock(&REFUSED).get(&machine).copied()
+}
+
+/// Returns when a controller has sent its next query to a witness.
+pub async fn next_query() {
+    QUERY_SENT.notified().await;
 }
 
 /// The simulated network, for [`drover_pki::Credentials::on_network`].
@@ -87,25 +152,29 @@ struct Remote {
 
 impl Transport for Remote {
     fn call(&self, mut request: Request<Body>) -> PendingAnswer {
+        let link = self.addr.map_or(0, |addr| split(addr).1);
+        let channel = Channel::on_link(Topic::of(request.uri().path()), link);
+        if channel.topic == Topic::Query {
+            QUERY_SENT.notify_waiters();
+        }
         request.extensions_mut().clear();
         request.extensions_mut().insert(self.caller.clone());
         request.extensions_mut().insert(TcpConnectInfo {
             local_addr: self.addr,
-            remote_addr: Some((kernel::current_machine().ip(), 0).into()),
+            remote_addr: Some((on_link(kernel::current_machine().ip(), link), 0).into()),
         });
-        call(Target::Address(self.addr), request)
+        call(Target::Address(self.addr), channel, request)
     }
 }
 
 /// A Unix socket of `process`.
 pub fn local(process: ProcessId, routes: Routes) -> Link {
-    let routes = routes.prepare();
-    Link::over(Arc::new(Server { process, routes }))
+    Link::over(Arc::new(Server::new(process, routes)))
 }
 
 impl Transport for Server {
     fn call(&self, request: Request<Body>) -> PendingAnswer {
-        call(Target::Local(self.clone()), request)
+        call(Target::Local(self.clone()), Channel::WITHOUT_LINK, request)
     }
 }
 
@@ -122,11 +191,12 @@ type Handler = Arc<Mutex<Option<(AbortHandle, MachineId)>>>;
 /// A call on its way.
 struct Call {
     from: MachineId,
+    channel: Channel,
     handler: Handler,
     answer: oneshot::Sender<Answer>,
 }
 
-fn call(target: Target, request: Request<Body>) -> PendingAnswer {
+fn call(target: Target, channel: Channel, request: Request<Body>) -> PendingAnswer {
     let caller = kernel::current_process();
     let (from, handler) = (caller.machine(), Handler::default());
     let (answer, answered) = oneshot::channel();
@@ -135,12 +205,17 @@ fn call(target: Target, request: Request<Body>) -> PendingAnswer {
         let handler = handler.clone();
         Call {
             from,
+            channel,
             handler,
             answer,
         }
         .send(target, request, give_up_at());
     }
-    let cancel = Cancel { from, handler };
+    let cancel = Cancel {
+        from,
+        channel,
+        handler,
+    };
     Box::pin(async move {
         let _cancel = cancel;
         let answer = match timeout {
@@ -178,10 +253,15 @@ fn reset(answer: oneshot::Sender<Answer>) {
 impl Call {
     fn send(self, target: Target, request: Request<Body>, give_up: Duration) {
         let server = match &target {
-            Target::Address(addr) => addr.and_then(server_at),
+            Target::Address(addr) => addr.and_then(|addr| server_at(addr, self.channel.topic)),
             Target::Local(server) => Some(server.clone()),
         };
-        let way = server.map(|server| (fate(self.from, server.process.machine(), true), server));
+        let way = server.map(|server| {
+            (
+                fate(self.from, server.process.machine(), self.channel, true),
+                server,
+            )
+        });
         match way {
             Some((Fate::Arrives(delay), server)) => {
                 kernel::after(delay, move || self.handle(server, request))
@@ -200,6 +280,7 @@ impl Call {
         let mut reply = Reply {
             from: at,
             to: self.from,
+            channel: self.channel,
             answer: Some(self.answer),
         };
         if !server.process.is_alive() {
@@ -209,8 +290,23 @@ impl Call {
         let task = process.spawn(async move {
             let Ok(response) = server.routes.call(request).await;
             *lock(&handler) = None;
+            if reply.channel.topic == Topic::Hear {
+                // Only a refusal has its status in the headers.
+                if response.headers().contains_key("grpc-status") {
+                    lock(&REFUSED).insert(reply.to, kernel::now());
+                } else {
+                    lock(&HEARD).insert((process, reply.to), kernel::now());
+                }
+            }
             if let Some(answer) = reply.answer.take_if(|_| process.is_alive()) {
-                send_answer(reply.from, reply.to, answer, Ok(response), give_up_at());
+                send_answer(
+                    reply.from,
+                    reply.to,
+                    reply.channel,
+                    answer,
+                    Ok(response),
+                    give_up_at(),
+                );
             }
         });
         *lock(&self.handler) = Some((task.abort_handle(), at));
@@ -221,6 +317,7 @@ impl Call {
 struct Reply {
     from: MachineId,
     to: MachineId,
+    channel: Channel,
     answer: Option<oneshot::Sender<Answer>>,
 }
 
@@ -231,7 +328,14 @@ impl Drop for Reply {
         };
         if self.from.is_on() {
             let refused = Status::unavailable("the connection was closed");
-            send_answer(self.from, self.to, answer, Err(refused), give_up_at());
+            send_answer(
+                self.from,
+                self.to,
+                self.channel,
+                answer,
+                Err(refused),
+                give_up_at(),
+            );
         } else {
             kernel::after(give_up_at() - kernel::now(), move || drop(answer));
         }
@@ -241,17 +345,18 @@ impl Drop for Reply {
 fn send_answer(
     from: MachineId,
     to: MachineId,
+    channel: Channel,
     sender: oneshot::Sender<Answer>,
     answer: Answer,
     give_up: Duration,
 ) {
-    match fate(from, to, false) {
+    match fate(from, to, channel, false) {
         // Nobody needs the answer if the caller has given up.
         Fate::Arrives(delay) => kernel::after(delay, move || drop(sender.send(answer))),
         Fate::Reset => reset(sender),
         Fate::Lost => kernel::after(retransmit_interval(), move || {
             if kernel::now() < give_up && from.is_on() && !sender.is_closed() {
-                send_answer(from, to, sender, answer, give_up);
+                send_answer(from, to, channel, sender, answer, give_up);
             }
         }),
     }
@@ -260,6 +365,7 @@ fn send_answer(
 /// Cancels the handler when the caller drops its call.
 struct Cancel {
     from: MachineId,
+    channel: Channel,
     handler: Handler,
 }
 
@@ -269,7 +375,7 @@ impl Drop for Cancel {
             return;
         };
         if self.from.is_on()
-            && let Fate::Arrives(delay) = fate(self.from, at, false)
+            && let Fate::Arrives(delay) = fate(self.from, at, self.channel, false)
         {
             kernel::after(delay, move || task.abort());
         }

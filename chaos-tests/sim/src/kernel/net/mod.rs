@@ -2,13 +2,16 @@
 //! delays each message by itself, so messages overtake each other.
 
 mod calls;
+mod scope;
 pub mod stream;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
-pub use self::calls::{Simulated, local, serve};
+pub use self::calls::{Simulated, Witness, last_refusal, local, next_query, serve, witness_at};
+use self::scope::Channel;
+pub use self::scope::{LINKS, Scope, Topic, on_link};
 use super::{MachineId, after, lock, random};
 
 /// Interval at which TCP sends a lost message again, ms.
@@ -25,6 +28,8 @@ pub enum Effect {
     Delay(Duration),
     /// Each takes up to this much longer, and at least half of it.
     Stall(Duration),
+    /// Each takes exactly this much longer.
+    Hold(Duration),
     /// So many of 100 calls and answers end with a reset of their connection.
     Reset(u64),
 }
@@ -37,7 +42,14 @@ struct Rule {
     number: u64,
     from: Vec<MachineId>,
     to: Vec<MachineId>,
+    scope: Scope,
     effect: Effect,
+}
+
+impl Rule {
+    fn strikes(&self, from: MachineId, to: MachineId, channel: Channel, is_call: bool) -> bool {
+        self.scope.covers(channel, is_call, from == to) && self.from.contains(&from) && self.to.contains(&to)
+    }
 }
 
 struct Net {
@@ -70,6 +82,11 @@ pub fn share_port(machine: MachineId, owner: MachineId) {
 
 /// Impairs messages from each of `from` to each of `to`, in this direction only.
 pub fn impair(from: &[MachineId], to: &[MachineId], effect: Effect) -> Impairment {
+    impair_only(Scope::All, from, to, effect)
+}
+
+/// The same for some of the messages.
+pub fn impair_only(scope: Scope, from: &[MachineId], to: &[MachineId], effect: Effect) -> Impairment {
     let mut net = lock(&NET);
     net.rules_made += 1;
     let number = net.rules_made;
@@ -77,6 +94,7 @@ pub fn impair(from: &[MachineId], to: &[MachineId], effect: Effect) -> Impairmen
         number,
         from: from.to_vec(),
         to: to.to_vec(),
+        scope,
         effect,
     });
     Impairment(number)
@@ -87,7 +105,7 @@ impl Drop for Impairment {
         let (mut net, number) = (lock(&NET), self.0);
         let ended = net.rules.extract_if(.., |rule| rule.number == number).next();
         if let Some(rule) = ended
-            && let Effect::Delay(most) | Effect::Stall(most) = rule.effect
+            && let Effect::Delay(most) | Effect::Stall(most) | Effect::Hold(most) = rule.effect
         {
             net.fading.push(rule);
             after(most, move || {
@@ -104,23 +122,40 @@ pub enum Quality {
     Cut,
     /// Calls are slow, fail, or arrive in only one direction.
     Poor,
-    /// Small delays or rare resets, which a cluster must tolerate.
+    /// Small delays, rare resets or the loss of one of two links, which a cluster must tolerate.
     Good,
     /// No fault.
     Perfect,
 }
 
-/// The quality of the link between two machines.
+/// The quality of the connection between two machines, for all services but `Witness`.
 pub fn quality(one: MachineId, other: MachineId) -> Quality {
-    match (quality_of_way(one, other), quality_of_way(other, one)) {
-        (Quality::Cut, Quality::Cut) => Quality::Cut,
-        (there, back) => there.min(back).max(Quality::Poor),
+    let [first, second] = LINKS.map(|link| {
+        let way = |from, to| quality_of_way(from, to, Channel::on_link(Topic::Other, link), true);
+        match (way(one, other), way(other, one)) {
+            (Quality::Cut, Quality::Cut) => Quality::Cut,
+            (there, back) => there.min(back).max(Quality::Poor),
+        }
+    });
+    // They differ only in a run with two links.
+    if first == second {
+        first
+    } else {
+        first.max(second).min(Quality::Good)
     }
 }
 
-fn quality_of_way(from: MachineId, to: MachineId) -> Quality {
+/// Whether `caller` gets prompt answers from a witness on `callee` to its calls about `topic`, on one of the first `links`.
+pub fn reaches(topic: Topic, caller: MachineId, callee: MachineId, links: usize) -> bool {
+    LINKS.into_iter().take(links).any(|link| {
+        let way = |from, to, is_call| quality_of_way(from, to, Channel::on_link(topic, link), is_call);
+        way(caller, callee, true).min(way(callee, caller, false)) >= Quality::Good
+    })
+}
+
+fn quality_of_way(from: MachineId, to: MachineId, channel: Channel, is_call: bool) -> Quality {
     let net = lock(&NET);
-    let applies = |rule: &&Rule| from != to && rule.from.contains(&from) && rule.to.contains(&to);
+    let applies = |rule: &&Rule| rule.strikes(from, to, channel, is_call);
     let qualities = net
         .rules
         .iter()
@@ -130,7 +165,7 @@ fn quality_of_way(from: MachineId, to: MachineId) -> Quality {
             Effect::Cut | Effect::CutCalls => Quality::Cut,
             Effect::Delay(most) if most < Duration::from_millis(100) => Quality::Good,
             Effect::Reset(..=2) => Quality::Good,
-            Effect::Delay(_) | Effect::Stall(_) | Effect::Reset(_) => Quality::Poor,
+            Effect::Delay(_) | Effect::Stall(_) | Effect::Hold(_) | Effect::Reset(_) => Quality::Poor,
         });
     qualities.min().unwrap_or(Quality::Perfect)
 }
@@ -142,18 +177,18 @@ enum Fate {
     Reset,
 }
 
-fn fate(from: MachineId, to: MachineId, is_call: bool) -> Fate {
-    if from == to {
-        return Fate::Arrives(Duration::from_micros(random::between(20, 150)));
-    }
+fn fate(from: MachineId, to: MachineId, channel: Channel, is_call: bool) -> Fate {
     let net = lock(&NET);
-    let mut delay = Duration::from_micros(random::between(50, net.latency_max_us));
+    let mut delay = Duration::from_micros(match from == to {
+        true => random::between(20, 150),
+        false => random::between(50, net.latency_max_us),
+    });
     let [from, to] = [from, to].map(|machine| net.ports.get(&machine).copied().unwrap_or(machine));
     let mut is_reset = false;
     for rule in net
         .rules
         .iter()
-        .filter(|rule| rule.from.contains(&from) && rule.to.contains(&to))
+        .filter(|rule| rule.strikes(from, to, channel, is_call))
     {
         match rule.effect {
             Effect::Cut => return Fate::Lost,
@@ -161,6 +196,7 @@ fn fate(from: MachineId, to: MachineId, is_call: bool) -> Fate {
             Effect::CutCalls => {}
             Effect::Delay(most) => delay += random::part_of(most),
             Effect::Stall(most) => delay += most / 2 + random::part_of(most / 2),
+            Effect::Hold(time) => delay += time,
             Effect::Reset(percent) => is_reset |= random::chance(percent),
         }
     }

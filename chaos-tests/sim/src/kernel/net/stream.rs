@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use super::{Fate, fate, retransmit_interval};
+use super::{Channel, Fate, fate, retransmit_interval};
 use crate::kernel::{self, MachineId, lock};
 
 static NEXT_PORT: AtomicU16 = AtomicU16::new(30_000);
@@ -74,7 +74,8 @@ impl<T: Send + 'static> Stream<T> {
         });
         let (from, (to, listener)) = (kernel::current_machine(), listener.ok_or_else(refused)?);
         loop {
-            match (fate(from, to, true), fate(to, from, false)) {
+            let way = |from, to, is_call| fate(from, to, Channel::WITHOUT_LINK, is_call);
+            match (way(from, to, true), way(to, from, false)) {
                 (Fate::Arrives(there), Fate::Arrives(back)) if to.is_on() => break sleep(there + back).await,
                 (Fate::Reset, _) => return Err(refused()),
                 _ => sleep(retransmit_interval()).await,
@@ -130,7 +131,7 @@ fn transmit<T: Send + 'static>(shared: Arc<Mutex<Pipe<T>>>) {
         .as_ref()
         .is_some_and(|receiver| !receiver.is_closed());
     let way = if pipe.from.is_on() {
-        fate(pipe.from, pipe.to, false)
+        fate(pipe.from, pipe.to, Channel::WITHOUT_LINK, false)
     } else {
         Fate::Lost
     };
