@@ -22,7 +22,10 @@ pub const FOUND_BY: [(&str, &[&str]); 26] = [
     ("delays-by-wall-clock", &["wanted-vms-run", "operation-ends"]),
     ("restore-revives-vms", &["stopped-vms-stay-stopped", "one-writer"]),
     ("older-lease-terms-win", &["lease-holds", "one-runner"]),
-    ("proposals-wait-forever", &["each-controller-can-lead"]),
+    (
+        "proposals-wait-forever",
+        &["each-controller-can-lead", "harm-has-a-cause"],
+    ),
     ("purge-before-snapshot", &["controller-runs"]),
     (
         "no-lineage-check",

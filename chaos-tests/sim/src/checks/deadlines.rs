@@ -227,7 +227,7 @@ impl Scene<'_> {
             && self
                 .vmms
                 .iter()
-                .any(|vmm| vmm.machine == server.machine && vmm.has_time_left);
+                .any(|vmm| vmm.machine == server.machine && vmm.expired_for.is_none());
         (!is_kept).then_some(silence)
     }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use drover_state::State;
 
-use super::Memory;
 use super::health::agent_runs;
 use super::testimony::WorkingKeeper;
+use super::{Memory, SAMPLE_INTERVAL};
 use crate::cluster::cluster;
 use crate::kernel::{self, MachineId, ProcessId, net};
 use crate::server::Server;
@@ -111,9 +111,9 @@ impl Witnessing {
             })
     }
 
-    /// The VMM's guest has just frozen.
+    /// The VMM's guest has just frozen. Its lease may have expired earlier, while it was paused for a hand-over.
     pub fn check_freeze(&self, vmm: &Observed) {
-        if self.is_kept(vmm) {
+        if vmm.expired_for.is_some_and(|time| time < SAMPLE_INTERVAL) && self.is_kept(vmm) {
             let (vm, host) = (&vmm.vm, vmm.machine.name());
             violation(
                 KEEPS_GUESTS,
@@ -145,7 +145,7 @@ impl Witnessing {
 
 impl Memory {
     pub(super) fn check_hosts_down(&self, vmms: &[Observed]) {
-        let is_leased = |vmm: &&Observed| vmm.has_time_left && !vmm.without_lease;
+        let is_leased = |vmm: &&Observed| vmm.expired_for.is_none() && !vmm.without_lease;
         for host in &self.log.down {
             if let Some(vmm) = vmms
                 .iter()

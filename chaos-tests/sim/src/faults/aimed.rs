@@ -132,8 +132,9 @@ pub(super) async fn busy_slow_log(mut fault: Fault) {
     let sync_time = Duration::from_millis(random::one_of([700, 1_000]));
     fault.duration = random::millis(9_000, 14_000);
     let end = kernel::now() + fault.duration;
-    // Witnesses would hide an outage of the controllers.
-    let _muted = keepers::mute(&network::hosts());
+    // Witnesses would hide an outage of the controllers. The shortest leases rely on that.
+    let is_muted = holds(|state| state.settings().lease_ms >= LEASE_WITHOUT_WITNESSES_MS_MIN);
+    let _muted = is_muted.then(|| keepers::mute(&network::hosts()));
     let script = move || async move {
         while kernel::now() < end {
             steps::label_host().await;
@@ -143,7 +144,7 @@ pub(super) async fn busy_slow_log(mut fault: Fault) {
         set_syncs(Some(sync_time));
         fault
             .last(&format!(
-                "all keepers are muted, and all syncs take {sync_time:?} under load"
+                "all syncs take {sync_time:?} under load (keepers muted: {is_muted})"
             ))
             .await;
         set_syncs(None);

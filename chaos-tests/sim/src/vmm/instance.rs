@@ -252,6 +252,10 @@ impl Instance {
             && !core.snapshots.is_paused()
             && !self.process.is_paused();
         let guest = core.guest.as_ref().map_or(0, |guest| guest.id);
+        let expired_ns = core
+            .machine
+            .boottime_ns()
+            .checked_sub(core.permission.deadline_ns());
         Observed {
             machine: core.machine,
             vm: core.config.vm.clone(),
@@ -264,7 +268,7 @@ impl Instance {
             has_stale_disk: core.has_stale_disk,
             is_outdated: core.is_outdated,
             without_lease: core.permission.without_lease(),
-            has_time_left: core.machine.boottime_ns() < core.permission.deadline_ns(),
+            expired_for: expired_ns.map(Duration::from_nanos),
             leased_since: core.leased_since,
             keeper: core.keeper,
             lease_revision: core.lease_revision,

@@ -125,8 +125,8 @@ pub struct Observed {
     pub is_outdated: bool,
     /// Whether it runs on when no grant follows.
     pub without_lease: bool,
-    /// Whether its deadline is in the future, as it always is without a lease.
-    pub has_time_left: bool,
+    /// The time since its deadline; `None` if that is in the future, as it always is without a lease.
+    pub expired_for: Option<Duration>,
     /// When its guest last began to run, or to need a lease, by true time.
     pub leased_since: Duration,
     /// The keeper that has called it last.
