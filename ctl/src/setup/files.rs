@@ -79,9 +79,6 @@ pub fn end_founding() -> Result<()> {
         return Ok(());
     };
     config["join"] = true.into();
-    if let Some(ip) = machine.second_ip {
-        config["second_ip"] = json!(ip);
-    }
     put(CONTROLLER_FILE, 0o644, &format!("{config:#}\n"))?;
     sync()
 }
@@ -369,6 +366,9 @@ fn write_controller(
         "members": members.map(|member| json!({"id": member.id, "name": member.name, "addr": member.addr})).collect::<Value>(),
         "tls": tls,
     });
+    if let Some(ip) = machine.second_ip {
+        config["second_ip"] = json!(ip);
+    }
     put(CONTROLLER_FILE, 0o644, &format!("{config:#}\n"))?;
     let tls = identity("admin", &cluster.admin_certificate, &keys.admin)?;
     // Its own controller first: it is the newest.

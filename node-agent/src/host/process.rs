@@ -105,7 +105,7 @@ pub(crate) fn reset_oom_score() {
 
 /// Connects to the socket of the VMM in `folder`, however long its path is.
 pub async fn connect(folder: &Path) -> io::Result<UnixStream> {
-    connect_to(folder, SOCKET).await
+    connect_to(folder, VMM_SOCKET).await
 }
 
 /// Like [`connect`], for the socket `name`.

@@ -295,7 +295,6 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
             register: !request.installation.is_empty() && lacks_installation(state, host),
             authority: state.authority_id().to_vec(),
             feature_level: state.feature_level(),
-            ..HeartbeatResponse::default()
         })
     })
 }
