@@ -28,9 +28,10 @@ type Daemon = (&'static str, &'static str);
 const VMM: Daemon = ("drover-vmm", "drover-vmm");
 const CTL: Daemon = ("drover-ctl", "ctl");
 const CONTROLLER: Daemon = ("drover-controller", "drover-controller");
+const AGENT: Daemon = ("drover-node-agent", "drover-agent");
 const SCALE: Daemon = ("drover-scale", "drover-scale");
 /// What the cluster tests and the benchmark of migrations start.
-const DAEMONS: [Daemon; 3] = [CONTROLLER, ("drover-node-agent", "drover-agent"), VMM];
+const DAEMONS: [Daemon; 3] = [CONTROLLER, AGENT, VMM];
 
 /// The smallest test binary. Building any test gives all dependencies the features that they have for the tests.
 const ANY_TEST: [&str; 2] = ["--test", "points"];
@@ -125,7 +126,10 @@ pub fn build_installed(vmm_alone: bool) -> Outcome<PathBuf> {
 
 /// Like [`build_installed`], for `drover-scale` and the programs that it starts.
 pub fn build_scale() -> Outcome<PathBuf> {
-    build_release(&[&DAEMONS[..], &[CTL, SCALE]].concat(), &[CONTROLLER, CTL, SCALE])
+    build_release(
+        &[&DAEMONS[..], &[CTL, SCALE]].concat(),
+        &[CONTROLLER, AGENT, CTL, SCALE],
+    )
 }
 
 fn build_release(all: &[Daemon], daemons: &[Daemon]) -> Outcome<PathBuf> {

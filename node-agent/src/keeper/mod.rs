@@ -10,6 +10,7 @@
 //! around them. In the agent, `supervision` starts and configures the keeper through [`Keepers`], `terms` decides
 //! which terms it gets, and the other tasks use the `handle`.
 
+mod embedded;
 pub(crate) mod handle;
 mod keepers;
 pub(crate) mod linux;
@@ -20,6 +21,8 @@ pub(crate) mod supervision;
 mod tasks;
 mod terms;
 
+#[doc(hidden)]
+pub use embedded::EmbeddedKeeper;
 pub use keepers::Keepers;
 pub use linux::link_to;
 pub use service::{Keeper, KeeperSetup};

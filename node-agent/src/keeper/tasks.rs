@@ -37,7 +37,7 @@ pub(super) struct Shared {
     rules: Mutex<Rules>,
     folders: watch::Sender<BTreeSet<PathBuf>>,
     /// The time of the next round may have changed.
-    reschedule: Notify,
+    pub(super) reschedule: Notify,
     probe_now: Notify,
     /// Makes every VMM's task read it at once.
     pub(super) extend_now: watch::Sender<()>,

@@ -14,7 +14,7 @@ use crate::process;
 
 pub const NAMES: [&str; 3] = ["c1", "c2", "c3"];
 /// Not 127.0.0.1, where an outgoing connection could take the port of a killed controller.
-const IP: Ipv4Addr = Ipv4Addr::new(127, 0, 2, 1);
+pub const IP: Ipv4Addr = Ipv4Addr::new(127, 0, 2, 1);
 
 pub struct Controller {
     pub addr: SocketAddr,
@@ -57,7 +57,7 @@ pub fn start(binaries: &Path, folder: &Path, certificates: &Certificates) -> Res
     Ok(controllers)
 }
 
-fn free_addrs(count: usize) -> std::io::Result<Vec<SocketAddr>> {
+pub fn free_addrs(count: usize) -> std::io::Result<Vec<SocketAddr>> {
     let listeners: Result<Vec<_>, _> = (0..count).map(|_| TcpListener::bind((IP, 0))).collect();
     listeners?.iter().map(TcpListener::local_addr).collect()
 }

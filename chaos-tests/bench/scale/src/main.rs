@@ -4,6 +4,7 @@
 //!   main thread:   phases ──► users ──┐
 //!                                     ├──► three controller processes on loopback
 //!   other threads: simulated hosts ───┘
+//!                        └──► five keeper processes, as witnesses
 //! ```
 //!
 //! All share the machine's cores, so every phase reports the CPU time of each. With `DROVER_KEEP=1` the folder with the
@@ -18,21 +19,25 @@ mod process;
 mod report;
 mod specs;
 mod users;
+mod witnesses;
 mod wrongly_down;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::{Parser, value_parser};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// Connections of a host: to three controllers and five witnesses, and some that are being replaced.
+const FILES_PER_HOST: u64 = 10;
+
 /// Measures three real controllers with simulated hosts
 #[derive(Parser)]
 struct Options {
-    /// Folder with drover-controller and ctl
+    /// Folder with drover-controller, drover-agent and ctl
     #[arg(long, value_name = "DIR")]
     binaries: PathBuf,
     /// Number of simulated hosts, each with 20 VMs
@@ -41,6 +46,9 @@ struct Options {
     /// Length of the steady load
     #[arg(long, value_name = "N", default_value_t = 600, value_parser = value_parser!(u32).range(1..=86_400))]
     seconds: u32,
+    /// Only these phases, after the cluster has been filled
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = phases::SELECTABLE)]
+    only: Vec<String>,
     /// Writes every figure to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -57,7 +65,14 @@ async fn main() -> ExitCode {
 }
 
 async fn run(options: Options) -> Result<()> {
-    process::raise_file_limit()?;
+    let (limit, needed) = (
+        process::raise_file_limit()?,
+        u64::from(options.hosts) * FILES_PER_HOST,
+    );
+    ensure!(
+        limit >= needed,
+        "the hard limit of open files is {limit}; raise it to {needed}, or lower --hosts"
+    );
     let mut folder = tempfile::Builder::new().prefix("drover-scale-").tempdir()?;
     folder.disable_cleanup(std::env::var_os("DROVER_KEEP").is_some_and(|keep| keep == "1"));
     println!("{} hosts; logs in {}", options.hosts, folder.path().display());

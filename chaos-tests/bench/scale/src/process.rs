@@ -13,8 +13,8 @@ use nix::sys::signal::Signal;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 
-/// Raises the limit of open files to the hard limit. Children inherit it.
-pub fn raise_file_limit() -> io::Result<()> {
+/// Raises the limit of open files to the hard limit, and returns it. Children inherit it.
+pub fn raise_file_limit() -> io::Result<u64> {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
         rlim_max: 0,
@@ -24,7 +24,7 @@ pub fn raise_file_limit() -> io::Result<()> {
     limit.rlim_cur = limit.rlim_max;
     // SAFETY: `limit` is valid for reading during the call.
     Errno::result(unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raw const limit) })?;
-    Ok(())
+    Ok(limit.rlim_cur)
 }
 
 /// A command whose process is killed when the thread that started it ends.
@@ -48,6 +48,16 @@ pub fn thread_cpu_s() -> f64 {
 
 fn seconds(clock: ClockId) -> f64 {
     clock.now().map_or(0.0, |time| Duration::from(time).as_secs_f64())
+}
+
+/// Private memory of a process, clean and dirty, MiB; `None` if it has ended.
+pub fn private_mib(pid: u32) -> Option<f64> {
+    let rollup = std::fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
+    let private = rollup.lines().filter(|line| line.starts_with("Private_"));
+    let kib: u64 = private
+        .filter_map(|line| line.split_whitespace().nth(1)?.parse::<u64>().ok())
+        .sum();
+    (kib > 0).then_some(kib as f64 / 1024.0)
 }
 
 /// Resident memory of a process, MiB; `None` if it has ended.

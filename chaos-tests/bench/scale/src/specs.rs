@@ -1,5 +1,7 @@
 //! The hosts, networks, volumes and VMs of the measured cluster, by number.
 
+use std::net::SocketAddr;
+
 use drover_proto::v1::{
     HostCapacity, HostSpec, Image, Load, LoadReport, Network, NetworkKind, PoolStatus, RestartPolicy,
     RunLoad, VmDisk, VmNic, VmRef, VmSpec, VmmBuild, Volume,
@@ -22,12 +24,13 @@ pub fn vm_name(number: usize) -> String {
     format!("vm{number:05}")
 }
 
-/// A host with memory for twice its share of the VMs. Nothing listens at its addresses.
-pub fn host(number: usize) -> HostSpec {
+/// A host with memory for twice its share of the VMs. Nothing listens at its agent's address.
+pub fn host(number: usize, witness_addr: SocketAddr) -> HostSpec {
     let ip = format!("127.1.{}.{}", number / 250, number % 250 + 1);
     HostSpec {
         name: host_name(number),
         agent_addr: format!("{ip}:1"),
+        witness_addrs: vec![witness_addr.to_string()],
         migration_ip: ip.clone(),
         vxlan: ip,
         networking: "ok".into(),

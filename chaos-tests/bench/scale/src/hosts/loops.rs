@@ -1,13 +1,17 @@
-//! Registers a simulated host, and runs the agent's heartbeats and watch for it.
+//! Registers a simulated host, and runs the agent's heartbeats and watch and the keeper's calls for it.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_node_agent::clock::boottime_ns;
 use drover_node_agent::contact::{Contact, RETRY_INTERVAL};
 use drover_node_agent::grants::Grants;
 use drover_node_agent::lineage::Registration;
-use drover_proto::v1::{HeartbeatResponse, HostDesired, RegisterHostRequest};
+use drover_proto::v1::{
+    ConfigureKeeperRequest, GrantRequest, HeartbeatRequest, HeartbeatResponse, HostDesired, Lineage,
+    RegisterHostRequest,
+};
 use drover_proto::{ApiError, Code};
 use tokio::time::sleep;
 
@@ -67,17 +71,36 @@ fn contact(host: &Host) -> Contact<'_> {
 }
 
 pub async fn heartbeat(host: Arc<Host>) {
-    let grants = |sent_ns, answer: HeartbeatResponse| {
+    let complete = |request: &mut HeartbeatRequest| {
+        request.pools = vec![specs::pool()];
+        request.keeper = host.keeper.status().report;
+    };
+    let grants = |sent_ns: u64, lineage: Lineage, mut answer: HeartbeatResponse| {
         let revisions = Grants {
             revision: answer.revision,
             base_revision: answer.base_revision,
             deadline_ns: sent_ns + answer.lease_ms * 1_000_000,
             ..Grants::default()
         };
+        let configuration = ConfigureKeeperRequest {
+            sent_boottime_ns: boottime_ns(),
+            terms: answer.terms.take(),
+            lineage: Some(lineage),
+            survey: answer.survey.take(),
+            heartbeat_boottime_ns: sent_ns,
+            grant_deadline_boottime_ns: revisions.deadline_ns,
+            ..ConfigureKeeperRequest::default()
+        };
         host.runs().grant(sent_ns, answer);
+        host.keeper.configure(&configuration);
         revisions
     };
-    contact(&host).heartbeat(|| vec![specs::pool()], grants).await;
+    contact(&host).heartbeat_with(complete, grants).await;
+}
+
+pub async fn keep(host: Arc<Host>) {
+    let extend = |extension: GrantRequest| host.runs().extend(extension.deadline_boottime_ns);
+    host.keeper.run(|| host.runs().info(), extend).await;
 }
 
 pub async fn report_load(host: Arc<Host>) {

@@ -1,7 +1,7 @@
 //! The simulated hosts. Each has its own certificate and connections, and calls through the agent's client.
 //!
 //! [`loops`] feeds grants and desired states into [`runs`], which stands for the VMMs and asks for [`jobs`]. The hosts have
-//! their own runtime, so that the users' load does not delay heartbeats.
+//! their own runtime, so that the users' load does not delay heartbeats. Each has the calling side of a keeper.
 
 mod jobs;
 mod loops;
@@ -9,6 +9,7 @@ mod runs;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,8 +17,10 @@ use std::time::Duration;
 use anyhow::Result;
 use drover_node_agent::controllers::Controllers;
 use drover_node_agent::grants::Grants;
+use drover_node_agent::keeper::EmbeddedKeeper;
 use drover_pki::IdentityKind;
 use drover_proto::v1::{HostSpec, LoadReport, Settings};
+use tokio::net::TcpSocket;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
@@ -25,12 +28,15 @@ use tokio::task::JoinHandle;
 use self::jobs::Job;
 use self::runs::Runs;
 use crate::certificates::Certificates;
-use crate::specs;
+use crate::controllers::{IP, free_addrs};
+use crate::witnesses::{self, Witness};
+use crate::{process, specs};
 
 /// What the tasks of one host share.
 struct Host {
     spec: HostSpec,
     controllers: Controllers,
+    keeper: EmbeddedKeeper,
     /// `None` before the first registration.
     settings: watch::Sender<Option<Settings>>,
     registered_level: AtomicU32,
@@ -54,11 +60,26 @@ impl Host {
 /// The hosts that are alive.
 pub struct Hosts {
     live: Vec<(Arc<Host>, JoinHandle<()>)>,
+    /// The keeper processes of the first hosts.
+    witnesses: Vec<Witness>,
+    /// CPU seconds of those that were lost.
+    lost_cpu_s: f64,
+    /// Holds the witness port of the other hosts, and does not listen.
+    closed_port: TcpSocket,
     runtime: Option<Runtime>,
 }
 
 impl Hosts {
-    pub fn start(count: usize, addrs: &[SocketAddr], certificates: &Certificates) -> Result<Self> {
+    pub fn start(
+        count: usize,
+        addrs: &[SocketAddr],
+        certificates: &Certificates,
+        binaries: &Path,
+        folder: &Path,
+    ) -> Result<Self> {
+        let closed_port = TcpSocket::new_v4()?;
+        closed_port.bind(SocketAddr::from((IP, 0)))?;
+        let witness_addrs = free_addrs(witnesses::wanted(count))?;
         let runtime = Builder::new_multi_thread()
             .thread_name("hosts")
             .enable_all()
@@ -66,16 +87,27 @@ impl Hosts {
         let handle = runtime.handle().clone();
         let mut hosts = Self {
             live: Vec::new(),
+            witnesses: Vec::new(),
+            lost_cpu_s: 0.0,
+            closed_port,
             runtime: Some(runtime),
         };
+        let closed_addr = hosts.closed_port.local_addr()?;
         let _entered = handle.enter();
         let (senders, queues): (Vec<_>, Vec<_>) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
         let peers: Arc<HashMap<_, _>> = Arc::new((0..count).map(specs::host_name).zip(senders).collect());
         for (number, queue) in queues.into_iter().enumerate() {
-            let spec = specs::host(number);
+            let spec = specs::host(number, witness_addrs.get(number).copied().unwrap_or(closed_addr));
             let credentials = certificates.credentials(IdentityKind::Host, &spec.name)?;
+            if let Some(&addr) = witness_addrs.get(number) {
+                let home = folder.join(&spec.name);
+                hosts
+                    .witnesses
+                    .push(Witness::start(binaries, &home, addr, &credentials)?);
+            }
             let host = Arc::new(Host {
                 controllers: Controllers::new(addrs, &credentials)?,
+                keeper: EmbeddedKeeper::new(credentials.clone()),
                 settings: watch::Sender::new(None),
                 registered_level: AtomicU32::new(0),
                 revisions: watch::Sender::default(),
@@ -104,6 +136,23 @@ impl Hosts {
         self.live.iter().map(|(host, _)| host.runs())
     }
 
+    pub fn witness_pids(&self) -> Vec<u32> {
+        self.witnesses.iter().map(Witness::pid).collect()
+    }
+
+    /// CPU seconds of all witnesses so far.
+    pub fn witnesses_cpu_s(&self) -> f64 {
+        self.lost_cpu_s + self.witness_pids().into_iter().map(process::cpu_s).sum::<f64>()
+    }
+
+    /// Whether every keeper has terms with this many witnesses.
+    pub fn all_have_witnesses(&self, wanted: usize) -> bool {
+        self.live.iter().all(|(host, _)| {
+            let terms = host.keeper.status().terms;
+            terms.is_some_and(|terms| terms.witnesses.len() == wanted)
+        })
+    }
+
     pub fn set_load_reports(&self, enabled: bool) {
         for (host, _) in &self.live {
             host.reports_load.store(enabled, Ordering::Relaxed);
@@ -123,10 +172,14 @@ impl Hosts {
             .collect()
     }
 
-    /// Ends `count` hosts at once. Returns the VMs that were granted to them, with their epochs.
+    /// Ends the last `count` hosts at once. Returns the VMs that were granted to them, with their epochs.
     pub fn lose(&mut self, count: usize) -> HashMap<String, u64> {
         let mut vms = HashMap::new();
-        for (host, task) in self.live.drain(..count) {
+        let left = self.live.len() - count;
+        for witness in self.witnesses.drain(left.min(self.witnesses.len())..) {
+            self.lost_cpu_s += process::cpu_s(witness.pid());
+        }
+        for (host, task) in self.live.drain(left..) {
             task.abort();
             vms.extend(
                 host.runs()
@@ -154,6 +207,7 @@ async fn live(host: Arc<Host>, mut queue: mpsc::UnboundedReceiver<Job>, delay: D
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(loops::register(host.clone()));
     tasks.spawn(loops::heartbeat(host.clone()));
+    tasks.spawn(loops::keep(host.clone()));
     tasks.spawn(loops::report_load(host.clone()));
     tasks.spawn(loops::watch_desired(host.clone()));
     while let Some(job) = queue.recv().await {

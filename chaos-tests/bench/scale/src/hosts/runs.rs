@@ -8,7 +8,7 @@ use drover_node_agent::clock::boottime_ns;
 use drover_proto::ApiError;
 use drover_proto::v1::{
     HeartbeatResponse, HostDesired, MigrationPhase, VmDesired, VmDevice, VmDeviceState, VmDevices, VmRef,
-    VmRole, VmSpec,
+    VmRole, VmSpec, VmmInfo, VmmState,
 };
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -65,6 +65,37 @@ impl Runs {
     pub fn take_freezes(&mut self) -> usize {
         self.expire();
         take(&mut self.freezes)
+    }
+
+    /// Number of guests with a valid lease.
+    pub fn leased(&mut self) -> usize {
+        self.expire();
+        self.by_vm
+            .values()
+            .filter(|run| run.deadline_ns.is_some())
+            .count()
+    }
+
+    /// For the keeper, one VMM stands for all: the one whose valid lease ends first.
+    pub(super) fn info(&mut self) -> VmmInfo {
+        self.expire();
+        match self.by_vm.values().filter_map(|run| run.deadline_ns).min() {
+            Some(deadline_boottime_ns) => VmmInfo {
+                state: VmmState::Running.into(),
+                deadline_boottime_ns,
+                ..VmmInfo::default()
+            },
+            None => VmmInfo::default(),
+        }
+    }
+
+    /// Extends the leases that are still valid.
+    pub(super) fn extend(&mut self, until_ns: u64) -> VmmInfo {
+        self.expire();
+        for run in self.by_vm.values_mut() {
+            run.deadline_ns = run.deadline_ns.map(|deadline_ns| deadline_ns.max(until_ns));
+        }
+        self.info()
     }
 
     fn expire(&mut self) {

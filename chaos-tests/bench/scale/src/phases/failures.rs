@@ -55,7 +55,7 @@ pub async fn restart_all(bench: &mut Bench) -> Result<()> {
 }
 
 /// Reports when all hosts have grants again. Then waits until the new leader could have declared hosts down.
-async fn recover(bench: &mut Bench, figure: &str, began: Instant) {
+pub async fn recover(bench: &mut Bench, figure: &str, began: Instant) {
     let killed_ns = boottime_ns();
     until(|| bench.hosts.unanswered_since(killed_ns) == 0).await;
     bench.report.set(figure, began.elapsed().as_secs_f64());

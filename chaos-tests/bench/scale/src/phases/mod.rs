@@ -6,6 +6,7 @@ mod create;
 mod failures;
 mod load;
 mod reads;
+mod witnesses;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -22,6 +23,19 @@ use crate::report::Report;
 use crate::users::Users;
 use crate::wrongly_down::WronglyDown;
 use crate::{Options, process, specs};
+
+/// The phases that `--only` can leave out.
+pub const SELECTABLE: [&str; 9] = [
+    "idle",
+    "change",
+    "reads",
+    "steady",
+    "witness_idle",
+    "failover",
+    "leader_killed",
+    "all_restarted",
+    "all_away",
+];
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time limit for forming the cluster, and for reading it after a phase.
@@ -48,15 +62,23 @@ pub async fn run(options: Options, folder: &Path) -> Result<()> {
     let mut bench = Bench::start(options, folder).await?;
     bench.phase("register", 60, create::register).await?;
     bench.check()?;
+    bench.phase("witnesses", 120, witnesses::choose).await?;
+    bench.check()?;
     bench.phase("create", 600, create::create).await?;
     bench.check()?;
     bench.phase("idle", 150, load::idle).await?;
     bench.phase("change", 60, load::change).await?;
     bench.phase("reads", 120, reads::reads).await?;
     bench.phase("steady", steady_s + 60, load::steady).await?;
+    bench
+        .phase("witness_idle", 60, witnesses::with_controllers)
+        .await?;
     bench.phase("failover", 120, failures::lose_hosts).await?;
     bench.phase("leader_killed", 60, failures::kill_leader).await?;
     bench.phase("all_restarted", 180, failures::restart_all).await?;
+    bench
+        .phase("all_away", 220, witnesses::without_controllers)
+        .await?;
     bench.check()
 }
 
@@ -76,7 +98,7 @@ impl Bench {
         let formed = timeout(CLUSTER_TIMEOUT, create::form(&users)).await;
         let term = formed.context("the controllers formed no cluster; DROVER_KEEP=1 keeps their logs")??;
         Ok(Self {
-            hosts: Hosts::start(hosts, &addrs, &certificates)?,
+            hosts: Hosts::start(hosts, &addrs, &certificates, &options.binaries, folder)?,
             options,
             vms,
             controllers,
@@ -99,12 +121,22 @@ impl Bench {
         Ok(())
     }
 
+    fn is_selected(&self, phase: &str) -> bool {
+        let only = &self.options.only;
+        // The cost of a change is what exceeds the idle cost.
+        let selects = |name: &String| name == phase || (name == "change" && phase == "idle");
+        only.is_empty() || !SELECTABLE.contains(&phase) || only.iter().any(selects)
+    }
+
     async fn phase(
         &mut self,
         name: &'static str,
         limit_s: u64,
         work: impl AsyncFnOnce(&mut Self) -> Result<()>,
     ) -> Result<()> {
+        if !self.is_selected(name) {
+            return Ok(());
+        }
         println!("{name}");
         let (began, cpu_before) = (Instant::now(), self.cpu_s());
         let outcome = timeout(Duration::from_secs(limit_s), work(self)).await;
@@ -133,6 +165,7 @@ impl Bench {
         let own = [
             ("hosts", process::cpu_s(std::process::id()) - users),
             ("users", users),
+            ("witnesses", self.hosts.witnesses_cpu_s()),
         ];
         NAMES
             .into_iter()

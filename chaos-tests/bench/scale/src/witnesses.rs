@@ -1,0 +1,59 @@
+//! The real keeper processes that serve as witnesses.
+//!
+//! They belong to the first hosts, which the leader prefers among equals. The other hosts name a port that refuses
+//! connections, so a survey that includes one of them fails.
+
+use std::fs::{self, File};
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Child;
+
+use anyhow::{Context, Result};
+use drover_pki::Credentials;
+use serde_json::json;
+
+use crate::certificates::CLUSTER_ID;
+use crate::process;
+
+/// The number of witnesses that a cluster of this many hosts chooses.
+pub fn wanted(hosts: usize) -> usize {
+    if hosts >= 5 { 5 } else { 3 }
+}
+
+/// A keeper that is never configured, so it only serves `Witness`.
+pub struct Witness {
+    child: Child,
+}
+
+impl Witness {
+    /// `home` becomes its data folder.
+    pub fn start(binaries: &Path, home: &Path, addr: SocketAddr, credentials: &Credentials) -> Result<Self> {
+        fs::create_dir_all(home.join("keeper"))?;
+        let order = json!({
+            "build": "scale", "cluster_id": CLUSTER_ID, "data_dir": home, "tls": credentials.files(),
+            "listen_ips": [addr.ip()], "advertised_ips": [addr.ip()], "port": addr.port(), "may_change_port": false,
+        });
+        let (program, log) = (
+            binaries.join("drover-agent"),
+            File::create(home.with_extension("log"))?,
+        );
+        let mut command = process::command(&program);
+        command.arg("--keeper").arg(order.to_string());
+        let child = command.stdout(log.try_clone()?).stderr(log).spawn();
+        Ok(Self {
+            child: child.with_context(|| format!("starting {}", program.display()))?,
+        })
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.child.id()
+    }
+}
+
+impl Drop for Witness {
+    fn drop(&mut self) {
+        // It may have ended already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
