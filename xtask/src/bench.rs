@@ -17,7 +17,17 @@ use crate::tool::{ROOT, ask, command, typed};
 const BENCHMARKS: [(&str, &[&str]); 10] = [
     ("api", &["--json", "--runs"]),
     ("drain", &["--json", "--runs"]),
-    ("failover", &["--json", "--runs"]),
+    (
+        "failover",
+        &[
+            "--json",
+            "--runs",
+            "--only",
+            "--seconds",
+            "--baseline",
+            "--binaries",
+        ],
+    ),
     (
         "migration",
         &[
@@ -31,7 +41,7 @@ const BENCHMARKS: [(&str, &[&str]); 10] = [
             "--tail-workload",
         ],
     ),
-    ("scale", &["--json", "--hosts", "--seconds"]),
+    ("scale", &["--json", "--hosts", "--seconds", "--only"]),
     ("storage", &["--json", "--runs", "--only", "--qemu", "--binaries"]),
     ("vmm", &["--json", "--runs", "--only"]),
     ("disk", &["--json", "--runs", "--only"]),
@@ -46,10 +56,12 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
   storage          disks that move while the guest writes (rows move, move-1T, and move-busy if it is named), moves and clones
                    of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
-  failover         from a host's death to the last of its 20 VMs elsewhere; from the leader's to the next write
+  failover         freezes and restarts in outages (rows controllers, agent, first-link, second-link, leader, leader-2s), a
+                   keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s)
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
   api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
-  scale            three controllers with simulated hosts of 20 VMs each; needs neither root nor KVM
+  scale            three controllers with simulated hosts of 20 VMs each, and five witnesses (rows idle, change, reads, steady,
+                   witness_idle, failover, leader_killed, all_restarted, all_away); needs neither root nor KVM
   vmm              a VMM's start, and what it holds of memory beside its guest's
   disk             requests a second of a virtio disk
   net              frames through a virtio NIC on a tap
@@ -61,7 +73,8 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
   --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
   --qemu PROGRAM   migration, storage: the QEMU to compare with; by default 10 or newer, on Debian 12 unpacked from backports
-  --binaries DIR   storage: measures the daemons and ctl in this folder, instead of building a release
+  --binaries DIR   storage, failover: measures the daemons and ctl in this folder, instead of building a release
+  --baseline DIR   failover: the daemons and ctl of the side without witnesses; by default the measured ones
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
   --peer WORKLOAD=NAME,…
                    migration: QEMU's configuration for these workloads, as an earlier run has printed it
@@ -69,7 +82,7 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
   --hosts N        scale: simulated hosts, 1000 by default
-  --seconds N      scale: length of the steady load, 600 by default
+  --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware, storage: 3";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.

@@ -110,7 +110,7 @@ enum Benchmark {
     Storage(storage::Arguments),
     /// A host with 10 VMs that is emptied
     Drain(drain::Arguments),
-    /// The loss of a host with 20 VMs, and of the leading controller
+    /// The loss of a host with 20 VMs, and outages of controllers, agents and links
     Failover(failover::Arguments),
     /// Reads of the REST interface with 1,000 VMs and 200 event streams
     Api(api::Arguments),

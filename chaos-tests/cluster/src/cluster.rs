@@ -191,6 +191,11 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Like [`Cluster::start`], but [`Cluster::start_agents`] adds the hosts.
+    pub fn without_hosts(setup: &Setup) -> Result<Self> {
+        Self::launch_controllers(setup, true)
+    }
+
     fn launch_controllers(setup: &Setup, uses_kvm: bool) -> Result<Self> {
         let Setup {
             settings, binaries, ..
