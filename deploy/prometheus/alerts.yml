@@ -8,7 +8,7 @@ groups:
         for: 15s
         labels: { severity: critical }
         annotations:
-          summary: No controller leads. Nothing can be changed, and guests freeze when their hosts' leases run out.
+          summary: No controller leads. Nothing can be changed, no VM fails over, and highly available guests without witnesses freeze.
           runbook: docs/runbooks/alerts.md#drovernoleader
       - alert: DroverControllerMissing
         expr: up{job="drover"} == 0
@@ -48,6 +48,23 @@ groups:
         annotations:
           summary: "{{ $value }} hosts have lost a pool or a guest uplink; ctl events says which, and whether their VMs are moved."
           runbook: docs/runbooks/alerts.md#droverhostoutage
+      - alert: DroverWitnessMissing
+        expr: max without (instance) (drover_witnesses - drover_witnesses_answering) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} witnesses do not answer. Failover needs a majority of them; see ctl cluster status."
+          runbook: docs/runbooks/alerts.md#droverwitnessmissing
+      - alert: DroverHostWithoutWitnesses
+        # A cluster of fewer than three machines cannot have witnesses.
+        expr: |
+          max without (instance) (drover_hosts_without_witnesses) > 0
+            and on (cluster) (drover_witnesses > 0 or drover_hosts_without_witnesses >= 3)
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $value }} hosts have no witnesses, so their highly available guests freeze if the controllers fail."
+          runbook: docs/runbooks/alerts.md#droverhostwithoutwitnesses
       - alert: DroverLinkLost
         expr: max without (instance) (drover_link_lost) > 0
         for: 1m

@@ -37,7 +37,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical, cluster: prod }
             exp_annotations:
-              summary: No controller leads. Nothing can be changed, and guests freeze when their hosts' leases run out.
+              summary: No controller leads. Nothing can be changed, no VM fails over, and highly available guests without witnesses freeze.
               runbook: docs/runbooks/alerts.md#drovernoleader
 
   - name: Nothing is heard of any controller
@@ -50,7 +50,7 @@ tests:
         exp_alerts:
           - exp_labels: { severity: critical }
             exp_annotations:
-              summary: No controller leads. Nothing can be changed, and guests freeze when their hosts' leases run out.
+              summary: No controller leads. Nothing can be changed, no VM fails over, and highly available guests without witnesses freeze.
               runbook: docs/runbooks/alerts.md#drovernoleader
       - { alertname: DroverControllerMissing, eval_time: 0m }
       - alertname: DroverControllerMissing
@@ -180,6 +180,45 @@ tests:
             exp_annotations:
               summary: 2 hosts have lost a pool or a guest uplink; ctl events says which, and whether their VMs are moved.
               runbook: docs/runbooks/alerts.md#droverhostoutage
+
+  - name: A witness stops answering, and is replaced
+    interval: 1m
+    input_series:
+      - { series: 'drover_witnesses{cluster="prod",instance="c1"}', values: "3x10" }
+      - { series: 'drover_witnesses_answering{cluster="prod",instance="c1"}', values: "3 2x4 3x4" }
+    alert_rule_test:
+      - { alertname: DroverWitnessMissing, eval_time: 1m }
+      - alertname: DroverWitnessMissing
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod }
+            exp_annotations:
+              summary: 1 witnesses do not answer. Failover needs a majority of them; see ctl cluster status.
+              runbook: docs/runbooks/alerts.md#droverwitnessmissing
+      - { alertname: DroverWitnessMissing, eval_time: 8m }
+
+  - name: Hosts lack witnesses, except in a cluster that is too small for them
+    interval: 1m
+    input_series:
+      - { series: 'drover_witnesses{cluster="prod",instance="c1"}', values: "3x10" }
+      - { series: 'drover_hosts_without_witnesses{cluster="prod",instance="c1"}', values: "1x10" }
+      - { series: 'drover_witnesses{cluster="blocked",instance="c1"}', values: "0x10" }
+      - { series: 'drover_hosts_without_witnesses{cluster="blocked",instance="c1"}', values: "3x10" }
+      - { series: 'drover_witnesses{cluster="small",instance="c1"}', values: "0x10" }
+      - { series: 'drover_hosts_without_witnesses{cluster="small",instance="c1"}', values: "2x10" }
+    alert_rule_test:
+      - { alertname: DroverHostWithoutWitnesses, eval_time: 4m }
+      - alertname: DroverHostWithoutWitnesses
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod }
+            exp_annotations:
+              summary: 1 hosts have no witnesses, so their highly available guests freeze if the controllers fail.
+              runbook: docs/runbooks/alerts.md#droverhostwithoutwitnesses
+          - exp_labels: { severity: warning, cluster: blocked }
+            exp_annotations:
+              summary: 3 hosts have no witnesses, so their highly available guests freeze if the controllers fail.
+              runbook: docs/runbooks/alerts.md#droverhostwithoutwitnesses
 
   - name: A host loses one of two links
     interval: 1m

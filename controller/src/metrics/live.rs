@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::Code;
-use drover_proto::v1::{HostCapacity, Migration, Progress, StreamProgress};
+use drover_proto::v1::{Availability, HostCapacity, Migration, Progress, StreamProgress};
 use drover_state::{State, Usage};
 use drover_views::{HostState, MigrationPhase, VmState};
 use prometheus_client::collector::Collector;
@@ -16,6 +16,7 @@ use prometheus_client::metrics::MetricType;
 use super::gauges::{Figure, gauges};
 use super::pools::{self, PoolSpace};
 use super::{hosts, load};
+use crate::api::memory::availability::availability;
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
@@ -167,8 +168,40 @@ impl Collector for LiveGauges {
             let hosts = self.memory.loads.current_of_hosts(state, Instant::now());
             load::encode(&mut encoder, "host", &hosts)
         })?;
+        let found = self
+            .consensus
+            .read(|state| availability(state, &status.members, Some(&*self.memory)));
+        encode_witnesses(&mut encoder, &found)?;
         view.encode(&mut encoder)
     }
+}
+
+fn encode_witnesses(encoder: &mut DescriptorEncoder<'_>, found: &Availability) -> fmt::Result {
+    let answering = found
+        .witnesses
+        .iter()
+        .filter(|witness| witness.answers != Some(false));
+    let figures = [
+        (
+            "witnesses",
+            "Witnesses that the cluster has chosen",
+            found.witnesses.len() as f64,
+        ),
+        (
+            "witnesses_answering",
+            "Witnesses whose latest probe has not failed",
+            answering.count() as f64,
+        ),
+        (
+            "hosts_without_witnesses",
+            "Hosts that are up, and whose leases depend on the controllers",
+            f64::from(found.hosts_up - found.hosts_with_witnesses),
+        ),
+    ];
+    for (name, help, value) in figures {
+        gauges(encoder, name, help, [(Labels::new(), value)])?;
+    }
+    Ok(())
 }
 
 /// What only the leader can report.

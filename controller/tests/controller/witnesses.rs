@@ -14,7 +14,7 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Server};
 
-use crate::support::callers::{agent, credentials, host_spec};
+use crate::support::callers::{agent, credentials, host_spec, user};
 use crate::support::{Cluster, PATIENCE, name, patient, soon, until, usual};
 
 const ROUND: Duration = Duration::from_millis(50);
@@ -153,6 +153,29 @@ async fn a_host_that_only_witnesses_hear_stays_up_until_they_do_not() {
         !state.host_is_up("host1")
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_shows_a_witness_that_has_stopped() {
+    let (cluster, mut hosts) = with_witnesses(&patient()).await;
+    hosts.pop();
+    let mut admin = user(&cluster, 0);
+    let found = soon("host3 does not answer", async {
+        loop {
+            for host in &mut hosts {
+                host.work().await;
+            }
+            let status = admin.get_cluster(v1::GetClusterRequest::default()).await.unwrap();
+            let found = status.into_inner().availability.unwrap();
+            if found.witnesses[2].answers == Some(false) {
+                return found;
+            }
+            tokio::time::sleep(ROUND).await;
+        }
+    })
+    .await;
+    assert_eq!(found.warnings[0].code, "failover_at_risk");
+    assert_eq!(found.warnings[0].remedy, "bring back host3, or add a machine");
 }
 
 #[tokio::test(flavor = "multi_thread")]

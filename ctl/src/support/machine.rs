@@ -1,4 +1,5 @@
-//! What this machine adds to a support bundle: versions, and configurations and logs of its daemons and VMMs.
+//! What this machine adds to a support bundle: versions, configurations and logs of its daemons and VMMs, and its
+//! keeper's status.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Seek, SeekFrom};
@@ -10,6 +11,7 @@ use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use serde_json::Value;
 
 use super::{Part, redact};
+use crate::commands::local::Keeper;
 use crate::context::{DEV_CONTEXT_FILE, MACHINE_CONTEXT};
 use crate::failure::{CliError, Result};
 
@@ -20,7 +22,7 @@ const JOURNAL_LINES: &str = "--lines=10000";
 const VMM_LOGS_MAX: usize = 100;
 
 /// With the daemons of the development cluster, if `context` is its.
-pub fn collect(context: Option<&Path>) -> Vec<Part> {
+pub async fn collect(context: Option<&Path>) -> Vec<Part> {
     let mut parts = vec![(
         "machine/ctl-version".to_owned(),
         Ok(format!("{}\n", drover_proto::program_version!())),
@@ -39,7 +41,7 @@ pub fn collect(context: Option<&Path>) -> Vec<Part> {
         let config = Path::new(MACHINE_CONTEXT).with_file_name(format!("{name}.json"));
         // Also if it may not be read, so that the bundle says so.
         if config.try_exists().unwrap_or(true) {
-            parts.extend(daemon(name, &config, journal(name)));
+            parts.extend(daemon(name, &config, journal(name)).await);
         }
     }
     let dev = context
@@ -49,13 +51,13 @@ pub fn collect(context: Option<&Path>) -> Vec<Part> {
         let log = folder.join("daemon.log");
         if log.exists() {
             let name = format!("dev/{}", folder.file_name().unwrap_or_default().display());
-            parts.extend(daemon(&name, &folder.join("config.json"), tail(&log)));
+            parts.extend(daemon(&name, &folder.join("config.json"), tail(&log)).await);
         }
     }
     parts
 }
 
-fn daemon(name: &str, path: &Path, log: Result<String>) -> Vec<Part> {
+async fn daemon(name: &str, path: &Path, log: Result<String>) -> Vec<Part> {
     let config = fs::read_to_string(path)
         .and_then(|text| {
             Ok(serde_json::from_str::<Value>(
@@ -70,6 +72,9 @@ fn daemon(name: &str, path: &Path, log: Result<String>) -> Vec<Part> {
         .and_then(|config| config["data_dir"].as_str())
     {
         let data = path.with_file_name("").join(data);
+        if let Some(status) = keeper_status(&data).await.transpose() {
+            parts.push((format!("{name}/keeper.txt"), status));
+        }
         let runs = folders_in(&data.join("vms"))
             .into_iter()
             .flat_map(|vm| folders_in(&vm));
@@ -85,6 +90,14 @@ fn daemon(name: &str, path: &Path, log: Result<String>) -> Vec<Part> {
     }
     parts.push((format!("{name}/config.json"), config.map(redact::json)));
     parts
+}
+
+/// `None`: no keeper runs in this data folder.
+async fn keeper_status(data_dir: &Path) -> Result<Option<String>> {
+    match Keeper::open(data_dir).await? {
+        Some(keeper) => Ok(Some(format!("{:#?}\n", keeper.status().await?))),
+        None => Ok(None),
+    }
 }
 
 fn folders_in(folder: &Path) -> Vec<PathBuf> {

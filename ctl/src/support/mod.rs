@@ -41,7 +41,7 @@ pub async fn bundle(global: &Global, file: &Path, out: Output) -> Result<()> {
         Err(failure) => vec![("cluster".to_owned(), Err(failure))],
     };
     let context = context::find(global.context.as_deref()).ok();
-    parts.extend(machine::collect(context.as_deref()));
+    parts.extend(machine::collect(context.as_deref()).await);
     let (mut files, mut missing) = (Vec::new(), Vec::new());
     for (name, content) in parts {
         match content {

@@ -1,6 +1,6 @@
 //! Tables of the cluster and its controllers.
 
-use drover_views::{ClusterView, MemberView};
+use drover_views::{AvailabilityView, ClusterView, MemberView, WitnessView};
 
 use super::cell::{addresses, dash};
 use crate::output::{Detailed, Tabular};
@@ -89,6 +89,67 @@ impl Detailed for ClusterView {
         if let Some(why) = &self.no_failover {
             fields.push(("failover", why.message.clone()));
         }
+        fields.extend(self.availability.iter().flat_map(witness_fields));
         fields
+    }
+}
+
+fn witness_fields(found: &AvailabilityView) -> Vec<(&'static str, String)> {
+    let summary = match found.witnesses.len() {
+        0 => "none".to_owned(),
+        count => format!(
+            "{count}, which protect the guests of {} of {} hosts",
+            found.hosts_with_witnesses, found.hosts_up
+        ),
+    };
+    let summary = match &found.witness_obstacle {
+        Some(obstacle) => format!("{summary}; {obstacle}"),
+        None => summary,
+    };
+    let mut fields = vec![("witnesses", summary)];
+    fields.extend(found.witnesses.iter().map(|witness| ("", witness_line(witness))));
+    fields
+}
+
+fn witness_line(witness: &WitnessView) -> String {
+    let kind = if witness.is_controller {
+        "controller"
+    } else {
+        "host"
+    };
+    let state = match (witness.answers, witness.hosts_unreached) {
+        (None, _) => "not probed".to_owned(),
+        (Some(false), _) => "does not answer".to_owned(),
+        (Some(true), 0) => "answers".to_owned(),
+        (Some(true), hosts) => format!("answers; hosts that cannot reach it: {hosts}"),
+    };
+    format!("{kind} {} at {}: {state}", witness.name, witness.addrs.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn the_status_says_which_witness_does_not_answer() {
+        let witness = v1::WitnessHealth {
+            name: "host3".into(),
+            addrs: vec!["10.0.0.3:7102".into()],
+            answers: Some(false),
+            ..Default::default()
+        };
+        let availability = v1::Availability {
+            witnesses: vec![witness],
+            ..Default::default()
+        };
+        let cluster = v1::Cluster {
+            availability: Some(availability),
+            ..Default::default()
+        };
+        let fields = ClusterView::from(cluster).fields();
+        let line = ("", "host host3 at 10.0.0.3:7102: does not answer".to_owned());
+        assert!(fields.contains(&line), "{fields:?}");
     }
 }

@@ -139,6 +139,7 @@ impl Detailed for HostView {
                     self.lost_link.as_deref(),
                 ),
             ),
+            ("witnesses", witnesses_line(self)),
             ("migration ip", self.migration_ip.clone()),
             ("bandwidth", bandwidth_line(self)),
             ("version", self.version.clone()),
@@ -174,6 +175,14 @@ impl Detailed for HostView {
             ("changed", instant(self.changed_ms)),
         ]);
         fields
+    }
+}
+
+fn witnesses_line(host: &HostView) -> String {
+    match (&host.witness_problem, host.witnesses.as_slice()) {
+        (Some(problem), _) => format!("guests are not protected: {problem}"),
+        (None, []) => dash(None),
+        (None, names) => format!("guests are protected by {}", names.join(", ")),
     }
 }
 

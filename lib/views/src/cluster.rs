@@ -4,6 +4,7 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::availability::AvailabilityView;
 use crate::enums::view_enum;
 use crate::migration_policy::MigrationPolicyView;
 use crate::reason::ReasonView;
@@ -36,6 +37,8 @@ pub struct ClusterView {
     /// Names the highly available VMs that no other host could start, and why; null if there are none, or if `spare_known`
     /// is false.
     pub no_failover: Option<ReasonView>,
+    /// Witnesses, and warnings about failover; null if the controller is too old to report them.
+    pub availability: Option<AvailabilityView>,
     /// Time at which the CA certificate expires, and all other certificates with it, in Unix seconds; null if unknown.
     pub ca_until_s: Option<u64>,
     /// Whether the controllers renew their own certificates and those of the hosts.
@@ -252,6 +255,7 @@ impl From<v1::Cluster> for ClusterView {
             no_spare: ReasonView::from_proto(cluster.no_spare),
             spare_known: cluster.spare_known,
             no_failover: ReasonView::from_proto(cluster.no_failover),
+            availability: cluster.availability.map(AvailabilityView::from),
             ca_until_s: some(cluster.ca_until_s),
             renews_certificates: cluster.renews_certificates,
             awaited_hosts: cluster.recovery.map(|recovery| recovery.hosts),

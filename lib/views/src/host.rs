@@ -47,6 +47,10 @@ pub struct HostView {
     pub second_ip: Option<String>,
     /// Link that the host has lost, `first` or `second`; null if it has lost none.
     pub lost_link: Option<String>,
+    /// Names of the witnesses that the host's keeper was given; empty if it has none.
+    pub witnesses: Vec<String>,
+    /// Reason why no witnesses would extend the host's leases; null if they would, or if the controller is too old to say.
+    pub witness_problem: Option<String>,
     /// IP address at which the host receives migrations.
     pub migration_ip: String,
     /// Bandwidth limit for all migrations that leave the host, and separately for all that arrive, in MiB per second; null
@@ -187,6 +191,8 @@ impl From<v1::Host> for HostView {
         let state = HostState::of(&host);
         let unreachable = host.check_not_unreachable().err().map(v1::Reason::from);
         let lost_link = lost_link_name(host.lost_link());
+        let witnesses = host.terms.last().into_iter().flat_map(|terms| &terms.witnesses);
+        let witnesses = witnesses.map(|witness| witness.name.clone()).collect();
         let spec = host.spec.unwrap_or_default();
         let capacity = spec.capacity.unwrap_or_default();
         Self {
@@ -205,6 +211,8 @@ impl From<v1::Host> for HostView {
             agent_addr: spec.agent_addr,
             second_ip: some(spec.second_ip),
             lost_link,
+            witnesses,
+            witness_problem: some(host.witness_problem),
             migration_ip: spec.migration_ip,
             migration_bandwidth_mib_s: some(host.migration_bandwidth_mib_s),
             version: spec.version,

@@ -4,6 +4,7 @@
 //! A missing thing is `null`, never an empty string: `migration`, `reason`, `receipt`, `initrd`, `host`.
 
 mod access;
+mod availability;
 mod boot;
 mod ceph_pool;
 mod cluster;
@@ -41,6 +42,7 @@ pub use access::{
     AuditView, CreatedJoinTokenView, CreatedTokenView, JoinTokenView, Role, RoleView, TokenView, UserView,
     WhoAmIView, role_word,
 };
+pub use availability::{AvailabilityView, AvailabilityWarningView, WitnessView};
 pub use boot::{BootDevice, BootMode};
 pub use ceph_pool::CephPoolView;
 pub use cluster::{

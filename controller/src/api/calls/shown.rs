@@ -11,6 +11,7 @@ use prost::Message;
 
 use crate::api::Shared;
 use crate::api::auth::visible::Visible;
+use crate::api::memory::availability::{Gap, availability};
 
 /// Events in one response: the default and the maximum.
 const EVENTS_DEFAULT: usize = 500;
@@ -78,6 +79,10 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
     // On a copy, so that this blocks nobody.
     let no_spare = copy.as_ref().and_then(drover_state::admission::missing_capacity);
     let feature_level = api.consensus.read(drover_state::State::feature_level);
+    let memory = api.consensus.is_leader().then_some(&*api.memory);
+    let availability = api
+        .consensus
+        .read(|state| availability(state, &status.members, memory));
     Cluster {
         feature_level,
         feature_level_held: api.consensus.holds_feature_level(),
@@ -96,6 +101,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
         }),
         awaited_confirmation: api.consensus.read(State::awaited_confirmation),
         no_spare,
+        availability: Some(availability),
         no_failover: copy.as_ref().and_then(drover_state::vms_without_failover),
         shutdown: api.consensus.read(drover_state::cluster_shutdown::progress),
         spare_known: with_spare,
@@ -108,13 +114,14 @@ pub(crate) fn name_of(host: &Host) -> &str {
     host.spec.as_ref().map_or("", |spec| spec.name.as_str())
 }
 
-/// The host with what its VMs use, and with its pools as it reported them last.
+/// The host with what its VMs use, and with its pools and its keeper as it reported them last.
 pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
     Host {
         used_memory_mib: used.memory_mib,
         used_vcpus: used.vcpus,
         vms: used.vms,
         pools: api.memory.leases.pools(name_of(host)),
+        witness_problem: Gap::of(host, &api.memory).map_or("", Gap::message).to_owned(),
         stray_runs: Vec::new(),
         ..host.clone()
     }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   the state ───────────── what the host has registered, compared with the other hosts
+//!   the leader's memory ─── its witnesses and links, and whether failover works
 //!   its agent ───────────── its own checks and its clock; it then listens for probes
 //!   the next two hosts ──── probe its ports for migrations and tunnels
 //! ```
@@ -22,6 +23,7 @@ use tonic::{Response, Status};
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{name_of, not_found};
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
+use crate::api::memory::availability;
 
 /// How long an agent may take for its checks or for a probe.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -37,9 +39,12 @@ const CHECKS_MAX: usize = 256;
 pub(crate) async fn check(call: Call, request: CheckHostRequest) -> Result<HostChecks, ApiError> {
     call.linearize().await?;
     let name = request.name;
+    let members = call.api.consensus.status().members;
     let found = call.api.consensus.read(|state| {
         let host = state.host(&name)?;
-        Some((host.clone(), registered(state, host), probers(state, &name)))
+        let mut checks = registered(state, host);
+        checks.extend(availability::checks(state, &members, &call.api.memory, host));
+        Some((host.clone(), checks, probers(state, &name)))
     });
     let missing = "no host of this name is registered";
     let (host, mut checks, probers) =

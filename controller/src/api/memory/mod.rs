@@ -5,6 +5,7 @@
 //! | `leader_memory` | all parts together |
 //! | `leases` | hosts' leases |
 //! | `witnesses` | keepers' reports, and probes of witnesses |
+//! | `availability` | warnings about failover, derived from these and the state |
 //! | `lost_leases` | leases of lost controllers |
 //! | `freezes` | frozen guests |
 //! | `host_links` | hosts' reports about their links |
@@ -15,6 +16,7 @@
 //! | `forecasts` | recent forecasts |
 //! | `loads`, `load_series` | measured load of VMs and hosts |
 
+pub(crate) mod availability;
 pub mod forecasts;
 pub mod freezes;
 pub mod host_links;

@@ -7,7 +7,16 @@ const NOW = Date.UTC(2026, 0, 1);
 const DAY_S = 86_400;
 
 function member(name: string, role: MemberRole, certificate_until_s: number | null = null) {
-  return { id: 1, name, addr: "10.0.0.1:7001", role, matched: 1, certificate_until_s };
+  return {
+    id: 1,
+    name,
+    addr: "10.0.0.1:7001",
+    second_ip: null,
+    lost_link: null,
+    role,
+    matched: 1,
+    certificate_until_s,
+  };
 }
 
 function cluster(changes: Partial<Cluster>): Cluster {

@@ -21,6 +21,17 @@ const POOL_FREE_CRITICAL = 0.03;
 /** Entries for the VMs of one state, and names in one entry. */
 const NAMED_MAX = 5;
 
+/** By the code of a warning about failover. */
+const WARNING_TITLES: Record<string, string> = {
+  failover_impossible: "No VM can fail over",
+  failover_at_risk: "One more failure would prevent failover",
+  no_witnesses: "The cluster has no witnesses",
+  keeper_missing: "Some hosts have no working keeper",
+  witnesses_unreached: "Some hosts cannot reach their witnesses",
+  lease_too_short: "The lease is too short without witnesses",
+  link_lost: "A link is lost",
+};
+
 export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
   const matters: Matter[] = [];
   const { members, awaited_hosts, ca_until_s } = cluster;
@@ -43,7 +54,7 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
       detail:
         spare > 0
           ? `Address: ${addr}. The cluster tolerates ${counted(spare, "more controller failure")}`
-          : `Address: ${addr}. If another controller fails, the cluster rejects changes and highly available VMs pause`,
+          : `Address: ${addr}. If another controller fails, the cluster rejects changes and no VM fails over`,
       href: null,
     });
   }
@@ -61,6 +72,14 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
       title: "The restore of the cluster needs a confirmation",
       detail: cluster.awaited_confirmation.message,
       href: "/vms",
+    });
+  }
+  for (const { code, message, remedy } of cluster.availability?.warnings ?? []) {
+    matters.push({
+      tone: code === "failover_impossible" ? "bad" : "warn",
+      title: WARNING_TITLES[code] ?? "Failover needs attention",
+      detail: `${message.charAt(0).toUpperCase()}${message.slice(1)}. Remedy: ${remedy}`,
+      href: "/cluster",
     });
   }
   if (cluster.no_failover) {

@@ -9,6 +9,7 @@ import type { Cluster, Host } from "../api/types";
 import { type Matter, ofCluster, ofHosts, ofVms, worstFirst } from "../lib/attention";
 import { now } from "../lib/clock";
 import { count, counted, mib } from "../lib/format";
+import { addresses } from "../lib/links";
 import { memberState } from "../lib/states";
 import { ButtonLink } from "../parts/button-link";
 import { HostTable } from "../parts/host-table";
@@ -147,7 +148,7 @@ function Controllers({ cluster: { members } }: { cluster: Cluster }) {
         </tr>
       </thead>
       <tbody>
-        {members.map(({ name, role, addr, matched }) => {
+        {members.map(({ name, role, addr, second_ip, lost_link, matched }) => {
           const { tone, word } = memberState(role);
           return (
             <tr key={name}>
@@ -155,7 +156,7 @@ function Controllers({ cluster: { members } }: { cluster: Cluster }) {
               <td>
                 <Status tone={tone}>{word}</Status>
               </td>
-              <td class="mono wrap">{addr}</td>
+              <td class="mono wrap">{addresses(addr, second_ip, lost_link)}</td>
               <td class="number wide">{count(matched)}</td>
             </tr>
           );

@@ -5,6 +5,7 @@ import type { Page as Tab, Route } from "@playwright/test";
 
 import type {
   AuditRecord,
+  Availability,
   Cluster,
   DryRun,
   Event,
@@ -56,6 +57,10 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     memory_mib: 256 * 1024,
     used_memory_mib: 150 * 1024,
     agent_addr: "10.0.0.11:7100",
+    second_ip: null,
+    lost_link: null,
+    witnesses: ["host1", "host2", "host3"],
+    witness_problem: null,
     migration_ip: "10.1.0.11",
     migration_bandwidth_mib_s: null,
     version: "0.1.0",
@@ -257,6 +262,20 @@ export const vms: Vm[] = [
   }),
 ];
 
+export const availability: Availability = {
+  witnesses: [1, 2, 3].map((number) => ({
+    name: `host${number}`,
+    is_controller: false,
+    addrs: [`10.0.0.1${number}:7102`],
+    answers: true,
+    hosts_unreached: 0,
+  })),
+  hosts_up: 3,
+  hosts_with_witnesses: 3,
+  witness_obstacle: null,
+  warnings: [],
+};
+
 export const cluster: Cluster = {
   id: "prod",
   leader: "c1",
@@ -264,11 +283,22 @@ export const cluster: Cluster = {
   applied: 918_273,
   answered_by: "c2",
   members: [
-    { id: 1, name: "c1", addr: "10.0.0.1:7001", role: "leader", matched: 918_273, certificate_until_s: null },
+    {
+      id: 1,
+      name: "c1",
+      addr: "10.0.0.1:7001",
+      second_ip: null,
+      lost_link: null,
+      role: "leader",
+      matched: 918_273,
+      certificate_until_s: null,
+    },
     {
       id: 2,
       name: "c2",
       addr: "10.0.0.2:7001",
+      second_ip: null,
+      lost_link: null,
       role: "follower",
       matched: 918_273,
       certificate_until_s: null,
@@ -277,6 +307,8 @@ export const cluster: Cluster = {
       id: 3,
       name: "c3",
       addr: "10.0.0.3:7001",
+      second_ip: null,
+      lost_link: null,
       role: "unreachable",
       matched: 910_002,
       certificate_until_s: null,
@@ -304,6 +336,7 @@ export const cluster: Cluster = {
   no_spare: null,
   spare_known: true,
   no_failover: null,
+  availability,
   ca_until_s: now / 1000 + 3000 * 86_400,
   renews_certificates: true,
   awaited_hosts: null,

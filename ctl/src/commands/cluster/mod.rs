@@ -100,6 +100,12 @@ async fn status(session: &Session) -> Result<()> {
     };
     let cluster = ClusterView::from(cluster);
     show_cluster(session, &cluster)?;
+    for warning in cluster.availability.iter().flat_map(|found| &found.warnings) {
+        session
+            .out
+            .note(&format!("warning: {} [{}]", warning.message, warning.code));
+        session.out.note(&format!("    fix: {}", warning.remedy));
+    }
     if trouble.is_none() {
         let hosts = host::views(session).await?;
         for host in &hosts {

@@ -76,9 +76,7 @@ impl Host {
 
     /// The keeper; `None` if it does not run.
     pub async fn keeper(&self) -> Result<Option<Keeper>> {
-        Ok(Socket::open(&self.data_dir.join(KEEPER), KEEPER_SOCKET)
-            .await?
-            .map(Keeper))
+        Keeper::open(&self.data_dir).await
     }
 }
 
@@ -86,6 +84,13 @@ impl Host {
 pub struct Keeper(Socket);
 
 impl Keeper {
+    /// The keeper of the agent with this data folder; `None` if it does not run.
+    pub async fn open(data_dir: &Path) -> Result<Option<Self>> {
+        Ok(Socket::open(&data_dir.join(KEEPER), KEEPER_SOCKET)
+            .await?
+            .map(Self))
+    }
+
     pub async fn status(&self) -> Result<KeeperStatus> {
         let mut client = KeeperClient::new(self.0.channel.clone());
         ask(

@@ -13,6 +13,7 @@ mod vmm;
 
 use clap::{Args, Subcommand};
 
+pub use self::host::Keeper;
 use self::host::{Host, HostArgs};
 use crate::commands::vm::console::ConsoleArgs;
 use crate::failure::Result;

@@ -37,6 +37,7 @@ const LIVE_KEYS: [(&str, &[&str]); 6] = [
             "certificate_until_s",
             "no_spare",
             "no_failover",
+            "availability",
         ],
     ),
     (
@@ -48,6 +49,8 @@ const LIVE_KEYS: [(&str, &[&str]); 6] = [
             "used_vcpus",
             "used_memory_mib",
             "pool_status",
+            "witnesses",
+            "witness_problem",
         ],
     ),
     // The log is applied again, and messages for people may be reworded.

@@ -7,6 +7,7 @@ import { CertificatesPanel } from "./certificates";
 import { PolicyPanel } from "./policy";
 import { SettingsPanel } from "./settings";
 import { ShutdownPanel } from "./shutdown";
+import { WitnessesPanel } from "./witnesses";
 
 export function ClusterPage() {
   return (
@@ -19,6 +20,7 @@ export function ClusterPage() {
         <SettingsPanel />
         <ShutdownPanel />
       </div>
+      <WitnessesPanel />
       <BalancePanel />
       <CertificatesPanel />
     </Page>

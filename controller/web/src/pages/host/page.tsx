@@ -5,6 +5,7 @@ import { hostLoad } from "../../api/load";
 import { host as hostSource, vmsOnHost } from "../../api/sources";
 import type { Host } from "../../api/types";
 import { counted, mib } from "../../lib/format";
+import { addresses } from "../../lib/links";
 import { at, withQuery } from "../../lib/path";
 import { hostState, vmState } from "../../lib/states";
 import { LoadCharts } from "../../parts/load-charts";
@@ -156,7 +157,11 @@ function NetworksPanel({ host }: { host: Host }) {
           ["Tunnels", host.vxlan ?? "none"],
           ["Migration address", host.migration_ip],
           ["Migration bandwidth", limit ? `${limit} MiB/s in each direction` : "no limit"],
-          ["Agent", host.agent_addr],
+          ["Agent", addresses(host.agent_addr, host.second_ip, host.lost_link)],
+          [
+            "Witnesses",
+            host.witness_problem ? `not protected: ${host.witness_problem}` : host.witnesses.join(", "),
+          ],
         ]}
       />
     </Panel>

@@ -38,8 +38,8 @@ export function Standing({ vm }: { vm: Vm }) {
       )}
       {vm.state === "paused" && (
         <Notice tone="warn">
-          The guest is frozen because its host's lease expired. It resumes when the host reaches the
-          controllers again.
+          The guest is frozen because neither the controllers nor the witnesses have extended its lease. It
+          resumes when the host reaches the controllers again.
         </Notice>
       )}
       {vm.restarting && vm.state === "running" && (
