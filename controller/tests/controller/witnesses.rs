@@ -156,26 +156,33 @@ async fn a_host_that_only_witnesses_hear_stays_up_until_they_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_status_shows_a_witness_that_has_stopped() {
+async fn the_status_shows_the_witnesses_and_warns_of_a_single_controller() {
     let (cluster, mut hosts) = with_witnesses(&patient()).await;
-    hosts.pop();
     let mut admin = user(&cluster, 0);
-    let found = soon("host3 does not answer", async {
+    let found = soon("all witnesses answer, and protect all hosts", async {
         loop {
             for host in &mut hosts {
                 host.work().await;
             }
             let status = admin.get_cluster(v1::GetClusterRequest::default()).await.unwrap();
             let found = status.into_inner().availability.unwrap();
-            if found.witnesses[2].answers == Some(false) {
+            let answering = found
+                .witnesses
+                .iter()
+                .filter(|witness| witness.answers == Some(true));
+            if answering.count() == 3 && found.hosts_with_witnesses == 3 {
                 return found;
             }
             tokio::time::sleep(ROUND).await;
         }
     })
     .await;
-    assert_eq!(found.warnings[0].code, "failover_at_risk");
-    assert_eq!(found.warnings[0].remedy, "bring back host3, or add a machine");
+    let warning = &found.warnings[0];
+    assert_eq!(warning.code, "failover_at_risk");
+    assert!(
+        warning.message.ends_with(&format!("machines: {}", name(0))),
+        "{warning:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
