@@ -103,7 +103,7 @@ pub fn swap(read: &impl Fn(&str) -> String) -> HostCheck {
     }
     HostCheck::warning(
         "swap",
-        "the agent can be swapped out and miss its heartbeats, which freezes its guests",
+        "the agent and the keeper can be swapped out and miss a lease, which freezes highly available guests",
         "systemctl set-property drover-agent MemorySwapMax=0",
     )
 }

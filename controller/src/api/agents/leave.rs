@@ -177,7 +177,7 @@ fn need(
     } else {
         // If no controller is absent, none can come back and take its place.
         (
-            "without it there is no quorum, and highly available guests freeze",
+            "without it there is no quorum, and highly available guests without witnesses freeze",
             true,
             absent == 0,
         )

@@ -2,8 +2,8 @@
 //!
 //! [`without_peers`] lists the VMMs that should exist. [`grants`] is narrower and lists the run permissions: an incoming VMM
 //! is desired, but gets no grant before its epoch is committed, and a restored one none before the restore has begun. A
-//! stopping or failed VM is in neither, so its agent destroys the VMM, or its lease expires. It stays in `stopping`
-//! until the agent reports its end.
+//! stopping or failed VM is in neither, so its agent destroys the VMM. It stays in `stopping` until the agent reports its
+//! end, or its host is down. Withholding grants does not end a run, because the host's keeper extends every valid lease.
 
 pub(crate) mod host_view;
 mod jobs;

@@ -1,7 +1,8 @@
 //! Delays the shutdown of a drained machine while the cluster needs its controller, which systemd stops afterwards.
 //!
-//! A highly available guest freezes without a quorum, and then cannot shut down. So a machine that is switched off, and ends
-//! the quorum, has those guests shut down first. A machine that reboots does not: they continue when it is back.
+//! A highly available guest freezes without a quorum and without most of its witnesses, and then cannot shut down. So a
+//! machine that is switched off, and ends the quorum, has those guests shut down first. A machine that reboots does not: they
+//! continue when it is back.
 
 use std::time::Duration;
 
@@ -52,7 +53,9 @@ pub(super) async fn hold_controller(
         sleep(POLL_INTERVAL).await;
     }
     if last.ends_quorum {
-        tracing::warn!("highly available guests will be frozen until the controllers have a quorum again");
+        tracing::warn!(
+            "highly available guests without witnesses will be frozen until the controllers have a quorum again"
+        );
     }
 }
 
