@@ -24,7 +24,7 @@ use crate::liveness::minimize_delay;
 
 /// Pause before the next accept if the system is out of descriptors or memory, which would fail again at once.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Connections that wait to be accepted at the second address. All hosts may connect at once.
+/// Connections that wait to be accepted. All hosts may connect at once.
 const BACKLOG: u32 = 1024;
 /// Shortest time between two log entries about refused connections.
 const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -114,6 +114,22 @@ impl Drop for Place {
     }
 }
 
+/// Listens at `addr`, even if the machine gets that address only later. Use it inside a tokio runtime.
+///
+/// # Errors
+/// The port is in use.
+pub fn listen_at(addr: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match addr {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    // Linux applies this option to both families.
+    SockRef::from(&socket).set_freebind_v4(true)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(addr)?;
+    socket.listen(BACKLOG)
+}
+
 /// Accepts connections within the limits.
 pub struct Incoming {
     listener: TcpListener,
@@ -150,15 +166,7 @@ impl Incoming {
         if first.ip() == ip || (first.ip().is_unspecified() && has_family) {
             return Ok(self);
         }
-        let socket = match ip {
-            IpAddr::V4(_) => TcpSocket::new_v4()?,
-            IpAddr::V6(_) => TcpSocket::new_v6()?,
-        };
-        // Linux applies this option to both families.
-        SockRef::from(&socket).set_freebind_v4(true)?;
-        socket.set_reuseaddr(true)?;
-        socket.bind(SocketAddr::new(ip, first.port()))?;
-        self.other = Some(socket.listen(BACKLOG)?);
+        self.other = Some(listen_at(SocketAddr::new(ip, first.port()))?);
         Ok(self)
     }
 

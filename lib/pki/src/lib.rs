@@ -40,7 +40,7 @@ pub use credentials::{Credentials, install_provider, peer_identity, tls_fault};
 pub use error::PkiError;
 pub use files::{TlsFiles, write as write_file};
 pub use identity::{Identity, IdentityKind, controller_dns, host_dns, identity_of};
-pub use incoming::{Connection, Incoming, Place, Places, Room, neighbourhood};
+pub use incoming::{Connection, Incoming, Place, Places, Room, listen_at, neighbourhood};
 pub use join::JoinText;
 pub use known::KnownServers;
 pub use link::{Link, Network, PendingAnswer, Transport};

@@ -6,7 +6,6 @@
 
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
-use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::Path;
 use std::process::Stdio;
@@ -22,6 +21,7 @@ use tonic::transport::Endpoint;
 use tower::service_fn;
 
 use super::keepers::Keepers;
+use super::port::WitnessPort;
 use super::program::{FOLDER, Order, SOCKET};
 use crate::config::Config;
 use crate::host::background::within;
@@ -35,11 +35,6 @@ const FILE_TIMEOUT: Duration = Duration::from_secs(2);
 const DIGEST_CHARS: usize = 8;
 /// From `linux/close_range.h`.
 const CLOSE_RANGE_CLOEXEC: libc::c_uint = 1 << 2;
-
-/// The addresses on which the service `Witness` listens, and those at which others reach it.
-fn witness_ips(config: &Config) -> (Vec<IpAddr>, Vec<IpAddr>) {
-    (vec![config.listen.ip()], vec![config.advertise.ip()])
-}
 
 /// A link to the service `Keeper` of the agent with this data folder. It connects on the first call.
 pub fn link_to(data_dir: &Path) -> Link {
@@ -65,7 +60,6 @@ pub(crate) struct LinuxKeepers {
 impl LinuxKeepers {
     /// `config` must have the configured port, not the one that the kernel has chosen. `version`: that of this program.
     pub(crate) fn new(config: &Config, version: &str) -> Self {
-        let (listen_ips, advertised_ips) = witness_ips(config);
         let default_port = match config.listen.port() {
             0 => 0,
             port => port.wrapping_add(1),
@@ -75,10 +69,13 @@ impl LinuxKeepers {
             cluster_id: config.cluster_id.clone(),
             data_dir: config.data_dir.clone(),
             tls: config.tls.clone(),
-            listen_ips,
-            advertised_ips,
-            port: config.witness_port.unwrap_or(default_port),
-            may_change_port: config.witness_port.is_none_or(|port| port == 0),
+            advertised_ip: config.advertise.ip(),
+            witness: WitnessPort {
+                ip: config.listen.ip(),
+                second_ip: config.second_ip,
+                port: config.witness_port.unwrap_or(default_port),
+                may_change: config.witness_port.is_none_or(|port| port == 0),
+            },
         };
         let program = fs::metadata(PROGRAM).ok().map(|file| (file.len(), file.mtime()));
         let digest = blake3::hash(&serde_json::to_vec(&(&order, program)).unwrap_or_default()).to_hex();

@@ -14,6 +14,7 @@ mod embedded;
 pub(crate) mod handle;
 mod keepers;
 pub(crate) mod linux;
+mod port;
 pub mod program;
 mod rules;
 mod service;

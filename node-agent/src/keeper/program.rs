@@ -17,22 +17,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use drover_pki::{Credentials, Incoming, PING_TIMEOUT, Room, TlsFiles};
+use drover_pki::{Credentials, PING_TIMEOUT, TlsFiles};
 use serde::{Deserialize, Serialize};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 
+use super::port::WitnessPort;
 use super::service::{Keeper, KeeperSetup};
 use crate::cluster::certificate::RENEWED_FOLDER;
 use crate::cluster::revocations;
 use crate::host::process::{short_socket_path, try_lock};
-use crate::host::store::replace_private;
 use crate::vmm::processes::linux::link_to;
 
 /// The keeper's folder, in the data folder.
@@ -42,14 +41,6 @@ const LOCK: &str = "lock";
 const PORT: &str = "port";
 /// How often the keeper checks that its files still exist.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Attempts to bind a port, and the pause between them. A killed keeper may release its lock before its port.
-const BIND_ATTEMPTS: u32 = 5;
-const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Connection limits of each link. Every host and controller has one connection.
-const CONNECTIONS: Room = Room {
-    all: 4096,
-    neighbours: 2048,
-};
 /// Concurrent calls on one connection.
 const STREAMS_MAX: u32 = 256;
 /// How often a silent peer is pinged, so that the connections of lost machines end.
@@ -62,12 +53,8 @@ pub(super) struct Order {
     pub(super) cluster_id: String,
     pub(super) data_dir: PathBuf,
     pub(super) tls: TlsFiles,
-    pub(super) listen_ips: Vec<IpAddr>,
-    pub(super) advertised_ips: Vec<IpAddr>,
-    /// The port of the service `Witness`; 0: the kernel chooses.
-    pub(super) port: u16,
-    /// Whether the kernel chooses another port if that one is taken.
-    pub(super) may_change_port: bool,
+    pub(super) advertised_ip: IpAddr,
+    pub(super) witness: WitnessPort,
 }
 
 /// The main function of the keeper's process. Returns on SIGTERM, and when its lock or socket is deleted.
@@ -92,12 +79,12 @@ async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
     let renewed = order.data_dir.join(RENEWED_FOLDER);
     let credentials = Arc::new(Credentials::load_newest(&order.tls, &renewed, &order.cluster_id)?);
     revocations::load(&order.data_dir, &credentials);
-    let (port, listeners) = listen(&order, &folder).await?;
+    let (port, incoming) = order.witness.listen(&folder.join(PORT)).await?;
     let socket = bind_socket(&folder).with_context(|| folder.join(SOCKET).display().to_string())?;
-    let addrs = order
-        .advertised_ips
-        .iter()
-        .map(|ip| SocketAddr::new(*ip, port).to_string());
+    let ips = [Some(order.advertised_ip), order.witness.second_ip]
+        .into_iter()
+        .flatten();
+    let addrs = ips.map(|ip| SocketAddr::new(ip, port).to_string());
     let witness_addrs: Vec<String> = addrs.collect();
     let (mut keeper, control, witness) = Keeper::start(KeeperSetup {
         credentials: credentials.clone(),
@@ -107,15 +94,13 @@ async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
         link_to_vmm: Arc::new(|folder: &Path| link_to(folder, None)),
     });
     let mut servers = JoinSet::new();
-    for listener in listeners {
-        let server = Server::builder()
-            .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-            .http2_keepalive_timeout(Some(PING_TIMEOUT))
-            .max_concurrent_streams(STREAMS_MAX)
-            .add_routes(witness.clone())
-            .serve_with_incoming(Incoming::new(listener, CONNECTIONS).secured(credentials.clone()));
-        servers.spawn(server);
-    }
+    let server = Server::builder()
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT))
+        .max_concurrent_streams(STREAMS_MAX)
+        .add_routes(witness)
+        .serve_with_incoming(incoming.secured(credentials));
+    servers.spawn(server);
     let callers = UnixListenerStream::new(socket).filter(is_allowed);
     servers.spawn(Server::builder().add_routes(control).serve_with_incoming(callers));
     let deleted = watch_files(folder, lock_inode)?;
@@ -140,52 +125,6 @@ fn bind_socket(folder: &Path) -> io::Result<UnixListener> {
     // If a stale socket cannot be removed, binding fails.
     let _ = fs::remove_file(&path);
     UnixListener::bind(path)
-}
-
-/// Binds the ordered port, or else the previous keeper's, or else any.
-async fn listen(order: &Order, folder: &Path) -> anyhow::Result<(u16, Vec<TcpListener>)> {
-    let stored = fs::read_to_string(folder.join(PORT)).unwrap_or_default();
-    let stored: Option<u16> = stored.parse().ok();
-    let known = [Some(order.port), stored.filter(|_| order.may_change_port)];
-    let known: Vec<u16> = known.into_iter().flatten().filter(|port| *port != 0).collect();
-    for port in known {
-        let mut outcome = bind_all(&order.listen_ips, port).await;
-        for _ in 1..BIND_ATTEMPTS {
-            if outcome.is_err() {
-                sleep(BIND_RETRY_INTERVAL).await;
-                outcome = bind_all(&order.listen_ips, port).await;
-            }
-        }
-        match outcome {
-            Err(error) if order.may_change_port => tracing::warn!(port, "cannot use this port: {error}"),
-            outcome => return outcome.with_context(|| format!("witness_port: cannot listen on port {port}")),
-        }
-    }
-    let (port, listeners) = bind_all(&order.listen_ips, 0)
-        .await
-        .context("cannot listen on any port")?;
-    if let Err(error) = replace_private(&folder.join(PORT), port.to_string().as_bytes()) {
-        tracing::warn!(port, "cannot store the port: {error}");
-    }
-    Ok((port, listeners))
-}
-
-/// Binds the same port on each address. Only the first address must exist: a lost second link must not stop the keeper.
-async fn bind_all(ips: &[IpAddr], mut port: u16) -> io::Result<(u16, Vec<TcpListener>)> {
-    let mut listeners = Vec::new();
-    for ip in ips {
-        match TcpListener::bind((*ip, port)).await {
-            Ok(listener) => {
-                port = listener.local_addr()?.port();
-                listeners.push(listener);
-            }
-            Err(error) if error.kind() == ErrorKind::AddrNotAvailable && !listeners.is_empty() => {
-                tracing::warn!(%ip, "cannot listen on this address: {error}");
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    Ok((port, listeners))
 }
 
 /// Resolves when the lock or the socket is deleted: another keeper could start then, or no agent could find this one.

@@ -12,7 +12,7 @@ use drover_proto::v1::keeper_client::KeeperClient;
 use drover_proto::v1::*;
 use drover_proto::{ApiError, Code};
 use drover_witness::WitnessService;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Server;
 
@@ -144,7 +144,8 @@ pub async fn the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers
 }
 
 pub async fn a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_without_controllers() {
-    let world = world().await;
+    let mut world = world().await;
+    world.config.second_ip = Some([127, 0, 0, 4].into());
     let agent = start_agent(&world, "1").await;
     let (_listener, first) = offer_terms(&world).await;
     let is_advertised = |call: &Call| match call {
@@ -155,6 +156,8 @@ pub async fn a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_witho
         .fleet
         .until("a registration with the witness", is_advertised)
         .await;
+    assert!(first.witness_addrs[1].starts_with("127.0.0.4:"), "{first:?}");
+    TcpStream::connect(first.witness_addrs[1].as_str()).await.unwrap();
     let name = fs::read_to_string(format!("/proc/{}/comm", first.pid)).unwrap();
     assert_eq!(name.trim(), "drover-keeper");
     world.fleet.say(|script| script.mute = true);
