@@ -106,10 +106,12 @@ impl Reconciler for Witnesses {
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let memory = self.memory.clone();
         let (controllers, observed) = (self.consensus.peers(), memory.witnesses.observations(state));
+        let second_ips = self.consensus.second_ips();
         let is_responsive = starts::is_responsive(&memory, state, now);
         let situation = Situation {
             state,
             controllers: &controllers,
+            second_ips: &second_ips,
             observed: &observed,
             is_responsive: &is_responsive,
             now: now.instant,

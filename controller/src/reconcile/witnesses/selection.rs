@@ -11,12 +11,12 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::{DrainPhase, Host, HostState, WitnessRef, WitnessSurvey};
+use drover_proto::v1::{ControllerSecondIp, DrainPhase, Host, HostState, WitnessRef, WitnessSurvey};
 use drover_state::levels::WITNESSES;
 use drover_state::{State, drain_phase};
 use prost::Message;
 
-use super::choice::{DOMAIN_KEYS, Machine, Rank, WITNESSES_MIN, are_enough, choose};
+use super::choice::{DOMAIN_KEYS, Machine, Rank, WITNESSES_MIN, are_enough, choose, identity};
 use crate::api::memory::witnesses::{Observations, is_reached, up_with_keepers};
 use crate::consensus::Peer;
 
@@ -30,6 +30,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 pub(super) struct Situation<'a> {
     pub(super) state: &'a State,
     pub(super) controllers: &'a [Peer],
+    pub(super) second_ips: &'a [ControllerSecondIp],
     pub(super) observed: &'a Observations,
     pub(super) is_responsive: &'a dyn Fn(&str) -> bool,
     pub(super) now: Instant,
@@ -126,7 +127,7 @@ impl Selection {
     fn machines<'a>(&mut self, situation: &Situation<'a>) -> Vec<Machine<'a>> {
         let (state, now) = (situation.state, situation.now);
         let mut machines: Vec<Machine<'a>> = state.hosts().filter_map(host_machine).collect();
-        machines.extend(controller_machines(state, situation.controllers));
+        machines.extend(controller_machines(situation));
         self.rejections
             .retain(|(_, name), _| machines.iter().any(|machine| machine.witness.name == *name));
         for machine in &mut machines {
@@ -246,24 +247,45 @@ fn host_machine(host: &Host) -> Option<Machine<'_>> {
     })
 }
 
-fn controller_witness(controller: &Peer) -> WitnessRef {
-    WitnessRef {
+/// A leader that has not heard the controller's second address keeps the one that an earlier leader has chosen.
+fn controller_witness(situation: &Situation<'_>, controller: &Peer) -> WitnessRef {
+    let mut witness = WitnessRef {
         name: controller.name.clone(),
         is_controller: true,
         addrs: vec![controller.addr.clone()],
+    };
+    let Some(told) = situation
+        .second_ips
+        .iter()
+        .find(|told| told.addr == controller.addr)
+    else {
+        let mut chosen = situation.state.witnesses().iter();
+        let same = chosen.find(|chosen| {
+            identity(chosen) == identity(&witness) && chosen.addrs.starts_with(&witness.addrs)
+        });
+        return same.cloned().unwrap_or(witness);
+    };
+    if let (Ok(ip), Ok(first)) = (told.second_ip.parse::<IpAddr>(), told.addr.parse::<SocketAddr>()) {
+        witness.addrs.push(SocketAddr::new(ip, first.port()).to_string());
     }
+    witness
 }
 
 /// The controllers that share no IP address with a host or with each other. Keepers resolve no host names.
-fn controller_machines<'a>(state: &State, controllers: &[Peer]) -> Vec<Machine<'a>> {
+fn controller_machines<'a>(situation: &Situation<'_>) -> Vec<Machine<'a>> {
     let ip = |addr: &String| addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
     let mut taken = BTreeSet::<IpAddr>::new();
-    for spec in state.hosts().filter_map(|host| host.spec.as_ref()) {
+    for spec in situation.state.hosts().filter_map(|host| host.spec.as_ref()) {
         taken.extend(spec.witness_addrs.iter().chain([&spec.agent_addr]).filter_map(ip));
-        taken.extend(spec.migration_ip.parse::<IpAddr>().ok());
+        taken.extend(
+            [&spec.migration_ip, &spec.second_ip]
+                .into_iter()
+                .filter_map(|ip| ip.parse::<IpAddr>().ok()),
+        );
     }
     let mut machines: Vec<Machine<'a>> = Vec::new();
-    for witness in controllers.iter().map(controller_witness) {
+    for controller in situation.controllers {
+        let witness = controller_witness(situation, controller);
         // A member and its replacement have the same name.
         let is_new = machines
             .iter()
@@ -297,6 +319,7 @@ mod tests {
         selection: Selection,
         state: State,
         controllers: Vec<Peer>,
+        second_ips: Vec<ControllerSecondIp>,
         observed: Observations,
         start: Instant,
     }
@@ -307,6 +330,7 @@ mod tests {
                 selection: Selection::default(),
                 state: cluster_with_keepers(hosts),
                 controllers: Vec::new(),
+                second_ips: Vec::new(),
                 observed: Observations::default(),
                 start: Instant::now(),
             }
@@ -316,6 +340,7 @@ mod tests {
             self.selection.step(&Situation {
                 state: &self.state,
                 controllers: &self.controllers,
+                second_ips: &self.second_ips,
                 observed: &self.observed,
                 is_responsive: &|_| true,
                 now: self.start + Duration::from_secs(second),
@@ -410,5 +435,46 @@ mod tests {
         leader.controllers.push(controller(3));
         leader.survey(0, 2, &[]);
         assert_eq!(leader.activate(0), ["host1", "host2", "c3"]);
+    }
+
+    /// Two hosts, and a controller with this second address.
+    fn with_second_ip(second_ip: &str) -> Leader {
+        let (mut leader, addr) = (Leader::new(2), "10.0.0.3:7001".to_owned());
+        leader.second_ips = vec![ControllerSecondIp {
+            addr: addr.clone(),
+            second_ip: second_ip.to_owned(),
+        }];
+        let name = "c3".to_owned();
+        leader.controllers = vec![Peer { id: 3, name, addr }];
+        leader
+    }
+
+    #[test]
+    fn a_controller_with_a_hosts_address_as_its_second_is_no_machine_of_its_own() {
+        assert!(matches!(with_second_ip("10.0.0.1").step(0), Step::Keep(Some(_))));
+    }
+
+    #[test]
+    fn neither_a_new_leader_nor_a_lost_link_changes_a_witness_with_two_addresses() {
+        let mut leader = with_second_ip("10.1.0.3");
+        leader.survey(0, 2, &[]);
+        leader.activate(0);
+        let addrs = ["10.0.0.3:7001", "10.1.0.3:7001"];
+        assert_eq!(leader.state.witnesses()[2].addrs, addrs);
+
+        leader.second_ips.clear();
+        for (lost, second) in addrs.into_iter().zip([1, 100]) {
+            leader.observed.probes[2].1 = vec![lost.to_owned()];
+            for (report, _) in leader.observed.reports.values_mut() {
+                report.unreached_addrs = vec![lost.to_owned()];
+            }
+            assert_eq!(leader.step(second), Step::Keep(None));
+            assert_eq!(leader.step(second + 60), Step::Keep(None));
+        }
+
+        leader.second_ips = with_second_ip("").second_ips;
+        leader.survey(200, 2, &[]);
+        leader.activate(200);
+        assert_eq!(leader.state.witnesses()[2].addrs, ["10.0.0.3:7001"]);
     }
 }

@@ -120,6 +120,7 @@ mod tests {
             let commands = self.changes.plan(&Situation {
                 state: &self.state,
                 controllers: &[],
+                second_ips: &[],
                 observed: &self.memory.observations(&self.state),
                 is_responsive: &|_| true,
                 now: self.start + Duration::from_secs(second),
