@@ -1,12 +1,12 @@
 //! Reports the controllers' addresses to the state, so that no VM gets one of them.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use drover_proto::v1::NoteControllers;
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::{ControllerSecondIp, NoteControllers};
 use drover_state::State;
-use drover_state::levels::NETWORKS;
+use drover_state::levels::{NETWORKS, SECOND_LINKS};
 
 use super::{Clock, Reconciler};
 use crate::consensus::{Consensus, Peer};
@@ -26,11 +26,11 @@ impl Reconciler for Members {
     const PERIOD: Duration = Duration::from_secs(5);
 
     fn plan(&mut self, state: &State, _now: Clock) -> Vec<Kind> {
-        plan(&self.consensus.peers(), state)
+        plan(&self.consensus.peers(), &self.consensus.second_ips(), state)
     }
 }
 
-fn plan(peers: &[Peer], state: &State) -> Vec<Kind> {
+fn plan(peers: &[Peer], second_ips: &[ControllerSecondIp], state: &State) -> Vec<Kind> {
     // Skip host names: they may resolve to another address later.
     let ip = |peer: &Peer| {
         peer.addr
@@ -39,6 +39,13 @@ fn plan(peers: &[Peer], state: &State) -> Vec<Kind> {
             .map(|addr| addr.ip().to_string())
     };
     let mut addresses: Vec<String> = peers.iter().filter_map(ip).collect();
+    // An older leader would remove them again.
+    if state.feature_level() >= SECOND_LINKS {
+        let ips = second_ips
+            .iter()
+            .filter_map(|told| told.second_ip.parse::<IpAddr>().ok());
+        addresses.extend(ips.map(|ip| ip.to_string()));
+    }
     addresses.sort_unstable();
     addresses.dedup();
     if state.feature_level() < NETWORKS || state.controllers() == addresses {
@@ -67,18 +74,36 @@ mod tests {
             peer(2, "10.0.0.2:7001"),
             peer(3, "c3.lan:7001"),
         ];
-        assert_eq!(plan(&peers, &state), [], "older controllers know no such entry");
+        assert_eq!(
+            plan(&peers, &[], &state),
+            [],
+            "older controllers know no such entry"
+        );
         apply(
             &mut state,
             Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: NETWORKS }),
         );
         for expected in [["10.0.0.2", "10.0.0.3"], ["10.0.0.2", "10.0.0.9"]] {
-            let commands = plan(&peers, &state);
+            let commands = plan(&peers, &[], &state);
             assert_eq!(commands.len(), 1);
             apply(&mut state, commands[0].clone());
             assert_eq!(state.controllers(), expected);
-            assert_eq!(plan(&peers, &state), []);
+            assert_eq!(plan(&peers, &[], &state), []);
             peers[0].addr = "10.0.0.9:7001".to_owned();
         }
+    }
+
+    #[test]
+    fn second_addresses_are_told_too() {
+        let (mut state, level) = (cluster(), SECOND_LINKS);
+        apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let second_ips = ["10.1.0.2", ""].map(|ip| ControllerSecondIp {
+            second_ip: ip.to_owned(),
+            ..ControllerSecondIp::default()
+        });
+        let command = plan(&[], &second_ips, &state).remove(0);
+        apply(&mut state, command);
+        assert_eq!(state.controllers(), ["10.1.0.2"]);
+        assert_eq!(plan(&[], &second_ips, &state), []);
     }
 }

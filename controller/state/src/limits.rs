@@ -288,5 +288,6 @@ pub const FAILED_HOSTS_MAX: usize = 8;
 pub const LEASE_MS_MIN: u64 = 2_000;
 /// The same while some host has no witnesses, ms. Its leases must outlast an election.
 pub const LEASE_WITHOUT_WITNESSES_MS_MIN: u64 = 3_500;
-/// The longest lease that can be set, ms. Every recovery waits this long, because its backup may predate the change.
+/// The longest lease that can be set, ms. A restored cluster must assume it, because its backup may predate the change. From
+/// [`crate::levels::WITNESSES`] on, keepers extend leases, so this wait alone does not prove that a guest has stopped.
 pub const LEASE_MS_MAX: u64 = 30_000;

@@ -1,7 +1,8 @@
 //! [`Keepers`] on Linux: this program, started with `--keeper`.
 //!
 //! The keeper stays in the agent's control group, where the unit's `KillMode=process` spares it. It keeps the agent's
-//! priorities, OOM score and standard error.
+//! priorities, OOM score and standard error. The first keeper may start before the unit has raised the agent's I/O class.
+//! It needs none, because extending a lease reads and writes no file.
 #![allow(unsafe_code, reason = "pre_exec, for system calls in the child")]
 
 use std::fs::{self, DirBuilder};

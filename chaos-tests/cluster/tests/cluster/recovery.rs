@@ -35,15 +35,7 @@ fn after_the_loss_of_all_controllers_guests_run_on_under_a_new_cluster_with_the_
     consoles.push(boot_as(&cluster, LATER, RestartPolicy::Never));
     let vms = [VM, LEASED, LATER];
     let places = vms.map(|vm| cluster.await_runs_exactly_once(vm));
-    drover_chaos_cluster::await_some("all keepers to have witnesses", || {
-        let hosts = cluster.client.hosts().map_err(|fault| fault.to_string())?;
-        let terms: Vec<_> = hosts.into_iter().map(|host| host.terms).collect();
-        // The leader drops the old terms after the keeper has switched.
-        let is_extended = terms
-            .iter()
-            .all(|all| all.len() == 1 && !all[0].witnesses.is_empty());
-        is_extended.then_some(()).ok_or(format!("{terms:?}"))
-    });
+    cluster.await_witnesses();
 
     for controller in 0..CONTROLLERS {
         cluster.kill_controller(controller);
