@@ -275,6 +275,9 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
         .for_each(|volume| clear_volume(volume, level));
     if let Some(migration) = &mut desired.migration {
         migration.source_ended &= level >= ENDED_SOURCES;
+        if level < drover_state::levels::SECOND_LINKS {
+            migration.lost_link = 0;
+        }
         if level < drover_state::levels::FOLLOWING_VOLUMES {
             migration.disks.iter_mut().for_each(|disk| disk.copy.clear());
         }

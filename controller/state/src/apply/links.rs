@@ -1,4 +1,4 @@
-//! Records which machines have lost one of their two links. No decision depends on it.
+//! Records which machines have lost one of their two links. `hosts::links` routes data around them.
 
 use drover_proto::v1::{CommandResponse, LostLink, NoteControllerLink, NoteHostLink};
 

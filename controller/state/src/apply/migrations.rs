@@ -75,6 +75,11 @@ impl Tx<'_> {
                 .as_ref()
                 .map(|forecast| bounded_forecast(self.state.feature_level, forecast)),
             disks: disks.clone(),
+            lost_link: self
+                .state
+                .lost_migration_link(&from, &to)
+                .unwrap_or_default()
+                .into(),
             source_cordoned: self.state.feature_level >= CORDONED_SOURCES
                 && self.state.host(&from).is_some_and(|host| host.cordon.is_some()),
             ..Migration::default()

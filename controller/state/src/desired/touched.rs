@@ -69,7 +69,10 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
             state.device_model(),
         )
     };
-    if common(before) != common(after) || before.ceph_pools != after.ceph_pools {
+    if common(before) != common(after)
+        || before.ceph_pools != after.ceph_pools
+        || before.controller_links != after.controller_links
+    {
         return [Topic::Everything].into();
     }
     let mut topics = tasks(before, after, &changes);

@@ -3,6 +3,7 @@
 pub mod cluster_shutdown;
 pub mod fencing;
 pub(crate) mod identity;
+mod links;
 pub(crate) mod outages;
 pub mod terms;
 mod unreachable;

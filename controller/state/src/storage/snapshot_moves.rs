@@ -42,7 +42,7 @@ impl State {
                 memory_bytes: snapshot.memory_bytes(),
                 disks: disks.collect(),
             }),
-            ..self.snapshot_route(snapshot)?.transfer()
+            ..self.snapshot_route(snapshot)?.transfer(self)
         })
     }
 }

@@ -19,8 +19,12 @@ impl<'a> Route<'a> {
     }
 
     /// A transfer on this route, without its data.
-    pub(crate) fn transfer(self) -> Transfer {
-        let addr = self.from.spec.as_ref().map(|spec| spec.agent_addr.clone());
+    pub(crate) fn transfer(self, state: &State) -> Transfer {
+        let is_remote = host_name(self.from) != host_name(self.to);
+        let addr = match state.detour_to(self.from, self.to) {
+            Some(second) if is_remote => Some(second.to_string()),
+            _ => self.from.spec.as_ref().map(|spec| spec.agent_addr.clone()),
+        };
         Transfer {
             from: host_name(self.from).to_owned(),
             from_addr: addr.unwrap_or_default(),

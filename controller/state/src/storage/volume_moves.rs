@@ -34,7 +34,7 @@ impl State {
         let route = self.volume_route(volume)?;
         Some(Transfer {
             volume: Some(volume.clone()),
-            ..route.transfer()
+            ..route.transfer(self)
         })
     }
 

@@ -34,6 +34,7 @@ mod indexes;
 mod join_tokens;
 mod leases;
 mod lifecycle;
+mod links;
 mod local_pools;
 mod losses;
 mod memory;

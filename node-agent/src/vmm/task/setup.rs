@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::cpu::CLUSTER_PROFILE;
-use drover_proto::v1::{Balloon, BootMode, RunCpu, VmDesired, VmDisk, VmRole, VmSpec};
+use drover_proto::v1::{Balloon, BootMode, LostLink, RunCpu, VmDesired, VmDisk, VmRole, VmSpec};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
     BalloonConfig, Config, CpuProfile, DEVICE_MODEL_FIRMWARE, DEVICE_MODEL_FIRST, DeviceConfig, DiskConfig,
@@ -195,7 +195,11 @@ fn vmm_config(
         (Some(id), Some(migration)) => Some(Incoming {
             migration: id.to_owned(),
             from_host: migration.from.clone(),
-            listen_ip: config.migration_ip,
+            listen_ip: match migration.lost_link() {
+                LostLink::Unspecified => config.migration_ip,
+                LostLink::First => config.second_ip.unwrap_or(config.migration_ip),
+                LostLink::Second => config.advertise.ip(),
+            },
             // The controllers have already checked this against the cluster's policy.
             plaintext: migration.options.is_some_and(|options| options.plaintext),
             local: migration.is_upgrade(),

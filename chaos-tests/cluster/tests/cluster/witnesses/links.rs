@@ -4,6 +4,9 @@ use drover_chaos_cluster::network::Link;
 
 use super::*;
 
+/// A guest that migrates while a link is lost.
+const MOVER: &str = "vm4";
+
 /// Waits for an event of this kind about a host.
 fn await_event(cluster: &Cluster, after: u64, kind: &str, host: usize) {
     let subject = format!("host/{}", host_name(host));
@@ -49,6 +52,7 @@ fn the_loss_of_either_link_causes_an_event_and_nothing_else() {
     // So do agents and controllers, which all need the leader's machine.
     let leader = cluster.leader();
     let term = |cluster: &Cluster| cluster.client.cluster().expect("there is a leader").term;
+    let _console = boot_on(&cluster, MOVER, next(leader));
     let (first_term, first_event) = (term(&cluster), last_event(&cluster));
 
     for link in [Link::First, Link::Second] {
@@ -61,6 +65,15 @@ fn the_loss_of_either_link_causes_an_event_and_nothing_else() {
             (leader, first_term),
             "{link:?}"
         );
+        if matches!(link, Link::First) {
+            // That link carries the host's `migration_ip`.
+            let migration = cluster.client.migrate(MOVER, &host_name(leader));
+            assert_done(
+                &cluster
+                    .client
+                    .await_end(&migration.expect("the migration is planned").id),
+            );
+        }
         cluster.network.set_link(leader, link, true);
         await_event(&cluster, seen, "host.link_restored", leader);
     }
