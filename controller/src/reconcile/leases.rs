@@ -257,4 +257,15 @@ mod tests {
         task.on_result(&commands[0], &Ok(()));
         assert!(task.memory.leases.may_answer(1, "host1"));
     }
+
+    #[test]
+    fn a_host_that_returns_during_its_power_cut_stays_unreachable() {
+        let (state, task, now) = (cluster(), Leases::new(Arc::default()), Instant::now());
+        let mut host = state.host("host1").unwrap().clone();
+        host.unreachable = Some(explain("host1", &host, Obstacle::WitnessesMissing));
+        task.memory.leases.note(0, "host1", now);
+        assert!(task.note_unreachable(&state, &host, now).is_some());
+        host.bmc.get_or_insert_default().ordered = true;
+        assert_eq!(task.note_unreachable(&state, &host, now), None);
+    }
 }
