@@ -184,7 +184,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
     );
     context
         .keeper
-        .enter_cluster(lineage, level, request.runs.is_some())
+        .enter_cluster(lineage, level, request.runs.is_some(), &answer.get_ref().terms)
         .await?;
     join_cluster(context, &answer)?;
     (context.registered_level).store(answer.get_ref().feature_level, Ordering::Relaxed);

@@ -63,7 +63,8 @@ impl KeeperHandle {
         self.configure_now.notify_one();
     }
 
-    /// Takes the terms and the survey out of the answer to a heartbeat that was sent under `lineage`.
+    /// Takes the terms and the survey out of the answer to a heartbeat that was sent under `lineage`. Drops its grants if the
+    /// keeper could extend them through witnesses of which that cluster may not know.
     pub(crate) fn take_offer(
         &self,
         controllers: &Controllers,
@@ -71,6 +72,9 @@ impl KeeperHandle {
         answer: &mut HeartbeatResponse,
     ) {
         self.change(|known| {
+            if known.are_foreign_to(lineage) {
+                answer.grants.clear();
+            }
             if self.keepers.is_some() && lineage == controllers.registration().lineage() {
                 known.offered(lineage, answer.terms.take(), answer.survey.take());
             }
@@ -111,14 +115,19 @@ impl KeeperHandle {
     }
 
     /// Ensures that the keeper has only terms of which the cluster that has accepted a registration knows.
-    /// `has_reported`: that registration contained [`Self::terms_to_report`].
+    /// `has_reported`: that registration contained [`Self::terms_to_report`]. `stored`: the host's terms in that cluster,
+    /// which prove an earlier report whose answer was lost.
     pub(crate) async fn enter_cluster(
         &self,
         lineage: Lineage,
         level: u32,
         has_reported: bool,
+        stored: &[KeeperTerms],
     ) -> Result<(), ApiError> {
-        let enter = |known: &mut KnownTerms| known.enter(lineage, level >= WITNESSES_LEVEL, has_reported);
+        let enter = |known: &mut KnownTerms| {
+            let are_known = has_reported || known.are_among(stored);
+            known.enter(lineage, level >= WITNESSES_LEVEL, are_known)
+        };
         if self.change(enter) {
             return Ok(());
         }

@@ -2,6 +2,9 @@
 //!
 //! The leader relies on knowing all terms that a keeper may use. So terms belong to a lineage: the cluster that offered
 //! them, or a restored one to which the host has reported them. A keeper with terms of any other lineage is killed.
+//!
+//! A host joins a restored cluster before it reports to it. So an agent that starts may find a keeper of the lost cluster.
+//! It then continues where its predecessor was: it takes no grants until a registration has decided about the keeper.
 
 use drover_proto::v1::{KeeperReport, KeeperStatus, KeeperTerms, Lineage, WitnessSurvey};
 
@@ -15,6 +18,8 @@ pub(crate) struct KnownTerms {
     pub(super) survey: Option<WitnessSurvey>,
     /// Whether no keeper can have other terms than these. False until the keeper of an earlier agent has answered.
     pub(super) is_complete: bool,
+    /// Whether a registration or a heartbeat under `lineage` was answered. A keeper cannot change it any more then.
+    is_bound: bool,
     /// The keeper that was last adopted.
     instance: Option<u64>,
     /// The keeper's latest report, while it answers.
@@ -53,13 +58,20 @@ impl KnownTerms {
         if lineage != self.lineage {
             return;
         }
-        self.survey = survey;
+        (self.survey, self.is_bound) = (survey, true);
         let latest = self.terms.last().map_or(0, |terms| terms.number);
         self.terms.extend(terms.filter(|terms| terms.number > latest));
     }
 
     /// Whether a keeper that was found may stay.
     pub(super) fn adopt(&mut self, status: &KeeperStatus) -> bool {
+        if let (Some(terms), Some(lineage)) = (&status.terms, status.lineage)
+            && !self.is_bound
+            && self.terms.is_empty()
+        {
+            self.lineage = lineage;
+            self.add(terms);
+        }
         let may_stay = self.instance == Some(status.instance)
             || status.terms.is_none()
             || status.lineage == Some(self.lineage);
@@ -89,11 +101,21 @@ impl KnownTerms {
         (self.is_complete, self.report) = (true, None);
     }
 
+    /// Whether the keeper may have terms from another cluster than `lineage`.
+    pub(super) fn are_foreign_to(&self, lineage: Lineage) -> bool {
+        lineage != self.lineage && !self.terms.is_empty()
+    }
+
+    /// Whether the keeper has terms, and can have none but these.
+    pub(super) fn are_among(&self, stored: &[KeeperTerms]) -> bool {
+        self.is_complete && !self.terms.is_empty() && self.terms.iter().all(|terms| stored.contains(terms))
+    }
+
     /// Changes to the cluster that has accepted a registration. Returns false, and changes nothing, if the keeper must be
     /// killed first.
     pub(super) fn enter(&mut self, lineage: Lineage, has_witnesses: bool, has_reported: bool) -> bool {
         if has_witnesses && (has_reported || lineage == self.lineage) {
-            self.lineage = lineage;
+            (self.lineage, self.is_bound) = (lineage, true);
         } else if self.is_complete && self.terms.is_empty() {
             self.forget(lineage);
         } else {
@@ -105,6 +127,7 @@ impl KnownTerms {
     /// Starts over in the cluster `lineage`.
     pub(super) fn forget(&mut self, lineage: Lineage) {
         (self.lineage, self.survey, self.instance) = (lineage, None, None);
+        self.is_bound = true;
         self.terms.clear();
     }
 }
@@ -171,6 +194,27 @@ mod tests {
         assert!(known.enter(NEW, true, true));
         assert_eq!(numbers(&known), [2]);
         assert!(known.adopt(&status(7, 2)));
-        assert!(!KnownTerms::new(NEW).adopt(&status(7, 2)));
+    }
+
+    #[test]
+    fn a_restarted_agent_keeps_the_lost_clusters_keeper_until_it_has_registered() {
+        let mut known = KnownTerms::new(NEW);
+        assert!(known.adopt(&status(7, 2)));
+        assert!(known.are_foreign_to(NEW));
+        known.acknowledged(status(7, 2));
+        assert!(!known.enter(NEW, true, false));
+        assert!(!known.are_among(terms(3).as_slice()));
+        assert!(known.are_among(terms(2).as_slice()));
+        assert!(known.enter(NEW, true, true));
+        assert!(!known.are_foreign_to(NEW));
+    }
+
+    #[test]
+    fn a_keeper_of_another_cluster_cannot_stay_once_this_one_has_answered() {
+        let (mut granted, mut registered) = (KnownTerms::new(NEW), KnownTerms::new(NEW));
+        granted.offered(NEW, None, None);
+        assert!(registered.enter(NEW, true, false));
+        assert!(!granted.adopt(&status(7, 2)));
+        assert!(!registered.adopt(&status(7, 2)));
     }
 }

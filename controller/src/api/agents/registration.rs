@@ -148,15 +148,16 @@ pub(crate) async fn register_host(
     }
     let leases = &call.api.memory.leases;
     leases.note_registration(call.term, &host, Instant::now());
-    let (settings, lineage) = call
-        .api
-        .consensus
-        .read(|state| (*state.settings(), state.lineage()));
+    let (settings, lineage, terms) = call.api.consensus.read(|state| {
+        let terms = state.host(&host).map(|host| host.terms.clone());
+        (*state.settings(), state.lineage(), terms.unwrap_or_default())
+    });
     Ok(RegisterHostResponse {
         settings: Some(settings),
         cluster_id: call.api.cluster.clone(),
         lineage: Some(lineage),
         feature_level: level,
+        terms,
         ..RegisterHostResponse::default()
     })
 }
