@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::body::Body;
 use tonic::codegen::http::header::CONTENT_TYPE;
 use tonic::codegen::http::{HeaderValue, Method, Request, Response, Uri, Version};
-use tonic::{Code, Status};
+use tonic::{Status, TimeoutExpired};
 use tower::ServiceExt;
 
 use super::health::{Health, LinkState};
@@ -24,6 +24,11 @@ const CHOICE_TIMEOUT: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_millis(300);
 
 type Answer = Result<Response<Body>, Status>;
+
+/// Whether the call's own time limit has passed. The code does not tell: a closed connection also gives `Cancelled`.
+fn is_timeout(status: &Status) -> bool {
+    status.message() == TimeoutExpired(()).to_string()
+}
 
 /// The connections to both addresses of a peer.
 pub(super) struct Pair {
@@ -142,8 +147,7 @@ impl Pair {
         let failure = tokio::select! {
             biased;
             answer = &mut first => match answer {
-                // The code `Cancelled` means that the call's own time limit has passed.
-                Err(status) if status.code() != Code::Cancelled => Some(status),
+                Err(status) if !is_timeout(&status) => Some(status),
                 answer => return answer,
             },
             _ = current.changed() => None,

@@ -15,6 +15,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::service::Routes;
 use tonic::transport::{Endpoint, Server};
+use tonic::{Status, TimeoutExpired};
 use tower::ServiceExt;
 
 /// Shorter than the time after which a probe is given up.
@@ -152,6 +153,38 @@ async fn a_call_that_must_not_arrive_twice_is_sent_once() {
     assert_eq!((count("/write"), peers[1].count("/read")), (1, 2));
     tokio::spawn(links.link().oneshot(request("/write")));
     until("a new one avoids the lost link", || peers[1].count("/write") == 1).await;
+}
+
+/// A link on which every call has this result.
+struct Always(Result<(), Status>);
+
+impl Transport for Always {
+    fn call(&self, _: Request<Body>) -> PendingAnswer {
+        let answer = self.0.clone().map(|()| Response::new(Body::empty()));
+        Box::pin(std::future::ready(answer))
+    }
+}
+
+#[tokio::test]
+async fn a_call_is_repeated_if_its_connection_closes_but_not_if_its_time_is_up() {
+    let (first, second_ips) = ("127.0.0.1:1", Arc::new(SecondIps::default()));
+    second_ips.replace([(first.to_owned(), SECOND_IP)].into());
+    for (failure, is_repeated) in [
+        (Status::cancelled("operation was canceled"), true),
+        (Status::from_error(Box::new(TimeoutExpired(()))), false),
+    ] {
+        let connect = move |addr: &str| {
+            let result = if addr == first {
+                Err(failure.clone())
+            } else {
+                Ok(())
+            };
+            Ok::<_, ()>(Link::over(Arc::new(Always(result))))
+        };
+        let links = TwoLinks::new(first, &second_ips, may_repeat, connect).unwrap();
+        let answer = links.link().oneshot(request("/read")).await;
+        assert_eq!(answer.is_ok(), is_repeated);
+    }
 }
 
 #[tokio::test]
