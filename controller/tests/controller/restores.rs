@@ -3,7 +3,7 @@
 use drover_proto::{ApiError, Code, v1};
 use drover_state::levels::WITNESSES;
 
-use crate::support::callers::{agent, host_spec, register, user};
+use crate::support::callers::{agent, create, host_spec, register, user};
 use crate::support::{Cluster, patient, until};
 
 /// Registers host1, and restores a backup of that.
@@ -104,4 +104,47 @@ async fn volumes_that_a_host_finds_in_its_pool_are_adopted() {
         .map(|volume| (volume.name.as_str(), volume.content_id, volume.size_bytes))
         .collect();
     assert_eq!(listed, [("db", 7, 8 << 20)]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_end_of_a_refused_run_is_recorded_although_its_epoch_is_outdated() {
+    let cluster = Cluster::start(1, &patient()).await;
+    restore_own_backup(&cluster).await;
+    let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));
+    let run = |epoch| v1::VmRun {
+        vm: "one".into(),
+        epoch,
+        desired: Some(v1::VmDesired {
+            vm: "one".into(),
+            epoch,
+            spec: create("one").spec,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let report = v1::RegisterHostRequest {
+        spec: Some(host_spec("host1", "127.0.0.1:1")),
+        runs: Some(v1::HostRuns {
+            vms: vec![run(2), run(1)],
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    host1.register_host(report).await.unwrap();
+    admin.end_recovery(confirmation()).await.unwrap();
+    let is_stray = || {
+        cluster
+            .node(0)
+            .read(|state| state.has_stray_run("host1", "one", 1))
+    };
+    assert!(is_stray());
+    let ended = v1::ReportVmRequest {
+        host: "host1".into(),
+        vm: "one".into(),
+        epoch: 1,
+        state: v1::VmState::Stopped.into(),
+        ..Default::default()
+    };
+    host1.report_vm(ended).await.unwrap();
+    assert!(!is_stray());
 }

@@ -18,7 +18,7 @@ use drover_proto::v1::{Vm, VmDisk, VmNic, VmState};
 use drover_proto::{ApiError, Code, text};
 
 use super::{Tx, is_permanent, may_restart};
-use crate::levels::SAFE_RESTORES;
+use crate::levels::{SAFE_RESTORES, WITNESSES};
 use crate::reasons::vm_name;
 use crate::state::{State, epoch_of, occupies, spec_of, specs_of};
 use crate::vms::slots::assign_slots;
@@ -31,7 +31,17 @@ pub(super) fn is_unconfirmed(vm: &Vm) -> bool {
 /// Whether the VM's adopted run has had no grant, because it waits for the final confirmation. A late report can still show
 /// that it is outdated.
 pub(super) fn has_not_resumed(vm: &Vm) -> bool {
-    vm.awaits_confirmation && vm.state() == VmState::Running
+    vm.awaits_confirmation && (vm.state() == VmState::Running || has_lost_host(vm))
+}
+
+/// Whether the VM's host has been lost since it reported the run. The VM would resume there, or start on another host.
+fn has_lost_host(vm: &Vm) -> bool {
+    matches!(vm.state(), VmState::Unknown | VmState::Pending) && !is_unconfirmed(vm)
+}
+
+/// Whether a reported VM goes on unless it is held.
+fn would_continue(state: &State, vm: &Vm) -> bool {
+    vm.state() == VmState::Running || state.feature_level >= WITNESSES && has_lost_host(vm)
 }
 
 /// Whether the rules of this module apply.
@@ -83,10 +93,9 @@ impl Tx<'_> {
 
     /// Holds a VM whose reported run must not continue.
     pub(super) fn hold_reported(&mut self, name: &str, why: impl Into<Text>) {
-        let vm = self.vm_mut(name);
-        if vm.state() == VmState::Running {
-            let before = vm.clone();
-            vm.adoptable_epoch = epoch_of(vm) + 1;
+        let before = self.vm_mut(name).clone();
+        if would_continue(self.state, &before) {
+            self.vm_mut(name).adoptable_epoch = epoch_of(&before) + 1;
             self.note_abandoned(&before);
             self.hold(name, why);
         }
@@ -186,7 +195,7 @@ impl Tx<'_> {
                 .any(|disk| volumes.contains(&disk.volume))
         };
         let in_recovery = self.state.recovery.is_some();
-        let can_yield = |vm: &Vm| in_recovery && vm.state() == VmState::Running || has_not_resumed(vm);
+        let can_yield = |vm: &Vm| in_recovery && would_continue(self.state, vm) || has_not_resumed(vm);
         let users = self.state.vms.iter();
         let users = users.filter(|(name, vm)| *name != except && can_yield(vm) && uses(vm));
         let users: Vec<String> = users.map(|(name, _)| name.clone()).collect();
@@ -238,9 +247,7 @@ impl Tx<'_> {
             text!["VM ", vm_name(&other), " has it now"],
         );
         if let Some(device) = lost {
-            if matches!(before.state(), VmState::Running | VmState::Stopping) {
-                self.note_abandoned(&before);
-            }
+            self.note_abandoned(&before);
             self.hold_reported(loser, text!["VM ", vm_name(&other), " has ", device, " now"]);
         }
     }

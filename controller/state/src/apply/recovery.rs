@@ -411,7 +411,10 @@ impl Tx<'_> {
             .filter(|recovery| !recovery.hosts.is_empty());
         // Old controllers may be alive, and fail a reported VM over to a missing host once its keeper has new witnesses.
         if let Some(recovery) = missing.filter(|_| is_unconfirmed && !asked.machines_off) {
-            let message = missing_hosts_message(&recovery.hosts.join(", "));
+            let message = format!(
+                "{} (this request has no confirmation: update ctl, or set machines_off)",
+                missing_hosts_message(&recovery.hosts.join(", "))
+            );
             return Err(ApiError::new(Code::Recovering, message).field("machines_off"));
         }
         self.finish_recovery();

@@ -5,23 +5,33 @@
 //!   host is down  the next agent that registers becomes the host; earlier runs are over, and the old agent is refused
 //! ```
 //!
-//! An empty id, from an older agent, matches any.
+//! An empty id, from an older agent, matches any. While a host has stray runs, no other installation becomes that host.
 
 use drover_proto::v1::Vm;
 use drover_proto::{ApiError, Code};
 
 use crate::hosts::id_changed;
 use crate::state::{State, host_of};
+use crate::vms::restore_waits::until_strays_end;
 
 /// Whether an agent with these ids may become the host: only if VMs of a previous one can no longer run.
 ///
 /// # Errors
 /// `host_name_taken`
 pub fn check_takeover(state: &State, host: &str, boot_id: &str, installation: &str) -> Result<(), ApiError> {
-    if !state.host_is_up(host) {
-        return Ok(());
+    if state.host_is_up(host) {
+        return check_host_ids(state, host, boot_id, installation);
     }
-    check_host_ids(state, host, boot_id, installation)
+    // Another installation does not know the stray runs, and would report that they have ended.
+    let has_stray_runs = state.host(host).is_some_and(|known| !known.stray_runs.is_empty());
+    if has_stray_runs && id_changed(state.installation_of(host), installation) {
+        let message = format!(
+            "another installation cannot replace {host} {}",
+            until_strays_end(host)
+        );
+        return Err(ApiError::new(Code::HostNameTaken, message).field("host"));
+    }
+    Ok(())
 }
 
 /// Whether the ids are those of the host, if it is known.

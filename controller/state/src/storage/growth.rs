@@ -11,6 +11,7 @@ use crate::hosts::{has_pool, host_name};
 use crate::operations::conflicts::{Intent, check_free};
 use crate::state::State;
 use crate::state::index::{By, GROWTH_TASK};
+use crate::vms::restore_waits::check_detached_is_unused;
 
 impl State {
     /// The volumes with a size that has yet to be tried.
@@ -52,6 +53,7 @@ fn check_idle(state: &State, volume: &Volume) -> Result<(), ApiError> {
 
 /// Refuses a change of the volume's size while one of its VMs relies on that size.
 pub(crate) fn check_users_idle(state: &State, name: &str) -> Result<(), ApiError> {
+    check_detached_is_unused(state, name)?;
     for vm in state.vms_with_volume(name) {
         check_free(Intent::ResizeShared(name), "name", vm)?;
     }

@@ -15,6 +15,7 @@ use crate::storage::growth::check_fits;
 use crate::storage::snapshots::is_usable;
 use crate::storage::transfers::{Route, check_route, route, supports_transfers};
 use crate::storage::volumes::check_pool_of;
+use crate::vms::restore_waits::check_detached_is_unused;
 
 impl State {
     /// The host that writes the copy of a moving volume. Another one takes over if it goes down.
@@ -215,6 +216,7 @@ fn check_runnable(
 /// Refuses a volume whose file the VMM of another VM than `except` may have open. Readers count, because the old file is
 /// removed.
 pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) -> Result<(), ApiError> {
+    check_detached_is_unused(state, name)?;
     for vm in state
         .vms_with_volume(name)
         .filter(|vm| spec_of(vm).name != except)

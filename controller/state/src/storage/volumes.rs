@@ -17,7 +17,7 @@ use crate::operations::conflicts::{Intent, check_free, check_no_operation, check
 use crate::reasons::{unsuitable, vm_name};
 use crate::state::{State, occupies, spec_of, specs_of};
 use crate::storage::local_pools::local_pool;
-use crate::vms::restore_waits::check_no_unknown_writer;
+use crate::vms::restore_waits::{check_detached_is_unused, check_no_unknown_writer};
 
 impl State {
     /// The host that imports the image into the volume.
@@ -80,6 +80,7 @@ pub(crate) fn check_disks(state: &State, spec: &VmSpec) -> Result<(), ApiError> 
 /// Refuses a volume that is busy, or that a VMM may have open.
 pub(crate) fn check_at_rest(state: &State, volume: &Volume) -> Result<(), ApiError> {
     check_free(Intent::Rename, "name", volume)?;
+    check_detached_is_unused(state, &volume.name)?;
     check_not_being_copied(state, "name", volume)?;
     for vm in state.vms_with_volume(&volume.name) {
         if occupies(vm) {

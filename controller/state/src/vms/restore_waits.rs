@@ -13,6 +13,7 @@
 use drover_proto::v1::{Reason, Vm, Volume};
 use drover_proto::{ApiError, Code, text};
 
+use crate::reasons::vm_name;
 use crate::state::{State, occupies, spec_of};
 
 /// Ends each message about the final confirmation.
@@ -52,15 +53,25 @@ pub(crate) fn may_run_elsewhere(vm: &Vm) -> bool {
 
 /// Refuses a VM that [`may_run_elsewhere`].
 pub(crate) fn check_runs_nowhere_else(field: &str, vm: &Vm) -> Result<(), ApiError> {
-    let name = &spec_of(vm).name;
-    let message = if vm.awaits_confirmation {
-        format!("{name} may be running on a machine that the restored cluster has not heard from. {CONFIRM}")
+    let wait = if vm.awaits_confirmation {
+        format!(" may be running on a machine that the restored cluster has not heard from. {CONFIRM}")
     } else if let Some(host) = vm.awaited_hosts.first() {
-        format!("{name} waits {}", until_strays_end(host))
+        format!(" waits {}", until_strays_end(host))
     } else {
         return Ok(());
     };
-    Err(ApiError::new(Code::Recovering, message).field(field))
+    Err(ApiError::typed(Code::Recovering, text![vm_name(vm), wait]).field(field))
+}
+
+/// Refuses to move, resize or rename a detached volume that a run of the lost cluster may write to. The VMs of an attached
+/// one have [`check_runs_nowhere_else`].
+pub(crate) fn check_detached_is_unused(state: &State, name: &str) -> Result<(), ApiError> {
+    match state.volume(name) {
+        Some(volume) if state.vms_with_volume(name).next().is_none() => {
+            check_no_unknown_writer(state, "name", "", volume)
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Refuses to give VM `vm` a volume that a run of the lost cluster may write to.
@@ -106,7 +117,7 @@ pub fn with_restore_wait(mut vm: Vm) -> Vm {
     {
         let held = vm.reason.as_ref().filter(|why| why.code == Code::Held.as_str());
         let shown = match held {
-            Some(held) => ApiError::typed(Code::Held, text![&wait.message, ". After that, ", held]),
+            Some(held) => ApiError::typed(Code::Held, text![&wait, ". After that, ", held]),
             None => wait,
         };
         vm.reason = Some(shown.into());

@@ -1,10 +1,12 @@
 //! After a restore, only evidence lets a VM run: a valid run permission, an agent's report, or the final confirmation.
 
 use drover_proto::Code;
+use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ConfirmHostOffRequest, EndRecoveryRequest, HostRuns, HostSpec, KeeperTerms, SnapshotUpdate,
-    StateSnapshot, VmPower, VmState, WitnessRef,
+    AdoptVolume, ConfirmHostOffRequest, EndRecoveryRequest, HostRuns, HostSpec, KeeperTerms,
+    RemoveHostRequest, RenameVolumeRequest, ResizeVolume, SnapshotUpdate, StateSnapshot, VmPower, VmState,
+    WitnessRef,
 };
 use drover_state::{State, desired, power, with_restore_wait};
 use prost::Message;
@@ -12,6 +14,7 @@ use prost::Message;
 use crate::adoption::{cluster, end, report_of, restored, restored_at_level, with_one};
 use crate::common::*;
 use crate::recovery::{confirm_restore, formed_at_level, is_on};
+use crate::volume_moves::{move_to, with_both_pools};
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const REMEDY: &str = "ctl cluster restore --end";
@@ -204,7 +207,7 @@ fn the_level_of_the_restoring_cluster_decides_whether_a_confirmation_is_needed()
 
 #[test]
 fn a_late_host_with_the_running_guest_replaces_the_frozen_one() {
-    for successor in ["one", "two"] {
+    for (successor, is_down) in [("one", false), ("two", false), ("one", true), ("two", true)] {
         let mut old = with_one();
         let backup = old.state.clone();
         old.ok(Kind::RegisterHost(host_spec("host4")));
@@ -213,7 +216,11 @@ fn a_late_host_with_the_running_guest_replaces_the_frozen_one() {
         old.run(successor, "host4");
         let mut c = restored(&backup, &old);
         recover(&mut c, &backup, Some(false));
+        if is_down {
+            c.ok(host_down("host1"));
+        }
         c.ok(reports("host4", &old.state, Some(true)));
+        c.ok(host_up("host1", "boot-1"));
         is_on(&c, successor, "host4", old.epoch(successor));
         assert_eq!(stopping(&c, "host1"), ["one@1"]);
         c.ok(report("host1", "one", 1, VmState::Stopped));
@@ -271,6 +278,86 @@ fn a_stray_run_on_a_lost_host_ends_by_a_confirmation_or_a_reboot() {
         c.ok(proof);
         assert_eq!(c.granted("host2"), ["two@1"]);
     }
+}
+
+#[test]
+fn an_outdated_run_does_not_resume_when_its_host_returns() {
+    let mut old = with_one();
+    let backup = old.state.clone();
+    end(&mut old, "one", delete);
+    old.ok(highly_available(create_with_disks("two", &["db"])));
+    old.run("two", "host2");
+    let mut c = restored(&backup, &old);
+    c.ok(reports("host1", &backup, Some(false)));
+    c.ok(host_down("host1"));
+    c.ok(reports("host2", &old.state, Some(true)));
+    c.ok(confirm_restore());
+    c.ok(host_up("host1", "boot-1"));
+    assert!(c.granted("host1").is_empty());
+    assert_eq!(stopping(&c, "host1"), ["one@1"]);
+    c.ok(report("host1", "one", 1, VmState::Stopped));
+    assert_eq!(c.granted("host2"), ["two@1"]);
+}
+
+#[test]
+fn a_host_with_a_stray_run_is_not_replaced_or_removed_until_it_is_off() {
+    let installed = |installation: &str| {
+        Kind::RegisterHost(HostSpec {
+            installation: installation.into(),
+            ..host_spec("host1")
+        })
+    };
+    let mut c = with_stray_run(true);
+    c.ok(installed("disk-1"));
+    c.ok(host_down("host1"));
+    let remove = Kind::RemoveHost(RemoveHostRequest {
+        name: "host1".into(),
+        ..RemoveHostRequest::default()
+    });
+    for command in [installed("disk-2"), remove] {
+        assert!(c.fault(command).message.contains("ctl host confirm-off host1"));
+    }
+    c.ok(installed("disk-1"));
+    c.ok(confirm_off("host1"));
+    c.ok(installed("disk-2"));
+}
+
+#[test]
+fn data_without_a_vm_is_left_alone_before_the_confirmation() {
+    let old = cluster();
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &old.state, None);
+    c.ok(Kind::RegisterHost(with_both_pools("host1")));
+    for command in [
+        move_to("db", "fast"),
+        Kind::ResizeVolume(ResizeVolume {
+            name: "db".into(),
+            size_bytes: 16 << 20,
+        }),
+        Kind::RenameVolume(RenameVolumeRequest {
+            name: "db".into(),
+            new_name: "other".into(),
+            ..RenameVolumeRequest::default()
+        }),
+        Kind::AdoptVolume(AdoptVolume::default()),
+    ] {
+        assert!(c.fault(command).message.contains(REMEDY));
+    }
+    c.ok(confirm_restore());
+    c.ok(move_to("db", "fast"));
+}
+
+#[test]
+fn a_refusal_marks_the_name_of_the_waiting_vm() {
+    let old = with_one();
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &old.state, Some(false));
+    let refusal = Text::from(&c.fault(start("one")));
+    let marked = refusal
+        .arguments()
+        .iter()
+        .map(|name| &refusal.full()[name.bytes()]);
+    assert_eq!(marked.collect::<Vec<_>>(), ["one"]);
 }
 
 #[test]

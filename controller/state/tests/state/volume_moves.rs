@@ -41,7 +41,7 @@ pub fn run_again(c: &mut Cluster, vm: &str, host: &str) {
     c.run(vm, host);
 }
 
-fn move_to(name: &str, pool: &str) -> Kind {
+pub fn move_to(name: &str, pool: &str) -> Kind {
     Kind::MoveVolume(MoveVolumeRequest {
         name: name.into(),
         pool: pool.into(),
