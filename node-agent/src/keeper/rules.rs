@@ -149,7 +149,7 @@ impl Rules {
         true
     }
 
-    /// From now on these runs are extended without a majority, even if they are frozen.
+    /// Extends these runs, even if they are frozen, until a leader or a majority of witnesses hears the host.
     pub(super) fn keep_running(&mut self, runs: Vec<KeptRun>, now_ns: u64) -> Result<(), ApiError> {
         let is_live = |run: &KeptRun| self.readings().any(|vmm| vmm.run == *run && vmm.is_live());
         if let Some(KeptRun { vm, epoch }) = runs.iter().find(|run| !is_live(run)) {
@@ -262,6 +262,10 @@ impl Rules {
             self.heard_until_ns = from_ns.saturating_add(self.lease_ns());
             self.allowed_until_ns = self.allowed_until_ns.max(self.heard_until_ns);
             self.retry_at_ns = began_ns.saturating_add(RETRY_NS);
+            // Other machines are back, and a leader may fence this host before it hears the agent.
+            if began_ns >= self.kept_since_ns {
+                self.kept.clear();
+            }
         } else if heard + unanswered < needed {
             let is_urgent = self.kept.is_empty() && self.readings().any(|vmm| vmm.has_valid_lease(now_ns));
             let pause_ns = if is_urgent {

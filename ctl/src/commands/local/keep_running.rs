@@ -57,7 +57,7 @@ pub async fn run(args: &KeepRunningArgs, out: Output) -> Result<()> {
     let sentence = match kept.is_empty() {
         true => format!("{name} keeps no VM running without a majority"),
         false => format!(
-            "{name} keeps {} running until it has a leader again",
+            "{name} keeps {} running until it has a leader or witnesses again",
             kept.join(", ")
         ),
     };

@@ -205,6 +205,27 @@ fn keep_running_resumes_the_named_run_until_a_later_heartbeat_is_answered() {
 }
 
 #[test]
+fn keep_running_ends_when_a_majority_hears_the_host_so_that_a_fence_works() {
+    let frozen = info("a", VmmState::Frozen, START);
+    let mut rules = keeper_of(std::slice::from_ref(&frozen));
+    rules.keep_running(vec![run("a")], 20_000 * MS).unwrap();
+    assert_eq!(
+        round(&mut rules, 20_000, &[true, false, false], 20_000),
+        Some(false)
+    );
+    assert_eq!(read(&mut rules, &frozen, 20_000), Some(22_000));
+    assert_eq!(round(&mut rules, 21_000, &[true, true], 21_000), Some(true));
+    assert_eq!(
+        read(&mut rules, &info("a", VmmState::Running, 22_000), 21_000),
+        Some(23_000)
+    );
+    assert_eq!(
+        read(&mut rules, &info("a", VmmState::Running, 23_000), 22_900),
+        None
+    );
+}
+
+#[test]
 fn keep_running_refuses_a_run_that_may_belong_to_another_host() {
     for state in [VmmState::Waiting, VmmState::Ready, VmmState::HandedOver] {
         let vmm = info("b", state, 0);
