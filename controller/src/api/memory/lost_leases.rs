@@ -1,5 +1,6 @@
 //! How long leases can last that the controllers from before a restore have granted. No recovery below feature
-//! level 3 ends earlier. From that level on keepers extend leases, so the final confirmation replaces this wait.
+//! level 3 ends earlier. From that level on keepers extend leases, so the final confirmation replaces this wait,
+//! and a host's report of its runs lengthens the host timeout for a while.
 //!
 //! A report of every host is no proof that they have ended: a copy of a machine can report in the place of its original,
 //! and the backup does not know all hosts.

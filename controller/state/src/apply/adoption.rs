@@ -71,6 +71,10 @@ impl Tx<'_> {
         }
         self.record_highest_epochs(runs.highest);
         if report.last {
+            if self.state.feature_level >= WITNESSES && !report.all.is_empty() {
+                // The lost controllers may have granted these runs a longer lease than the backup knows.
+                self.await_earlier_leases(self.state.host_timeout_ms_max());
+            }
             self.complete_report(&host, &report.all);
             if self.state.recovery.is_none() {
                 self.hold_unconfirmed();

@@ -68,10 +68,7 @@ impl Tx<'_> {
         if timeout_ms(settings) < timeout_ms(self.state.settings)
             && !drover_failpoints::seeded_bug("shorter-lease-at-once")
         {
-            self.state.lease_change = Some(LeaseChange {
-                id: self.state.next_event,
-                earlier_timeout_ms: self.state.host_timeout_ms(),
-            });
+            self.await_earlier_leases(self.state.host_timeout_ms());
         }
         let images = match (self.state.settings.team_images, settings.team_images) {
             (false, true) => "; teams can now use disk images",
@@ -89,6 +86,14 @@ impl Tx<'_> {
         );
         self.cluster_event("cluster.settings", message);
         Ok(applied())
+    }
+
+    /// Applies this timeout until a leader has waited that long. An event must follow, whose number identifies the wait.
+    pub(super) fn await_earlier_leases(&mut self, earlier_timeout_ms: u64) {
+        self.state.lease_change = Some(LeaseChange {
+            id: self.state.next_event,
+            earlier_timeout_ms,
+        });
     }
 
     pub(super) fn end_lease_change(&mut self, end: &EndLeaseChange) -> Applied {

@@ -4,7 +4,7 @@ use drover_proto::Code;
 use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdoptVolume, ConfirmHostOffRequest, EndRecoveryRequest, HostRuns, HostSpec, KeeperTerms,
+    AdoptVolume, ConfirmHostOffRequest, EndLeaseChange, EndRecoveryRequest, HostRuns, HostSpec, KeeperTerms,
     RemoveHostRequest, RenameVolumeRequest, ResizeVolume, SnapshotUpdate, StateSnapshot, VmPower, VmState,
     WitnessRef,
 };
@@ -95,6 +95,18 @@ fn a_run_with_a_valid_permission_needs_no_confirmation() {
     assert_eq!(power_of(&c, "one"), VmPower::Off);
     c.ok(start("one"));
     assert_eq!(c.serve_queue(&["host2", "host3"]), ["one@host1"]);
+}
+
+#[test]
+fn a_reported_run_may_hold_the_longest_lease_of_the_lost_controllers() {
+    let old = with_one();
+    let mut c = restored(&old.state, &old);
+    recover(&mut c, &old.state, Some(true));
+    let timeout_ms = |c: &Cluster| c.state.timeout_ms_of(c.state.host("host1").unwrap());
+    assert_eq!(timeout_ms(&c), 33_000);
+    let id = c.state.lease_change().unwrap().id;
+    c.ok(Kind::EndLeaseChange(EndLeaseChange { id }));
+    assert_eq!(timeout_ms(&c), old.state.host_timeout_ms());
 }
 
 #[test]
