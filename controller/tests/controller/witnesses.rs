@@ -14,7 +14,9 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Server};
 
-use crate::support::callers::{agent, credentials, host_spec, user};
+use crate::support::callers::{
+    agent, beat, create, credentials, desired, granted, host_spec, register, user,
+};
 use crate::support::{Cluster, PATIENCE, name, patient, soon, until, usual};
 
 const ROUND: Duration = Duration::from_millis(50);
@@ -205,6 +207,28 @@ async fn a_keeper_that_has_lost_its_terms_or_has_unknown_ones_gets_the_latest() 
         )
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keeper_with_unknown_terms_stops_grants_even_before_it_is_registered() {
+    let cluster = Cluster::start(1, &patient()).await;
+    cluster.leader().await;
+    let mut host1 = agent(&cluster, 0, "host1");
+    register(&mut host1, "host1", "127.0.0.1:1").await;
+    user(&cluster, 0).create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    assert_eq!(granted(&beat(&mut host1, "host1").await), [("vm1", 1)]);
+    let request = v1::HeartbeatRequest {
+        host: "host1".into(),
+        boot_id: "boot-1".into(),
+        keeper: Some(KeeperReport {
+            terms_number: 7,
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let answer = host1.heartbeat(request).await.unwrap().into_inner();
+    assert!(answer.grants.is_empty(), "{:?}", answer.grants);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -273,16 +273,12 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
             .host(host)
             .filter(|host| has_keeper(host) && state.recovery().is_none());
         let terms = with_keeper.and_then(|host| host.terms.last());
-        // The keeper would extend a grant through witnesses that the leader does not query. It gets other terms first.
-        let has_unknown_terms = with_keeper.is_some_and(|host| {
-            terms_number != 0 && host.terms.iter().all(|terms| terms.number != terms_number)
-        });
         Ok(HeartbeatResponse {
             revocations: outdated.map(|_| state.revocations().of_daemons()),
             controllers: controllers.clone(),
             second_ips: second_ips.unwrap_or_default(),
             lease_ms: state.settings().lease_ms.min(lease_ms_max),
-            grants: if has_unknown_terms {
+            grants: if has_unknown_terms(state, host, terms_number) {
                 Vec::new()
             } else {
                 view.grants()
@@ -297,6 +293,12 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
             feature_level: state.feature_level(),
         })
     })
+}
+
+/// Whether the host's keeper would extend a lease through witnesses that the leader does not query. It gets other terms first.
+fn has_unknown_terms(state: &State, host: &str, number: u64) -> bool {
+    let mut known = state.host(host).into_iter().flat_map(|host| &host.terms);
+    number != 0 && !known.any(|terms| terms.number == number)
 }
 
 /// Notes that the host was heard now. Returns the longest lease that the answer may grant, ms.
@@ -488,10 +490,13 @@ async fn commit_handover(
     }
     call.check_still_leading()?;
     may_answer(&call, &host)?;
+    let report = call.api.memory.witnesses.report(&host);
+    let terms_number = report.map_or(0, |report| report.terms_number);
     // If the call is repeated much later, the epoch may be over: committed, but without a lease.
     let lease_ms = call.api.consensus.read(|state| {
         let grants = drover_state::grants(state, &host);
-        if grants.iter().any(|grant| grant.vm == vm && grant.epoch == epoch) {
+        let is_granted = grants.iter().any(|grant| grant.vm == vm && grant.epoch == epoch);
+        if is_granted && !has_unknown_terms(state, &host, terms_number) {
             state.settings().lease_ms.min(lease_ms_max)
         } else {
             0
