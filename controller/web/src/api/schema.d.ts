@@ -108,8 +108,9 @@ export interface paths {
         get?: never;
         put?: never;
         /**
-         * End the recovery after a restore
-         * @description Hosts that have not reported their VMs count as lost, and VMs can start again.
+         * End the recovery after a restore, and confirm the restore
+         * @description `machines_off` releases the VMs that wait for `awaited_confirmation`, also after the recovery has ended. Without it, the
+         *     request is refused while hosts are missing. Below feature level 3, missing hosts count as lost instead.
          */
         post: operations["end_recovery"];
         delete?: never;
@@ -165,7 +166,7 @@ export interface paths {
         /**
          * Restore a backup in a new cluster with the same ID
          * @description The backup's users and tokens replace the current ones, including the token of this request. No VM starts or stops
-         *     until `awaited_hosts` is null.
+         *     until `awaited_hosts` is null. VMs that were not running then wait until `awaited_confirmation` is null.
          */
         post: operations["restore_cluster"];
         delete?: never;
@@ -495,6 +496,30 @@ export interface paths {
         get: operations["plan_drain"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/hosts/{host}/fence": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Fence an unreachable host, so that its highly available VMs start elsewhere
+         * @description Guests with a lease pause and restart on other hosts; the others keep running. The host's `fenced_ms` is set until the
+         *     host is down or reachable again.
+         */
+        post: operations["fence_host"];
         delete?: never;
         options?: never;
         head?: never;
@@ -2037,6 +2062,37 @@ export interface components {
             /** @description ID of the token used for the request; null if no token was used. */
             token: string | null;
         };
+        /** @description The cluster's witnesses, and the warnings about failover. Only the leader knows which machines answer. */
+        AvailabilityView: {
+            /**
+             * Format: int32
+             * @description Number of hosts that are up or unreachable.
+             */
+            hosts_up: number;
+            /**
+             * Format: int32
+             * @description Number of those hosts whose guests keep running without the controllers.
+             */
+            hosts_with_witnesses: number;
+            /** @description Conditions that prevent or endanger failover, or can freeze guests. */
+            warnings: components["schemas"]["AvailabilityWarningView"][];
+            /** @description Reason why there are no witnesses, or why a change of them waits; null if there is none, or if it is unknown. */
+            witness_obstacle: string | null;
+            /** @description Witnesses of the cluster; empty if it has none. */
+            witnesses: components["schemas"]["WitnessView"][];
+        };
+        /** @description A condition that prevents or endangers failover, or can freeze guests. */
+        AvailabilityWarningView: {
+            /**
+             * @description Stable code: `failover_impossible`, `failover_at_risk`, `no_witnesses`, `keeper_missing`, `witnesses_unreached`,
+             *     `lease_too_short` or `link_lost`.
+             */
+            code: string;
+            /** @description Human-readable explanation. Its wording may change. */
+            message: string;
+            /** @description Action that ends the condition. */
+            remedy: string;
+        };
         /** @description A migration that balancing would perform. */
         BalanceMoveView: {
             /** @description Name of the VM's current host. */
@@ -2270,6 +2326,8 @@ export interface components {
              * @description Index of the last Raft log entry that the answering controller has applied.
              */
             applied: number;
+            availability: components["schemas"]["AvailabilityView"] | null;
+            awaited_confirmation: components["schemas"]["ReasonView"] | null;
             /**
              * @description Names of the hosts that have not reported their VMs since the cluster was restored from a backup; null if the
              *     cluster is not recovering.
@@ -2835,10 +2893,11 @@ export interface components {
          *
          *     - `up`: The host renews its lease.
          *     - `down`: The lease of the host has expired.
+         *     - `unreachable`: The leader does not hear the host, but its guests may still run. Its VMs do not fail over.
          *     - `unspecified`: A value that this version does not know.
          * @enum {string}
          */
-        HostState: "up" | "down" | "unspecified";
+        HostState: "up" | "down" | "unreachable" | "unspecified";
         /** @description A host. */
         HostView: {
             /**
@@ -2885,6 +2944,11 @@ export interface components {
             drain: components["schemas"]["DrainView"] | null;
             /** @description `ok`, or the reason why VMs on the host cannot use volumes on NBD exports; null if not reported. */
             exports: string | null;
+            /**
+             * Format: int64
+             * @description Time at which the fencing of the unreachable host was requested, in Unix milliseconds; null if it is not being fenced.
+             */
+            fenced_ms: number | null;
             /** @description Firmware with which VMs can boot on the host: `bios`, `uefi`. */
             firmware: string[];
             /** @description Images on the host, sorted by name. */
@@ -2893,6 +2957,8 @@ export interface components {
             kvm_caps: string[];
             /** @description Labels of the host, such as `rack=a`, sorted by key. */
             labels: string[];
+            /** @description Link that the host has lost, `first` or `second`; null if it has lost none. */
+            lost_link: string | null;
             /**
              * Format: int64
              * @description Memory that the host offers to guests, in MiB.
@@ -2938,6 +3004,8 @@ export interface components {
             registered_ms: number;
             /** @description `ok`, or the protections that the VMM sandbox lacks on the host; null if not reported. */
             sandbox: string | null;
+            /** @description IP address of the host on its second link; null if it has one link. */
+            second_ip: string | null;
             /** @description Current state of the host. */
             state: components["schemas"]["HostState"];
             /**
@@ -2947,6 +3015,7 @@ export interface components {
             tsc_khz: number | null;
             /** @description Whether the host can run guests whose TSC has another rate; null if not reported. */
             tsc_scaling: boolean | null;
+            unreachable: components["schemas"]["ReasonView"] | null;
             /**
              * Format: int64
              * @description Memory of the VMs on the host, including reservations for migrations, in MiB.
@@ -2967,6 +3036,10 @@ export interface components {
             vms: number;
             /** @description IP address of the host's VXLAN tunnels; null if the host offers no networks of kind `vxlan`. */
             vxlan: string | null;
+            /** @description Reason why no witnesses would extend the host's leases; null if they would, or if the controller is too old to say. */
+            witness_problem: string | null;
+            /** @description Names of the witnesses that the host's keeper was given; empty if it has none. */
+            witnesses: string[];
         };
         /** @description The result of importing or deleting an image. */
         ImageChangeView: {
@@ -3165,6 +3238,8 @@ export interface components {
              * @description Raft ID of the controller; 0 while its role is `awaited`.
              */
             id: number;
+            /** @description Link that the controller has lost, `first` or `second`; null if it has lost none. */
+            lost_link: string | null;
             /**
              * Format: int64
              * @description Index of the last Raft log entry known to be replicated to the controller; 0 if unknown.
@@ -3174,6 +3249,8 @@ export interface components {
             name: string;
             /** @description Current role of the controller. */
             role: components["schemas"]["MemberRole"];
+            /** @description IP address of the controller on its second link; null if it has one link. */
+            second_ip: string | null;
         };
         /** @description The balloon status of a running VM. */
         MemoryView: {
@@ -4692,6 +4769,14 @@ export interface components {
              */
             pool?: string | null;
         };
+        /** @description The final confirmation of a restore. */
+        RestoreConfirmation: {
+            /**
+             * @description Confirms that every machine that has not reported its VMs since the restore is powered off, including hosts that
+             *     the backup does not know. If one is not, VMs can run twice and damage their disks.
+             */
+            machines_off?: boolean;
+        };
         /** @description Certificates that the cluster refuses. */
         RevocationView: {
             /**
@@ -4737,8 +4822,8 @@ export interface components {
         SettingsChange: {
             /**
              * Format: int64
-             * @description Time for which highly available guests run without contact to the controllers, in milliseconds: 3500 to 30000,
-             *     and at least three times `heartbeat_ms`. A longer lease delays failover.
+             * @description Time for which highly available guests run without contact to the controllers and the witnesses, in milliseconds:
+             *     2000 to 30000. Below 3500, or three times `heartbeat_ms`, all hosts need witnesses. A longer lease delays failover.
              */
             lease_ms?: number | null;
             migration_policy?: components["schemas"]["MigrationPolicyChange"] | null;
@@ -5419,6 +5504,22 @@ export interface components {
              */
             us: number;
         };
+        /** @description A host or controller that extends the leases of hosts that cannot reach the leader. */
+        WitnessView: {
+            /** @description Addresses of the witness, as `ip:port`, one for each link. */
+            addrs: string[];
+            /** @description Whether the witness answered the leader's latest probe; null if unknown. */
+            answers: boolean | null;
+            /**
+             * Format: int32
+             * @description Number of hosts that cannot reach the witness.
+             */
+            hosts_unreached: number;
+            /** @description Whether the witness is a controller. */
+            is_controller: boolean;
+            /** @description Name of the host or controller. */
+            name: string;
+        };
     };
     responses: {
         /** @description The request was refused. The error code determines the HTTP status. */
@@ -5593,7 +5694,11 @@ export interface operations {
             path?: never;
             cookie?: never;
         };
-        requestBody?: never;
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["RestoreConfirmation"] | null;
+            };
+        };
         responses: {
             /** @description Success */
             200: {
@@ -6321,6 +6426,35 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["DrainPlanView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    fence_host: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the host */
+                host: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["HostView"];
                 };
             };
             default: components["responses"]["Refusal"];
