@@ -344,10 +344,14 @@ async fn confirm_restore() {
     while awaits() != Some(false) {
         cluster().switch_on_forgotten_hosts();
         let servers = &cluster().servers;
-        let has_reported = |name| cluster().look(|state| Some(!state.awaits_report_of(name))) == Some(true);
+        // A removed host has no VMs and never reports again, because no simulated one gets a new certificate.
+        let is_accounted_for = |name| {
+            cluster().look(|state| Some(!state.awaits_report_of(name) || state.removed_ms(name).is_some()))
+                == Some(true)
+        };
         let missing: Vec<_> = servers
             .iter()
-            .filter(|server| !has_reported(server.name))
+            .filter(|server| !is_accounted_for(server.name))
             .collect();
         // Either a copy or its original has not reported. The original reboots when its copy is switched off.
         if missing.iter().all(|server| !server.is_on()) && servers.iter().all(|server| !server.has_copy_on())
