@@ -232,6 +232,26 @@ async fn a_keeper_with_unknown_terms_stops_grants_even_before_it_is_registered()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_unknown_host_cannot_register_while_its_keeper_may_have_terms() {
+    let cluster = Cluster::start(1, &patient()).await;
+    cluster.leader().await;
+    let mut host1 = agent(&cluster, 0, "host1");
+    let spec = host_spec("host1", "127.0.0.1:1");
+    let request = v1::RegisterHostRequest {
+        known_boot_id: Some(spec.boot_id.clone()),
+        spec: Some(spec),
+        ..Default::default()
+    };
+    let refusal = host1.register_host(request.clone()).await.unwrap_err();
+    let fault = drover_proto::ApiError::from(&refusal);
+    assert_eq!(fault.code, Code::HostNotFound);
+    assert_eq!(fault.field, "known_boot_id");
+    register(&mut host1, "host1", "127.0.0.1:1").await;
+    let answer = host1.register_host(request).await.unwrap().into_inner();
+    assert!(answer.settings.is_some(), "{answer:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_controller_without_a_quorum_is_a_witness_for_hosts_only() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.leader().await;

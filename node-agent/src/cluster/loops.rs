@@ -161,8 +161,20 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         runs: None,
         known_boot_id: Some(String::new()),
     };
+    // Only a cluster that knows this host accepts that, so no lease reaches a keeper with terms from before a removal.
+    if context.keeper.may_have_terms() {
+        request.known_boot_id = Some(spec.boot_id.clone());
+    }
     let answer = loop {
-        let answer = ask_to_register(context, &request).await?;
+        let answer = ask_to_register(context, &request).await;
+        let is_unknown =
+            |fault: &ApiError| fault.code == Code::HostNotFound && fault.field == "known_boot_id";
+        if answer.as_ref().is_err_and(is_unknown) && !request.known_boot_id().is_empty() {
+            context.keeper.drop_terms().await?;
+            request.known_boot_id = Some(String::new());
+            continue;
+        }
+        let answer = answer?;
         let known_boot_id = &answer.get_ref().known_boot_id;
         if !known_boot_id.is_empty() && known_boot_id != request.known_boot_id() {
             request.known_boot_id = Some(known_boot_id.clone());

@@ -103,6 +103,23 @@ impl KeeperHandle {
         Ok(())
     }
 
+    /// Whether a keeper has terms, or may have some that it has not told yet.
+    pub(crate) fn may_have_terms(&self) -> bool {
+        let known = self.known.borrow();
+        !known.is_complete || !known.terms.is_empty()
+    }
+
+    /// Kills the keeper and forgets its terms, before the host registers with a cluster that does not know it.
+    pub(crate) async fn drop_terms(&self) -> Result<(), ApiError> {
+        let _turn = self.turn.lock().await;
+        if self.may_have_terms() {
+            self.kill("the cluster does not know this host").await?;
+            self.change(|known| known.forget(known.lineage));
+            self.configure_now.notify_one();
+        }
+        Ok(())
+    }
+
     /// All terms that the keeper may be using, for a restored cluster. Kills a keeper that does not tell its own.
     pub(crate) async fn terms_to_report(&self) -> Result<Vec<KeeperTerms>, ApiError> {
         let answered = timeout(REPORT_TIMEOUT, self.wait_for(|known| known.is_complete)).await;

@@ -2,6 +2,7 @@
 //!
 //! The leader relies on knowing all terms that a keeper may use. So terms belong to a lineage: the cluster that offered
 //! them, or a restored one to which the host has reported them. A keeper with terms of any other lineage is killed.
+//! So is the keeper of a host that was removed, before that host registers again.
 //!
 //! A host joins a restored cluster before it reports to it. So an agent that starts may find a keeper of the lost cluster.
 //! It then continues where its predecessor was: it takes no grants until a registration has decided about the keeper.

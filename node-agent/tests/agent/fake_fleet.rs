@@ -228,6 +228,10 @@ impl Fleet for FakeFleet {
         &self,
         request: Request<RegisterHostRequest>,
     ) -> Result<Response<RegisterHostResponse>, Status> {
+        if self.script.borrow().unknown_host && !request.get_ref().known_boot_id().is_empty() {
+            let fault = ApiError::new(Code::HostNotFound, "no such host");
+            return Err(fault.field("known_boot_id").into());
+        }
         self.script.send_modify(|script| script.unknown_host = false);
         let (named, own) = (
             Lineage::from_metadata(request.metadata()),

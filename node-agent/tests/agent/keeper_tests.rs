@@ -216,6 +216,18 @@ pub async fn terms_are_reported_to_a_restored_cluster_and_dropped_for_a_new_one(
     end_keeper(&world).await;
 }
 
+pub async fn a_removed_host_replaces_its_keeper_and_drops_its_terms_when_it_joins_again() {
+    let world = world().await;
+    let agent = start_agent(&world, "1").await;
+    let (_listener, first) = offer_terms(&world).await;
+    world.fleet.say(|script| script.unknown_host = true);
+    let is_configured = |status: &KeeperStatus| status.instance != first.instance && status.lineage.is_some();
+    let second = until_keeper(&world, "is replaced", is_configured).await;
+    assert_eq!(second.terms, None);
+    drop(agent);
+    end_keeper(&world).await;
+}
+
 pub async fn a_host_runs_vms_while_its_keeper_cannot_start_and_registers_it_later() {
     let world = world().await;
     let obstacle = world.config.data_dir.join("keeper");

@@ -83,6 +83,7 @@ tests! {
     keeper_tests::the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers,
     keeper_tests::a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_without_controllers,
     keeper_tests::terms_are_reported_to_a_restored_cluster_and_dropped_for_a_new_one,
+    keeper_tests::a_removed_host_replaces_its_keeper_and_drops_its_terms_when_it_joins_again,
     keeper_tests::a_host_runs_vms_while_its_keeper_cannot_start_and_registers_it_later,
     vm_tests::a_vm_is_started_granted_and_reported_running,
     vm_tests::a_vm_waits_for_the_installed_vmm_to_say_what_sandbox_it_has_and_starts_in_it,

@@ -9,6 +9,10 @@
 //!
 //! Boot ids have no order, and a request can arrive after its sender has rebooted. So an agent replaces another boot only
 //! by repeating that boot's id, which proves that it was alive after that boot had registered.
+//!
+//! A host that was removed and joins again may still have a keeper with its old terms, whose witnesses the leader would not
+//! query. An agent whose keeper may have terms therefore names its own boot as the known one. If the cluster has no such
+//! host, the request is refused, and the agent kills the keeper first. A restored cluster gets the terms in the report.
 
 use std::time::Instant;
 
@@ -115,6 +119,10 @@ pub(crate) async fn register_host(
     })?;
     let host = spec.name.clone();
     match (&known_boot_id, &request.known_boot_id) {
+        (None, Some(assumed)) if !awaits_runs && !assumed.is_empty() && *assumed == spec.boot_id => {
+            let message = format!("the cluster does not know {host}: its keeper must drop its terms first");
+            return Err(ApiError::new(Code::HostNotFound, message).field("known_boot_id"));
+        }
         // A host of this name may have been removed just now; its expired lease must not count.
         (None, _) => call.api.memory.leases.note(call.term, &host, Instant::now()),
         (Some(known), Some(repeated)) if !known.is_empty() && ![repeated, &spec.boot_id].contains(&known) => {
