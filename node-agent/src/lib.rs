@@ -31,6 +31,8 @@ pub mod network;
 pub mod reconcile;
 pub mod storage;
 pub mod supervisor;
+#[cfg(test)]
+mod tests_support;
 pub mod util;
 pub mod vmm;
 

@@ -21,6 +21,8 @@ mod service;
 pub(crate) mod supervision;
 mod tasks;
 mod terms;
+#[cfg(test)]
+mod tests;
 
 #[doc(hidden)]
 pub use embedded::EmbeddedKeeper;

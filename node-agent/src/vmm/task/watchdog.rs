@@ -203,6 +203,9 @@ pub(crate) fn run_of<'a>(vms: &'a [VmDesired], vmm: &VmmHandle) -> Option<&'a Vm
 }
 
 #[cfg(test)]
+mod keeper_tests;
+
+#[cfg(test)]
 mod tests {
     use super::*;
 

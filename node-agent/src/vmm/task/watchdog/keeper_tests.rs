@@ -1,0 +1,122 @@
+//! The watchdog while no heartbeat is answered and the keeper extends leases. Tokio's clock is paused; that of leases is not.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use drover_pki::Link;
+use drover_proto::ApiError;
+use drover_proto::dedicated_connection::DedicatedConnection;
+use drover_proto::nbd::Export;
+use drover_proto::v1::{HostSpec, LookAtExportResponse, Migration, VmSpec};
+use drover_vmm_config::Config as VmmConfig;
+use tokio::time::{Instant, timeout};
+
+use super::*;
+use crate::tests_support::idle_agent;
+use crate::vmm::id::VmmId;
+use crate::vmm::processes::{Descriptors, Exit, Installed, Processes};
+
+const HOUR_NS: u64 = 3_600_000_000_000;
+/// Longer than every limit of the watchdog.
+const LONG: Duration = Duration::from_secs(2 * KILL_EXCUSED_S as u64);
+
+/// Processes that can only be killed.
+struct Killable;
+
+#[tonic::async_trait]
+impl Processes for Killable {
+    async fn kill(&self, _: &VmmHandle) -> io::Result<u32> {
+        Ok(1)
+    }
+    async fn describe(&self, _: &mut HostSpec, _: Instant) {}
+    async fn wait_for_change(&self, _: &HostSpec) {}
+    async fn installed(&self) -> Result<Installed, ApiError> {
+        std::future::pending().await
+    }
+    async fn probe_export(&self, _: &Export) -> Result<LookAtExportResponse, ApiError> {
+        std::future::pending().await
+    }
+    fn start(&self, _: &VmmHandle, _: &VmmConfig) -> Result<(), ApiError> {
+        Ok(())
+    }
+    fn adopt(&self, _: &VmmHandle) -> Option<Exit> {
+        None
+    }
+    async fn wait_for_exit(&self, _: &VmmHandle) -> Exit {
+        std::future::pending().await
+    }
+    fn link(&self, _: &Path, _: Option<&DedicatedConnection>) -> Link {
+        unreachable!("the watchdog calls no VMM")
+    }
+    fn is_sandboxed(&self, _: &VmmHandle) -> bool {
+        false
+    }
+    async fn pass(&self, _: &Path, _: Descriptors<'_>) -> Result<(), ApiError> {
+        Ok(())
+    }
+}
+
+/// Gives the agent a highly available VM whose VMM does not answer and whose grants have ended, and pauses the clock.
+fn silent_vmm(context: &mut Context) -> Arc<VmmHandle> {
+    let folder = context.config.data_dir.join("vm1");
+    let link = context.processes.link(&folder, None);
+    let vmm = VmmHandle::with_confirmation(VmmId::start("vm1", 1), folder, link, true);
+    vmm.liveness.send_replace(Liveness::Awaited { lease_end_ns: 0 });
+    context.processes = Arc::new(Killable);
+    let mut spec = VmSpec::default();
+    spec.set_restart(RestartPolicy::OnFailure);
+    context.desired.lock().unwrap().vms.push(VmDesired {
+        vm: "vm1".into(),
+        epoch: 1,
+        role: VmRole::Run.into(),
+        spec: Some(spec),
+        ..VmDesired::default()
+    });
+    tokio::time::pause();
+    vmm
+}
+
+fn extend(context: &Context) {
+    context
+        .keeper
+        .known
+        .send_modify(|known| known.deadline_ns = boottime_ns() + HOUR_NS);
+}
+
+/// Whether the VMM is killed if the agent learns of an extension after this many seconds of silence.
+async fn is_killed(extended_after_s: u32) -> bool {
+    let (mut context, _files) = idle_agent().await;
+    let (vmm, watchdog) = (silent_vmm(&mut context), Watchdog::default());
+    let keeper = async {
+        sleep(STEP * extended_after_s).await;
+        extend(&context);
+    };
+    let _ = tokio::join!(keeper, timeout(LONG, watchdog.run(&context, &vmm)));
+    assert_eq!(*watchdog.hangs.borrow(), Some(true));
+    watchdog.has_killed.load(Ordering::SeqCst)
+}
+
+#[tokio::test]
+async fn a_silent_vmm_is_not_killed_before_an_extension_that_it_may_have_accepted_ends() {
+    assert!(!is_killed(REPORT_S / 2).await);
+}
+
+#[tokio::test]
+async fn later_extensions_of_other_guests_do_not_save_a_hung_vmm() {
+    assert!(is_killed(2 * REPORT_S).await);
+}
+
+#[tokio::test]
+async fn an_extended_lease_excuses_a_vmm_that_waits_for_a_page() {
+    let (mut context, _files) = idle_agent().await;
+    let vmm = silent_vmm(&mut context);
+    context.desired.lock().unwrap().vms[0].migration = Some(Migration {
+        phase: MigrationPhase::PostCopy.into(),
+        ..Migration::default()
+    });
+    assert!(!matches!(next_step(&context, &vmm).await, Step::Excused));
+    extend(&context);
+    // A step during which this process was held up is disturbed.
+    assert!(!matches!(next_step(&context, &vmm).await, Step::Silent));
+}
