@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use drover_node_agent::grants::LeaseTerms;
-use drover_pki::Credentials;
+use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::lineage::{FORMATION_KEY, LINEAGE_FIELD};
 use drover_proto::v1::fleet_server::{Fleet, FleetServer};
 use drover_proto::v1::*;
@@ -67,6 +67,8 @@ pub struct Script {
     pub lineage: Option<Lineage>,
     /// Sent to agents that know another revision.
     pub revocations: Revocations,
+    /// The CA that heartbeats name and that renews certificates.
+    pub issuer: Option<Arc<ClusterCa>>,
     /// Answered heartbeats since the last change of the script.
     heartbeats: u64,
 }
@@ -315,6 +317,7 @@ impl Fleet for FakeFleet {
             terms: script.keeper_terms,
             controllers: script.second_ips.iter().map(|one| one.addr.clone()).collect(),
             second_ips: script.second_ips,
+            authority: script.issuer.map(|ca| ca.key_id().unwrap()).unwrap_or_default(),
             ..HeartbeatResponse::default()
         }))
     }
@@ -423,10 +426,18 @@ impl Fleet for FakeFleet {
 
     async fn renew_certificate(
         &self,
-        _: Request<RenewCertificateRequest>,
+        request: Request<RenewCertificateRequest>,
     ) -> Result<Response<RenewCertificateResponse>, Status> {
-        Err(Status::unimplemented("no test asks for it"))
+        let issuer = self.script.borrow().issuer.clone();
+        let ca = issuer.ok_or_else(|| Status::unimplemented("the script has no issuer"))?;
+        let request = request.into_inner();
+        let certificate = ca.sign(IdentityKind::Host, &request.host, &request.signing_request);
+        self.answer(Ok(RenewCertificateResponse {
+            certificate: certificate.unwrap(),
+            authorities: ca.cert_pem().to_owned(),
+        }))
     }
+
     async fn check_own_host(
         &self,
         _: Request<drover_proto::v1::CheckHostRequest>,

@@ -29,7 +29,7 @@ fn lineage(formed_ms: u64, restores: u32) -> Option<Lineage> {
     Some(Lineage { formed_ms, restores })
 }
 
-async fn world() -> World {
+pub async fn world() -> World {
     let world = World::new().await;
     world.fleet.say(|script| {
         script.feature_level = 3;
@@ -38,7 +38,7 @@ async fn world() -> World {
     world
 }
 
-async fn start_agent(world: &World, version: &str) -> Agent {
+pub async fn start_agent(world: &World, version: &str) -> Agent {
     let start = async {
         loop {
             match Agent::start_with_keeper(world.config.clone(), || Ok(Vec::new()), version).await {
@@ -56,7 +56,7 @@ fn client(world: &World) -> KeeperClient<Link> {
     KeeperClient::new(keeper::link_to(&world.config.data_dir))
 }
 
-async fn until_keeper(world: &World, what: &str, wanted: impl Fn(&KeeperStatus) -> bool) -> KeeperStatus {
+pub async fn until_keeper(world: &World, what: &str, wanted: impl Fn(&KeeperStatus) -> bool) -> KeeperStatus {
     let mut client = client(world);
     let found = async {
         loop {
@@ -103,7 +103,7 @@ fn process(status: &KeeperStatus) -> VmmInfo {
 }
 
 /// The agent must have ended.
-async fn end_keeper(world: &World) {
+pub async fn end_keeper(world: &World) {
     let status = until_keeper(world, "answers", |_| true).await;
     fs::remove_file(world.config.data_dir.join("keeper/lock")).unwrap();
     until_ended(&process(&status)).await;

@@ -16,6 +16,7 @@ mod fake_vmm;
 mod fleet_tests;
 mod image_tests;
 mod job_tests;
+mod keeper_identity_tests;
 mod keeper_tests;
 mod memory_tests;
 mod migration_tests;
@@ -80,6 +81,8 @@ tests! {
     fleet_tests::an_agent_without_kvm_does_not_start,
     fleet_tests::an_error_in_the_configurations_json_is_printed_once,
     image_tests::an_image_is_stored_registered_with_its_digest_and_removed_for_controllers_only,
+    keeper_identity_tests::a_running_keeper_refuses_a_controller_once_it_is_revoked,
+    keeper_identity_tests::a_running_keeper_uses_the_certificate_that_its_agent_has_renewed,
     keeper_tests::the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers,
     keeper_tests::a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_without_controllers,
     keeper_tests::terms_are_reported_to_a_restored_cluster_and_dropped_for_a_new_one,

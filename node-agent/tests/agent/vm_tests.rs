@@ -310,8 +310,16 @@ pub async fn silence_destroys_nothing_and_neither_does_an_unconfirmed_absence() 
     until_ended(&info).await;
 }
 
+fn kill_report(call: &Call) -> Option<(String, u64)> {
+    match call {
+        Call::Vm(report) if report.killed => Some((report.vm.clone(), report.epoch)),
+        _ => None,
+    }
+}
+
 pub async fn a_vmm_that_hangs_is_killed_when_it_is_to_end() {
     let world = World::new().await;
+    world.fleet.say(|script| script.feature_level = 3);
     let _agent = world.agent().await;
     world.fleet.say(started);
     let info = world.until_state("e1-start", VmmState::Running).await;
@@ -321,6 +329,8 @@ pub async fn a_vmm_that_hangs_is_killed_when_it_is_to_end() {
         .say(|script| (script.desired, script.grants) = (stopping(), vec![]));
     world.fleet.until_vm(VmState::Stopped, 1).await;
     until_ended(&info).await;
+    let killed = world.fleet.until("a report of the kill", kill_report).await;
+    assert_eq!(killed, ("vm1".to_owned(), 1));
 }
 
 pub async fn without_a_lease_only_a_vmm_that_hangs_is_killed() {
@@ -365,4 +375,6 @@ pub async fn a_vmm_that_ignores_its_end_is_killed_also_by_the_next_agent() {
     let _agent = world.agent().await;
     world.fleet.until_vm(VmState::Stopped, 1).await;
     until_ended(&info).await;
+    let killed = world.fleet.calls().iter().find_map(kill_report);
+    assert_eq!(killed, None, "controllers below level 3 do not know that report");
 }
