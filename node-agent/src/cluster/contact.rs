@@ -165,11 +165,12 @@ impl Contact<'_> {
                     if answer.register || answer.feature_level > registered_level {
                         self.register_again.notify_one();
                     }
+                    // The lease may have been shortened since the registration, or by this answer.
+                    let longest_ms = answer.lease_ms / HEARTBEATS_PER_LEASE_MIN;
                     self.grants.send_replace(grants(sent_ns, lineage, answer));
                     let period = match period {
                         0 => HEARTBEAT_INTERVAL_DEFAULT,
-                        // The lease may have been shortened since the registration.
-                        period => Duration::from_millis(period.min(lease / HEARTBEATS_PER_LEASE_MIN)),
+                        period => Duration::from_millis(period.min(longest_ms)),
                     };
                     // Counted from the request: after an outage several old answers wait, and a pause after each would keep
                     // the host silent for a whole lease.

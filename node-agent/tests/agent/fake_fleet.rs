@@ -47,6 +47,10 @@ pub struct Script {
     pub keeper_terms: Option<KeeperTerms>,
     /// The feature level in the answer to a registration.
     pub feature_level: u32,
+    /// The settings in the answer to a registration, instead of the usual ones.
+    pub settings: Option<Settings>,
+    /// The lease in heartbeats, instead of [`LEASE_MS`].
+    pub lease_ms: Option<u64>,
     /// The leader in heartbeats.
     pub leader: String,
     /// The controllers in heartbeats.
@@ -254,6 +258,7 @@ impl Fleet for FakeFleet {
             max_downtime_ms: MAX_DOWNTIME_MS,
             ..Settings::default()
         };
+        let settings = self.script.borrow().settings.unwrap_or(settings);
         let lineage = self.script.borrow().lineage;
         let feature_level = self.script.borrow().feature_level;
         self.answer(Ok(RegisterHostResponse {
@@ -310,7 +315,7 @@ impl Fleet for FakeFleet {
         let known = request.get_ref().known_revocations();
         self.answer(Ok(HeartbeatResponse {
             revocations: Some(script.revocations).filter(|list| list.daemon_revision != known),
-            lease_ms: LEASE_MS,
+            lease_ms: script.lease_ms.unwrap_or(LEASE_MS),
             grants,
             revision,
             leader: script.leader,

@@ -435,3 +435,20 @@ pub async fn a_revoked_controller_is_refused_on_its_open_connection_and_after_a_
         assert_eq!(is_denied(&mut client).await, denied, "{name}");
     }
 }
+
+pub async fn heartbeats_follow_a_lease_that_is_shorter_than_at_the_registration() {
+    const HOUR_MS: u64 = 3_600_000;
+    let world = World::new().await;
+    world.fleet.say(|script| {
+        script.settings = Some(drover_proto::v1::Settings {
+            lease_ms: 10 * HOUR_MS,
+            heartbeat_ms: HOUR_MS,
+            ..Default::default()
+        });
+        script.lease_ms = Some(80);
+    });
+    let _agent = world.agent().await;
+    let is_registration = |call: &Call| matches!(call, Call::Register(_)).then_some(());
+    world.fleet.until("a registration", is_registration).await;
+    world.fleet.until_heartbeats(20).await;
+}

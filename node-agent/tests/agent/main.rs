@@ -69,6 +69,7 @@ tests! {
     fleet_tests::a_host_unknown_to_the_controllers_registers_again,
     fleet_tests::calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_answer,
     fleet_tests::a_desired_state_that_is_slower_than_heartbeats_arrives,
+    fleet_tests::heartbeats_follow_a_lease_that_is_shorter_than_at_the_registration,
     fleet_tests::dead_silent_and_leaderless_controllers_are_passed_over,
     fleet_tests::a_host_names_its_lineage_and_changes_over_to_a_new_cluster,
     fleet_tests::a_host_with_a_vm_does_not_change_over_even_if_the_new_cluster_accepts_it,
