@@ -2,11 +2,15 @@
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{ReportVmRequest, RestartPolicy, StopLeasedVms, VmPriority, VmState};
+use drover_proto::v1::{
+    HostSpec, OfferTerms, ReportVmRequest, ReportedTerms, RestartPolicy, SetWitnesses, StopLeasedVms,
+    VmPriority, VmState, WitnessRef,
+};
 
 use crate::common::*;
 use crate::drains::{drain_host, ended, uncordon};
 use crate::leases::{agent, running};
+use crate::unreachable::{HEARD, note_unreachable};
 
 /// vm1 runs on host1, and the quorum ends with host2.
 fn quorum_ends(restart: RestartPolicy) -> Cluster {
@@ -96,4 +100,67 @@ fn one_entry_shuts_down_a_bounded_number_of_guests() {
         c.ok(Kind::StopLeasedVms(StopLeasedVms { host: "host1".into() }));
         assert_eq!(c.state.vms().filter(|vm| vm.desired_running).count(), left);
     }
+}
+
+/// Whether the highly available VM on host1 needs the quorum after `steps`. Each entry of `terms` has the numbers of the
+/// hosts that are its witnesses; a negative number stands for the controller with that host's name.
+fn needs_quorum(terms: &[&[i8]], steps: Vec<Kind>) -> bool {
+    let addrs = || vec!["127.0.0.1:7102".to_owned()];
+    let mut c = Cluster::with_hosts(&[]);
+    for number in 1..=4 {
+        c.ok(Kind::RegisterHost(HostSpec {
+            witness_addrs: addrs(),
+            ..host_spec(&format!("host{number}"))
+        }));
+    }
+    c.ok(highly_available(create("vm1")));
+    c.run("vm1", "host1");
+    for numbers in terms {
+        let witness = |number: &i8| WitnessRef {
+            name: format!("host{}", number.abs()),
+            is_controller: *number < 0,
+            addrs: addrs(),
+        };
+        let witnesses = numbers.iter().map(witness).collect();
+        c.ok(Kind::SetWitnesses(SetWitnesses { witnesses }));
+        let hosts = vec![ReportedTerms {
+            host: "host1".into(),
+            number: 0,
+        }];
+        c.ok(Kind::OfferTerms(OfferTerms { hosts }));
+    }
+    assert_eq!(c.state.host("host1").unwrap().terms.len(), terms.len());
+    for step in steps {
+        c.ok(step);
+    }
+    c.state.leased_vms().count() == 1
+}
+
+#[test]
+fn a_leased_guest_outlives_the_quorum_while_most_of_its_witnesses_stay() {
+    assert!(needs_quorum(&[], vec![]));
+    assert!(!needs_quorum(&[&[1, 2, 3]], vec![drain_host("host2")]));
+    for loss in [
+        drain_host("host3"),
+        host_down("host3"),
+        note_unreachable("host3", HEARD),
+    ] {
+        assert!(
+            needs_quorum(&[&[1, 2, 3]], vec![drain_host("host2"), loss.clone()]),
+            "{loss:?}"
+        );
+    }
+}
+
+#[test]
+fn a_controller_is_no_witness_that_stays() {
+    assert!(!needs_quorum(&[&[1, 2, -3]], vec![]));
+    assert!(needs_quorum(&[&[1, -2, -3]], vec![]));
+}
+
+#[test]
+fn most_witnesses_must_stay_under_both_terms_of_a_host() {
+    assert!(!needs_quorum(&[&[1, 2, 3], &[1, 2, 4]], vec![]));
+    assert!(needs_quorum(&[&[1, -2, -3], &[1, 2, 4]], vec![]));
+    assert!(needs_quorum(&[&[1, 2, 3], &[]], vec![]));
 }

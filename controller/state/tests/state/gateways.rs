@@ -1,10 +1,11 @@
 //! Networks with NAT: what they choose by themselves, and which host their VMs reach the outside by.
 
 use crate::common::*;
+use crate::unreachable::{HEARD, MISSING, note_unreachable};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CreateNetwork, DrainHostRequest, Network, NetworkKind, RaiseFeatureLevel};
 use drover_proto::{ApiError, Code};
-use drover_state::levels::NETWORKS;
+use drover_state::levels::{NETWORKS, WITNESSES};
 use drover_state::{State, desired};
 
 fn nat(name: &str, change: fn(&mut Network)) -> Kind {
@@ -98,6 +99,32 @@ fn the_gateway_host_changes_only_when_it_is_lost_or_emptied() {
     assert_eq!(gateway(&c, "nat0"), "");
     c.ok(host("host1", true));
     assert_eq!(gateway(&c, "nat0"), "host1");
+}
+
+#[test]
+fn an_unreachable_host_keeps_a_gateway_while_witnesses_hear_it_and_gets_none() {
+    let mut c = cluster();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: WITNESSES }));
+    c.ok(nat("nat0", |_| ()));
+    for (step, expected, why) in [
+        (note_unreachable("host2", HEARD), "host2", "it still forwards"),
+        (note_unreachable("host2", MISSING), "host3", "it may be dead"),
+        (
+            note_unreachable("host3", MISSING),
+            "host3",
+            "no other host is better",
+        ),
+        (host_down("host3"), "", "host2 would not learn of it"),
+        (
+            note_unreachable("host2", HEARD),
+            "",
+            "nor while witnesses hear it",
+        ),
+        (note_unreachable("host2", None), "host2", "it is back"),
+    ] {
+        c.ok(step);
+        assert_eq!(gateway(&c, "nat0"), expected, "{why}");
+    }
 }
 
 #[test]
