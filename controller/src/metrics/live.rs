@@ -427,3 +427,48 @@ fn counted<K: fmt::Display>(
 fn seconds(ms: u64) -> f64 {
     Duration::from_millis(ms).as_secs_f64()
 }
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::WitnessHealth;
+    use prometheus_client::encoding::text;
+    use prometheus_client::registry::Registry;
+
+    use super::*;
+
+    #[derive(Debug)]
+    struct Witnesses(Availability);
+
+    impl Collector for Witnesses {
+        fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+            encode_witnesses(&mut encoder, &self.0)
+        }
+    }
+
+    #[test]
+    fn a_witness_counts_as_answering_until_a_probe_fails() {
+        let witness = |answers| WitnessHealth {
+            answers,
+            ..WitnessHealth::default()
+        };
+        let mut registry = Registry::default();
+        registry.register_collector(Box::new(Witnesses(Availability {
+            witnesses: [Some(true), None, Some(false)].map(witness).to_vec(),
+            hosts_up: 5,
+            hosts_with_witnesses: 4,
+            ..Availability::default()
+        })));
+        let mut scraped = String::new();
+        text::encode(&mut scraped, &registry).unwrap();
+        let scraped = scraped.replace("{}", "");
+        let series: Vec<&str> = scraped.lines().filter(|line| !line.starts_with('#')).collect();
+        assert_eq!(
+            series,
+            [
+                "witnesses 3.0",
+                "witnesses_answering 2.0",
+                "hosts_without_witnesses 1.0"
+            ]
+        );
+    }
+}

@@ -202,7 +202,7 @@ fn explain(name: &str, host: &Host, obstacle: Obstacle) -> Reason {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::reconcile::tests_support::{apply, cluster};
+    use crate::reconcile::tests_support::{apply, cluster, cluster_with_witnesses};
 
     #[test]
     fn a_silent_host_is_declared_down_once_its_lease_and_margin_have_passed() {
@@ -267,5 +267,39 @@ mod tests {
         assert!(task.note_unreachable(&state, &host, now).is_some());
         host.bmc.get_or_insert_default().ordered = true;
         assert_eq!(task.note_unreachable(&state, &host, now), None);
+    }
+
+    /// The commands of a leader that has heard no host for 6 s, once all witnesses have answered with these silences.
+    fn plan_after_answers(silences_ms: [u64; 3]) -> Vec<Kind> {
+        let (state, mut task) = (cluster_with_witnesses(), Leases::new(Arc::default()));
+        task.begin(1);
+        let start = Instant::now();
+        let at = |ms| Clock {
+            instant: start + Duration::from_millis(ms),
+            unix_ms: 0,
+        };
+        task.plan(&state, at(0));
+        assert!(task.plan(&state, at(6_000)).is_empty(), "no witness has answered");
+        let answer = drover_witness::Silences {
+            hosts: silences_ms.map(Duration::from_millis).to_vec(),
+            running: Duration::from_secs(3_600),
+        };
+        let now = at(6_000).instant;
+        for query in task.inquiry.queries(now) {
+            task.inquiry.on_answer(&query, &answer, now);
+        }
+        task.plan(&state, at(6_001))
+    }
+
+    #[test]
+    fn a_grace_period_begins_once_the_witnesses_confirm_that_most_hosts_are_silent() {
+        let begin = Kind::BeginGracePeriod(BeginGracePeriod { lost: 2, hosts: 3 });
+        assert_eq!(plan_after_answers([6_000, 6_000, 100]), [begin]);
+    }
+
+    #[test]
+    fn hosts_that_witnesses_hear_do_not_count_towards_a_grace_period() {
+        let down = Kind::HostDown(HostDown { host: "host1".into() });
+        assert_eq!(plan_after_answers([6_000, 100, 100]), [down]);
     }
 }

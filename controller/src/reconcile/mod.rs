@@ -226,7 +226,10 @@ fn pause_point(kind: &Kind) -> Option<&'static str> {
 pub(crate) mod tests_support {
     //! A cluster state for tests.
 
-    use drover_proto::v1::{Command, HostCapacity, HostSpec, Image, RaiseFeatureLevel, VmSpec};
+    use drover_proto::v1::{
+        Command, HostCapacity, HostSpec, Image, OfferTerms, RaiseFeatureLevel, ReportedTerms, SetWitnesses,
+        VmSpec, WitnessRef,
+    };
 
     use super::*;
 
@@ -308,6 +311,25 @@ pub(crate) mod tests_support {
             };
             apply(&mut state, Kind::RegisterHost(spec));
         }
+        state
+    }
+
+    /// Three hosts with keepers, which are the witnesses in the terms of each.
+    pub(crate) fn cluster_with_witnesses() -> State {
+        let mut state = cluster_with_keepers(3);
+        let witness = |number: u8| WitnessRef {
+            name: format!("host{number}"),
+            is_controller: false,
+            addrs: vec![format!("10.0.0.{number}:7102")],
+        };
+        let witnesses = (1..=3).map(witness).collect();
+        apply(&mut state, Kind::SetWitnesses(SetWitnesses { witnesses }));
+        let without_terms = |number: u8| ReportedTerms {
+            host: format!("host{number}"),
+            number: 0,
+        };
+        let hosts = (1..=3).map(without_terms).collect();
+        apply(&mut state, Kind::OfferTerms(OfferTerms { hosts }));
         state
     }
 

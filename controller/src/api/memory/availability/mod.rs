@@ -383,4 +383,6 @@ fn count(number: usize) -> u32 {
 }
 
 #[cfg(test)]
+mod cluster_tests;
+#[cfg(test)]
 mod tests;

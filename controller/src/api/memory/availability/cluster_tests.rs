@@ -1,0 +1,189 @@
+//! The warnings and host checks that follow from a cluster's state and the leader's memory.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{CheckResult, KeeperReport, NoteControllerLink, NoteHostLink, UpdateSettingsRequest};
+use drover_state::terms::latest_number;
+
+use super::*;
+use crate::reconcile::tests_support::{apply, cluster, cluster_with_keepers, cluster_with_witnesses};
+
+/// A leader, with controllers on the machines of host1 to host3.
+struct Leader {
+    state: State,
+    members: Vec<Member>,
+    memory: LeaderMemory,
+}
+
+impl Leader {
+    fn of(state: State) -> Self {
+        let member = |number: u8| Member {
+            name: format!("c{number}"),
+            addr: format!("10.0.0.{number}:7001"),
+            role: if number == 1 { "leader" } else { "follower" }.to_owned(),
+            ..Member::default()
+        };
+        Self {
+            state,
+            members: (1..=3).map(member).collect(),
+            memory: LeaderMemory::default(),
+        }
+    }
+
+    /// A heartbeat of host1, whose keeper misses the witnesses with these numbers. `None`: it has no keeper's report.
+    fn hear(&self, unreached: Option<&[u8]>) {
+        let report = unreached.map(|numbers| KeeperReport {
+            terms_number: latest_number(self.state.host("host1").unwrap()),
+            unreached_addrs: numbers
+                .iter()
+                .map(|number| format!("10.0.0.{number}:7102"))
+                .collect(),
+            ..KeeperReport::default()
+        });
+        let for_long = Instant::now() + Duration::from_secs(3_600);
+        self.memory.leases.note(1, "host1", for_long);
+        self.memory.witnesses.note_report("host1", report, for_long);
+    }
+
+    fn shorten_lease(&mut self) {
+        let update = UpdateSettingsRequest {
+            lease_ms: Some(2_000),
+            ..UpdateSettingsRequest::default()
+        };
+        apply(&mut self.state, Kind::UpdateSettings(update));
+    }
+
+    fn lose_link(&mut self) {
+        let (host, lost) = ("host1".to_owned(), LostLink::Second.into());
+        apply(&mut self.state, Kind::NoteHostLink(NoteHostLink { host, lost }));
+    }
+
+    /// Each warning's code, and what its message names after the last colon.
+    fn warnings(&self) -> Vec<String> {
+        let found = availability(&self.state, &self.members, Some(&self.memory));
+        let brief = |found: &AvailabilityWarning| {
+            format!("{}: {}", found.code, found.message.rsplit(": ").next().unwrap())
+        };
+        found.warnings.iter().map(brief).collect()
+    }
+
+    /// The checks of host1 with this name.
+    fn checks(&self, name: &str) -> Vec<HostCheck> {
+        let host = self.state.host("host1").unwrap();
+        let mut found = checks(&self.state, &self.members, &self.memory, host);
+        found.retain(|found| found.check == name);
+        found
+    }
+}
+
+#[test]
+fn missing_witnesses_are_a_warning_only_with_an_obstacle_and_three_machines() {
+    let leader = Leader::of(cluster_with_keepers(3));
+    assert!(leader.warnings().is_empty());
+    leader
+        .memory
+        .witnesses
+        .publish(None, Some("a closed port".into()));
+    assert_eq!(leader.warnings(), ["no_witnesses: a closed port"]);
+    assert_eq!(
+        leader.checks("witnesses"),
+        [HostCheck::ok("witnesses", "none: a closed port")]
+    );
+
+    let mut leader = Leader::of(cluster_with_keepers(2));
+    leader.members.truncate(2);
+    leader.memory.witnesses.publish(None, Some("two machines".into()));
+    assert_eq!(leader.warnings(), ["failover_at_risk: host1, host2"]);
+}
+
+#[test]
+fn a_single_host_has_no_warning_about_failover() {
+    let mut leader = Leader::of(cluster_with_keepers(1));
+    leader.members.truncate(1);
+    assert!(leader.warnings().is_empty());
+}
+
+#[test]
+fn a_missing_keeper_is_a_warning_from_the_level_of_witnesses_on() {
+    let leader = Leader::of(cluster_with_witnesses());
+    leader.hear(None);
+    assert_eq!(leader.warnings(), ["keeper_missing: host1"]);
+    let check = HostCheck::warning("witnesses", "it has no working keeper", KEEPER_REMEDY);
+    assert_eq!(leader.checks("witnesses"), [check]);
+
+    let older = Leader::of(cluster());
+    assert!(older.warnings().is_empty());
+    assert_eq!(older.checks("witnesses")[0].result(), CheckResult::Ok);
+}
+
+#[test]
+fn a_keeper_that_misses_most_witnesses_is_a_warning() {
+    let leader = Leader::of(cluster_with_witnesses());
+    leader.hear(Some(&[2]));
+    assert!(leader.warnings().is_empty());
+    let check = HostCheck::ok("witnesses", "its guests keep running without the controllers");
+    assert_eq!(leader.checks("witnesses"), [check]);
+
+    leader.hear(Some(&[2, 3]));
+    assert_eq!(leader.warnings(), ["witnesses_unreached: host1"]);
+    let check = HostCheck::warning("witnesses", Gap::Unreached.message(), PORT_REMEDY);
+    assert_eq!(leader.checks("witnesses"), [check]);
+    let found = availability(&leader.state, &leader.members, Some(&leader.memory));
+    assert_eq!((found.hosts_up, found.hosts_with_witnesses), (3, 2));
+}
+
+#[test]
+fn a_short_lease_is_a_warning_while_a_host_lacks_witnesses() {
+    let mut leader = Leader::of(cluster_with_witnesses());
+    leader.shorten_lease();
+    assert!(leader.warnings().is_empty());
+    leader.hear(None);
+    assert_eq!(
+        leader.warnings(),
+        ["keeper_missing: host1", "lease_too_short: host1"]
+    );
+    let checks = leader.checks("failover");
+    assert_eq!(checks.len(), 1);
+    assert_eq!(checks[0].remedy, "ctl cluster set --lease 5s");
+}
+
+#[test]
+fn lost_links_of_hosts_and_controllers_are_one_warning() {
+    let mut leader = Leader::of(cluster_with_witnesses());
+    leader.lose_link();
+    let (name, lost) = ("c2".to_owned(), LostLink::First.into());
+    apply(
+        &mut leader.state,
+        Kind::NoteControllerLink(NoteControllerLink { name, lost }),
+    );
+    assert_eq!(leader.warnings(), ["link_lost: c2, host1"]);
+    assert!(leader.checks("failover").is_empty());
+}
+
+#[test]
+fn only_a_host_with_two_links_has_the_check_of_links() {
+    let mut leader = Leader::of(cluster_with_witnesses());
+    assert!(leader.checks("links").is_empty());
+    let mut spec = leader.state.host("host1").unwrap().spec.clone().unwrap();
+    spec.second_ip = "127.0.0.2".into();
+    apply(&mut leader.state, Kind::RegisterHost(spec));
+    assert_eq!(
+        leader.checks("links"),
+        [HostCheck::ok("links", "it has two links")]
+    );
+    leader.lose_link();
+    let check = HostCheck::warning("links", "it has lost its second link", LINK_REMEDY);
+    assert_eq!(leader.checks("links"), [check]);
+}
+
+#[test]
+fn the_check_of_failover_warns_when_it_is_at_risk_or_impossible() {
+    let mut leader = Leader::of(cluster_with_witnesses());
+    assert!(leader.checks("failover").is_empty());
+    for (lost, beginning) in [(2, "one more failure"), (1, "no VM can fail over")] {
+        leader.members[lost].role = "unreachable".into();
+        let checks = leader.checks("failover");
+        assert_eq!(checks.len(), 1);
+        assert_eq!(checks[0].result(), CheckResult::Warning);
+        assert!(checks[0].message.starts_with(beginning), "{checks:?}");
+    }
+}
