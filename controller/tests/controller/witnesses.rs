@@ -86,7 +86,8 @@ impl Host {
             return;
         };
         let answer = answer.into_inner();
-        if let Some(terms) = answer.terms {
+        // A keeper never goes back to a lower number.
+        if let Some(terms) = answer.terms.filter(|terms| terms.number > self.terms.number) {
             self.terms = terms;
         }
         let survey = answer.survey.unwrap_or_default();
