@@ -236,7 +236,7 @@ impl Fleet for FakeFleet {
     ) -> Result<Response<RegisterHostResponse>, Status> {
         if self.script.borrow().unknown_host && !request.get_ref().known_boot_id().is_empty() {
             let fault = ApiError::new(Code::HostNotFound, "no such host");
-            return Err(fault.field("known_boot_id").into());
+            return self.answer(Err(fault.field("known_boot_id").into()));
         }
         self.script.send_modify(|script| script.unknown_host = false);
         let (named, own) = (
@@ -285,7 +285,7 @@ impl Fleet for FakeFleet {
                 .into()));
         }
         if script.unknown_host {
-            return Err(ApiError::new(Code::HostNotFound, "no such host").into());
+            return self.answer(Err(ApiError::new(Code::HostNotFound, "no such host").into()));
         }
         if let Some(problem) = request.get_ref().problem.clone() {
             self.note(Call::Problem(problem))?;
