@@ -1,7 +1,6 @@
 //! `ctl local` and `ctl host keep-running`, which work without controllers.
 
 use std::os::unix::net::UnixListener;
-use std::path::Path;
 
 use drover_capabilities::{Capability, require};
 use nix::sys::signal::{Signal, kill};
@@ -24,7 +23,7 @@ fn a_host_whose_vmms_have_exited_has_no_vms() {
     let config = dir.path().join("agent.json");
     let run = |line: &str| {
         Ended::new(
-            ctl(Path::new(""), line)
+            ctl(&dir.path().join("missing.json"), line)
                 .arg("--config")
                 .arg(&config)
                 .output()
