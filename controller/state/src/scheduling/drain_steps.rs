@@ -86,10 +86,10 @@ impl HostDrain<'_> {
     /// The next step of a drain. One at a time, because each changes the free capacity.
     fn plan_drain(&self) -> Option<Kind> {
         if let Err(fault) = self.state.check_not_unreachable(self.host) {
-            return self.end(Some((fault.code, fault.message)));
+            return self.end(Some(fault));
         }
         if !self.is_up {
-            return self.end(Some((Code::HostDown, "the host was lost".to_owned())));
+            return self.end(Some(ApiError::new(Code::HostDown, "the host was lost")));
         }
         let vms = leave_order(self.state, self.host);
         // A VM may be migrating to this host, or still need its pages.
@@ -118,7 +118,7 @@ impl HostDrain<'_> {
                 return None;
             }
             let late = [vms, rebooting].concat();
-            return self.end(Some((
+            return self.end(Some(ApiError::new(
                 Code::DeadlineExceeded,
                 self.explain_delay(&late, under_way),
             )));
@@ -193,7 +193,7 @@ impl HostDrain<'_> {
         if !gives_up || reasons.is_empty() {
             return None;
         }
-        self.end(Some((
+        self.end(Some(ApiError::new(
             Code::NoHostFits,
             Text::join(reasons, "; ").full().to_owned(),
         )))
@@ -436,10 +436,10 @@ impl HostDrain<'_> {
         }))
     }
 
-    fn end(&self, why: Option<(Code, String)>) -> Option<Kind> {
+    fn end(&self, why: Option<ApiError>) -> Option<Kind> {
         Some(Kind::EndDrain(EndDrain {
             host: self.host.to_owned(),
-            reason: why.map(|(code, message)| ApiError::new(code, message).into()),
+            reason: why.map(Into::into),
         }))
     }
 }
