@@ -37,12 +37,7 @@ pub async fn keep_current(context: Arc<Context>) {
     loop {
         let authority = grants.borrow_and_update().authority.clone();
         let outcome = refresh(&context, &authority).await;
-        errors.log(outcome.as_ref().map(|_| ()));
-        if outcome.is_ok_and(|is_new| is_new) {
-            tracing::info!("loaded a new host certificate");
-            context.register_again.notify_one();
-            context.keeper.certificate_changed();
-        }
+        errors.log(outcome.as_ref().copied());
         // Renew at once if the cluster has a new certificate authority.
         let other = grants.wait_for(|now| now.authority != authority);
         // On a timeout, or while the agent ends, simply check again.
@@ -50,12 +45,17 @@ pub async fn keep_current(context: Arc<Context>) {
     }
 }
 
-/// Loads or requests a new certificate; returns whether there is one.
-async fn refresh(context: &Arc<Context>, authority: &[u8]) -> Result<bool, ApiError> {
+/// Loads changed files, and requests a new certificate if one is due.
+async fn refresh(context: &Arc<Context>, authority: &[u8]) -> Result<(), ApiError> {
     let credentials = context.credentials.clone();
     let refreshed = blocking(move || credentials.refresh()).await;
+    // The files are reported as changed only once, and the renewal may fail.
+    if matches!(refreshed, Ok(true)) {
+        announce(context);
+    }
     if authority.is_empty() || !context.credentials.is_due(authority) {
-        return Ok(refreshed?);
+        refreshed?;
+        return Ok(());
     }
     let request = SigningRequest::new()?;
     let renewal = RenewCertificateRequest {
@@ -73,7 +73,15 @@ async fn refresh(context: &Arc<Context>, authority: &[u8]) -> Result<bool, ApiEr
     let answer = renew.await?;
     let credentials = context.credentials.clone();
     blocking(move || credentials.renew(&request, &answer.certificate, &answer.authorities)).await?;
-    Ok(true)
+    announce(context);
+    Ok(())
+}
+
+/// Tells the controllers and the keeper of a new certificate.
+fn announce(context: &Context) {
+    tracing::info!("loaded a new host certificate");
+    context.register_again.notify_one();
+    context.keeper.certificate_changed();
 }
 
 async fn blocking<T: Send + 'static>(
