@@ -50,14 +50,16 @@ fn witnesses_that_die_or_lose_their_only_link_fail_over_and_are_replaced() {
     let others: Vec<usize> = (0..MACHINES).filter(|&host| host != dead).collect();
     cluster.await_witnesses_of(&others);
 
+    // A VM that loses two hosts in a row is held, so another one shows the second failover.
+    boot_on(&cluster, OTHER, cut_off);
     // If this host was one of the first witnesses, only the replacement can complete a majority.
     cluster.network.unplug(cluster.machine_of_host(cut_off));
-    let last = await_failover(&cluster, VM, cut_off, 2);
-    cluster.await_frozen(cut_off, VM);
+    let last = await_failover(&cluster, OTHER, cut_off, 1);
+    cluster.await_frozen(cut_off, OTHER);
     cluster.network.plug(cluster.machine_of_host(cut_off));
     cluster.boot_host(dead);
     cluster.await_ready();
-    assert_eq!(cluster.await_runs_exactly_once(VM), (last, 3));
+    assert_eq!(cluster.await_runs_exactly_once(OTHER), (last, 2));
     cluster.await_witnesses();
     cluster.at_most_one_runner.assert_clean();
 }

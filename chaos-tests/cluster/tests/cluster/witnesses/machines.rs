@@ -63,12 +63,14 @@ fn two_hosts_and_a_small_third_machine_survive_the_loss_of_each() {
     await_whole(&mut cluster);
     assert_no_host_was_lost(&cluster, seen);
 
-    for (lost, epoch) in [(0, 1), (1, 2)] {
+    // A VM that loses two hosts in a row is held, so each host has its own.
+    boot_on(&cluster, OTHER, 1);
+    for (lost, vm) in [(0, VM), (1, OTHER)] {
         switch_off(&mut cluster, lost, TWO);
-        let survivor = await_failover(&cluster, VM, lost, epoch);
+        let survivor = await_failover(&cluster, vm, lost, 1);
         switch_on(&mut cluster, lost, TWO);
         await_whole(&mut cluster);
-        assert_eq!(cluster.await_runs_exactly_once(VM), (survivor, epoch + 1));
+        assert_eq!(cluster.await_runs_exactly_once(vm), (survivor, 2));
     }
     cluster.at_most_one_runner.assert_clean();
 }
