@@ -35,8 +35,6 @@ const PROBERS: usize = 2;
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two pairs of datagrams: the raw socket drops some while the tunnels are busy.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(50);
-/// A witness has an address for each link.
-const WITNESS_ADDRS_MAX: usize = 2;
 const TCP_BYTES: usize = 64 << 10;
 /// The beginning of each datagram, before the token. It lacks VXLAN's flag for a valid number, so a tunnel discards it.
 const MAGIC: &[u8] = b"\0drover host check";
@@ -130,7 +128,7 @@ pub async fn probe(
     tunnels: Option<IpAddr>,
     request: &ProbeHostRequest,
 ) -> Result<Vec<HostCheck>, ApiError> {
-    let addrs = request.witness_addrs.iter().take(WITNESS_ADDRS_MAX);
+    let addrs = request.witness_addrs.iter().take(drover_witness::ADDRS_MAX);
     let witness = join_all(addrs.filter_map(|addr| Some(probe_witness(from, addr.parse().ok()?))));
     let (checks, of_witness) = tokio::join!(probe_transfers(from, tunnels, request), witness);
     Ok(checks?

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use drover_proto::data_folder::VMS;
 use serde::{Deserialize, Serialize};
 
 /// The record's file.
@@ -124,7 +125,7 @@ fn owner_of_vmms(data_dir: &Path) -> Option<Owner> {
             .flatten()
             .map(|entry| entry.path())
     };
-    children(data_dir.join("vms")).flat_map(children).find_map(|vmm| {
+    children(data_dir.join(VMS)).flat_map(children).find_map(|vmm| {
         let config = fs::read(vmm.join("config.json")).ok()?;
         let VmmConfig { cluster_id, host } = serde_json::from_slice(&config).ok()?;
         Some(Owner { cluster_id, host })

@@ -119,7 +119,7 @@ pub(crate) async fn connect_to(folder: &Path, name: &'static str) -> io::Result<
     .await?
 }
 
-/// Tries to lock `folder`. Succeeds only if its VMM, which was started by an earlier agent, has exited.
+/// Tries to lock `folder`. Succeeds only if no VMM or keeper runs in it.
 pub fn try_lock(folder: &Path) -> io::Result<Option<ExitedVmmLock>> {
     match Flock::lock(open_lock(folder)?, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => Ok(Some(ExitedVmmLock(lock))),

@@ -18,7 +18,7 @@ use crate::cluster::controllers::Controllers;
 const WITNESSES_LEVEL: u32 = 3;
 /// How long a registration waits for the keeper's first answer.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the report to a restored cluster waits for it. Killing the keeper instead freezes the guests.
+/// How long the report to a restored cluster waits for the keeper. Killing it instead freezes the guests.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Access to the keeper.
@@ -103,7 +103,7 @@ impl KeeperHandle {
         Ok(())
     }
 
-    /// Whether a keeper has terms, or may have some that it has not told yet.
+    /// Whether a keeper has terms, or may have terms that it has not reported yet.
     pub(crate) fn may_have_terms(&self) -> bool {
         let known = self.known.borrow();
         !known.is_complete || !known.terms.is_empty()
@@ -120,7 +120,7 @@ impl KeeperHandle {
         Ok(())
     }
 
-    /// All terms that the keeper may be using, for a restored cluster. Kills a keeper that does not tell its own.
+    /// All terms that the keeper may be using, for a restored cluster. Kills a keeper that does not report its terms.
     pub(crate) async fn terms_to_report(&self) -> Result<Vec<KeeperTerms>, ApiError> {
         let answered = timeout(REPORT_TIMEOUT, self.wait_for(|known| known.is_complete)).await;
         if answered.is_err() {

@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use drover_pki::Link;
+use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET};
 use hyper_util::rt::TokioIo;
 use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
@@ -23,7 +24,7 @@ use tower::service_fn;
 
 use super::keepers::Keepers;
 use super::port::WitnessPort;
-use super::program::{FOLDER, Order, SOCKET};
+use super::program::Order;
 use crate::config::Config;
 use crate::host::background::within;
 use crate::host::process::{connect_to, force_kill, try_lock};
@@ -39,10 +40,10 @@ const CLOSE_RANGE_CLOEXEC: libc::c_uint = 1 << 2;
 
 /// A link to the service `Keeper` of the agent with this data folder. It connects on the first call.
 pub fn link_to(data_dir: &Path) -> Link {
-    let folder = data_dir.join(FOLDER);
+    let folder = data_dir.join(KEEPER);
     let connect = service_fn(move |_| {
         let folder = folder.clone();
-        async move { connect_to(&folder, SOCKET).await.map(TokioIo::new) }
+        async move { connect_to(&folder, KEEPER_SOCKET).await.map(TokioIo::new) }
     });
     // The name is a placeholder.
     Endpoint::from_static("http://keeper.drover")
@@ -100,7 +101,7 @@ impl LinuxKeepers {
 
     async fn is_lock_free(&self) -> io::Result<bool> {
         let turn = self.lock_check.clone().try_acquire_owned().map_err(|_| hung())?;
-        let folder = self.order.data_dir.join(FOLDER);
+        let folder = self.order.data_dir.join(KEEPER);
         let check = move || {
             let _turn = turn;
             match DirBuilder::new().mode(0o700).create(&folder) {
@@ -117,9 +118,6 @@ impl LinuxKeepers {
             .arg0("drover-agent")
             .arg("--keeper")
             .arg(serde_json::to_string(&self.order)?)
-            .env_remove("NOTIFY_SOCKET")
-            .env_remove("WATCHDOG_PID")
-            .env_remove("WATCHDOG_USEC")
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         let is_raised = drover_priority::is_raised();
@@ -178,8 +176,8 @@ impl Keepers for LinuxKeepers {
         if is_own {
             return Ok(());
         }
-        let folder = self.order.data_dir.join(FOLDER);
-        let connected = timeout(FILE_TIMEOUT, connect_to(&folder, SOCKET)).await;
+        let folder = self.order.data_dir.join(KEEPER);
+        let connected = timeout(FILE_TIMEOUT, connect_to(&folder, KEEPER_SOCKET)).await;
         let stream = match connected.map_err(|_| hung())? {
             Ok(stream) => stream,
             // A keeper that does not listen yet has no terms.

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use drover_pki::{Credentials, PING_TIMEOUT, TlsFiles};
+use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET, short_socket_path};
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
@@ -31,12 +32,9 @@ use super::port::WitnessPort;
 use super::service::{Keeper, KeeperSetup};
 use crate::cluster::certificate::RENEWED_FOLDER;
 use crate::cluster::revocations;
-use crate::host::process::{short_socket_path, try_lock};
+use crate::host::process::try_lock;
 use crate::vmm::processes::linux::link_to;
 
-/// The keeper's folder, in the data folder.
-pub(super) const FOLDER: &str = "keeper";
-pub(super) const SOCKET: &str = "socket";
 const LOCK: &str = "lock";
 const PORT: &str = "port";
 /// How often the keeper checks that its files still exist.
@@ -61,7 +59,7 @@ pub(super) struct Order {
 pub fn run(order: &str) -> anyhow::Result<()> {
     let order: Order = serde_json::from_str(order)?;
     nix::sys::prctl::set_name(c"drover-keeper")?;
-    let folder = order.data_dir.join(FOLDER);
+    let folder = order.data_dir.join(KEEPER);
     let lock = try_lock(&folder).with_context(|| folder.display().to_string())?;
     // Held until the process has exited, so that no other keeper starts while this one can still send.
     std::mem::forget(lock.context("another keeper is running")?);
@@ -80,7 +78,7 @@ async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
     let credentials = Arc::new(Credentials::load_newest(&order.tls, &renewed, &order.cluster_id)?);
     revocations::load(&order.data_dir, &credentials);
     let (port, incoming) = order.witness.listen(&folder.join(PORT)).await?;
-    let socket = bind_socket(&folder).with_context(|| folder.join(SOCKET).display().to_string())?;
+    let socket = bind_socket(&folder).with_context(|| folder.join(KEEPER_SOCKET).display().to_string())?;
     let ips = [Some(order.advertised_ip), order.witness.second_ip]
         .into_iter()
         .flatten();
@@ -121,7 +119,7 @@ fn is_allowed(accepted: &io::Result<UnixStream>) -> bool {
 }
 
 fn bind_socket(folder: &Path) -> io::Result<UnixListener> {
-    let (path, _folder) = short_socket_path(folder, SOCKET)?;
+    let (path, _folder) = short_socket_path(folder, KEEPER_SOCKET)?;
     // If a stale socket cannot be removed, binding fails.
     let _ = fs::remove_file(&path);
     UnixListener::bind(path)
@@ -137,7 +135,7 @@ fn watch_files(folder: PathBuf, lock_inode: u64) -> io::Result<oneshot::Receiver
     std::thread::Builder::new()
         .name("files".to_owned())
         .spawn(move || {
-            while !is_gone(LOCK) && !is_gone(SOCKET) {
+            while !is_gone(LOCK) && !is_gone(KEEPER_SOCKET) {
                 std::thread::sleep(FILE_CHECK_INTERVAL);
             }
             let _ = deleted.send(());

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_proto::cpu::CLUSTER_PROFILE;
+use drover_proto::data_folder::VMM_SOCKET;
 use drover_proto::v1::{Balloon, BootMode, LostLink, RunCpu, VmDesired, VmDisk, VmRole, VmSpec};
 use drover_proto::{ApiError, Code, slots};
 use drover_vmm_config::{
@@ -241,7 +242,7 @@ fn vmm_config(
         cmdline: spec.cmdline.clone(),
         cpu_profile,
         optional_cpu_features: Vec::new(),
-        socket: folder.join("vmm.sock"),
+        socket: folder.join(VMM_SOCKET),
         tls: context.credentials.lasting_files(),
         incoming,
         restore: None,
