@@ -1,7 +1,7 @@
 //! Hosts that are shutting down: first their drain, then the release of the controller on their machine.
 //!
-//! Drains and leases need a quorum, so a machine with a controller must not go just because it is empty. The answers are
-//! derived from the state and from which members answer, so they survive a change of the leader.
+//! Drains need a quorum, and so do leases without witnesses. So a machine with a controller must not go just because it is
+//! empty. The answers are derived from the state and from which members answer, so they survive a change of the leader.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use drover_proto::v1::{Host, HostState, KeeperReport, WitnessRef, WitnessSurvey};
 use drover_state::State;
-use drover_state::terms::{has_keeper, has_witnesses, latest_number};
+use drover_state::terms::has_keeper;
 use drover_witness::{ADDRS_MAX, WITNESSES_MAX};
 
 /// Addresses that are kept of a report: those of a keeper's witnesses and of a survey's candidates.
@@ -41,10 +41,6 @@ pub struct WitnessSummary {
     pub witnesses: Vec<WitnessStatus>,
     /// Number of hosts that are up.
     pub hosts_up: usize,
-    /// Number of those that have a keeper.
-    pub hosts_with_keepers: usize,
-    /// Number of those whose keepers have confirmed terms with the chosen witnesses and the current lease.
-    pub hosts_confirmed: usize,
     /// Why there are no witnesses, or why a change of them waits.
     pub obstacle: Option<String>,
 }
@@ -89,16 +85,9 @@ impl Witnesses {
             unreached_addrs: observed.unreached_addrs(witness).map(<[String]>::to_vec),
             hosts_unreached: observed.hosts_unreached(state, witness),
         };
-        let has_confirmed = |(name, host): &(&str, &Host)| {
-            let reported = observed.report(name).map(|report| report.terms_number);
-            let is_current = host.terms.len() == 1 && !state.has_outdated_terms(host);
-            has_witnesses(host) && is_current && reported == Some(latest_number(host))
-        };
         WitnessSummary {
             witnesses: state.witnesses().iter().map(status).collect(),
             hosts_up: state.hosts().filter(|host| host.state() == HostState::Up).count(),
-            hosts_with_keepers: up_with_keepers(state).count(),
-            hosts_confirmed: up_with_keepers(state).filter(has_confirmed).count(),
             obstacle: self.lock().obstacle.clone(),
         }
     }

@@ -11,7 +11,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use drover_proto::v1::{ControllerSecondIp, DrainPhase, Host, HostState, WitnessRef, WitnessSurvey};
+use drover_proto::v1::{ControllerSecondIp, DrainPhase, Host, WitnessRef, WitnessSurvey};
 use drover_state::levels::WITNESSES;
 use drover_state::{State, drain_phase};
 use prost::Message;
@@ -243,7 +243,7 @@ fn host_machine(host: &Host) -> Option<Machine<'_>> {
                 .iter()
                 .find_map(|label| label.strip_prefix(key)?.strip_prefix('='))
         }),
-        is_usable: host.state() == HostState::Up && host.unreachable.is_none(),
+        is_usable: host.is_reachable(),
     })
 }
 
