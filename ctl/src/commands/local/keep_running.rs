@@ -120,11 +120,12 @@ async fn check_alone(host: &Host, keeper: &Keeper) -> Result<Vec<KeptRun>> {
         .collect();
     if let Some(run) = leased.iter().find(|run| !status.kept_running.contains(run)) {
         return Err(refusal(format!(
-            "{} has a valid lease, so {} has a leader or its witnesses",
+            "{} has a valid lease, so {} has a leader or its witnesses, unless keep-running was just cancelled",
             run.vm, host.name
         )));
     }
-    let answers = join_all(other_machines(host, &status).into_iter().map(|addr| async move {
+    let others = other_machines(&host.name, &host.controllers, &status);
+    let answers = join_all(others.into_iter().map(|addr| async move {
         matches!(
             timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await,
             Ok(Ok(_))
@@ -137,15 +138,21 @@ async fn check_alone(host: &Host, keeper: &Keeper) -> Result<Vec<KeptRun>> {
     }
 }
 
-/// The addresses of the controllers and witnesses that are not this machine's.
-fn other_machines(host: &Host, status: &KeeperStatus) -> Vec<SocketAddr> {
-    let witnesses = status.terms.iter().flat_map(|terms| &terms.witnesses);
-    let addrs = witnesses
-        .flat_map(|witness| &witness.addrs)
-        .filter_map(|addr| addr.parse::<SocketAddr>().ok());
-    let all = addrs.chain(host.controllers.iter().copied());
-    all.filter(|addr| UdpSocket::bind((addr.ip(), 0)).is_err())
-        .collect()
+/// The addresses of the witnesses other than `host`, and of the controllers that are not this machine's.
+///
+/// Another host counts even at an address of this machine, as in a development cluster: VMs can have failed over to it.
+fn other_machines(host: &str, controllers: &[SocketAddr], status: &KeeperStatus) -> Vec<SocketAddr> {
+    let is_remote = |addr: &SocketAddr| UdpSocket::bind((addr.ip(), 0)).is_err();
+    let mut others: Vec<SocketAddr> = controllers.iter().copied().filter(is_remote).collect();
+    for witness in status.terms.iter().flat_map(|terms| &terms.witnesses) {
+        let is_other_host = !witness.is_controller && witness.name != host;
+        let addrs = witness
+            .addrs
+            .iter()
+            .filter_map(|addr| addr.parse::<SocketAddr>().ok());
+        others.extend(addrs.filter(|addr| is_other_host || is_remote(addr)));
+    }
+    others
 }
 
 fn ask(host: &str, runs: &[KeptRun]) -> Result<()> {
@@ -159,4 +166,33 @@ fn ask(host: &str, runs: &[KeptRun]) -> Result<()> {
     );
     let without_terminal = "cannot ask whether all other machines are powered off, standard input is not a terminal; add --yes if they are";
     confirm(&question, host, without_terminal)
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{KeeperTerms, WitnessRef};
+
+    use super::*;
+
+    #[test]
+    fn another_host_at_a_local_address_is_another_machine_but_a_local_controller_is_not() {
+        let addr = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
+        let witness = |name: &str, is_controller, port| WitnessRef {
+            name: name.to_owned(),
+            is_controller,
+            addrs: vec![addr(port).to_string()],
+        };
+        let status = KeeperStatus {
+            terms: Some(KeeperTerms {
+                witnesses: vec![
+                    witness("host1", false, 1),
+                    witness("host2", false, 2),
+                    witness("c1", true, 3),
+                ],
+                ..KeeperTerms::default()
+            }),
+            ..KeeperStatus::default()
+        };
+        assert_eq!(other_machines("host1", &[addr(3)], &status), [addr(2)]);
+    }
 }
