@@ -198,7 +198,10 @@ impl Tx<'_> {
         let (Some(recovery), Some(kind)) = (self.state.recovery(), kind) else {
             return Ok(());
         };
-        if is_allowed_in_recovery(kind) {
+        // A host that has not reported counts as down, but its old witnesses may still extend its leases.
+        let fences_awaited_host =
+            matches!(kind, Kind::FenceHost(fence) if recovery.hosts.contains(&fence.name));
+        if is_allowed_in_recovery(kind) && !fences_awaited_host {
             return Ok(());
         }
         let message = match recovery.hosts.join(", ") {

@@ -14,6 +14,7 @@ use prost::Message;
 use crate::adoption::{cluster, end, report_of, restored, restored_at_level, with_one};
 use crate::common::*;
 use crate::recovery::{confirm_restore, formed_at_level, is_on};
+use crate::unreachable::fence;
 use crate::volume_moves::{move_to, with_both_pools};
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
@@ -95,6 +96,15 @@ fn a_run_with_a_valid_permission_needs_no_confirmation() {
     assert_eq!(power_of(&c, "one"), VmPower::Off);
     c.ok(start("one"));
     assert_eq!(c.serve_queue(&["host2", "host3"]), ["one@host1"]);
+}
+
+#[test]
+fn a_host_that_has_not_reported_cannot_be_fenced() {
+    let old = with_one();
+    let mut c = restored(&old.state, &old);
+    let fault = c.fault(fence("host1"));
+    assert_eq!(fault.code, Code::Recovering);
+    assert!(fault.message.contains(REMEDY), "{fault}");
 }
 
 #[test]
