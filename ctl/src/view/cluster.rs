@@ -6,6 +6,9 @@ use super::cell::{addresses, dash};
 use crate::output::{Detailed, Tabular};
 use crate::units::instant;
 
+/// Agents shorten the interval of their heartbeats to send this many in a lease.
+const HEARTBEATS_PER_LEASE_MIN: u64 = 4;
+
 impl Tabular for MemberView {
     const HEAD: &'static [&'static str] = &["ID", "NAME", "ADDRESS", "ROLE", "MATCHED"];
 
@@ -39,7 +42,10 @@ impl Detailed for ClusterView {
                 "lease",
                 format!(
                     "{} ms, renewed every {} ms",
-                    self.settings.lease_ms, self.settings.heartbeat_ms
+                    self.settings.lease_ms,
+                    self.settings
+                        .heartbeat_ms
+                        .min(self.settings.lease_ms / HEARTBEATS_PER_LEASE_MIN)
                 ),
             ),
             ("max downtime", format!("{} ms", self.settings.max_downtime_ms)),

@@ -1,6 +1,6 @@
 //! Tables of hosts.
 
-use drover_views::{HostView, PoolView, VmmView};
+use drover_views::{HostState, HostView, PoolView, VmmView};
 
 use super::cell::{addresses, dash, joined};
 use crate::output::{Detailed, Tabular};
@@ -179,6 +179,10 @@ impl Detailed for HostView {
 }
 
 fn witnesses_line(host: &HostView) -> String {
+    // The witnesses refuse to extend the leases of a fenced host.
+    if matches!(host.state, HostState::Down) || host.fenced_ms.is_some() {
+        return dash(None);
+    }
     match (&host.witness_problem, host.witnesses.as_slice()) {
         (Some(problem), _) => format!("guests are not protected: {problem}"),
         (None, []) => dash(None),
@@ -191,6 +195,22 @@ mod tests {
     use drover_proto::v1;
 
     use super::*;
+
+    #[test]
+    fn the_guests_of_a_down_or_fenced_host_are_not_called_protected() {
+        let line = |state: HostState, fenced_ms| {
+            let mut host = HostView::from(v1::Host::default());
+            (host.state, host.fenced_ms) = (state, fenced_ms);
+            host.witnesses = vec!["host2".to_owned()];
+            witnesses_line(&host)
+        };
+        assert_eq!(
+            line(HostState::Unreachable, None),
+            "guests are protected by host2"
+        );
+        assert_eq!(line(HostState::Unreachable, Some(1)), "-");
+        assert_eq!(line(HostState::Down, None), "-");
+    }
 
     #[test]
     fn a_host_says_which_features_it_does_not_hide_from_the_cluster() {

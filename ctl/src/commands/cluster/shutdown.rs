@@ -86,7 +86,7 @@ fn progress(cluster: &ClusterView) -> WaitStatus {
         (ShutdownPhase::Stopped, count) => {
             let message = format!(
                 "VMs on lost hosts could not be shut down: {count}, see `ctl vm list`; all other guests have stopped, and \
-                 their machines can be powered off"
+                 their machines can be powered off. On a lost host that still runs, use `ctl local shutdown --all`"
             );
             WaitStatus::Failed(CliError::new(Exit::Refused, Code::HostDown.as_str(), message))
         }
