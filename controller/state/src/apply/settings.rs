@@ -125,8 +125,22 @@ fn check_short_lease(state: &State, lease_ms: u64) -> Result<(), ApiError> {
         .filter(|host| host.state() == HostState::Up && !has_witnesses(host))
         .map(|host| host_name(host).to_owned())
         .collect();
+    let cut_off: Vec<String> = state
+        .hosts()
+        .filter(|host| {
+            host.unreachable
+                .as_ref()
+                .is_some_and(|why| why.code == Code::WitnessesMissing.as_str())
+        })
+        .map(|host| host_name(host).to_owned())
+        .collect();
     let why = if state.witnesses().is_empty() {
         "the cluster has no witnesses, which need three machines".to_owned()
+    } else if !cut_off.is_empty() {
+        format!(
+            "too few of them answer; bring them back first. These hosts are unreachable: {}",
+            listed(&cut_off)
+        )
     } else if lacking.is_empty() {
         return Ok(());
     } else {

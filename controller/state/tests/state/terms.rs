@@ -9,6 +9,7 @@ use drover_proto::v1::{
 use drover_state::State;
 
 use crate::common::*;
+use crate::unreachable::{HEARD, MISSING, note_unreachable};
 
 fn with_keeper(name: &str) -> HostSpec {
     HostSpec {
@@ -119,6 +120,17 @@ fn a_short_lease_needs_witnesses_on_every_host_that_is_up() {
     c.ok(host_down("host2"));
     c.ok(lease(2_000));
     assert_eq!(c.state.settings().drift_margin_ms, 500);
+}
+
+#[test]
+fn a_short_lease_is_refused_while_witnesses_are_missing() {
+    let mut c = cluster();
+    c.ok(note_unreachable("host1", MISSING));
+    let fault = c.fault(lease(3_499));
+    assert!(fault.message.ends_with("are unreachable: host1"), "{fault}");
+    c.ok(lease(3_500));
+    c.ok(note_unreachable("host1", HEARD));
+    c.ok(lease(2_000));
 }
 
 #[test]
