@@ -115,6 +115,9 @@ impl ClusterShutdownView {
     /// The progress in a sentence.
     pub fn line(&self) -> String {
         let progress = match (self.phase, self.rebooted_hosts.as_slice()) {
+            (ShutdownPhase::Stopped, []) if self.vms_unreachable > 0 => {
+                "all other guests have stopped".to_owned()
+            }
             (ShutdownPhase::Stopped, []) => "the machines can be powered off".to_owned(),
             (ShutdownPhase::Stopped, hosts) => {
                 format!("waiting for hosts to reboot (back: {})", hosts.join(", "))
@@ -123,7 +126,7 @@ impl ClusterShutdownView {
         };
         match self.vms_unreachable {
             0 => progress,
-            count => format!("{progress}; VMs on lost hosts that could not be shut down: {count}"),
+            count => format!("VMs that may still run on unreachable or lost hosts: {count}; {progress}"),
         }
     }
 }

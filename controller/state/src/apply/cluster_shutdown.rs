@@ -10,8 +10,9 @@ use drover_proto::{ApiError, Code};
 use super::restarts::explain_restart;
 use super::{Applied, Tx, applied, reason};
 use crate::fields::invalid;
-use crate::hosts::cluster_shutdown::{Step, check_not_shut_down, next_step};
+use crate::hosts::cluster_shutdown::{Step, check_not_shut_down, next_step, progress};
 use crate::hosts::{drain_phase, host_name};
+use crate::levels::WITNESSES;
 use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
 use crate::reasons::stored;
 use crate::vms::checks::{awaits_first_report, has_reason};
@@ -85,21 +86,28 @@ impl Tx<'_> {
                     shutdown.set_phase(phase);
                 }
                 let (kind, message) = match phase {
-                    ShutdownPhase::Stopped => (
-                        "cluster.stopped",
-                        "no VM runs on a host that is up: the machines can be powered off",
-                    ),
+                    ShutdownPhase::Stopped => ("cluster.stopped", self.stopped_message()),
                     _ => (
                         "cluster.shutdown",
-                        "a lost host has returned: its guests are shut down",
+                        "a lost host has returned: its guests are shut down".to_owned(),
                     ),
                 };
-                self.cluster_event(kind, message.to_owned());
+                self.cluster_event(kind, message);
             }
             Some(Step::Start) => self.end_shutdown("the hosts have rebooted"),
             None => {}
         }
         Ok(applied())
+    }
+
+    fn stopped_message(&self) -> String {
+        let left = progress(self.state).map_or(0, |shutdown| shutdown.vms_unreachable);
+        if left == 0 || self.state.feature_level < WITNESSES {
+            return "no VM runs on a host that is up: the machines can be powered off".to_owned();
+        }
+        format!(
+            "VMs that may still run on unreachable or lost hosts: {left}; all other guests have stopped. On such a host, run: ctl local shutdown --all"
+        )
     }
 
     /// Like a restart, whose next run has to wait.

@@ -2,9 +2,9 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ConfirmHostOffRequest, DrainHostRequest, EndSwitchOff, FenceHostRequest, Host, HostState,
-    NoteUnreachable, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest, ShutdownClusterRequest, VmPower,
-    VmState,
+    AdvanceShutdown, ConfirmHostOffRequest, DrainHostRequest, EndSwitchOff, FenceHostRequest, Host,
+    HostState, NoteUnreachable, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest, ShutdownClusterRequest,
+    VmPower, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::fencing::{PowerCut, power_cut};
@@ -149,6 +149,12 @@ fn a_cluster_shutdown_does_not_wait_for_an_unreachable_host() {
     c.ok(Kind::ShutdownCluster(ShutdownClusterRequest::default()));
     let progress = cluster_shutdown::progress(&c.state).unwrap();
     assert_eq!((progress.vms_running, progress.vms_unreachable), (0, 1));
+    let events = c.events_of(Kind::AdvanceShutdown(AdvanceShutdown::default()));
+    let expected = "cluster.stopped: VMs that may still run on unreachable or lost hosts: 1;";
+    assert!(
+        matches!(&events[..], [only] if only.starts_with(expected)),
+        "{events:?}"
+    );
 }
 
 #[test]
