@@ -463,7 +463,17 @@ impl Tx<'_> {
             let highest = recovery.highest.into_iter().map(|seen| (seen.vm, seen.epoch));
             self.state.skip_epochs_by_fixed_gap(&highest.collect());
         }
+        let has_unreported = self.state.feature_level >= WITNESSES
+            && self
+                .state
+                .hosts
+                .keys()
+                .any(|host| self.state.awaits_report_of(host));
         let message = match recovery.hosts.as_slice() {
+            [] if has_unreported => {
+                "every host has reported its VMs or is confirmed to be off: the recovery is complete"
+                    .to_owned()
+            }
             [] => "all hosts have reported their VMs: the recovery is complete".to_owned(),
             hosts => format!(
                 "{} ended the recovery without {}, which count as lost",

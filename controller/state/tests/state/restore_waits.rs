@@ -99,6 +99,29 @@ fn a_run_with_a_valid_permission_needs_no_confirmation() {
 }
 
 #[test]
+fn the_end_of_a_recovery_says_whether_all_hosts_have_reported() {
+    let old = with_one();
+    for (last, expected) in [
+        (
+            reports("host3", &old.state, Some(true)),
+            "all hosts have reported their VMs",
+        ),
+        (
+            confirm_off("host3"),
+            "every host has reported its VMs or is confirmed to be off",
+        ),
+    ] {
+        let mut c = restored(&old.state, &old);
+        c.ok(reports("host1", &old.state, Some(true)));
+        c.ok(reports("host2", &old.state, Some(true)));
+        c.ok(last);
+        let events = c.events_of(end_by_itself());
+        let expected = format!("cluster.recovered: {expected}: the recovery is complete");
+        assert!(events.contains(&expected), "{events:?}");
+    }
+}
+
+#[test]
 fn a_host_that_has_not_reported_cannot_be_fenced() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
