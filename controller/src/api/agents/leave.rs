@@ -81,8 +81,9 @@ pub(super) async fn release_controller(
         return Ok(ReleaseControllerResponse::default());
     };
     let (answer, can_stop) = consensus.read(|state| {
-        let has_leases = state.leased_vms().next().is_some();
-        let can_stop = state.feature_level() >= DEPARTURES && state.leased_vms().any(|vm| vm.desired_running);
+        let has_leases = state.vms_needing_quorum().next().is_some();
+        let can_stop =
+            state.feature_level() >= DEPARTURES && state.vms_needing_quorum().any(|vm| vm.desired_running);
         (
             need(&members, machine, &other_drains(state, &host), has_leases),
             can_stop,

@@ -18,7 +18,7 @@ use crate::state::{State, host_of, occupies, spec_of};
 
 impl State {
     /// The VMs whose guests would freeze without a quorum, and can be shut down before. Visits all VMs.
-    pub fn leased_vms(&self) -> impl Iterator<Item = &Vm> {
+    pub fn vms_needing_quorum(&self) -> impl Iterator<Item = &Vm> {
         let needs_quorum = move |host: &Host| host.is_reachable() && !self.keeps_witnesses(host);
         self.vms().filter(move |vm| {
             occupies(vm) && !vm.without_lease && self.host(host_of(vm)).is_some_and(needs_quorum)
@@ -47,7 +47,7 @@ impl Tx<'_> {
             let message = format!("{host} is not about to shut down: it must be up and drained");
             return Err(ApiError::new(Code::VmState, message).field("host"));
         }
-        let running = self.state.leased_vms().filter(|vm| vm.desired_running);
+        let running = self.state.vms_needing_quorum().filter(|vm| vm.desired_running);
         // The host repeats its request while guests are left.
         let running = running.take(VMS_AT_ONCE_MAX);
         let names: Vec<String> = running.map(|vm| spec_of(vm).name.clone()).collect();

@@ -4,21 +4,16 @@
 //! repairing one could end that wait early, so a report with invalid terms is refused as a whole.
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
 
 use drover_proto::ApiError;
 use drover_proto::v1::{KeeperTerms, WitnessRef};
 
 use crate::fields::{self, invalid};
+use crate::hosts::terms::{WITNESSES_MAX, check_addrs};
 
 const FIELD: &str = "runs.terms";
 /// A keeper has one, and its agent may have been offered another by each of a few restored clusters.
 const TERMS_MAX: usize = 4;
-const WITNESSES_MAX: usize = 5;
-/// One for each link.
-const ADDRS_MAX: usize = 2;
-/// More than the longest IPv6 address with a scope and a port.
-const ADDR_BYTES_MAX: usize = 64;
 /// The limit of a lease and of a drift margin in a controller's configuration.
 const TIME_MS_MAX: u64 = 3_600_000;
 /// Leaves room for the numbers of later terms.
@@ -69,13 +64,5 @@ fn check_terms(terms: &KeeperTerms) -> Result<(), ApiError> {
 
 fn check_witness(witness: &WitnessRef) -> Result<(), ApiError> {
     fields::name(FIELD, &witness.name)?;
-    let is_addr = |addr: &String| addr.len() <= ADDR_BYTES_MAX && addr.parse::<SocketAddr>().is_ok();
-    if witness.addrs.len() <= ADDRS_MAX && witness.addrs.iter().all(is_addr) {
-        return Ok(());
-    }
-    let message = format!(
-        "{FIELD}: the witness {} has invalid addresses, expected at most {ADDRS_MAX} of the form ip:port",
-        witness.name
-    );
-    Err(invalid(FIELD, message))
+    check_addrs(FIELD, &witness.addrs)
 }

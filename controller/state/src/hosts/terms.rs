@@ -16,6 +16,8 @@ use crate::fields::{invalid, quoted};
 use crate::hosts::host_name;
 use crate::state::{State, specs_of};
 
+/// Witnesses of a host.
+pub(crate) const WITNESSES_MAX: usize = 5;
 /// Addresses of a witness: one for each link.
 const ADDRS_MAX: usize = 2;
 /// Bytes of an address. The longest IPv6 address fits, with its scope and port.

@@ -133,7 +133,7 @@ fn needs_quorum(terms: &[&[i8]], steps: Vec<Kind>) -> bool {
     for step in steps {
         c.ok(step);
     }
-    c.state.leased_vms().count() == 1
+    c.state.vms_needing_quorum().count() == 1
 }
 
 #[test]
