@@ -13,6 +13,7 @@ impl Tx<'_> {
         if self.state.feature_level < AUTOSTART {
             return self.run_failed(name, why);
         }
+        self.forget_host_losses_after_long_run(name);
         let vm = self.vm_mut(name);
         if is_highly_available(vm) || !has_autostart(vm) {
             self.run_failed(name, why);

@@ -78,6 +78,7 @@ impl Tx<'_> {
         let failed_by_reboot = vm.state() == VmState::Failed
             && (vm.reason.as_ref()).is_some_and(|why| why.code == Code::VmmDied.as_str());
         if occupies(vm) || failed_by_reboot {
+            self.forget_host_losses(name);
             self.finish_run(name, "the guest was shut down with its host");
             if let Some(vm) = self.state.vms.get_mut(name) {
                 vm.ordered_start = vm.state() == VmState::Pending;

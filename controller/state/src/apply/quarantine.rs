@@ -5,7 +5,7 @@ use drover_proto::Code;
 use drover_proto::v1::{Host, ReleaseHostRequest, VmState};
 
 use super::{Applied, Tx, reason};
-use crate::levels::{FAILOVER, GRACE_PERIODS};
+use crate::levels::{FAILOVER, GRACE_PERIODS, WITNESSES};
 use crate::limits::{HOST_LOSSES_MAX, LOSSES_WITHIN_MS, SUSPECT_HOSTS_MAX, SUSPECT_MS};
 use crate::state::{State, host_of};
 use crate::vms::checks::fails_over;
@@ -100,6 +100,23 @@ impl Tx<'_> {
         // VMs without high availability are not restarted automatically anyway.
         if fails_over(vm) && vm.state() == VmState::Unknown {
             self.block_if_suspect(name);
+        }
+    }
+
+    /// A run has ended while its host was alive, so earlier losses are no longer in a row.
+    pub(super) fn forget_host_losses(&mut self, name: &str) {
+        if self.state.feature_level >= WITNESSES {
+            self.vm_mut(name).hosts_lost = 0;
+        }
+    }
+
+    /// Call before the VM's state changes. Time in the state `Unknown` does not count: the host may have been dead.
+    pub(super) fn forget_host_losses_after_long_run(&mut self, name: &str) {
+        let now_ms = self.now_ms;
+        let vm = self.vm_mut(name);
+        let runs = matches!(vm.state(), VmState::Running | VmState::Paused);
+        if runs && now_ms.saturating_sub(vm.started_ms) >= SUSPECT_MS {
+            self.forget_host_losses(name);
         }
     }
 

@@ -381,6 +381,9 @@ impl Tx<'_> {
         if has_run {
             self.on_guest_ran(name);
         }
+        if state != VmState::Unknown && matches!(report.state(), VmState::Stopped | VmState::Failed) {
+            self.forget_host_losses(name);
+        }
         match (state, report.state()) {
             (VmState::Stopping, VmState::Stopped | VmState::Failed) => self.on_stop_confirmed(name),
             (VmState::Stopping, _) => {}
@@ -627,6 +630,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn set_vm_state(&mut self, name: &str, state: VmState, why: Option<Reason>) {
+        self.forget_host_losses_after_long_run(name);
         let level = self.state.feature_level;
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);

@@ -8,7 +8,7 @@ use drover_proto::v1::{
     OrderSwitchOff, RaiseFeatureLevel, RestartPolicy, SetHostBmcRequest, VmSpec, VmState,
 };
 use drover_state::levels::{FAILOVER, FEATURE_LEVEL};
-use drover_state::limits::HOST_LOSSES_MAX;
+use drover_state::limits::{HOST_LOSSES_MAX, SUSPECT_MS};
 use drover_state::{PowerChange, State, needs_failover, power_orders};
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
@@ -164,6 +164,42 @@ fn a_vm_that_survives_the_loss_of_its_host_is_not_suspected() {
     let mut c = running(FAILOVER);
     flap(&mut c, "host1", 2);
     assert_eq!(c.vm("vm1").state(), VmState::Failed, "old logs keep their result");
+}
+
+/// vm1 has lost host1 just after its start, and runs on host2.
+fn failed_over(level: u32) -> Cluster {
+    let mut c = running(level);
+    c.ok(host_down("host1"));
+    c.ok(fail_over("host2"));
+    c.report_run("vm1", VmState::Running);
+    assert_eq!(c.vm("vm1").hosts_lost, 1);
+    c
+}
+
+#[test]
+fn a_run_that_ends_on_a_live_host_resets_the_count_of_lost_hosts() {
+    for (level, expected) in [(FAILOVER, 1), (FEATURE_LEVEL, 0)] {
+        for end in [VmState::Stopped, VmState::Failed] {
+            let mut c = failed_over(level);
+            c.report_run("vm1", end);
+            assert_eq!(c.vm("vm1").hosts_lost, expected, "level {level}, {end:?}");
+        }
+    }
+}
+
+#[test]
+fn a_long_run_resets_the_count_of_lost_hosts() {
+    for (level, run_ms, expected) in [
+        (FAILOVER, SUSPECT_MS, 1),
+        (FEATURE_LEVEL, 0, 1),
+        (FEATURE_LEVEL, SUSPECT_MS, 0),
+    ] {
+        let mut c = failed_over(level);
+        c.now_ms += run_ms;
+        c.ok(host_up("host2", "another-boot"));
+        assert_ne!(c.vm("vm1").state(), VmState::Running);
+        assert_eq!(c.vm("vm1").hosts_lost, expected, "level {level}, {run_ms} ms");
+    }
 }
 
 #[test]
