@@ -7,6 +7,7 @@ pub mod config;
 mod connection_limits;
 pub mod consensus;
 pub mod data_folder;
+mod machine_ip;
 mod metrics;
 mod pieces;
 pub mod reconcile;

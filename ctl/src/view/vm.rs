@@ -19,6 +19,7 @@ fn state_cell(vm: &VmView) -> String {
     let code = vm.reason.as_ref().and_then(|why| Code::parse(&why.code));
     let is_unreachable = matches!(code, Some(Code::HeardByWitnesses | Code::WitnessesMissing));
     match (vm.deleting, vm.restarting) {
+        (true, _) if is_unreachable => format!("{},deleting,unreachable", vm.state),
         (true, _) => format!("{},deleting", vm.state),
         _ if is_unreachable => format!("{},unreachable", vm.state),
         (false, true) => format!("{},restarting", vm.state),
@@ -115,6 +116,17 @@ mod tests {
     use drover_proto::v1;
 
     use super::*;
+
+    #[test]
+    fn a_deletion_does_not_hide_an_unreachable_host() {
+        let mut vm = VmView::from(v1::Vm {
+            state: v1::VmState::Stopping.into(),
+            reason: Some(drover_proto::ApiError::new(Code::HeardByWitnesses, "silent").to_reason()),
+            ..Default::default()
+        });
+        vm.deleting = true;
+        assert_eq!(state_cell(&vm), "stopping,deleting,unreachable");
+    }
 
     #[test]
     fn labels_are_shown_where_there_are_any() {

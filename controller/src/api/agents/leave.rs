@@ -3,7 +3,7 @@
 //! Drains need a quorum, and so do leases without witnesses. So a machine with a controller must not go just because it is
 //! empty. The answers are derived from the state and from which members answer, so they survive a change of the leader.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -15,6 +15,7 @@ use drover_state::State;
 use drover_state::levels::DEPARTURES;
 
 use crate::api::calls::on_leader::Call;
+use crate::machine_ip::machine_ip;
 
 /// A host requests its own drain and polls its progress.
 pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, ApiError> {
@@ -76,7 +77,7 @@ pub(super) async fn release_controller(
     let consensus = &call.api.consensus;
     let members = consensus.status().members;
     // The connection's address, not a registered one: only a controller's machine may have other hosts' guests shut down.
-    let is_controllers = |ip: &IpAddr| members.iter().any(|member| ip_of(&member.addr) == Some(*ip));
+    let is_controllers = |ip: &IpAddr| members.iter().any(|member| machine_ip(&member.addr) == Some(*ip));
     let Some(machine) = call.caller.from.filter(is_controllers) else {
         return Ok(ReleaseControllerResponse::default());
     };
@@ -94,12 +95,6 @@ pub(super) async fn release_controller(
             .await?;
     }
     Ok(answer)
-}
-
-fn ip_of(addr: &str) -> Option<IpAddr> {
-    addr.parse::<SocketAddr>()
-        .ok()
-        .map(|addr| addr.ip().to_canonical())
 }
 
 /// The progress of another host's drain.
@@ -130,7 +125,7 @@ fn other_drains(state: &State, name: &str) -> Vec<(IpAddr, Stage)> {
             DrainPhase::Empty if is_earlier => Stage::Maintenance,
             _ => return None,
         };
-        Some((ip_of(&spec.agent_addr)?, stage))
+        Some((machine_ip(&spec.agent_addr)?, stage))
     };
     state.hosts_with_drains().filter_map(stage_of).collect()
 }
@@ -150,7 +145,7 @@ fn need(
     let present: Vec<IpAddr> = members
         .iter()
         .filter(answers)
-        .filter_map(|member| ip_of(&member.addr))
+        .filter_map(|member| machine_ip(&member.addr))
         .collect();
     if !present.contains(&machine) {
         return ReleaseControllerResponse::default();

@@ -43,6 +43,7 @@ pub(crate) async fn check(call: Call, request: CheckHostRequest) -> Result<HostC
     let found = call.api.consensus.read(|state| {
         let host = state.host(&name)?;
         let mut checks = registered(state, host);
+        checks.extend(availability::unreachable::check(host));
         checks.extend(availability::checks(state, &members, &call.api.memory, host));
         Some((host.clone(), checks, probers(state, &name)))
     });

@@ -19,6 +19,7 @@ use prost::Message;
 use super::choice::{DOMAIN_KEYS, Machine, Rank, WITNESSES_MIN, are_enough, choose, identity};
 use crate::api::memory::witnesses::{Observations, is_reached, up_with_keepers};
 use crate::consensus::Peer;
+use crate::machine_ip::machine_ip;
 
 /// How long a witness may be out of reach before it is replaced. Longer than a restart and the keepers' next probe.
 const OUTAGE_MAX: Duration = Duration::from_secs(15);
@@ -273,15 +274,11 @@ fn controller_witness(situation: &Situation<'_>, controller: &Peer) -> WitnessRe
 
 /// The controllers that share no IP address with a host or with each other. Keepers resolve no host names.
 fn controller_machines<'a>(situation: &Situation<'_>) -> Vec<Machine<'a>> {
-    let ip = |addr: &String| addr.parse::<SocketAddr>().ok().map(|addr| addr.ip());
+    let ip = |addr: &String| machine_ip(addr);
     let mut taken = BTreeSet::<IpAddr>::new();
     for spec in situation.state.hosts().filter_map(|host| host.spec.as_ref()) {
         taken.extend(spec.witness_addrs.iter().chain([&spec.agent_addr]).filter_map(ip));
-        taken.extend(
-            [&spec.migration_ip, &spec.second_ip]
-                .into_iter()
-                .filter_map(|ip| ip.parse::<IpAddr>().ok()),
-        );
+        taken.extend([&spec.migration_ip, &spec.second_ip].into_iter().filter_map(ip));
     }
     let mut machines: Vec<Machine<'a>> = Vec::new();
     for controller in situation.controllers {

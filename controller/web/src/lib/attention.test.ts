@@ -197,3 +197,12 @@ test("VMs with the same cause share an entry", () => {
     { title: "b is unknown", detail: "Host host2 is lost" },
   ]);
 });
+
+test("the cluster's warning does not repeat an unreachable host", () => {
+  const of = (code: string) => {
+    const availability = { warnings: [{ code, message: "host1", remedy: "repair it" }] };
+    return ofCluster(cluster({ availability } as Partial<Cluster>), NOW);
+  };
+  expect(of("host_unreachable")).toEqual([]);
+  expect(of("keeper_missing")).toHaveLength(1);
+});

@@ -75,6 +75,8 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
     });
   }
   for (const { code, message, remedy } of cluster.availability?.warnings ?? []) {
+    // Each unreachable host has an entry of its own.
+    if (code === "host_unreachable") continue;
     matters.push({
       tone: code === "failover_impossible" ? "bad" : "warn",
       title: WARNING_TITLES[code] ?? "Failover needs attention",

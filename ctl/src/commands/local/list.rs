@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use drover_proto::v1::{KeeperStatus, VmmState};
+use drover_proto::v1::{KeeperStatus, VmmInfo, VmmState};
 use drover_views::units::millis;
 use nix::time::{ClockId, clock_gettime};
 use serde::Serialize;
 
 use super::host::Host;
-use super::vmm::{Vmm, state_name};
+use super::vmm::{Vmm, has_ended, state_name};
 use crate::failure::{CliError, Result};
 use crate::output::{Output, Tabular, print};
 use crate::units::to_ms;
@@ -39,25 +39,31 @@ struct GuestView {
     /// Null if the VMM does not answer, as are the next two.
     epoch: Option<u64>,
     without_lease: Option<bool>,
-    /// Also null for a VM without a lease.
+    /// Also null for a VM without a lease, and for one that has ended.
     lease_left_ms: Option<u64>,
     pid: Option<i32>,
+    #[serde(skip)]
+    has_ended: bool,
 }
 
 impl GuestView {
     fn new(vmm: &Vmm, now: Duration) -> Self {
         let info = vmm.info.as_ref();
-        let leased = info.filter(|info| !info.without_lease);
         Self {
             name: vmm.vm.clone(),
             state: state_name(vmm.state()),
             epoch: info.map(|info| info.epoch),
             without_lease: info.map(|info| info.without_lease),
-            lease_left_ms: leased
-                .map(|info| to_ms(Duration::from_nanos(info.deadline_boottime_ns).saturating_sub(now))),
+            lease_left_ms: info.and_then(|info| lease_left_ms(info, now)),
             pid: vmm.socket.pid,
+            has_ended: vmm.state().is_some_and(has_ended),
         }
     }
+}
+
+fn lease_left_ms(info: &VmmInfo, now: Duration) -> Option<u64> {
+    let has_lease = !info.without_lease && !has_ended(info.state());
+    has_lease.then(|| to_ms(Duration::from_nanos(info.deadline_boottime_ns).saturating_sub(now)))
 }
 
 impl Tabular for GuestView {
@@ -69,6 +75,7 @@ impl Tabular for GuestView {
 
     fn row(&self) -> Vec<String> {
         let lease = match (self.without_lease, self.lease_left_ms) {
+            _ if self.has_ended => "-".to_owned(),
             (Some(true), _) => "unlimited".to_owned(),
             (_, Some(left_ms @ 1..)) => millis(left_ms),
             _ => "-".to_owned(),
@@ -113,6 +120,12 @@ impl KeeperView {
         }
     }
 
+    /// The keeper's list still has the VMs that have ended since `ctl host keep-running`.
+    fn forget_ended(&mut self, vms: &[GuestView]) {
+        self.kept_running
+            .retain(|name| vms.iter().any(|vm| vm.name == *name && !vm.has_ended));
+    }
+
     fn line(&self) -> String {
         let mut line = format!("keeper: {}", self.state);
         if self.witnesses > 0 {
@@ -138,11 +151,12 @@ pub async fn run(host: &Host, out: Output) -> Result<()> {
     let now = clock_gettime(ClockId::CLOCK_BOOTTIME)
         .map_err(|error| CliError::io("cannot read the clock", &error.into()))?;
     let (vmms, keeper) = tokio::try_join!(host.vmms(&[]), KeeperView::read(host))?;
-    let view = HostView {
+    let mut view = HostView {
         host: &host.name,
         keeper,
         vms: vmms.iter().map(|vmm| GuestView::new(vmm, now.into())).collect(),
     };
+    view.keeper.forget_ended(&view.vms);
     if out.json() {
         return out.done(&view, "");
     }
@@ -154,4 +168,43 @@ pub async fn run(host: &Host, out: Output) -> Result<()> {
         out.note("A frozen VM has no lease. It continues when the controllers are back, unless it has failed over.");
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_guest_that_has_ended_has_no_lease() {
+        let left = |state: VmmState| {
+            let info = VmmInfo {
+                state: state.into(),
+                deadline_boottime_ns: 3_000_000_000,
+                ..VmmInfo::default()
+            };
+            lease_left_ms(&info, Duration::from_secs(1))
+        };
+        assert_eq!(left(VmmState::Running), Some(2_000));
+        assert_eq!([left(VmmState::Exited), left(VmmState::Failed)], [None, None]);
+    }
+
+    #[test]
+    fn a_guest_that_has_ended_is_not_kept_running() {
+        let guest = |name: &str, has_ended| GuestView {
+            name: name.to_owned(),
+            state: "",
+            epoch: None,
+            without_lease: Some(true),
+            lease_left_ms: None,
+            pid: None,
+            has_ended,
+        };
+        let mut keeper = KeeperView {
+            kept_running: ["web", "stopped", "gone"].map(String::from).to_vec(),
+            ..KeeperView::default()
+        };
+        keeper.forget_ended(&[guest("web", false), guest("stopped", true)]);
+        assert_eq!(keeper.kept_running, ["web"]);
+        assert_eq!(guest("stopped", true).row()[3], "-");
+    }
 }

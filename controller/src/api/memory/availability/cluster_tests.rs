@@ -1,7 +1,11 @@
 //! The warnings and host checks that follow from a cluster's state and the leader's memory.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{CheckResult, KeeperReport, NoteControllerLink, NoteHostLink, UpdateSettingsRequest};
+use drover_proto::v1::{
+    CheckResult, FenceHostRequest, KeeperReport, NoteControllerLink, NoteHostLink, NoteUnreachable,
+    UpdateSettingsRequest,
+};
+use drover_proto::{ApiError, Code};
 use drover_state::terms::latest_number;
 
 use super::*;
@@ -50,6 +54,18 @@ impl Leader {
             ..UpdateSettingsRequest::default()
         };
         apply(&mut self.state, Kind::UpdateSettings(update));
+    }
+
+    fn lose_host(&mut self, host: &str, code: Code) {
+        let (host, reason) = (host.to_owned(), Some(ApiError::new(code, "silent").to_reason()));
+        apply(
+            &mut self.state,
+            Kind::NoteUnreachable(NoteUnreachable { host, reason }),
+        );
+    }
+
+    fn availability(&self) -> Availability {
+        availability(&self.state, &self.members, Some(&self.memory))
     }
 
     fn lose_link(&mut self) {
@@ -125,7 +141,7 @@ fn a_keeper_that_misses_most_witnesses_is_a_warning() {
 
     leader.hear(Some(&[2, 3]));
     assert_eq!(leader.warnings(), ["witnesses_unreached: host1"]);
-    let check = HostCheck::warning("witnesses", Gap::Unreached.message(), PORT_REMEDY);
+    let check = HostCheck::warning("witnesses", Gap::Unreached.message(), witness_remedy(&[]));
     assert_eq!(leader.checks("witnesses"), [check]);
     let found = availability(&leader.state, &leader.members, Some(&leader.memory));
     assert_eq!((found.hosts_up, found.hosts_with_witnesses), (3, 2));
@@ -186,4 +202,47 @@ fn the_check_of_failover_warns_when_it_is_at_risk_or_impossible() {
         assert_eq!(checks[0].result(), CheckResult::Warning);
         assert!(checks[0].message.starts_with(beginning), "{checks:?}");
     }
+}
+
+#[test]
+fn an_unreachable_host_that_witnesses_hear_is_protected_until_it_is_fenced() {
+    let mut leader = Leader::of(cluster_with_witnesses());
+    let check = |leader: &Leader| unreachable::check(leader.state.host("host1").unwrap());
+    assert_eq!(check(&leader), None);
+    leader.lose_host("host1", Code::HeardByWitnesses);
+    assert_eq!(leader.warnings(), ["host_unreachable: host1"]);
+    let (found, failed) = (leader.availability(), check(&leader).unwrap());
+    assert_eq!(found.hosts_with_witnesses, 3);
+    assert_eq!(failed.result(), CheckResult::Failed);
+    assert!(failed.remedy.ends_with("`ctl host fence host1`"), "{failed:?}");
+    assert_eq!(found.warnings[0].remedy, failed.remedy);
+
+    let fence = FenceHostRequest {
+        name: "host1".into(),
+        ..FenceHostRequest::default()
+    };
+    apply(&mut leader.state, Kind::FenceHost(fence));
+    let found = leader.availability();
+    assert_eq!(found.hosts_with_witnesses, 2);
+    assert_eq!(found.warnings[0].remedy, "wait until the host is down");
+}
+
+#[test]
+fn dead_witnesses_protect_no_host_and_are_named_in_the_remedy() {
+    let mut leader = Leader::of(cluster_with_witnesses());
+    leader.hear(Some(&[2, 3]));
+    let dead = leader.state.witnesses()[1..].to_vec();
+    for witness in dead {
+        leader.lose_host(&witness.name, Code::WitnessesMissing);
+        leader.memory.witnesses.note_probe(witness.clone(), witness.addrs);
+    }
+    let found = leader.availability();
+    assert_eq!((found.hosts_up, found.hosts_with_witnesses), (3, 0));
+    assert_eq!(leader.warnings()[1], "host_unreachable: host2, host3");
+    assert!(found.warnings[1].remedy.contains("ctl host confirm-off HOST"));
+    let checks = leader.checks("witnesses");
+    assert!(
+        checks[0].remedy.starts_with("bring back host2, host3;"),
+        "{checks:?}"
+    );
 }

@@ -3,8 +3,10 @@
 //! Failover needs a majority of the controllers and, if there are witnesses, a majority of those. A controller that does not
 //! lead has no probes and no reports, so it assumes that every machine works.
 
+pub(crate) mod unreachable;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{
@@ -18,6 +20,7 @@ use drover_witness::majority;
 
 use super::leader_memory::LeaderMemory;
 use super::witnesses::{WitnessStatus, is_reached};
+use crate::machine_ip::machine_ip;
 
 /// The report of a host that has been silent for longer is ignored.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
@@ -41,6 +44,8 @@ pub(crate) enum Gap {
     NoKeeper,
     NoTerms,
     Unreached,
+    WitnessesMissing,
+    Fenced,
 }
 
 impl Gap {
@@ -52,6 +57,13 @@ impl Gap {
         if !has_witnesses(host) {
             return Some(Self::NoTerms);
         }
+        if host.fenced_ms != 0 {
+            return Some(Self::Fenced);
+        }
+        if host.lacks_witnesses() {
+            return Some(Self::WitnessesMissing);
+        }
+        // Witnesses hear this silent host, or the leader has not asked them yet.
         if !memory
             .leases
             .is_responsive(name_of(host), REPORT_AGE_MAX, Instant::now())
@@ -80,6 +92,8 @@ impl Gap {
             Self::NoKeeper => "it has no working keeper, or the feature level is below 3",
             Self::NoTerms => "its keeper has not been given witnesses",
             Self::Unreached => "its keeper cannot reach a majority of its witnesses",
+            Self::WitnessesMissing => "it is unreachable, and too few of its witnesses answer",
+            Self::Fenced => "it is being fenced",
         }
     }
 }
@@ -109,7 +123,8 @@ pub(crate) fn availability(state: &State, members: &[Member], memory: Option<&Le
             ));
         }
     }
-    warnings.extend(gap_warnings(state, &gaps));
+    warnings.extend(unreachable::warnings(state));
+    warnings.extend(gap_warnings(state, &gaps, &witnesses));
     warnings.extend(link_warning(state));
     Availability {
         witnesses,
@@ -133,7 +148,10 @@ pub(crate) fn checks(
         Some(Gap::NoKeeper) if state.feature_level() >= WITNESSES => {
             HostCheck::warning("witnesses", "it has no working keeper", KEEPER_REMEDY)
         }
-        Some(gap @ Gap::Unreached) => HostCheck::warning("witnesses", gap.message(), PORT_REMEDY),
+        Some(gap @ (Gap::Unreached | Gap::WitnessesMissing)) => {
+            HostCheck::warning("witnesses", gap.message(), witness_remedy(&cluster.witnesses))
+        }
+        Some(gap @ Gap::Fenced) => HostCheck::warning("witnesses", gap.message(), ""),
         Some(_) if cluster.witnesses.is_empty() && !cluster.witness_obstacle.is_empty() => {
             HostCheck::ok("witnesses", format!("none: {}", cluster.witness_obstacle))
         }
@@ -159,6 +177,15 @@ pub(crate) fn checks(
         .chain(links)
         .chain(of_cluster)
         .collect()
+}
+
+/// The remedy for a host that has too few witnesses. Those that the leader misses too are more likely dead than blocked.
+fn witness_remedy(witnesses: &[WitnessHealth]) -> String {
+    let silent = witnesses.iter().filter(|witness| witness.answers == Some(false));
+    match listed(silent.map(|witness| witness.name.as_str())).as_str() {
+        "" => format!("bring back the witnesses that do not answer, and {PORT_REMEDY}"),
+        names => format!("bring back {names}; if they are running, {PORT_REMEDY}"),
+    }
 }
 
 fn health(status: WitnessStatus) -> WitnessHealth {
@@ -301,7 +328,11 @@ fn majority_warning(
     })
 }
 
-fn gap_warnings(state: &State, gaps: &[(&str, Gap)]) -> Vec<AvailabilityWarning> {
+fn gap_warnings(
+    state: &State,
+    gaps: &[(&str, Gap)],
+    witnesses: &[WitnessHealth],
+) -> Vec<AvailabilityWarning> {
     let hosts_with = |wanted: Gap| {
         let found = gaps.iter().filter(|(_, gap)| *gap == wanted);
         Some(listed(found.map(|(name, _)| *name))).filter(|names| !names.is_empty())
@@ -317,12 +348,13 @@ fn gap_warnings(state: &State, gaps: &[(&str, Gap)]) -> Vec<AvailabilityWarning>
         let message = format!(
             "these hosts reach too few witnesses, so their leases depend on the controllers: {hosts}"
         );
-        let remedy = format!("bring back the witnesses that do not answer, and {PORT_REMEDY}");
-        warnings.push(warning("witnesses_unreached", message, remedy));
+        warnings.push(warning("witnesses_unreached", message, witness_remedy(witnesses)));
     }
     let lease_ms = state.settings().lease_ms;
-    if lease_ms < LEASE_WITHOUT_WITNESSES_MS_MIN && !gaps.is_empty() {
-        let hosts = listed(gaps.iter().map(|(name, _)| *name));
+    // A longer lease does not help an unreachable host.
+    let names = gaps.iter().map(|(name, _)| *name);
+    let hosts = listed(names.filter(|name| state.host_is_reachable(name)));
+    if lease_ms < LEASE_WITHOUT_WITNESSES_MS_MIN && !hosts.is_empty() {
         let message = format!(
             "an election can outlast the lease of {lease_ms} ms, and freeze the guests of hosts without witnesses: {hosts}"
         );
@@ -368,10 +400,7 @@ fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 
 /// The IP address in `ip` or `ip:port`, unless it is a loopback address.
 fn ip_of(addr: &str) -> Option<IpAddr> {
-    let ip = addr.parse::<SocketAddr>().map(|addr| addr.ip());
-    ip.or_else(|_| addr.parse::<IpAddr>())
-        .ok()
-        .filter(|ip| !ip.is_loopback())
+    machine_ip(addr).filter(|ip| !ip.is_loopback())
 }
 
 fn name_of(host: &Host) -> &str {
