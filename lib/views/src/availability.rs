@@ -40,7 +40,7 @@ pub struct WitnessView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct AvailabilityWarningView {
     /// Stable code: `failover_impossible`, `failover_at_risk`, `no_witnesses`, `keeper_missing`, `witnesses_unreached`,
-    /// `lease_too_short` or `link_lost`.
+    /// `lease_too_short`, `link_lost` or `host_unreachable`.
     pub code: String,
     /// Human-readable explanation. Its wording may change.
     pub message: String,

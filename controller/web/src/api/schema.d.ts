@@ -2085,7 +2085,7 @@ export interface components {
         AvailabilityWarningView: {
             /**
              * @description Stable code: `failover_impossible`, `failover_at_risk`, `no_witnesses`, `keeper_missing`, `witnesses_unreached`,
-             *     `lease_too_short` or `link_lost`.
+             *     `lease_too_short`, `link_lost` or `host_unreachable`.
              */
             code: string;
             /** @description Human-readable explanation. Its wording may change. */
