@@ -73,7 +73,7 @@ impl Detailed for ClusterView {
         }
         if let Some(hosts) = &self.awaited_hosts {
             let recovery = match hosts.as_slice() {
-                [] => "restored; all hosts have reported their VMs".to_owned(),
+                [] => "restored; no host is awaited any more".to_owned(),
                 hosts => format!(
                     "restored; waiting for hosts to report their VMs: {}",
                     hosts.join(", ")

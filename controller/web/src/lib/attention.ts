@@ -106,9 +106,11 @@ export function ofShutdown(shutdown: NonNullable<Cluster["shutdown"]>): Matter {
   const stopped =
     rebooted_hosts.length > 0
       ? `Waiting for hosts to reboot (back: ${rebooted_hosts.join(", ")})`
-      : "The machines can be powered off";
+      : vms_unreachable > 0
+        ? "The guests on reachable hosts have stopped"
+        : "The machines can be powered off";
   const lost =
-    vms_unreachable > 0 ? `. ${counted(vms_unreachable, "VM")} on lost hosts could not be shut down` : "";
+    vms_unreachable > 0 ? `. ${counted(vms_unreachable, "VM")} on lost hosts may still be running` : "";
   return {
     tone: "bad",
     title: phase === "stopped" ? "The cluster is shut down" : "The cluster is shutting down",
