@@ -54,6 +54,7 @@ def lost_with_a_vm(cluster: Cluster, host: str, machine: Machine, has_lease: boo
     (agent,) = pids(cluster, host)
     machine.cut_power = lambda: kill(vmm)
     os.kill(agent, signal.SIGKILL)
+    kill(*pids(cluster, f"keeper of {host}"))
     yield vmm
     cluster.ctl("vm", "delete", "alone")
     dev_up(cluster.folder)
@@ -68,6 +69,7 @@ def test_a_vm_without_disks_fails_over_without_a_power_cut(cluster: Cluster, tmp
         start(cluster, "diskless", "host2", restart="on-failure")
         (agent,) = pids(cluster, "host2")
         os.kill(agent, signal.SIGKILL)
+        kill(*pids(cluster, "keeper of host2"))
         await_failover(cluster, "host2", "diskless")
         until("the event", lambda: "host.left_on" in events(cluster, "host2"))
         assert machine.resets == []

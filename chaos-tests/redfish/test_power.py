@@ -74,7 +74,9 @@ def test_a_restart_never_shows_off(service: Service, vm: str) -> None:
 def test_a_vm_on_a_lost_host_is_not_off_until_somebody_knows(service: Service, vm: str) -> None:
     host = service.cluster.host_of(vm)
     (vmm,), (agent,) = pids(service.cluster, vm), pids(service.cluster, host)
+    (keeper,) = pids(service.cluster, f"keeper of {host}")
     os.kill(agent, signal.SIGSTOP)
+    os.kill(keeper, signal.SIGSTOP)
     try:
         service.reset(vm, "ForceOff")
         until("the host to be down", lambda: service.get(f"Systems/host.{host}")["PowerState"] is None)
@@ -83,6 +85,7 @@ def test_a_vm_on_a_lost_host_is_not_off_until_somebody_knows(service: Service, v
         service.cluster.call("POST", f"/hosts/{host}/confirm-off")
         assert service.power(vm) == "Off"
     finally:
+        os.kill(keeper, signal.SIGCONT)
         os.kill(agent, signal.SIGCONT)
 
 
