@@ -102,7 +102,7 @@ class Vm:
 
     @contextmanager
     def host_lost(self) -> Iterator[str]:
-        """Kills the VMM and its host's agent and keeper, and yields the host. Restarts the agent at the end."""
+        """Kills the VMM, its agent and its keeper, and yields the host. Restarts the agent at the end."""
         host = self.host()
         pids = [
             str(process["pid"])

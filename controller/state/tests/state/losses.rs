@@ -196,8 +196,8 @@ fn a_long_run_resets_the_count_of_lost_hosts() {
     ] {
         let mut c = failed_over(level);
         c.now_ms += run_ms;
-        c.ok(host_up("host2", "another-boot"));
-        assert_ne!(c.vm("vm1").state(), VmState::Running);
+        c.ok(stop("vm1"));
+        assert_eq!(c.vm("vm1").state(), VmState::Stopping);
         assert_eq!(c.vm("vm1").hosts_lost, expected, "level {level}, {run_ms} ms");
     }
 }
