@@ -31,7 +31,7 @@ impl Witness {
         fs::create_dir_all(home.join("keeper"))?;
         let order = json!({
             "build": "scale", "cluster_id": CLUSTER_ID, "data_dir": home, "tls": credentials.files(),
-            "listen_ips": [addr.ip()], "advertised_ips": [addr.ip()], "port": addr.port(), "may_change_port": false,
+            "advertised_ip": addr.ip(), "witness": {"ip": addr.ip(), "port": addr.port(), "may_change": false},
         });
         let (program, log) = (
             binaries.join("drover-agent"),
