@@ -335,6 +335,19 @@ impl Cluster {
         });
     }
 
+    /// Waits until all controllers vote, and the leader reaches each of them.
+    pub fn await_controllers(&self) {
+        await_some("all controllers to vote", || {
+            let members = self.client.cluster().map_err(|fault| fault.to_string())?.members;
+            let all_vote = members
+                .iter()
+                .all(|member| ["leader", "follower"].contains(&member.role.as_str()));
+            (all_vote && members.len() == CONTROLLERS)
+                .then_some(())
+                .ok_or_else(|| format!("{members:?}"))
+        });
+    }
+
     // --- daemons ---
 
     /// The number of a host's machine in [`Cluster::network`].

@@ -162,16 +162,6 @@ fn lose_leader(cluster: &mut Cluster) -> Result<u64> {
     let took = millis(died.elapsed());
     changed.map_err(to_error)?;
     cluster.start_controller(leader);
-    await_some("the controller to follow", || {
-        let members = cluster
-            .client
-            .cluster()
-            .map_err(|fault| fault.to_string())?
-            .members;
-        match members.iter().all(|member| member.role != "unreachable") {
-            true => Ok(()),
-            false => Err(format!("{members:?}")),
-        }
-    });
+    cluster.await_controllers();
     Ok(took)
 }

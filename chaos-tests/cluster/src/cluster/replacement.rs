@@ -54,14 +54,6 @@ impl Cluster {
             config["members"] = json!(members);
             config["tls"] = json!(tls);
         });
-        await_some(&format!("{new} to vote"), || {
-            let members = self.client.cluster().map_err(|fault| fault.to_string())?.members;
-            let all_vote = members
-                .iter()
-                .all(|member| ["leader", "follower"].contains(&member.role.as_str()));
-            (all_vote && members.len() == CONTROLLERS)
-                .then_some(())
-                .ok_or_else(|| format!("{members:?}"))
-        });
+        self.await_controllers();
     }
 }

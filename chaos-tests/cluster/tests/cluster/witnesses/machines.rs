@@ -27,17 +27,7 @@ fn switch_on(cluster: &mut Cluster, machine: usize, hosts: usize) {
 /// Waits until the cluster can lose another machine.
 fn await_whole(cluster: &mut Cluster) {
     cluster.await_ready();
-    await_some("all controllers to follow", || {
-        let members = cluster
-            .client
-            .cluster()
-            .map_err(|fault| fault.to_string())?
-            .members;
-        let all_vote = members
-            .iter()
-            .all(|member| ["leader", "follower"].contains(&member.role.as_str()));
-        all_vote.then_some(()).ok_or_else(|| format!("{members:?}"))
-    });
+    cluster.await_controllers();
     cluster.await_witnesses();
 }
 
