@@ -1,10 +1,13 @@
 //! Controllers are let in by name, and what they know goes to a file and back.
 
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 
 use drover_proto::v1;
+use nix::pty::openpty;
 
-use crate::fake::Fake;
+use crate::fake::{Ended, Fake, vm};
 
 #[test]
 fn one_that_is_replaced_keeps_its_name_and_address_unless_others_are_given() {
@@ -96,5 +99,26 @@ fn a_restore_is_confirmed_without_a_terminal_only_by_yes() {
             line == restore,
             "{ended:?}"
         );
+    }
+}
+
+#[test]
+fn a_restore_is_confirmed_on_a_terminal_only_by_the_id_of_the_cluster() {
+    let fake = Fake::start();
+    let mut waiting = vm("db", v1::VmState::Unknown);
+    waiting.awaits_confirmation = true;
+    fake.state().vms.insert("db".into(), (waiting, Vec::new()));
+    fake.state().awaited_confirmation = Some(Default::default());
+    for (typed, code, is_confirmed) in [("yes", 2, false), ("test", 0, true)] {
+        let terminal = openpty(None, None).unwrap();
+        let mut keyboard = File::from(terminal.master);
+        writeln!(keyboard, "{typed}").unwrap();
+        let output = fake.ctl("cluster restore --end").stdin(terminal.slave).output();
+        let ended = Ended::new(output.unwrap());
+        assert_eq!(ended.code, Some(code), "{ended:?}");
+        for words in ["without the final confirmation: db.", "Type test to confirm"] {
+            assert!(ended.stderr.contains(words), "{ended:?}");
+        }
+        assert_eq!(fake.state().awaited_confirmation.is_none(), is_confirmed);
     }
 }

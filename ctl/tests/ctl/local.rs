@@ -92,7 +92,11 @@ fn the_last_host_resumes_and_shuts_down_its_guests_and_the_cluster_leaves_them_s
             }
         });
     };
-    for (vm, cmdline) in [("deaf", "own=4M"), ("polite", "own=4M fault=button")] {
+    for (vm, cmdline) in [
+        ("deaf", "own=4M"),
+        ("polite", "own=4M fault=button"),
+        ("stuck", "own=4M"),
+    ] {
         let line = format!(
             "vm create {vm} --image probe --memory 32MiB --host host1 --restart on-failure --start --wait"
         );
@@ -112,8 +116,13 @@ fn the_last_host_resumes_and_shuts_down_its_guests_and_the_cluster_leaves_them_s
     // Agents first: they would restart their keepers.
     signal(&dev, &["c1", "c2", "c3", "host"], Signal::SIGKILL);
     signal(&dev, &["keeper of host2", "keeper of host3"], Signal::SIGKILL);
+    await_states(json!(["frozen", "frozen", "frozen"]));
+    let list = done("local list");
+    assert_eq!(list["vms"][0]["lease_left_ms"], 0);
+    let stuck: i32 = serde_json::from_value(list["vms"][2]["pid"].clone()).unwrap();
+    kill(Pid::from_raw(stuck), Signal::SIGSTOP).unwrap();
+    done("local shutdown stuck --force");
     await_states(json!(["frozen", "frozen"]));
-    assert_eq!(done("local list")["vms"][0]["lease_left_ms"], 0);
     assert_fails(&run("local shutdown polite"), 4, "polite is frozen");
     assert_fails(&run("host keep-running"), 2, "add --yes");
     assert_eq!(
@@ -131,7 +140,7 @@ fn the_last_host_resumes_and_shuts_down_its_guests_and_the_cluster_leaves_them_s
     await_states(json!(["stopped"]));
 
     dev.done("dev up --no-linux");
-    for vm in ["deaf", "polite"] {
+    for vm in ["deaf", "polite", "stuck"] {
         await_some("the VM to be stopped", || {
             let shown = dev.done(&format!("vm show {vm}"));
             if shown["state"] == "stopped" {
