@@ -55,6 +55,30 @@ pub(super) struct Order {
     pub(super) witness: WitnessPort,
 }
 
+/// The value of `--keeper` for a keeper without an agent, which only serves `Witness` at `addr`. For benchmarks.
+///
+/// Fails if a path is not UTF-8.
+pub fn witness_order(
+    cluster_id: &str,
+    data_dir: &Path,
+    tls: TlsFiles,
+    addr: SocketAddr,
+) -> serde_json::Result<String> {
+    serde_json::to_string(&Order {
+        build: String::new(),
+        cluster_id: cluster_id.to_owned(),
+        data_dir: data_dir.to_owned(),
+        tls,
+        advertised_ip: addr.ip(),
+        witness: WitnessPort {
+            ip: addr.ip(),
+            second_ip: None,
+            port: addr.port(),
+            may_change: false,
+        },
+    })
+}
+
 /// The main function of the keeper's process. Returns on SIGTERM, and when its lock or socket is deleted.
 pub fn run(order: &str) -> anyhow::Result<()> {
     let order: Order = serde_json::from_str(order)?;

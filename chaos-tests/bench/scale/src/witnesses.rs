@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Child;
 
 use anyhow::{Context, Result};
+use drover_node_agent::keeper::program::witness_order;
 use drover_pki::Credentials;
-use serde_json::json;
 
 use crate::certificates::CLUSTER_ID;
 use crate::process;
@@ -29,16 +29,13 @@ impl Witness {
     /// `home` becomes its data folder.
     pub fn start(binaries: &Path, home: &Path, addr: SocketAddr, credentials: &Credentials) -> Result<Self> {
         fs::create_dir_all(home.join("keeper"))?;
-        let order = json!({
-            "build": "scale", "cluster_id": CLUSTER_ID, "data_dir": home, "tls": credentials.files(),
-            "advertised_ip": addr.ip(), "witness": {"ip": addr.ip(), "port": addr.port(), "may_change": false},
-        });
+        let order = witness_order(CLUSTER_ID, home, credentials.files(), addr)?;
         let (program, log) = (
             binaries.join("drover-agent"),
             File::create(home.with_extension("log"))?,
         );
         let mut command = process::command(&program);
-        command.arg("--keeper").arg(order.to_string());
+        command.arg("--keeper").arg(order);
         let child = command.stdout(log.try_clone()?).stderr(log).spawn();
         Ok(Self {
             child: child.with_context(|| format!("starting {}", program.display()))?,
