@@ -17,7 +17,7 @@ use crate::reasons::vm_name;
 use crate::state::{State, occupies, spec_of};
 
 /// Ends each message about the final confirmation.
-pub(crate) const CONFIRM: &str = "Make sure that every machine that has not reported its VMs is powered off, then confirm it: ctl cluster restore --end";
+pub(crate) const CONFIRM: &str = "An administrator must make sure that every machine that has not reported its VMs is powered off, and then confirm it: ctl cluster restore --end";
 
 impl State {
     /// Whether the cluster was restored, and nobody has confirmed yet that all machines without a report are off.
