@@ -159,6 +159,8 @@ codes! {
     GuestTripleFault = "guest_triple_fault", Aborted;
     /// The guest rebooted. The cluster starts the VM again.
     GuestReset = "guest_reset", Aborted;
+    /// Root has ended the VM on its host, without a shutdown of the guest.
+    ForcedOff = "forced_off", Aborted;
     /// The VM is being restarted, and waits for its guest to shut down.
     Restarting = "restarting", Aborted;
     /// KVM could not emulate an instruction.

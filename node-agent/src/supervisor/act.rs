@@ -206,7 +206,7 @@ pub(super) async fn execute(
             };
             let (state, reason, host_left) = match marks.unwrap_or_default() {
                 (true, _) => {
-                    let why = ApiError::new(Code::VmStopped, "the VM was forced off on its host");
+                    let why = ApiError::new(Code::ForcedOff, "the VM was forced off on its host");
                     (VmState::Stopped, why.into(), false)
                 }
                 (false, host_left) => (state, reason, host_left),

@@ -28,7 +28,7 @@ use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
-use crate::levels::OPERATIONS;
+use crate::levels::{OPERATIONS, WITNESSES};
 use crate::limits::{MODEL_RNG, RESET_INTERVAL_MS, RETIRED_MAX, VMS_MAX};
 use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free};
@@ -408,7 +408,11 @@ impl Tx<'_> {
                     // Nobody asked the guest for it.
                     self.cancel_restart_after_drain(name);
                 }
-                self.finish_run(name, "the guest shut down");
+                let is_forced = |why: &Reason| why.code == Code::ForcedOff.as_str();
+                match self.state.feature_level >= WITNESSES && report.reason.as_ref().is_some_and(is_forced) {
+                    true => self.finish_run(name, "it was forced off on its host"),
+                    false => self.finish_run(name, "the guest shut down"),
+                }
             }
             (_, reported) => {
                 if let Some(build) = &report.vmm {

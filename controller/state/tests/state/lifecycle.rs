@@ -431,3 +431,17 @@ fn a_cluster_is_formed_once() {
     assert_eq!(c.state.encode(), before);
     assert_eq!(c.refused(init("dev-2")), Code::InvalidArgument);
 }
+
+#[test]
+fn a_vm_that_was_forced_off_on_its_host_is_not_said_to_have_shut_down() {
+    for (level, why) in [(2, "the guest shut down"), (3, "it was forced off on its host")] {
+        let mut c = Cluster::running();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
+        let Kind::ReportVm(mut stopped) = report_failure("host1", "vm1", 1, Code::ForcedOff) else {
+            unreachable!()
+        };
+        stopped.set_state(VmState::Stopped);
+        let events = c.events_of(Kind::ReportVm(stopped));
+        assert!(events.iter().any(|event| event.ends_with(why)), "{events:?}");
+    }
+}
