@@ -201,6 +201,8 @@ fn explain(name: &str, host: &Host, obstacle: Obstacle) -> Reason {
 
 #[cfg(test)]
 mod tests {
+    use drover_proto::v1::{EndLeaseChange, FenceHostRequest, UpdateSettingsRequest};
+
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, cluster_with_witnesses};
 
@@ -301,5 +303,55 @@ mod tests {
     fn hosts_that_witnesses_hear_do_not_count_towards_a_grace_period() {
         let down = Kind::HostDown(HostDown { host: "host1".into() });
         assert_eq!(plan_after_answers([6_000, 100, 100]), [down]);
+    }
+
+    /// The task of a leader that has heard no host for this long, and its time.
+    fn after_silence(state: &State, ms: u64) -> (Leases, Instant) {
+        let mut task = Leases::new(Arc::default());
+        task.begin(1);
+        let start = Instant::now();
+        let end = start + Duration::from_millis(ms);
+        for instant in [start, end] {
+            task.plan(state, Clock { instant, unix_ms: 0 });
+        }
+        (task, end)
+    }
+
+    #[test]
+    fn witnesses_are_told_to_refuse_only_the_host_that_is_fenced() {
+        let mut state = cluster_with_witnesses();
+        for host in ["host1", "host2"] {
+            let note = NoteUnreachable {
+                host: host.into(),
+                reason: Some(ApiError::new(Code::HeardByWitnesses, "for the test").into()),
+            };
+            apply(&mut state, Kind::NoteUnreachable(note));
+        }
+        let fence = FenceHostRequest {
+            name: "host1".into(),
+            ..Default::default()
+        };
+        apply(&mut state, Kind::FenceHost(fence));
+        let (mut task, now) = after_silence(&state, 6_000);
+        let queries = task.inquiry.queries(now);
+        assert_eq!(queries.len(), 3);
+        for query in queries {
+            assert_eq!(query.request.fenced, ["host1"]);
+        }
+    }
+
+    #[test]
+    fn a_host_is_suspected_only_after_the_longer_lease_of_its_terms() {
+        let mut state = cluster_with_witnesses();
+        let shorten = UpdateSettingsRequest {
+            lease_ms: Some(2_000),
+            ..Default::default()
+        };
+        apply(&mut state, Kind::UpdateSettings(shorten));
+        let id = state.lease_change().unwrap().id;
+        apply(&mut state, Kind::EndLeaseChange(EndLeaseChange { id }));
+        assert_eq!(state.host_timeout_ms(), 2_500);
+        let is_suspected = |ms| after_silence(&state, ms).0.inquiry.is_suspected("host1");
+        assert_eq!([is_suspected(5_500), is_suspected(5_501)], [false, true]);
     }
 }

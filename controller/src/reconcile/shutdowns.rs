@@ -54,8 +54,10 @@ impl Reconciler for Shutdowns {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::{
-        CreateVm, DeleteVm, HostDown, PlaceVm, ReportVmRequest, RestartVmRequest, ShutdownVm, StartVm,
+        CreateVm, DeleteVm, HostDown, NoteUnreachable, PlaceVm, ReportVmRequest, RestartVmRequest,
+        ShutdownVm, StartVm,
     };
+    use drover_proto::{ApiError, Code};
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, now, vm_spec};
@@ -150,6 +152,25 @@ mod tests {
     }
 
     #[test]
+    fn a_restart_is_not_forced_while_its_host_is_unreachable() {
+        let (mut state, begin) = (running(), now());
+        let mut task = Shutdowns::default();
+        let restart = RestartVmRequest {
+            name: "vm1".into(),
+            force_after_ms: 10,
+            ..Default::default()
+        };
+        apply(&mut state, Kind::RestartVm(restart));
+        task.plan(&state, begin);
+        let note = NoteUnreachable {
+            host: "host1".into(),
+            reason: Some(ApiError::new(Code::HeardByWitnesses, "for the test").into()),
+        };
+        apply(&mut state, Kind::NoteUnreachable(note));
+        assert!(task.plan(&state, later(begin, 10)).is_empty());
+    }
+
+    #[test]
     fn a_new_vm_does_not_inherit_the_timer_of_a_deleted_one() {
         let (mut state, begin) = (running(), now());
         let mut task = Shutdowns::default();
@@ -192,7 +213,7 @@ mod tests {
             ..Default::default()
         };
         let fault = drover_state::into_result(drover_state::apply(&mut state, &command).0).unwrap_err();
-        assert_eq!(fault.code, drover_proto::Code::VmState);
+        assert_eq!(fault.code, Code::VmState);
         assert_eq!(state.vm("vm1").unwrap().state(), VmState::Running);
         assert!(task.plan(&state, later(begin, 15)).is_empty());
     }

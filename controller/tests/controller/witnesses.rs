@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use tonic::transport::{Channel, Server};
 
 use crate::support::callers::{
-    agent, beat, create, credentials, desired, granted, host_spec, register, user,
+    agent, beat, create, credentials, desired, granted, host_spec, register, report, user,
 };
-use crate::support::{Cluster, PATIENCE, name, patient, soon, until, usual};
+use crate::support::{Cluster, PATIENCE, PATIENT_MS, name, patient, soon, until, usual};
 
 const ROUND: Duration = Duration::from_millis(50);
 
@@ -230,6 +230,54 @@ async fn a_keeper_with_unknown_terms_stops_grants_even_before_it_is_registered()
     };
     let answer = host1.heartbeat(request).await.unwrap().into_inner();
     assert!(answer.grants.is_empty(), "{:?}", answer.grants);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hand_over_grants_no_lease_to_a_keeper_with_unknown_terms() {
+    let cluster = Cluster::start(1, &patient()).await;
+    cluster.leader().await;
+    let mut admin = user(&cluster, 0);
+    let (mut host1, mut host2) = (agent(&cluster, 0, "host1"), agent(&cluster, 0, "host2"));
+    register(&mut host1, "host1", "127.0.0.1:1").await;
+    admin.create_vm(create("vm1")).await.unwrap();
+    desired(&mut host1, "host1", |desired| !desired.vms.is_empty()).await;
+    assert!(report(&mut host1, "host1", "vm1", 1, v1::VmState::Running).await);
+    register(&mut host2, "host2", "127.0.0.1:1").await;
+    let migrate = v1::MigrateVmRequest {
+        vm: "vm1".into(),
+        to: "host2".into(),
+        ..Default::default()
+    };
+    let migration = admin.migrate_vm(migrate).await.unwrap().into_inner().id;
+    desired(&mut host2, "host2", |desired| !desired.vms.is_empty()).await;
+    let listening = v1::ReportMigrationRequest {
+        host: "host2".into(),
+        migration: migration.clone(),
+        target_addr: "127.0.0.1:9".into(),
+        ..Default::default()
+    };
+    host2.report_migration(listening).await.unwrap();
+    let commit = v1::CommitHandoverRequest {
+        host: "host2".into(),
+        migration,
+        vm: "vm1".into(),
+        epoch: 2,
+        ..Default::default()
+    };
+    for (terms_number, lease_ms) in [(7, 0), (0, PATIENT_MS)] {
+        let request = v1::HeartbeatRequest {
+            host: "host2".into(),
+            boot_id: "boot-1".into(),
+            keeper: Some(KeeperReport {
+                terms_number,
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        host2.heartbeat(request).await.unwrap();
+        let outcome = host2.commit_handover(commit.clone()).await.unwrap().into_inner();
+        assert_eq!((outcome.committed, outcome.lease_ms), (true, lease_ms));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

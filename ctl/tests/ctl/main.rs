@@ -21,6 +21,7 @@ mod fake;
 mod follow;
 mod host;
 mod image;
+mod keep_running;
 mod local;
 mod maintenance;
 mod migration_policy;

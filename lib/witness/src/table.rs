@@ -87,6 +87,16 @@ mod tests {
     }
 
     #[test]
+    fn a_witness_records_every_call() {
+        let start = Instant::now();
+        let mut table = Table::new(start);
+        for second in [1, 4_u32] {
+            assert!(table.hear("host1", start + second * SECOND));
+        }
+        assert_eq!(table.silence("host1", start + 5 * SECOND), SECOND);
+    }
+
+    #[test]
     fn a_fenced_host_is_neither_answered_nor_recorded_until_the_fence_ends() {
         let start = Instant::now();
         let mut table = Table::new(start);

@@ -37,11 +37,15 @@ impl Cluster {
     }
 
     async fn witness(&self, name: &str) -> (WitnessRef, Arc<Credentials>) {
-        let credentials = self.credentials(IdentityKind::Host, name);
+        self.witness_on(IdentityKind::Host, name).await
+    }
+
+    async fn witness_on(&self, kind: IdentityKind, name: &str) -> (WitnessRef, Arc<Credentials>) {
+        let credentials = self.credentials(kind, name);
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let witness = WitnessRef {
             name: name.to_owned(),
-            is_controller: false,
+            is_controller: matches!(kind, IdentityKind::Controller),
             addrs: vec![listener.local_addr().expect("an address").to_string()],
         };
         let room = Room {
@@ -124,5 +128,15 @@ async fn one_link_is_enough_and_another_host_cannot_answer_for_a_witness() {
     host.hear(&witness, PATIENCE).await.unwrap();
     assert_eq!(host.unreached_addrs(&witness, PATIENCE).await, other.addrs);
     witness.addrs.truncate(1);
+    assert!(host.hear(&witness, PATIENCE).await.is_err());
+}
+
+#[tokio::test]
+async fn another_controller_cannot_answer_for_a_witness() {
+    let cluster = Cluster::new();
+    let (mut witness, _) = cluster.witness_on(IdentityKind::Controller, "c1").await;
+    let host = cluster.links(IdentityKind::Host, "host1");
+    host.hear(&witness, PATIENCE).await.unwrap();
+    witness.name = "c2".to_owned();
     assert!(host.hear(&witness, PATIENCE).await.is_err());
 }

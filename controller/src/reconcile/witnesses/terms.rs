@@ -157,6 +157,20 @@ mod tests {
     }
 
     #[test]
+    fn reports_of_the_old_terms_do_not_shorten_the_wait_for_their_lease() {
+        let mut leader = Leader::new();
+        leader.report_latest(0);
+        let shorten = UpdateSettingsRequest {
+            lease_ms: Some(2_000),
+            ..Default::default()
+        };
+        apply(&mut leader.state, Kind::UpdateSettings(shorten));
+        assert_eq!(leader.run(1), 2);
+        leader.report_latest(10);
+        assert_eq!([leader.run(15), leader.run(16)], [2, 1]);
+    }
+
+    #[test]
     fn hosts_keep_their_witnesses_during_a_short_vacancy() {
         let mut leader = Leader::new();
         leader.choose("");

@@ -224,6 +224,19 @@ fn a_bmc_acts_only_while_witnesses_are_missing() {
 }
 
 #[test]
+fn a_power_cut_is_prompt_only_after_the_leases_are_known_to_have_expired() {
+    let mut c = with_bmc(None);
+    c.ok(create_volume("db", "", 1 << 20));
+    c.ok(highly_available(create_with_disks("vm2", &["db"])));
+    c.run("vm2", "host1");
+    c.ok(note_unreachable("host1", MISSING));
+    let since_ms = c.now_ms;
+    assert_eq!(power_cut(&c.state, "host1", since_ms).unwrap(), PowerCut::Delayed);
+    c.ok(host_down("host1"));
+    assert_eq!(power_cut(&c.state, "host1", since_ms).unwrap(), PowerCut::Prompt);
+}
+
+#[test]
 fn an_unreachable_host_is_down_once_its_bmc_reports_off() {
     let mut c = with_bmc(MISSING);
     let since_ms = c.now_ms;

@@ -161,6 +161,39 @@ fn a_witness_counts_once() {
 }
 
 #[test]
+fn a_late_answer_does_not_count_in_the_next_round() {
+    let mut rules = keeper_of(&[leased()]);
+    let first = rules.begin_round((START + 600) * MS).unwrap().round;
+    for index in 0..2 {
+        rules.answered(first, &witness(index), true, (START + 600) * MS);
+    }
+    assert_eq!(round(&mut rules, START + 1_200, &[true], START + 1_200), None);
+    assert_eq!(
+        rules.answered(first, &witness(2), true, (START + 1_200) * MS),
+        None
+    );
+    assert_eq!(read(&mut rules, &leased(), START + 1_200), Some(START + 2_600));
+}
+
+#[test]
+fn a_majority_under_earlier_terms_extends_nothing() {
+    let mut rules = keeper_of(&[leased()]);
+    assert_eq!(
+        round(&mut rules, START + 600, &[true, true], START + 600),
+        Some(true)
+    );
+    let calls = rules.begin_round((START + 1_200) * MS).unwrap();
+    configure(&mut rules, &request(2, START));
+    for witness in &calls.witnesses {
+        assert_eq!(
+            rules.answered(calls.round, witness, true, (START + 1_200) * MS),
+            None
+        );
+    }
+    assert_eq!(read(&mut rules, &leased(), START + 1_200), None);
+}
+
+#[test]
 fn a_host_without_a_running_guest_or_with_only_frozen_leases_does_not_call() {
     let frozen = info("a", VmmState::Frozen, START - 1);
     let due = |vmms: &[VmmInfo]| next_round_ms(&keeper_of(vmms), START);
@@ -234,6 +267,14 @@ fn keep_running_refuses_a_run_that_may_belong_to_another_host() {
         assert_eq!(refusal.unwrap_err().code, Code::VmState);
         assert_eq!(read(&mut rules, &leased(), 20_000), None);
     }
+}
+
+#[test]
+fn keep_running_does_not_revive_a_run_that_was_handed_over_since() {
+    let mut rules = keeper_of(&[leased()]);
+    rules.keep_running(vec![run("a")], START * MS).unwrap();
+    let source = info("a", VmmState::HandedOver, START + LEASE_MS);
+    assert_eq!(read(&mut rules, &source, 20_000), None);
 }
 
 #[test]
