@@ -18,4 +18,3 @@ pub mod server;
 pub mod services;
 pub mod threads;
 mod trusted_proxies;
-mod verified_peers;

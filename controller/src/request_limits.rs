@@ -13,7 +13,7 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use drover_pki::{IdentityKind, VerifiedPeer, peer_identity, transfer_time};
+use drover_pki::{IdentityKind, VerifiedPeer, VerifiedPeers, peer_identity, transfer_time};
 use drover_proto::{ApiError, Code};
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::StreamExt;
@@ -22,7 +22,6 @@ use tonic::metadata::MetadataMap;
 
 use crate::api::{Caller, Service};
 use crate::consensus::{Consensus, NOT_A_MEMBER, only_controllers};
-use crate::verified_peers::VerifiedPeers;
 
 /// Incomplete requests per caller, and their total size in bytes. A registration, the largest request, has up to 4 MiB.
 const MESSAGES_MAX: usize = 1024;

@@ -20,8 +20,8 @@ use tonic::transport::{Certificate, ClientTlsConfig, ServerTlsConfig};
 use crate::files::certificates;
 use crate::loaded::{Loaded, Validity};
 use crate::{
-    ClusterCa, Identity, IdentityKind, Network, PkiError, SecondIps, TlsFiles, VerifiedPeer, check_descent,
-    identity_of, renewal,
+    ClusterCa, Identity, IdentityKind, Network, PkiError, SecondIps, TlsFiles, VerifiedPeer, VerifiedPeers,
+    check_descent, identity_of, renewal,
 };
 
 /// Time limit of a TLS handshake, so that silent peers cannot pile up.
@@ -54,6 +54,7 @@ pub struct Credentials {
     /// What [`Credentials::link`] uses instead of TLS over TCP.
     pub(crate) network: Option<Arc<dyn Network>>,
     second_ips: Arc<SecondIps>,
+    pub(crate) callers: VerifiedPeers,
 }
 
 impl fmt::Debug for Credentials {
@@ -75,6 +76,7 @@ impl Credentials {
             generation: AtomicU64::new(0),
             network: None,
             second_ips: Arc::default(),
+            callers: VerifiedPeers::default(),
         }
     }
 
@@ -89,6 +91,7 @@ impl Credentials {
             generation: AtomicU64::new(0),
             network: Some(network),
             second_ips: Arc::default(),
+            callers: VerifiedPeers::default(),
         }
     }
 

@@ -33,6 +33,7 @@ mod revocation;
 mod secured;
 mod server_key;
 mod two_links;
+mod verified_peers;
 mod web;
 
 pub use ca::{ClusterCa, IssuedCert};
@@ -51,4 +52,5 @@ pub use renewal::SigningRequest;
 pub use rustls_pki_types::CertificateDer;
 pub use secured::Secured;
 pub use two_links::{LinkState, SecondIps, TwoLinks, check_second_ip, link_report};
+pub use verified_peers::VerifiedPeers;
 pub use web::WebCertificate;

@@ -35,14 +35,7 @@ impl Credentials {
 
     /// The caller of `request`, unless [`Credentials::set_revocations`] covers it.
     pub fn unrevoked_caller<T>(&self, request: &tonic::Request<T>) -> Result<VerifiedPeer, ApiError> {
-        let (peer, revocations) = (
-            VerifiedPeer::of_request(request, &self.identity().cluster)?,
-            self.revocations(),
-        );
-        revocations.check(&peer.certificate)?;
-        if let Some(chain) = request.peer_certs() {
-            check_descent(&chain, revocations.anchor.as_ref())?;
-        }
-        Ok(peer)
+        self.callers
+            .admit(request, &self.identity().cluster, &self.revocations())
     }
 }
