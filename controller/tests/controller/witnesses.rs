@@ -31,7 +31,7 @@ struct Host {
     sends_heartbeats: bool,
     calls_witnesses: bool,
     /// Dropping it closes the witness's port.
-    _server: JoinSet<Result<(), tonic::transport::Error>>,
+    server: JoinSet<Result<(), tonic::transport::Error>>,
 }
 
 impl Host {
@@ -63,7 +63,7 @@ impl Host {
             report: KeeperReport::default(),
             sends_heartbeats: true,
             calls_witnesses: false,
-            _server: server,
+            server,
         }
     }
 
@@ -136,6 +136,28 @@ async fn with_witnesses(timing: &serde_json::Value) -> (Cluster, Vec<Host>) {
     })
     .await;
     (cluster, hosts)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hosts_are_not_asked_to_probe_a_candidate_that_the_leader_cannot_reach() {
+    let cluster = Cluster::start(1, &usual()).await;
+    until("the feature level is raised", || {
+        (cluster.node(0).read(State::feature_level) >= WITNESSES).then_some(())
+    })
+    .await;
+    let mut hosts = Vec::new();
+    for name in ["host1", "host2", "host3", "host4"] {
+        let mut host = Host::join(&cluster, name).await;
+        if name == "host1" {
+            host.server.shutdown().await;
+        }
+        hosts.push(host);
+    }
+    work_until(&cluster, &mut hosts, "witnesses are chosen", |state, hosts| {
+        assert!(hosts.iter().all(|host| host.report.unreached_addrs.is_empty()));
+        !state.witnesses().is_empty()
+    })
+    .await;
 }
 
 fn unreachable_code(state: &State) -> Option<Code> {

@@ -134,6 +134,9 @@ impl Reconciler for Witnesses {
             }
         };
         self.probe(state, survey.as_ref(), now.instant);
+        // Each survey makes every host open connections, so one that fails for the leader is not sent.
+        let is_reached = |witness: &WitnessRef| observed.leader_reaches(witness) == Some(true);
+        let survey = survey.filter(|survey| survey.candidates.iter().all(is_reached));
         memory.witnesses.publish(survey, obstacle);
         self.terms.plan(&situation)
     }
