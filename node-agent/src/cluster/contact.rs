@@ -23,6 +23,8 @@ use crate::util::error_logger::ErrorLogger;
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause if another agent uses this host's name, which may last.
 const NAME_TAKEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Pause after a heartbeat of a host that the controllers do not know.
+const UNKNOWN_HOST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Heartbeats within a lease, so that it is renewed before the keeper calls its witnesses.
@@ -177,6 +179,8 @@ impl Contact<'_> {
                     let age = Duration::from_nanos(boottime_ns().saturating_sub(sent_ns));
                     period.saturating_sub(age).max(HEARTBEAT_INTERVAL_MIN)
                 }
+                // Only a registration helps, and it ends this pause. Quick retries would delay those of other new hosts.
+                Err(fault) if fault.code == Code::HostNotFound => UNKNOWN_HOST_RETRY_INTERVAL,
                 // All hosts retry at once while the controllers start. A lease that can still be saved keeps the pause short.
                 Err(fault) => {
                     let left_ns = self.grants.borrow().deadline_ns.checked_sub(boottime_ns());
