@@ -1,7 +1,7 @@
 //! The keeper's decisions, without IO or clock. Times are nanoseconds of `CLOCK_BOOTTIME`.
 //!
 //! ```text
-//!   a lease runs low ──► round: Hear to all witnesses ──majority──► heard until (start of the round + lease)
+//!   a lease runs low ──► round: Hear to the witnesses ──majority──► heard until (start of the round + lease)
 //!                          ▲          │ no majority                        │
 //!                          └─ pause ◄─┘              read a VMM, then the clock: extend it if its lease is still valid
 //! ```
@@ -10,6 +10,7 @@
 //! [`Rules::keep_running`], which rests on a person's confirmation, overrides that.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::{repeat, repeat_n};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ const POLL_NS: u64 = 1_000_000_000;
 /// Bounds of the time limit of a call to a witness, which is a quarter of the lease.
 const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
+/// The witnesses that a round calls at once: all of three, or a majority of five. This spares large clusters two fifths of the calls.
+const FIRST_CALLS: usize = 3;
 
 /// A VMM's latest answer.
 struct Reading {
@@ -75,7 +78,17 @@ impl Reading {
 pub(super) struct Calls {
     pub(super) round: u64,
     pub(super) witnesses: Vec<WitnessRef>,
+    /// Counted from the start of the round.
     pub(super) timeout: Duration,
+    reserve_delay: Duration,
+}
+
+impl Calls {
+    /// Each witness with the delay of its call. A delayed call is made only if its round [is open](Rules::is_open) then.
+    pub(super) fn with_delays(self) -> impl Iterator<Item = (WitnessRef, Duration)> {
+        let delays = repeat_n(Duration::ZERO, FIRST_CALLS).chain(repeat(self.reserve_delay));
+        self.witnesses.into_iter().zip(delays)
+    }
 }
 
 /// The round in progress.
@@ -102,6 +115,7 @@ pub(super) struct Rules {
     /// The number of the latest round.
     rounds: u64,
     round: Option<Round>,
+    last_round_failed: bool,
     retry_at_ns: u64,
     /// The deadline that the latest majority under the current terms allows.
     heard_until_ns: u64,
@@ -219,21 +233,36 @@ impl Rules {
         Some(self.needed_at_ns(now_ns)?.max(earliest_ns))
     }
 
-    /// Begins a round if one is due. The calls must be sent after `now_ns`, and each must end in [`Self::answered`].
+    /// Begins a round if one is due. The calls must be sent after `now_ns`, and each that is sent must end in [`Self::answered`].
     pub(super) fn begin_round(&mut self, now_ns: u64) -> Option<Calls> {
         self.next_round_ns(now_ns).filter(|due_ns| *due_ns <= now_ns)?;
-        let witnesses = self.witnesses().to_vec();
+        let mut witnesses = self.witnesses().to_vec();
+        // No witness is left out twice in a row, so each can tell a leader that this host is alive.
+        let turn = usize::try_from(self.rounds).unwrap_or(0) % witnesses.len();
+        let first = turn * FIRST_CALLS % witnesses.len();
+        witnesses.rotate_left(first);
         self.rounds += 1;
         self.round = Some(Round {
             began_ns: now_ns,
             unanswered: witnesses.len(),
             heard_by: BTreeSet::new(),
         });
+        let timeout = Duration::from_nanos(self.lease_ns() / 4).clamp(HEAR_TIMEOUT_MIN, HEAR_TIMEOUT_MAX);
         Some(Calls {
             round: self.rounds,
             witnesses,
-            timeout: Duration::from_nanos(self.lease_ns() / 4).clamp(HEAR_TIMEOUT_MIN, HEAR_TIMEOUT_MAX),
+            timeout,
+            reserve_delay: if self.last_round_failed {
+                Duration::ZERO
+            } else {
+                timeout / 2
+            },
         })
+    }
+
+    /// Whether this round still needs answers.
+    pub(super) fn is_open(&self, round: u64) -> bool {
+        round == self.rounds && self.round.is_some()
     }
 
     /// Takes the outcome of a call. If that decides the round, returns whether a majority has heard it.
@@ -277,7 +306,7 @@ impl Rules {
         } else {
             return None;
         }
-        self.round = None;
+        (self.round, self.last_round_failed) = (None, heard < needed);
         Some(heard >= needed)
     }
 

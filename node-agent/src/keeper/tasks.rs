@@ -82,7 +82,7 @@ impl Shared {
 
 /// Makes the rounds. Calls that a round no longer needs run to their end.
 pub(super) async fn call_witnesses(shared: Arc<Shared>) {
-    let links = &shared.links;
+    let shared = &*shared;
     let mut in_flight = FuturesUnordered::new();
     let mut logged: Option<(bool, u64)> = None;
     loop {
@@ -90,20 +90,29 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
         let calls = shared.rules().begin_round(now_ns);
         if let Some(calls) = calls {
             let (round, limit) = (calls.round, calls.timeout);
-            for witness in calls.witnesses {
+            for (witness, delay) in calls.with_delays() {
                 in_flight.push(async move {
-                    let outcome = links.hear(&witness, limit).await;
-                    (round, witness, outcome)
+                    if !delay.is_zero() {
+                        sleep(delay).await;
+                        if !shared.rules().is_open(round) {
+                            return None;
+                        }
+                    }
+                    let outcome = shared.links.hear(&witness, limit.saturating_sub(delay)).await;
+                    Some((round, witness, outcome))
                 });
             }
         }
         let next_ns = shared.rules().next_round_ns(now_ns);
         let pause = Duration::from_nanos(next_ns.unwrap_or(0).saturating_sub(now_ns));
-        let (round, witness, outcome) = tokio::select! {
+        let answer = tokio::select! {
             biased;
             Some(answer) = in_flight.next() => answer,
             () = shared.reschedule.notified() => continue,
             () = sleep(pause), if next_ns.is_some() => continue,
+        };
+        let Some((round, witness, outcome)) = answer else {
+            continue;
         };
         let now_ns = boottime_ns();
         let Some(is_heard) = shared.rules().answered(round, &witness, outcome.is_ok(), now_ns) else {

@@ -98,6 +98,28 @@ fn run(vm: &str) -> KeptRun {
 }
 
 #[test]
+fn three_of_five_witnesses_are_called_in_turns_and_all_after_a_failed_round() {
+    let (mut rules, mut five) = (keeper_of(&[unleased()]), request(2, START));
+    five.terms.as_mut().unwrap().witnesses = (0..5).map(witness).collect();
+    configure(&mut rules, &five);
+    let mut now_ms = START;
+    let mut called_at_once = |has_heard| {
+        now_ms += LEASE_MS;
+        let calls = rules.begin_round(now_ms * MS).unwrap();
+        let (round, mut digits) = (calls.round, String::new());
+        assert!(rules.is_open(round));
+        for (witness, _) in calls.with_delays().filter(|(_, delay)| delay.is_zero()) {
+            rules.answered(round, &witness, has_heard, now_ms * MS);
+            digits += witness.name.trim_start_matches("host");
+        }
+        assert!(!rules.is_open(round));
+        digits
+    };
+    let called = [true, true, false, true, true].map(&mut called_at_once);
+    assert_eq!(called, ["012", "340", "123", "40123", "234"]);
+}
+
+#[test]
 fn working_heartbeats_postpone_the_round() {
     let mut rules = keeper_of(&[leased()]);
     assert_eq!(next_round_ms(&rules, START), Some(START + 600));
