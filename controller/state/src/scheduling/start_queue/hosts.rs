@@ -16,7 +16,7 @@ use crate::vms::checks::{awaits_first_report, is_highly_available};
 
 /// VMs that boot on a host at a time. Starting all together takes longer, and delays those with a high priority. Restores
 /// may take long, so they do not count.
-pub const BOOTS_AT_ONCE_MAX: usize = 8;
+pub const BOOTS_AT_ONCE_MAX: usize = 16;
 
 /// The host for a VM.
 pub(super) enum Choice {
