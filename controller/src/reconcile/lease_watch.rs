@@ -1,4 +1,5 @@
-//! The shell of the task `leases`: sends its queries to the witnesses, and runs it when an answer arrives or a query is due.
+//! The shell of the task `leases`: sends its queries to the witnesses, and runs it when an answer arrives, a query is due, or a
+//! lease expires.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -77,9 +78,9 @@ impl Reconciler for LeaseWatch {
     }
 
     async fn has_news(&mut self) {
-        let next_query = self.leases.inquiry.next_query();
+        let next_due = self.leases.next_due();
         let is_due = async move {
-            match next_query {
+            match next_due {
                 Some(due) => sleep(due.saturating_duration_since(Instant::now())).await,
                 None => pending::<()>().await,
             }

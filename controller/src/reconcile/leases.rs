@@ -26,6 +26,9 @@ use super::silences::{Inquiry, Obstacle, Suspect};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::api::memory::leases::long_silence;
 
+/// A host is silent only once more than its timeout has passed.
+const AFTER_EXPIRY: Duration = Duration::from_millis(1);
+
 pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
     term: u64,
@@ -34,6 +37,8 @@ pub(super) struct Leases {
     planned: Option<(Instant, bool)>,
     /// The id of the grace period, and since when it elapses.
     elapsing: Option<(u64, Instant)>,
+    /// As of the last plan.
+    next_expiry: Option<Instant>,
 }
 
 impl Leases {
@@ -44,6 +49,7 @@ impl Leases {
             inquiry: Inquiry::default(),
             planned: None,
             elapsing: None,
+            next_expiry: None,
         }
     }
 
@@ -55,6 +61,7 @@ impl Leases {
     pub(super) fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let now = now.instant;
         self.update_suspects(state, now);
+        self.next_expiry = self.memory.leases.next_expiry(timeout(state), now);
         // Alone, because a leader that is cut off waits for this entry; hosts that return meanwhile are not declared down.
         if let Some(begin) = self.begin_grace_period(state, now) {
             return vec![begin];
@@ -72,6 +79,12 @@ impl Leases {
         lost.into_iter()
             .map(|host| Kind::HostDown(HostDown { host }))
             .collect()
+    }
+
+    /// When the next plan is due: a query must be sent, or another host may have become silent.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let expiry = self.next_expiry.map(|expiry| expiry + AFTER_EXPIRY);
+        expiry.into_iter().chain(self.inquiry.next_query()).min()
     }
 
     pub(super) fn on_result(&mut self, kind: &Kind, outcome: &Result<(), ApiError>) {
@@ -226,11 +239,13 @@ mod tests {
                 .note(3, host, start + Duration::from_millis(1_000));
         }
         assert!(task.plan(&state, at(5_500)).is_empty());
+        assert_eq!(task.next_due(), Some(at(5_501).instant));
         let commands = task.plan(&state, at(5_501));
         assert_eq!(commands, [Kind::HostDown(HostDown { host: "host1".into() })]);
         apply(&mut state, commands[0].clone());
         task.on_result(&commands[0], &Ok(()));
         assert!(task.plan(&state, at(5_502)).is_empty());
+        assert_eq!(task.next_due(), Some(at(6_501).instant));
     }
 
     #[test]

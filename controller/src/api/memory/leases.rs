@@ -137,6 +137,16 @@ impl Leases {
         silent.collect()
     }
 
+    /// When the next host will have been silent for `timeout`, unless a heartbeat comes first.
+    pub(crate) fn next_expiry(&self, timeout: Duration, now: Instant) -> Option<Instant> {
+        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let valid = table
+            .hosts
+            .values()
+            .filter(|lease| !lease.has_expired(timeout, now));
+        valid.map(|lease| lease.received + timeout).min()
+    }
+
     /// Whether the lease of one of `hosts` has expired, and most of them fell silent together with it. Takes the arguments of
     /// [`Leases::begin_host_down`]; call it first. One host alone is never a mass silence.
     pub fn mass_silence<'a>(
