@@ -51,7 +51,7 @@ pub fn start(binaries: &Path, folder: &Path, certificates: &Certificates) -> Res
             child: None,
             earlier_cpu_s: 0.0,
         };
-        controller.start()?;
+        controller.start(false)?;
         controllers.push(controller);
     }
     Ok(controllers)
@@ -63,12 +63,15 @@ pub fn free_addrs(count: usize) -> std::io::Result<Vec<SocketAddr>> {
 }
 
 impl Controller {
-    pub fn start(&mut self) -> Result<()> {
+    pub fn start(&mut self, is_behind_keepers: bool) -> Result<()> {
         let log = File::options()
             .create(true)
             .append(true)
             .open(self.home.with_extension("log"))?;
         let mut command = process::command(&self.program);
+        if is_behind_keepers {
+            process::start_behind_keepers(&mut command);
+        }
         command.arg("--config").arg(self.home.join("controller.json"));
         let child = command.stdout(log.try_clone()?).stderr(log).spawn();
         self.child = Some(child.with_context(|| format!("starting {}", self.program.display()))?);

@@ -1,6 +1,7 @@
 //! Limits, lifetime, CPU time and memory of processes.
 #![allow(unsafe_code)]
 
+use std::fs::DirEntry;
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -34,6 +35,40 @@ pub fn command(program: &Path) -> Command {
     // SAFETY: the closure makes one system call, and neither allocates nor locks.
     unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
     command
+}
+
+/// Puts a thread behind the keepers and witnesses; 0 is the calling one. May run between fork and exec.
+///
+/// In a cluster, keepers do not share their processors with three starting controllers and a thousand agents. Raising
+/// their priority instead would need root.
+pub fn yield_to_keepers(thread: u32) {
+    const NICE_STEP: i32 = 10;
+    // SAFETY: they have no preconditions. After a failure the thread keeps its priority.
+    unsafe {
+        let main = libc::getpriority(libc::PRIO_PROCESS, std::process::id());
+        libc::setpriority(libc::PRIO_PROCESS, thread, main + NICE_STEP);
+    }
+}
+
+/// Makes the command's process [yield to the keepers](yield_to_keepers).
+pub fn start_behind_keepers(command: &mut Command) {
+    // SAFETY: the closure makes three system calls, and neither allocates nor locks.
+    unsafe {
+        command.pre_exec(|| {
+            yield_to_keepers(0);
+            Ok(())
+        })
+    };
+}
+
+/// The ids of this process's threads that have this name.
+pub fn threads_named(name: &str) -> io::Result<Vec<u32>> {
+    let tasks = std::fs::read_dir("/proc/self/task")?.flatten();
+    let has_name = |task: &DirEntry| {
+        std::fs::read_to_string(task.path().join("comm")).is_ok_and(|comm| comm.trim_end() == name)
+    };
+    let id = |task: DirEntry| task.file_name().to_str()?.parse().ok();
+    Ok(tasks.filter(has_name).filter_map(id).collect())
 }
 
 /// CPU seconds of a process; 0 if it does not exist.

@@ -1,6 +1,6 @@
-//! Counts the hosts that were declared down while they were alive.
+//! Counts the hosts that were declared down or unreachable while they were alive.
 //!
-//! Events are dropped under load, and `Host.lost_ms` omits losses in a grace period. But going down sets `Host.changed_ms`,
+//! Events are dropped under load, and `Host.lost_ms` omits losses in a grace period. But both changes set `Host.changed_ms`,
 //! and nothing else in this benchmark does so after the registration.
 
 use std::collections::{BTreeMap, BTreeSet};

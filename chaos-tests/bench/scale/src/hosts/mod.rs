@@ -1,7 +1,8 @@
 //! The simulated hosts. Each has its own certificate and connections, and calls through the agent's client.
 //!
 //! [`loops`] feeds grants and desired states into [`runs`], which stands for the VMMs and asks for [`jobs`]. The hosts have
-//! their own runtime, so that the users' load does not delay heartbeats. Each has the calling side of a keeper.
+//! their own runtime, so that the users' load does not delay heartbeats. Each has the calling side of a keeper. These run on a
+//! further runtime, because a real keeper is a process of its own and never waits for its agent.
 
 mod jobs;
 mod loops;
@@ -21,7 +22,7 @@ use drover_node_agent::keeper::EmbeddedKeeper;
 use drover_pki::IdentityKind;
 use drover_proto::v1::{HostSpec, LoadReport, Settings};
 use tokio::net::TcpSocket;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -31,6 +32,9 @@ use crate::certificates::Certificates;
 use crate::controllers::{IP, free_addrs};
 use crate::witnesses::{self, Witness};
 use crate::{process, specs};
+
+/// The name of the threads that run the agents.
+pub const AGENT_THREADS: &str = "hosts";
 
 /// What the tasks of one host share.
 struct Host {
@@ -66,7 +70,7 @@ pub struct Hosts {
     lost_cpu_s: f64,
     /// Holds the witness port of the other hosts, and does not listen.
     closed_port: TcpSocket,
-    runtime: Option<Runtime>,
+    runtimes: Vec<Runtime>,
 }
 
 impl Hosts {
@@ -80,17 +84,15 @@ impl Hosts {
         let closed_port = TcpSocket::new_v4()?;
         closed_port.bind(SocketAddr::from((IP, 0)))?;
         let witness_addrs = free_addrs(witnesses::wanted(count))?;
-        let runtime = Builder::new_multi_thread()
-            .thread_name("hosts")
-            .enable_all()
-            .build()?;
-        let handle = runtime.handle().clone();
+        let runtime = |name| Builder::new_multi_thread().thread_name(name).enable_all().build();
+        let runtimes = [runtime(AGENT_THREADS)?, runtime("keepers")?];
+        let [handle, keepers] = runtimes.each_ref().map(|runtime| runtime.handle().clone());
         let mut hosts = Self {
             live: Vec::new(),
             witnesses: Vec::new(),
             lost_cpu_s: 0.0,
             closed_port,
-            runtime: Some(runtime),
+            runtimes: runtimes.into(),
         };
         let closed_addr = hosts.closed_port.local_addr()?;
         let _entered = handle.enter();
@@ -121,9 +123,10 @@ impl Hosts {
             });
             // Spreads the heartbeats over their period.
             let delay = Duration::from_secs_f64(number as f64 / count as f64);
-            hosts
-                .live
-                .push((host.clone(), tokio::spawn(live(host, queue, delay))));
+            hosts.live.push((
+                host.clone(),
+                tokio::spawn(live(host, queue, delay, keepers.clone())),
+            ));
         }
         Ok(hosts)
     }
@@ -195,19 +198,19 @@ impl Hosts {
 impl Drop for Hosts {
     fn drop(&mut self) {
         // Dropping a runtime blocks, which the caller's runtime forbids.
-        if let Some(runtime) = self.runtime.take() {
+        for runtime in self.runtimes.drain(..) {
             runtime.shutdown_background();
         }
     }
 }
 
 /// Owns all tasks of a host, so that they end with it.
-async fn live(host: Arc<Host>, mut queue: mpsc::UnboundedReceiver<Job>, delay: Duration) {
+async fn live(host: Arc<Host>, mut queue: mpsc::UnboundedReceiver<Job>, delay: Duration, keepers: Handle) {
     tokio::time::sleep(delay).await;
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(loops::register(host.clone()));
     tasks.spawn(loops::heartbeat(host.clone()));
-    tasks.spawn(loops::keep(host.clone()));
+    tasks.spawn_on(loops::keep(host.clone()), &keepers);
     tasks.spawn(loops::report_load(host.clone()));
     tasks.spawn(loops::watch_desired(host.clone()));
     while let Some(job) = queue.recv().await {

@@ -8,6 +8,8 @@ use tokio::time::sleep;
 
 use super::{Bench, until};
 use crate::controllers::Controller;
+use crate::hosts::AGENT_THREADS;
+use crate::process;
 
 const LOST_PERCENT: usize = 4;
 
@@ -45,13 +47,21 @@ pub async fn restart_all(bench: &mut Bench) -> Result<()> {
     let before = bench.hosts.epochs();
     let began = Instant::now();
     bench.controllers.iter_mut().for_each(Controller::kill);
-    bench.controllers.iter_mut().try_for_each(Controller::start)?;
+    start_all(bench)?;
     recover(bench, "restart_grants_s", began).await;
     bench.until_all_run().await;
     let after = bench.hosts.epochs();
     let changed = before.iter().filter(|(vm, epoch)| after.get(*vm) != Some(epoch));
     bench.report.set("restart_new_epochs", changed.count());
     Ok(())
+}
+
+/// Starts the killed controllers. From now on, they and the agents get only the processor time that the keepers leave.
+pub fn start_all(bench: &mut Bench) -> Result<()> {
+    let agents = process::threads_named(AGENT_THREADS)?;
+    agents.into_iter().for_each(process::yield_to_keepers);
+    let mut controllers = bench.controllers.iter_mut();
+    controllers.try_for_each(|controller| controller.start(true))
 }
 
 /// Reports when all hosts have grants again. Then waits until the new leader could have declared hosts down.

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use tokio::time::sleep;
 
 use super::Bench;
-use super::failures::recover;
+use super::failures::{recover, start_all};
 use crate::controllers::Controller;
 use crate::{process, witnesses};
 
@@ -39,7 +39,7 @@ pub async fn without_controllers(bench: &mut Bench) -> Result<()> {
     let leased: usize = bench.hosts.runs().map(|mut runs| runs.leased()).sum();
     bench.report.set("witness_busy_guests", leased);
     let began = Instant::now();
-    bench.controllers.iter_mut().try_for_each(Controller::start)?;
+    start_all(bench)?;
     recover(bench, "return_grants_s", began).await;
     measured
 }
