@@ -453,6 +453,7 @@ fn a_vmm_that_a_keeper_extends_is_given_up_only_after_it_was_killed() {
     }];
     world.c.state = drover_state::State::decode(&snapshot.encode_to_vec()).unwrap();
     world.pass(100);
+    assert_eq!(world.run_of("vm1"), ("host1", VmState::Stopping));
     let abandon = Kind::EvacuateVm(EvacuateVm {
         vm: "vm1".into(),
         expected_epoch: 1,
