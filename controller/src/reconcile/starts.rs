@@ -121,6 +121,11 @@ mod tests {
     #[test]
     fn a_host_starts_some_at_a_time_and_who_waits_for_that_has_no_reason_to_tell() {
         let mut state = cluster();
+        for host in ["host1", "host2", "host3"] {
+            let mut spec = state.host(host).unwrap().spec.clone().unwrap();
+            spec.capacity.get_or_insert_default().cpus = 8;
+            apply(&mut state, Kind::RegisterHost(spec));
+        }
         let count = 3 * BOOTS_AT_ONCE_MAX + 1;
         for number in 0..count {
             let mut spec = vm_spec(&format!("vm{number}"), 16);

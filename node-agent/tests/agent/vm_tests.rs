@@ -195,7 +195,7 @@ pub async fn a_vmm_that_was_forced_off_on_its_host_is_reported_stopped() {
     kill_9(&info);
     let _agent = world.agent().await;
     let reason = world.fleet.until_vm(VmState::Stopped, 1).await.reason.unwrap();
-    assert_eq!(reason.code, Code::VmStopped.as_str());
+    assert_eq!(reason.code, Code::ForcedOff.as_str());
 }
 
 pub async fn a_vm_that_is_stopped_is_destroyed_and_reported_stopped() {

@@ -237,7 +237,7 @@ fn vms_that_wait_for_their_busy_host_do_not_each_search_for_a_free_one() {
     cut_power(&mut c, &["host1", "host3"]);
     end_grace_period(&mut c);
     let (starts, _, looks) = cost_of_plan(&c);
-    assert_eq!(starts, 8);
+    assert_eq!(starts, drover_state::start_queue::BOOTS_AT_ONCE_MAX);
     // Each VM examines its own host twice, or once if that is busy.
     assert!(looks < 40 * 2, "{looks} looks");
 }
