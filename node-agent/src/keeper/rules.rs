@@ -252,12 +252,22 @@ impl Rules {
             round: self.rounds,
             witnesses,
             timeout,
-            reserve_delay: if self.last_round_failed {
+            reserve_delay: if self.is_at_risk(now_ns) {
                 Duration::ZERO
             } else {
                 timeout / 2
             },
         })
+    }
+
+    /// Whether a round must call all witnesses at once: some have failed lately, or a lease has little time left.
+    fn is_at_risk(&self, now_ns: u64) -> bool {
+        let is_unreached =
+            |witness: &WitnessRef| witness.addrs.iter().all(|addr| self.unreached.contains(addr));
+        let ends_soon = |vmm: &Reading| {
+            vmm.has_valid_lease(now_ns) && vmm.deadline_ns < now_ns.saturating_add(self.lease_ns() / 2)
+        };
+        self.last_round_failed || self.witnesses().iter().any(is_unreached) || self.readings().any(ends_soon)
     }
 
     /// Whether this round still needs answers.

@@ -97,11 +97,30 @@ fn run(vm: &str) -> KeptRun {
     }
 }
 
-#[test]
-fn three_of_five_witnesses_are_called_in_turns_and_all_after_a_failed_round() {
-    let (mut rules, mut five) = (keeper_of(&[unleased()]), request(2, START));
+fn with_five_witnesses(vmm: VmmInfo) -> Rules {
+    let (mut rules, mut five) = (keeper_of(&[vmm]), request(2, START));
     five.terms.as_mut().unwrap().witnesses = (0..5).map(witness).collect();
     configure(&mut rules, &five);
+    rules
+}
+
+#[test]
+fn all_five_witnesses_are_called_at_once_if_one_is_unreached_or_the_round_is_late() {
+    for (unreached, began_ms, expected) in [(None, 1_000, 3), (None, 1_001, 5), (Some(4), 600, 5)] {
+        let mut rules = with_five_witnesses(leased());
+        rules.probed(
+            0,
+            unreached.into_iter().flat_map(|at| witness(at).addrs).collect(),
+        );
+        let calls = rules.begin_round((START + began_ms) * MS).unwrap();
+        let at_once = calls.with_delays().filter(|(_, delay)| delay.is_zero());
+        assert_eq!(at_once.count(), expected, "after {began_ms} ms");
+    }
+}
+
+#[test]
+fn three_of_five_witnesses_are_called_in_turns_and_all_after_a_failed_round() {
+    let mut rules = with_five_witnesses(unleased());
     let mut now_ms = START;
     let mut called_at_once = |has_heard| {
         now_ms += LEASE_MS;
