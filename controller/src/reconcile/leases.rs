@@ -28,6 +28,8 @@ use crate::api::memory::leases::long_silence;
 
 /// A host is silent only once more than its timeout has passed.
 const AFTER_EXPIRY: Duration = Duration::from_millis(1);
+/// Shortest time from a plan to one for an expiry, so that hosts that fall silent together share them.
+const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
@@ -37,7 +39,7 @@ pub(super) struct Leases {
     planned: Option<(Instant, bool)>,
     /// The id of the grace period, and since when it elapses.
     elapsing: Option<(u64, Instant)>,
-    /// As of the last plan.
+    /// When the next host may have become silent, as of the last plan.
     next_expiry: Option<Instant>,
 }
 
@@ -61,7 +63,8 @@ impl Leases {
     pub(super) fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let now = now.instant;
         self.update_suspects(state, now);
-        self.next_expiry = self.memory.leases.next_expiry(timeout(state), now);
+        let expiry = self.memory.leases.next_expiry(timeout(state), now);
+        self.next_expiry = expiry.map(|at| (at + AFTER_EXPIRY).max(now + PLAN_INTERVAL_MIN));
         // Alone, because a leader that is cut off waits for this entry; hosts that return meanwhile are not declared down.
         if let Some(begin) = self.begin_grace_period(state, now) {
             return vec![begin];
@@ -83,8 +86,10 @@ impl Leases {
 
     /// When the next plan is due: a query must be sent, or another host may have become silent.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        let expiry = self.next_expiry.map(|expiry| expiry + AFTER_EXPIRY);
-        expiry.into_iter().chain(self.inquiry.next_query()).min()
+        self.next_expiry
+            .into_iter()
+            .chain(self.inquiry.next_query())
+            .min()
     }
 
     pub(super) fn on_result(&mut self, kind: &Kind, outcome: &Result<(), ApiError>) {
@@ -239,7 +244,7 @@ mod tests {
                 .note(3, host, start + Duration::from_millis(1_000));
         }
         assert!(task.plan(&state, at(5_500)).is_empty());
-        assert_eq!(task.next_due(), Some(at(5_501).instant));
+        assert_eq!(task.next_due(), Some(at(5_510).instant));
         let commands = task.plan(&state, at(5_501));
         assert_eq!(commands, [Kind::HostDown(HostDown { host: "host1".into() })]);
         apply(&mut state, commands[0].clone());
