@@ -1,7 +1,7 @@
 //! Identifies the peer of each request, and refuses it if its certificate is revoked.
 //!
 //! Parsing and signatures are cached, so that heartbeats and calls to witnesses stay cheap. The revocations are looked up every
-//! time, so they also apply to open connections.
+//! time, so they also apply to open connections. A certificate's expiry only refuses new connections.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
