@@ -30,6 +30,8 @@ fn what_makes_no_sense_is_refused_with_its_code_and_changes_nothing() {
     let Some(cluster) = cluster() else { return };
     let mut console = boot(&cluster, 1, STEADY);
     let (at, _) = cluster.await_runs_exactly_once(VM);
+    // Their choice is an event.
+    cluster.await_witnesses();
     let here = host_name(at);
     let spec = |change: fn(&mut VmSpec)| {
         let mut spec = probe_spec("vm2", "", 64, 1, STEADY);

@@ -28,6 +28,8 @@ fn a_dry_run_tells_what_a_busy_guest_writes_changes_nothing_and_the_move_after_i
     console.await_more(client, 2);
     let (source, epoch) = cluster.await_runs_exactly_once(VM);
     let (here, there) = (host_name(source), host_name(next(source)));
+    // Their choice is an event.
+    cluster.await_witnesses();
     let (vm, events) = (client.vm(VM).expect("a VM"), client.last_event().expect("events"));
 
     // On a busy machine the guest may get no processor while it is watched.
