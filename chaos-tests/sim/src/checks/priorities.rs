@@ -47,6 +47,11 @@ fn is_waiting(state: &State, vm: &Vm) -> bool {
     }
 }
 
+/// Whether the VM has failed, and the cluster starts it again after a pause. Its room is reserved meanwhile.
+fn awaits_restart(vm: &Vm) -> bool {
+    vm.state() == VmState::Failed && is_highly_available(vm)
+}
+
 /// Whether the host reports the VM's pools and networks.
 fn offers_all(state: &State, host: &Host, vm: &Vm) -> bool {
     let (Some(offer), spec) = (&host.spec, spec_of(vm)) else {
@@ -119,7 +124,8 @@ impl Priorities {
             };
             let name = &spec_of(vm).name;
             let is_ahead = |other: &&Vm| {
-                spec_of(other).name != *name && rank(other) >= rank(vm) && is_waiting(state, other)
+                let needs_room = is_waiting(state, other) || awaits_restart(other);
+                spec_of(other).name != *name && rank(other) >= rank(vm) && needs_room
             };
             let ahead: Vec<_> = state.vms().filter(is_ahead).collect();
             let continues = |known: &Wait| {
