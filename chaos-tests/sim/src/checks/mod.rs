@@ -91,6 +91,8 @@ struct Memory {
     wanted: BTreeMap<String, Wanted>,
     /// Runs that were told to end, by VM and epoch. A start that follows does not save them.
     ending: BTreeSet<(String, u64)>,
+    /// VMs that have a run. A host that has not heard of its stop may still start the VMM.
+    with_run: BTreeSet<String>,
     /// From the loss of all controllers until the recovery has ended, `wanted` is what the lost ones wanted.
     is_recovering: bool,
     /// VMs that no user had started when all controllers were lost, nor since.
@@ -219,8 +221,7 @@ pub fn note_loss_of_controllers() {
     let vmms = vmm::observe();
     with(|memory| {
         memory.deleted_volumes.append(&mut memory.log.deleted_volumes);
-        let has_rested =
-            |vm: &String| vmms.iter().all(|vmm| vmm.vm != *vm) && !memory.wanted.contains_key(vm);
+        let has_rested = |vm: &String| vmms.iter().all(|vmm| vmm.vm != *vm) && !memory.with_run.contains(vm);
         let at_rest: Vec<_> = std::mem::take(&mut memory.log)
             .stopped
             .into_iter()

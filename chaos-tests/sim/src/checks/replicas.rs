@@ -208,6 +208,8 @@ impl Memory {
             self.ending
                 .extend(state.vms().filter(is_ending).filter_map(run_of));
             self.wanted = state.vms().filter_map(wanted).collect();
+            let runs = state.vms().filter(|vm| occupies(vm)).filter_map(run_of);
+            self.with_run = runs.map(|(name, _)| name).collect();
         }
     }
 }
