@@ -14,6 +14,8 @@ fn main() -> Result<()> {
     println!("cargo:rerun-if-changed=proto");
     let files = [
         "access",
+        "backup",
+        "backup_work",
         "common",
         "controller",
         "fleet",
@@ -41,8 +43,10 @@ fn main() -> Result<()> {
     // What may hold secrets has a `Debug` of its own: see src/secrets.rs.
     tonic_prost_build::configure()
         .skip_debug([
+            "drover.v1.AddBackupStoreRequest",
             "drover.v1.Authority",
             "drover.v1.Backup",
+            "drover.v1.BackupCredentials",
             "drover.v1.BmcLogin",
             "drover.v1.ChangeUserRequest",
             "drover.v1.CloudInit",
@@ -57,6 +61,7 @@ fn main() -> Result<()> {
             "drover.v1.JoinClusterRequest",
             "drover.v1.JoinToken",
             "drover.v1.LogInRequest",
+            "drover.v1.RepositoryAccess",
             "drover.v1.RestoreClusterRequest",
             "drover.v1.SendKeysRequest",
             "drover.v1.SetHostBmcRequest",

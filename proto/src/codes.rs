@@ -50,6 +50,28 @@ codes! {
     HostNotFound = "host_not_found", NotFound;
     /// No such image on any host that could run the VM.
     ImageNotFound = "image_not_found", NotFound;
+    /// No such backup store, backup policy or backup.
+    BackupNotFound = "backup_not_found", NotFound;
+    /// A backup store or backup policy with this name exists.
+    BackupNameTaken = "backup_name_taken", AlreadyExists;
+    /// A policy or an operation uses the backup store.
+    StoreInUse = "store_in_use", FailedPrecondition;
+    /// The backup store does not answer, or is overloaded. A later attempt may succeed.
+    StoreUnreachable = "store_unreachable", FailedPrecondition;
+    /// The backup store refuses the credentials or the request, or does not exist.
+    StoreRefused = "store_refused", FailedPrecondition;
+    /// The backup store has no space left.
+    StoreFull = "store_full", FailedPrecondition;
+    /// The recovery key is not that of the backup store.
+    WrongRecoveryKey = "wrong_recovery_key", FailedPrecondition;
+    /// Another program has locked the VM's repository. A later attempt may succeed.
+    RepositoryLocked = "repository_locked", FailedPrecondition;
+    /// Data in the backup store is missing, or does not match its hash.
+    BackupDamaged = "backup_damaged", FailedPrecondition;
+    /// The backup or restore has made way for other work, or has lost its VM or a process. A later attempt may succeed.
+    BackupInterrupted = "backup_interrupted", FailedPrecondition;
+    /// The machine lacks `drover-backup` or `restic`, or its agent or the VM's VMM is too old for backups.
+    BackupUnsupported = "backup_unsupported", FailedPrecondition;
     /// No such volume.
     VolumeNotFound = "volume_not_found", NotFound;
     /// The host does not have the pool, or no host has it.

@@ -52,10 +52,12 @@ pub enum Kind {
     Uffd,
     /// A connection to an NBD server, before the handshake, for the disk with the named URI.
     Export,
+    /// The socket of the disk stream and an empty, unlinked scratch file, in this order, for the named instant of a backup.
+    Backup,
 }
 
 impl Kind {
-    const ALL: [(Self, u8); 8] = [
+    const ALL: [(Self, u8); 9] = [
         (Self::File, b'f'),
         (Self::Tcp, b't'),
         (Self::Peer, b'p'),
@@ -64,6 +66,7 @@ impl Kind {
         (Self::Snapshot, b's'),
         (Self::Uffd, b'u'),
         (Self::Export, b'e'),
+        (Self::Backup, b'b'),
     ];
 
     fn letter(self) -> u8 {

@@ -3,9 +3,9 @@
 use crate::v1::command::Kind;
 use crate::v1::job::Work;
 use crate::v1::{
-    DiskRestore, EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest,
+    BackupJob, DiskRestore, EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest,
     ReportSnapshotRequest, ReportVolumeRequest, Snapshot, SnapshotProgress, SnapshotTransfer, SnapshotUpdate,
-    Transfer, Volume, VolumeUpdate,
+    Transfer, Volume, VolumeUpdate, backup_job,
 };
 use crate::{ApiError, Code};
 
@@ -49,6 +49,35 @@ impl Transfer {
         (volume.chain(memory))
             .chain(disks.map(|disk| disk.size_bytes))
             .fold(0, u64::saturating_add)
+    }
+}
+
+impl BackupJob {
+    /// A restore is known by its first volume, like a [`DiskRestore`], and other work by its repository.
+    fn data(&self) -> Removal {
+        if let Some(backup_job::Work::Read(read)) = &self.work
+            && let Some(first) = read.disks.iter().find_map(|disk| disk.volume.clone())
+        {
+            return Work::ImageImport(first).data();
+        }
+        let store = self.store.as_ref().and_then(|access| access.store.as_ref());
+        let folder = self
+            .repository
+            .as_ref()
+            .map_or("", |repository| &repository.folder);
+        Removal {
+            volume: format!("backup/{}/{folder}", store.map_or("", |store| &store.name)),
+            ..Removal::default()
+        }
+    }
+
+    fn bytes(&self) -> u64 {
+        let volumes: Vec<&Volume> = match &self.work {
+            Some(backup_job::Work::Take(take)) => take.volumes.iter().collect(),
+            Some(backup_job::Work::Read(read)) => read.disks.iter().flat_map(|disk| &disk.volume).collect(),
+            Some(backup_job::Work::Maintain(_)) | None => Vec::new(),
+        };
+        total_bytes(volumes.into_iter().map(|volume| (0, volume)))
     }
 }
 
@@ -127,6 +156,12 @@ impl From<Work> for Job {
                     work: Some(work),
                 };
             }
+            Work::Backup(job) => {
+                return Self {
+                    id: format!("backup/{}", job.id),
+                    work: Some(work),
+                };
+            }
             Work::Removal(_) => "removal",
             Work::VolumeGrowth(_) => "growth",
             Work::DiskSnapshot(_) => "snapshot",
@@ -149,6 +184,7 @@ impl Work {
         match self {
             Self::Removal(removal) => removal.clone(),
             Self::Transfer(transfer) => transfer.data(),
+            Self::Backup(job) => job.data(),
             Self::DiskSnapshot(snapshot) => Removal {
                 pool: snapshot.pool.clone(),
                 snapshot: snapshot.id.clone(),
@@ -195,6 +231,7 @@ impl Work {
         match self {
             Self::Removal(_) | Self::VolumeGrowth(_) => None,
             Self::Transfer(transfer) => Some(transfer.bytes()),
+            Self::Backup(job) => Some(job.bytes()),
             Self::DiskSnapshot(snapshot) => Some(total_bytes(snapshot.saved_volumes())),
             Self::DiskRestore(restore) => Some(total_bytes(restore.volumes())),
             Self::ImageImport(volume) | Self::VolumeMove(volume) => Some(volume.size_bytes),
@@ -213,7 +250,7 @@ impl Work {
                     ..ReportSnapshotRequest::default()
                 }));
             }
-            (Self::Removal(_), _) | (_, JobUpdate::Unspecified) => return None,
+            (Self::Removal(_) | Self::Backup(_), _) | (_, JobUpdate::Unspecified) => return None,
             (Self::Transfer(transfer), _) => {
                 return match &transfer.snapshot {
                     Some(snapshot) => snapshot.end(report),

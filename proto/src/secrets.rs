@@ -20,8 +20,10 @@ macro_rules! show_only {
 }
 
 show_only! {
+    AddBackupStoreRequest { request_id, store, replace }
     Authority { key_id }
     Backup { cluster_id, made_ms, applied }
+    BackupCredentials { region }
     BmcLogin { host }
     ChangeUserRequest { request_id, name, set_roles, roles, disabled }
     CreateJoinTokenRequest { request_id, valid_ms, uses }
@@ -34,6 +36,7 @@ show_only! {
     JoinClusterRequest { token_id, name, controller_addr }
     JoinToken { id, created_ms, expires_ms, uses_left }
     LogInRequest { request_id, name, from }
+    RepositoryAccess { folder }
     RestoreClusterRequest { request_id, offset, total }
     SendKeysRequest { request_id, vm, layout, delay_ms }
     SetHostBmcRequest { request_id, name, url }

@@ -1,0 +1,58 @@
+//! What a repository needs of a store.
+
+use std::ops::Range;
+
+use drover_proto::ApiError;
+
+/// The folder of a file in a repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FileKind {
+    /// The file `config`. Its name is ignored.
+    Config,
+    /// `keys/`
+    Key,
+    /// `locks/`
+    Lock,
+    /// `snapshots/`
+    Snapshot,
+    /// `index/`
+    Index,
+    /// `data/`
+    Pack,
+}
+
+/// A file of a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedFile {
+    /// The SHA-256 of its content, in hexadecimal. Files with other names are not listed.
+    pub name: String,
+    /// Its size in bytes.
+    pub bytes: u64,
+}
+
+/// A store. `repository` is a path such as `vms/UUID/1`.
+///
+/// Calls block, may be made by several threads at a time, retry what is temporary, and end within a bounded time. They fail
+/// with `store_unreachable`, `store_refused` or `store_full`.
+pub trait Store: Send + Sync {
+    /// Prepares an empty repository. May be repeated.
+    fn create(&self, repository: &str) -> Result<(), ApiError>;
+
+    /// Stores a whole file durably, or nothing. Succeeds if the file exists with this content.
+    fn put(&self, repository: &str, kind: FileKind, name: &str, content: Vec<u8>) -> Result<(), ApiError>;
+
+    /// Reads at most this range of a file; the result is shorter if the file is. `None`: there is no such file.
+    fn get(&self, repository: &str, kind: FileKind, name: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, ApiError>;
+
+    /// Lists the files of one kind. A repository that does not exist has none.
+    fn list(&self, repository: &str, kind: FileKind) -> Result<Vec<ListedFile>, ApiError>;
+
+    /// Deletes a file, if it exists.
+    fn delete(&self, repository: &str, kind: FileKind, name: &str) -> Result<(), ApiError>;
+
+    /// Records that `vms/UUID` exists, where the store cannot list its folders. May be repeated.
+    fn register_vm(&self, uuid: &str) -> Result<(), ApiError>;
+
+    /// Lists the UUIDs under `vms`.
+    fn list_vms(&self) -> Result<Vec<String>, ApiError>;
+}
