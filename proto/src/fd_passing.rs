@@ -12,6 +12,9 @@
 
 /// The socket's name, in the VMM's folder.
 pub const SOCKET: &str = "descriptors.sock";
+/// The socket of a VMM without a sandbox, which needs no descriptors but those of [`Kind::Backup`]. It has a name of its
+/// own, because agents recognise a sandboxed VMM by [`SOCKET`].
+pub const BACKUP_SOCKET: &str = "backup.sock";
 /// The response to an accepted message.
 pub const ACCEPTED: &[u8] = b"ok";
 /// Maximum number of descriptors in a message; a migration's sockets need the most.
