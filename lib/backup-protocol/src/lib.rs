@@ -9,6 +9,7 @@
 //! The worker opens no disk, and the VMM reaches no store.
 
 pub mod stream;
+pub mod tracking;
 pub mod worker;
 
 /// The slot under which a backup stores the VM's kernel.

@@ -22,6 +22,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks};
 use drover_proto::ApiError;
 use drover_proto::v1::{
     ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest,
@@ -143,6 +144,16 @@ pub trait Storage: Send + Sync {
 
     /// Opens a volume, or its content in a snapshot, for reading; `None` if the volume was never used.
     async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError>;
+
+    /// Begins to track the changes of a volume without a writer since a backup's instant, and returns the blocks that have changed
+    /// since its base, or why all must be read. Call it before the volume is read.
+    async fn begin_backup_instant(
+        &self,
+        _volume: &Volume,
+        _instant: BackupInstant,
+    ) -> Result<ChangedBlocks, String> {
+        Err("this storage does not track changes".to_owned())
+    }
 
     /// The folder from which a VMM reads the snapshot, for the restore with this number.
     async fn fetch_snapshot(

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Instant;
 
+use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks};
 use drover_migration::disks::{Mirror, SourceDisk, TargetDisk};
 use drover_proto::ApiError;
 use drover_proto::space::Space;
@@ -22,6 +23,7 @@ use super::file::FileDisk;
 use super::held_requests::HeldRequests;
 use super::nbd::NbdDisk;
 use super::request_error::RequestError;
+use super::tracker::Tracker;
 use super::unflushed_limit::UnflushedLimit;
 use crate::run::gate::{IoPermit, LeasedResource};
 
@@ -63,6 +65,7 @@ pub struct Disk {
     lost_handler: LostHandlerSlot,
     unflushed_limit: UnflushedLimit,
     held_requests: HeldRequests,
+    tracker: Tracker,
 }
 
 impl Disk {
@@ -95,6 +98,7 @@ impl Disk {
             lost_handler: LostHandlerSlot::default(),
             unflushed_limit: UnflushedLimit::default(),
             held_requests: HeldRequests::default(),
+            tracker: Tracker::default(),
         }
     }
 
@@ -216,8 +220,30 @@ impl Disk {
         self.mirror.lock().expect("no holder of this lock panics").clone()
     }
 
+    /// Begins to track the changes since `instant`, and returns the blocks that have changed since `base`. Does no IO. No request
+    /// may be in progress.
+    ///
+    /// # Errors
+    /// Why the whole disk must be read.
+    pub fn begin_backup_instant(
+        &self,
+        store: &str,
+        base: &str,
+        instant: &str,
+        slot: u32,
+    ) -> Result<ChangedBlocks, String> {
+        let at = BackupInstant {
+            store: store.to_owned(),
+            base: base.to_owned(),
+            instant: instant.to_owned(),
+            slot,
+        };
+        self.tracker.begin_instant(&at, self.sectors() * SECTOR)
+    }
+
     /// Every change of `len` bytes at offset `at` goes through this.
     fn change<T>(&self, at: u64, len: u64, change: impl FnOnce() -> T) -> T {
+        self.tracker.mark(at, len);
         self.before_change(at, len);
         let result = change();
         if let Some((mirror, slot)) = self.mirror() {

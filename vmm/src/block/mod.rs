@@ -3,6 +3,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `disk.rs` | the disk with any backend, its observer and its mirror |
+//! | `tracker.rs` | the blocks that have changed since its backups |
 //! | `request_error.rs` | why a request fails |
 //! | `held_requests.rs` | requests that wait until their storage has space |
 //! | `unflushed_limit.rs` | limits unflushed writes before a switchover |
@@ -30,6 +31,7 @@ pub mod nbd;
 pub(crate) mod request_error;
 mod reserve;
 pub mod storage;
+mod tracker;
 mod unflushed_limit;
 
 /// Size of a sector, the unit of all offsets and lengths.
