@@ -1,0 +1,1 @@
+//! Writes and reads the backups of VMs, in restic's repository format.

@@ -1,0 +1,3 @@
+//! The program `drover-backup`.
+
+fn main() {}
