@@ -14,7 +14,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use url::{Position, Url};
 
-use crate::connection::{Stream, connect, encrypt, exchange, socks, tunnel};
+use crate::connection::{Sender, Stream, connect, encrypt, exchange, handshake, socks, tunnel};
 use crate::error::HttpError;
 use crate::proxies::{Proxies, Proxy};
 use crate::trust::trust_of_system;
@@ -37,6 +37,16 @@ fn invalid(error: impl std::error::Error) -> HttpError {
     HttpError::Request(error.to_string())
 }
 
+pub(crate) async fn read_body(
+    response: Response<Incoming>,
+    bytes_max: usize,
+) -> Result<Response<Bytes>, HttpError> {
+    let (head, body) = response.into_parts();
+    let body = Limited::new(body, bytes_max).collect().await;
+    let body = body.map_err(|error| HttpError::Body(error.to_string()))?;
+    Ok(Response::from_parts(head, body.to_bytes()))
+}
+
 impl Client {
     /// Sends the method, headers and body of `request` to `url`, and reads the whole response within `time_max`.
     ///
@@ -49,12 +59,7 @@ impl Client {
         bytes_max: usize,
         time_max: Duration,
     ) -> Result<Response<Bytes>, HttpError> {
-        let whole = async {
-            let (head, body) = self.send(url, request).await?.into_parts();
-            let body = Limited::new(body, bytes_max).collect().await;
-            let body = body.map_err(|error| HttpError::Body(error.to_string()))?;
-            Ok(Response::from_parts(head, body.to_bytes()))
-        };
+        let whole = async { read_body(self.send(url, request).await?, bytes_max).await };
         timeout(time_max, whole)
             .await
             .map_err(|_| HttpError::Timeout(time_max))?
@@ -66,6 +71,16 @@ impl Client {
         url: &Url,
         mut request: Request<Bytes>,
     ) -> Result<Response<Incoming>, HttpError> {
+        let proxy = self.address(url, &mut request)?;
+        exchange(&mut self.open(url, proxy).await?, request).await
+    }
+
+    /// Completes the head of `request`, and selects its proxy.
+    pub(crate) fn address(
+        &self,
+        url: &Url,
+        request: &mut Request<Bytes>,
+    ) -> Result<Option<Proxy>, HttpError> {
         let path = &url[Position::BeforePath..Position::AfterQuery];
         let absolute =
             Uri::try_from(format!("{}://{}{path}", url.scheme(), authority(url))).map_err(invalid)?;
@@ -80,13 +95,33 @@ impl Client {
                 .entry(AUTHORIZATION)
                 .or_insert(format!("Basic {encoded}").parse().map_err(invalid)?);
         }
+        let proxy = self.proxies.select(url, &absolute)?;
+        if let Some(proxy) = proxy.as_ref().filter(|proxy| self.is_forwarded(url, proxy)) {
+            *request.uri_mut() = absolute;
+            if let Some(credentials) = proxy.intercept.basic_auth() {
+                request
+                    .headers_mut()
+                    .insert(PROXY_AUTHORIZATION, credentials.clone());
+            }
+        }
+        Ok(proxy)
+    }
+
+    /// Most proxies allow CONNECT only to port 443, so a request without TLS is rewritten for the proxy to forward.
+    fn is_forwarded(&self, url: &Url, proxy: &Proxy) -> bool {
+        let scheme = proxy.intercept.uri().scheme_str().unwrap_or_default();
+        !scheme.starts_with("socks") && !self.proxies.always_tunnels && url.scheme() != "https"
+    }
+
+    /// A new connection for requests to the server of `url`.
+    pub(crate) async fn open(&self, url: &Url, proxy: Option<Proxy>) -> Result<Sender, HttpError> {
         let host = url.host_str().unwrap_or_default();
         let port = url.port_or_known_default().unwrap_or_default();
-        let mut stream = match self.proxies.select(url, &absolute)? {
+        let mut stream = match proxy {
             None => connect(host, port).await?,
             Some(proxy) => {
                 let server = format!("{host}:{port}");
-                let opened = self.open_through(&proxy, &server, absolute, &mut request).await;
+                let opened = self.open_through(&proxy, &server, url).await;
                 let variable = proxy.variable;
                 opened.map_err(|problem| HttpError::Proxy { variable, problem })?
             }
@@ -94,18 +129,10 @@ impl Client {
         if url.scheme() == "https" {
             stream = encrypt(stream, host, self.tls()).await?;
         }
-        exchange(stream, request).await
+        handshake(stream).await
     }
 
-    /// The connection on which to send `request`. Most proxies allow CONNECT only to port 443, so a request without TLS is
-    /// rewritten for the proxy to forward.
-    async fn open_through(
-        &self,
-        proxy: &Proxy,
-        server: &str,
-        absolute: Uri,
-        request: &mut Request<Bytes>,
-    ) -> Result<Stream, String> {
+    async fn open_through(&self, proxy: &Proxy, server: &str, url: &Url) -> Result<Stream, String> {
         let intercept = &proxy.intercept;
         let scheme = intercept.uri().scheme_str().unwrap_or_default();
         let host = intercept.uri().host().unwrap_or_default();
@@ -120,16 +147,10 @@ impl Client {
                 .await
                 .map_err(|error| error.to_string())?;
         }
-        if self.proxies.always_tunnels || absolute.scheme_str() == Some("https") {
-            return tunnel(stream, intercept, server).await;
+        if self.is_forwarded(url, proxy) {
+            return Ok(stream);
         }
-        *request.uri_mut() = absolute;
-        if let Some(credentials) = intercept.basic_auth() {
-            request
-                .headers_mut()
-                .insert(PROXY_AUTHORIZATION, credentials.clone());
-        }
-        Ok(stream)
+        tunnel(stream, intercept, server).await
     }
 
     fn tls(&self) -> Arc<ClientConfig> {

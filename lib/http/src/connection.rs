@@ -1,4 +1,4 @@
-//! The layers of a connection: TCP, a proxy's tunnel, TLS, and one HTTP exchange.
+//! The layers of a connection: TCP, a proxy's tunnel, TLS, and HTTP.
 
 use std::future::ready;
 use std::io;
@@ -32,7 +32,10 @@ pub(crate) type Stream = Box<dyn Duplex>;
 pub(crate) async fn connect(host: &str, port: u16) -> Result<Stream, HttpError> {
     let address = Uri::try_from(format!("http://{host}:{port}"));
     let address = address.map_err(|error| HttpError::Request(error.to_string()))?;
-    match HttpConnector::new().call(address).await {
+    let mut connector = HttpConnector::new();
+    // The end of a body would otherwise wait for the server's delayed acknowledgement.
+    connector.set_nodelay(true);
+    match connector.call(address).await {
         Ok(stream) => Ok(Box::new(stream.into_inner())),
         Err(error) => Err(HttpError::Connect(root_cause(&error))),
     }
@@ -45,15 +48,22 @@ pub(crate) async fn encrypt(stream: Stream, host: &str, tls: Arc<ClientConfig>) 
     Ok(Box::new(encrypted.map_err(HttpError::Tls)?))
 }
 
-pub(crate) async fn exchange(
-    stream: Stream,
-    request: Request<Bytes>,
-) -> Result<Response<Incoming>, HttpError> {
+/// Sends requests on one connection, which closes when this and the last response are dropped.
+pub(crate) type Sender = http1::SendRequest<Full<Bytes>>;
+
+pub(crate) async fn handshake(stream: Stream) -> Result<Sender, HttpError> {
     // Some BMCs find only headers with capitals.
     let mut builder = http1::Builder::new();
     let handshake = builder.title_case_headers(true).handshake(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(HttpError::Http)?;
+    let (sender, connection) = handshake.await.map_err(HttpError::Http)?;
     tokio::spawn(connection.with_upgrades());
+    Ok(sender)
+}
+
+pub(crate) async fn exchange(
+    sender: &mut Sender,
+    request: Request<Bytes>,
+) -> Result<Response<Incoming>, HttpError> {
     let response = sender.send_request(request.map(Full::new)).await;
     response.map_err(HttpError::Http)
 }
@@ -65,7 +75,8 @@ pub(crate) async fn tunnel(stream: Stream, proxy: &Intercept, server: &str) -> R
         request = request.header(PROXY_AUTHORIZATION, credentials);
     }
     let request = request.body(Bytes::new()).map_err(|error| error.to_string())?;
-    let response = exchange(stream, request)
+    let mut sender = handshake(stream).await.map_err(|error| error.to_string())?;
+    let response = exchange(&mut sender, request)
         .await
         .map_err(|error| error.to_string())?;
     if !response.status().is_success() {

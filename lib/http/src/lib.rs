@@ -1,13 +1,14 @@
-//! The HTTP client of `ctl` and the controller, for images, identity providers and BMCs.
+//! The HTTP client of `ctl` and the controller, for images, identity providers and BMCs, and of `drover-backup`.
 //!
 //! Each request has an HTTP/1.1 connection of its own, which closes when the caller drops the request or its response. Only a
-//! [`Download`] follows redirects.
+//! [`Session`] reuses connections, and only a [`Download`] follows redirects.
 
 mod client;
 mod connection;
 mod download;
 mod error;
 mod proxies;
+mod session;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -16,4 +17,5 @@ pub use client::{Client, authority};
 pub use download::{Download, DownloadPolicy};
 pub use error::HttpError;
 pub use proxies::Proxies;
-pub use trust::{trust_of_user, trusting};
+pub use session::Session;
+pub use trust::{trust_of_user, trusting, trusting_pem};

@@ -13,7 +13,7 @@ use tokio::task::JoinHandle;
 use tokio_rustls::TlsAcceptor;
 
 use crate::connection::Stream;
-use crate::{Client, HttpError, Proxies, trusting};
+use crate::{Client, HttpError, Proxies, Session, trusting};
 
 const HELLO: &str = "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello";
 
@@ -156,5 +156,32 @@ async fn too_large_a_response_is_refused_and_its_connection_closed() {
     let (server, served) = serve(None, "HTTP/1.1 200 OK\r\n\r\nhello").await;
     let refused = get(&client("no_proxy", "*"), &format!("http://{server}/"), 4).await;
     assert!(matches!(refused, Err(HttpError::Body(_))), "{refused:?}");
+    served.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_session_reuses_a_connection_until_the_server_closes_it() {
+    const LAST: &str = "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap())
+        .parse()
+        .unwrap();
+    let served = tokio::spawn(async move {
+        for _ in 0..2 {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            for response in [HELLO, HELLO, LAST] {
+                let mut head = Vec::new();
+                while !head.ends_with(b"\r\n\r\n") {
+                    head.push(stream.read_u8().await.unwrap());
+                }
+                stream.write_all(response.as_bytes()).await.unwrap();
+            }
+        }
+    });
+    let session = Session::new(client("no_proxy", "*"));
+    for _ in 0..6 {
+        let response = session.fetch(&url, Request::default(), 5, Duration::from_secs(300));
+        assert_eq!(response.await.unwrap().into_body(), "hello");
+    }
     served.await.unwrap();
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use drover_pki::KnownServers;
+use drover_pki::{KnownServers, PkiError};
 use rustls::{ClientConfig, RootCertStore};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 
@@ -18,10 +18,16 @@ pub fn trusting(field: &str, file: Option<&Path>) -> std::io::Result<Arc<ClientC
     let invalid =
         |problem: String| std::io::Error::other(format!("{field} is {}: {problem}", file.display()));
     let pem = std::fs::read(file).map_err(|error| invalid(error.to_string()))?;
-    let known = KnownServers::from_pem(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&pem));
-    Ok(Arc::new(
-        known.map_err(|error| invalid(error.to_string()))?.client(),
-    ))
+    trusting_pem(&pem).map_err(|error| invalid(error.to_string()))
+}
+
+/// TLS settings that trust the certificates and CAs in `pem`.
+///
+/// # Errors
+/// It contains no certificate.
+pub fn trusting_pem(pem: &[u8]) -> Result<Arc<ClientConfig>, PkiError> {
+    let known = KnownServers::from_pem(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem))?;
+    Ok(Arc::new(known.client()))
 }
 
 pub(crate) fn trust_of_system() -> Arc<ClientConfig> {

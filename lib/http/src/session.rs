@@ -1,0 +1,96 @@
+//! Sends many requests over a few connections.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use hyper::body::Bytes;
+use hyper::{Request, Response};
+use tokio::time::timeout;
+use url::{Origin, Url};
+
+use crate::client::{Client, read_body};
+use crate::connection::{Sender, exchange};
+use crate::error::HttpError;
+
+/// A firewall may have forgotten a connection that was idle for longer.
+const IDLE_TIME_MAX: Duration = Duration::from_secs(15);
+
+/// A client that keeps the connection of each successful request for a later one.
+///
+/// A server may close a connection just as it is reused, so the caller must be ready to repeat a request.
+pub struct Session {
+    client: Client,
+    idle: Mutex<Vec<Idle>>,
+}
+
+struct Idle {
+    origin: Origin,
+    since: Instant,
+    sender: Sender,
+}
+
+impl Session {
+    /// A session without connections.
+    pub fn new(client: Client) -> Self {
+        Self {
+            client,
+            idle: Mutex::default(),
+        }
+    }
+
+    /// Like [`Client::fetch`].
+    ///
+    /// # Errors
+    /// There is no complete response of at most `bytes_max` bytes. Its status may be any.
+    pub async fn fetch(
+        &self,
+        url: &Url,
+        mut request: Request<Bytes>,
+        bytes_max: usize,
+        time_max: Duration,
+    ) -> Result<Response<Bytes>, HttpError> {
+        let whole = async {
+            let proxy = self.client.address(url, &mut request)?;
+            let origin = url.origin();
+            let mut sender = match self.reuse(&origin).await {
+                Some(sender) => sender,
+                None => self.client.open(url, proxy).await?,
+            };
+            let has_body = !request.body().is_empty();
+            let response = read_body(exchange(&mut sender, request).await?, bytes_max).await?;
+            // A server that refuses a body may not have read it.
+            if response.status().is_success() || !has_body {
+                let since = Instant::now();
+                self.idle().push(Idle {
+                    origin,
+                    since,
+                    sender,
+                });
+            }
+            Ok(response)
+        };
+        timeout(time_max, whole)
+            .await
+            .map_err(|_| HttpError::Timeout(time_max))?
+    }
+
+    fn idle(&self) -> MutexGuard<'_, Vec<Idle>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, origin: &Origin) -> Option<Sender> {
+        let mut idle = self.idle();
+        idle.retain(|connection| connection.since.elapsed() < IDLE_TIME_MAX);
+        let newest = idle.iter().rposition(|connection| connection.origin == *origin)?;
+        Some(idle.remove(newest).sender)
+    }
+
+    async fn reuse(&self, origin: &Origin) -> Option<Sender> {
+        loop {
+            let mut sender = self.take(origin)?;
+            if sender.ready().await.is_ok() {
+                return Some(sender);
+            }
+        }
+    }
+}
