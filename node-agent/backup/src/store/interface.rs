@@ -42,7 +42,13 @@ pub trait Store: Send + Sync {
     fn put(&self, repository: &str, kind: FileKind, name: &str, content: Vec<u8>) -> Result<(), ApiError>;
 
     /// Reads at most this range of a file; the result is shorter if the file is. `None`: there is no such file.
-    fn get(&self, repository: &str, kind: FileKind, name: &str, range: Range<u64>) -> Result<Option<Vec<u8>>, ApiError>;
+    fn get(
+        &self,
+        repository: &str,
+        kind: FileKind,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Option<Vec<u8>>, ApiError>;
 
     /// Lists the files of one kind. A repository that does not exist has none.
     fn list(&self, repository: &str, kind: FileKind) -> Result<Vec<ListedFile>, ApiError>;
