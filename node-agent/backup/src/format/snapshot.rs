@@ -1,0 +1,155 @@
+//! Snapshot files. Drover adds one field, which restic ignores, so that a listing needs neither index nor packs.
+
+use std::collections::BTreeSet;
+
+use drover_backup_protocol::DISK_BYTES_MAX;
+use drover_proto::ApiError;
+use drover_proto::v1::{BackedUpVm, VmBackup};
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use super::id::Id;
+use super::{base64_bytes, damaged, from_json, to_json};
+
+/// The largest JSON of a snapshot, in bytes.
+pub const JSON_BYTES_MAX: usize = 2 << 20;
+/// A VM has at most 24 disks, UEFI variables, a kernel and an initrd.
+pub const DISKS_MAX: usize = 64;
+const LABELS_MAX: usize = 64;
+const NAME_CHARACTERS_MAX: usize = 128;
+const REASON_CHARACTERS_MAX: usize = 512;
+/// Bounds of the encoded messages, which can be a hundred times as large once they are decoded.
+const BACKUP_BYTES_MAX: usize = 64 << 10;
+const VM_BYTES_MAX: usize = 256 << 10;
+/// restic and the listings reach no further than the year 9999.
+const TIME_MS_MAX: u64 = 253_000_000_000_000;
+
+/// A backup or a checkpoint.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Snapshot {
+    pub tree: Id,
+    /// Without `id`, `store`, `uuid` and `generation`, which follow from the file's place.
+    pub backup: VmBackup,
+    pub record: Record,
+}
+
+/// What Drover knows about a snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// Orders the snapshots of a repository, whatever the clocks have done.
+    pub sequence: u64,
+    /// Whether it has only what an unfinished job had stored.
+    pub is_checkpoint: bool,
+    pub job: String,
+    /// The name under which disks track their changes since this backup.
+    pub instant: String,
+    /// An encoded `BackedUpVm`.
+    #[serde(with = "base64_bytes")]
+    pub vm: Vec<u8>,
+    /// The first 16 digits of large index files that list no trees. The next backup need not read them.
+    pub data_indexes: BTreeSet<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct File {
+    #[serde(skip_deserializing)]
+    time: String,
+    tree: Id,
+    #[serde(skip_deserializing)]
+    paths: [&'static str; 1],
+    #[serde(skip_deserializing)]
+    hostname: String,
+    #[serde(skip_deserializing)]
+    tags: Vec<String>,
+    drover: Option<Extension>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Extension {
+    #[serde(with = "base64_bytes")]
+    backup: Vec<u8>,
+    record: Record,
+}
+
+impl Snapshot {
+    pub fn encode(&self) -> Vec<u8> {
+        let policy = [self.backup.policy.clone()];
+        to_json(&File {
+            time: time_text(self.backup.time_ms),
+            tree: self.tree,
+            paths: [if self.record.is_checkpoint {
+                "/partial"
+            } else {
+                "/"
+            }],
+            hostname: self.backup.vm.clone(),
+            tags: policy.into_iter().filter(|name| !name.is_empty()).collect(),
+            drover: Some(Extension {
+                backup: self.backup.encode_to_vec(),
+                record: self.record.clone(),
+            }),
+        })
+    }
+
+    /// `None`: another program has written the snapshot. All text of the result is printable and short.
+    pub fn decode(json: &[u8]) -> Result<Option<Self>, ApiError> {
+        let File { tree, drover, .. } = from_json(json)?;
+        let Some(Extension { backup, mut record }) = drover else {
+            return Ok(None);
+        };
+        let mut backup: VmBackup = decode_message(&backup, BACKUP_BYTES_MAX)?;
+        if backup.disks.len() > DISKS_MAX
+            || backup.labels.len() > LABELS_MAX
+            || backup.time_ms > TIME_MS_MAX
+            || backup.disks.iter().any(|disk| disk.size_bytes > DISK_BYTES_MAX)
+        {
+            return Err(damaged("its disks, labels or time are out of bounds"));
+        }
+        let names = [
+            &mut backup.vm,
+            &mut backup.policy,
+            &mut record.job,
+            &mut record.instant,
+        ];
+        for name in names.into_iter().chain(&mut backup.labels) {
+            make_printable(name, NAME_CHARACTERS_MAX);
+        }
+        for disk in &mut backup.disks {
+            make_printable(&mut disk.name, NAME_CHARACTERS_MAX);
+            make_printable(&mut disk.full_read, REASON_CHARACTERS_MAX);
+        }
+        (backup.id, backup.store, backup.uuid) = Default::default();
+        Ok(Some(Self { tree, backup, record }))
+    }
+
+    /// The VM's description. The caller must validate it like a user's request.
+    pub fn vm(&self) -> Result<BackedUpVm, ApiError> {
+        decode_message(&self.record.vm, VM_BYTES_MAX)
+    }
+}
+
+fn decode_message<M: Message + Default>(bytes: &[u8], bytes_max: usize) -> Result<M, ApiError> {
+    let message = (bytes.len() <= bytes_max).then(|| M::decode(bytes).ok());
+    let malformed = || {
+        damaged(format!(
+            "its description is malformed or exceeds {bytes_max} bytes"
+        ))
+    };
+    message.flatten().ok_or_else(malformed)
+}
+
+/// Unix milliseconds in the form of RFC 3339.
+pub fn time_text(time_ms: u64) -> String {
+    let time = jiff::Timestamp::from_millisecond(time_ms.min(TIME_MS_MAX).cast_signed());
+    time.unwrap_or_default().to_string()
+}
+
+/// Shortens the text, and replaces all but printable ASCII, which is all that Drover's names and reasons have.
+pub fn make_printable(text: &mut String, characters_max: usize) {
+    let printable = |character| match character {
+        ' '..='~' => character,
+        _ => '?',
+    };
+    *text = text.chars().take(characters_max).map(printable).collect();
+}

@@ -1,0 +1,223 @@
+//! restic's locks. Backups and restores hold a shared one, which keeps `restic prune` out.
+//!
+//! Each party writes its lock and then looks for the others, so at least one of two sees the other. A lock can still be
+//! removed by a person, or while its process is suspended. So a writer [checks](Lock::check) it around each snapshot.
+
+use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use drover_proto::{ApiError, Code};
+use jiff::{SignedDuration, Timestamp};
+use nix::errno::Errno;
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+use crate::format::id::Id;
+use crate::format::snapshot::make_printable;
+use crate::format::{damaged, from_json, to_json};
+use crate::repository::Repository;
+use crate::store::FileKind;
+
+/// restic refreshes its locks every 5 minutes, and calls them stale after 30.
+const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const JSON_BYTES_MAX: usize = 4096;
+
+#[derive(Serialize, Deserialize)]
+struct LockFile {
+    time: String,
+    exclusive: bool,
+    #[serde(default)]
+    hostname: String,
+    #[serde(default)]
+    pid: i32,
+}
+
+/// The process behind a lock.
+struct Holder {
+    id: Id,
+    file: LockFile,
+    is_stale: bool,
+}
+
+impl Holder {
+    fn parse(id: Id, json: &[u8]) -> Result<Self, ApiError> {
+        let file: LockFile = from_json(json)?;
+        let time: Timestamp = file.time.parse().map_err(|_| damaged("its time is malformed"))?;
+        let is_stale = Timestamp::now().duration_since(time) > STALE_AFTER;
+        Ok(Self { id, file, is_stale })
+    }
+
+    fn is_dead(&self) -> bool {
+        let pid = self.file.pid;
+        self.file.hostname == hostname()
+            && pid > 0
+            && nix::sys::signal::kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH)
+    }
+
+    /// A silent prune on another machine may go on deleting files, so its lock stays.
+    fn can_be_removed(&self) -> bool {
+        self.is_dead() || (self.is_stale && !self.file.exclusive)
+    }
+
+    fn refusal(mut self, repository: &Repository) -> ApiError {
+        make_printable(&mut self.file.hostname, 64);
+        let message = format!(
+            "repository {} is locked by process {} on {}; try again later, or run `restic unlock` if that process has ended",
+            repository.path, self.file.pid, self.file.hostname
+        );
+        ApiError::new(Code::RepositoryLocked, message)
+    }
+}
+
+fn hostname() -> String {
+    let name = nix::unistd::gethostname().unwrap_or_default();
+    name.to_string_lossy().into_owned()
+}
+
+/// The locks of a repository.
+#[derive(Default)]
+struct Survey {
+    holders: Vec<Holder>,
+    /// They are damaged, or still being written.
+    unreadable: Vec<Id>,
+    has_own: bool,
+}
+
+impl Survey {
+    fn of(repository: &Repository, own: Option<Id>) -> Result<Self, ApiError> {
+        let mut survey = Self::default();
+        for (id, _) in repository.list(FileKind::Lock)? {
+            if Some(id) == own {
+                survey.has_own = true;
+                continue;
+            }
+            match repository.load(FileKind::Lock, id, JSON_BYTES_MAX, |json| Holder::parse(id, json)) {
+                Ok(Some(holder)) if holder.can_be_removed() => repository.delete(FileKind::Lock, id)?,
+                Ok(holder) => survey.holders.extend(holder),
+                Err(error) if error.code == Code::BackupDamaged => survey.unreadable.push(id),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(survey)
+    }
+
+    fn exclusive(self) -> Option<Holder> {
+        self.holders.into_iter().find(|holder| holder.file.exclusive)
+    }
+}
+
+/// Removes the locks that are stale, unreadable, or held by dead processes of this machine.
+pub fn remove_stale(repository: &Repository) -> Result<(), ApiError> {
+    if !Survey::of(repository, None)?.unreadable.is_empty() {
+        thread::sleep(RETRY_INTERVAL);
+        for id in Survey::of(repository, None)?.unreadable {
+            repository.delete(FileKind::Lock, id)?;
+        }
+    }
+    Ok(())
+}
+
+/// How locks wait and are refreshed.
+#[derive(Clone, Copy, Debug)]
+pub struct LockTiming {
+    /// How long to wait for the end of an exclusive lock.
+    pub wait: Duration,
+    /// The time between two refreshes.
+    pub refresh: Duration,
+}
+
+/// A shared lock, which is refreshed until it is dropped.
+pub struct Lock {
+    file: Arc<OwnFile>,
+    refresher: Option<(mpsc::Sender<()>, JoinHandle<()>)>,
+}
+
+struct OwnFile {
+    repository: Arc<Repository>,
+    id: Mutex<Id>,
+}
+
+impl OwnFile {
+    fn write(repository: &Repository) -> Result<Id, ApiError> {
+        let file = LockFile {
+            time: Timestamp::now().to_string(),
+            exclusive: false,
+            hostname: hostname(),
+            pid: nix::unistd::getpid().as_raw(),
+        };
+        Ok(repository.save(FileKind::Lock, &to_json(&file))?.0)
+    }
+
+    /// Replaces the file. A lock that was removed stays lost, because a prune may have run since.
+    fn refresh(&self) -> Result<(), ApiError> {
+        let mut id = self.id.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut needless = Self::write(&self.repository)?;
+        let old = self.repository.get(FileKind::Lock, *id, JSON_BYTES_MAX);
+        if matches!(old, Ok(Some(_))) {
+            std::mem::swap(&mut *id, &mut needless);
+        }
+        self.repository.delete(FileKind::Lock, needless)
+    }
+}
+
+impl Drop for OwnFile {
+    fn drop(&mut self) {
+        let id = *self.id.get_mut().unwrap_or_else(PoisonError::into_inner);
+        // A lock that stays becomes stale.
+        let _ = self.repository.delete(FileKind::Lock, id);
+    }
+}
+
+impl Lock {
+    /// Takes a lock. `None`: a prune has abandoned the repository, and only a person can tell whether it has ended.
+    ///
+    /// # Errors
+    /// `repository_locked` if an exclusive lock outlasts the wait.
+    pub fn acquire(repository: &Arc<Repository>, timing: LockTiming) -> Result<Option<Self>, ApiError> {
+        let deadline = Instant::now() + timing.wait;
+        let file = loop {
+            let id = OwnFile::write(repository)?;
+            let file = OwnFile {
+                repository: repository.clone(),
+                id: Mutex::new(id),
+            };
+            match Survey::of(repository, Some(id))?.exclusive() {
+                None => break Arc::new(file),
+                Some(holder) if holder.is_stale => return Ok(None),
+                Some(holder) if Instant::now() >= deadline => return Err(holder.refusal(repository)),
+                Some(_) => drop(file),
+            }
+            thread::sleep(RETRY_INTERVAL);
+        };
+        let (stop, stopped) = mpsc::channel();
+        let refreshed = file.clone();
+        let refresher = thread::spawn(move || {
+            while stopped.recv_timeout(timing.refresh) == Err(mpsc::RecvTimeoutError::Timeout) {
+                // The old file is still valid after a failure.
+                let _ = refreshed.refresh();
+            }
+        });
+        Ok(Some(Self {
+            file,
+            refresher: Some((stop, refresher)),
+        }))
+    }
+
+    /// Whether the lock has been held without a gap, and no prune is running in spite of it.
+    pub fn check(&self) -> Result<bool, ApiError> {
+        let id = self.file.id.lock().unwrap_or_else(PoisonError::into_inner);
+        let survey = Survey::of(&self.file.repository, Some(*id))?;
+        Ok(survey.has_own && survey.exclusive().is_none())
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        if let Some((stop, refresher)) = self.refresher.take() {
+            drop(stop);
+            let _ = refresher.join();
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Threads for blocking work, and the progress that the program reports.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, mpsc};
+use std::thread;
+
+use drover_proto::v1::SnapshotProgress;
+use drover_proto::{ApiError, Code};
+
+/// Requests to a store that are under way at a time. It hides the latency of small reads.
+pub(crate) const REQUESTS_MAX: usize = 32;
+/// A job shares its host with guests.
+const COMPUTING_THREADS_MAX: usize = 8;
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Threads that begin jobs in the order of their arrival. They end after the pool is dropped and its jobs are done.
+pub(crate) struct Pool(mpsc::Sender<Job>);
+
+/// The future result of a job.
+pub(crate) struct Task<T>(Arc<OnceLock<Result<T, ApiError>>>);
+
+impl Pool {
+    pub fn new(threads: usize) -> Self {
+        let (sender, receiver) = mpsc::channel::<Job>();
+        let receiver = Arc::new(Mutex::new(receiver));
+        for _ in 0..threads {
+            let receiver = receiver.clone();
+            let next = move || receiver.lock().unwrap_or_else(PoisonError::into_inner).recv();
+            thread::spawn(move || {
+                while let Ok(job) = next() {
+                    job();
+                }
+            });
+        }
+        Self(sender)
+    }
+
+    /// A pool for hashing, compression and encryption.
+    pub fn for_computing() -> Self {
+        let processors = thread::available_parallelism().map_or(1, usize::from);
+        Self::new(processors.min(COMPUTING_THREADS_MAX))
+    }
+
+    /// Queues a job. The caller bounds the number of its tasks.
+    pub fn spawn<T: Send + Sync + 'static>(
+        &self,
+        job: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Task<T> {
+        let result = Arc::new(OnceLock::new());
+        let task = Task(result.clone());
+        let queued = self.0.send(Box::new(move || {
+            // After a failure nobody waits for the remaining jobs.
+            if Arc::strong_count(&result) > 1 {
+                let panicked = |_| {
+                    Err(ApiError::new(
+                        Code::Internal,
+                        "a thread of drover-backup has panicked",
+                    ))
+                };
+                result.get_or_init(|| catch_unwind(AssertUnwindSafe(job)).unwrap_or_else(panicked));
+            }
+        }));
+        queued.expect("the threads live as long as the pool");
+        task
+    }
+}
+
+impl<T> Task<T> {
+    pub fn wait(&self) -> Result<&T, ApiError> {
+        self.0.wait().as_ref().map_err(Clone::clone)
+    }
+}
+
+impl<T> Clone for Task<T> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+/// Maps the items on several threads, and keeps their order. Begins no further item after an error.
+pub(crate) fn map_in_parallel<I: Sync, T: Send>(
+    items: &[I],
+    threads: usize,
+    map: impl Fn(&I) -> Result<T, ApiError> + Sync,
+) -> Result<Vec<T>, ApiError> {
+    let next = AtomicUsize::new(0);
+    let results = Mutex::new(Vec::with_capacity(items.len()));
+    let work = || {
+        let mut index = next.fetch_add(1, Ordering::Relaxed);
+        while let Some(item) = items.get(index) {
+            let result = map(item);
+            if result.is_err() {
+                next.store(items.len(), Ordering::Relaxed);
+            }
+            let mut results = results.lock().unwrap_or_else(PoisonError::into_inner);
+            results.push((index, result));
+            index = next.fetch_add(1, Ordering::Relaxed);
+        }
+    };
+    thread::scope(|scope| {
+        for _ in 1..threads.min(items.len()) {
+            scope.spawn(work);
+        }
+        work();
+    });
+    let mut results = results.into_inner().unwrap_or_else(PoisonError::into_inner);
+    results.sort_by_key(|(index, _)| *index);
+    results.into_iter().map(|(_, result)| result).collect()
+}
+
+/// How far a request has come.
+#[derive(Debug, Default)]
+pub struct Progress {
+    bytes_done: AtomicU64,
+    bytes_total: AtomicU64,
+    steps: AtomicU64,
+}
+
+impl Progress {
+    /// The position in the disks, for users.
+    pub fn bytes(&self) -> SnapshotProgress {
+        SnapshotProgress {
+            bytes_done: self.bytes_done.load(Ordering::Relaxed),
+            bytes_total: self.bytes_total.load(Ordering::Relaxed),
+        }
+    }
+
+    /// A number that grows while the work has not stalled.
+    pub fn steps(&self) -> u64 {
+        self.steps.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn step(&self) {
+        self.steps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn expect_at_least(&self, bytes: u64) {
+        self.bytes_total.fetch_max(bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn reach(&self, bytes: u64) {
+        self.bytes_done.fetch_max(bytes, Ordering::Relaxed);
+        self.step();
+    }
+}
