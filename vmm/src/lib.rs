@@ -12,8 +12,8 @@
 //!                                                     └── memory (file, dirty log, userfaultfd)
 //! ```
 //!
-//! [`save`] is the saved state of a VM; [`snapshot`] stores it with memory and disks. [`run`] and [`sys`] are what all
-//! parts build on.
+//! [`save`] is the saved state of a VM; [`snapshot`] stores it with memory and disks, and `backup` sends the disks of one
+//! instant to a worker. [`run`] and [`sys`] are what all parts build on.
 //!
 //! All of it runs in a [`sandbox`]: what it needs is opened before ([`machine::opened`]), or passed by the agent.
 //!
@@ -21,6 +21,7 @@
 //! by a small async runtime on its own thread. Everything a guest does is untrusted input: it leads to a state with a
 //! reason, never to the end of the process.
 
+mod backup;
 pub mod block;
 pub mod boot;
 mod compat;

@@ -5,6 +5,7 @@
 //! the reason; it ends only if its agent could not reach it.
 
 use std::fs::File;
+use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -22,6 +23,7 @@ use drover_vmm::machine::opened::OpenedResources;
 use drover_vmm::memory::sigbus;
 use drover_vmm::memory::uffd::Uffd;
 use drover_vmm::sandbox;
+use drover_vmm::sandbox::passed_fds::PassedFds;
 use drover_vmm::sys::caps;
 use drover_vmm::sys::wiping::Wiping;
 use nix::fcntl::{Flock, FlockArg};
@@ -107,6 +109,9 @@ fn run(path: &Path) -> anyhow::Result<()> {
     let opened = OpenedResources::open(&config);
     if let Some(sandbox_config) = config.sandbox {
         enter_sandbox(&sandbox_config, &config, folder)?;
+    } else {
+        let listener = control::bind(&config.socket.with_file_name(fd_passing::BACKUP_SOCKET))?;
+        receive_descriptors(sandbox::backup_fds(), listener)?;
     }
     // The log is in the host's data folder. If that hangs, the lease must still be renewed.
     std::thread::Builder::new()
@@ -124,6 +129,10 @@ fn enter_sandbox(sandbox_config: &SandboxConfig, config: &Config, folder: &Path)
     let listener = control::bind(&config.socket.with_file_name(fd_passing::SOCKET))?;
     sandbox::enter(sandbox_config, folder, config.nics.len())?;
     let passed_fds = sandbox::passed_fds().context("cannot listen for passed descriptors")?;
+    receive_descriptors(passed_fds, listener)
+}
+
+fn receive_descriptors(passed_fds: &'static PassedFds, listener: UnixListener) -> anyhow::Result<()> {
     std::thread::Builder::new()
         .name("offers".to_owned())
         .spawn(move || passed_fds.serve(&listener))

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::vmm_server::{Vmm, VmmServer};
 use drover_proto::v1::{
-    AddVcpusRequest, AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest,
-    DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest, GetGuestInfoRequest,
-    GrantRequest, GuestAgentState, GuestInfo, InjectNmiRequest, OutcomeRequest, PowerButtonRequest,
-    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest,
-    SetBandwidthRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest,
-    TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
-    WriteScreenRequest, WriteScreenResponse,
+    AddVcpusRequest, AttachDiskRequest, AttachNicRequest, BeginBackupRequest, CancelBackupRequest,
+    CancelSnapshotRequest, ConnectPortRequest, DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast,
+    ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestAgentState, GuestInfo, InjectNmiRequest,
+    OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest,
+    ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest, SetMemoryRequest,
+    StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest,
+    WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::net::{UnixListener, UnixStream};
@@ -329,6 +329,20 @@ impl Vmm for Service {
     ) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         self.blocking(move |machine| Ok(machine.cancel_snapshot(&request.id)))
+            .await
+    }
+
+    async fn begin_backup(&self, request: Request<BeginBackupRequest>) -> Result<Response<VmmInfo>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |machine| machine.begin_backup(request)).await
+    }
+
+    async fn cancel_backup(
+        &self,
+        request: Request<CancelBackupRequest>,
+    ) -> Result<Response<VmmInfo>, Status> {
+        let request = request.into_inner();
+        self.blocking(move |machine| Ok(machine.cancel_backup(&request.instant)))
             .await
     }
 

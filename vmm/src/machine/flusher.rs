@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use drover_proto::ApiError;
 use tracing::warn;
 
 use crate::run::gate::{IoGate, LimitHolder};
@@ -21,6 +22,8 @@ const FLUSH_INTERVAL_LIMITED: Duration = Duration::from_millis(1);
 const SHORT_FLUSH: Duration = Duration::from_millis(10);
 /// Time limit for waiting for a flush. After it the migration sends another round.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often a snapshot or a backup waits for a flush, before it pauses the VM anyway.
+const FLUSH_ATTEMPTS_MAX: u32 = 30;
 
 #[derive(Default)]
 struct State {
@@ -144,11 +147,26 @@ impl Drop for Flusher {
     }
 }
 
+/// Shortens the pause for an instant, which waits for requests in progress: a write may first sync all that its disk has not
+/// flushed. An error of `check` ends the wait.
+pub(super) fn flush_before_pause(
+    gate: Arc<IoGate>,
+    holder: LimitHolder,
+    check: impl Fn() -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
+    let flusher = Flusher::begin(gate, holder);
+    for _ in 0..FLUSH_ATTEMPTS_MAX {
+        check()?;
+        if flusher.flush_until_short().is_some() {
+            break;
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-    use drover_proto::ApiError;
 
     use super::*;
     use crate::run::gate::LeasedResource;

@@ -1,7 +1,7 @@
-//! The machine's use of the guest agent: its clock, and the freeze for a snapshot.
+//! The machine's use of the guest agent: its clock, and the freeze for a snapshot or a backup.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::FreezePolicy;
 use drover_proto::{ApiError, Code};
@@ -18,8 +18,10 @@ use crate::sys::time::boottime_ns;
 const STEP_MS_MIN: u64 = 500;
 /// Longest step, ms. After a longer time the guest was paused for most of it.
 const STEP_MS_MAX: u64 = 1500;
-/// Interval at which a snapshot checks whether the agent has answered.
-const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Interval at which a snapshot or a backup checks whether the agent has answered.
+pub(super) const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Longest wait for the agent to confirm an earlier thaw.
+const THAW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Machine {
     /// The device with the guest agent's port, if the guest has one.
@@ -43,36 +45,69 @@ impl Machine {
     }
 }
 
-/// A snapshot's attempt to freeze the guest's file systems. Dropping it thaws them.
+/// An attempt to freeze the guest's file systems. Dropping it thaws them.
 pub(super) struct GuestFreeze {
     /// The port whose agent was asked, or the reason why none was.
     port: Result<Arc<Multiport>, &'static str>,
     policy: FreezePolicy,
+    /// "snapshot" or "backup".
+    purpose: &'static str,
 }
 
 impl GuestFreeze {
     /// Asks the agent as the task's policy says, and waits for its answer or its time limit.
     pub(super) fn begin(machine: &Machine, task: &Task) -> Result<Self, ApiError> {
-        let port = match (task.freeze, machine.agent_port()) {
+        Self::await_thaw(machine, task.freeze, || task.queue.check())?;
+        let freeze = Self::ask(machine, task.freeze, "snapshot");
+        while !freeze.has_answer()? {
+            task.queue.wait_or_failed(FREEZE_POLL_INTERVAL);
+            task.queue.check()?;
+        }
+        Ok(freeze)
+    }
+
+    /// Waits briefly for the end of an earlier freeze, such as that of a backup that was just interrupted. An error of `check`
+    /// ends the wait.
+    pub(super) fn await_thaw(
+        machine: &Machine,
+        policy: FreezePolicy,
+        check: impl Fn() -> Result<(), ApiError>,
+    ) -> Result<(), ApiError> {
+        let Some(port) = machine.agent_port().filter(|_| policy != FreezePolicy::Never) else {
+            return Ok(());
+        };
+        let until = Instant::now() + THAW_TIMEOUT;
+        while port.with_agent(|agent| agent.is_thawing()) && Instant::now() < until {
+            check()?;
+            std::thread::sleep(FREEZE_POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Asks the agent as `policy` says, without waiting.
+    pub(super) fn ask(machine: &Machine, policy: FreezePolicy, purpose: &'static str) -> Self {
+        let port = match (policy, machine.agent_port()) {
             (FreezePolicy::Never, _) => Err("no freeze was requested"),
             (_, None) => {
                 Err("the VM runs without a port for the guest agent (`ctl vm set --guest-agent on`)")
             }
             (_, Some(port)) => port.with_agent(GuestAgent::begin_freeze).map(|()| port),
         };
-        let freeze = Self {
+        Self {
             port,
-            policy: task.freeze,
-        };
-        while freeze.progress() == FreezeProgress::Waiting {
-            task.queue.wait_or_failed(FREEZE_POLL_INTERVAL);
-            task.queue.check()?;
+            policy,
+            purpose,
         }
-        if let FreezeProgress::Failed(reason) = freeze.progress() {
-            info!(reason, "the guest's file systems are not frozen");
+    }
+
+    /// Whether the wait for the agent is over. Fails like [`Self::check`].
+    pub(super) fn has_answer(&self) -> Result<bool, ApiError> {
+        match self.progress() {
+            FreezeProgress::Waiting => return Ok(false),
+            FreezeProgress::Failed(reason) => info!(reason, "the guest's file systems are not frozen"),
+            FreezeProgress::Frozen => {}
         }
-        freeze.check()?;
-        Ok(freeze)
+        self.check().map(|_| true)
     }
 
     fn progress(&self) -> FreezeProgress {
@@ -88,7 +123,8 @@ impl GuestFreeze {
             FreezeProgress::Failed(reason) if self.policy == FreezePolicy::Require => {
                 let message = format!(
                     "cannot freeze the guest's file systems: {reason}; check qemu-guest-agent in the guest, or take a \
-                     crash-consistent snapshot with freeze set to auto"
+                     crash-consistent {} with freeze set to auto",
+                    self.purpose
                 );
                 Err(ApiError::new(Code::SnapshotFailed, message).field("freeze"))
             }

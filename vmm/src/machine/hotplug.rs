@@ -21,6 +21,7 @@ use drover_vmm_config::served::Endpoint;
 use tracing::info;
 
 use super::{Core, Machine};
+use crate::block::SECTOR;
 use crate::config::{self, DiskConfig, FenceConfig, NicConfig, mac_text, parse_mac};
 use crate::devices::acpi::Registers;
 use crate::devices::device_manager::{DeviceSpec, Nic, PreparedDevice};
@@ -102,7 +103,7 @@ impl Machine {
     }
 
     /// The VM, if its devices can be changed, or a snapshot taken: it runs, and is neither being migrated nor
-    /// snapshotted.
+    /// snapshotted. It may be paused for a backup, which the caller interrupts.
     pub(super) fn check_changeable(&self, core: &Core) -> Result<&Vm, ApiError> {
         let moving = core.migration.as_ref().filter(|migration| migration.outgoing);
         if moving.is_some() || core.engine_busy {
@@ -112,7 +113,7 @@ impl Machine {
         }
         core.snapshots.newest.refuse_if_active()?;
         match self.vm() {
-            Some(vm) if core.running => Ok(vm),
+            Some(vm) if core.running || core.backups.is_paused() => Ok(vm),
             _ => {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot change or snapshot a VM in {state}");
@@ -183,6 +184,7 @@ impl Machine {
             let mut core = self.core();
             let vm = self.check_changeable(&core)?;
             Self::check_revision(&core, revision)?;
+            self.interrupt_backup(&mut core, "a device is being attached");
             vm.devices().manager.plug(slot, prepared)?;
             vm.devices()
                 .acpi
@@ -209,6 +211,7 @@ impl Machine {
             if at.is_some_and(|at| matches(&at) && !is_leaving(&at)) {
                 let reminds = revision > core.hotplug.revision;
                 if reminds || !vm.devices().acpi.registers().is_release_requested(slot) {
+                    self.interrupt_backup(&mut core, "a device is being detached");
                     vm.devices()
                         .acpi
                         .change(|registers| registers.request_release(slot));
@@ -305,12 +308,16 @@ impl Machine {
     pub fn resize_disk(&self, request: &ResizeDiskRequest) -> Result<VmmInfo, ApiError> {
         let slot = slot_of(request.slot)?;
         {
-            let core = self.core();
+            let mut core = self.core();
             let vm = self.check_changeable(&core)?;
             let at = vm.devices().manager.at(slot);
             if !at.is_some_and(|at| is_disk(&at, &request.path) && !is_leaving(&at)) {
                 let message = format!("slot {slot} does not have {}", request.path);
                 return Err(ApiError::new(Code::DeviceBusy, message).field("slot"));
+            }
+            let disk = vm.devices().manager.disk(slot);
+            if disk.is_some_and(|disk| disk.sectors() * SECTOR < request.size_bytes) {
+                self.interrupt_backup(&mut core, "a disk is being resized");
             }
             vm.devices().manager.grow(slot, request.size_bytes)?;
             self.publish(&core);
@@ -321,7 +328,7 @@ impl Machine {
     /// Raises the number of vCPUs, and notifies the guest.
     pub fn add_vcpus(&self, request: &AddVcpusRequest) -> Result<VmmInfo, ApiError> {
         {
-            let core = self.core();
+            let mut core = self.core();
             let vm = self.check_changeable(&core)?;
             let (vcpus, maximum) = (request.vcpus, self.config.possible_vcpus());
             let Some(present) = vm.present_vcpus() else {
@@ -333,6 +340,7 @@ impl Machine {
                 return Err(ApiError::new(Code::InvalidArgument, message).field("vcpus"));
             }
             if vcpus > present {
+                self.interrupt_backup(&mut core, "vCPUs are being added");
                 vm.devices().acpi.change(|registers| registers.add_vcpus(vcpus));
                 info!(vcpus, "vCPUs were added");
                 self.publish(&core);
@@ -348,7 +356,8 @@ impl Machine {
     pub fn power_button(&self, request: &PowerButtonRequest) -> Result<VmmInfo, ApiError> {
         {
             let mut core = self.core();
-            let Some(vm) = self.vm().filter(|_| core.running || core.reboots.is_waiting()) else {
+            let is_up = core.running || core.backups.is_paused() || core.reboots.is_waiting();
+            let Some(vm) = self.vm().filter(|_| is_up) else {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot press the power button of a VM in {state}");
                 return Err(ApiError::new(Code::VmState, message));

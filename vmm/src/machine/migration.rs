@@ -144,6 +144,7 @@ impl Machine {
                     format!("cannot migrate a VM in {state}"),
                 ));
             }
+            self.interrupt_backup(&mut core, "the VM is being migrated, or its VMM upgraded");
             let control = self.control(&request.migration);
             core.engine_busy = true;
             core.migration = Some(Migration {

@@ -8,6 +8,7 @@
 //! [`crate::cpu::vcpu`]), even if the holder of the lock is blocked, or a log line waits for a slow disk; the watch thread
 //! only updates the reported state. A panic under the lock ends the process, see `main.rs`.
 
+mod backups;
 mod balloon;
 mod connect;
 mod crashes;
@@ -81,6 +82,7 @@ struct Core {
     running_since: Option<(Instant, Instant)>,
     hotplug: hotplug::HotplugState,
     snapshots: snapshots::SnapshotState,
+    backups: backups::BackupState,
     balloon_report: balloon::BalloonReport,
     crashes: crashes::CrashState,
     /// When the guest agent's clock was last advanced, on `CLOCK_BOOTTIME`.
@@ -205,6 +207,7 @@ impl Machine {
                 running_since: None,
                 hotplug: hotplug::HotplugState::default(),
                 snapshots: snapshots::SnapshotState::default(),
+                backups: backups::BackupState::default(),
                 balloon_report: balloon::BalloonReport::default(),
                 crashes: crashes::CrashState::default(),
                 agent_advanced_ns: 0,
@@ -286,8 +289,10 @@ impl Machine {
     /// Runs or pauses the vCPUs as the run permission says, sets the deadline's timer, and publishes changes.
     fn apply_run_permission(&self, core: &mut Core) {
         let leased = core.permission.may_run(boottime_ns());
-        // A VM that is paused for a snapshot or a reboot keeps its disks and taps, as long as its lease is valid.
-        let keeps = leased && (core.snapshots.newest.is_paused() || core.reboots.is_active());
+        core.backups.end_if_failed(leased);
+        // A VM that is paused for an instant or a reboot keeps its disks and taps, as long as its lease is valid.
+        let is_at_instant = core.snapshots.newest.is_paused() || core.backups.is_paused();
+        let keeps = leased && (is_at_instant || core.reboots.is_active());
         let mut may_run = leased && !keeps;
         if let Some(vm) = self.vm() {
             if may_run && let Err(fault) = Self::open(core, vm) {
@@ -386,6 +391,8 @@ impl Machine {
             memory_bytes: None,
             crash: core.crashes.report.clone(),
             rebooting: core.reboots.is_active(),
+            supports_backups: true,
+            backup: core.backups.report.clone(),
         };
         let mut state_change = None;
         self.info.send_if_modified(|info| {
@@ -442,8 +449,9 @@ impl Machine {
         }
     }
 
-    /// Ends the snapshot and the migration of a guest that has ended.
+    /// Ends the snapshot, the backup and the migration of a guest that has ended.
     fn interrupt_tasks(core: &mut Core) {
+        core.backups.interrupt("the guest has stopped or rebooted");
         core.snapshots.vm_ended();
         if let Some(migration) = &mut core.migration
             && migration.outgoing
@@ -564,6 +572,7 @@ impl Machine {
             migration.control.cancel();
         }
         core.snapshots.vm_ended();
+        core.backups.interrupt("the VM was stopped");
         self.end_connections(&core);
         core.permission.destroy();
         self.apply_run_permission(&mut core);

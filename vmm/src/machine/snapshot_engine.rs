@@ -9,7 +9,7 @@ use drover_proto::{ApiError, Code};
 use tracing::{info, warn};
 
 use super::Machine;
-use super::flusher::Flusher;
+use super::flusher::flush_before_pause;
 use crate::block::disk::ChangeObserver;
 use crate::run::gate::LimitHolder;
 use crate::sandbox::{self, Thread};
@@ -28,8 +28,6 @@ use crate::vm::Vm;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// Interval at which the engine checks whether the lease is valid again.
 const SEAL_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the engine waits up to a second for a flush of the disks, before it pauses the VM anyway.
-const FLUSH_ATTEMPTS_MAX: u32 = 30;
 /// The file of memory; those of disks follow.
 const MEMORY_FILE_INDEX: usize = 0;
 
@@ -219,17 +217,9 @@ impl Drop for ObservedDisks<'_> {
     }
 }
 
-/// Shortens the pause, which waits for requests in progress: a write may first sync all that its disk has not flushed.
+/// See [`flush_before_pause`].
 pub(super) fn flush_disks(vm: &Vm, queue: &WriteQueue) -> Result<(), ApiError> {
-    let flusher = Flusher::begin(vm.io_gate(), LimitHolder::Snapshot);
-    for _ in 0..FLUSH_ATTEMPTS_MAX {
-        queue.check()?;
-        if flusher.flush_until_short().is_some() {
-            break;
-        }
-    }
-    flusher.end();
-    Ok(())
+    flush_before_pause(vm.io_gate(), LimitHolder::Snapshot, || queue.check())
 }
 
 /// Captures the instant: saves the state, and from then on no byte of disks and memory changes before it was copied.

@@ -86,6 +86,7 @@ impl Machine {
         if core.snapshots.newest.begin(&request.id)? == Began::AlreadyKnown {
             return Ok(());
         }
+        self.interrupt_backup(core, "a snapshot is being taken");
         core.snapshots.queue = Some(task.queue.clone());
         let steps: snapshot_engine::Steps = match request.disks_only {
             true => disk_snapshot_engine::take,

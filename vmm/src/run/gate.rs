@@ -99,6 +99,8 @@ pub enum LimitHolder {
     Snapshot,
     /// A migration's dry run.
     DryRun,
+    /// A backup.
+    Backup,
 }
 
 /// The gate of all devices of a VM.
@@ -320,6 +322,11 @@ impl IoGate {
                 .load(Ordering::SeqCst)
                 .saturating_sub(boottime_ns()),
         )
+    }
+
+    /// Whether a request could begin now. For reads that no pause has to wait for.
+    pub fn admits_requests(&self) -> bool {
+        boottime_ns() < self.until_ns.load(Ordering::SeqCst)
     }
 
     /// Begins a request, if one may begin now.

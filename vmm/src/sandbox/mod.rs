@@ -257,6 +257,14 @@ pub fn passed_fds() -> Option<&'static PassedFds> {
     INSIDE.get().map(|inside| &inside.passed_fds)
 }
 
+/// The descriptors that were passed for backups. Nothing else can be opened in their place, so a VMM without a sandbox has
+/// them too.
+pub fn backup_fds() -> &'static PassedFds {
+    static OUTSIDE: OnceLock<PassedFds> = OnceLock::new();
+    let outside = || OUTSIDE.get_or_init(|| PassedFds::new(nix::unistd::geteuid().as_raw()));
+    passed_fds().unwrap_or_else(outside)
+}
+
 /// Opens a disk's file, or returns the passed one inside the sandbox.
 ///
 /// # Errors

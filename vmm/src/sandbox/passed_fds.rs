@@ -6,8 +6,8 @@
 //! the right kind of file.
 //!
 //! A repeated name replaces the earlier descriptors; for migrations only the sockets of the latest are kept, and for
-//! snapshots only the files of the latest. Everything is limited, so an agent that sends too much is refused and uses
-//! no more descriptors.
+//! snapshots and backups only the files of the latest. Everything is limited, so an agent that sends too much is refused
+//! and uses no more descriptors.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
@@ -83,7 +83,7 @@ impl PassedFds {
         descriptors: Vec<OwnedFd>,
     ) -> Result<(), (&'static str, Vec<OwnedFd>)> {
         let mut table = self.table();
-        if matches!(kind, Kind::Tcp | Kind::Tls) {
+        if matches!(kind, Kind::Tcp | Kind::Tls | Kind::Backup) {
             table.retain(|(other, of), _| *other != kind || of == name);
         }
         if kind == Kind::Snapshot {
@@ -114,6 +114,12 @@ impl PassedFds {
             table.remove(&key);
         }
         taken
+    }
+
+    /// All descriptors of this name in their order, which are the caller's from now on.
+    pub fn take_all(&self, kind: Kind, name: &str) -> Vec<OwnedFd> {
+        let entry = self.table().remove(&(kind, name.to_owned()));
+        entry.map(Vec::from).unwrap_or_default()
     }
 
     /// Waits until a descriptor is passed, at most for this time.

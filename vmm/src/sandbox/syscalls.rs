@@ -11,6 +11,7 @@
 //! | snapshot | KVM, locks of disks and taps, since it pauses and resumes the VM; reading disks and their extent maps, writing, cloning and syncing its files; userfaultfd |
 //! | snapshot's memory | userfaultfd, reading memory |
 //! | snapshot's writer | writing to open files at an offset, measuring their free space |
+//! | backup | as watch: it pauses and resumes the VM, reads disks and writes its scratch file; sending on open sockets |
 //! | export | open sockets: it has the connection to an NBD server |
 //!
 //! Any other system call kills the process (`SECCOMP_RET_KILL_PROCESS`), and with it the guest: it is either an
@@ -55,11 +56,13 @@ pub enum Thread {
     SnapshotWriter,
     /// Keeps the connection to an export.
     Export,
+    /// Takes a backup, or writes its scratch file.
+    Backup,
 }
 
 impl Thread {
     /// All kinds.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Vcpu,
         Self::Device,
         Self::Watch,
@@ -69,6 +72,7 @@ impl Thread {
         Self::SnapshotMemory,
         Self::SnapshotWriter,
         Self::Export,
+        Self::Backup,
     ];
 
     /// Its name.
@@ -83,6 +87,7 @@ impl Thread {
             Self::SnapshotMemory => "snapshot-memory",
             Self::SnapshotWriter => "snapshot-writer",
             Self::Export => "export",
+            Self::Backup => "backup",
         }
     }
 }
@@ -287,6 +292,7 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
     const SYNC: &[libc::c_long] = &[libc::SYS_fdatasync];
     const RESIZE: &[libc::c_long] = &[libc::SYS_ftruncate];
     const SPACE: &[libc::c_long] = &[libc::SYS_fstatfs];
+    const SEND: &[libc::c_long] = &[libc::SYS_sendto];
     let (ioctls, calls): (_, &[&[libc::c_long]]) = match thread {
         // The process's list equals that of migrations, since the target of an upgrade is built by one, and starts
         // all other threads.
@@ -301,6 +307,7 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
         Some(Thread::SnapshotMemory) => (vec![uffd.clone()], &[READ_AT]),
         Some(Thread::SnapshotWriter) => (Vec::new(), &[WRITE_AT, SYNC, SPACE]),
         Some(Thread::Export) => (socket, &[&SOCKETS]),
+        Some(Thread::Backup) => (with_disks(), &[&LOCKS, &FILES, SEND]),
     };
     let mut rules = any(&ioctls)?;
     rules.extend(calls.iter().copied().flatten().map(|call| (*call, Vec::new())));

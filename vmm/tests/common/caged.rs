@@ -26,7 +26,12 @@ pub fn caged(config: &mut serde_json::Value) {
 
 /// Hands descriptors to the VMM of `folder`; gives its answer.
 pub fn hand_in(folder: &Path, kind: Kind, name: &str, descriptors: &[OwnedFd]) -> String {
-    let mut stream = UnixStream::connect(folder.join(SOCKET)).unwrap();
+    hand_in_at(&folder.join(SOCKET), kind, name, descriptors)
+}
+
+/// The same by the socket at `path`.
+pub fn hand_in_at(path: &Path, kind: Kind, name: &str, descriptors: &[OwnedFd]) -> String {
+    let mut stream = UnixStream::connect(path).unwrap();
     let raw: Vec<_> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
     let message = encode(kind, name);
     sendmsg::<()>(

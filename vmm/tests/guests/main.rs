@@ -2,6 +2,8 @@
 
 #![allow(clippy::unwrap_used, reason = "a test may, its helpers too")]
 
+#[path = "../common/backup.rs"]
+mod backups;
 #[path = "../common/caged.rs"]
 mod cage;
 #[path = "../common/mod.rs"]

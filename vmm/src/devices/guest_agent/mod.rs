@@ -292,6 +292,11 @@ impl GuestAgent {
         Ok(())
     }
 
+    /// Whether the thaw after a freeze is not confirmed yet.
+    pub fn is_thawing(&self) -> bool {
+        self.freeze == Freeze::MustThaw
+    }
+
     /// The progress of the last freeze.
     pub fn freeze_progress(&self) -> FreezeProgress {
         match self.freeze {
