@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use clap::{CommandFactory, Parser, Subcommand, ValueEnum};
 
 use crate::commands::{
-    Global, Session, audit, ca, cluster, controller, events, host, image, local, maintenance, migrate,
-    network, operation, placement, pool, quota, token, top, user, vm, volume,
+    Global, Session, audit, backup, ca, cluster, controller, events, host, image, local, maintenance,
+    migrate, network, operation, placement, pool, quota, token, top, user, vm, volume,
 };
 use crate::failure::{AFTER_HELP, CliError, Result};
 use crate::help::{Group, grouped};
@@ -18,7 +18,16 @@ use crate::{dev, setup, support};
 pub const COMMAND_GROUPS: &[Group] = &[
     (
         "Virtual machines",
-        &["vm", "migrate", "migration", "volume", "pool", "network", "image"],
+        &[
+            "vm",
+            "migrate",
+            "migration",
+            "volume",
+            "pool",
+            "network",
+            "image",
+            "backup",
+        ],
     ),
     ("Hosts", &["host", "maintenance", "placement", "top", "balance"]),
     (
@@ -111,6 +120,8 @@ pub enum Command {
     /// Create, change and delete networks for VMs
     #[command(subcommand)]
     Network(network::NetworkCommand),
+    /// Back up VMs to stores outside the pools, and restore them
+    Backup(backup::BackupArgs),
     /// Migrate a VM to another host, running or stopped
     Migrate(migrate::MigrateArgs),
     /// List, follow and cancel migrations
@@ -166,6 +177,7 @@ impl Command {
     pub fn asks_for_json(&self) -> bool {
         match self {
             Self::Top(args) => args.json,
+            Self::Backup(args) => args.json,
             Self::Local(args) => args.host.json,
             Self::Host(host::HostCommand::KeepRunning(args)) => args.host.json,
             _ => false,
@@ -207,6 +219,11 @@ pub async fn run(Cli { global, command }: Cli) -> Result<()> {
         Command::Volume(command) => volume::run(&open().await?, command).await,
         Command::Pool(command) => pool::run(global, &command).await,
         Command::Network(command) => network::run(&open().await?, command).await,
+        Command::Backup(args) => {
+            let session = open().await?;
+            dev::note_missing_store(global.context.as_deref(), out);
+            Box::pin(backup::run(&session, args)).await
+        }
         Command::Migrate(args) => migrate::migrate(&open().await?, args).await,
         Command::Migration(command) => migrate::run(&open().await?, command).await,
         Command::Operation(command) => operation::run(&open().await?, command).await,
@@ -356,6 +373,16 @@ mod tests {
             "ctl user set ada --password --no-password",
             "ctl user set ada --disable --enable",
             "ctl token create ci --valid 90",
+            "ctl backup store add far /mnt/far",
+            "ctl backup store add far /mnt/far --key a --new-key b",
+            "ctl backup policy create p --store far --at 02:00",
+            "ctl backup policy create p --store far --at 24:00 --keep daily=7",
+            "ctl backup policy create p --store far --at 02:00 --keep daily=7,daily=1",
+            "ctl backup policy create p --store far --at 02:00 --keep days=7",
+            "ctl backup restore web",
+            "ctl backup restore web@latest --keep-identity",
+            "ctl backup restore web@latest --network lan",
+            "ctl backup attach web@latest",
             "ctl vm snapshot create",
             "ctl vm snapshot create vm1 --wait --no-wait",
             "ctl vm snapshot restore vm1 s1 --as",

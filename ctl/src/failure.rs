@@ -21,7 +21,7 @@ pub enum Exit {
     Failed = 1,
     /// The command line or one of its values is wrong.
     Usage = 2,
-    /// No such VM, host, image, volume, pool, network, snapshot, migration or operation.
+    /// No such VM, host, image, volume, pool, network, snapshot, backup, migration or operation.
     NotFound = 3,
     /// The state of things does not allow it: exists already, does not fit, wrong state.
     Refused = 4,
@@ -172,6 +172,7 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::PoolNotFound
         | Code::NetworkNotFound
         | Code::SnapshotNotFound
+        | Code::BackupNotFound
         | Code::NicNotFound
         | Code::MigrationNotFound
         | Code::OperationNotFound
@@ -180,6 +181,9 @@ pub fn exit_for(code: Code) -> Exit {
         | Code::TokenNotFound => Exit::NotFound,
         Code::VmExists
         | Code::UserExists
+        | Code::BackupNameTaken
+        | Code::StoreInUse
+        | Code::RepositoryLocked
         | Code::QuotaExceeded
         | Code::Changed
         | Code::ControllerNeeded

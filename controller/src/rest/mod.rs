@@ -29,6 +29,7 @@
 mod access;
 mod auth;
 mod backup;
+mod backup_settings;
 mod bmc;
 mod cluster;
 mod connect;
@@ -63,6 +64,7 @@ mod snapshots;
 mod socket;
 mod sso;
 mod unread_body;
+mod vm_backups;
 mod vms;
 mod volume_export;
 mod volumes;
@@ -134,6 +136,8 @@ fn routes() -> OpenApiRouter<Rest> {
         ("networks", networks::routes()),
         ("images", images::routes()),
         ("snapshots", snapshots::routes()),
+        ("backups", backup_settings::routes()),
+        ("backups", vm_backups::routes()),
         ("events", events::routes()),
         ("cluster", openapi::routes()),
     ];

@@ -35,7 +35,7 @@ const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have t
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
 /// What the names in paths are.
-const NAMES: [(&str, &str); 13] = [
+const NAMES: [(&str, &str); 16] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
     ("controller", "Name of the controller"),
@@ -48,6 +48,9 @@ const NAMES: [(&str, &str); 13] = [
         "MAC address of the NIC, or the name of its network if the VM has only one NIC in that network",
     ),
     ("snapshot", "Name or ID of the snapshot"),
+    ("store", "Name of the backup store"),
+    ("policy", "Name of the backup policy"),
+    ("backup", "ID of the backup"),
     ("port", "Number of the vsock port in the guest"),
     ("user", "Name of the user"),
     ("label", "Label of the team, such as `team=web`; percent-encoded"),

@@ -1,6 +1,7 @@
 //! A file or folder for each subject: its subcommands with their arguments and help texts, and what they ask of the cluster.
 
 pub mod audit;
+pub mod backup;
 pub mod ca;
 pub mod cluster;
 pub mod controller;

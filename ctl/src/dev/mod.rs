@@ -7,6 +7,7 @@
 //! Without a usable `/dev/kvm` the hosts run in an emulated machine (`emulated`), the controllers here as always.
 
 mod answers;
+mod backups;
 mod cgroups;
 mod config;
 mod daemons;
@@ -32,6 +33,7 @@ use clap::{Args, Subcommand};
 use drover_proto::{rpc, v1};
 
 use self::answers::Ended;
+pub use self::backups::note_missing_store;
 use self::daemons::{Daemon, Kind, Programs, Started, daemons, own_folder, start_missing};
 use self::emulated::EmulatedHosts;
 use self::folder::{Folder, NamedImage, Pools, dev, parse_image};
@@ -219,6 +221,7 @@ async fn up(
     let client = Client::new(&Context::load(&folder.context_file(), None)?)?;
     let network = network::create(&folder, &client).await;
     let login = login::ensure(&folder, &client).await;
+    let store = backups::add_store(&folder, &client).await;
     drop(lock);
 
     status::show(&folder, login.as_ref().ok().cloned(), out).await?;
@@ -234,6 +237,9 @@ async fn up(
             network::NETWORK,
             failure.message
         ));
+    }
+    if let Err(failure) = &store {
+        out.note(&format!("\nwarning: no backup store: {}", failure.message));
     }
     match linux {
         Some(Ok(_)) => out.note(&format!("\nTo start Linux: {}", linux::usage(network.is_ok()))),

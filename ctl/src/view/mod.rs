@@ -1,6 +1,7 @@
 //! The cluster's objects as tables and in full, for people. What they consist of, and their JSON, is in `drover-views`.
 
 mod access;
+mod backup;
 mod cell;
 mod cluster;
 mod drain;
@@ -46,6 +47,10 @@ mod tests {
         check(&ImageView::of_hosts(std::slice::from_ref(&host))[0]);
         check(&host);
         check(&AuditView::from(v1::AuditRecord::default()));
+        check(&drover_views::BackupPolicyView::from(v1::BackupPolicy::default()));
+        check(&drover_views::BackupStatusView::from(v1::BackupStatus::default()));
+        check(&drover_views::BackupStoreView::from(v1::BackupStore::default()));
+        check(&drover_views::VmBackupView::from(v1::VmBackup::default()));
         check(&BalanceMoveView::from(v1::BalanceMove::default()));
         check(&MemberView::from(v1::Member::default()));
         check(&MigrationView::from(v1::Migration::default()));

@@ -79,6 +79,8 @@ pub struct State {
     pub clones: Vec<v1::CloneVmRequest>,
     /// The operation that the metadata of each `CreateVolume` names.
     pub created_within: Vec<String>,
+    /// Backups of VMs.
+    pub backups: Backups,
     /// Hosts.
     pub hosts: Vec<v1::Host>,
     /// The caller may not list them.
@@ -134,6 +136,20 @@ pub struct State {
     pub audit: Vec<v1::AuditRecord>,
     /// Calls, by name, with the request id if they have one.
     pub calls: Vec<(&'static str, String)>,
+}
+
+/// What the controller knows and was asked about backups of VMs.
+#[derive(Default)]
+pub struct Backups {
+    /// The request that last added or changed the only store.
+    pub store: Option<v1::AddBackupStoreRequest>,
+    /// The only policy.
+    pub policy: Option<v1::BackupPolicy>,
+    pub statuses: Vec<v1::BackupStatus>,
+    pub listing: v1::ListVmBackupsResponse,
+    /// The answers to the next requests to undelete, the last one first.
+    pub undeleted: Vec<v1::UndeleteBackupStoreResponse>,
+    pub restores: Vec<v1::RestoreVmBackupRequest>,
 }
 
 impl State {
@@ -1371,6 +1387,125 @@ impl Controller for Service {
     async fn clone_vm(&self, request: Request<v1::CloneVmRequest>) -> Answer<v1::OperationRecord> {
         let mut state = self.enter("clone_vm", &request.get_ref().request_id)?;
         state.clones.push(request.into_inner());
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn list_backup_stores(
+        &self,
+        _: Request<v1::ListBackupStoresRequest>,
+    ) -> Answer<v1::ListBackupStoresResponse> {
+        let state = self.enter("list_backup_stores", "")?;
+        let stores = Vec::from_iter(state.backups.store.clone().and_then(|added| added.store));
+        answer(state, v1::ListBackupStoresResponse { stores })
+    }
+
+    async fn add_backup_store(&self, request: Request<v1::AddBackupStoreRequest>) -> Answer<v1::BackupStore> {
+        let mut state = self.enter("add_backup_store", &request.get_ref().request_id)?;
+        let added = state.backups.store.insert(request.into_inner());
+        let store = added.store.clone().unwrap();
+        answer(state, store)
+    }
+
+    async fn remove_backup_store(
+        &self,
+        request: Request<v1::RemoveBackupStoreRequest>,
+    ) -> Answer<v1::BackupStore> {
+        let mut state = self.enter("remove_backup_store", &request.get_ref().request_id)?;
+        let store = state.backups.store.take().unwrap().store.unwrap();
+        answer(state, store)
+    }
+
+    async fn undelete_backup_store(
+        &self,
+        _: Request<v1::UndeleteBackupStoreRequest>,
+    ) -> Answer<v1::UndeleteBackupStoreResponse> {
+        let mut state = self.enter("undelete_backup_store", "")?;
+        let part = state.backups.undeleted.pop().unwrap_or_default();
+        answer(state, part)
+    }
+
+    async fn list_backup_policies(
+        &self,
+        _: Request<v1::ListBackupPoliciesRequest>,
+    ) -> Answer<v1::ListBackupPoliciesResponse> {
+        let state = self.enter("list_backup_policies", "")?;
+        let policies = Vec::from_iter(state.backups.policy.clone());
+        answer(state, v1::ListBackupPoliciesResponse { policies })
+    }
+
+    async fn set_backup_policy(
+        &self,
+        request: Request<v1::SetBackupPolicyRequest>,
+    ) -> Answer<v1::BackupPolicy> {
+        let mut state = self.enter("set_backup_policy", &request.get_ref().request_id)?;
+        let policy = request.into_inner().policy.unwrap();
+        state.backups.policy = Some(policy.clone());
+        answer(state, policy)
+    }
+
+    async fn delete_backup_policy(
+        &self,
+        request: Request<v1::DeleteBackupPolicyRequest>,
+    ) -> Answer<v1::BackupPolicy> {
+        let mut state = self.enter("delete_backup_policy", &request.get_ref().request_id)?;
+        let policy = state.backups.policy.take().unwrap();
+        answer(state, policy)
+    }
+
+    async fn list_backup_status(
+        &self,
+        _: Request<v1::ListBackupStatusRequest>,
+    ) -> Answer<v1::ListBackupStatusResponse> {
+        let statuses = self.enter("list_backup_status", "")?.backups.statuses.clone();
+        Ok(Response::new(v1::ListBackupStatusResponse { statuses }))
+    }
+
+    async fn list_vm_backups(
+        &self,
+        _: Request<v1::ListVmBackupsRequest>,
+    ) -> Answer<v1::ListVmBackupsResponse> {
+        let listing = self.enter("list_vm_backups", "")?.backups.listing.clone();
+        Ok(Response::new(listing))
+    }
+
+    async fn create_vm_backup(
+        &self,
+        request: Request<v1::CreateVmBackupRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let state = self.enter("create_vm_backup", &request.get_ref().request_id)?;
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn delete_vm_backup(
+        &self,
+        request: Request<v1::DeleteVmBackupRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let state = self.enter("delete_vm_backup", &request.get_ref().request_id)?;
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn verify_vm_backups(
+        &self,
+        request: Request<v1::VerifyVmBackupsRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let state = self.enter("verify_vm_backups", &request.get_ref().request_id)?;
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn attach_vm_backup(
+        &self,
+        request: Request<v1::AttachVmBackupRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let state = self.enter("attach_vm_backup", &request.get_ref().request_id)?;
+        Ok(Response::new(state.current_operation()?))
+    }
+
+    async fn restore_vm_backup(
+        &self,
+        request: Request<v1::RestoreVmBackupRequest>,
+    ) -> Answer<v1::OperationRecord> {
+        let mut state = self.enter("restore_vm_backup", &request.get_ref().request_id)?;
+        state.backups.restores.push(request.into_inner());
         Ok(Response::new(state.current_operation()?))
     }
 

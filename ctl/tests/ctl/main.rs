@@ -6,6 +6,7 @@
 mod access;
 mod aliases;
 mod availability;
+mod backup;
 mod boot;
 mod cluster;
 mod connect;

@@ -5,6 +5,7 @@
 
 mod access;
 mod availability;
+mod backup;
 mod boot;
 mod ceph_pool;
 mod cluster;
@@ -45,6 +46,10 @@ pub use access::{
     WhoAmIView, role_word,
 };
 pub use availability::{AvailabilityView, AvailabilityWarningView, WitnessView};
+pub use backup::{
+    BackupConsistency, BackupDiskView, BackupPolicyView, BackupRetentionView, BackupStatusView,
+    BackupStoreView, UndeletedFilesView, VmBackupListView, VmBackupView,
+};
 pub use boot::{BootDevice, BootMode};
 pub use ceph_pool::CephPoolView;
 pub use cluster::{

@@ -86,11 +86,11 @@ view_enum! {
 }
 
 view_enum! {
-    /// Whether the guest agent freezes the guest's file systems for a snapshot of only disks.
+    /// Whether the guest agent freezes the guest's file systems for a backup, or for a snapshot of only disks.
     FreezePolicy from FreezePolicy {
-        /// Freeze them if possible, and take the snapshot in any case.
+        /// Freeze them if possible, and continue in any case.
         Auto = "auto",
-        /// Fail the snapshot unless they are frozen.
+        /// Fail unless they are frozen.
         Require = "require",
         /// Do not freeze them.
         Never = "never",

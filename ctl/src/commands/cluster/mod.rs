@@ -116,6 +116,7 @@ async fn status(session: &Session) -> Result<()> {
             }
         }
         remark_on_certificates(session, &cluster, &hosts);
+        crate::commands::backup::status::remark_on_cluster(session).await;
     }
     trouble.map_or(Ok(()), |failure: CliError| Err(failure))
 }

@@ -24,7 +24,7 @@ use drover_views::requests::{NewDisk, NewNic};
 use drover_views::{GUEST_REPORT_TIMEOUT, GuestView, LeftBehindView, VmState, VmView};
 
 use self::devices::{parse_disk, parse_nic};
-use super::{Session, migrate};
+use super::{Session, backup, migrate};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Exit, Result};
 use crate::help::Group;
@@ -364,7 +364,9 @@ async fn show(session: &Session, name: &str) -> Result<()> {
         let info = tokio::time::timeout(GUEST_REPORT_TIMEOUT, asked).await;
         view.guest = info.ok().and_then(|info| info.ok()).map(GuestView::from);
     }
-    session.out.show(&view)
+    session.out.show(&view)?;
+    backup::status::remark_on_vm(session, name).await;
+    Ok(())
 }
 
 /// What a wait waits for.

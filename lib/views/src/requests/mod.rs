@@ -5,6 +5,7 @@
 //! error. It leaves `request_id` empty for the sender.
 
 mod access;
+mod backup;
 mod drain;
 mod keys;
 mod labels;
@@ -25,6 +26,7 @@ use drover_proto::{ApiError, Code};
 use serde::{Deserialize, Deserializer};
 
 pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
+pub use self::backup::{BackupPolicySettings, BackupRetention, BackupStoreCredentials, BackupStoreSettings};
 pub use self::drain::Drain;
 pub use self::keys::{KeyboardLayout, Keys};
 pub use self::labels::LabelChange;

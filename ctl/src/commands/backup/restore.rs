@@ -1,0 +1,138 @@
+//! `ctl backup restore` and `ctl backup attach`.
+
+use clap::Args;
+use drover_proto::{ApiError, Code, rpc, v1};
+
+use super::work::{self, BackupName, Work, WorkArgs, parse_backup_name};
+use crate::client::RetryPolicy;
+use crate::commands::{Session, parse_name};
+use crate::confirm::confirm;
+use crate::failure::Result;
+use crate::units::instant;
+
+/// `ctl backup restore …`
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// The backup, e.g. web@1a2b3c4d or web@latest; a UUID can stand for the VM's name
+    #[arg(value_parser = parse_backup_name, value_name = "VM@ID")]
+    backup: BackupName,
+    /// Create a new VM with this name and a new identity
+    #[arg(long = "as", value_name = "NAME")]
+    new_name: Option<String>,
+    /// With --as: keep the UUID, MAC addresses and cloud-init identity of a VM that is gone
+    #[arg(long, requires = "new_name")]
+    keep_identity: bool,
+    /// Pool for new volumes [default: the original pool if the cluster has it, or else the default]
+    #[arg(long, value_parser = parse_name)]
+    pool: Option<String>,
+    /// Use another network than the backup names; can be repeated
+    #[arg(long = "network", value_parser = parse_mapping, value_name = "OLD=NEW")]
+    networks: Vec<v1::NetworkMapping>,
+    /// Replace the disks of an existing VM without a prompt
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    work: WorkArgs,
+}
+
+/// `ctl backup attach …`
+#[derive(Debug, Args)]
+pub struct AttachArgs {
+    /// The backup, e.g. web@1a2b3c4d or web@latest; a UUID can stand for the VM's name
+    #[arg(value_parser = parse_backup_name, value_name = "VM@ID")]
+    backup: BackupName,
+    /// Name of the VM that gets the disks
+    #[arg(long, value_name = "VM")]
+    to: String,
+    /// Only this volume of the backup; can be repeated [default: all but the UEFI variables]
+    #[arg(long = "volume", value_name = "NAME")]
+    volumes: Vec<String>,
+    /// Pool for the copies [default: that of the VM's first disk]
+    #[arg(long, value_parser = parse_name)]
+    pool: Option<String>,
+    #[command(flatten)]
+    work: WorkArgs,
+}
+
+fn parse_mapping(text: &str) -> std::result::Result<v1::NetworkMapping, String> {
+    let (from, to) = text.split_once('=').ok_or("expected OLD=NEW, e.g. lan=test")?;
+    Ok(v1::NetworkMapping {
+        from: parse_name(from)?,
+        to: parse_name(to)?,
+    })
+}
+
+/// `ctl backup restore`
+pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
+    if args.new_name.is_none() && !args.yes {
+        confirm_overwriting(session, &args.backup, args.work.store()).await?;
+    }
+    let done = match &args.new_name {
+        Some(name) => format!("{} restored as {name}; the VM is stopped", args.backup),
+        None => format!("{} restored; the VM is stopped", args.backup),
+    };
+    let request = v1::RestoreVmBackupRequest {
+        request_id: String::new(),
+        vm: args.backup.vm,
+        store: args.work.store(),
+        backup: args.backup.id,
+        new_name: args.new_name.unwrap_or_default(),
+        pool: args.pool.unwrap_or_default(),
+        networks: args.networks,
+        keep_identity: args.keep_identity,
+    };
+    let started = Work::start::<rpc::RestoreVmBackup>(session, request, &args.work).await?;
+    started.report(&done).await
+}
+
+/// Prompts if the cluster has the backup's VM. It is found by its UUID, because it may have been renamed.
+async fn confirm_overwriting(session: &Session, name: &BackupName, store: String) -> Result<()> {
+    let backups = work::list(session, name.vm.clone(), store).await?;
+    let found = backups
+        .iter()
+        .find(|backup| name.id == "latest" || backup.id == name.id);
+    let Some(backup) = found else {
+        let message = format!("backup {name} not found; see `ctl backup list {}`", name.vm);
+        return Err(ApiError::new(Code::BackupNotFound, message)
+            .field("backup")
+            .into());
+    };
+    let vms = session.client.vms(RetryPolicy::default()).await?;
+    let existing = vms.into_iter().find_map(|vm| {
+        let spec = vm.spec.filter(|spec| spec.uuid == backup.uuid)?;
+        Some((spec.name, vm.desired_running))
+    });
+    let Some((vm, is_running)) = existing else {
+        return Ok(());
+    };
+    if is_running {
+        let message = format!("VM {vm} is not stopped; stop it first, or restore a copy with --as NAME");
+        return Err(ApiError::new(Code::VmState, message).into());
+    }
+    let loss = format!("the disks of {vm} with the backup of {}", instant(backup.time_ms));
+    confirm(
+        &format!("This replaces {loss}. All later changes are lost.\nType the VM's name to continue: "),
+        &vm,
+        &format!("this would replace {loss}; confirm it with --yes, or restore a copy with --as NAME"),
+    )
+}
+
+/// `ctl backup attach`
+pub async fn attach(session: &Session, args: AttachArgs) -> Result<()> {
+    let done = format!(
+        "copies of the disks of {} are attached to {to}; `ctl vm show {to}` names their volumes",
+        args.backup,
+        to = args.to
+    );
+    let request = v1::AttachVmBackupRequest {
+        request_id: String::new(),
+        vm: args.backup.vm,
+        store: args.work.store(),
+        backup: args.backup.id,
+        to: args.to,
+        volumes: args.volumes,
+        pool: args.pool.unwrap_or_default(),
+    };
+    let started = Work::start::<rpc::AttachVmBackup>(session, request, &args.work).await?;
+    started.report(&done).await
+}

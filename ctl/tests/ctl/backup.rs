@@ -1,0 +1,255 @@
+//! `ctl backup`.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use drover_proto::v1::OperationState::{Failed, Running, Succeeded};
+use drover_proto::{ApiError, Code, v1};
+use serde_json::json;
+
+use crate::fake::{Ended, Fake, vm};
+use crate::operation::operation;
+
+const ADD: &str = "backup store add far s3:https://s3.invalid/vms";
+
+/// Runs `ctl` in the folder of the test's files.
+fn run(fake: &Fake, line: &str) -> Ended {
+    Ended::new(fake.ctl(line).current_dir(fake.dir.path()).output().unwrap())
+}
+
+fn succeeds(fake: &Fake, line: &str) -> Ended {
+    let ended = run(fake, line);
+    assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
+    ended
+}
+
+/// A cluster whose stopped VM `shop` has a backup from the time when it was named `web`.
+fn cluster() -> Fake {
+    let backup = v1::VmBackup {
+        id: "1a2b3c4d".to_owned(),
+        store: "far".to_owned(),
+        vm: "web".to_owned(),
+        uuid: "u1".to_owned(),
+        time_ms: 1000,
+        ..Default::default()
+    };
+    let mut shop = vm("shop", v1::VmState::Stopped);
+    shop.desired_running = false;
+    shop.spec.as_mut().unwrap().uuid = "u1".to_owned();
+    let fake = Fake::start();
+    let mut state = fake.state();
+    state.vms.insert("shop".to_owned(), (shop, vec![]));
+    state.operation = vec![operation(Succeeded)];
+    state.backups.listing.backups = vec![backup.clone()];
+    state.backups.statuses = vec![
+        v1::BackupStatus {
+            vm: "db".to_owned(),
+            ..Default::default()
+        },
+        v1::BackupStatus {
+            vm: "shop".to_owned(),
+            store: "far".to_owned(),
+            last_good: Some(backup),
+            ..Default::default()
+        },
+    ];
+    drop(state);
+    fake
+}
+
+#[test]
+fn a_new_key_is_private_and_a_failed_add_is_repeated_with_it() {
+    let fake = Fake::start();
+    let (line, path) = (
+        format!("{ADD} --new-key far.key"),
+        fake.dir.path().join("far.key"),
+    );
+    fake.state().refuse_all = Some(ApiError::new(Code::StoreUnreachable, "no answer"));
+    assert_eq!(run(&fake, &line).code, Some(1));
+    let key = fs::read_to_string(&path).unwrap();
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+
+    fake.state().refuse_all = None;
+    let added = succeeds(&fake, &line);
+    assert_eq!(fs::read_to_string(&path).unwrap(), key);
+    assert_eq!(
+        fake.state().backups.store.as_ref().unwrap().recovery_key,
+        key.trim()
+    );
+    assert!(!format!("{added:?}").contains(key.trim()), "{added:?}");
+
+    fs::write(&path, "my notes").unwrap();
+    assert_eq!(run(&fake, &line).code, Some(2));
+    assert_eq!(fs::read_to_string(&path).unwrap(), "my notes");
+}
+
+#[test]
+fn credentials_are_sent_and_never_printed() {
+    let fake = Fake::start();
+    let (line, path) = (
+        format!("{ADD} --new-key far.key --credentials s3.env"),
+        fake.dir.path().join("s3.env"),
+    );
+    fs::write(&path, "AWS_SECRET_ACCESS_KEY=hush\nhush\n").unwrap();
+    let refused = run(&fake, &line);
+    assert!(
+        refused.code == Some(2) && !refused.stderr.contains("hush"),
+        "{refused:?}"
+    );
+
+    let text = "\u{feff}export AWS_ACCESS_KEY_ID=\"ID\"\r\nexport AWS_SECRET_ACCESS_KEY=hush\r\n";
+    fs::write(
+        &path,
+        text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>(),
+    )
+    .unwrap();
+    let added = succeeds(&fake, &format!("{line} --json"));
+    assert!(!format!("{added:?}").contains("hush"), "{added:?}");
+    assert_eq!(added.json()["cluster_backup_minutes"], 60);
+    let sent = fake.state().backups.store.clone().unwrap().credentials.unwrap();
+    assert_eq!((&*sent.user, &*sent.secret), ("ID", "hush"));
+}
+
+#[test]
+fn store_set_keeps_the_other_settings() {
+    let fake = Fake::start();
+    succeeds(&fake, &format!("{ADD} --new-key far.key --append-only"));
+    let store = succeeds(&fake, "backup store set far --bandwidth 10MiB --json").json();
+    assert_eq!(
+        (&store["append_only"], &store["bandwidth_mib_s"]),
+        (&json!(true), &json!(10))
+    );
+    let sent = fake.state().backups.store.clone().unwrap();
+    assert!(sent.replace && sent.credentials.is_none() && sent.recovery_key.is_empty());
+    assert_eq!(run(&fake, "backup store set near --append-only").code, Some(3));
+    succeeds(&fake, "backup store remove far");
+    assert_eq!(succeeds(&fake, "backup store list -q").stdout, "");
+}
+
+#[test]
+fn undelete_continues_until_all_files_are_recovered() {
+    let fake = Fake::start();
+    let part = |(files, incomplete)| v1::UndeleteBackupStoreResponse { files, incomplete };
+    fake.state().backups.undeleted = [(2, false), (5, true)].map(part).to_vec();
+    assert_eq!(
+        succeeds(&fake, "backup store undelete far --json").json()["files"],
+        7
+    );
+}
+
+#[test]
+fn a_policy_has_defaults_and_is_changed_in_parts() {
+    let fake = Fake::start();
+    let line =
+        "backup policy create nightly --store far --label env=prod --at 14:00,2:00 --keep daily=7,monthly=12";
+    let mut policy = succeeds(&fake, &format!("{line} --json")).json();
+    assert_eq!(policy["times"], json!(["02:00", "14:00"]));
+    assert_eq!(policy["keep"]["monthly"], 12);
+    assert_eq!(
+        (&policy["verify_days"], &policy["audit_days"]),
+        (&json!(30), &json!(30))
+    );
+    policy["paused"] = json!(true);
+    policy["labels"] = json!([]);
+    assert_eq!(
+        succeeds(&fake, "backup policy set nightly --pause --all-vms --json").json(),
+        policy
+    );
+    assert!(
+        succeeds(&fake, "backup policy list")
+            .stdout
+            .contains("daily=7,monthly=12")
+    );
+    succeeds(&fake, "backup policy delete nightly");
+    assert_eq!(run(&fake, "backup policy set nightly --resume").code, Some(3));
+}
+
+#[test]
+fn commands_wait_for_their_operation_and_report_its_failure() {
+    let fake = cluster();
+    for line in [
+        "backup create shop",
+        "backup verify shop",
+        "backup delete shop@1a2b3c4d",
+        "backup restore shop@latest --as web2",
+        "backup attach shop@latest --to rescue",
+    ] {
+        let failed = v1::OperationRecord {
+            reason: Some(ApiError::new(Code::StoreFull, "no room").into()),
+            ..operation(Failed)
+        };
+        fake.state().operation = vec![operation(Running), failed];
+        let ended = run(&fake, line);
+        assert!(
+            ended.code == Some(1) && ended.stderr.contains("[store_full]"),
+            "{ended:?}"
+        );
+    }
+    fake.state().operation = vec![operation(Running), operation(Succeeded)];
+    assert_eq!(
+        succeeds(&fake, "backup create shop --no-wait --json").json()["id"],
+        "o7"
+    );
+    assert_eq!(
+        succeeds(&fake, "backup create shop --json").json()["id"],
+        "1a2b3c4d"
+    );
+}
+
+#[test]
+fn a_restore_needs_confirmation_only_if_it_replaces_disks() {
+    let fake = cluster();
+    let refused = run(&fake, "backup restore web@latest");
+    assert!(
+        refused.code == Some(2) && refused.stderr.contains("the disks of shop"),
+        "{refused:?}"
+    );
+    assert_eq!(run(&fake, "backup restore web@ffffffff").code, Some(3));
+    assert_eq!(fake.calls("restore_vm_backup"), 0);
+
+    succeeds(&fake, "backup restore web@latest --yes");
+    fake.state().vms.clear();
+    succeeds(
+        &fake,
+        "backup restore web@1a2b3c4d --pool fast --network lan=test",
+    );
+    let sent = fake.state().backups.restores.pop().unwrap();
+    assert_eq!(
+        [&*sent.backup, &*sent.pool, &*sent.networks[0].to],
+        ["1a2b3c4d", "fast", "test"]
+    );
+}
+
+#[test]
+fn a_list_names_what_could_not_be_read() {
+    let fake = cluster();
+    fake.state().backups.listing.problems =
+        vec![ApiError::new(Code::StoreUnreachable, "near is down").into()];
+    let listed = succeeds(&fake, "backup list -q");
+    assert!(
+        listed.stdout == "1a2b3c4d\n" && listed.stderr.contains("near is down"),
+        "{listed:?}"
+    );
+    fake.state().backups.listing.backups.clear();
+    assert_eq!(run(&fake, "backup list").code, Some(1));
+}
+
+#[test]
+fn status_shows_vms_without_a_backup() {
+    let status = succeeds(&cluster(), "backup status");
+    let row: Vec<_> = status.stdout.lines().nth(1).unwrap().split_whitespace().collect();
+    assert_eq!(row[..3], ["db", "-", "no-backup"]);
+    assert!(status.stderr.contains("VMs with a backup: 1 of 2"), "{status:?}");
+}
+
+#[test]
+fn vm_show_mentions_the_last_backup_if_the_controller_knows_backups() {
+    let fake = cluster();
+    assert!(
+        succeeds(&fake, "vm show shop")
+            .stderr
+            .contains("in store far: 1a2b3c4d")
+    );
+    fake.state().unknown_calls = vec!["list_backup_status"];
+    assert_eq!(succeeds(&fake, "vm show shop").stderr, "");
+}
