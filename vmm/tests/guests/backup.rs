@@ -60,7 +60,8 @@ async fn a_sandboxed_guest_overwrites_its_journal_while_the_worker_stalls_and_th
     let filler = disk(&world, "filler.raw", &vec![7; FILLER_BYTES]);
     let mut caged = Caged::start(&world, "host1", 1, |config| {
         config["cmdline"] = "own=4M rate=1000 disk=journal".into();
-        config["disks"] = json!([{"path": journal, "serial": "journal"}, {"path": filler, "read_only": true}]);
+        config["disks"] =
+            json!([{"path": journal, "serial": "journal"}, {"path": filler, "read_only": true}]);
     })
     .await;
     caged.grant().await;
@@ -81,7 +82,10 @@ async fn a_sandboxed_guest_overwrites_its_journal_while_the_worker_stalls_and_th
     let second = request("i2", "i1", &[2, 1]);
     let disks = take(&mut caged.vmm, &caged.folder, second, &mut images).await;
     let sent: Vec<_> = (disks.iter().map(|disk| (disk.header.extent, disk.data_bytes))).collect();
-    assert_eq!(sent, [(Extent::Changes, 0), (Extent::Changes, JOURNAL_BLOCKS * 4096)]);
+    assert_eq!(
+        sent,
+        [(Extent::Changes, 0), (Extent::Changes, JOURNAL_BLOCKS * 4096)]
+    );
     assert!(sequences(&images[&1]).0 > after && images[&2] == vec![7; FILLER_BYTES]);
     caged.more_seconds().await;
     assert_kept(&caged.console("line", |_| true).await);
@@ -144,7 +148,13 @@ async fn other_work_interrupts_a_backup_that_hangs_in_its_storage_or_its_socket(
 
     let _replaced = stalled(&mut caged, "i2").await;
     let mut images = Images::new();
-    take(&mut caged.vmm, &caged.folder, request("i3", "", &[2]), &mut images).await;
+    take(
+        &mut caged.vmm,
+        &caged.folder,
+        request("i3", "", &[2]),
+        &mut images,
+    )
+    .await;
     assert!(images[&2] == vec![7; FILLER_BYTES]);
 
     let _worker = stalled(&mut caged, "i4").await;

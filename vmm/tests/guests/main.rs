@@ -25,6 +25,7 @@ mod running;
 #[path = "../common/nbd.rs"]
 mod servers;
 
+mod backup;
 mod balloon;
 mod boot_disk;
 mod console;

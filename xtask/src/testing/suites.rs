@@ -386,6 +386,13 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[cluster!("ceph_snapshots::")]),
     },
     Suite {
+        name: "backup-vmm",
+        tier: Tier::Rotating,
+        minutes: 1,
+        paths: &["vmm/", "lib/backup-protocol/"],
+        content: Content::Tests(&[Entry::new("drover-vmm::guests backup::", Load::Cluster)]),
+    },
+    Suite {
         name: "scale",
         tier: Tier::Rotating,
         minutes: 1,
