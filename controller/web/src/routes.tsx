@@ -25,6 +25,11 @@ import { lazy } from "./parts/lazy";
 
 const ScreenPage = lazy("The screen", async () => (await import("./pages/screen/page")).ScreenPage);
 const StoragePage = lazy("The storage page", async () => (await import("./pages/storage/page")).StoragePage);
+const BackupsPage = lazy("The backups page", async () => (await import("./pages/backups/page")).BackupsPage);
+const VmBackupsPage = lazy(
+  "The list of backups",
+  async () => (await import("./pages/backups/page")).VmBackupsPage,
+);
 const NetworksPage = lazy<object>(
   "The list of networks",
   async () => (await import("./pages/networks/list")).NetworksPage,
@@ -50,6 +55,11 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
   ["/storage", () => <StoragePage tab="Volumes" />],
   ["/storage/images", () => <StoragePage tab="Images" />],
   ["/storage/pools", () => <StoragePage tab="Pools" />],
+  ["/backups", () => <BackupsPage tab="Status" />],
+  ["/backups/contents", () => <BackupsPage tab="Contents" />],
+  ["/backups/stores", () => <BackupsPage tab="Stores" />],
+  ["/backups/policies", () => <BackupsPage tab="Policies" />],
+  ["/backups/vms/:uuid", ({ uuid = "" }) => <VmBackupsPage uuid={uuid} />],
   ["/networks", () => <NetworksPage />],
   ["/networks/:network", ({ network = "" }) => <NetworkPage name={network} />],
   ["/cluster", () => <ClusterPage />],

@@ -2,6 +2,9 @@
 
 import { list, one, type Source } from "./live";
 import type {
+  BackupPolicy,
+  BackupStatus,
+  BackupStore,
   BalanceMove,
   Cluster,
   CrashConsole,
@@ -22,6 +25,7 @@ import type {
   Token,
   User,
   Vm,
+  VmBackupList,
   VmState,
   Volume,
 } from "./types";
@@ -134,6 +138,23 @@ export const network = (name: string): Source<Network> =>
   one("/networks/{network}", { path: { network: name } }, [`network/${name}`], 30_000);
 
 export const images: Source<Image[]> = list("/images", {}, ["host/", "image/"], 30_000);
+
+export const backupStores: Source<BackupStore[]> = list("/backup-stores", {}, ["backup-store/"], 30_000);
+
+export const backupPolicies: Source<BackupPolicy[]> = list(
+  "/backup-policies",
+  {},
+  ["backup-policy/"],
+  30_000,
+);
+
+/** `vm` is a name or a UUID. */
+export const backupStatusOf = (vm: string): Source<BackupStatus[]> =>
+  list("/backup-status", { query: { vm } }, ["operation/"], 5000);
+
+/** Without `vm`, the newest backup of each VM. The leader reads the stores for it, so only `touch("backups/")` hastens it. */
+export const storedBackups = (vm: string | null): Source<VmBackupList> =>
+  one("/backups", { query: { vm } }, ["backups/"], 300_000);
 
 export const users: Source<User[]> = list("/users", {}, ["user/"], 15_000);
 

@@ -49,6 +49,13 @@ export type Volume = Schemas["VolumeView"];
 export type Network = Schemas["NetworkView"];
 export type Image = Schemas["ImageView"];
 
+export type BackupStore = Schemas["BackupStoreView"];
+export type BackupPolicy = Schemas["BackupPolicyView"];
+export type BackupRetention = Schemas["BackupRetentionView"];
+export type BackupStatus = Schemas["BackupStatusView"];
+export type VmBackup = Schemas["VmBackupView"];
+export type VmBackupList = Schemas["VmBackupListView"];
+
 export type Migration = Schemas["MigrationView"];
 export type MigrationPhase = Schemas["MigrationPhase"];
 export type MigrationPolicy = Schemas["MigrationPolicyView"];

@@ -25,6 +25,7 @@ const PLACES: readonly (readonly [address: string, name: string, icon: IconName]
   ["/migrations", "Migrations", "move"],
   ["/hosts", "Hosts", "host"],
   ["/storage", "Storage", "disk"],
+  ["/backups", "Backups", "archive"],
   ["/networks", "Networks", "network"],
   ["/cluster", "Cluster", "settings"],
   ["/maintenance", "Maintenance", "tool"],

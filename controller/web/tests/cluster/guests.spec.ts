@@ -143,7 +143,15 @@ test("an operator of some VMs creates one, and is shown nothing else", async ({ 
   await createVm(page, "blog");
   await expect(page.getByRole("alert")).toHaveCount(0);
   const places = page.getByRole("navigation", { name: "Pages" }).getByRole("link");
-  await expect(places).toHaveText(["VMs", "Migrations", "Storage", /^Operations/, "Activity", "Access"]);
+  await expect(places).toHaveText([
+    "VMs",
+    "Migrations",
+    "Storage",
+    "Backups",
+    /^Operations/,
+    "Activity",
+    "Access",
+  ]);
   await places.first().click();
   await expect(page.getByRole("link", { name: "blog" })).toBeVisible();
   await expect(page.getByRole("link", { name: "shop" })).toHaveCount(0);

@@ -26,6 +26,7 @@ import type {
   Volume,
 } from "../../src/api/types";
 import { isActive } from "../../src/lib/states";
+import { backupPolicy, backupStatuses, backupStore, ofVm, vmBackup } from "./backup-fixtures";
 import { currentLoad, loadHistory } from "./load-fixtures";
 
 const GIB = 2 ** 30;
@@ -903,6 +904,8 @@ export async function serve(
         used_storage_mib: 204_800,
       },
     ]),
+    "/backup-stores": list([backupStore]),
+    "/backup-policies": list([backupPolicy]),
     "/revocations": list([]),
     "/audit": list(audit),
     ...overrides,
@@ -946,6 +949,10 @@ export async function serve(
         route,
         part(found, url.searchParams, (each) => each.name),
       );
+    } else if (path === "/backup-status") {
+      await answer(route, list(ofVm(backupStatuses, url.searchParams.get("vm"))));
+    } else if (path === "/backups") {
+      await answer(route, { backups: ofVm([vmBackup], url.searchParams.get("vm")), problems: [] });
     } else if (path === "/operations") {
       const [subject, active] = ["subject", "active"].map((key) => url.searchParams.get(key));
       const found = recorded.filter(

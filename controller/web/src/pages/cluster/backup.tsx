@@ -1,18 +1,12 @@
 import { readFile } from "../../api/client";
 import { forbidden } from "../../api/session";
+import { download } from "../../lib/download";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 import { Panel } from "../../parts/panel";
 
-/** Time for the browser to begin saving the file. */
-const KEEP_MS = 60_000;
-
 async function saveBackup(): Promise<void> {
-  const link = document.createElement("a");
-  link.href = URL.createObjectURL(await readFile("/cluster/backup"));
-  link.download = `drover-${new Date().toISOString().slice(0, 10)}.backup`;
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), KEEP_MS);
+  download(`drover-${new Date().toISOString().slice(0, 10)}.backup`, await readFile("/cluster/backup"));
 }
 
 export function BackupPanel() {

@@ -16,6 +16,7 @@ import { Page } from "../../parts/page";
 import { Status } from "../../parts/status";
 import { VmButton } from "../../parts/vm-button";
 import { hasNoRun } from "../migrate/stopped";
+import { BackupsPanel } from "./backups";
 import { BootPanel } from "./boot";
 import { CloneButton } from "./clone";
 import { CrashNotice, NmiButton } from "./crash";
@@ -61,6 +62,7 @@ export function VmPage({ name }: { name: string }) {
             <GuestPanel vm={found} />
             <BootPanel vm={found} />
             <SnapshotsPanel vm={found} />
+            <BackupsPanel vm={found} />
             <PlacementPanel vm={found} />
             <MigrationsPanel vm={found} />
           </>

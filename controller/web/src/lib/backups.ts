@@ -1,0 +1,61 @@
+// Backups of VMs: their state in words, the syntax of a policy's fields, and recovery keys.
+
+import type { BackupRetention, BackupStatus } from "../api/types";
+import { listed } from "./labels";
+import type { Tone } from "./states";
+
+const PERIODS = ["last", "hourly", "daily", "weekly", "monthly", "yearly"] as const;
+const KEY_BYTES = 32;
+
+type Standing = Pick<BackupStatus, "failure" | "maintenance_failure" | "overdue"> & {
+  last_good: object | null;
+};
+
+/** The most urgent fact about the backups of a VM. */
+export function backupState(status: Standing): { tone: Tone; word: string } {
+  if (status.overdue) return { tone: "bad", word: "overdue" };
+  if (status.failure) return { tone: "bad", word: "failed" };
+  if (status.maintenance_failure) return { tone: "bad", word: "maintenance failed" };
+  return status.last_good ? { tone: "good", word: "ok" } : { tone: "warn", word: "no backup" };
+}
+
+/** `daily=7, monthly=12` */
+export function retentionText(keep: BackupRetention): string {
+  return PERIODS.filter((period) => keep[period] > 0)
+    .map((period) => `${period}=${keep[period]}`)
+    .join(", ");
+}
+
+/** The reverse of `retentionText`; null if `text` is malformed or keeps nothing. */
+export function parseRetention(text: string): Partial<BackupRetention> | null {
+  const keep: Partial<BackupRetention> = {};
+  for (const part of listed(text)) {
+    const [, name, count] = /^(\w+)=(\d{1,9})$/.exec(part) ?? [];
+    const period = PERIODS.find((known) => known === name);
+    if (!period || period in keep) return null;
+    keep[period] = Number(count);
+  }
+  return Object.values(keep).some((count) => count > 0) ? keep : null;
+}
+
+/** `lan=test, dmz=test` by the old name; null if `text` is malformed. */
+export function parseNetworks(text: string): Record<string, string> | null {
+  const networks: Record<string, string> = {};
+  for (const part of listed(text)) {
+    const [, from, to] = /^([a-z\d-]+)=([a-z\d-]+)$/.exec(part) ?? [];
+    if (!from || !to) return null;
+    networks[from] = to;
+  }
+  return networks;
+}
+
+export function newRecoveryKey(): string {
+  const bytes = crypto.getRandomValues(new Uint8Array(KEY_BYTES));
+  return Array.from(bytes, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+/** The key in the text of a key file; null if it has none. */
+export function parseRecoveryKey(text: string): string | null {
+  const key = text.trim().toLowerCase();
+  return /^[\da-f]{64}$/.test(key) ? key : null;
+}

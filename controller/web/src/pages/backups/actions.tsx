@@ -1,0 +1,148 @@
+// Restoring, attaching and deleting one backup. Requests name the VM by its UUID, because names change.
+
+import { change } from "../../api/client";
+import { touch } from "../../api/live";
+import { forbidden, forbiddenForAllVms } from "../../api/session";
+import type { Operation, VmBackup } from "../../api/types";
+import { parseNetworks } from "../../lib/backups";
+import { instant } from "../../lib/format";
+import { Confirm } from "../../parts/confirm";
+import { FormDialog } from "../../parts/dialog";
+import { DialogButton } from "../../parts/dialog-button";
+import { Check, Choice, NameField, TextField } from "../../parts/field";
+import { useForm } from "../../parts/form";
+import { Notice } from "../../parts/notice";
+import { PoolField } from "../../parts/pool-field";
+import { say } from "../../parts/toasts";
+
+interface Props {
+  backup: VmBackup;
+  onClose: () => void;
+}
+
+/** Tells the user of a new operation, whose progress the lists of operations show. */
+export function announce({ id, title, subjects }: Operation): void {
+  touch(`operation/${id}`, ...subjects);
+  say(`Started operation ${id}: ${title}`);
+}
+
+const nameOf = ({ vm, id }: VmBackup) => `${vm}@${id}`;
+const pathOf = ({ uuid, id }: VmBackup) => ({ vm: uuid, backup: id });
+
+export function BackupActions({ backup }: { backup: VmBackup }) {
+  const name = nameOf(backup);
+  // The cluster decides, because the VM's labels may have changed since the backup.
+  const why = forbiddenForAllVms("operator");
+  const remove = async () => {
+    const request = { path: pathOf(backup), query: { store: backup.store } };
+    announce(await change("DELETE", "/vms/{vm}/backups/{backup}", request));
+  };
+  const confirm = (close: () => void) => (
+    <Confirm
+      title={`Delete the backup ${name}?`}
+      submit="Delete the backup"
+      loses={`The state of ${instant(backup.time_ms)} cannot be restored afterwards. Other backups stay complete.`}
+      onSubmit={remove}
+      onClose={close}
+    />
+  );
+  return (
+    <>
+      <DialogButton
+        little
+        look="quiet"
+        label={`Restore ${name}`}
+        why={why}
+        dialog={(close) => <RestoreDialog backup={backup} onClose={close} />}
+      >
+        Restore
+      </DialogButton>
+      <DialogButton
+        little
+        look="quiet"
+        label={`Attach ${name}`}
+        why={why}
+        dialog={(close) => <AttachDialog backup={backup} onClose={close} />}
+      >
+        Attach
+      </DialogButton>
+      <DialogButton little look="quiet" label={`Delete ${name}`} why={forbidden("admin")} dialog={confirm}>
+        Delete
+      </DialogButton>
+    </>
+  );
+}
+
+function RestoreDialog({ backup, onClose }: Props) {
+  const { values, field, update } = useForm({
+    target: "new",
+    name: "",
+    keepIdentity: false,
+    pool: "",
+    networks: "",
+  });
+  const isNew = values.target === "new";
+  const networks = parseNetworks(values.networks);
+  const submit = async () => {
+    const body = {
+      store: backup.store,
+      networks: networks ?? {},
+      ...(isNew && { name: values.name, keep_identity: values.keepIdentity }),
+      ...(values.pool !== "" && { pool: values.pool }),
+    };
+    announce(await change("POST", "/vms/{vm}/backups/{backup}/restore", { path: pathOf(backup), body }));
+  };
+  return (
+    <FormDialog
+      title={`Restore ${nameOf(backup)}`}
+      submit={isNew ? "Create the VM" : "Restore the original"}
+      danger={!isNew}
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      <Choice
+        label="Restore as"
+        {...field("target")}
+        options={[
+          ["new", "a new VM"],
+          ["original", "the original VM"],
+        ]}
+      />
+      {isNew ? (
+        <>
+          <NameField label="Name of the new VM" {...field("name")} />
+          <Check checked={values.keepIdentity} onValue={(keepIdentity) => update({ keepIdentity })}>
+            Keep the UUID, MAC addresses and cloud-init identity of a VM that is gone
+          </Check>
+        </>
+      ) : (
+        <Notice tone="warn">
+          All changes to the VM's disks since {instant(backup.time_ms)} are lost. The VM must be stopped. If
+          the cluster does not have it, it is created.
+        </Notice>
+      )}
+      <PoolField {...field("pool")} />
+      <TextField
+        label="Other networks"
+        hint="Such as lan=test. Leave empty to use the backup's networks"
+        problem={networks ? "" : "Enter OLD=NEW, separated by commas."}
+        {...field("networks")}
+      />
+    </FormDialog>
+  );
+}
+
+function AttachDialog({ backup, onClose }: Props) {
+  const { values, field } = useForm({ to: "", pool: "" });
+  const submit = async () => {
+    const body = { store: backup.store, to: values.to, ...(values.pool !== "" && { pool: values.pool }) };
+    announce(await change("POST", "/vms/{vm}/backups/{backup}/attach", { path: pathOf(backup), body }));
+  };
+  return (
+    <FormDialog title={`Attach ${nameOf(backup)}`} submit="Attach" onSubmit={submit} onClose={onClose}>
+      <p>The disks are copied into new volumes. Detach and delete these when you have your files.</p>
+      <NameField label="VM that gets the disks" {...field("to")} />
+      <PoolField {...field("pool")} />
+    </FormDialog>
+  );
+}

@@ -1,0 +1,219 @@
+// The schedules of backups.
+
+import { change } from "../../api/client";
+import { touch, useLive } from "../../api/live";
+import { forbidden } from "../../api/session";
+import { backupPolicies, backupStores } from "../../api/sources";
+import type { BackupPolicy, FreezePolicy } from "../../api/types";
+import { parseRetention, retentionText } from "../../lib/backups";
+import { listed } from "../../lib/labels";
+import { Confirm } from "../../parts/confirm";
+import { FormDialog } from "../../parts/dialog";
+import { DialogButton } from "../../parts/dialog-button";
+import { Check, Choice, NameField, TextField } from "../../parts/field";
+import { Folded } from "../../parts/folded";
+import { useForm } from "../../parts/form";
+import { Loaded } from "../../parts/loaded";
+import { Panel } from "../../parts/panel";
+import { Ago } from "../../parts/time";
+
+const FREEZING: readonly (readonly [FreezePolicy, string])[] = [
+  ["auto", "if the guest agent can"],
+  ["require", "always, or fail the backup"],
+  ["never", "never"],
+];
+
+export function PoliciesPanel() {
+  const live = useLive(backupPolicies);
+  const stores = (useLive(backupStores).value ?? []).map(({ name }) => name);
+  const create = (
+    <DialogButton
+      little
+      icon="plus"
+      why={forbidden("admin") ?? (stores.length === 0 ? "Add a store first" : null)}
+      dialog={(close) => <PolicyDialog policy={null} stores={stores} onClose={close} />}
+    >
+      New policy
+    </DialogButton>
+  );
+  return (
+    <Panel title="Policies" flush actions={create}>
+      <Loaded live={live}>
+        {(all) =>
+          all.length === 0 ? (
+            <p class="nothing">No backup policies.</p>
+          ) : (
+            <table>
+              <thead>
+                <tr>
+                  <th>Policy</th>
+                  <th class="wide">Schedule</th>
+                  <th class="wide">Keeps</th>
+                  <th>Next run</th>
+                  <th>
+                    <span class="for-readers">Actions</span>
+                  </th>
+                </tr>
+              </thead>
+              <tbody>
+                {all.map((policy) => (
+                  <Line key={policy.name} policy={policy} stores={stores} />
+                ))}
+              </tbody>
+            </table>
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}
+
+function Line({ policy, stores }: { policy: BackupPolicy; stores: string[] }) {
+  const { name, labels, times, days, time_zone, next_run_ms } = policy;
+  const why = forbidden("admin");
+  const remove = async () => {
+    await change("DELETE", "/backup-policies/{policy}", { path: { policy: name } });
+    touch("backup-policy/");
+  };
+  const confirm = (close: () => void) => (
+    <Confirm
+      title={`Delete the policy ${name}?`}
+      submit="Delete the policy"
+      loses="Its VMs are no longer backed up at these times. Its backups stay."
+      onSubmit={remove}
+      onClose={close}
+    />
+  );
+  return (
+    <tr>
+      <th class="wrap">
+        {name}
+        <div class="small muted">
+          {labels.join(", ") || "all VMs"} to {policy.store}
+        </div>
+      </th>
+      <td class="wide wrap">
+        {days.join(", ") || "daily"} at {times.join(", ")} ({time_zone})
+      </td>
+      <td class="wide wrap">{retentionText(policy.keep)}</td>
+      <td>{next_run_ms === null ? "paused" : <Ago ms={next_run_ms} />}</td>
+      <td class="number">
+        <DialogButton
+          little
+          look="quiet"
+          label={`Change ${name}`}
+          why={why}
+          dialog={(close) => <PolicyDialog policy={policy} stores={stores} onClose={close} />}
+        >
+          Change
+        </DialogButton>
+        <DialogButton little look="quiet" label={`Delete ${name}`} why={why} dialog={confirm}>
+          Delete
+        </DialogButton>
+      </td>
+    </tr>
+  );
+}
+
+interface PolicyDialogProps {
+  /** Null for a new one. */
+  policy: BackupPolicy | null;
+  stores: string[];
+  onClose: () => void;
+}
+
+function PolicyDialog({ policy, stores, onClose }: PolicyDialogProps) {
+  const { values, field, update } = useForm({
+    name: policy?.name ?? "",
+    store: policy?.store ?? stores[0] ?? "",
+    labels: policy?.labels.join(", ") ?? "",
+    times: policy?.times.join(", ") ?? "02:00",
+    days: policy?.days.join(", ") ?? "",
+    timeZone: policy?.time_zone ?? "UTC",
+    keep: policy ? retentionText(policy.keep) : "daily=7, monthly=12",
+    freeze: policy?.freeze ?? "auto",
+    concurrency: String(policy?.concurrency ?? 0),
+    bandwidth: String(policy?.bandwidth_mib_s ?? 0),
+    verifyDays: String(policy ? (policy.verify_days ?? 0) : 30),
+    auditDays: String(policy ? (policy.audit_days ?? 0) : 30),
+    paused: policy?.paused ?? false,
+  });
+  const keep = parseRetention(values.keep);
+  const submit = async () => {
+    const path = { policy: values.name };
+    const body = {
+      store: values.store,
+      labels: listed(values.labels),
+      times: listed(values.times),
+      days: listed(values.days),
+      time_zone: values.timeZone,
+      keep,
+      freeze: values.freeze,
+      concurrency: Number(values.concurrency),
+      bandwidth_mib_s: Number(values.bandwidth),
+      verify_days: Number(values.verifyDays),
+      audit_days: Number(values.auditDays),
+      paused: values.paused,
+    };
+    if (policy) await change("PATCH", "/backup-policies/{policy}", { path, body });
+    else await change("POST", "/backup-policies/{policy}", { path, body });
+    touch("backup-policy/");
+  };
+  const count = { type: "number", min: 0, required: true } as const;
+  const storeLimit = "0 for only the store's limit";
+  return (
+    <FormDialog
+      title={policy ? `Policy ${policy.name}` : "New backup policy"}
+      submit="Save"
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      {!policy && <NameField label="Name" {...field("name")} />}
+      <Choice label="Store" {...field("store")} options={stores.map((name) => [name, name] as const)} />
+      <TextField
+        label="Labels"
+        hint="A VM must have all of them. Leave empty for all VMs"
+        {...field("labels")}
+      />
+      <TextField label="Times of day" hint="Such as 06:00, 18:00" required {...field("times")} />
+      <TextField label="Days" hint="Such as sat, sun. Leave empty for every day" {...field("days")} />
+      <TextField
+        label="Time zone"
+        options={Intl.supportedValuesOf("timeZone")}
+        required
+        {...field("timeZone")}
+      />
+      <TextField
+        label="Backups to keep"
+        hint="Counts for last, hourly, daily, weekly, monthly and yearly. The policy deletes its other backups"
+        problem={keep ? "" : "Enter counts such as daily=7, monthly=12."}
+        {...field("keep")}
+      />
+      <Check checked={values.paused} onValue={(paused) => update({ paused })}>
+        Paused
+      </Check>
+      <Folded title="Checks and limits">
+        <Choice label="Freeze file systems" {...field("freeze")} options={FREEZING} />
+        <TextField
+          label="Days in which all stored data is verified"
+          hint="0 for never"
+          {...count}
+          {...field("verifyDays")}
+        />
+        <TextField
+          label="Days between full reads of the disks"
+          hint="0 for never"
+          {...count}
+          {...field("auditDays")}
+        />
+        <TextField label="Backups at a time" hint={storeLimit} {...count} {...field("concurrency")} />
+        <TextField
+          label="Bandwidth of each backup, MiB/s"
+          hint={storeLimit}
+          {...count}
+          {...field("bandwidth")}
+        />
+      </Folded>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,145 @@
+// Adds or changes a backup store. A new recovery key is made here, and sent only after the user has downloaded it.
+
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { ApiError } from "../../api/errors";
+import { touch } from "../../api/live";
+import type { BackupStore } from "../../api/types";
+import { newRecoveryKey, parseRecoveryKey } from "../../lib/backups";
+import { download } from "../../lib/download";
+import { Button } from "../../parts/button";
+import { FormDialog } from "../../parts/dialog";
+import { Check, Choice, FileField, NameField, TextArea, TextField } from "../../parts/field";
+import { Folded } from "../../parts/folded";
+import { useForm } from "../../parts/form";
+import { Notice } from "../../parts/notice";
+
+async function keyIn(file: File | null): Promise<string> {
+  const key = parseRecoveryKey((await file?.slice(0, 1024).text()) ?? "");
+  if (key) return key;
+  throw new ApiError("The file is not a recovery key, expected 64 hexadecimal digits", "invalid_argument");
+}
+
+/** `store` is null for a new one. */
+export function StoreDialog({ store, onClose }: { store: BackupStore | null; onClose: () => void }) {
+  const { values, field, update } = useForm({
+    name: store?.name ?? "",
+    url: store?.url ?? "",
+    user: "",
+    secret: "",
+    region: "",
+    ca: store?.ca_pem ?? "",
+    appendOnly: store?.append_only ?? false,
+    lockDays: String(store?.object_lock_days ?? 0),
+    concurrency: String(store?.concurrency ?? 8),
+    bandwidth: String(store?.bandwidth_mib_s ?? 0),
+    clusterMinutes: String(store ? (store.cluster_backup_minutes ?? 0) : 60),
+    keySource: "new",
+  });
+  const [newKey] = useState(newRecoveryKey);
+  const [isSaved, setSaved] = useState(false);
+  const [keyFile, setKeyFile] = useState<File | null>(null);
+  const usesNewKey = !store && values.keySource === "new";
+  const hasServer = /^(s3|rest):/.test(values.url.trim());
+  const { user, secret, region } = values;
+  const hasCredentials = hasServer && user + secret + region !== "";
+  const saveKey = () => {
+    download(`${values.name || "drover"}-recovery.key`, new Blob([`${newKey}\n`]));
+    setSaved(true);
+  };
+  const submit = async () => {
+    const path = { store: values.name };
+    const body = {
+      url: values.url.trim(),
+      ca_pem: values.ca,
+      append_only: values.appendOnly,
+      object_lock_days: Number(values.lockDays),
+      concurrency: Number(values.concurrency),
+      bandwidth_mib_s: Number(values.bandwidth),
+      cluster_backup_minutes: Number(values.clusterMinutes),
+      ...(hasCredentials && { credentials: { user, secret, region } }),
+      ...(!store && { recovery_key: usesNewKey ? newKey : await keyIn(keyFile) }),
+    };
+    if (store) await change("PATCH", "/backup-stores/{store}", { path, body });
+    else await change("POST", "/backup-stores/{store}", { path, body });
+    touch("backup-store/", "backups/");
+  };
+  const count = { type: "number", min: 0, required: true } as const;
+  return (
+    <FormDialog
+      title={store ? `Store ${store.name}` : "Add a backup store"}
+      submit={store ? "Save" : "Add the store"}
+      why={usesNewKey && !isSaved ? "Download the recovery key first" : null}
+      onSubmit={submit}
+      onClose={onClose}
+    >
+      {!store && <NameField label="Name" {...field("name")} />}
+      <TextField
+        label="Address"
+        hint="An absolute path, s3:https://HOST/BUCKET or rest:https://HOST/PREFIX"
+        required
+        {...field("url")}
+      />
+      {hasServer && (
+        <>
+          <TextField
+            label="Access key or user"
+            hint={store && "Leave empty to keep the credentials and the region"}
+            required={hasCredentials}
+            {...field("user")}
+          />
+          <TextField
+            label="Secret key or password"
+            type="password"
+            autocomplete="new-password"
+            required={hasCredentials}
+            {...field("secret")}
+          />
+          <TextField label="S3 region" placeholder="us-east-1" {...field("region")} />
+        </>
+      )}
+      {!store && (
+        <Choice
+          label="Recovery key"
+          {...field("keySource")}
+          options={[
+            ["new", "a new key, for an empty store"],
+            ["file", "the key of a store that has backups"],
+          ]}
+        />
+      )}
+      {usesNewKey && (
+        <Notice tone="warn" actions={<Button onClick={saveKey}>Download the key</Button>}>
+          Keep the key outside the cluster. Without it, the backups are lost with the cluster. It cannot be
+          shown again.
+        </Notice>
+      )}
+      {!store && !usesNewKey && <FileField label="Key file" onValue={setKeyFile} />}
+      <Folded title="Protection and limits">
+        <Check checked={values.appendOnly} onValue={(appendOnly) => update({ appendOnly })}>
+          The server is append-only, and its owner prunes
+        </Check>
+        <TextField label="S3 Object Lock, days" hint="0 for no lock" {...count} {...field("lockDays")} />
+        <TextField label="Jobs at a time" {...count} min={1} max={256} {...field("concurrency")} />
+        <TextField
+          label="Bandwidth of each job, MiB/s"
+          hint="0 for no limit"
+          {...count}
+          {...field("bandwidth")}
+        />
+        <TextField
+          label="Minutes between backups of the cluster's state"
+          hint="0 for none"
+          {...count}
+          {...field("clusterMinutes")}
+        />
+        <TextArea
+          label="Trusted certificates"
+          hint="In PEM. Leave empty for those of the system"
+          {...field("ca")}
+        />
+      </Folded>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,90 @@
+// The backups that the stores contain. Reading them is slow, so it is repeated only when the cluster reports a change.
+
+import { useEffect, useRef } from "preact/hooks";
+
+import { touch, useLive } from "../../api/live";
+import { backupStatusOf, storedBackups } from "../../api/sources";
+import type { VmBackup, VmBackupList } from "../../api/types";
+import { bytes } from "../../lib/format";
+import { at } from "../../lib/path";
+import { Loaded } from "../../parts/loaded";
+import { Because, Notice } from "../../parts/notice";
+import { Panel } from "../../parts/panel";
+import { Ago } from "../../parts/time";
+import { BackupActions } from "./actions";
+
+export function NewestBackupsPanel() {
+  const live = useLive(storedBackups(null));
+  return (
+    <Panel title="Newest backup of each VM" flush>
+      <Loaded live={live}>{(found) => <BackupTable found={found} />}</Loaded>
+    </Panel>
+  );
+}
+
+/** `vm` is a name or a UUID. */
+export function StoredBackups({ vm }: { vm: string }) {
+  const live = useLive(storedBackups(vm));
+  const statuses = useLive(backupStatusOf(vm)).value;
+  const version = statuses && JSON.stringify(statuses);
+  const seen = useRef(version);
+  useEffect(() => {
+    if (seen.current !== null && seen.current !== version) touch("backups/");
+    seen.current = version;
+  }, [version]);
+  return <Loaded live={live}>{(found) => <BackupTable found={found} />}</Loaded>;
+}
+
+function BackupTable({ found: { backups, problems } }: { found: VmBackupList }) {
+  return (
+    <>
+      {problems.map((problem, index) => (
+        <Notice key={index} tone="warn">
+          <Because reason={problem} />
+        </Notice>
+      ))}
+      {backups.length === 0 ? (
+        <p class="nothing">No backups found.</p>
+      ) : (
+        <table>
+          <thead>
+            <tr>
+              <th>Backup</th>
+              <th class="wide">Store</th>
+              <th class="wide">Consistency</th>
+              <th class="wide">Added</th>
+              <th>
+                <span class="for-readers">Actions</span>
+              </th>
+            </tr>
+          </thead>
+          <tbody>
+            {backups.map((backup) => (
+              <Line key={`${backup.store} ${backup.uuid} ${backup.id}`} backup={backup} />
+            ))}
+          </tbody>
+        </table>
+      )}
+    </>
+  );
+}
+
+function Line({ backup }: { backup: VmBackup }) {
+  return (
+    <tr>
+      <th class="wrap">
+        <a href={at`/backups/vms/${backup.uuid}`}>{backup.vm}</a>@{backup.id}
+        <div class="small muted">
+          <Ago ms={backup.time_ms} />
+          {backup.policy !== null && `, policy ${backup.policy}`}
+        </div>
+      </th>
+      <td class="wide">{backup.store}</td>
+      <td class="wide">{backup.consistency}</td>
+      <td class="wide">{bytes(backup.bytes_stored)}</td>
+      <td class="number">
+        <BackupActions backup={backup} />
+      </td>
+    </tr>
+  );
+}

@@ -1,0 +1,127 @@
+// The places that hold backups.
+
+import { change } from "../../api/client";
+import { touch, useLive } from "../../api/live";
+import { forbidden } from "../../api/session";
+import { backupStores } from "../../api/sources";
+import type { BackupStore } from "../../api/types";
+import { counted } from "../../lib/format";
+import { useAction } from "../../parts/action";
+import { Button } from "../../parts/button";
+import { Confirm } from "../../parts/confirm";
+import { DialogButton } from "../../parts/dialog-button";
+import { Loaded } from "../../parts/loaded";
+import { Because } from "../../parts/notice";
+import { Panel } from "../../parts/panel";
+import { Ago } from "../../parts/time";
+import { say } from "../../parts/toasts";
+import { StoreDialog } from "./store-dialog";
+
+export function StoresPanel() {
+  const live = useLive(backupStores);
+  const add = (
+    <DialogButton
+      little
+      icon="plus"
+      why={forbidden("admin")}
+      dialog={(close) => <StoreDialog store={null} onClose={close} />}
+    >
+      Add a store
+    </DialogButton>
+  );
+  return (
+    <Panel title="Stores" flush actions={add}>
+      <Loaded live={live}>
+        {(all) =>
+          all.length === 0 ? (
+            <p class="nothing">No backup stores.</p>
+          ) : (
+            <table>
+              <thead>
+                <tr>
+                  <th>Store</th>
+                  <th>Cluster's state</th>
+                  <th>
+                    <span class="for-readers">Actions</span>
+                  </th>
+                </tr>
+              </thead>
+              <tbody>
+                {all.map((store) => (
+                  <Line key={store.name} store={store} />
+                ))}
+              </tbody>
+            </table>
+          )
+        }
+      </Loaded>
+    </Panel>
+  );
+}
+
+function Line({ store }: { store: BackupStore }) {
+  const { name, object_lock_days, cluster_backup_ms, cluster_backup_failure } = store;
+  const path = { store: name };
+  const why = forbidden("admin");
+  const undeleting = useAction();
+  const undelete = async () => {
+    const { files, incomplete } = await change("POST", "/backup-stores/{store}/undelete", { path });
+    touch("backups/");
+    say(`Recovered ${counted(files, "file")}${incomplete ? "; repeat this for the rest" : ""}`);
+  };
+  const remove = async () => {
+    await change("DELETE", "/backup-stores/{store}", { path });
+    touch("backup-store/");
+  };
+  const confirm = (close: () => void) => (
+    <Confirm
+      title={`Remove the store ${name}?`}
+      submit="Remove the store"
+      loses="The cluster forgets the recovery key. The backups stay, but can be read only with your copy of the key."
+      onSubmit={remove}
+      onClose={close}
+    />
+  );
+  return (
+    <tr>
+      <th class="wrap">
+        {name}
+        <div class="small muted">
+          {store.url}
+          {store.append_only && ", append-only"}
+          {object_lock_days !== null && `, locked for ${counted(object_lock_days, "day")}`}
+        </div>
+      </th>
+      <td class="wrap">
+        <div>{cluster_backup_ms === null ? "not backed up" : <Ago ms={cluster_backup_ms} />}</div>
+        {cluster_backup_failure && <Because reason={cluster_backup_failure} />}
+      </td>
+      <td class="number">
+        {object_lock_days !== null && (
+          <Button
+            little
+            look="quiet"
+            label={`Undelete the files of ${name}`}
+            why={why}
+            busy={undeleting.busy}
+            onClick={() => undeleting.run(undelete)}
+          >
+            Undelete
+          </Button>
+        )}
+        <DialogButton
+          little
+          look="quiet"
+          label={`Change ${name}`}
+          why={why}
+          dialog={(close) => <StoreDialog store={store} onClose={close} />}
+        >
+          Change
+        </DialogButton>
+        <DialogButton little look="quiet" label={`Remove ${name}`} why={why} dialog={confirm}>
+          Remove
+        </DialogButton>
+      </td>
+    </tr>
+  );
+}

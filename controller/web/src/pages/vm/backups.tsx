@@ -1,0 +1,109 @@
+// The backups of a VM in all stores.
+
+import { useState } from "preact/hooks";
+
+import { change } from "../../api/client";
+import { useLive } from "../../api/live";
+import { forbidden } from "../../api/session";
+import { backupStatusOf, backupStores } from "../../api/sources";
+import type { BackupStatus, Operation, Vm } from "../../api/types";
+import { FormDialog } from "../../parts/dialog";
+import { DialogButton } from "../../parts/dialog-button";
+import { Choice } from "../../parts/field";
+import { Because, Notice } from "../../parts/notice";
+import { Panel } from "../../parts/panel";
+import { announce } from "../backups/actions";
+import { StoredBackups } from "../backups/stored";
+
+/** Absent while the cluster has no backup store. */
+export function BackupsPanel({ vm }: { vm: Vm }) {
+  const stores = (useLive(backupStores).value ?? []).map(({ name }) => name);
+  const statuses = useLive(stores.length > 0 ? backupStatusOf(vm.name) : null).value ?? [];
+  if (stores.length === 0) return null;
+  const path = { vm: vm.name };
+  const why = forbidden("operator", vm.spec.labels);
+  const backUp = (store: string) => change("POST", "/vms/{vm}/backups", { path, body: { store } });
+  const verify = (store: string) => change("POST", "/vms/{vm}/verify-backups", { path, query: { store } });
+  const actions = (
+    <>
+      <DialogButton
+        little
+        why={why}
+        dialog={(close) => (
+          <StoreDialog
+            title={`Verify the backups of ${vm.name}`}
+            submit="Verify"
+            stores={stores}
+            start={verify}
+            onClose={close}
+          />
+        )}
+      >
+        Verify
+      </DialogButton>
+      <DialogButton
+        little
+        why={why}
+        dialog={(close) => (
+          <StoreDialog
+            title={`Back up ${vm.name}`}
+            submit="Back up"
+            stores={stores}
+            start={backUp}
+            onClose={close}
+          />
+        )}
+      >
+        Back up now
+      </DialogButton>
+    </>
+  );
+  return (
+    <Panel title="Backups" flush actions={actions}>
+      {statuses.map((status) => (
+        <Failures key={status.store} status={status} />
+      ))}
+      <StoredBackups vm={vm.name} />
+    </Panel>
+  );
+}
+
+function Failures({ status: { store, overdue, failure, maintenance_failure } }: { status: BackupStatus }) {
+  return (
+    <>
+      {overdue && <Notice tone="warn">The backup to {store} is overdue.</Notice>}
+      {failure && (
+        <Notice tone="warn">
+          The last backup to {store} failed: <Because reason={failure} />
+        </Notice>
+      )}
+      {maintenance_failure && (
+        <Notice tone="warn">
+          The last verification or pruning in {store} failed: <Because reason={maintenance_failure} />
+        </Notice>
+      )}
+    </>
+  );
+}
+
+interface StoreDialogProps {
+  title: string;
+  submit: string;
+  stores: string[];
+  start: (store: string) => Promise<Operation>;
+  onClose: () => void;
+}
+
+function StoreDialog({ stores, start, ...dialog }: StoreDialogProps) {
+  const [store, setStore] = useState(stores[0] ?? "");
+  return (
+    <FormDialog {...dialog} onSubmit={() => start(store).then(announce)}>
+      <Choice
+        label="Store"
+        value={store}
+        onValue={setStore}
+        options={stores.map((name) => [name, name] as const)}
+      />
+    </FormDialog>
+  );
+}
