@@ -3,6 +3,8 @@
 //! Only unencrypted TCP is supported. `nbds://` (TLS) and `nbd+unix://` are rejected with specific errors, so that
 //! users do not mistake one scheme for another.
 
+pub mod handshake;
+
 use std::net::{TcpStream, ToSocketAddrs};
 use std::str::FromStr;
 use std::time::Duration;

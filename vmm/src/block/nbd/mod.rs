@@ -6,13 +6,12 @@
 //! | `write_ownership.rs` | who may write to it, and what is replayed on a new connection |
 //! | `reconnecting_client.rs` | a client that reconnects after an outage |
 //! | `stream.rs` | a socket |
-//! | `handshake.rs`, `pending.rs`, `ranges.rs`, `unflushed.rs` | the protocol and its state, without IO |
+//! | [`handshake`], `pending.rs`, `ranges.rs`, `unflushed.rs` | the protocol and its state, without IO |
 //! | `wire.rs` | numbers and formats |
 //!
 //! Supported are the fixed newstyle, `NBD_OPT_GO` and simple replies, and those commands that the export offers. Not
 //! supported: TLS, structured replies, several connections to one export.
 
-pub mod handshake;
 pub mod pending;
 mod ranges;
 mod reconnecting_client;
@@ -29,6 +28,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use drover_proto::nbd::TAIL_BYTES;
+pub use drover_proto::nbd::handshake;
 use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::served::{Endpoint, Figure};

@@ -3,42 +3,10 @@
 //! Source: the protocol's document, `doc/proto.md` of the NetworkBlockDevice project; names are those of the document
 //! without `NBD_`.
 
+pub use drover_proto::nbd::handshake::{
+    CAN_FLUSH, CAN_MULTI_CONN, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, take,
+};
 use drover_vmm_config::served::{ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TOKEN_BYTES};
-
-/// Begins the server's greeting.
-pub const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
-/// Follows it in the newstyle handshake; also begins each option.
-pub const IHAVEOPT: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-/// Handshake flags of the server and of the client.
-pub const FLAG_FIXED_NEWSTYLE: u16 = 1;
-/// See [`FLAG_FIXED_NEWSTYLE`].
-pub const FLAG_NO_ZEROES: u16 = 1 << 1;
-
-/// The option that selects an export and ends the handshake.
-pub const OPT_GO: u32 = 7;
-/// Begins the reply to an option.
-pub const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-/// Types of such replies.
-pub const REP_ACK: u32 = 1;
-/// See [`REP_ACK`].
-pub const REP_INFO: u32 = 3;
-/// Set in the types that are errors.
-pub const REP_IS_ERROR: u32 = 1 << 31;
-/// Types of information about an export.
-pub const INFO_EXPORT: u16 = 0;
-/// See [`INFO_EXPORT`].
-pub const INFO_BLOCK_SIZE: u16 = 3;
-
-/// Flags of an export.
-pub const CAN_READ_ONLY: u16 = 1 << 1;
-/// See [`CAN_READ_ONLY`].
-pub const CAN_FLUSH: u16 = 1 << 2;
-/// See [`CAN_READ_ONLY`].
-pub const CAN_TRIM: u16 = 1 << 5;
-/// See [`CAN_READ_ONLY`].
-pub const CAN_WRITE_ZEROES: u16 = 1 << 6;
-/// Data flushed on one connection is visible on all others.
-pub const CAN_MULTI_CONN: u16 = 1 << 8;
 
 const REQUEST: u32 = 0x2560_9513;
 /// Begins a simple reply.
@@ -115,11 +83,4 @@ impl Command {
         request[24..].copy_from_slice(&len.to_be_bytes());
         request
     }
-}
-
-/// Reads the next big-endian number from the front of `bytes`. `None`: there are too few.
-pub fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
-    let (first, rest) = bytes.split_first_chunk()?;
-    *bytes = rest;
-    Some(*first)
 }

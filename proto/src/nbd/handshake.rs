@@ -5,14 +5,45 @@
 //! ```
 //!
 //! The caller reads exactly as many bytes as requested ([`Handshake::needs`]) and passes them in. The number and size
-//! of a server's replies are limited.
+//! of a server's replies are limited. The numbers are those of `doc/proto.md` of the NetworkBlockDevice project, without `NBD_`.
 
-use super::wire::{
-    CAN_READ_ONLY, FLAG_FIXED_NEWSTYLE, FLAG_NO_ZEROES, IHAVEOPT, INFO_BLOCK_SIZE, INFO_EXPORT, MAGIC,
-    OPT_GO, OPTION_REPLY, REP_ACK, REP_INFO, REP_IS_ERROR, take,
-};
-use crate::block::SECTOR;
+/// Begins the server's greeting.
+const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
+/// Follows it in the newstyle handshake; also begins each option.
+const IHAVEOPT: u64 = u64::from_be_bytes(*b"IHAVEOPT");
+/// Handshake flags of the server and of the client.
+const FLAG_FIXED_NEWSTYLE: u16 = 1;
+/// See [`FLAG_FIXED_NEWSTYLE`].
+const FLAG_NO_ZEROES: u16 = 1 << 1;
 
+/// The option that selects an export and ends the handshake.
+const OPT_GO: u32 = 7;
+/// Begins the reply to an option.
+const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
+/// Types of such replies.
+const REP_ACK: u32 = 1;
+/// See [`REP_ACK`].
+const REP_INFO: u32 = 3;
+/// Set in the types that are errors.
+const REP_IS_ERROR: u32 = 1 << 31;
+/// Types of information about an export.
+const INFO_EXPORT: u16 = 0;
+/// See [`INFO_EXPORT`].
+const INFO_BLOCK_SIZE: u16 = 3;
+
+/// Flags of an export.
+pub const CAN_READ_ONLY: u16 = 1 << 1;
+/// See [`CAN_READ_ONLY`].
+pub const CAN_FLUSH: u16 = 1 << 2;
+/// See [`CAN_READ_ONLY`].
+pub const CAN_TRIM: u16 = 1 << 5;
+/// See [`CAN_READ_ONLY`].
+pub const CAN_WRITE_ZEROES: u16 = 1 << 6;
+/// Data flushed on one connection is visible on all others.
+pub const CAN_MULTI_CONN: u16 = 1 << 8;
+
+/// The size of a sector, in bytes.
+const SECTOR: u64 = 512;
 const GREETING_BYTES: usize = 18;
 const REPLY_HEADER_BYTES: usize = 20;
 /// Most bytes of a reply's data: the protocol's longest string, and the fields before it.
@@ -31,7 +62,7 @@ const MESSAGE_CHARS_MAX: usize = 200;
 pub struct ExportInfo {
     /// Its size.
     pub bytes: u64,
-    /// Its flags: `CAN_…` of `wire.rs`.
+    /// Its flags: [`CAN_READ_ONLY`] and the others.
     pub flags: u16,
     /// Most bytes of one request's data; whole sectors.
     pub payload_max: u32,
@@ -78,7 +109,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// For the export of this name, at most [`drover_proto::nbd::URI_BYTES_MAX`] long.
+    /// For the export of this name, at most [`super::URI_BYTES_MAX`] long.
     pub fn new(export: &str) -> Self {
         Self {
             export: export.to_owned(),
@@ -230,11 +261,17 @@ fn refusal(kind: u32, data: &[u8]) -> String {
     }
 }
 
+/// Reads the next big-endian number from the front of `bytes`. `None`: there are too few.
+pub fn take<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk()?;
+    *bytes = rest;
+    Some(*first)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::wire::{CAN_FLUSH, CAN_TRIM};
     use super::*;
 
     fn greeting(style: u64, flags: u16) -> Vec<u8> {
