@@ -76,7 +76,7 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// Starts `program` with the request. Also returns the blocking socket for the disk stream.
+    /// Starts `program` with the request, at a low priority. Also returns the blocking socket for the disk stream.
     ///
     /// # Errors
     /// `backup_unsupported` if the program cannot be started, and `backup_interrupted` if it does not take the request.
@@ -89,7 +89,9 @@ impl Worker {
             ApiError::new(Code::BackupUnsupported, message)
         };
         let (ours, theirs) = UnixStream::pair().map_err(lost)?;
-        let mut child = Command::new(program)
+        let mut command = std::process::Command::new(program);
+        drover_priority::run_in_background(&mut command);
+        let mut child = Command::from(command)
             .stdin(OwnedFd::from(theirs))
             .stdout(Stdio::piped())
             .kill_on_drop(true)

@@ -7,18 +7,30 @@
 //! many kernels make each session such a group (sched(7), "The autogroup feature").
 #![allow(unsafe_code, reason = "system calls without a safe wrapper")]
 
+use std::ffi::CStr;
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
 /// As in drover-agent.service. It weighs nine times as much as a guest's thread, close to the controller's `CPUWeight=`.
 const DAEMON_NICE: libc::c_int = -10;
 const DAEMON_NICE_TEXT: &[u8] = b"-10";
+/// It weighs a ninth of a guest's thread.
+const BACKGROUND_NICE: libc::c_int = 10;
+const BACKGROUND_NICE_TEXT: &[u8] = b"10";
+/// When memory runs out, the kernel ends a background program before any VMM that has less than half of the memory.
+const BACKGROUND_OOM_SCORE_TEXT: &[u8] = b"500";
 
 /// From linux/ioprio.h.
 const IOPRIO_WHO_PROCESS: libc::c_long = 1;
 const IOPRIO_CLASS_SHIFT: u32 = 13;
 const IOPRIO_CLASS_RT: libc::c_long = 1;
+const IOPRIO_CLASS_BE: libc::c_long = 2;
 /// The I/O priority follows the nice value.
 const IOPRIO_NONE: libc::c_long = 0;
 /// The lowest level of the real-time class, as in the units.
 const IOPRIO_DAEMON: libc::c_long = (IOPRIO_CLASS_RT << IOPRIO_CLASS_SHIFT) | 7;
+/// The lowest level of the normal class. In the idle class, busy guests could starve a program.
+const IOPRIO_BACKGROUND: libc::c_long = (IOPRIO_CLASS_BE << IOPRIO_CLASS_SHIFT) | 7;
 
 fn nice() -> libc::c_int {
     // SAFETY: it has no preconditions.
@@ -37,10 +49,39 @@ pub fn raise() {
     unsafe {
         libc::setpriority(libc::PRIO_PROCESS, 0, DAEMON_NICE);
         libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_DAEMON);
-        let group = libc::open(c"/proc/self/autogroup".as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
-        if group >= 0 {
-            libc::write(group, DAEMON_NICE_TEXT.as_ptr().cast(), DAEMON_NICE_TEXT.len());
-            libc::close(group);
+    }
+    write_setting(c"/proc/self/autogroup", DAEMON_NICE_TEXT);
+}
+
+/// Makes `command` start its program in a session of its own, behind guests for processors, disks and memory, and without the
+/// daemon's ambient capabilities.
+pub fn run_in_background(command: &mut Command) {
+    let lower = || {
+        // SAFETY: system calls with constants. After a failure the setting stays.
+        let has_session = unsafe {
+            libc::setpriority(libc::PRIO_PROCESS, 0, nice().max(BACKGROUND_NICE));
+            libc::syscall(libc::SYS_ioprio_set, IOPRIO_WHO_PROCESS, 0, IOPRIO_BACKGROUND);
+            libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0);
+            libc::setsid() >= 0
+        };
+        if has_session {
+            write_setting(c"/proc/self/autogroup", BACKGROUND_NICE_TEXT);
+        }
+        write_setting(c"/proc/self/oom_score_adj", BACKGROUND_OOM_SCORE_TEXT);
+        Ok(())
+    };
+    // SAFETY: the closure makes only async-signal-safe system calls.
+    unsafe { command.pre_exec(lower) };
+}
+
+/// Writes a file of the kernel, and ignores a failure. May run between fork and exec.
+fn write_setting(path: &CStr, text: &[u8]) {
+    // SAFETY: async-signal-safe system calls with valid buffers and an own descriptor.
+    unsafe {
+        let file = libc::open(path.as_ptr(), libc::O_WRONLY | libc::O_CLOEXEC);
+        if file >= 0 {
+            libc::write(file, text.as_ptr().cast(), text.len());
+            libc::close(file);
         }
     }
 }
@@ -66,9 +107,6 @@ pub fn is_raised() -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::process::CommandExt;
-    use std::process::Command;
-
     use super::*;
 
     /// The nice value of a new session's process after `prepare`, and that of its group if the kernel has such groups.
