@@ -24,6 +24,11 @@ use crate::vmm::processes::Processes;
 
 /// Jobs that may copy data at the same time.
 const CONCURRENT_IMPORTS_MAX: usize = 2;
+/// Backups and restores that may run at the same time. The worker of each takes up to 256 MiB.
+const CONCURRENT_BACKUPS_MAX: usize = 4;
+const CONCURRENT_RESTORES_MAX: usize = 4;
+/// Repositories that may be pruned or verified at the same time. For a large one, restic takes several GiB.
+const CONCURRENT_MAINTENANCE_MAX: usize = 1;
 
 /// State that the agent's tasks share.
 pub struct Context {
@@ -64,6 +69,10 @@ pub struct Context {
     pub imports: Arc<Mutex<BTreeSet<u64>>>,
     /// Limits the jobs that copy data, so that storage and threads remain available for VMs.
     pub import_permits: Semaphore,
+    /// Limit the three kinds of backup jobs. Each has its own, so that none waits for another kind or delays a copy.
+    pub(crate) backup_permits: Semaphore,
+    pub(crate) restore_permits: Semaphore,
+    pub(crate) maintenance_permits: Semaphore,
     /// The newest answered heartbeat.
     pub grants: watch::Sender<Grants>,
     /// Requests an immediate heartbeat.
@@ -114,6 +123,9 @@ impl Context {
             desired_jobs: watch::Sender::default(),
             imports: Arc::default(),
             import_permits: Semaphore::new(CONCURRENT_IMPORTS_MAX),
+            backup_permits: Semaphore::new(CONCURRENT_BACKUPS_MAX),
+            restore_permits: Semaphore::new(CONCURRENT_RESTORES_MAX),
+            maintenance_permits: Semaphore::new(CONCURRENT_MAINTENANCE_MAX),
             grants: watch::Sender::default(),
             heartbeat_now: Notify::new(),
             register_again: Notify::new(),

@@ -87,6 +87,11 @@ impl Space {
         self.free_bytes
     }
 
+    /// The free space above the reserve.
+    pub fn spare_bytes(self) -> u64 {
+        self.free_bytes.saturating_sub(self.reserve_bytes)
+    }
+
     /// Checks that a whole copy of `needed_bytes` leaves the reserve.
     pub fn check(self, needed_bytes: u64) -> Result<(), Shortage> {
         if self.free_bytes >= needed_bytes.saturating_add(self.reserve_bytes) {

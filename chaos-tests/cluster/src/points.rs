@@ -109,6 +109,9 @@ pub const AFTER_DISK_SAVED: &str = "agent.after_disk_saved";
 /// The agent's point after each disk that it has restored from a snapshot without memory.
 pub const AFTER_DISK_RESTORED: &str = "agent.after_disk_restored";
 
+/// The agent's points in a backup: once its worker is ready, and once the disks are sent but the stream is not complete.
+pub const BACKUP_DISKS: [&str; 2] = ["agent.before_backup_disks", "agent.after_backup_disks"];
+
 /// The agent's point after it has learnt that a restored VM may run, before it lets the VMM run it.
 pub const AFTER_BEGIN_RESTORE: &str = "agent.after_begin_restore";
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_proto::v1::job::Work;
 use drover_proto::v1::{
     HostDesired, HostRuns, PoolVolume, VmDesired, VmRef, VmRole, VmRun, VmmInfo, VmmState, Volume,
     VolumeIdentity, WatchInfoRequest,
@@ -43,6 +44,10 @@ pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Resu
     desired.vms.extend(leaving);
     // The peers change far more often than the rest, and a report of the host's runs does not need them.
     (desired.revision, desired.peers, desired.peer_revisions) = Default::default();
+    // These contain passwords, which must not reach the disk.
+    desired
+        .jobs
+        .retain(|job| !matches!(job.work, Some(Work::Backup(_))));
     if *remembered == desired {
         return Ok(());
     }

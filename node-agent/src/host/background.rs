@@ -5,11 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_proto::{ApiError, Code};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
 use tokio::task::{JoinSet, block_in_place, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
+use super::priority;
 use super::store::replace_private;
 
 /// Pause after a failed write to the data folder.
@@ -21,6 +23,14 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
         _ => work(),
     }
+}
+
+/// Runs work that blocks on storage.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    let ended = spawn_blocking(|| priority::as_normal(work)).await;
+    ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
 /// The result of `work`, unless it takes longer than `limit`; it then continues in the background.

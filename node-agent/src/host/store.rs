@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! data/agent.lock                     held by the agent that uses this folder
+//! data/backups/                       a scratch folder for each running backup job
 //! data/health                         written regularly, to check the folder
 //! data/vms/<vm>/highest_epoch         durable; raised before anything is started for an epoch
 //! data/vms/<vm>/e<epoch>-<start|migration>/

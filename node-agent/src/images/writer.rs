@@ -7,9 +7,9 @@
 //!
 //! Hosts may share the folder, so the temporary name contains the host's. An agent that starts removes what it left behind.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use drover_proto::v1::ImportImageRequest;
@@ -129,6 +129,32 @@ pub fn store(
     let stamp = incoming.file.metadata().map_err(failed)?;
     digests.update(vec![(name.to_owned(), Stamp::of(&stamp), blake3)], |_| true);
     Ok(false)
+}
+
+/// Creates the image `name` of this size, unless it exists by the time that `fill` has written it; blocks on storage. Several
+/// calls may have the same name.
+pub(crate) fn store_missing(
+    dir: &Path,
+    host: &str,
+    name: &str,
+    bytes: u64,
+    fill: impl FnOnce(&File) -> Result<(), ApiError>,
+) -> Result<(), ApiError> {
+    let path = dir.join(checked_name(name)?);
+    let failed = |error: io::Error| write_error(&path, &error);
+    let temp = tempfile::Builder::new()
+        .prefix(".")
+        .suffix(&temp_ending(host))
+        .permissions(Permissions::from_mode(0o644))
+        .tempfile_in(dir)
+        .map_err(failed)?;
+    temp.as_file().set_len(bytes).map_err(failed)?;
+    fill(temp.as_file())?;
+    temp.as_file().sync_all().map_err(failed)?;
+    match temp.persist_noclobber(&path) {
+        Err(refusal) if refusal.error.kind() != ErrorKind::AlreadyExists => Err(failed(refusal.error)),
+        _ => File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed),
+    }
 }
 
 /// Removes an image; returns whether it existed.

@@ -17,7 +17,7 @@
 //! A TAP outlives its NIC. It is removed only when the VMM reports that the NIC is gone and has received the detach request:
 //! then a late attach request can no longer use the TAP.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use drover_proto::Code;
@@ -137,6 +137,16 @@ fn name_of<'a>(device: &'a VmmDevice, volumes: &'a [Volume]) -> &'a str {
     }
     let folder = Path::new(&device.path).parent().and_then(Path::file_name);
     folder.and_then(|name| name.to_str()).unwrap_or_default()
+}
+
+/// The volume's name and the size in bytes of each disk, by slot. The seed disk is left out.
+pub(crate) fn disks_of<'a>(devices: &'a [VmmDevice], volumes: &'a [Volume]) -> BTreeMap<u32, (&'a str, u64)> {
+    let disks = devices
+        .iter()
+        .filter(|device| device.kind == DISK && !is_seed(device));
+    disks
+        .map(|disk| (disk.slot, (name_of(disk, volumes), disk.size_bytes)))
+        .collect()
 }
 
 /// Why the device is missing, or why the guest's I/O waits for it.

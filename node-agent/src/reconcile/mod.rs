@@ -37,6 +37,7 @@ mod jobs;
 pub mod observed;
 mod snapshots;
 
+pub(crate) use devices::disks_of;
 pub use devices::{target_mib, with_slots};
 pub use snapshots::progress as progress_of;
 

@@ -24,6 +24,9 @@ use crate::config::Config;
 use crate::images::convert::confined::Confinement;
 use crate::vmm::id::VmmId;
 
+/// Finds the storage of a volume's pool.
+pub(super) type BackendOf<'a> = &'a (dyn Fn(&Volume) -> Result<Box<dyn Backend>, ApiError> + Sync);
+
 /// The storage of a pool.
 pub trait Backend: Send + Sync {
     /// Fails if the storage is not available.
@@ -104,6 +107,11 @@ pub trait Backend: Send + Sync {
     /// The space that the volume's content takes, if it is known.
     fn used_bytes(&self, volume: &Volume) -> Option<u64>;
 
+    /// A text that changes when a VM gets the volume for writing.
+    fn content_version(&self, _volume: &Volume) -> Result<String, ApiError> {
+        Err(no_backups())
+    }
+
     /// Reads the data of a volume that has no writer.
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError>;
 
@@ -175,6 +183,10 @@ pub trait Backend: Send + Sync {
     fn as_folder(&self) -> Option<&Pool> {
         None
     }
+}
+
+pub(super) fn no_backups() -> ApiError {
+    ApiError::new(Code::BackupUnsupported, "this storage does not support backups")
 }
 
 pub(super) fn no_adoption() -> ApiError {
@@ -367,6 +379,10 @@ impl Backend for Pool {
     fn used_bytes(&self, volume: &Volume) -> Option<u64> {
         let file = volumes::path(self.claim(Code::DiskUnusable).ok()?, volume);
         Some(file.metadata().ok()?.blocks().saturating_mul(512))
+    }
+
+    fn content_version(&self, volume: &Volume) -> Result<String, ApiError> {
+        stream::version(self.claim(Code::DiskUnusable)?, volume)
     }
 
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {

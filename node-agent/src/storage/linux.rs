@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::{
-    self, ForeignImage, HostDesired, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume,
-    PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
+    self, BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, Image, ImportImageRequest,
+    PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, mpsc, watch};
@@ -15,21 +15,24 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::backend::{self, Backend, RestoreTarget, mark};
+use super::backups::Backups;
 use super::ceph::{self, CephPool, CephPools, staging};
 use super::content::{Content, Sink};
 use super::partial::Partial;
 use super::parts::Part;
 use super::pools::{Pool, PoolMonitor};
 use super::volumes::{self, Files};
-use super::{MayContinue, Storage, bases, sizes};
+use super::{MayContinue, Observer, Storage, bases, sizes};
 use crate::config::Config;
-use crate::host::{firmware, priority, store};
+pub(crate) use crate::host::background::blocking;
+use crate::host::{firmware, store};
 use crate::images::convert::confined::Confinement;
 use crate::images::digests::Digests;
 use crate::images::folder::Images;
 use crate::images::writer;
 use crate::util::error_logger::ErrorLogger;
 use crate::util::pause::pause_point;
+use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 
 /// How often the folders of the images and of the firmware are scanned.
@@ -51,14 +54,7 @@ pub struct LinuxStorage {
     digests: Arc<Digests>,
     /// Set once incomplete images of an earlier agent are removed; imports wait for it.
     images_cleaned: Arc<OnceCell<()>>,
-}
-
-/// Runs work that blocks on storage.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-) -> Result<T, ApiError> {
-    let ended = spawn_blocking(|| priority::as_normal(work)).await;
-    ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
+    backups: Backups,
 }
 
 /// Removes the incomplete images that an earlier agent left behind, once.
@@ -91,6 +87,7 @@ impl LinuxStorage {
             images: Arc::new(Mutex::new((images, ErrorLogger::new("images folder")))),
             digests,
             images_cleaned,
+            backups: Backups::new(config.clone()),
             config,
         }
     }
@@ -454,6 +451,20 @@ impl Storage for LinuxStorage {
             snapshot.id.clone(),
         );
         blocking(move || pool.complete_snapshot(&config, &id)).await
+    }
+
+    async fn run_backup_job(
+        &self,
+        job: &BackupJob,
+        vmm: Option<Arc<VmmHandle>>,
+        observer: Observer<'_>,
+    ) -> Result<BackupJobResult, ApiError> {
+        // A restore may write images.
+        if matches!(job.work, Some(v1::backup_job::Work::Read(_))) {
+            remove_leftovers(self.config.clone(), self.images_cleaned.clone()).await;
+        }
+        let backend_of = |volume: &Volume| self.backend_of(volume);
+        self.backups.run(self, &backend_of, job, vmm, observer).await
     }
 
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {

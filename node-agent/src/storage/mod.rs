@@ -4,6 +4,7 @@
 //! each pool: a folder ([`pools`], [`volumes`], [`snapshots`]) or [`ceph`].
 
 pub mod backend;
+mod backups;
 mod bases;
 pub mod ceph;
 pub mod content;
@@ -25,8 +26,9 @@ use std::sync::Arc;
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks};
 use drover_proto::ApiError;
 use drover_proto::v1::{
-    ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest,
-    Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
+    BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus,
+    PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, SnapshotProgress, Volume,
+    VolumeContent,
 };
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -35,10 +37,14 @@ use self::content::Content;
 use self::partial::Partial;
 use self::parts::Part;
 use self::volumes::Files;
+use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 
 /// Gets the number of bytes that a copy has processed, and returns false to cancel it.
 pub type MayContinue = Arc<dyn Fn(u64) -> bool + Send + Sync>;
+
+/// Gets the progress of a backup job at short intervals, and returns false to cancel the job.
+pub type Observer<'a> = &'a (dyn Fn(SnapshotProgress) -> bool + Sync);
 
 /// The pools with their volumes and snapshots, and the images.
 #[tonic::async_trait]
@@ -185,6 +191,16 @@ pub trait Storage: Send + Sync {
 
     /// Makes the files that a VMM has written a complete snapshot; may be repeated.
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError>;
+
+    /// Does all work of a backup job once; may be repeated. `vmm`: for the backup of a running VM, its VMM if the host has it.
+    async fn run_backup_job(
+        &self,
+        _job: &BackupJob,
+        _vmm: Option<Arc<VmmHandle>>,
+        _observer: Observer<'_>,
+    ) -> Result<BackupJobResult, ApiError> {
+        Err(backend::no_backups())
+    }
 
     /// Removes a volume's content or a snapshot; succeeds if it does not exist.
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError>;

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use drover_pki::TlsFiles;
-use drover_proto::fd_passing::{ACCEPTED, COUNT_MAX, Kind, SOCKET, encode};
+use drover_proto::fd_passing::{ACCEPTED, BACKUP_SOCKET, COUNT_MAX, Kind, SOCKET, encode};
 use drover_proto::v1::StartOutgoingRequest;
 use drover_proto::{ApiError, Code, LOCAL_PREFIX};
 use drover_vmm_config::SandboxConfig;
@@ -226,24 +226,26 @@ pub fn is_sandboxed(folder: &Path) -> bool {
     folder.join(SOCKET).exists()
 }
 
-/// Passes the descriptors that `open` opens to the VMM in `folder`, if it is sandboxed.
+/// Passes the descriptors that `open` opens to the VMM in `folder`, unless it can open them itself.
 async fn pass(
     folder: &Path,
     kind: Kind,
     name: &str,
     open: impl FnOnce() -> io::Result<Vec<OwnedFd>> + Send + 'static,
 ) -> Result<(), ApiError> {
-    if !is_sandboxed(folder) {
-        return Ok(());
-    }
+    let socket = match is_sandboxed(folder) {
+        true => SOCKET,
+        false if kind == Kind::Backup => BACKUP_SOCKET,
+        false => return Ok(()),
+    };
     let (folder, message) = (folder.to_owned(), encode(kind, name));
-    let passed = tokio::task::spawn_blocking(move || send(&folder, &message, open()?));
+    let passed = tokio::task::spawn_blocking(move || send(&folder, socket, &message, open()?));
     let passed = passed.await.map_err(io::Error::other).and_then(|sent| sent);
     passed.map_err(|error| failed(name, &error))
 }
 
-fn send(folder: &Path, message: &[u8], descriptors: Vec<OwnedFd>) -> io::Result<()> {
-    let (path, _folder) = process::short_socket_path(folder, SOCKET)?;
+fn send(folder: &Path, socket: &str, message: &[u8], descriptors: Vec<OwnedFd>) -> io::Result<()> {
+    let (path, _folder) = process::short_socket_path(folder, socket)?;
     let mut stream = UnixStream::connect(path)?;
     stream.set_write_timeout(Some(PASS_TIMEOUT))?;
     stream.set_read_timeout(Some(PASS_TIMEOUT))?;
@@ -326,6 +328,19 @@ pub(crate) async fn pass_files(folder: &Path, files: Vec<(PathBuf, File)>) -> Re
         pass(folder, Kind::Snapshot, name, move || Ok(vec![file.into()])).await?;
     }
     Ok(())
+}
+
+/// Passes the socket of a disk stream and a scratch file, for the backup of this instant.
+pub(crate) async fn pass_backup_fds(
+    folder: &Path,
+    instant: &str,
+    stream: OwnedFd,
+    scratch: File,
+) -> Result<(), ApiError> {
+    pass(folder, Kind::Backup, instant, move || {
+        Ok(vec![stream, scratch.into()])
+    })
+    .await
 }
 
 /// Passes `count` descriptors that can become TAP queues in the agent's network namespace.

@@ -7,13 +7,13 @@ use drover_migration::convergence::{Flush, Intent};
 use drover_migration::forecast::{self, BANDWIDTH_DEFAULT, ForecastInput, Threads};
 use drover_proto::v1::vmm_server::Vmm;
 use drover_proto::v1::{
-    AddVcpusRequest, AttachDiskRequest, AttachNicRequest, CancelSnapshotRequest, ConnectPortRequest,
-    ConnectPortResponse, DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast, ForecastRequest,
-    GetGuestInfoRequest, GrantRequest, GuestInfo, InjectNmiRequest, OutcomeRequest, PowerButtonRequest,
-    ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest,
-    SetBandwidthRequest, SetCdRequest, SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest,
-    TakeSnapshotRequest, VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
-    WriteScreenRequest, WriteScreenResponse,
+    AddVcpusRequest, AttachDiskRequest, AttachNicRequest, BeginBackupRequest, CancelBackupRequest,
+    CancelSnapshotRequest, ConnectPortRequest, ConnectPortResponse, DestroyRequest, DetachDiskRequest,
+    DetachNicRequest, Forecast, ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestInfo,
+    InjectNmiRequest, OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse,
+    ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest,
+    SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo,
+    WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
@@ -231,6 +231,14 @@ impl Vmm for Service {
             Ok(())
         })
         .await
+    }
+
+    async fn begin_backup(&self, _: Request<BeginBackupRequest>) -> Answer<VmmInfo> {
+        Err(ApiError::new(Code::BackupUnsupported, "the model has no backups").into())
+    }
+
+    async fn cancel_backup(&self, _: Request<CancelBackupRequest>) -> Answer<VmmInfo> {
+        self.change(|_| Ok(())).await
     }
 
     async fn set_memory(&self, request: Request<SetMemoryRequest>) -> Answer<VmmInfo> {

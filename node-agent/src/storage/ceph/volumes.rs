@@ -405,6 +405,14 @@ impl Backend for CephPool {
         image.used_bytes().ok()
     }
 
+    fn content_version(&self, volume: &Volume) -> Result<String, ApiError> {
+        let image = self.image(&volume.name, volume.content_id);
+        let generation = self
+            .connect()
+            .and_then(|pool| drover_rbd::last_writer_generation(&pool, &image));
+        Ok(generation.map_err(self.unusable(&volume.name))?.to_string())
+    }
+
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
         let Some(mut content) = self.open_volume(volume, LOST_WRITER_TIMEOUT)? else {
             return Ok(());

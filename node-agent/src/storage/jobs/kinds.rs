@@ -1,10 +1,12 @@
 //! The work of each kind of job. It must be safe to repeat, because a restarted agent or another host begins it again.
 
+use std::sync::atomic::AtomicU64;
+
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{Job, Volume};
+use drover_proto::v1::{BackupJobResult, Job, Volume};
 use drover_proto::{ApiError, Code};
 
-use super::{disk_snapshots, transfer};
+use super::{backups, disk_snapshots, transfer};
 use crate::context::Context;
 use crate::storage::{MayContinue, Storage};
 
@@ -17,14 +19,20 @@ pub(super) enum Failure {
     Permanent(ApiError),
 }
 
-/// Does the work once.
+/// Does the work once. Only a backup job has a result, and may raise `bytes_total`.
 pub(super) async fn perform(
     context: &Context,
     work: &Work,
     may_continue: MayContinue,
-) -> Result<(), Failure> {
+    bytes_total: &AtomicU64,
+) -> Result<Option<BackupJobResult>, Failure> {
     let storage = &*context.storage;
-    match work {
+    let outcome = match work {
+        // The controllers decide whether to try again.
+        Work::Backup(job) => {
+            let result = backups::run(context, job, may_continue, bytes_total).await;
+            return result.map(Some).map_err(Failure::Permanent);
+        }
         Work::Removal(removal) => storage.remove(removal).await.map_err(Failure::Temporary),
         Work::VolumeGrowth(volume) => try_growth(storage, volume).await,
         Work::DiskSnapshot(of) => {
@@ -36,7 +44,8 @@ pub(super) async fn perform(
         Work::ImageImport(volume) => import_image(storage, volume, may_continue).await,
         Work::VolumeMove(volume) => move_volume(storage, volume, may_continue).await,
         Work::Transfer(of) => (transfer::run(context, of, may_continue).await).map_err(Failure::Permanent),
-    }
+    };
+    outcome.map(|()| None)
 }
 
 async fn try_growth(storage: &dyn Storage, volume: &Volume) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 //!
 //! The `runner` runs the host's jobs, whose work is in `kinds`. [`snapshots`] has the work that belongs to a run of a VM.
 
+mod backups;
 mod disk_snapshots;
 mod kinds;
 pub(crate) mod runner;

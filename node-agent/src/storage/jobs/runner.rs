@@ -11,17 +11,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{Job, JobUpdate, ReportJobRequest};
+use drover_proto::v1::{BackupJobResult, Job, JobUpdate, ReportJobRequest, SnapshotProgress};
 use drover_proto::{ApiError, Code};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::disk_snapshots::stored_bytes;
 use super::kinds::{Failure, file_bytes, perform};
-use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
+use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, backups, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::cluster::older_controllers::report_again;
 use crate::context::Context;
 use crate::util::pause::pause_point;
+
+/// Time in which a backup job leaves the desired state after its result was accepted.
+const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the job once.
 ///
@@ -30,7 +33,7 @@ use crate::util::pause::pause_point;
 pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
     let outcome = match job.work.as_ref().map(|work| (work, work.bytes_to_copy())) {
         Some((work, Some(bytes))) => copy(context, job, work, bytes).await,
-        Some((work, None)) => perform(context, work, Arc::new(|_| true)).await,
+        Some((work, None)) => perform(context, work, Arc::new(|_| true), &AtomicU64::default()).await,
         None => {
             let message = "the host's agent is too old for this kind of job; upgrade it";
             Err(Failure::Permanent(ApiError::new(Code::ProtocolVersion, message)))
@@ -38,8 +41,9 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
     };
     let mut result = request(context, job, JobUpdate::Done);
     match outcome {
-        Ok(()) => {
+        Ok(backup) => {
             tracing::info!(job = job.id, "the job is done");
+            result.backup = backup;
             result.file_bytes = stored_bytes(&*context.storage, job).await;
         }
         Err(Failure::Temporary(fault)) => return Err(fault),
@@ -51,6 +55,10 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
             result.file_bytes = file_bytes(&*context.storage, job).await;
         }
     }
+    if matches!(job.work, Some(Work::Backup(_))) {
+        report_backup(context, job, &result).await;
+        return Ok(());
+    }
     // A host can lose a job and get it back between two watches, and then sees no change that would make it report again.
     while !report(context, job, result.clone(), REPORT_TIMEOUT).await? && is_desired(context, job) {
         sleep(PROGRESS_INTERVAL).await;
@@ -58,15 +66,33 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Repeats only the report, and then waits for the job to be withdrawn. Running it again could freeze a guest, verify for hours,
+/// or start a worker that is killed with its lock in the repository.
+async fn report_backup(context: &Context, job: &Job, result: &ReportJobRequest) {
+    while report(context, job, result.clone(), REPORT_TIMEOUT).await != Ok(true) && is_desired(context, job) {
+        sleep(PROGRESS_INTERVAL).await;
+    }
+    // A job that stays is run again.
+    let _ = timeout(WITHDRAWAL_TIMEOUT, backups::cancelled(context, &job.id)).await;
+}
+
 fn is_desired(context: &Context, job: &Job) -> bool {
     context.desired_jobs.borrow().contains(&job.id)
 }
 
 /// Does the work of a job that copies data: these are limited, report their progress, and can be cancelled.
-async fn copy(context: &Context, job: &Job, work: &Work, bytes_total: u64) -> Result<(), Failure> {
+async fn copy(
+    context: &Context,
+    job: &Job,
+    work: &Work,
+    bytes_total: u64,
+) -> Result<Option<BackupJobResult>, Failure> {
     pause_point("agent.before_fill").await;
-    let permit = context.import_permits.acquire().await;
-    if !is_desired(context, job) {
+    let permit = match work {
+        Work::Backup(backup) => backups::permit(context, &job.id, backup).await,
+        _ => context.import_permits.acquire().await.ok(),
+    };
+    if permit.is_none() || !is_desired(context, job) {
         return Err(Failure::Permanent(ApiError::new(
             Code::VmStopped,
             "no longer desired on this host",
@@ -79,10 +105,14 @@ async fn copy(context: &Context, job: &Job, work: &Work, bytes_total: u64) -> Re
         done_bytes.store(bytes, Ordering::Relaxed);
         desired.borrow().contains(&id)
     });
-    let copying = perform(context, work, may_continue);
+    let total = AtomicU64::new(bytes_total);
+    let copying = perform(context, work, may_continue, &total);
     let outcome = with_progress(copying, &done, bytes_total, |progress| {
         let mut update = request(context, job, JobUpdate::Progress);
-        update.progress = Some(progress);
+        update.progress = Some(SnapshotProgress {
+            bytes_total: total.load(Ordering::Relaxed),
+            ..progress
+        });
         report(context, job, update, PROGRESS_TIMEOUT)
     })
     .await;

@@ -61,6 +61,8 @@ fn content_of(file: &str) -> Option<u64> {
 
 /// The fencing token's file, in the volume's folder.
 const WRITER: &str = "writer";
+/// The length of a fencing token, in bytes.
+const TOKEN_BYTES: usize = 40;
 /// Locked while a file grows on storage that cannot do that in one step.
 const GROW_LOCK: &str = "grows";
 /// The problem of a volume whose file must exist.
@@ -327,12 +329,17 @@ fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
 /// The writer generation of the fencing token in a volume's folder, if it has a valid one. The VMM's module `fence` defines
 /// the format.
 fn last_writer_generation(folder: &Path) -> Option<u64> {
-    let mut token = [0; 40];
+    let mut token = [0; TOKEN_BYTES];
     File::open(folder.join(WRITER))
         .ok()?
         .read_exact(&mut token)
         .ok()?;
-    let (fields, digest) = token.split_at(24);
+    writer_generation_in(&token)
+}
+
+/// The writer generation of the fencing token with which `record` begins, if it is valid.
+pub(super) fn writer_generation_in(record: &[u8]) -> Option<u64> {
+    let (fields, digest) = record.first_chunk::<TOKEN_BYTES>()?.split_at(24);
     let generation = fields.strip_prefix(b"DROVERWR")?.first_chunk()?;
     let is_intact = blake3::hash(fields).as_bytes().starts_with(digest);
     is_intact.then(|| u64::from_le_bytes(*generation))

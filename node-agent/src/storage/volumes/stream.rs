@@ -9,7 +9,10 @@ use std::path::{Path, PathBuf};
 use drover_proto::ApiError;
 use drover_proto::v1::Volume;
 
-use super::{content_exists, create, data_file, moves, open_content, path, remove_temp_files, unusable};
+use super::{
+    content_exists, create, data_file, last_writer_generation, moves, open_content, path, remove_temp_files,
+    unusable,
+};
 use crate::host::copy;
 use crate::storage::content::{Content, Fill, Sink};
 
@@ -20,6 +23,21 @@ pub(crate) fn open_idle(pool: &Path, volume: &Volume) -> Result<Option<File>, Ap
         moves::check_no_writer(file, pool, volume)?;
     }
     Ok(file)
+}
+
+/// A text that changes when a VM takes the volume, or any program writes to its file.
+pub(crate) fn version(pool: &Path, volume: &Volume) -> Result<String, ApiError> {
+    // Opening the file makes NFS ask its server for the times.
+    let Some(file) = open_content(pool, volume)? else {
+        return Ok(String::new());
+    };
+    let found = file
+        .metadata()
+        .and_then(|metadata| Ok((metadata.len(), metadata.modified()?)));
+    let (bytes, modified) =
+        found.map_err(|error| unusable(volume, &path(pool, volume), &error.to_string()))?;
+    let generation = last_writer_generation(&pool.join(&volume.name));
+    Ok(format!("{generation:?} {bytes} {modified:?}"))
 }
 
 /// Creates the folder for the copy of a move, and returns the path of that copy.

@@ -1,0 +1,133 @@
+//! Runs the work of a backup job: starts the worker `drover-backup`, and connects it with disks.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `session.rs` | one worker with its disk stream; cancellation, and whose error counts |
+//! | `take.rs` | a backup: its disks, then kernel and initrd |
+//! | `running.rs` | the disks of a running VM, which its VMM sends |
+//! | `stopped.rs` | the disks of a stopped VM |
+//! | `send.rs` | one disk as frames |
+//! | `nbd.rs` | reads an NBD export |
+//! | `restore.rs` | new contents and images from a backup |
+
+mod nbd;
+mod restore;
+mod running;
+mod send;
+mod session;
+mod stopped;
+mod take;
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use drover_backup_protocol::worker::{self, PROGRAM};
+use drover_proto::v1::backup_job::Work;
+use drover_proto::v1::{BackupJob, BackupJobResult, MaintainBackups, WorkerMaintain, worker_request};
+use drover_proto::{ApiError, Code};
+use tokio::sync::OnceCell;
+
+use self::session::Run;
+use super::backend::BackendOf;
+use super::{Observer, Storage};
+use crate::config::Config;
+use crate::host::background::blocking;
+use crate::vmm::handle::VmmHandle;
+
+/// The folder in the data folder that has a scratch folder for each worker.
+const SCRATCH_FOLDER: &str = "backups";
+
+/// The backup jobs of this host.
+pub(super) struct Backups {
+    config: Arc<Config>,
+    /// Set once the scratch folders of an earlier agent are removed.
+    cleaned: OnceCell<()>,
+}
+
+impl Backups {
+    pub(super) fn new(config: Arc<Config>) -> Self {
+        Self {
+            config,
+            cleaned: OnceCell::new(),
+        }
+    }
+
+    /// See [`Storage::run_backup_job`].
+    pub(super) async fn run(
+        &self,
+        storage: &dyn Storage,
+        backend_of: BackendOf<'_>,
+        job: &BackupJob,
+        vmm: Option<Arc<VmmHandle>>,
+        observer: Observer<'_>,
+    ) -> Result<BackupJobResult, ApiError> {
+        let folder = self.config.data_dir.join(SCRATCH_FOLDER);
+        let leftovers = folder.clone();
+        let clean = || blocking(move || fs::remove_dir_all(&leftovers).or_else(unless_missing));
+        self.cleaned.get_or_try_init(clean).await?;
+        let config = self.config.clone();
+        let (program, scratch) = blocking(move || {
+            let program = find_program(&config)?;
+            let scratch = fs::create_dir_all(&folder).and_then(|()| tempfile::tempdir_in(&folder));
+            Ok((program, scratch.map_err(no_scratch)?))
+        })
+        .await?;
+        let run = Run {
+            config: &self.config,
+            storage,
+            backend_of,
+            job,
+            observer,
+            program: &program,
+            scratch: scratch.path(),
+        };
+        let outcome = match &job.work {
+            Some(Work::Take(order)) => take::take(&run, order, vmm).await,
+            Some(Work::Read(order)) => restore::restore(&run, order).await,
+            Some(Work::Maintain(order)) => maintain(&run, order).await,
+            None => {
+                let message = "the host's agent is too old for this kind of backup job; upgrade it";
+                Err(ApiError::new(Code::BackupUnsupported, message))
+            }
+        };
+        if let Err(fault) = blocking(move || scratch.close().map_err(no_scratch)).await {
+            tracing::warn!(job = job.id, "{fault}");
+        }
+        outcome
+    }
+}
+
+async fn maintain(run: &Run<'_>, order: &MaintainBackups) -> Result<BackupJobResult, ApiError> {
+    let work = worker_request::Work::Maintain(WorkerMaintain {
+        repository: run.job.repository.clone(),
+        work: Some(order.clone()),
+    });
+    run.start(work).await?.finish(async { Ok(()) }).await
+}
+
+/// The worker beside the configured VMM, or else the installed one.
+fn find_program(config: &Config) -> Result<PathBuf, ApiError> {
+    let beside = Some(config.vmm.with_file_name(PROGRAM)).filter(|path| path.is_file());
+    beside.or_else(worker::installed).ok_or_else(|| {
+        let message = format!(
+            "{} does not have {PROGRAM}; install the package {PROGRAM} there",
+            config.name
+        );
+        ApiError::new(Code::BackupUnsupported, message)
+    })
+}
+
+fn unless_missing(error: io::Error) -> Result<(), ApiError> {
+    match error.kind() {
+        ErrorKind::NotFound => Ok(()),
+        _ => Err(no_scratch(error)),
+    }
+}
+
+fn no_scratch(error: io::Error) -> ApiError {
+    let message =
+        format!("the folder {SCRATCH_FOLDER} in the agent's data folder cannot be changed: {error}");
+    ApiError::new(Code::Internal, message)
+}

@@ -1,0 +1,133 @@
+//! Reads a volume on an NBD export, one request at a time. A server may accept only one client, so no connection outlives its use.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use drover_proto::nbd::Export;
+use drover_proto::nbd::handshake::{ExportInfo, Handshake, Step};
+use drover_proto::v1::Volume;
+use drover_proto::{ApiError, Code};
+
+use crate::storage::content::Content;
+use crate::storage::volumes::writer_generation_in;
+
+/// Time limit for each read and write of the connection.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// Numbers from `doc/proto.md` of the NetworkBlockDevice project.
+const REQUEST_MAGIC: u32 = 0x2560_9513;
+const REPLY_MAGIC: u32 = 0x6744_6698;
+const COMMAND_READ: u32 = 0;
+const COMMAND_DISCONNECT: u32 = 2;
+
+/// A connection to an export.
+pub(super) struct ExportReader {
+    socket: TcpStream,
+    info: ExportInfo,
+}
+
+impl ExportReader {
+    /// Connects to the volume's export; blocks.
+    pub(super) fn open(volume: &Volume) -> Result<Self, ApiError> {
+        let reader = Self::connect(&volume.export).map_err(|error| unusable(volume, &error))?;
+        let (bytes, needed) = (reader.info.bytes, volume.size_bytes);
+        if bytes < needed {
+            let error = io::Error::other(format!("it has {bytes} bytes, but the volume has {needed}"));
+            return Err(unusable(volume, &error));
+        }
+        Ok(reader)
+    }
+
+    /// The version of the volume's content, from the fencing token behind its data; blocks. `writes`: its VM may write to it.
+    pub(super) fn version(volume: &Volume, writes: bool) -> Result<String, ApiError> {
+        // A server may refuse to read less than a sector.
+        let mut sector = [0; 512];
+        let mut reader = Self::open(volume)?;
+        if reader.info.bytes - volume.size_bytes >= sector.len() as u64 {
+            let read = reader.read(&mut sector, volume.size_bytes);
+            read.map_err(|error| unusable(volume, &error))?;
+        }
+        let generation = writer_generation_in(&sector).unwrap_or(0);
+        // An export has no lock that would show a running writer.
+        if writes && generation > volume.writer_generation {
+            let message = format!(
+                "export {} is used by a VM that was started meanwhile",
+                volume.export
+            );
+            return Err(ApiError::new(Code::DiskLocked, message));
+        }
+        Ok(generation.to_string())
+    }
+
+    fn connect(uri: &str) -> io::Result<Self> {
+        let export = uri.parse::<Export>().map_err(io::Error::other)?;
+        let mut socket = export.connect()?;
+        socket.set_nodelay(true)?;
+        socket.set_read_timeout(Some(SILENCE_MAX))?;
+        socket.set_write_timeout(Some(SILENCE_MAX))?;
+        let mut handshake = Handshake::new(&export.name);
+        loop {
+            let mut bytes = vec![0; handshake.needs()];
+            socket.read_exact(&mut bytes)?;
+            match handshake
+                .advance(&bytes)
+                .map_err(|why| io::Error::other(format!("it {why}")))?
+            {
+                Step::Send(message) => socket.write_all(&message)?,
+                Step::Receive => {}
+                Step::Done(info) => return Ok(Self { socket, info }),
+            }
+        }
+    }
+
+    /// Sends a request whose cookie is its offset.
+    fn request(&mut self, command: u32, at: u64, length: u32) -> io::Result<()> {
+        let head = [REQUEST_MAGIC, command].map(u32::to_be_bytes).concat();
+        let place = [at, at].map(u64::to_be_bytes).concat();
+        self.socket
+            .write_all(&[head, place, length.to_be_bytes().to_vec()].concat())
+    }
+}
+
+impl Content for ExportReader {
+    fn bytes(&self) -> io::Result<u64> {
+        Ok(self.info.bytes)
+    }
+
+    /// Simple replies do not describe holes.
+    fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
+        Ok((at < end).then_some((at, end)))
+    }
+
+    fn read(&mut self, out: &mut [u8], mut at: u64) -> io::Result<()> {
+        for part in out.chunks_mut(self.info.payload_max as usize) {
+            self.request(COMMAND_READ, at, part.len() as u32)?;
+            let mut reply = [0; 16];
+            self.socket.read_exact(&mut reply)?;
+            if reply[..4] != REPLY_MAGIC.to_be_bytes() || reply[8..] != at.to_be_bytes() {
+                return Err(io::Error::other("its server violates the NBD protocol"));
+            }
+            let error = u32::from_be_bytes([reply[4], reply[5], reply[6], reply[7]]);
+            if error != 0 {
+                return Err(io::Error::other(format!(
+                    "its server reports error {error} at offset {at}"
+                )));
+            }
+            self.socket.read_exact(part)?;
+            at += part.len() as u64;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for ExportReader {
+    fn drop(&mut self) {
+        // Without it the server only logs a lost client.
+        let _ = self.request(COMMAND_DISCONNECT, 0, 0);
+    }
+}
+
+fn unusable(volume: &Volume, error: &io::Error) -> ApiError {
+    let message = format!("export {} cannot be read: {error}", volume.export);
+    ApiError::new(Code::DiskUnusable, message)
+}

@@ -1,0 +1,187 @@
+//! Creates contents and images from the disk stream of a backup.
+//!
+//! A pool gives a content its name when the function that fills it returns. Here that function goes on with the next disk, and
+//! the last one waits for the worker's result. So nothing has a name before the whole backup is verified, and each pool removes
+//! its incomplete file after any failure.
+
+use std::cell::{Cell, RefCell};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+
+use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
+use drover_proto::v1::{BackupJobResult, ReadBackup, Volume, WorkerRestore, worker_request};
+use drover_proto::{ApiError, Code};
+use tokio::runtime::Handle;
+
+use super::session::{Run, Stream, broken};
+use crate::config::Config;
+use crate::host::background::blocking;
+use crate::host::copy::GuardedWriter;
+use crate::images::writer;
+use crate::storage::backend::{Backend, mark};
+use crate::storage::content::{Fill, Sink};
+use crate::storage::volumes::not_desired;
+
+/// The largest kernel or initrd, in bytes.
+const IMAGE_BYTES_MAX: u64 = 4 << 30;
+
+enum Target {
+    Volume(Volume, Box<dyn Backend>),
+    Image(String),
+}
+
+impl Target {
+    fn subject(&self) -> String {
+        match self {
+            Self::Volume(volume, _) if volume.shown_name.is_empty() => format!("volume {}", volume.name),
+            Self::Volume(volume, _) => format!("volume {}", volume.shown_name),
+            Self::Image(name) => format!("image {name}"),
+        }
+    }
+
+    fn bytes_max(&self) -> u64 {
+        match self {
+            Self::Volume(volume, _) => volume.size_bytes,
+            Self::Image(_) => IMAGE_BYTES_MAX,
+        }
+    }
+}
+
+/// Creates the contents and images that do not exist.
+pub(super) async fn restore(run: &Run<'_>, order: &ReadBackup) -> Result<BackupJobResult, ApiError> {
+    let mut targets = Vec::new();
+    for disk in &order.disks {
+        let target = match &disk.volume {
+            Some(volume) if volume.is_on_export() => {
+                let message = format!(
+                    "volume {} is on an NBD export, which cannot get a new content; restore the backup as a new VM into a pool",
+                    volume.name
+                );
+                return Err(ApiError::new(Code::InvalidArgument, message));
+            }
+            Some(volume) => Target::Volume(volume.clone(), (run.backend_of)(volume)?),
+            None => {
+                let path = run.config.images_dir.join(&disk.image);
+                if blocking(move || Ok(path.is_file())).await? {
+                    continue;
+                }
+                Target::Image(disk.image.clone())
+            }
+        };
+        targets.push((disk.slot, target));
+    }
+    if targets.is_empty() {
+        return Ok(BackupJobResult::default());
+    }
+    let work = worker_request::Work::Restore(WorkerRestore {
+        repository: run.job.repository.clone(),
+        backup: order.backup.clone(),
+        generation: order.generation,
+        slots: targets.iter().map(|(slot, _)| *slot).collect(),
+    });
+    let session = run.start(work).await?;
+    let receiver = Receiver {
+        config: run.config.clone(),
+        reader: RefCell::new(StreamReader::new(session.stream())),
+        stream: session.stream(),
+        runtime: Handle::current(),
+    };
+    let transfer = blocking(move || {
+        // The reader refuses data before the first disk.
+        let first = receiver.read_disk(&|_, _| Ok(()), "the backup")?;
+        receiver.receive(&targets, first)
+    });
+    session.finish(transfer).await
+}
+
+struct Receiver {
+    config: Arc<Config>,
+    reader: RefCell<StreamReader<Stream>>,
+    stream: Stream,
+    runtime: Handle,
+}
+
+impl Receiver {
+    /// Creates all `targets`. `header`: the disk that has just begun in the stream; `None` at its end.
+    fn receive(&self, targets: &[(u32, Target)], header: Option<DiskHeader>) -> Result<(), ApiError> {
+        let Some(((slot, target), rest)) = targets.split_first() else {
+            return match header {
+                Some(header) => Err(damaged(format!(
+                    "the backup has an unexpected disk in slot {}",
+                    header.slot
+                ))),
+                None if self.runtime.block_on(self.stream.has_succeeded()) => Ok(()),
+                None => Err(not_desired()),
+            };
+        };
+        let subject = target.subject();
+        let header = header.filter(|header| header.slot == *slot && header.extent == Extent::Whole);
+        let missing = || {
+            damaged(format!(
+                "the backup has no complete disk in slot {slot} for {subject}"
+            ))
+        };
+        let (bytes, bytes_max) = (header.ok_or_else(missing)?.size_bytes, target.bytes_max());
+        if bytes > bytes_max {
+            return Err(damaged(format!(
+                "the backup's disk in slot {slot} has {bytes} bytes, but {subject} can have only {bytes_max}"
+            )));
+        }
+        let fill = |sink: Sink<'_>| {
+            let next = self.read_disk(sink, &subject)?;
+            self.receive(rest, next)
+        };
+        match target {
+            Target::Volume(volume, pool) => self.create_content(&**pool, volume, &fill),
+            Target::Image(name) => {
+                writer::store_missing(&self.config.images_dir, &self.config.name, name, bytes, |file| {
+                    let output = GuardedWriter::default();
+                    fill(&|data, at| output.write(file, data, at))
+                })
+            }
+        }
+    }
+
+    /// Calls `fill` exactly once, also if the content exists, unless the pool fails before.
+    fn create_content(&self, pool: &dyn Backend, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
+        // The pool drops the error of `fill` if another host has created the content meanwhile.
+        let filled = Cell::new(None);
+        let written = pool.write_content(&self.config, volume, &|sink| {
+            let outcome = fill(sink);
+            filled.set(Some(outcome.clone()));
+            outcome
+        });
+        match filled.take() {
+            Some(outcome) => outcome.and(written)?,
+            None => written.and_then(|()| fill(&|_, _| Ok(())))?,
+        }
+        mark(pool, &self.config, volume);
+        Ok(())
+    }
+
+    /// Gives the data of the current disk to `sink`, and returns the header of the next disk.
+    fn read_disk(&self, sink: Sink<'_>, subject: &str) -> Result<Option<DiskHeader>, ApiError> {
+        let unreadable = |error: io::Error| match error.kind() {
+            ErrorKind::InvalidData => damaged(error.to_string()),
+            _ => broken(error),
+        };
+        let mut reader = self.reader.borrow_mut();
+        loop {
+            match reader.next_frame().map_err(unreadable)? {
+                Frame::Data { offset, data, .. } => sink(data, offset).map_err(|error| {
+                    ApiError::new(
+                        Code::DiskUnusable,
+                        format!("{subject} cannot be written: {error}"),
+                    )
+                })?,
+                Frame::Zeros { .. } => {}
+                Frame::Disk(header) => return Ok(Some(header)),
+                Frame::End(_) => return Ok(None),
+            }
+        }
+    }
+}
+
+fn damaged(message: String) -> ApiError {
+    ApiError::new(Code::BackupDamaged, message)
+}

@@ -1,0 +1,166 @@
+//! Lets the VMM of a running VM send its disks.
+
+use std::fs::File;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_proto::space::Space;
+use drover_proto::v1::{
+    BackupConsistency, BeginBackupRequest, CancelBackupRequest, SnapshotStage, TakeBackup, VmDisk, VmmInfo,
+    Volume, WorkerReady,
+};
+use drover_proto::{ApiError, Code};
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+
+use super::session::{Run, Stream, broken, interrupted};
+use crate::host::background::blocking;
+use crate::reconcile::disks_of;
+use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
+use crate::vmm::sandbox;
+
+/// How long an agent that has just started waits for the first answer of the VMM.
+const FIRST_INFO_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a backup checks that its VMM still exists.
+const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// A scratch file may take one part in this many of the space above the reserve. The rest is for other backups, and for guests.
+const SCRATCH_SHARE: u64 = 8;
+/// A backup does not begin with less scratch space, in bytes.
+const SCRATCH_BYTES_MIN: u64 = 4 << 20;
+/// The largest scratch file on a tmpfs, where it counts against the VMM's memory limit, in bytes.
+const TMPFS_SCRATCH_BYTES_MAX: u64 = 64 << 20;
+
+/// Returns once the VMM has sent the last disk. However this future ends, the VMM's backup ends too.
+pub(super) async fn send_disks(
+    run: &Run<'_>,
+    order: &TakeBackup,
+    disks: &[(&VmDisk, &Volume)],
+    ready: &WorkerReady,
+    stream: &Stream,
+    vmm: Option<Arc<VmmHandle>>,
+) -> Result<BackupConsistency, ApiError> {
+    let vmm = vmm.ok_or_else(|| interrupted("the VM has stopped, or has left this host"))?;
+    let info = timeout(FIRST_INFO_TIMEOUT, wait_for_info(&vmm, |_| true)).await;
+    let info = info.map_err(|_| interrupted("the VM's VMM does not answer"))?;
+    if !info.supports_backups {
+        let message = "the VM's VMM is too old for backups; upgrade it with ctl vm upgrade";
+        return Err(ApiError::new(Code::BackupUnsupported, message));
+    }
+    check_disks(&info, disks, &order.volumes)?;
+    let (scratch, scratch_bytes) = scratch_file(run, &order.volumes).await?;
+    let socket = stream.descriptor().map_err(broken)?;
+    let passed = sandbox::pass_backup_fds(&vmm.folder, &ready.instant, socket, scratch).await;
+    passed.map_err(|fault| interrupted(fault.message))?;
+    let request = BeginBackupRequest {
+        instant: ready.instant.clone(),
+        base: ready.base.clone(),
+        no_base: ready.no_base.clone(),
+        store: run.store_name(),
+        slots: disks.iter().map(|(disk, _)| disk.slot).collect(),
+        freeze: order.freeze,
+        audit: order.audit,
+        scratch_bytes,
+    };
+    let _cancel = CancelOnDrop {
+        vmm: &vmm,
+        instant: &ready.instant,
+    };
+    let begun = call_vmm(vmm.client.clone().begin_backup(request)).await?;
+    // From here on a change of the devices makes the backup fail.
+    check_disks(&begun, disks, &order.volumes)?;
+    follow(&vmm, begun, &ready.instant).await
+}
+
+/// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown.
+fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume]) -> Result<(), ApiError> {
+    let mut found = disks_of(info.devices.as_ref().map_or(&[], |all| &all.devices[..]), volumes);
+    for &(disk, volume) in disks {
+        let device = found.remove(&disk.slot);
+        let fits = device.is_some_and(|(name, bytes)| name == volume.name && bytes <= volume.size_bytes);
+        // The variables are not on the bus, and keep their volume while the VM runs.
+        if !fits && !disk.uefi_variables {
+            let name = &disk.volume;
+            return Err(interrupted(format!(
+                "volume {name} is being attached, detached or resized"
+            )));
+        }
+    }
+    match found.keys().next() {
+        Some(slot) => Err(interrupted(format!(
+            "the disk in slot {slot} is being attached or detached"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// An unlinked file and its limit in bytes: in the data folder or in one of the VM's folder pools, whichever has the most room.
+async fn scratch_file(run: &Run<'_>, volumes: &[Volume]) -> Result<(File, u64), ApiError> {
+    let config = run.config.clone();
+    let pools: Vec<_> = volumes
+        .iter()
+        .filter_map(|volume| (run.backend_of)(volume).ok())
+        .collect();
+    blocking(move || {
+        let folders = pools.iter().filter_map(|pool| pool.as_folder()?.claim(Code::DiskUnusable).ok());
+        let files = folders.chain([config.data_dir.as_path()]).filter_map(|folder| {
+            let file = tempfile::tempfile_in(folder).ok()?;
+            let mut bytes = Space::of_file(&file)?.spare_bytes() / SCRATCH_SHARE;
+            if fstatfs(&file).ok()?.filesystem_type() == TMPFS_MAGIC {
+                bytes = bytes.min(TMPFS_SCRATCH_BYTES_MAX);
+            }
+            (bytes >= SCRATCH_BYTES_MIN).then_some((file, bytes))
+        });
+        files.max_by_key(|(_, bytes)| *bytes).ok_or_else(|| {
+            let message = "neither the agent's data folder nor a pool of the VM has room for the backup's scratch file; free some space there";
+            ApiError::new(Code::DiskUnusable, message)
+        })
+    })
+    .await
+}
+
+/// Waits for the end of the VMM's backup. `info`: its answer to `BeginBackup`.
+async fn follow(vmm: &VmmHandle, mut info: VmmInfo, instant: &str) -> Result<BackupConsistency, ApiError> {
+    loop {
+        let backup = info.backup.clone().filter(|backup| backup.instant == instant);
+        let backup = backup.ok_or_else(|| interrupted("another backup of the VM has begun"))?;
+        match backup.stage() {
+            SnapshotStage::Done if backup.quiesced => return Ok(BackupConsistency::Quiesced),
+            SnapshotStage::Done => return Ok(BackupConsistency::CrashConsistent),
+            SnapshotStage::Failed => {
+                let reason = backup.reason.unwrap_or_default();
+                let code = Code::parse(&reason.code).unwrap_or(Code::BackupInterrupted);
+                return Err(ApiError::new(code, reason.message));
+            }
+            SnapshotStage::Cancelled => return Err(interrupted("the VMM has cancelled the backup")),
+            SnapshotStage::Running | SnapshotStage::Sealed | SnapshotStage::Unspecified => {}
+        }
+        let seen = info.seq;
+        match timeout(EXIT_CHECK_INTERVAL, wait_for_info(vmm, |newer| newer.seq > seen)).await {
+            Ok(newer) => info = newer,
+            Err(_) if vmm.exited.load(Ordering::SeqCst) => return Err(interrupted("the VM's VMM has ended")),
+            Err(_) => {}
+        }
+    }
+}
+
+/// Cancels the VMM's backup, unless that has ended. If the call is lost, the backup fails on the stopped stream.
+struct CancelOnDrop<'a> {
+    vmm: &'a VmmHandle,
+    instant: &'a str,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+        let (mut client, instant) = (self.vmm.client.clone(), self.instant.to_owned());
+        runtime.spawn(async move {
+            if let Err(fault) = call_vmm(client.cancel_backup(CancelBackupRequest { instant })).await {
+                tracing::debug!("cannot cancel a backup: {fault}");
+            }
+        });
+    }
+}

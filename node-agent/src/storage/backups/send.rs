@@ -1,0 +1,210 @@
+//! Writes one disk to a disk stream, and reads neither holes nor blocks that the base has.
+
+use std::io::{self, Write};
+use std::ops::Range;
+
+use drover_backup_protocol::block_bytes;
+use drover_backup_protocol::stream::{DiskHeader, Extent, Frame};
+use drover_backup_protocol::tracking::ChangedBlocks;
+use drover_migration::zero::is_zero;
+use drover_proto::{ApiError, Code};
+
+use super::session::broken;
+use crate::storage::content::Content;
+use crate::storage::pools::explained;
+
+/// Most data in a frame, unless a block is larger, in bytes.
+const PIECE_BYTES: u64 = 1 << 20;
+
+/// A disk or an image that has no writer.
+pub(super) struct Source {
+    /// Such as "volume root", for messages.
+    pub(super) subject: String,
+    pub(super) header: DiskHeader,
+    /// It may be shorter than the disk; the rest is zero. `None`: all is zero.
+    pub(super) content: Option<Box<dyn Content>>,
+    /// With [`Extent::Changes`] and [`Extent::Audit`]: the marked blocks.
+    pub(super) changed: Option<ChangedBlocks>,
+}
+
+impl Source {
+    /// Writes the header and the pieces. Blocks on storage and on the worker.
+    pub(super) fn send(mut self, output: &mut impl Write) -> Result<(), ApiError> {
+        let (size, extent) = (self.header.size_bytes, self.header.extent);
+        let (block, changed) = (block_bytes(size), self.changed.take());
+        let stored = self.content.as_ref().map_or(Ok(0), |content| content.bytes());
+        let stored = stored.map_err(|error| self.unreadable(&error))?.min(size);
+        (Frame::Disk(self.header.clone()).write_to(output)).map_err(broken)?;
+        let mut sender = Sender {
+            source: self,
+            stored,
+            data: 0..0,
+            buffer: Vec::new(),
+        };
+        let runs = changed.iter().flat_map(ChangedBlocks::runs);
+        let marked = runs.map(|run| run.start * block..(run.end * block).min(size));
+        let mut at = 0;
+        // The empty range at the end is there for the blocks after the last mark.
+        for range in marked.chain(std::iter::once(size..size)) {
+            if extent != Extent::Changes {
+                sender.send(at..range.start, false, output)?;
+            }
+            at = range.end;
+            sender.send(range, true, output)?;
+        }
+        Ok(())
+    }
+
+    fn unreadable(&self, error: &io::Error) -> ApiError {
+        let message = format!("{} cannot be read: {}", self.subject, explained(error));
+        ApiError::new(Code::DiskUnusable, message)
+    }
+}
+
+struct Sender {
+    source: Source,
+    /// The size of the content, in bytes.
+    stored: u64,
+    /// The data that was found last, extended to whole blocks.
+    data: Range<u64>,
+    buffer: Vec<u8>,
+}
+
+impl Sender {
+    /// Sends a range of whole blocks. Unmarked zeros are sent too: they show the progress, and fail once the stream is stopped.
+    fn send(&mut self, range: Range<u64>, marked: bool, output: &mut impl Write) -> Result<(), ApiError> {
+        let mut offset = range.start;
+        while offset < range.end {
+            let piece = self.read_piece(offset, range.end);
+            let (end, has_data) = piece.map_err(|error| self.source.unreadable(&error))?;
+            let frame = match has_data {
+                true => Frame::Data {
+                    offset,
+                    data: &self.buffer,
+                    marked,
+                },
+                false => Frame::Zeros {
+                    offset,
+                    length: end - offset,
+                    marked,
+                },
+            };
+            frame.write_to(output).map_err(broken)?;
+            offset = end;
+        }
+        Ok(())
+    }
+
+    /// Returns the end of the piece that begins at `at`, and whether `buffer` has its data. Otherwise it is zero.
+    fn read_piece(&mut self, at: u64, end_max: u64) -> io::Result<(u64, bool)> {
+        let size = self.source.header.size_bytes;
+        let (block, stored) = (block_bytes(size), self.stored);
+        let Some(content) = &mut self.source.content else {
+            return Ok((end_max, false));
+        };
+        if at >= self.data.end {
+            self.data = match content.next_data(at, stored)? {
+                Some((start, end)) if start < stored => start - start % block..end.next_multiple_of(block),
+                _ => size..size,
+            };
+        }
+        if at < self.data.start {
+            return Ok((self.data.start.min(end_max), false));
+        }
+        let end = (at + PIECE_BYTES.max(block)).min(self.data.end).min(end_max);
+        let existing = (end.min(stored) - at) as usize;
+        self.buffer.resize((end - at) as usize, 0);
+        content.read(&mut self.buffer[..existing], at)?;
+        self.buffer[existing..].fill(0);
+        Ok((end, !self.buffer.chunks(block as usize).all(is_zero)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt;
+
+    use drover_backup_protocol::stream::StreamReader;
+    use drover_proto::v1::BackupConsistency;
+
+    use super::*;
+
+    const BLOCK: u64 = 64 << 10;
+    const SIZE: u64 = 40 * BLOCK + 512;
+    /// The file is shorter than the disk, and ends inside a block.
+    const STORED: u64 = 30 * BLOCK + 1000;
+    const MARKED: [u64; 4] = [1, 2, 30, 40];
+    const UNTOUCHED: u8 = 0xee;
+
+    /// The disk, the result of writing its stream over [`UNTOUCHED`], and the blocks in marked pieces.
+    fn transfer(extent: Extent) -> (Vec<u8>, Vec<u8>, Vec<u64>) {
+        let (file, mut disk) = (tempfile::tempfile().unwrap(), vec![0; SIZE as usize]);
+        for (at, length) in [(BLOCK + 5000, 10), (5 * BLOCK - 1, 20 * BLOCK), (STORED - 3, 3)] {
+            let data = &mut disk[at as usize..][..length as usize];
+            data.fill(7);
+            file.write_all_at(data, at).unwrap();
+        }
+        let mut changed = ChangedBlocks::new(SIZE);
+        for block in MARKED {
+            changed.mark(block * BLOCK, 1);
+        }
+        let source = Source {
+            subject: "volume root".into(),
+            header: DiskHeader {
+                slot: 1,
+                size_bytes: SIZE,
+                extent,
+                full_read: String::new(),
+            },
+            content: Some(Box::new(file)),
+            changed: (extent != Extent::Whole).then_some(changed),
+        };
+        let mut bytes = Vec::new();
+        source.send(&mut bytes).unwrap();
+        Frame::End(BackupConsistency::Stopped)
+            .write_to(&mut bytes)
+            .unwrap();
+        let mut reader = StreamReader::new(&bytes[..]);
+        let (mut copy, mut marks) = (vec![UNTOUCHED; SIZE as usize], Vec::new());
+        loop {
+            let (offset, data, marked) = match reader.next_frame().unwrap() {
+                Frame::Disk(_) => continue,
+                Frame::Data { offset, data, marked } => (offset, data.to_vec(), marked),
+                Frame::Zeros {
+                    offset,
+                    length,
+                    marked,
+                } => (offset, vec![0; length as usize], marked),
+                Frame::End(_) => return (disk, copy, marks),
+            };
+            copy[offset as usize..][..data.len()].copy_from_slice(&data);
+            if marked {
+                marks.extend(offset / BLOCK..(offset + data.len() as u64).div_ceil(BLOCK));
+            }
+        }
+    }
+
+    #[test]
+    fn a_whole_disk_is_zero_beyond_its_file() {
+        let (disk, copy, marks) = transfer(Extent::Whole);
+        assert!(copy == disk && marks.is_empty());
+    }
+
+    #[test]
+    fn an_audit_has_all_blocks_and_marks_the_changed_ones() {
+        let (disk, copy, marks) = transfer(Extent::Audit);
+        assert!(copy == disk);
+        assert_eq!(marks, MARKED);
+    }
+
+    #[test]
+    fn changes_are_exactly_the_marked_blocks_including_holes() {
+        let (mut expected, copy, _) = transfer(Extent::Changes);
+        for (number, block) in (0..).zip(expected.chunks_mut(BLOCK as usize)) {
+            if !MARKED.contains(&number) {
+                block.fill(UNTOUCHED);
+            }
+        }
+        assert!(copy == expected);
+    }
+}

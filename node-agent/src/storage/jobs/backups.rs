@@ -1,0 +1,97 @@
+//! Backup jobs: their turn, their VMM, and the errors that the controllers get. The work is behind [`Storage::run_backup_job`].
+//!
+//! [`Storage::run_backup_job`]: crate::storage::Storage::run_backup_job
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use drover_proto::v1::backup_job::Work;
+use drover_proto::v1::{BackupJob, BackupJobResult, SnapshotProgress};
+use drover_proto::{ApiError, Code};
+use tokio::sync::SemaphorePermit;
+
+use crate::context::Context;
+use crate::storage::MayContinue;
+use crate::storage::volumes::not_desired;
+use crate::vmm::handle::VmmHandle;
+
+/// Waits for a permit of the job's kind; `None` if the job with this `id` is cancelled first. Others may keep theirs for hours.
+pub(super) async fn permit<'a>(
+    context: &'a Context,
+    id: &str,
+    job: &BackupJob,
+) -> Option<SemaphorePermit<'a>> {
+    let permits = match job.work {
+        Some(Work::Read(_)) => &context.restore_permits,
+        Some(Work::Maintain(_)) => &context.maintenance_permits,
+        Some(Work::Take(_)) | None => &context.backup_permits,
+    };
+    tokio::select! {
+        biased;
+        permit = permits.acquire() => permit.ok(),
+        () = cancelled(context, id) => None,
+    }
+}
+
+/// Waits until the job with this `id` has left the desired state.
+pub(super) async fn cancelled(context: &Context, id: &str) {
+    let mut desired = context.desired_jobs.subscribe();
+    // It cannot fail, because the context has the sender.
+    let _ = desired.wait_for(|ids| !ids.contains(id)).await;
+}
+
+/// Does the work once. Fails with `vm_stopped` only if the job was cancelled. Raises `bytes_total` to that of the worker.
+pub(super) async fn run(
+    context: &Context,
+    job: &BackupJob,
+    may_continue: MayContinue,
+    bytes_total: &AtomicU64,
+) -> Result<BackupJobResult, ApiError> {
+    let observer = |progress: SnapshotProgress| {
+        bytes_total.fetch_max(progress.bytes_total.max(progress.bytes_done), Ordering::Relaxed);
+        may_continue(progress.bytes_done)
+    };
+    let outcome = context
+        .storage
+        .run_backup_job(job, vmm_of(context, job), &observer)
+        .await;
+    outcome.map_err(|mut fault| {
+        if !may_continue(0) {
+            return not_desired();
+        }
+        if is_temporary(fault.code) {
+            fault.code = Code::BackupInterrupted;
+        }
+        fault
+    })
+}
+
+/// Whether the VM or its volume was busy or has gone, so that a later attempt may succeed.
+fn is_temporary(code: Code) -> bool {
+    matches!(
+        code,
+        Code::VmStopped
+            | Code::VmState
+            | Code::MigrationActive
+            | Code::SnapshotActive
+            | Code::DeviceBusy
+            | Code::DiskLocked
+            | Code::HostUnreachable
+    )
+}
+
+/// The VMM that owns the epoch of a running VM's backup. The target of an aborted migration has that epoch too.
+fn vmm_of(context: &Context, job: &BackupJob) -> Option<Arc<VmmHandle>> {
+    let Some(Work::Take(take)) = &job.work else {
+        return None;
+    };
+    let name = &take.vm.as_ref()?.spec.as_ref()?.name;
+    let vmms = context.vmms.lock().expect("the lock is never poisoned");
+    let is_its = |vmm: &&Arc<VmmHandle>| {
+        vmm.id.vm == *name
+            && vmm.id.epoch == take.epoch
+            && *vmm.epoch_confirmed.borrow()
+            && !vmm.exited.load(Ordering::SeqCst)
+    };
+    vmms.values().find(is_its).cloned()
+}
