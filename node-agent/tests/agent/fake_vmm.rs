@@ -6,17 +6,18 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use drover_backup_protocol::stream::{DiskHeader, Extent, Frame};
 use drover_migration::transport::receive_descriptors;
-use drover_proto::fd_passing::{ACCEPTED, COUNT_MAX, Kind, MESSAGE_BYTES_MAX, SOCKET, decode};
+use drover_proto::fd_passing::{ACCEPTED, BACKUP_SOCKET, COUNT_MAX, Kind, MESSAGE_BYTES_MAX, SOCKET, decode};
 use drover_proto::v1::vmm_server::{Vmm, VmmServer};
 use drover_proto::v1::*;
 use drover_proto::{ApiError, Code, LOCAL_ADDR};
-use drover_vmm_config::{BalloonConfig, Config, NicConfig};
+use drover_vmm_config::{BalloonConfig, Config, DiskConfig, NicConfig};
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::signal::Signal;
 use tokio::net::UnixListener;
@@ -61,13 +62,17 @@ impl Handed {
         for caller in listener.incoming() {
             let mut caller = caller.unwrap();
             let mut message = vec![0; MESSAGE_BYTES_MAX];
-            let (length, descriptors) = loop {
+            let (length, mut descriptors) = loop {
                 match receive_descriptors::<COUNT_MAX>(&caller, &mut message) {
                     Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => std::thread::yield_now(),
                     received => break received.unwrap(),
                 }
             };
             let (kind, name) = decode(&message[..length]).unwrap();
+            if kind == Kind::Backup {
+                let scratch = File::from(descriptors.pop().unwrap()).metadata().unwrap();
+                assert_eq!((scratch.nlink(), scratch.len()), (0, 0));
+            }
             let [file] = <[_; 1]>::try_from(descriptors).unwrap();
             let key = (kind, name.to_owned());
             self.0.lock().unwrap().insert(key, File::from(file));
@@ -103,6 +108,8 @@ impl Handed {
 struct Fake {
     /// Passed descriptors, if it is sandboxed.
     handed: Option<Arc<Handed>>,
+    /// The descriptors for backups, if it is not sandboxed.
+    streams: Arc<Handed>,
     /// The folder of the newest snapshot.
     folder: Mutex<PathBuf>,
     /// Ignores requests to end.
@@ -182,6 +189,16 @@ impl Fake {
                 let snapshot = info.snapshot.get_or_insert_default();
                 snapshot.set_stage(SnapshotStage::Failed);
                 snapshot.reason = Some(ApiError::new(Code::SnapshotFailed, "no room").into());
+            }
+            "backup-done" => {
+                let backup = info.backup.get_or_insert_default();
+                backup.set_stage(SnapshotStage::Done);
+                backup.quiesced = true;
+            }
+            "backup-failed" => {
+                let backup = info.backup.get_or_insert_default();
+                backup.set_stage(SnapshotStage::Failed);
+                backup.reason = Some(ApiError::new(Code::DiskUnusable, "the VMM's reason").into());
             }
             "receipt" => {
                 let receipt = Receipt {
@@ -551,6 +568,47 @@ impl Vmm for Fake {
         })))
     }
 
+    /// Sends each disk as one sector of zeros. A word ends the backup.
+    async fn begin_backup(&self, request: Request<BeginBackupRequest>) -> Result<Response<VmmInfo>, Status> {
+        let BeginBackupRequest {
+            instant,
+            slots,
+            no_base,
+            ..
+        } = request.into_inner();
+        let key = (Kind::Backup, instant.clone());
+        let mut stream = self.streams.0.lock().unwrap().remove(&key).unwrap();
+        for slot in slots {
+            let header = DiskHeader {
+                slot,
+                size_bytes: 512,
+                extent: Extent::Whole,
+                full_read: no_base.clone(),
+            };
+            // The worker may have failed.
+            let _ = Frame::Disk(header).write_to(&mut stream);
+        }
+        let backup = VmmBackup {
+            instant,
+            stage: SnapshotStage::Running.into(),
+            ..VmmBackup::default()
+        };
+        Ok(Response::new(self.change(|info| info.backup = Some(backup))))
+    }
+
+    async fn cancel_backup(
+        &self,
+        request: Request<CancelBackupRequest>,
+    ) -> Result<Response<VmmInfo>, Status> {
+        let instant = request.into_inner().instant;
+        Ok(Response::new(self.change(|info| {
+            let known = info.backup.get_or_insert_default();
+            if known.instant == instant && known.stage() == SnapshotStage::Running {
+                known.set_stage(SnapshotStage::Cancelled);
+            }
+        })))
+    }
+
     async fn set_memory(&self, request: Request<SetMemoryRequest>) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         self.note(format!("memory {} {}", request.target_mib, request.revision));
@@ -600,6 +658,17 @@ fn devices(nics: &[NicConfig]) -> VmmDevices {
         devices: (1..).zip(nics).map(device).collect(),
         supports_nic_hotplug: true,
         ..VmmDevices::default()
+    }
+}
+
+fn disk_device(disk: &DiskConfig) -> VmmDevice {
+    VmmDevice {
+        slot: disk.slot.unwrap(),
+        kind: "disk".to_owned(),
+        path: disk.path.to_str().unwrap().to_owned(),
+        size_bytes: std::fs::metadata(&disk.path).unwrap().len(),
+        state: VmmDeviceState::Attached.into(),
+        ..VmmDevice::default()
     }
 }
 
@@ -702,8 +771,17 @@ pub fn live() {
         std::thread::spawn(move || serving.serve(&listener));
         handed
     });
+    let streams = Arc::new(Handed::default());
+    if config.cmdline == "backups" {
+        info.supports_backups = true;
+        info.devices.get_or_insert_default().devices = config.disks.iter().map(disk_device).collect();
+        let listener = std::os::unix::net::UnixListener::bind(folder.join(BACKUP_SOCKET)).unwrap();
+        let serving = streams.clone();
+        std::thread::spawn(move || serving.serve(&listener));
+    }
     let fake = Fake {
         handed,
+        streams,
         folder: Mutex::default(),
         deaf: config.cmdline == "deaf",
         info: watch::Sender::new(info),

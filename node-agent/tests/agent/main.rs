@@ -8,6 +8,7 @@
     reason = "a test's helpers fail as the test does"
 )]
 
+mod backup_tests;
 mod boot_tests;
 mod data_folder_tests;
 mod disk_snapshot_tests;
@@ -56,6 +57,13 @@ macro_rules! tests {
 }
 
 tests! {
+    backup_tests::a_stopped_vm_is_sent_with_its_kernel_to_a_worker_of_low_priority,
+    backup_tests::the_stored_desired_state_has_no_password,
+    backup_tests::a_volume_that_changes_during_its_backup_leaves_the_stream_incomplete,
+    backup_tests::every_failure_of_the_worker_is_reported_and_a_finished_backup_is_not_sent_again,
+    backup_tests::a_running_vm_is_sent_by_its_vmm_and_the_first_failure_is_reported,
+    backup_tests::a_restore_creates_sparse_contents_and_missing_images_and_keeps_existing_ones,
+    backup_tests::a_failed_or_cancelled_restore_leaves_nothing,
     boot_tests::firmware_that_is_installed_later_is_registered_and_boots_the_vm,
     boot_tests::a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it_comes_first,
     boot_tests::a_cd_is_passed_to_a_sandboxed_vmm_and_a_missing_one_is_reported_until_it_is_there,

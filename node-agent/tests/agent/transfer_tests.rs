@@ -90,7 +90,7 @@ fn volume_from(addr: SocketAddr) -> Transfer {
     }
 }
 
-fn order(world: &World, work: Work) -> String {
+pub fn order(world: &World, work: Work) -> String {
     let job = Job::from(work);
     world.fleet.say(|script| {
         script.job_answer = JobAnswer::Current(true);
@@ -99,7 +99,7 @@ fn order(world: &World, work: Work) -> String {
     job.id
 }
 
-async fn result(world: &World, id: &str) -> ReportJobRequest {
+pub async fn result(world: &World, id: &str) -> ReportJobRequest {
     let result = |call: &Call| match call {
         Call::Job(report) if report.id == id && report.update() != JobUpdate::Progress => {
             Some(report.clone())

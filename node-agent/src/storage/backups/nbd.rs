@@ -131,3 +131,70 @@ fn unusable(volume: &Volume, error: &io::Error) -> ApiError {
     let message = format!("export {} cannot be read: {error}", volume.export);
     ApiError::new(Code::DiskUnusable, message)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::net::TcpListener;
+
+    use super::*;
+
+    const SIZE: usize = 10 * 512;
+
+    /// A volume whose server accepts one connection and requests of up to 4096 bytes. `data` includes the fencing token.
+    fn served(data: Vec<u8>) -> Volume {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let export = format!("nbd://{}/disk", listener.local_addr().unwrap());
+        std::thread::spawn(move || {
+            let (mut client, _) = listener.accept().unwrap();
+            client.write_all(b"NBDMAGICIHAVEOPT\0\x03").unwrap();
+            client.read_exact(&mut [0; 32]).unwrap();
+            let size = [&[0_u8, 0][..], &(data.len() as u64).to_be_bytes(), &[0, 1]].concat();
+            let limits = vec![0, 3, 0, 0, 2, 0, 0, 0, 16, 0, 0, 0, 16, 0];
+            for (kind, info) in [(3, size), (3, limits), (1, Vec::new())] {
+                let head = [0x0003_e889, 0x0455_65a9, 7, kind, info.len() as u32].map(u32::to_be_bytes);
+                client.write_all(&[head.concat(), info].concat()).unwrap();
+            }
+            let mut request = [0; 28];
+            while client.read_exact(&mut request).is_ok() && request[7] == 0 {
+                let at = u64::from_be_bytes(request[16..24].try_into().unwrap()) as usize;
+                let length = u32::from_be_bytes(request[24..].try_into().unwrap()) as usize;
+                assert!(length <= 4096);
+                let reply = [
+                    &REPLY_MAGIC.to_be_bytes()[..],
+                    &[0; 4],
+                    &request[8..16],
+                    &data[at..at + length],
+                ];
+                client.write_all(&reply.concat()).unwrap();
+            }
+        });
+        Volume {
+            export,
+            size_bytes: SIZE as u64,
+            writer_generation: 5,
+            ..Volume::default()
+        }
+    }
+
+    #[test]
+    fn an_export_is_read_within_the_limit_of_its_server() {
+        let data: Vec<u8> = (0..SIZE).map(|at| (at % 251) as u8).collect();
+        let (mut reader, mut copy) = (ExportReader::open(&served(data.clone())).unwrap(), vec![0; SIZE]);
+        reader.read(&mut copy, 0).unwrap();
+        assert_eq!(copy, data);
+    }
+
+    #[test]
+    fn an_export_of_a_later_writer_or_of_a_smaller_size_is_refused() {
+        let version = |generation: u64, bytes: usize| {
+            let fields = [*b"DROVERWR", generation.to_le_bytes(), [0; 8]].concat();
+            let digest = blake3::hash(&fields).as_bytes()[..16].to_vec();
+            let mut data = [vec![0; SIZE], fields, digest].concat();
+            data.resize(bytes, 0);
+            ExportReader::version(&served(data), true).map_err(|fault| fault.code)
+        };
+        assert_eq!(version(5, SIZE + 512), Ok("5".to_owned()));
+        assert_eq!(version(6, SIZE + 512), Err(Code::DiskLocked));
+        assert_eq!(version(5, SIZE - 512), Err(Code::DiskUnusable));
+    }
+}

@@ -75,7 +75,10 @@ pub(super) async fn send_disks(
 
 /// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown.
 fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume]) -> Result<(), ApiError> {
-    let mut found = disks_of(info.devices.as_ref().map_or(&[], |all| &all.devices[..]), volumes);
+    let mut found = disks_of(
+        info.devices.as_ref().map_or(&[][..], |all| &all.devices[..]),
+        volumes,
+    );
     for &(disk, volume) in disks {
         let device = found.remove(&disk.slot);
         let fits = device.is_some_and(|(name, bytes)| name == volume.name && bytes <= volume.size_bytes);

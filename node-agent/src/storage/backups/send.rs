@@ -103,9 +103,15 @@ impl Sender {
             return Ok((end_max, false));
         };
         if at >= self.data.end {
-            self.data = match content.next_data(at, stored)? {
-                Some((start, end)) if start < stored => start - start % block..end.next_multiple_of(block),
-                _ => size..size,
+            let limit = end_max.min(stored);
+            // The search for holes would cost more than reading a few changed blocks.
+            let found = match limit.saturating_sub(at) <= PIECE_BYTES {
+                true => Some((at, limit)),
+                false => content.next_data(at, limit)?,
+            };
+            self.data = match found {
+                Some((start, end)) if start < limit => start - start % block..end.next_multiple_of(block),
+                _ => end_max..end_max,
             };
         }
         if at < self.data.start {
