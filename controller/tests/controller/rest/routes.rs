@@ -110,6 +110,7 @@ async fn every_route_works_and_every_rpc_for_users_has_one() {
     files(&mut program).await;
     vms(&mut program, &cluster, near).await;
     operations(&mut program).await;
+    backups(&mut program).await;
     hosts(&mut program).await;
     access(&mut program).await;
     controllers(&mut program, &cluster, near).await;
@@ -417,6 +418,57 @@ async fn operations(program: &mut Program) {
         assert_eq!(listed["items"][0]["id"], id);
         program.read(route, &[id]).await;
         assert_eq!(program.read("GET /operations/{id}", &[id]).await["state"], state);
+    }
+}
+
+/// The cluster has no store, because these controllers have no `drover-backup`.
+async fn backups(program: &mut Program) {
+    for route in [
+        "GET /backup-stores",
+        "GET /backup-policies",
+        "GET /backup-status?consistent=true",
+    ] {
+        assert_eq!(program.read(route, &[]).await["items"], json!([]), "{route}");
+    }
+    let incomplete = json!({"url": "/nonexistent"});
+    let refused = program
+        .call("POST /backup-stores/{store}", &["far"], incomplete)
+        .await;
+    assert_eq!(refused.refusal(400).1, "recovery_key");
+    let store = json!({"url": "/nonexistent", "recovery_key": "hush"});
+    let refused = program.call("POST /backup-stores/{store}", &["far"], store).await;
+    assert_eq!(refused.refusal(400).0, "invalid_argument");
+    assert!(!refused.text.contains("hush"), "{refused:?}");
+
+    let policy = json!({"store": "far", "times": ["02:00"], "keep": {"daily": 7}});
+    for (route, body) in [
+        ("PATCH /backup-stores/{store}", json!({"concurrency": 2})),
+        ("DELETE /backup-stores/{store}", Value::Null),
+        ("POST /backup-stores/{store}/undelete", Value::Null),
+        ("POST /backup-policies/{policy}", policy),
+        ("PATCH /backup-policies/{policy}", json!({"paused": true})),
+        ("DELETE /backup-policies/{policy}", Value::Null),
+    ] {
+        let refused = program.call(route, &["far"], body).await;
+        assert_eq!(refused.refusal(404).0, "backup_not_found", "{route}");
+    }
+    let (vm, backup): (&[&str], &[&str]) = (&["none"], &["none", "1a2b3c4d"]);
+    program
+        .call("GET /backups?store=far", &[], Value::Null)
+        .await
+        .refusal(404);
+    for (route, names, body) in [
+        ("POST /vms/{vm}/backups", vm, Value::Null),
+        ("POST /vms/{vm}/verify-backups", vm, Value::Null),
+        ("DELETE /vms/{vm}/backups/{backup}", backup, Value::Null),
+        ("POST /vms/{vm}/backups/{backup}/restore", backup, Value::Null),
+        (
+            "POST /vms/{vm}/backups/{backup}/attach",
+            backup,
+            json!({"to": "rescue"}),
+        ),
+    ] {
+        program.call(route, names, body).await.refusal(404);
     }
 }
 
