@@ -36,7 +36,9 @@ pub mod feature {
     pub const EARLY_DISCARD: u32 = 256;
     /// Post-copy and the features that extend it.
     pub const ALL_POST_COPY: u32 = POST_COPY | RECONNECT | EARLY_DISCARD;
-    /// All that this build can do.
+    /// The changed blocks of the disks may come on the control channel. Offered only for a VM that sends them.
+    pub const CHANGED_BLOCKS: u32 = 1 << 16;
+    /// All that this build can do with memory and state.
     pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
@@ -192,7 +194,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
         Ok(()) if !expected.local => feature::ALL,
         _ => feature::ALL & !feature::ALL_POST_COPY,
     };
-    let features = hello.features & known;
+    let features = hello.features & (known | feature::CHANGED_BLOCKS);
     if version < VERSION_STREAMS || hello.streams == 0 || hello.local {
         return Ok(Negotiated {
             version,
@@ -409,7 +411,7 @@ mod tests {
             version: 2,
             streams: STREAMS_MAX,
             plaintext: false,
-            features: feature::ALL,
+            features: feature::ALL | feature::CHANGED_BLOCKS,
             local: false,
         };
         assert_eq!(check(&hello(), &expected()), Ok(agreed));

@@ -78,6 +78,16 @@ pub trait SourceVm: Sync {
     }
     /// The encoded `VmSave` of the paused VM.
     fn save(&self) -> Result<Vec<u8>, ApiError>;
+    /// Whether [`SourceVm::changed_blocks`] is supported. The answer stays the same.
+    fn sends_changed_blocks(&self) -> bool {
+        false
+    }
+    /// Updates for [`TargetVm::apply_changed_blocks`], of at most 25 MiB each: with `is_first` all changed blocks of the disks,
+    /// and otherwise the news since the last call. The last call comes after the pause. Never called if the target is too old.
+    fn changed_blocks(&self, is_first: bool) -> Vec<Vec<u8>> {
+        let _ = is_first;
+        Vec::new()
+    }
     /// A post-copy begins: from now until the engine returns, also after the commit, the target needs this VM's
     /// pages.
     fn post_copy_started(&self) {}
@@ -107,6 +117,11 @@ pub trait TargetVm: Sync {
             Code::Internal,
             "this VM cannot adopt the memory of another VMM",
         ))
+    }
+    /// Applies an update from [`SourceVm::changed_blocks`]. All updates come in their order, before the VM is restored.
+    fn apply_changed_blocks(&self, update: &[u8]) -> Result<(), ApiError> {
+        let _ = update;
+        Ok(())
     }
     /// Decodes and restores an encoded `VmSave`; refuses whatever it does not know or cannot set. The source saved it between
     /// these instants.

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use drover_backup_protocol::tracking::Tracking;
 use drover_proto::{ApiError, Code, slots};
 pub use drover_vmm_config::*;
 
@@ -99,6 +100,24 @@ pub fn open_mirror_targets(config: &Config) -> Result<Vec<(u32, Arc<Disk>)>, Api
     config.disks.iter().filter_map(open).collect()
 }
 
+/// Why a disk begins without the changed blocks of its backups, unless a migration's source or a record has better news.
+fn why_untracked(config: &Config, disk: &DiskConfig) -> Option<&'static str> {
+    if config.incoming.is_some() {
+        Some("the VM has run in an older VMM, which does not track changes")
+    } else if config.restore.is_some() {
+        Some("the VM was restored from a snapshot")
+    } else if disk
+        .export()
+        .is_ok_and(|export| export.is_some_and(|export| !export.is_served()))
+    {
+        Some("a disk on an external NBD export is tracked only while its VM runs")
+    } else if disk.read_only {
+        Some("a read-only disk is not tracked across a start of its VM")
+    } else {
+        None
+    }
+}
+
 /// Creates the specifications of the devices: opens the disks' files, and looks up the taps.
 pub fn open_devices(config: &Config) -> Result<DeviceSpecs, ApiError> {
     let early = match &config.incoming {
@@ -111,6 +130,9 @@ pub fn open_devices(config: &Config) -> Result<DeviceSpecs, ApiError> {
     specs.extend(plain(config.rng, DeviceSpec::Rng));
     for disk in &config.disks {
         let opened = open_disk(disk, config.epoch)?;
+        if let Some(reason) = why_untracked(config, disk) {
+            opened.tracked().install(Tracking::lost(reason));
+        }
         let spec = match disk.uefi_variables {
             true => DeviceSpec::Variables(opened),
             false => DeviceSpec::Disk(opened, disk_queues(config)),

@@ -11,6 +11,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Parser;
+use drover_backup_protocol::tracking::RECORDS_FILE;
 use drover_proto::{ApiError, Code, fd_passing};
 use drover_vmm::DEVICE_MODEL;
 use drover_vmm::block::nbd;
@@ -28,7 +29,7 @@ use drover_vmm::sys::caps;
 use drover_vmm::sys::wiping::Wiping;
 use nix::fcntl::{Flock, FlockArg};
 use nix::sys::stat::{Mode, umask};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 #[global_allocator]
 static ALLOCATOR: Wiping = Wiping;
@@ -107,6 +108,12 @@ fn run(path: &Path) -> anyhow::Result<()> {
     let _ = drover_vmm::machine::version::own();
     let server = control::Server::bind(&config.socket)?;
     let opened = OpenedResources::open(&config);
+    let tracking_file = File::options()
+        .read(true)
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .open(folder.join(RECORDS_FILE));
     if let Some(sandbox_config) = config.sandbox {
         enter_sandbox(&sandbox_config, &config, folder)?;
     } else {
@@ -119,7 +126,12 @@ fn run(path: &Path) -> anyhow::Result<()> {
         .spawn(drover_telemetry::write_forever)
         .context("cannot start the logging thread")?;
     let machine = Machine::start_with(config, opened)?;
+    match tracking_file {
+        Ok(file) => machine.use_tracking_file(file),
+        Err(error) => warn!(%error, "the changed blocks of the disks will not be kept"),
+    }
     server.serve(&machine)?;
+    machine.save_tracking();
     info!("the VMM exits");
     Ok(())
 }

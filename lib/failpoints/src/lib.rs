@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 33] = [
+pub const SEEDED_BUGS: [&str; 35] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -18,6 +18,8 @@ pub const SEEDED_BUGS: [&str; 33] = [
     "mirror-misses-writes",
     "vote-not-synced",
     "no-blocklist",
+    "changed-block-lost",
+    "stale-tracking-accepted",
     "no-grace-after-mass-loss",
     "delays-by-wall-clock",
     "restore-revives-vms",

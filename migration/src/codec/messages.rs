@@ -219,6 +219,17 @@ pub struct StateFrame {
     pub round_trip_us: u64,
 }
 
+/// The blocks of a disk that have changed since its backups.
+#[derive(Clone, PartialEq, Eq, prost::Message)]
+pub struct ChangedBlocks {
+    /// See [`crate::vm::SourceVm::changed_blocks`]. Empty in the target's answer.
+    #[prost(bytes = "vec", tag = "1")]
+    pub update: Vec<u8>,
+    /// Whether the source waits for an answer.
+    #[prost(bool, tag = "2")]
+    pub wants_answer: bool,
+}
+
 /// Keeps TCP's congestion window of the control channel open, so that the state needs no slow start in the blackout.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Padding {
@@ -343,6 +354,8 @@ pub enum Message {
     Complete(Complete),
     /// Either side of the disk connection.
     Disk(DiskMessage),
+    /// Source: changed blocks of a disk. Target: the answer.
+    ChangedBlocks(ChangedBlocks),
     /// Source: bytes without a meaning.
     Padding(Padding),
 }
@@ -367,6 +380,7 @@ impl Message {
             Self::PageAnswer(_) => Kind::PageAnswer,
             Self::Complete(_) => Kind::Complete,
             Self::Disk(_) => Kind::Disk,
+            Self::ChangedBlocks(_) => Kind::ChangedBlocks,
             Self::Padding(_) => Kind::Padding,
         }
     }
@@ -389,6 +403,7 @@ impl Message {
             Kind::PageAnswer => PageAnswer::decode(payload).map(Self::PageAnswer),
             Kind::Complete => Complete::decode(payload).map(Self::Complete),
             Kind::Disk => DiskMessage::decode(payload).map(Self::Disk),
+            Kind::ChangedBlocks => ChangedBlocks::decode(payload).map(Self::ChangedBlocks),
             Kind::Padding => Padding::decode(payload).map(Self::Padding),
             Kind::Pages
             | Kind::PagesWithoutCrc

@@ -34,8 +34,8 @@ pub use disks::{DiskBody, DiskFlush, DiskMessage, DiskOffer, Extent, Extents, Of
 pub use encoded::{CompressedPages, Deltas};
 pub(crate) use messages::truncated;
 pub use messages::{
-    Cancel, Complete, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion, Message, Missing, Padding,
-    PageAnswer, PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame, StreamEnd,
+    Cancel, ChangedBlocks, Complete, Hello, HelloAck, Join, MISSING_BYTES_MAX, MemoryRegion, Message,
+    Missing, Padding, PageAnswer, PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame, StreamEnd,
 };
 pub use page_list::{ContentCheck, PageList};
 pub use pages::{Pages, Runs, Zeros};
@@ -54,6 +54,8 @@ pub const RUNS_MAX: usize = BATCH_PAGES;
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024;
 /// Longest payload of the frame with the saved state: 128 vCPUs need about 2 MiB, the console's scroll-back 256 KiB.
 pub const STATE_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// Longest payload of a frame with changed blocks. Those of one disk need at most 25 MiB.
+const CHANGED_BLOCKS_BYTES_MAX: usize = 26 << 20;
 /// Most regions a hello may name.
 pub const REGIONS_MAX: usize = 64;
 
@@ -106,12 +108,14 @@ pub enum Kind {
     PageList = 22,
     /// Either side, only on the disk connection.
     Disk = 30,
+    /// Source: changed blocks of a disk, only if the target supports them. Target: the answer.
+    ChangedBlocks = 40,
     /// Source: bytes without a meaning. Only if the target supports an early state.
     Padding = 60,
 }
 
 impl Kind {
-    const ALL: [Self; 23] = [
+    const ALL: [Self; 24] = [
         Self::Hello,
         Self::HelloAck,
         Self::Pages,
@@ -134,6 +138,7 @@ impl Kind {
         Self::Deltas,
         Self::PageList,
         Self::Disk,
+        Self::ChangedBlocks,
         Self::Padding,
     ];
 
@@ -149,6 +154,7 @@ impl Kind {
             Self::PageList => page_list::PAGE_LIST_PAYLOAD_MAX,
             Self::Zeros => pages::ZEROS_PAYLOAD_MAX,
             Self::State => STATE_BYTES_MAX,
+            Self::ChangedBlocks => CHANGED_BLOCKS_BYTES_MAX,
             _ => MESSAGE_BYTES_MAX,
         }
     }
@@ -313,6 +319,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
         Message::PageAnswer(body) => body.encode(out).expect(full),
         Message::Complete(body) => body.encode(out).expect(full),
         Message::Disk(body) => body.encode(out).expect(full),
+        Message::ChangedBlocks(body) => body.encode(out).expect(full),
         Message::Padding(body) => body.encode(out).expect(full),
     }
     seal(out, message.kind(), sequence)

@@ -4,6 +4,7 @@
 //! `SourceVm::pause` until it returned; its share of `last_pages`, from then until it began to save; and
 //! the time before the blackout. The rest is measured by the target and its VMM (see [`crate::target`]).
 
+mod changed_blocks;
 mod dial;
 mod encoder;
 mod events;
@@ -29,6 +30,7 @@ pub use events::{Action, Config, Event, Outcome, Sent};
 pub use protocol::SourceProtocol;
 pub use stream_count::{processors, streams, streams_for};
 
+use changed_blocks::ChangedBlocksSender;
 use dial::{AtOnce, Dial, InTurn};
 use encoder::Encoder;
 use hole_merger::{HoleMerger, MergeResult};
@@ -116,6 +118,9 @@ fn run_with<S: Stream>(
     };
     let costs = vm.costs();
     let mut config = params.config(&layout, total_pages, costs);
+    if vm.sends_changed_blocks() {
+        config.hello.features |= feature::CHANGED_BLOCKS;
+    }
     pause_point("source.before_connect");
     let stream = match dial.one(ConnectionKind::Control) {
         Ok(stream) => stream,
@@ -163,6 +168,7 @@ fn run_with<S: Stream>(
             origin,
             logging: false,
             throttled: false,
+            changed_blocks: ChangedBlocksSender::default(),
         };
         let outcome = driver.drive(SourceProtocol::new(config).with_own_state_time(costs.state));
         if driver.logging && matches!(outcome, Outcome::FailedRunning(_)) {
@@ -255,6 +261,7 @@ struct Driver<'scope, 'env, S, D> {
     origin: Instant,
     logging: bool,
     throttled: bool,
+    changed_blocks: ChangedBlocksSender,
 }
 
 impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
@@ -281,6 +288,10 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
     }
 
     fn execute(&mut self, action: Action) -> Option<Event> {
+        let stream = &mut self.sender.stream;
+        if let Err(error) = self.changed_blocks.send_before(&action, self.vm, stream) {
+            return Some(self.on_stream_error(error));
+        }
         match action {
             Action::PausePoint(point) => pause_point(point),
             Action::YieldCpu => thread::sleep(YIELD_TIME),
@@ -413,7 +424,12 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
 
     fn receive(&mut self) -> Result<Event, StreamError> {
         match self.sender.stream.receive(&mut self.buffer)? {
-            (Frame::Message(message), _) => Ok(Event::Received(message)),
+            (Frame::Message(message), _) => {
+                if let Message::HelloAck(ack) = &message {
+                    self.changed_blocks.is_agreed = ack.features & feature::CHANGED_BLOCKS != 0;
+                }
+                Ok(Event::Received(message))
+            }
             (frame, _) => Err(StreamError::Failed(bad_frame(format!(
                 "the target sent an unexpected {:?} frame",
                 frame.kind()

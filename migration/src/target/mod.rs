@@ -221,7 +221,10 @@ where
             }
             let event = match self.control_channel.receive(&mut buffer) {
                 Ok((frame, bytes)) => match self.wait_for_round(&frame) {
-                    Ok(()) => Event::Received(frame, bytes),
+                    Ok(()) => match self.apply_changed_blocks(&frame) {
+                        Ok(()) => Event::Received(frame, bytes),
+                        Err(fault) => Event::VmFailed(fault),
+                    },
                     Err(error) => self.on_stream_error(error),
                 },
                 Err(error) => self.on_stream_error(error),
@@ -246,6 +249,17 @@ where
             }
         }
         None
+    }
+
+    /// Gives the frame to the VM if it has changed blocks that the protocol accepts.
+    fn apply_changed_blocks(&self, frame: &Frame<'_>) -> Result<(), ApiError> {
+        let Frame::Message(Message::ChangedBlocks(blocks)) = frame else {
+            return Ok(());
+        };
+        if !self.streams.protocol().accepts_changed_blocks() {
+            return Ok(());
+        }
+        self.streams.vm().apply_changed_blocks(&blocks.update)
     }
 
     /// Waits until all pages of a round are written, before the protocol learns that the round has ended.

@@ -29,8 +29,8 @@ use drover_proto::v1::{Blackout, EncodingReceipt, MigrationPhase, PostCopyReceip
 use drover_proto::{ApiError, Code};
 
 use crate::codec::{
-    Complete, Frame, HelloAck, Message, PageRequest, Ready, Refusal, RoundAck, RoundEnd, StateFrame,
-    bad_frame, truncated,
+    ChangedBlocks, Complete, Frame, HelloAck, Message, PageRequest, Ready, Refusal, RoundAck, RoundEnd,
+    StateFrame, bad_frame, truncated,
 };
 use crate::convergence::{self, THROTTLE_MAX};
 use crate::digest::{Totals, digest};
@@ -239,6 +239,10 @@ impl TargetProtocol {
                 Ok(Vec::new())
             }
             (State::AwaitingDevices, Frame::Message(Message::State(frame))) => self.check_state(now, frame),
+            (_, Frame::Message(Message::ChangedBlocks(blocks))) if self.accepts_changed_blocks() => {
+                let answer = Action::Send(Message::ChangedBlocks(ChangedBlocks::default()));
+                Ok(Vec::from_iter(blocks.wants_answer.then_some(answer)))
+            }
             (State::Receiving, Frame::Message(Message::Padding(_)))
                 if self.has_feature(feature::EARLY_STATE) =>
             {
@@ -249,6 +253,12 @@ impl TargetProtocol {
                 frame.kind()
             ))),
         }
+    }
+
+    /// Whether a frame with changed blocks may come now. The caller gives it to the VM before it passes it to
+    /// [`TargetProtocol::handle`].
+    pub fn accepts_changed_blocks(&self) -> bool {
+        self.state == State::Receiving && self.has_feature(feature::CHANGED_BLOCKS)
     }
 
     fn has_feature(&self, feature: u32) -> bool {

@@ -10,6 +10,7 @@ mod removal;
 mod rename;
 mod snapshots;
 mod space;
+mod tracking;
 mod transfer;
 
 use std::ffi::{CStr, CString, c_char, c_int, c_void};

@@ -130,12 +130,17 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// Takes the disk over, unless a higher token is stored. `answer` gets the stored token before the lock is taken, so a
-    /// hand-over does not wait for that. Requests do, also reads: until then the previous writer can change the data.
-    pub fn acquire(&self, token: Token, answer: impl FnOnce(Token) -> io::Result<()>) -> io::Result<()> {
+    /// Takes the disk over, unless a higher token is stored. `answer` gets the stored token and its predecessor before the
+    /// lock is taken, so a hand-over does not wait for that. Requests do, also reads: until then the previous writer can change
+    /// the data.
+    pub fn acquire(
+        &self,
+        token: Token,
+        answer: impl FnOnce(Token, Token) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut owned = self.exclusive();
-        let claim = fencing::raise(self.image.pool, self.name, token)?;
-        answer(claim.token)?;
+        let (claim, replaced) = fencing::raise(self.image.pool, self.name, token)?;
+        answer(claim.token, replaced)?;
         let was_owned = std::mem::take(&mut *owned);
         if claim.token != token {
             return if was_owned { self.image.unlock() } else { Ok(()) };

@@ -60,9 +60,14 @@ fn stored(pool: &Pool, image: &str) -> io::Result<Option<Claim>> {
         .transpose()
 }
 
+/// The token of the image's last writer; zeros if it had none.
+pub fn last_token(pool: &Pool, image: &str) -> io::Result<Token> {
+    Ok(stored(pool, image)?.map(|claim| claim.token).unwrap_or_default())
+}
+
 /// The writer generation of the image's last writer; 0 if it had none.
 pub fn last_writer_generation(pool: &Pool, image: &str) -> io::Result<u64> {
-    Ok(stored(pool, image)?.map_or(0, |claim| claim.token.0))
+    Ok(last_token(pool, image)?.0)
 }
 
 /// Marks an image as a copy that is incomplete, or as complete. An incomplete one has a token of writer generation 0, which no
@@ -81,19 +86,20 @@ pub fn remove_token(pool: &Pool, image: &str) -> io::Result<()> {
     pool.remove_object(&object(image))
 }
 
-/// Step 1. Returns the stored claim, which is another's if its token is not `token`.
-pub fn raise(pool: &Pool, image: &str, token: Token) -> io::Result<Claim> {
+/// Step 1. Returns the stored claim, which is another's if its token is not `token`, and the token that was stored
+/// before, or zeros.
+pub fn raise(pool: &Pool, image: &str, token: Token) -> io::Result<(Claim, Token)> {
     // Each repetition means that another process has succeeded.
     loop {
         let text = pool.value(&object(image))?;
         let last = text.as_deref().map(Claim::decode).transpose()?;
         if let Some(last) = last.filter(|last| last.token > token) {
-            return Ok(last);
+            return Ok((last, last.token));
         }
         let serial = last.map_or(0, |last| last.serial.wrapping_add(1));
         let claim = Claim { token, serial };
         if pool.swap_value(&object(image), text.as_deref(), &claim.encode())? {
-            return Ok(claim);
+            return Ok((claim, last.map(|last| last.token).unwrap_or_default()));
         }
     }
 }

@@ -20,7 +20,8 @@ mod server;
 
 pub use client::{Holes, Image, Layout, Pool, Reader, Settings};
 pub use fencing::{
-    Holder, free_lock, is_incomplete_copy, last_writer_generation, mark_copy, remaining_owner, remove_token,
+    Holder, free_lock, is_incomplete_copy, last_token, last_writer_generation, mark_copy, remaining_owner,
+    remove_token,
 };
 pub use flattening::PIN;
 pub use server::{serve, serve_in};

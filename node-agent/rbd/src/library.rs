@@ -108,6 +108,7 @@ functions! {
     rados_set_pool_full_try(Handle);
     rados_getxattr(Handle, Text, Text, *mut c_char, usize) -> c_int;
     rados_read(Handle, Text, *mut c_char, usize, u64) -> c_int;
+    rados_write_full(Handle, Text, Text, usize) -> c_int;
     rados_append(Handle, Text, Text, usize) -> c_int;
     rados_exec(Handle, Text, Text, Text, Text, usize, *mut c_char, usize) -> c_int;
     rados_remove(Handle, Text) -> c_int;

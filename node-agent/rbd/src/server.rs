@@ -20,7 +20,9 @@ use std::sync::{Arc, Mutex, Once};
 use std::thread;
 use std::time::Duration;
 
-use drover_vmm_config::served::{ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TOKEN_BYTES};
+use drover_vmm_config::served::{
+    ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TELLS_REPLACED, TOKEN_BYTES,
+};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tracing::warn;
@@ -265,12 +267,10 @@ impl Server<'_> {
                     u64::from_be_bytes(take(&mut data)?),
                     u64::from_be_bytes(take(&mut data)?),
                 );
-                return self.disk.acquire(token, |(generation, epoch)| {
-                    self.replies.send(
-                        cookie,
-                        0,
-                        &[generation.to_be_bytes(), epoch.to_be_bytes()].concat(),
-                    )
+                let told = if request.flags & TELLS_REPLACED != 0 { 4 } else { 2 };
+                return self.disk.acquire(token, |stored, replaced| {
+                    let numbers = [stored.0, stored.1, replaced.0, replaced.1].map(u64::to_be_bytes);
+                    self.replies.send(cookie, 0, &numbers[..told].concat())
                 });
             }
             READ | WRITE => self.disk.transfer(request.take_transfer()).map(|data| out = data),

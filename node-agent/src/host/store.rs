@@ -9,6 +9,7 @@
 //!      started                        the marker: durable before the VMM is executed
 //!      config.json  vmm.sock  vmm.log
 //!      lock                           held by the VMM for its whole life
+//!      tracking                       the changed blocks of its disks, at the start and at the end of its run
 //!      numa_node                      the NUMA node to which the VMM is pinned, if any
 //!      restored                       the VM starts from a snapshot: no lease before the log allows it to run
 //!      granted                        an incoming or restored VMM got a lease, or is about to: it owns its epoch

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
 use drover_proto::v1::{
     self, BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, Image, ImportImageRequest,
     PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
@@ -21,6 +22,7 @@ use super::content::{Content, Sink};
 use super::partial::Partial;
 use super::parts::Part;
 use super::pools::{Pool, PoolMonitor};
+use super::tracking::{self, RecordStore};
 use super::volumes::{self, Files};
 use super::{MayContinue, Observer, Storage, bases, sizes};
 use crate::config::Config;
@@ -118,6 +120,24 @@ impl LinuxStorage {
 
     fn backend_of(&self, volume: &Volume) -> Result<Box<dyn Backend>, ApiError> {
         self.backend(&volume.pool, &format!("volume {}", volume.name))
+    }
+
+    fn record_store(&self, volume: &Volume) -> Result<Box<dyn RecordStore + Send>, ApiError> {
+        Ok(match self.ceph.get(&volume.pool) {
+            Some(pool) => Box::new(pool),
+            None => Box::new(self.pool(&volume.pool, &format!("volume {}", volume.name))?),
+        })
+    }
+
+    /// Runs `work` on a thread, with the volume and the pool that has its record of changed blocks.
+    async fn with_record<T: Send + 'static>(
+        &self,
+        volume: &Volume,
+        work: impl FnOnce(&dyn RecordStore, &Volume) -> std::io::Result<T> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (pool, volume) = (self.record_store(volume)?, volume.clone());
+        let failed = |error: std::io::Error| ApiError::new(Code::DiskUnusable, error.to_string());
+        blocking(move || work(&*pool, &volume).map_err(failed)).await
     }
 
     fn backend_of_part(&self, part: &Part) -> Result<Box<dyn Backend>, ApiError> {
@@ -304,8 +324,14 @@ impl Storage for LinuxStorage {
     ) -> Result<(), ApiError> {
         let (config, volume) = (self.config.clone(), volume.clone());
         let (from, to) = (self.backend_of(&volume)?, self.backend_of(&target)?);
+        let records = (self.record_store(&volume)?, self.record_store(&target)?);
         blocking(move || {
-            let marked = |_: &()| mark(&*to, &config, &target);
+            let marked = |_: &()| {
+                mark(&*to, &config, &target);
+                if let Err(error) = tracking::copy((&*records.0, &volume), (&*records.1, &target)) {
+                    tracing::warn!(volume = volume.name, "cannot move its changed blocks: {error}");
+                }
+            };
             let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
                 // Only if the copy does not exist yet.
                 let read = |sink: Sink<'_>| {
@@ -386,6 +412,31 @@ impl Storage for LinuxStorage {
         let pool = self.backend_of(&content.volume.clone().unwrap_or_default())?;
         let (config, content) = (self.config.clone(), content.clone());
         blocking(move || pool.open_content(&config, &content)).await
+    }
+
+    async fn load_tracking(&self, volume: &Volume) -> Option<Record> {
+        let loaded = self.with_record(volume, tracking::load).await;
+        loaded
+            .inspect_err(|fault| {
+                tracing::warn!(volume = volume.name, "cannot read its changed blocks: {fault}")
+            })
+            .ok()?
+    }
+
+    async fn store_tracking(&self, volume: &Volume, record: Record) -> Result<(), ApiError> {
+        self.with_record(volume, move |pool, volume| tracking::store(pool, volume, record))
+            .await
+    }
+
+    async fn begin_backup_instant(
+        &self,
+        volume: &Volume,
+        instant: BackupInstant,
+    ) -> Result<ChangedBlocks, String> {
+        let begun = self.with_record(volume, move |pool, volume| {
+            Ok(tracking::begin_instant(pool, volume, &instant))
+        });
+        begun.await.map_err(|fault| fault.message)?
     }
 
     async fn fetch_snapshot(

@@ -17,13 +17,14 @@ pub mod pools;
 pub mod qcow2_export;
 pub mod sizes;
 pub mod snapshots;
+pub mod tracking;
 pub mod volumes;
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks};
+use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
 use drover_proto::ApiError;
 use drover_proto::v1::{
     BackupJob, BackupJobResult, ForeignImage, HostDesired, HostSpec, ImportImageRequest, PoolStatus,
@@ -150,6 +151,17 @@ pub trait Storage: Send + Sync {
 
     /// Opens a volume, or its content in a snapshot, for reading; `None` if the volume was never used.
     async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError>;
+
+    /// The changed blocks of a volume for its next writer, or why they are lost; `None` if it has no record. Call it before the
+    /// volume's file is grown.
+    async fn load_tracking(&self, _volume: &Volume) -> Option<Record> {
+        None
+    }
+
+    /// Keeps the changed blocks from the volume's last writer.
+    async fn store_tracking(&self, _volume: &Volume, _record: Record) -> Result<(), ApiError> {
+        Ok(())
+    }
 
     /// Begins to track the changes of a volume without a writer since a backup's instant, and returns the blocks that have changed
     /// since its base, or why all must be read. Call it before the volume is read.

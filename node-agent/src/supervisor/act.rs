@@ -221,6 +221,7 @@ pub(super) async fn execute(
                 }
                 (false, host_left) => (state, reason, host_left),
             };
+            task::store_tracking(context, vmm).await;
             // After the end the controllers would ignore it.
             task::report_crash(context, vmm).await?;
             report_end(context, &id.vm, id.epoch, state, reason, host_left).await?;

@@ -200,7 +200,11 @@ impl Supervisor {
                     tracing::warn!(%error, "cannot store the desired state");
                 }
                 for record in self.vmms.values() {
-                    let shown = task::run_of(&desired.vms, &record.vmm).map(|vm| vm.unresponsive);
+                    let run = task::run_of(&desired.vms, &record.vmm);
+                    if let Some(run) = run {
+                        record.vmm.volumes.send_replace(run.volumes.clone());
+                    }
+                    let shown = run.map(|vm| vm.unresponsive);
                     record.vmm.shown_unresponsive.send_replace(shown);
                     let bandwidth = task::desired_bandwidth(&desired.vms, &record.vmm);
                     record.vmm.desired_bandwidth.send_replace(bandwidth);

@@ -33,6 +33,9 @@ pub const ACQUIRE: u16 = 0x4400;
 /// A flag of [`ACQUIRE`]: the VMM repeats a change that fails with `ENOSPC`. Without it the server never sends that error for
 /// a write. Older servers ignore the flag.
 pub const HOLDS_WRITES: u16 = 1 << 15;
+/// A flag of [`ACQUIRE`]: the reply continues with the token that was stored before, or with zeros. Only for an agent that has
+/// given the VMM a record of changed blocks, because older servers ignore the flag.
+pub const TELLS_REPLACED: u16 = 1 << 14;
 /// The type of the NBD request that releases the disk.
 pub const RELEASE: u16 = 0x4401;
 /// The type of the NBD request that grows the disk.

@@ -6,6 +6,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use drover_backup_protocol::tracking::Token;
 use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 use vmm_sys_util::eventfd::EventFd;
@@ -94,6 +95,20 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     }
     /// Ends all waits for it.
     fn close(&self) {}
+    /// Whether its server is not Drover's.
+    fn is_external(&self) -> bool {
+        false
+    }
+    /// This run's fencing token, if the agent can keep a record of changed blocks beside it.
+    fn own_token(&self) -> Option<Token> {
+        None
+    }
+    /// Called before the disk is first acquired if [`Backend::replaced_token`] will be needed.
+    fn ask_for_replaced_token(&self) {}
+    /// The token that this run's first claim has replaced, with zeros if none was stored. `None`: that is unknown.
+    fn replaced_token(&self) -> Option<Token> {
+        None
+    }
     /// See `Disk::is_on_nbd`.
     fn is_export(&self) -> bool {
         false

@@ -23,7 +23,7 @@ use super::file::FileDisk;
 use super::held_requests::HeldRequests;
 use super::nbd::NbdDisk;
 use super::request_error::RequestError;
-use super::tracker::Tracker;
+use super::tracker::{TrackedDisk, Tracker};
 use super::unflushed_limit::UnflushedLimit;
 use crate::run::gate::{IoPermit, LeasedResource};
 
@@ -238,7 +238,17 @@ impl Disk {
             instant: instant.to_owned(),
             slot,
         };
-        self.tracker.begin_instant(&at, self.sectors() * SECTOR)
+        self.tracked().begin_instant(&at)
+    }
+
+    /// The tracking of its changed blocks.
+    pub(crate) fn tracked(&self) -> TrackedDisk<'_> {
+        TrackedDisk {
+            tracker: &self.tracker,
+            backend: &*self.backend,
+            bytes: self.sectors() * SECTOR,
+            read_only: self.read_only,
+        }
     }
 
     /// Every change of `len` bytes at offset `at` goes through this.

@@ -25,8 +25,10 @@ use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use drover_backup_protocol::tracking::Token;
 use drover_proto::{ApiError, Code};
 use rustix::fs::{FlockOperation, flock};
 
@@ -131,6 +133,11 @@ impl FencingToken {
         Ok(true)
     }
 
+    /// The token as a record of changed blocks names it.
+    pub(super) fn numbers(self) -> Token {
+        (self.writers, self.epoch)
+    }
+
     fn encode(self) -> [u8; RECORD] {
         let mut record = [0; RECORD];
         record[..8].copy_from_slice(MAGIC);
@@ -164,6 +171,8 @@ pub struct Fence {
     /// The token was written, but possibly not synced yet.
     unsynced: AtomicBool,
     file_sync: FileSync,
+    /// The token that was stored before the first claim.
+    replaced: OnceLock<Token>,
 }
 
 impl Fence {
@@ -177,7 +186,18 @@ impl Fence {
             token,
             unsynced: AtomicBool::new(false),
             file_sync: FileSync::default(),
+            replaced: OnceLock::new(),
         })
+    }
+
+    /// This run's token.
+    pub(super) fn own_token(&self) -> Token {
+        self.token.numbers()
+    }
+
+    /// The token that was stored when this run first acquired the disk, or zeros.
+    pub(super) fn replaced_token(&self) -> Option<Token> {
+        self.replaced.get().copied()
     }
 
     /// Called before the disk changes: on return the token is synced.
@@ -210,7 +230,17 @@ impl Fence {
     pub fn acquire(&self) -> Result<(), ApiError> {
         // The lock of the token's file, not of the disk: after a restore the volume's content is in another file.
         lock(&self.file, FlockOperation::NonBlockingLockExclusive, &self.path)?;
-        let claimed = self.token.claim(self, false);
+        let claim = || -> Result<bool, FenceError> {
+            if self.replaced.get().is_some() {
+                return self.token.claim(self, false);
+            }
+            let last = FencingToken::from_record(&self.load()?)?;
+            let written = self.token.claim(self, false)?;
+            self.replaced
+                .get_or_init(|| last.map(FencingToken::numbers).unwrap_or_default());
+            Ok(written)
+        };
+        let claimed = claim();
         if let Err(error) = flock(self.file.as_fd(), FlockOperation::Unlock) {
             tracing::error!(%error, path = %self.path.display(), "cannot release the lock of a fencing token");
         }

@@ -13,6 +13,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use drover_backup_protocol::tracking::Token;
 use drover_proto::ApiError;
 use drover_proto::space::Space;
 use nix::errno::Errno;
@@ -246,6 +247,14 @@ impl Backend for FileDisk {
             self.release();
         }
         acquired
+    }
+
+    fn own_token(&self) -> Option<Token> {
+        self.fence.as_ref().map(Fence::own_token)
+    }
+
+    fn replaced_token(&self) -> Option<Token> {
+        self.fence.as_ref()?.replaced_token()
     }
 
     fn lost_with(&self, error: &io::Error) -> Option<ApiError> {

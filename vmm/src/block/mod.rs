@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `disk.rs` | the disk with any backend, its observer and its mirror |
 //! | `tracker.rs` | the blocks that have changed since its backups |
+//! | `recent_marks.rs` | the bitmap that its writers mark |
 //! | `request_error.rs` | why a request fails |
 //! | `held_requests.rs` | requests that wait until their storage has space |
 //! | `unflushed_limit.rs` | limits unflushed writes before a switchover |
@@ -28,10 +29,13 @@ mod file_lock;
 mod file_sync;
 mod held_requests;
 pub mod nbd;
+mod recent_marks;
 pub(crate) mod request_error;
 mod reserve;
 pub mod storage;
 mod tracker;
+#[cfg(test)]
+mod tracker_tests;
 mod unflushed_limit;
 
 /// Size of a sector, the unit of all offsets and lengths.

@@ -84,6 +84,10 @@ impl TargetVm for Target<'_> {
         self.memory().zero_pages(first, count)
     }
 
+    fn apply_changed_blocks(&self, update: &[u8]) -> Result<(), ApiError> {
+        self.machine.apply_tracking_update(update)
+    }
+
     fn restore(&self, state: &[u8], after: Instant, before: Instant) -> Result<(), ApiError> {
         self.disks.check()?;
         let vm = self.machine.built();

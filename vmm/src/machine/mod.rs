@@ -28,8 +28,10 @@ mod reboot;
 mod screen;
 mod snapshot_engine;
 mod snapshots;
+mod tracking;
 pub mod version;
 
+use std::fs::File;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Instant;
@@ -89,6 +91,8 @@ struct Core {
     agent_advanced_ns: u64,
     reboots: Reboots,
     recent_input: input::RecentInput,
+    /// The run has ended, and the changed blocks of its disks were written or given up.
+    is_tracking_saved: bool,
 }
 
 /// One VM of this process.
@@ -104,6 +108,8 @@ pub struct Machine {
     core: Mutex<Core>,
     /// Serializes attaching devices. Locked before the core.
     attach_lock: Mutex<()>,
+    /// Gets the changed blocks of the disks at the end of the run. Locked before the core.
+    tracking_file: Mutex<Option<File>>,
     dirty_log: DirtyLogOwner,
     timer: TimerFd,
     info: watch::Sender<VmmInfo>,
@@ -213,8 +219,10 @@ impl Machine {
                 agent_advanced_ns: 0,
                 reboots: Reboots::default(),
                 recent_input: input::RecentInput::default(),
+                is_tracking_saved: false,
             }),
             attach_lock: Mutex::default(),
+            tracking_file: Mutex::default(),
             dirty_log: DirtyLogOwner::default(),
             timer,
             info: watch::Sender::new(VmmInfo::default()),
@@ -329,6 +337,7 @@ impl Machine {
             core.running = may_run;
             core.snapshots.keeps = keeps;
         }
+        self.schedule_tracking_save(core);
         if core.permission.is_destroyed() {
             self.exit.send_replace(true);
         }
@@ -391,6 +400,7 @@ impl Machine {
             memory_bytes: None,
             crash: core.crashes.report.clone(),
             rebooting: core.reboots.is_active(),
+            tracking: self.tracking_report(core).into(),
             supports_backups: true,
             backup: core.backups.report.clone(),
         };
@@ -635,5 +645,6 @@ fn watch_loop(machine: &Weak<Machine>) {
         let _ = machine.timer.wait();
         let _ = ended.read();
         machine.on_wake();
+        machine.save_tracking();
     }
 }

@@ -159,6 +159,14 @@ impl SourceVm for Source<'_> {
         self.machine.save_handed_over(self.migration)
     }
 
+    fn sends_changed_blocks(&self) -> bool {
+        true
+    }
+
+    fn changed_blocks(&self, is_first: bool) -> Vec<Vec<u8>> {
+        self.machine.tracking_updates(is_first)
+    }
+
     fn post_copy_started(&self) {
         self.machine.post_copy_started(self.migration);
     }

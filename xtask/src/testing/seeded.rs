@@ -17,7 +17,7 @@ struct Seeded {
     rule: &'static [&'static str],
 }
 
-const CAUGHT_BY: [Seeded; 7] = [
+const CAUGHT_BY: [Seeded; 9] = [
     Seeded {
         bug: "no-final-dirty-pass",
         test: "drover-chaos-cluster::cluster switchover::what_is_written_between_the_last_round_and_the_pause_is_not_lost",
@@ -59,6 +59,16 @@ const CAUGHT_BY: [Seeded; 7] = [
         bug: "no-blocklist",
         test: "drover-chaos-cluster::cluster ceph_fencing::a_paused_writer_that_continues_after_a_takeover_changes_nothing",
         rule: &["a fenced writer overwrote newer data"],
+    },
+    Seeded {
+        bug: "changed-block-lost",
+        test: "drover-vmm block::tracker_tests::every_kind_of_change_is_marked",
+        rule: &["a changed block has no mark"],
+    },
+    Seeded {
+        bug: "stale-tracking-accepted",
+        test: "drover-vmm block::tracker_tests::a_record_is_rejected_after_another_writer",
+        rule: &["a stale record was accepted"],
     },
 ];
 

@@ -5,12 +5,19 @@
 //! either has the set of its instant or is read completely.
 
 mod changed_blocks;
+mod encoding;
+mod record;
+#[cfg(test)]
+mod tests;
 
 pub use self::changed_blocks::{ChangedBlocks, WORD_BLOCKS, words_of};
+pub use self::encoding::Update;
+pub use self::record::{RECORD_BYTES_MAX, RECORDS_FILE, Record, Token, check_last_writer, file_stamp};
 use crate::{DISK_BYTES_MAX, block_bytes};
 
 /// The most stores for which a disk is tracked. Each has two sets of at most 2 MiB.
 pub const STORES_MAX: usize = 4;
+const SETS_MAX: usize = 2 * STORES_MAX;
 /// The longest name of a store or an instant, and the longest reason for a loss, in bytes.
 const TEXT_BYTES_MAX: usize = 255;
 
@@ -105,10 +112,12 @@ impl Tracking {
         }
         let (mut own, others): (Vec<_>, Vec<_>) = self.sets.drain(..).partition(|set| set.store == at.store);
         self.sets = others;
-        let missing = if !own.is_empty() {
-            "the last backup was not taken from this disk in this slot"
+        let missing = if own.iter().any(|set| set.instant == at.base) {
+            "the disk had another slot in the last backup"
+        } else if own.len() > 1 {
+            "the disk's tracking does not reach back to the last backup in the store"
         } else if self.loss.is_empty() {
-            "the disk's changes were not tracked since the last backup"
+            "the disk's changes since the last backup are unknown, as after a crash, a restore or attaching the disk"
         } else {
             self.loss.as_str()
         };

@@ -105,6 +105,7 @@ impl CephPool {
             // The old token stays, and keeps refusing earlier writers.
             pool.set_identity(&target, pool.identity(&name)?.as_deref())?;
             pool.set_identity(&name, None)?;
+            pool.set_tracking_record(&name, None)?;
         }
         // A client may have opened it by its old name until now.
         pool.open(&target, false)?

@@ -9,6 +9,7 @@
 //! | `snapshots.rs` | snapshots and clones |
 //! | `removal.rs` | removes images once nothing needs them |
 //! | `adoption.rs` | finds and takes over images that the cluster does not know |
+//! | `tracking.rs` | the records of changed blocks |
 //! | `staging.rs` | the local files of snapshots |
 //! | `disks.rs` | the processes that serve volumes to VMMs |
 
@@ -19,6 +20,7 @@ mod images;
 mod removal;
 mod snapshots;
 pub mod staging;
+mod tracking;
 mod volumes;
 
 use std::collections::BTreeMap;

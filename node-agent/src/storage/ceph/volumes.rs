@@ -130,7 +130,11 @@ impl CephPool {
     }
 
     /// Opens a volume that has no writer; `None` if it was never used. Waits up to `patience` for a lost writer to be given up.
-    fn open_volume(&self, volume: &Volume, patience: Duration) -> Result<Option<Box<dyn Content>>, ApiError> {
+    pub(super) fn open_volume(
+        &self,
+        volume: &Volume,
+        patience: Duration,
+    ) -> Result<Option<Box<dyn Content>>, ApiError> {
         let (name, failed) = (
             self.image(&volume.name, volume.content_id),
             self.unusable(&volume.name),
@@ -479,6 +483,7 @@ impl Backend for CephPool {
             self.remove_image(&pool, &image)?;
             self.release_bases(&pool, Some(content_id))?;
             pool.set_identity(&image, None)?;
+            pool.set_tracking_record(&image, None)?;
             drover_rbd::remove_token(&pool, &image)
         };
         remove().map_err(|error| ApiError::new(Code::Internal, format!("the RBD image {image}: {error}")))

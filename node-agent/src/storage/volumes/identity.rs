@@ -13,7 +13,7 @@ use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
-use super::{contents, data_file, last_writer_generation};
+use super::{contents, data_file, last_writer_generation, remove, tracking};
 use crate::vmm::id::is_name;
 
 pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
@@ -123,6 +123,7 @@ fn rename(pool: &Path, from: &DataName, to: &DataName) -> io::Result<()> {
             "{to} exists already: choose another name"
         )));
     }
+    remove(&tracking::file(&old, from.content_id))?;
     fs::rename(old.join(data_file(from.content_id)), target)?;
     match fs::rename(file(&old, from.content_id), file(&new, to.content_id)) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),

@@ -26,6 +26,7 @@ pub(crate) mod source;
 #[cfg(test)]
 mod space_tests;
 pub mod stream;
+mod tracking;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read};
@@ -326,23 +327,28 @@ fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
     Ok(files)
 }
 
-/// The writer generation of the fencing token in a volume's folder, if it has a valid one. The VMM's module `fence` defines
-/// the format.
+/// The writer generation of the fencing token in a volume's folder, if it has a valid one.
 fn last_writer_generation(folder: &Path) -> Option<u64> {
-    let mut token = [0; TOKEN_BYTES];
+    let mut token = [0; 40];
     File::open(folder.join(WRITER))
         .ok()?
         .read_exact(&mut token)
         .ok()?;
-    writer_generation_in(&token)
+    decode_token(&token).map(|(generation, _)| generation)
 }
 
-/// The writer generation of the fencing token with which `record` begins, if it is valid.
-pub(super) fn writer_generation_in(record: &[u8]) -> Option<u64> {
-    let (fields, digest) = record.first_chunk::<TOKEN_BYTES>()?.split_at(24);
-    let generation = fields.strip_prefix(b"DROVERWR")?.first_chunk()?;
-    let is_intact = blake3::hash(fields).as_bytes().starts_with(digest);
-    is_intact.then(|| u64::from_le_bytes(*generation))
+/// The writer generation and the epoch of a valid fencing token. The VMM's module `fence` defines the format.
+fn decode_token(token: &[u8]) -> Option<(u64, u64)> {
+    let (fields, digest) = token.split_last_chunk::<16>()?;
+    let (generation, epoch) = fields.strip_prefix(b"DROVERWR")?.split_first_chunk::<8>()?;
+    let numbers = (
+        u64::from_le_bytes(*generation),
+        u64::from_le_bytes(epoch.try_into().ok()?),
+    );
+    blake3::hash(fields)
+        .as_bytes()
+        .starts_with(digest)
+        .then_some(numbers)
 }
 
 /// Removes a volume's content by order of the controllers; succeeds if it does not exist.
@@ -359,6 +365,7 @@ pub fn remove_content(pool: &Path, volume: &str, content: u64) -> io::Result<()>
     }
     remove(&folder.join(data_file(content)))?;
     remove(&identity::file(&folder, content))?;
+    remove(&tracking::file(&folder, content))?;
     File::open(&folder)?.sync_all()
 }
 

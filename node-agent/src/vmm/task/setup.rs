@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use super::boot;
 use super::devices::serial_of;
 use super::moving_disks::received_volumes;
+use super::tracking;
 use crate::context::Context;
 use crate::host::background::in_place;
 use crate::host::store::{note_restored, write_private};
@@ -60,7 +61,9 @@ pub(super) async fn start(
         check_desired(vmm)?;
         snapshots::restore_disks(context, vmm, desired, restore).await?;
     }
-    config.disks = disks(context, vmm, spec, desired).await?;
+    let mut records = Vec::new();
+    config.disks = disks(context, vmm, spec, desired, &mut records).await?;
+    vmm.volumes.send_replace(desired.volumes.clone());
     config.device_model = offered_device_model(desired.device_model, installed.device_model);
     // An older VMM refuses this key.
     config.generation = Some(desired.generation.clone())
@@ -114,6 +117,7 @@ pub(super) async fn start(
         if let Some(seed) = seed {
             seed::write(&folder, &seed).map_err(|error| failed(SEED_FILE, &error))?;
         }
+        tracking::hand_in(&folder, &records);
         let text = config.to_json().map_err(|error| failed(CONFIG_FILE, &error))?;
         write_private(&folder.join(CONFIG_FILE), text.as_bytes())
             .map_err(|error| failed(CONFIG_FILE, &error))?;
@@ -274,12 +278,13 @@ fn vmm_config(
     })
 }
 
-/// The VM's disks. Creates missing files.
+/// The VM's disks. Creates missing files, and appends the changed blocks of the disks to the list `records`.
 async fn disks(
     context: &Arc<Context>,
     vmm: &VmmHandle,
     spec: &VmSpec,
     desired: &VmDesired,
+    records: &mut Vec<u8>,
 ) -> Result<Vec<DiskConfig>, ApiError> {
     let id = &vmm.id;
     let (volumes, received) = (&desired.volumes, received_volumes(desired));
@@ -307,11 +312,18 @@ async fn disks(
             let fence = writes.then_some(FenceConfig { path: None, writers });
             (PathBuf::from(&volume.export), Some(volume.size_bytes), fence)
         } else {
+            let record = match writes && boots(desired) {
+                true => context.storage.load_tracking(volume).await,
+                false => None,
+            };
             check_desired(vmm)?;
             let files = match received.contains(volume) {
                 true => context.storage.begin_mirror(volume, writes).await?,
                 false => context.storage.volume_files(volume, id, writes).await?,
             };
+            if let Some(record) = record {
+                record.append_to(records, &files.content.to_string_lossy());
+            }
             let size_bytes = files.is_served().then_some(volume.size_bytes);
             mirror_path = files.mirror;
             let path = files.fence;

@@ -27,6 +27,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
+use drover_backup_protocol::tracking::Token;
 use drover_proto::nbd::TAIL_BYTES;
 pub use drover_proto::nbd::handshake;
 use drover_proto::space::Space;
@@ -297,6 +298,31 @@ impl Backend for NbdDisk {
 
     fn is_export(&self) -> bool {
         true
+    }
+
+    fn is_external(&self) -> bool {
+        !self.export.is_served()
+    }
+
+    fn own_token(&self) -> Option<Token> {
+        self.disk_on_export
+            .token
+            .filter(|_| self.export.is_served())
+            .map(FencingToken::numbers)
+    }
+
+    fn ask_for_replaced_token(&self) {
+        if let Ok(session) = self.session() {
+            session.ownership.ask_for_replaced_token();
+        }
+    }
+
+    fn replaced_token(&self) -> Option<Token> {
+        self.session()
+            .ok()?
+            .ownership
+            .replaced_token()
+            .map(FencingToken::numbers)
     }
 
     fn bytes(&self) -> io::Result<u64> {

@@ -6,7 +6,9 @@
 pub use drover_proto::nbd::handshake::{
     CAN_FLUSH, CAN_MULTI_CONN, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, take,
 };
-use drover_vmm_config::served::{ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TOKEN_BYTES};
+use drover_vmm_config::served::{
+    ACQUIRE, Figure, GROW, HOLDS_WRITES, RELEASE, SNAPSHOT, TELLS_REPLACED, TOKEN_BYTES,
+};
 
 const REQUEST: u32 = 0x2560_9513;
 /// Begins a simple reply.
@@ -38,6 +40,8 @@ pub enum Command {
     Disconnect,
     /// Acquires a served disk with the token that follows.
     Acquire,
+    /// Like `Acquire`, and asks for the token that was stored before.
+    AcquireAndTell,
     /// Releases a served disk.
     Release,
     /// Grows a served disk.
@@ -54,6 +58,7 @@ impl Command {
         match self {
             Self::Read { len, .. } => len,
             Self::Acquire => TOKEN_BYTES,
+            Self::AcquireAndTell => 2 * TOKEN_BYTES,
             Self::Measure { .. } => 8,
             _ => 0,
         }
@@ -66,6 +71,7 @@ impl Command {
             Self::Write { at, len } => (1, 0, at, len),
             Self::Disconnect => (2, 0, 0, 0),
             Self::Acquire => (ACQUIRE, HOLDS_WRITES, 0, TOKEN_BYTES),
+            Self::AcquireAndTell => (ACQUIRE, HOLDS_WRITES | TELLS_REPLACED, 0, TOKEN_BYTES),
             Self::Release => (RELEASE, 0, 0, 0),
             Self::Grow { bytes } => (GROW, 0, bytes, 0),
             Self::Snapshot { number } => (SNAPSHOT, 0, number, 0),

@@ -99,10 +99,19 @@ impl FenceStore for FenceArea<'_> {
     }
 }
 
-/// Acquires a served disk.
-fn acquire_served(requester: &dyn Requester, own: FencingToken) -> Result<(), FenceError> {
+/// Acquires a served disk. Returns the token that was stored before, if `tell` asks for it.
+fn acquire_served(
+    requester: &dyn Requester,
+    own: FencingToken,
+    tell: bool,
+) -> Result<Option<FencingToken>, FenceError> {
     let token = [own.writers.to_be_bytes(), own.epoch.to_be_bytes()].concat();
-    let reply = requester.request(Command::Acquire, &token)?;
+    let command = if tell {
+        Command::AcquireAndTell
+    } else {
+        Command::Acquire
+    };
+    let reply = requester.request(command, &token)?;
     let mut reply = &reply[..];
     let mut number = || take(&mut reply).map_or(u64::MAX, u64::from_be_bytes);
     let last = FencingToken {
@@ -112,7 +121,10 @@ fn acquire_served(requester: &dyn Requester, own: FencingToken) -> Result<(), Fe
     if last != own {
         return Err(FenceError::Superseded { last, own });
     }
-    Ok(())
+    Ok(tell.then(|| FencingToken {
+        writers: number(),
+        epoch: number(),
+    }))
 }
 
 /// Zeroes `len` bytes at offset `at`, with the command that the server supports.
@@ -166,6 +178,9 @@ pub struct WriteOwnership {
     /// Unflushed writes were not replayed on the current connection, because the disk did not belong to this VM.
     needs_replay: AtomicBool,
     superseded_handler: OnceLock<SupersededHandler>,
+    /// The next claim of a served disk asks for the token that it replaces.
+    wants_replaced: AtomicBool,
+    replaced: OnceLock<FencingToken>,
 }
 
 impl WriteOwnership {
@@ -182,6 +197,8 @@ impl WriteOwnership {
             unflushed: Mutex::default(),
             needs_replay: AtomicBool::default(),
             superseded_handler: OnceLock::new(),
+            wants_replaced: AtomicBool::default(),
+            replaced: OnceLock::new(),
         }
     }
 
@@ -233,6 +250,16 @@ impl WriteOwnership {
         self.unsynced.store(false, Ordering::SeqCst);
     }
 
+    /// Makes the next claim of a served disk find out [`Self::replaced_token`].
+    pub fn ask_for_replaced_token(&self) {
+        self.wants_replaced.store(true, Ordering::SeqCst);
+    }
+
+    /// The token that was stored before that claim; `None` if the claim was not answered.
+    pub fn replaced_token(&self) -> Option<FencingToken> {
+        self.replaced.get().copied()
+    }
+
     /// Stores the fencing token, unless a higher one is stored.
     ///
     /// # Errors
@@ -240,7 +267,11 @@ impl WriteOwnership {
     pub fn claim(&self, requester: &dyn Requester) -> Result<(), FenceError> {
         let Some(token) = self.token else { return Ok(()) };
         if self.is_served {
-            return acquire_served(requester, token);
+            let tell = self.wants_replaced.swap(false, Ordering::SeqCst);
+            if let Some(replaced) = acquire_served(requester, token, tell)? {
+                self.replaced.get_or_init(|| replaced);
+            }
+            return Ok(());
         }
         let record = FenceArea::new(requester, self.bytes);
         if token.claim(&record, self.synced.load(Ordering::SeqCst))? {

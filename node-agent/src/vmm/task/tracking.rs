@@ -1,0 +1,86 @@
+//! Takes the records of changed blocks from the volumes to a new VMM, and back when its run has ended. They pass through the
+//! file [`RECORDS_FILE`] in its folder, which an older VMM ignores.
+
+use std::fs::File;
+use std::io::BufReader;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_backup_protocol::tracking::{RECORDS_FILE, Record};
+use drover_proto::v1::{VmmTracking, Volume};
+use futures_util::future::join_all;
+use tokio::time::timeout;
+
+use crate::context::Context;
+use crate::host::background::within;
+use crate::host::store::write_private;
+use crate::storage::tracking::is_path_of;
+use crate::vmm::handle::{VmmHandle, wait_for_info};
+
+/// How long the report of a run's end waits for its records. Without them the next backup reads everything.
+const STORE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Gives a list of records to the VMM that will start in `folder`. It works without them, so a failure is only logged.
+pub(super) fn hand_in(folder: &Path, records: &[u8]) {
+    if !records.is_empty()
+        && let Err(error) = write_private(&folder.join(RECORDS_FILE), records)
+    {
+        tracing::warn!(
+            "cannot pass the changed blocks to the VMM in {}: {error}",
+            folder.display()
+        );
+    }
+}
+
+/// Stores the records of a run that has ended beside its volumes, once. The next run may start as soon as the end is reported,
+/// so this comes first.
+pub(crate) async fn store_tracking(context: &Context, vmm: &VmmHandle) {
+    if vmm
+        .newest_info()
+        .is_none_or(|info| info.tracking() == VmmTracking::Unspecified)
+    {
+        return;
+    }
+    let volumes = vmm.volumes.send_replace(Vec::new());
+    if !volumes.is_empty()
+        && timeout(STORE_TIMEOUT, store(context, vmm, volumes))
+            .await
+            .is_err()
+    {
+        tracing::warn!(vmm = %vmm.id, "the changed blocks of its disks were not stored in time");
+    }
+}
+
+async fn store(context: &Context, vmm: &VmmHandle, volumes: Vec<Volume>) {
+    if !vmm.exited.load(Ordering::SeqCst) {
+        wait_for_info(vmm, |info| info.tracking() != VmmTracking::Active).await;
+    }
+    let path = vmm.folder.join(RECORDS_FILE);
+    let records = within(STORE_TIMEOUT, move || read(&path, volumes)).await;
+    let mut stores = Vec::new();
+    for (volume, record) in records.unwrap_or_default() {
+        stores.push(store_one(context, volume, record));
+    }
+    join_all(stores).await;
+}
+
+async fn store_one(context: &Context, volume: Volume, record: Record) {
+    if let Err(fault) = context.storage.store_tracking(&volume, record).await {
+        tracing::warn!(volume = volume.name, "cannot store its changed blocks: {fault}");
+    }
+}
+
+/// The records of these volumes. The VMM is not trusted, so it gets to write no others.
+fn read(path: &Path, mut volumes: Vec<Volume>) -> Vec<(Volume, Record)> {
+    let Ok(file) = File::open(path) else {
+        return Vec::new();
+    };
+    let with_volume = |(path, record): (String, Record)| {
+        let index = volumes.iter().position(|volume| is_path_of(&path, volume))?;
+        Some((volumes.swap_remove(index), record))
+    };
+    Record::read_list(BufReader::new(file))
+        .filter_map(with_volume)
+        .collect()
+}
