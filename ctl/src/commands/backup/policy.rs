@@ -17,6 +17,7 @@ pub enum PolicyCommand {
         /// Name of the policy
         #[arg(value_parser = parse_name, requires_all = ["store", "times", "keep"])]
         name: String,
+        /// Settings of the policy
         #[command(flatten)]
         settings: SettingsArgs,
     },
@@ -24,6 +25,7 @@ pub enum PolicyCommand {
     Set {
         /// Name of the policy
         name: String,
+        /// Settings of the policy
         #[command(flatten)]
         settings: SettingsArgs,
         /// Select all VMs, whatever their labels
