@@ -1,6 +1,7 @@
 //! Lets the VMM of a running VM send its disks.
 
 use std::fs::File;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use tokio::runtime::Handle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::session::{Run, Stream, broken, interrupted};
 use crate::host::background::blocking;
@@ -25,9 +26,11 @@ use crate::vmm::sandbox;
 const FIRST_INFO_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a backup checks that its VMM still exists.
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a backup measures the free space beside its scratch file.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A scratch file may take one part in this many of the space above the reserve. The rest is for other backups, and for guests.
 const SCRATCH_SHARE: u64 = 8;
-/// A backup does not begin with less scratch space, in bytes.
+/// A backup needs this much space above the reserve, and a scratch file of this size, in bytes.
 const SCRATCH_BYTES_MIN: u64 = 4 << 20;
 /// The largest scratch file on a tmpfs, where it counts against the VMM's memory limit, in bytes.
 const TMPFS_SCRATCH_BYTES_MAX: u64 = 64 << 20;
@@ -49,7 +52,7 @@ pub(super) async fn send_disks(
         return Err(ApiError::new(Code::BackupUnsupported, message));
     }
     check_disks(&info, disks, &order.volumes)?;
-    let (scratch, scratch_bytes) = scratch_file(run, &order.volumes).await?;
+    let (scratch, scratch_bytes, folder) = scratch_file(run, &order.volumes).await?;
     let socket = stream.descriptor().map_err(broken)?;
     let passed = sandbox::pass_backup_fds(&vmm.folder, &ready.instant, socket, scratch).await;
     passed.map_err(|fault| interrupted(fault.message))?;
@@ -70,7 +73,11 @@ pub(super) async fn send_disks(
     let begun = call_vmm(vmm.client.clone().begin_backup(request)).await?;
     // From here on a change of the devices makes the backup fail.
     check_disks(&begun, disks, &order.volumes)?;
-    follow(&vmm, begun, &ready.instant).await
+    tokio::select! {
+        biased;
+        ended = follow(&vmm, begun, &ready.instant) => ended,
+        fault = until_full(folder) => Err(fault),
+    }
 }
 
 /// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown.
@@ -98,8 +105,8 @@ fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume])
     }
 }
 
-/// An unlinked file and its limit in bytes: in the data folder or in one of the VM's folder pools, whichever has the most room.
-async fn scratch_file(run: &Run<'_>, volumes: &[Volume]) -> Result<(File, u64), ApiError> {
+/// An unlinked file, its limit in bytes, and its folder: the data folder or one of the VM's folder pools, whichever has the most room.
+async fn scratch_file(run: &Run<'_>, volumes: &[Volume]) -> Result<(File, u64, PathBuf), ApiError> {
     let config = run.config.clone();
     let pools: Vec<_> = volumes
         .iter()
@@ -113,14 +120,27 @@ async fn scratch_file(run: &Run<'_>, volumes: &[Volume]) -> Result<(File, u64), 
             if fstatfs(&file).ok()?.filesystem_type() == TMPFS_MAGIC {
                 bytes = bytes.min(TMPFS_SCRATCH_BYTES_MAX);
             }
-            (bytes >= SCRATCH_BYTES_MIN).then_some((file, bytes))
+            (bytes >= SCRATCH_BYTES_MIN).then(|| (file, bytes, folder.to_owned()))
         });
-        files.max_by_key(|(_, bytes)| *bytes).ok_or_else(|| {
+        files.max_by_key(|(_, bytes, _)| *bytes).ok_or_else(|| {
             let message = "neither the agent's data folder nor a pool of the VM has room for the backup's scratch file; free some space there";
             ApiError::new(Code::DiskUnusable, message)
         })
     })
     .await
+}
+
+/// Waits until other writers have brought the scratch file's storage close to its reserve.
+async fn until_full(folder: PathBuf) -> ApiError {
+    loop {
+        sleep(SPACE_CHECK_INTERVAL).await;
+        let measured = folder.clone();
+        if let Ok(Some(space)) = blocking(move || Ok(Space::of_folder(&measured))).await
+            && let Err(shortage) = space.check(SCRATCH_BYTES_MIN)
+        {
+            return shortage.to_error("the storage of the backup's scratch file");
+        }
+    }
 }
 
 /// Waits for the end of the VMM's backup. `info`: its answer to `BeginBackup`.
