@@ -4,9 +4,11 @@
 //! backups go only to the newest. That needs no deletion, and works on append-only stores.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use drover_proto::v1::{RepositoryAccess, VmBackup};
 use drover_proto::{ApiError, Code};
+use prost::Message;
 
 use crate::format::damaged;
 use crate::format::id::Id;
@@ -22,6 +24,8 @@ const PROBES: u32 = 4;
 const GENERATIONS_MAX: u32 = 1000;
 /// Five years of hourly backups.
 const SNAPSHOTS_MAX: usize = 50_000;
+/// Bounds the memory of a listing, whose snapshots may compress very well.
+const LISTING_BYTES_MAX: usize = 32 << 20;
 const THREADS: usize = 16;
 
 /// The snapshots of one generation.
@@ -113,13 +117,20 @@ pub fn remove_stale_locks(
 
 pub(crate) fn list(repository: &Repository) -> Result<Listing, ApiError> {
     let files = repository.list(FileKind::Snapshot)?;
-    if files.len() > SNAPSHOTS_MAX {
+    let too_many = || {
         let path = &repository.path;
-        return Err(damaged(format!(
-            "repository {path} has more than {SNAPSHOTS_MAX} snapshots; remove some with `restic forget`"
-        )));
+        damaged(format!(
+            "repository {path} has too many snapshots; remove some with `restic forget`"
+        ))
+    };
+    if files.len() > SNAPSHOTS_MAX {
+        return Err(too_many());
     }
+    let bytes = AtomicUsize::new(0);
+    let exceeds_limit =
+        |backup: &VmBackup| bytes.fetch_add(backup.encoded_len(), Ordering::Relaxed) > LISTING_BYTES_MAX;
     let summaries = map_in_parallel(&files, THREADS, |(id, _)| match load(repository, *id) {
+        Ok(Some(snapshot)) if exceeds_limit(&snapshot.backup) => Err(too_many()),
         Ok(snapshot) => Ok(Ok(snapshot.map(|snapshot| {
             let listed = ListedBackup {
                 snapshot: id.to_string(),

@@ -1,8 +1,32 @@
-//! Writes and reads the backups of VMs, in restic's repository format.
+//! Writes and reads the backups of VMs, in restic's repository format; see `docs/internals/backup-format.md`.
+//!
+//! ```text
+//!   work ──> backup, restore, listing, maintain
+//!              ├── layout: disks as trees
+//!              ├── writer, reader, index: blobs in packs
+//!              └── catalog, lock ──> repository ──> store
+//! ```
+//!
+//! All of them use `format`, which has the bytes and does no IO.
 
+mod backup;
 pub mod catalog;
 mod format;
+mod index;
+mod job;
+mod layout;
+mod listing;
 mod lock;
+mod reader;
 mod repository;
+mod restore;
 pub mod store;
 mod tasks;
+pub mod testing;
+mod work;
+mod writer;
+
+pub use job::Timing;
+pub use lock::LockTiming;
+pub use tasks::Progress;
+pub use work::serve;

@@ -20,7 +20,7 @@ const NAME_CHARACTERS_MAX: usize = 128;
 const REASON_CHARACTERS_MAX: usize = 512;
 /// Bounds of the encoded messages, which can be a hundred times as large once they are decoded.
 const BACKUP_BYTES_MAX: usize = 64 << 10;
-const VM_BYTES_MAX: usize = 256 << 10;
+pub const VM_BYTES_MAX: usize = 256 << 10;
 /// restic and the listings reach no further than the year 9999.
 const TIME_MS_MAX: u64 = 253_000_000_000_000;
 

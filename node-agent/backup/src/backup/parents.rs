@@ -1,0 +1,123 @@
+//! The snapshots that a backup builds on: its base, and the checkpoint of an unfinished job after that.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::rc::Rc;
+
+use drover_backup_protocol::stream::{DiskHeader, Extent};
+use drover_proto::v1::BackupDisk;
+use drover_proto::{ApiError, Code};
+
+use super::earlier::{EarlierDisk, Trees};
+use super::session::Session;
+use super::trees::TreeBuilder;
+use crate::catalog::{self, ListedBackup};
+use crate::format::damaged;
+use crate::format::id::Id;
+use crate::format::snapshot::Snapshot;
+use crate::index::{Index, Scope};
+use crate::job::Job;
+use crate::layout::{self, Geometry, Level};
+use crate::reader::Reader;
+use crate::tasks::Pool;
+
+/// Disks with their trees, by slot.
+pub type StoredDisks = BTreeMap<u32, (BackupDisk, Id)>;
+
+pub struct Parents {
+    pub trees: Rc<Trees>,
+    /// The base's instant. Empty: there is no base.
+    pub instant: String,
+    base: BTreeMap<u32, EarlierDisk>,
+    pub checkpoint: StoredDisks,
+}
+
+impl Parents {
+    /// Reads their upper trees, so that most damage is found before the source chooses what to send.
+    pub fn load(job: &Job, session: &mut Session) -> Result<Self, ApiError> {
+        let repository = &session.repository;
+        let load = |listed: Option<&ListedBackup>| {
+            listed.map_or(Ok(None), |listed| catalog::load(repository, listed.id))
+        };
+        let base = session.listing.backups.first();
+        let is_later =
+            |checkpoint: &&ListedBackup| base.is_none_or(|base| base.sequence < checkpoint.sequence);
+        let checkpoint = load(session.listing.checkpoints.first().filter(is_later))?;
+        let base = load(base)?;
+
+        let no_hints = BTreeSet::new();
+        let hints = checkpoint
+            .as_ref()
+            .or(base.as_ref())
+            .map_or(&no_hints, |last| &last.record.data_indexes);
+        let mut index = Index::load(
+            repository,
+            &session.indexes,
+            Scope::Trees(hints),
+            &job.scratch,
+            job.progress,
+        )?;
+        session.writer.data_indexes = mem::take(&mut index.data_files);
+        let trees = Rc::new(Trees {
+            reader: Reader::new(repository.clone(), index),
+            computing: Pool::for_computing(),
+        });
+        let open = |(slot, (disk, tree)): (u32, (BackupDisk, Id))| {
+            Ok((slot, EarlierDisk::open(&trees, tree, Geometry(disk.size_bytes))?))
+        };
+        Ok(Self {
+            base: disks(&trees, base.as_ref())?
+                .into_iter()
+                .map(open)
+                .collect::<Result<_, ApiError>>()?,
+            checkpoint: disks(&trees, checkpoint.as_ref())?,
+            instant: base.map(|base| base.record.instant).unwrap_or_default(),
+            trees,
+        })
+    }
+
+    pub fn builder_for(&mut self, header: &DiskHeader) -> Result<TreeBuilder, ApiError> {
+        let (slot, geometry) = (header.slot, Geometry(header.size_bytes));
+        let base = self.base.remove(&slot);
+        let base = base.filter(|base| base.geometry.span(Level::Block) == geometry.span(Level::Block));
+        if header.extent == Extent::Changes && base.is_none() {
+            // As damage, this cannot repeat: the next generation offers no base.
+            let code = if self.instant.is_empty() {
+                Code::InvalidArgument
+            } else {
+                Code::BackupDamaged
+            };
+            let message = format!(
+                "only the changes of disk {slot} were sent, but no earlier backup has this disk with the same block size"
+            );
+            return Err(ApiError::new(code, message));
+        }
+        let checkpoint = match self.checkpoint.get(&slot) {
+            Some((disk, tree)) if disk.size_bytes == geometry.0 => {
+                EarlierDisk::open(&self.trees, *tree, geometry)?
+            }
+            _ => EarlierDisk::default(),
+        };
+        Ok(TreeBuilder::new(
+            geometry,
+            header.extent,
+            base.unwrap_or_default(),
+            checkpoint,
+        ))
+    }
+}
+
+fn disks(trees: &Trees, snapshot: Option<&Snapshot>) -> Result<StoredDisks, ApiError> {
+    let Some(snapshot) = snapshot else {
+        return Ok(StoredDisks::new());
+    };
+    let root = layout::read_root(&trees.reader, snapshot.tree)?;
+    let with_tree = |disk: &BackupDisk| match root.get(&layout::disk_name(disk.slot)) {
+        Some(tree) => Ok((disk.slot, (disk.clone(), *tree))),
+        None => Err(damaged(format!(
+            "backup {} lacks its disk {}",
+            snapshot.backup.id, disk.slot
+        ))),
+    };
+    snapshot.backup.disks.iter().map(with_tree).collect()
+}

@@ -1,0 +1,152 @@
+//! Finds blobs in packs, from a repository's index files.
+//!
+//! A backup needs only trees, which are few. It skips the large index files in which its parent has seen none. Files never
+//! change, so that knowledge cannot be wrong; after a prune has replaced them, one backup reads them all.
+
+mod table;
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use drover_proto::{ApiError, Code};
+
+use crate::format::id::Id;
+use crate::format::pack::{BlobKind, IndexFile};
+use crate::format::{damaged, from_json};
+use crate::repository::Repository;
+use crate::store::FileKind;
+use crate::tasks::{Progress, REQUESTS_MAX, map_in_parallel};
+pub use table::Location;
+use table::{RUN_ENTRIES, Table, TableBuilder};
+
+/// An index file with this many blobs is worth skipping.
+pub const LARGE_FILE_BLOBS: usize = 2048;
+/// restic's index files have about 20 MiB of JSON, and up to 70 MiB with a pack of tiny blobs.
+const JSON_BYTES_MAX: usize = 80 << 20;
+const FILE_BYTES_MAX: u64 = 24 << 20;
+/// The bytes of the files that are fetched at a time.
+const BATCH_BYTES: u64 = 8 << 20;
+/// Sixteen full disks of 1 TiB. The table then keeps 32 MiB in memory.
+const BLOBS_MAX: usize = 1 << 28;
+
+/// Which blobs an index must find.
+#[derive(Clone, Copy)]
+pub enum Scope<'a> {
+    All,
+    /// Only trees, of which the files with these [hints](hint) have none.
+    Trees(&'a BTreeSet<String>),
+}
+
+pub struct Index {
+    table: Table,
+    scratch: PathBuf,
+    /// The hints of the large files without trees.
+    pub data_files: BTreeSet<String>,
+}
+
+/// What a snapshot records of an index file's name.
+pub fn hint(file: Id) -> String {
+    file.to_string()[..16].to_owned()
+}
+
+impl Index {
+    /// Reads these index files, which are given with their sizes.
+    pub fn load(
+        repository: &Repository,
+        files: &[(Id, u64)],
+        scope: Scope,
+        scratch: &Path,
+        progress: &Progress,
+    ) -> Result<Self, ApiError> {
+        let is_skipped = |id| matches!(scope, Scope::Trees(hints) if hints.contains(&hint(id)));
+        let (skipped, files): (Vec<_>, Vec<_>) = files.iter().copied().partition(|(id, _)| is_skipped(*id));
+        let mut data_files: BTreeSet<_> = skipped.into_iter().map(|(id, _)| hint(id)).collect();
+        let mut table = TableBuilder::new(scratch.into(), RUN_ENTRIES);
+        let (mut left, mut entries) = (&files[..], 0);
+        while !left.is_empty() {
+            let batch;
+            (batch, left) = left.split_at(batch_length(left));
+            let fetch = |(id, bytes): &(Id, u64)| {
+                repository.get(FileKind::Index, *id, FILE_BYTES_MAX.min(*bytes) as usize)
+            };
+            for (sealed, (id, _)) in map_in_parallel(batch, REQUESTS_MAX, fetch)?
+                .into_iter()
+                .zip(batch)
+            {
+                let blame = |error| repository.blame(&format!("index {}", id.short()), error);
+                let (mut blobs, mut has_trees) = (0, false);
+                for pack in decode(repository, sealed)
+                    .map_err(blame)?
+                    .packs
+                    .unwrap_or_default()
+                {
+                    blobs += pack.blobs.len();
+                    for blob in pack.blobs {
+                        has_trees |= blob.kind == BlobKind::Tree;
+                        if blob.kind == BlobKind::Tree || matches!(scope, Scope::All) {
+                            let location = Location {
+                                pack: pack.id,
+                                offset: blob.offset,
+                                length: blob.length,
+                                uncompressed_length: blob.uncompressed_length,
+                            };
+                            table
+                                .add(blob.id, &location)
+                                .map_err(|error| no_scratch(scratch, &error))?;
+                            entries += 1;
+                        }
+                    }
+                }
+                if entries > BLOBS_MAX {
+                    return Err(blame(damaged(format!(
+                        "all indexes together list more than {BLOBS_MAX} blobs"
+                    ))));
+                }
+                if !has_trees && blobs >= LARGE_FILE_BLOBS {
+                    data_files.insert(hint(*id));
+                }
+                progress.step();
+            }
+        }
+        Ok(Self {
+            table: table.finish().map_err(|error| no_scratch(scratch, &error))?,
+            scratch: scratch.into(),
+            data_files,
+        })
+    }
+
+    pub fn get(&self, id: Id) -> Result<Option<Location>, ApiError> {
+        self.table
+            .get(id)
+            .map_err(|error| no_scratch(&self.scratch, &error))
+    }
+}
+
+fn batch_length(files: &[(Id, u64)]) -> usize {
+    let mut sum = 0u64;
+    let fitting = files.iter().take(8 * REQUESTS_MAX).take_while(|(_, bytes)| {
+        sum = sum.saturating_add(*bytes);
+        sum <= BATCH_BYTES
+    });
+    fitting.count().max(1)
+}
+
+fn decode(repository: &Repository, sealed: Option<Vec<u8>>) -> Result<IndexFile, ApiError> {
+    let Some(sealed) = sealed else {
+        let message = format!(
+            "repository {} was pruned while it was read; try again",
+            repository.path
+        );
+        return Err(ApiError::new(Code::BackupInterrupted, message));
+    };
+    from_json(&repository.cipher.open_file(sealed, JSON_BYTES_MAX)?)
+}
+
+fn no_scratch(folder: &Path, error: &io::Error) -> ApiError {
+    let message = format!(
+        "the index of the backups cannot be kept in {}: {error}; it needs 2 GiB for each TiB of data",
+        folder.display()
+    );
+    ApiError::new(Code::BackupInterrupted, message)
+}

@@ -1,0 +1,228 @@
+//! A sorted table from blob IDs to locations, which moves to a scratch file when it outgrows its memory.
+//!
+//! A full disk of 1 TiB has 2^24 blobs, too many for any table in a worker's memory. Entries are sorted in runs, the runs
+//! are merged, and only the first key of each page stays in memory. A lookup then reads one page.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::fs::File;
+use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+
+use crate::format::id::Id;
+
+/// 15 MiB of entries.
+pub const RUN_ENTRIES: usize = 1 << 18;
+const PAGE_ENTRIES: usize = 128;
+/// Half of the ID suffices as a key, because each blob's content is compared with its whole ID.
+const KEY_BYTES: usize = 16;
+const ENTRY_BYTES: usize = KEY_BYTES + 32 + 3 * 4;
+
+type Entry = [u8; ENTRY_BYTES];
+
+/// Where a blob is stored. The order is that of the bytes in the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Location {
+    pub pack: Id,
+    pub offset: u32,
+    pub length: u32,
+    /// 0: the blob is not compressed.
+    pub uncompressed_length: u32,
+}
+
+impl Location {
+    fn entry(&self, id: Id) -> Entry {
+        let mut entry = [0; ENTRY_BYTES];
+        entry[..16].copy_from_slice(&id.0[..KEY_BYTES]);
+        entry[16..48].copy_from_slice(&self.pack.0);
+        entry[48..52].copy_from_slice(&self.offset.to_le_bytes());
+        entry[52..56].copy_from_slice(&self.length.to_le_bytes());
+        entry[56..].copy_from_slice(&self.uncompressed_length.to_le_bytes());
+        entry
+    }
+
+    fn of(entry: &Entry) -> Self {
+        Self {
+            pack: Id(field(entry, 16)),
+            offset: u32::from_le_bytes(field(entry, 48)),
+            length: u32::from_le_bytes(field(entry, 52)),
+            uncompressed_length: u32::from_le_bytes(field(entry, 56)),
+        }
+    }
+}
+
+fn field<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
+    let mut field = [0; N];
+    field.copy_from_slice(&bytes[at..at + N]);
+    field
+}
+
+fn key(entry_or_id: &[u8]) -> u128 {
+    u128::from_be_bytes(field(entry_or_id, 0))
+}
+
+pub struct TableBuilder {
+    scratch: PathBuf,
+    run_entries: usize,
+    entries: Vec<Entry>,
+    /// The sorted runs so far, each of `run_entries` entries, and the number of all their entries.
+    runs: Option<(File, usize)>,
+}
+
+pub enum Table {
+    InMemory(Vec<Entry>),
+    InFile {
+        file: File,
+        entries: usize,
+        first_keys: Vec<u128>,
+    },
+}
+
+impl TableBuilder {
+    pub fn new(scratch: PathBuf, run_entries: usize) -> Self {
+        Self {
+            scratch,
+            run_entries,
+            entries: Vec::with_capacity(run_entries),
+            runs: None,
+        }
+    }
+
+    pub fn add(&mut self, id: Id, location: &Location) -> io::Result<()> {
+        if self.entries.len() == self.run_entries {
+            self.runs = Some(self.write_run()?);
+        }
+        self.entries.push(location.entry(id));
+        Ok(())
+    }
+
+    fn write_run(&mut self) -> io::Result<(File, usize)> {
+        let (mut file, before) = match self.runs.take() {
+            Some(runs) => runs,
+            None => (tempfile::tempfile_in(&self.scratch)?, 0),
+        };
+        self.entries.sort_unstable_by_key(|entry| key(entry));
+        file.write_all(self.entries.as_flattened())?;
+        let entries = before + self.entries.len();
+        self.entries.clear();
+        Ok((file, entries))
+    }
+
+    pub fn finish(mut self) -> io::Result<Table> {
+        if self.runs.is_none() {
+            self.entries.sort_unstable_by_key(|entry| key(entry));
+            return Ok(Table::InMemory(self.entries));
+        }
+        let (file, entries) = self.write_run()?;
+        let mut runs: Vec<_> = (0..entries)
+            .step_by(self.run_entries)
+            .map(|first| {
+                let offset = (first * ENTRY_BYTES) as u64;
+                let left = self.run_entries.min(entries - first);
+                (BufReader::new(ReadAt { file: &file, offset }), left)
+            })
+            .collect();
+        let mut heads = BinaryHeap::new();
+        let mut next_of = |run: usize| -> io::Result<Option<Reverse<(u128, Entry, usize)>>> {
+            let (input, left) = &mut runs[run];
+            if *left == 0 {
+                return Ok(None);
+            }
+            *left -= 1;
+            let mut entry = [0; ENTRY_BYTES];
+            input.read_exact(&mut entry)?;
+            Ok(Some(Reverse((key(&entry), entry, run))))
+        };
+        for run in 0..entries.div_ceil(self.run_entries) {
+            heads.extend(next_of(run)?);
+        }
+        let mut output = BufWriter::with_capacity(1 << 20, tempfile::tempfile_in(&self.scratch)?);
+        let (mut first_keys, mut written) = (Vec::with_capacity(entries.div_ceil(PAGE_ENTRIES)), 0);
+        while let Some(Reverse((key, entry, run))) = heads.pop() {
+            if written % PAGE_ENTRIES == 0 {
+                first_keys.push(key);
+            }
+            output.write_all(&entry)?;
+            written += 1;
+            heads.extend(next_of(run)?);
+        }
+        Ok(Table::InFile {
+            file: output.into_inner()?,
+            entries,
+            first_keys,
+        })
+    }
+}
+
+struct ReadAt<'a> {
+    file: &'a File,
+    offset: u64,
+}
+
+impl Read for ReadAt<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let bytes = self.file.read_at(buffer, self.offset)?;
+        self.offset += bytes as u64;
+        Ok(bytes)
+    }
+}
+
+impl Table {
+    /// Any of the blob's locations.
+    pub fn get(&self, id: Id) -> io::Result<Option<Location>> {
+        let wanted = key(&id.0);
+        let search = |entries: &[Entry]| {
+            let position = entries.binary_search_by_key(&wanted, |entry| key(entry));
+            position.ok().map(|position| Location::of(&entries[position]))
+        };
+        match self {
+            Self::InMemory(entries) => Ok(search(entries)),
+            Self::InFile {
+                file,
+                entries,
+                first_keys,
+            } => {
+                let first = first_keys.partition_point(|key| *key <= wanted).saturating_sub(1) * PAGE_ENTRIES;
+                let mut page = [[0; ENTRY_BYTES]; PAGE_ENTRIES];
+                let page = &mut page[..PAGE_ENTRIES.min(entries - first)];
+                file.read_exact_at(page.as_flattened_mut(), (first * ENTRY_BYTES) as u64)?;
+                Ok(search(page))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_table_finds_exactly_its_entries_in_memory_and_in_a_file() {
+        let id = |number: u32| Id::of(&number.to_le_bytes());
+        let location = |number: u32| Location {
+            pack: id(number / 7),
+            offset: number,
+            length: number + 1,
+            uncompressed_length: number + 2,
+        };
+        for (count, run_entries) in [(0, 8), (100, 100), (101, 100), (640, 320), (1000, 33)] {
+            let mut builder = TableBuilder::new(std::env::temp_dir(), run_entries);
+            let repeated = (0..count).filter(|_| count == 1000).step_by(3);
+            for number in (0..count).chain(repeated) {
+                builder.add(id(number), &location(number)).unwrap();
+            }
+            let table = builder.finish().unwrap();
+            assert_eq!(
+                matches!(table, Table::InFile { .. }),
+                count as usize > run_entries
+            );
+            for number in 0..count + 500 {
+                assert_eq!(
+                    table.get(id(number)).unwrap(),
+                    (number < count).then(|| location(number))
+                );
+            }
+        }
+    }
+}

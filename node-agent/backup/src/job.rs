@@ -1,0 +1,48 @@
+//! What all work of one request shares.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use drover_proto::{ApiError, Code};
+
+use crate::lock::LockTiming;
+use crate::store::Store;
+use crate::tasks::Progress;
+
+/// The waits and intervals of a job. Tests shorten them.
+#[derive(Clone, Copy, Debug)]
+pub struct Timing {
+    /// Those of the repository's lock.
+    pub lock: LockTiming,
+    /// The time between two checkpoints of a backup.
+    pub checkpoint: Duration,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            lock: LockTiming {
+                wait: Duration::from_secs(60),
+                refresh: Duration::from_secs(300),
+            },
+            checkpoint: Duration::from_secs(300),
+        }
+    }
+}
+
+pub(crate) struct Job<'a> {
+    pub store: Arc<dyn Store>,
+    pub scratch: PathBuf,
+    pub timing: Timing,
+    pub progress: &'a Progress,
+}
+
+/// The error for a failed read or write of the worker's socket.
+pub(crate) fn broken_stream(error: std::io::Error) -> ApiError {
+    let message = match error.kind() {
+        std::io::ErrorKind::UnexpectedEof => "the data has ended before it was complete; try again".into(),
+        _ => format!("the transfer of the data has failed: {error}; try again"),
+    };
+    ApiError::new(Code::BackupInterrupted, message)
+}
