@@ -239,27 +239,3 @@ fn retry_after(answer: &Response<Bytes>) -> Option<Duration> {
     let seconds = answer.headers().get(RETRY_AFTER)?.to_str().ok()?.parse().ok()?;
     Some(Duration::from_secs(seconds))
 }
-
-/// Runs `work` on all items in a few threads, to hide the server's latency. The results are in the order of the items.
-pub(super) fn in_parallel<I: Sync, T: Send>(
-    items: &[I],
-    work: impl Fn(&I) -> Result<T, ApiError> + Sync,
-) -> Result<Vec<T>, ApiError> {
-    const THREADS: usize = 8;
-    let work = &work;
-    std::thread::scope(|scope| {
-        let shares = items.chunks(items.len().div_ceil(THREADS).max(1));
-        let threads: Vec<_> = shares
-            .map(|share| scope.spawn(move || share.iter().map(work).collect::<Result<Vec<T>, ApiError>>()))
-            .collect();
-        let mut results = Vec::new();
-        for thread in threads {
-            results.extend(
-                thread
-                    .join()
-                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?,
-            );
-        }
-        Ok(results)
-    })
-}

@@ -11,9 +11,10 @@ use hyper::{Method, Response, StatusCode};
 use serde::Deserialize;
 use url::Url;
 
-use super::http::{Call, Server, content_of, in_parallel};
+use super::http::{Call, Server, content_of};
 use super::layout::{entry, is_hash, sha256_hex};
 use super::{FileKind, ListedFile, Store};
+use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 
 /// The protocol cannot list repositories. So each VM has a file with its UUID in `keys` of this folder, which has no
 /// `config`, and which restic therefore never prunes.
@@ -178,7 +179,7 @@ impl Store for Rest {
                 .server
                 .nonsense(&format!("a list of more than {VMS_MAX} VMs")));
         }
-        in_parallel(&files, |file| {
+        map_in_parallel(&files, REQUESTS_MAX, |file| {
             let stored = self.get(VM_LIST, FileKind::Key, &file.name, 0..UUID_BYTES_MAX)?;
             let intact = stored.filter(|uuid| sha256_hex(uuid) == file.name);
             Ok(intact.and_then(|uuid| String::from_utf8(uuid).ok()))

@@ -12,8 +12,9 @@ use jiff::Timestamp;
 
 use super::xml::{self, Object};
 use super::{S3, is_missing, upload};
-use crate::store::http::{Call, in_parallel};
+use crate::store::http::Call;
 use crate::store::layout::{KEY_CHECK, VMS, is_component, is_hash, sha256_hex};
+use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 
 /// In this mode not even the bucket's owner can shorten a lock.
 pub(super) const MODE: &str = "COMPLIANCE";
@@ -51,7 +52,9 @@ impl S3 {
                 |mut page| {
                     page.objects
                         .retain(|object| self.protected_name(&object.key).is_some());
-                    in_parallel(&page.objects, |object| self.extend_lock(&object.key, until))?;
+                    map_in_parallel(&page.objects, REQUESTS_MAX, |object| {
+                        self.extend_lock(&object.key, until)
+                    })?;
                     Ok(true)
                 },
             )?;

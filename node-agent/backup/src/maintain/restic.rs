@@ -1,0 +1,290 @@
+//! Runs the distribution's restic on one repository.
+//!
+//! restic removes its lock when it is interrupted, but not when it is killed. So it runs under coreutils' `timeout`, which
+//! gets SIGINT when the worker dies, passes that on, and kills restic if it lingers. The output goes to a file, because a
+//! pipe without a reader would kill restic at its first message.
+#![allow(unsafe_code, reason = "settings of the child between fork and exec")]
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus};
+use std::time::{Duration, Instant};
+
+use drover_proto::v1::StoreAccess;
+use drover_proto::{ApiError, Code};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::format::snapshot::make_printable;
+use crate::store::{FileKind, Location, Store};
+
+/// The arguments of `timeout`. Two days are enough to verify 8 TiB at 50 MiB/s.
+const TIMEOUT: [&str; 3] = ["--signal=INT", "--kill-after=20s", "48h"];
+/// restic is stopped when it has written this much. A healthy run writes a few lines.
+const OUTPUT_BYTES_MAX: u64 = 4 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// restic would wait for ever for a hung mount, so the worker probes the store.
+const PROBE_INTERVAL: Duration = Duration::from_secs(120);
+const INHERITED: [&str; 9] = [
+    "PATH",
+    "SSL_CERT_FILE",
+    "SSL_CERT_DIR",
+    "http_proxy",
+    "https_proxy",
+    "no_proxy",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "NO_PROXY",
+];
+/// Words of restic's messages in lower case, with their code and remedy. The first that occurs decides.
+const CAUSES: [(&[&str], Code, &str); 3] = [
+    (&["already locked"], Code::RepositoryLocked, "try again later"),
+    (
+        &["no space left", "quota exceeded", "insufficient storage"],
+        Code::StoreFull,
+        "add space",
+    ),
+    (
+        &[
+            "access denied",
+            "permission denied",
+            "forbidden",
+            "unauthorized",
+            "read-only file system",
+        ],
+        Code::StoreRefused,
+        "allow deletions, or mark the store as append-only",
+    ),
+];
+
+/// One repository, and how restic reaches it.
+pub(super) struct Restic<'a> {
+    pub(super) access: &'a StoreAccess,
+    pub(super) store: &'a dyn Store,
+    pub(super) repository: String,
+    pub(super) password: &'a str,
+    pub(super) scratch: &'a Path,
+}
+
+/// A run that has not succeeded.
+pub(super) struct Failure {
+    /// All that restic has written. It may contain secrets.
+    pub(super) output: String,
+    /// Never `backup_damaged`: restic's word is not enough for that.
+    pub(super) error: ApiError,
+}
+
+impl From<ApiError> for Failure {
+    fn from(error: ApiError) -> Self {
+        Self {
+            output: String::new(),
+            error,
+        }
+    }
+}
+
+fn cannot_run(error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(
+        Code::BackupInterrupted,
+        format!("restic cannot be run: {error}; check the space in the data folder"),
+    )
+}
+
+fn encoded(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+impl Restic<'_> {
+    /// Runs a subcommand. It is stopped early when `is_hopeless` says so of its output.
+    pub(super) fn run(&self, arguments: &[&str], is_hopeless: fn(&str) -> bool) -> Result<(), Failure> {
+        let folder = tempfile::Builder::new()
+            .prefix("restic-")
+            .tempdir_in(self.scratch)
+            .map_err(cannot_run)?;
+        let log = tempfile::tempfile_in(folder.path()).map_err(cannot_run)?;
+        let mut command = self.command(folder.path())?;
+        let mut child = self.start(command.args(arguments), &log).map_err(cannot_run)?;
+        let watched = self.watch(&mut child, &log, is_hopeless);
+        if !matches!(child.try_wait(), Ok(Some(_))) {
+            let _ = kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGINT);
+        }
+        let status = child.wait().map_err(cannot_run)?;
+        if watched? && status.success() {
+            return Ok(());
+        }
+        let output = read(&log).map_err(cannot_run)?;
+        let error = self.explain(arguments.first().copied().unwrap_or_default(), status, &output);
+        Err(Failure { output, error })
+    }
+
+    /// Fails unless the store answers and has the repository.
+    pub(super) fn probe(&self) -> Result<(), ApiError> {
+        let config = self
+            .store
+            .get(&self.repository, FileKind::Config, "config", 0..1)?;
+        config.map(drop).ok_or_else(|| {
+            let message = format!(
+                "the backup store does not show the file config of repository {}; check its storage",
+                self.repository
+            );
+            ApiError::new(Code::StoreUnreachable, message)
+        })
+    }
+
+    fn command(&self, folder: &Path) -> Result<Command, ApiError> {
+        let location = Location::of(self.access)?;
+        let mut repository = location.for_restic(&self.repository)?;
+        let credentials = self.access.credentials.clone().unwrap_or_default();
+        let mut command = Command::new("timeout");
+        command.args(TIMEOUT).arg("restic").env_clear();
+        command.envs(
+            INHERITED
+                .iter()
+                .filter_map(|name| Some((name, std::env::var_os(name)?))),
+        );
+        // restic shares the host with guests.
+        command.envs([("GOMAXPROCS", "2"), ("GOGC", "50")]);
+        command.envs([("HOME", folder), ("TMPDIR", folder)]);
+        match &location {
+            Location::Folder(_) => {
+                command.arg("--no-cache");
+            }
+            // `Location` guarantees both keys. restic looks no further if it finds them here.
+            Location::S3(at) => {
+                command.args(["--option", "s3.bucket-lookup=path"]).envs([
+                    ("AWS_ACCESS_KEY_ID", &credentials.user),
+                    ("AWS_SECRET_ACCESS_KEY", &credentials.secret),
+                    ("AWS_DEFAULT_REGION", &at.region),
+                ]);
+            }
+            Location::Rest(_) if credentials.user.is_empty() => {}
+            // restic 0.14 takes them only in the URL.
+            Location::Rest(_) => {
+                let login = format!(
+                    "://{}:{}@",
+                    encoded(&credentials.user),
+                    encoded(&credentials.secret)
+                );
+                repository = repository.replacen("://", &login, 1);
+            }
+        }
+        command.env("RESTIC_REPOSITORY", repository);
+        if let Some(store) = self
+            .access
+            .store
+            .as_ref()
+            .filter(|store| !store.ca_pem.is_empty())
+        {
+            let file = folder.join("ca.pem");
+            std::fs::write(&file, &store.ca_pem).map_err(cannot_run)?;
+            command.arg("--cacert").arg(file);
+        }
+        if self.access.bandwidth_mib_s > 0 {
+            let kib_s = self.access.bandwidth_mib_s.min(1 << 20) << 10;
+            command.args([
+                format!("--limit-upload={kib_s}"),
+                format!("--limit-download={kib_s}"),
+            ]);
+        }
+        Ok(command)
+    }
+
+    fn start(&self, command: &mut Command, log: &File) -> io::Result<Child> {
+        let (reader, mut writer) = io::pipe()?;
+        writeln!(writer, "{:.1024}", self.password)?;
+        drop(writer);
+        command
+            .stdin(reader)
+            .stdout(log.try_clone()?)
+            .stderr(log.try_clone()?);
+        let worker = nix::unistd::getpid();
+        let prepare = move || -> io::Result<()> {
+            nix::sys::prctl::set_pdeathsig(Signal::SIGINT)?;
+            if nix::unistd::getppid() != worker {
+                return Err(io::ErrorKind::BrokenPipe.into());
+            }
+            // restic gives new files the group's access if `config` has it, but only within the umask.
+            nix::sys::stat::umask(nix::sys::stat::Mode::S_IRWXO);
+            drover_priority::reset();
+            Ok(())
+        };
+        // SAFETY: the closure makes only system calls, and allocates nothing.
+        unsafe { command.pre_exec(prepare) }.spawn()
+    }
+
+    /// Returns whether restic has ended by itself.
+    fn watch(&self, child: &mut Child, log: &File, is_hopeless: fn(&str) -> bool) -> Result<bool, ApiError> {
+        let (mut probed, mut seen_bytes) = (Instant::now(), 0);
+        while child.try_wait().map_err(cannot_run)?.is_none() {
+            let bytes = log.metadata().map_err(cannot_run)?.len();
+            if bytes > OUTPUT_BYTES_MAX
+                || (bytes > seen_bytes && is_hopeless(&read(log).map_err(cannot_run)?))
+            {
+                return Ok(false);
+            }
+            seen_bytes = bytes;
+            if probed.elapsed() > PROBE_INTERVAL {
+                self.probe()?;
+                probed = Instant::now();
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(true)
+    }
+
+    fn explain(&self, subcommand: &str, status: ExitStatus, output: &str) -> ApiError {
+        let lower = output.to_lowercase();
+        let cause = CAUSES.iter().find_map(|(words, code, remedy)| {
+            let word = words.iter().find(|word| lower.contains(**word))?;
+            Some((*word, *code, *remedy))
+        });
+        let (word, code, remedy) = match status.code() {
+            Some(126 | 127) => ("", Code::BackupUnsupported, "install the package restic"),
+            None | Some(124 | 137) => (
+                "",
+                Code::BackupInterrupted,
+                "it ran out of time or memory, or was killed",
+            ),
+            _ => cause.unwrap_or(("error", Code::StoreUnreachable, "check the store, and try again")),
+        };
+        let mut lines = output.lines().filter(|line| !line.trim().is_empty());
+        let line = lines
+            .clone()
+            .find(|line| !word.is_empty() && line.to_lowercase().contains(word));
+        let mut line = line.or_else(|| lines.next_back()).unwrap_or_default().to_owned();
+        let credentials = self.access.credentials.clone().unwrap_or_default();
+        for secret in [
+            self.password,
+            &credentials.secret,
+            &encoded(&credentials.secret),
+            &credentials.user,
+        ] {
+            if !secret.is_empty() {
+                line = line.replace(secret, "***");
+            }
+        }
+        // A URL may spell its password in other ways.
+        let words = line
+            .split(' ')
+            .map(|word| if word.contains("://") { "URL" } else { word });
+        let mut line = words.collect::<Vec<_>>().join(" ");
+        make_printable(&mut line, 300);
+        ApiError::new(
+            code,
+            format!(
+                "`restic {subcommand}` has failed for repository {}: {line}; {remedy}",
+                self.repository
+            ),
+        )
+    }
+}
+
+fn read(log: &File) -> io::Result<String> {
+    let mut bytes = vec![0; log.metadata()?.len().min(OUTPUT_BYTES_MAX) as usize];
+    log.read_exact_at(&mut bytes, 0)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
