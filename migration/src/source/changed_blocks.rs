@@ -4,7 +4,7 @@
 //! the one in the blackout has only the marks of the last round, and arrives before the state. The source waits for the target
 //! to receive a large update before it goes on to the pause.
 
-use super::Action;
+use super::events::Action;
 use crate::codec::{ChangedBlocks, Frame, Message, bad_frame};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;

@@ -5,13 +5,9 @@
 //! is a late write of an older one.
 
 use std::io;
-use std::path::Path;
 
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record, Token, Tracking};
 use drover_proto::v1::Volume;
-use drover_vmm_config::served::DiskName;
-
-use super::volumes;
 
 /// What a pool has stored for a content.
 pub struct Stored {
@@ -48,18 +44,6 @@ pub trait RecordStore {
 
     /// Fails if the content has a writer. Otherwise makes all earlier writes durable.
     fn settle(&self, volume: &Volume) -> io::Result<()>;
-}
-
-/// Whether a VMM knows the volume's content by this path.
-pub fn is_path_of(path: &str, volume: &Volume) -> bool {
-    let served = DiskName {
-        pool: volume.pool.clone(),
-        volume: volume.name.clone(),
-        content_id: volume.content_id,
-        writable: true,
-    };
-    let path = Path::new(path);
-    path.ends_with(volumes::path(Path::new(""), volume)) || path.ends_with(served.to_string())
 }
 
 /// The validated record of the volume; `None` if none is stored.

@@ -26,6 +26,7 @@ mod running;
 mod servers;
 
 mod backup;
+mod backup_tracking;
 mod balloon;
 mod boot_disk;
 mod console;

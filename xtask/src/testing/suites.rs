@@ -389,8 +389,11 @@ pub const SUITES: &[Suite] = &[
         name: "backup-vmm",
         tier: Tier::Rotating,
         minutes: 1,
-        paths: &["vmm/", "lib/backup-protocol/"],
-        content: Content::Tests(&[Entry::new("drover-vmm::guests backup::", Load::Cluster)]),
+        paths: &["vmm/", "migration/", "lib/backup-protocol/"],
+        content: Content::Tests(&[
+            Entry::new("drover-vmm::guests backup::", Load::Cluster),
+            Entry::new("drover-vmm::guests backup_tracking::", Load::Cluster),
+        ]),
     },
     Suite {
         name: "scale",

@@ -112,7 +112,7 @@ mod tests {
 
     use super::super::{list, path, remove_content};
     use super::*;
-    use crate::storage::tracking::{begin_instant, copy, is_path_of, load, store};
+    use crate::storage::tracking::{begin_instant, copy, load, store};
 
     const BLOCK: u64 = 64 << 10;
 
@@ -127,7 +127,6 @@ mod tests {
         fn new(content_id: u64) -> Self {
             let folder = tempfile::tempdir().unwrap();
             let pool = Pool::new("dev", "default", folder.path());
-            pool_folder(&pool).unwrap();
             let volume = Volume {
                 name: "db".into(),
                 pool: "default".into(),
@@ -240,20 +239,5 @@ mod tests {
         assert_eq!(list(idle.folder.path(), "default").unwrap()[0].files.len(), 1);
         remove_content(idle.folder.path(), "db", 7).unwrap();
         assert!(!file(&idle.folder.path().join("db"), 7).exists());
-    }
-
-    #[test]
-    fn a_path_names_one_content_of_one_volume() {
-        let volume = Idle::new(7).volume;
-        for path in ["/pool/db/data-7.raw", "agent:/data/default/db/7.rw"] {
-            assert!(is_path_of(path, &volume), "{path}");
-        }
-        for path in [
-            "/pool/mydb/data-7.raw",
-            "/pool/db/data-8.raw",
-            "agent:/data/other/db/7.rw",
-        ] {
-            assert!(!is_path_of(path, &volume), "{path}");
-        }
     }
 }

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use drover_backup_protocol::tracking::{RECORDS_FILE, Record};
 use drover_proto::v1::{VmmTracking, Volume};
+use drover_vmm_config::served::DiskName;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::context::Context;
 use crate::host::background::within;
 use crate::host::store::write_private;
-use crate::storage::tracking::is_path_of;
+use crate::storage::volumes;
 use crate::vmm::handle::{VmmHandle, wait_for_info};
 
 /// How long the report of a run's end waits for its records. Without them the next backup reads everything.
@@ -83,4 +84,41 @@ fn read(path: &Path, mut volumes: Vec<Volume>) -> Vec<(Volume, Record)> {
     Record::read_list(BufReader::new(file))
         .filter_map(with_volume)
         .collect()
+}
+
+/// Whether a VMM knows the volume's content by this path.
+fn is_path_of(path: &str, volume: &Volume) -> bool {
+    let served = DiskName {
+        pool: volume.pool.clone(),
+        volume: volume.name.clone(),
+        content_id: volume.content_id,
+        writable: true,
+    };
+    let path = Path::new(path);
+    path.ends_with(volumes::path(Path::new(""), volume)) || path.ends_with(served.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_names_one_content_of_one_volume() {
+        let volume = Volume {
+            name: "db".into(),
+            pool: "default".into(),
+            content_id: 7,
+            ..Volume::default()
+        };
+        for path in ["/pool/db/data-7.raw", "agent:/data/default/db/7.rw"] {
+            assert!(is_path_of(path, &volume), "{path}");
+        }
+        for path in [
+            "/pool/mydb/data-7.raw",
+            "/pool/db/data-8.raw",
+            "agent:/data/other/db/7.rw",
+        ] {
+            assert!(!is_path_of(path, &volume), "{path}");
+        }
+    }
 }
