@@ -147,6 +147,7 @@ pub const SUITES: &[Suite] = &[
             light("drover-bench::bin/"),
             light("drover-capabilities"),
             light("drover-chaos-cluster "),
+            light("drover-backup-protocol"),
             light("drover-controller"),
             light("drover-ctl"),
             light("drover-emulated-host"),
