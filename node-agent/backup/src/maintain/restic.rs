@@ -209,7 +209,6 @@ impl Restic<'_> {
             }
             // restic gives new files the group's access if `config` has it, but only within the umask.
             nix::sys::stat::umask(nix::sys::stat::Mode::S_IRWXO);
-            drover_priority::reset();
             Ok(())
         };
         // SAFETY: the closure makes only system calls, and allocates nothing.

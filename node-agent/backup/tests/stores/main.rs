@@ -1,0 +1,8 @@
+//! The three kinds of store and their maintenance, with real servers on the loopback interface.
+
+mod common;
+mod folder;
+mod maintenance;
+mod rest;
+mod s3;
+mod servers;

@@ -1,0 +1,225 @@
+//! Deletion, damage, and a restic that fails.
+
+use std::fs::{self, Permissions};
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use drover_backup::testing::TestVm;
+use drover_backup_protocol::worker::{read_message, write_message};
+use drover_capabilities::{Capability, require};
+use drover_proto::Code;
+use drover_proto::v1::worker_event::Event;
+use drover_proto::v1::{MaintainBackups, Reason, VmBackup, WorkerEvent};
+use tempfile::TempDir;
+
+use crate::common::{assert_fails, back_up, disk, keep_days, maintain, maintenance};
+
+/// A store in a folder, with one backup.
+struct Site {
+    folder: TempDir,
+    vm: TestVm,
+    backup: VmBackup,
+}
+
+impl Site {
+    fn new() -> Self {
+        let folder = tempfile::tempdir().expect("a folder");
+        let vm = TestVm::in_folder(folder.path()).expect("a store");
+        let backup = back_up(&vm, 0).expect("a backup");
+        Self { folder, vm, backup }
+    }
+
+    fn generation(&self, number: u32) -> PathBuf {
+        self.folder
+            .path()
+            .join(format!("{}/{number}", self.vm.repository.folder))
+    }
+
+    /// The files of the first generation in `entry`, the smallest first.
+    fn files(&self, entry: &str) -> Vec<PathBuf> {
+        fn below(path: PathBuf) -> Vec<PathBuf> {
+            match fs::read_dir(&path) {
+                Ok(entries) => entries.flatten().flat_map(|entry| below(entry.path())).collect(),
+                Err(_) => vec![path],
+            }
+        }
+        let mut files = below(self.generation(1).join(entry));
+        files.sort_by_key(|file| file.metadata().map_or(0, |metadata| metadata.len()));
+        files
+    }
+
+    /// Starts a worker that verifies, and finds this shell script as restic.
+    fn start_worker(&self, script: &str) -> Child {
+        let programs = self.folder.path().display().to_string();
+        let restic = self.folder.path().join("restic");
+        fs::write(&restic, format!("#!/bin/sh\ncd {programs}\n{script}\n")).expect("a script");
+        fs::set_permissions(&restic, Permissions::from_mode(0o755)).expect("a script");
+        let (mut ours, theirs) = UnixStream::pair().expect("sockets");
+        let mut request = self.vm.request(maintenance(&self.vm, keep_days(1)));
+        request.scratch_folder = programs.clone();
+        write_message(&mut ours, &request).expect("the request fits into the socket");
+        let mut worker = Command::new(env!("CARGO_BIN_EXE_drover-backup"));
+        worker
+            .env("PATH", format!("{programs}:/usr/bin:/bin"))
+            .env("AWS_PROFILE", "inherited");
+        worker.stdin(OwnedFd::from(theirs)).stdout(Stdio::piped());
+        worker.spawn().expect("the worker starts")
+    }
+
+    fn failure_with(&self, script: &str) -> Reason {
+        let output = self
+            .start_worker(script)
+            .wait_with_output()
+            .expect("the worker ends");
+        let mut events = &output.stdout[..];
+        loop {
+            let event: WorkerEvent = read_message(&mut events).expect("the worker fails");
+            if let Some(Event::Failure(reason)) = event.event {
+                return reason;
+            }
+        }
+    }
+}
+
+fn flip(file: &Path) {
+    let mut content = fs::read(file).expect("a file");
+    content[40] ^= 1;
+    fs::write(file, content).expect("a file");
+}
+
+fn truncate(file: &Path) {
+    fs::write(file, b"short").expect("a file");
+}
+
+fn remove(file: &Path) {
+    fs::remove_file(file).expect("a file");
+}
+
+fn delete(backup: &str) -> MaintainBackups {
+    MaintainBackups {
+        delete: vec![backup.to_owned()],
+        ..MaintainBackups::default()
+    }
+}
+
+fn await_file(file: &Path) {
+    let start = Instant::now();
+    while !file.exists() {
+        assert!(
+            start.elapsed() < Duration::from_secs(120),
+            "no {}",
+            file.display()
+        );
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn a_user_may_delete_the_last_backup_but_no_unknown_one() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
+    let site = Site::new();
+    for unknown in ["", "00000000"] {
+        assert_fails(
+            maintain(&site.vm, delete(unknown)),
+            Code::BackupNotFound,
+            "not found",
+        );
+    }
+    let result = maintain(&site.vm, delete(&site.backup.id)).unwrap();
+    assert_eq!((result.deleted, result.newest_backup.as_str()), (1, ""));
+    assert!(site.files("data").is_empty());
+}
+
+#[test]
+fn each_kind_of_damage_begins_a_generation_and_the_old_one_goes_with_its_last_backup() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
+    let harms: [fn(&Path); 6] = [flip, truncate, remove, flip, remove, flip];
+    for (entry, harm) in ["data", "data", "data", "index", "index", "snapshots"]
+        .into_iter()
+        .zip(harms)
+    {
+        let site = Site::new();
+        harm(site.files(entry).last().unwrap());
+        assert_fails(
+            maintain(&site.vm, keep_days(5)),
+            Code::BackupDamaged,
+            "is damaged",
+        );
+        let next = back_up(&site.vm, 1).unwrap();
+        assert_eq!(next.generation, 2, "{entry}");
+        assert_eq!(maintain(&site.vm, keep_days(5)).unwrap().newest_backup, next.id);
+        assert!(!site.files("snapshots").is_empty());
+
+        assert_eq!(maintain(&site.vm, delete(&site.backup.id)).unwrap().deleted, 1);
+        assert!(site.files("data").is_empty() && site.files("index").is_empty());
+        assert!(site.vm.read_backup(&next).unwrap() == disk(1));
+    }
+}
+
+#[test]
+fn an_empty_new_generation_does_not_hide_the_damage() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
+    let site = Site::new();
+    flip(site.files("data").last().unwrap());
+    for _ in 0..2 {
+        assert_fails(
+            maintain(&site.vm, keep_days(1)),
+            Code::BackupDamaged,
+            "does not match its hash",
+        );
+    }
+    assert!(site.generation(2).exists() && !site.generation(3).exists());
+}
+
+#[test]
+fn complaints_about_intact_files_are_no_damage() {
+    let site = Site::new();
+    let pack = site.files("data").pop().unwrap();
+    let pack = pack.file_name().unwrap().to_str().unwrap();
+    let failure = site.failure_with(&format!(
+        "echo 'Load(<data/{pack:.10}>, 0, 0) returned error, retrying after 1s: connection refused'
+         echo 'id {pack} not found in repository'
+         echo 'Fatal: repository contains errors'; exit 1"
+    ));
+    assert_eq!(failure.code, "store_unreachable", "{failure:?}");
+    let failure = site.failure_with(&format!("echo 'pack {pack}: does not exist'; exit 1"));
+    assert_ne!(failure.code, "backup_damaged", "{failure:?}");
+    assert!(!site.generation(2).exists());
+}
+
+#[test]
+fn the_password_is_only_on_restics_standard_input() {
+    let site = Site::new();
+    let password = &site.vm.repository.password;
+    let failure = site.failure_with("(echo \"$@\"; env) > seen; cat; exit 1");
+    assert!(
+        failure.message.contains("***") && !failure.message.contains(password),
+        "{failure:?}"
+    );
+    let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
+    assert!(
+        seen.contains("RESTIC_REPOSITORY=") && !seen.contains(password) && !seen.contains("AWS_PROFILE"),
+        "{seen}"
+    );
+}
+
+#[test]
+fn restic_can_clean_up_when_the_worker_is_killed() {
+    let site = Site::new();
+    let script = "trap 'echo cleaning up; touch interrupted; exit 130' INT; touch started; for i in $(seq 120); do sleep 1; done";
+    let mut worker = site.start_worker(script);
+    await_file(&site.folder.path().join("started"));
+    worker.kill().unwrap();
+    worker.wait().unwrap();
+    await_file(&site.folder.path().join("interrupted"));
+}

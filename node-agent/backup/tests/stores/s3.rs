@@ -1,0 +1,149 @@
+//! A store in SeaweedFS.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use drover_backup::store::{self, FileKind};
+use drover_backup::testing::TestVm;
+use drover_capabilities::{Capability, require, reserved_addr};
+use drover_proto::Code;
+
+use crate::common::{
+    REPOSITORY, access, assert_fails, back_up, check_files, check_maintenance, disk, names, put, put_many,
+};
+use crate::servers::{Server, locked_hours, throttle};
+
+#[test]
+fn files_are_stored_listed_and_deleted() {
+    if require(&[Capability::S3Server]) {
+        let (_server, access) = Server::s3(0);
+        check_files(&access).unwrap();
+    }
+}
+
+#[test]
+fn backups_under_object_lock_are_pruned_and_verified() {
+    if require(&[Capability::S3Server, Capability::Restic]) {
+        let (_server, access) = Server::s3(1);
+        check_maintenance(&access).unwrap();
+    }
+}
+
+#[test]
+fn throttled_requests_are_repeated_and_listings_have_all_pages() {
+    if !require(&[Capability::S3Server]) {
+        return;
+    }
+    let (server, _) = Server::s3(0);
+    let (proxy, connections) = throttle(server.addr, &[503, 429, 500, 400]);
+    let store = store::open(&access(&format!("s3:http://{proxy}/vms"))).unwrap();
+    let stored = put_many(&*store).unwrap();
+    assert_eq!(names(&*store, REPOSITORY, FileKind::Pack).unwrap(), stored);
+    let connections = connections.load(Ordering::Relaxed);
+    assert!((5..20).contains(&connections), "{connections} connections");
+}
+
+#[test]
+fn wrong_settings_are_refused_with_their_remedy() {
+    if !require(&[Capability::S3Server]) {
+        return;
+    }
+    let (server, right) = Server::s3(0);
+    let missing = store::open(&access(&format!("s3:http://{}/missing", server.addr))).unwrap();
+    let config = missing.get(REPOSITORY, FileKind::Config, "", 0..1);
+    assert_fails(config, Code::StoreRefused, "create the bucket");
+
+    let mut wrong = right.clone();
+    wrong.credentials.get_or_insert_default().secret.push('x');
+    assert_fails(
+        store::open(&wrong).unwrap().list_vms(),
+        Code::StoreRefused,
+        "secret key",
+    );
+
+    let mut locked = right;
+    locked.store.get_or_insert_default().object_lock_days = 1;
+    let stored = put(&*store::open(&locked).unwrap(), FileKind::Pack, b"pack");
+    assert_fails(stored, Code::StoreRefused, "Object Lock");
+}
+
+#[test]
+fn a_server_that_does_not_listen_is_unreachable() {
+    let store = store::open(&access(&format!("s3:http://{}/vms", reserved_addr()))).unwrap();
+    assert_fails(store.list_vms(), Code::StoreUnreachable, "does not answer");
+}
+
+#[test]
+fn files_are_locked_and_their_locks_only_grow() {
+    if !require(&[Capability::S3Server]) {
+        return;
+    }
+    let (server, mut access) = Server::s3(2);
+    let store = store::open(&access).unwrap();
+    let index = put(&*store, FileKind::Index, b"index").unwrap();
+    let lock = put(&*store, FileKind::Lock, b"lock").unwrap();
+    let hours = || locked_hours(&server, &format!("{REPOSITORY}/index/{index}")).unwrap();
+    assert!((47..=72).contains(&hours()));
+    for days in [10, 1] {
+        access.store.get_or_insert_default().object_lock_days = days;
+        store::extend_object_lock(&access, "vms/one").unwrap();
+        assert!((239..=264).contains(&hours()));
+    }
+    assert_eq!(locked_hours(&server, &format!("{REPOSITORY}/locks/{lock}")), None);
+}
+
+#[test]
+fn deleted_and_overwritten_backups_are_recovered() {
+    if !require(&[Capability::S3Server]) {
+        return;
+    }
+    let (_server, access) = Server::s3(1);
+    let (vm, store) = (
+        TestVm::new(access.clone()).unwrap(),
+        store::open(&access).unwrap(),
+    );
+    let backup = back_up(&vm, 0).unwrap();
+    let repository = format!("{}/1", vm.repository.folder);
+    store::extend_object_lock(&access, &vm.repository.folder).unwrap();
+    store.delete(&repository, FileKind::Config, "").unwrap();
+    store
+        .put(&repository, FileKind::Config, "", b"junk".to_vec())
+        .unwrap();
+    let mut lost = 1;
+    for kind in [FileKind::Key, FileKind::Snapshot, FileKind::Index, FileKind::Pack] {
+        for name in names(&*store, &repository, kind).unwrap() {
+            if matches!(kind, FileKind::Pack | FileKind::Index) {
+                store.put(&repository, kind, &name, b"junk".to_vec()).unwrap();
+            }
+            if kind != FileKind::Index {
+                store.delete(&repository, kind, &name).unwrap();
+            }
+            lost += 1;
+        }
+    }
+    assert!(vm.read_backup(&backup).is_err());
+
+    let first = store::undelete(&access, Duration::ZERO).unwrap();
+    assert_eq!((first.files, first.incomplete), (1, true));
+    let rest = store::undelete(&access, Duration::MAX).unwrap();
+    assert_eq!((rest.files, rest.incomplete), (lost - 1, false));
+    assert_eq!(store::undelete(&access, Duration::MAX).unwrap().files, 0);
+    assert!(vm.read_backup(&backup).unwrap() == disk(0));
+    assert_eq!(back_up(&vm, 1).unwrap().generation, 1);
+}
+
+#[test]
+fn recovery_reads_all_pages_of_versions() {
+    if !require(&[Capability::S3Server]) {
+        return;
+    }
+    let (_server, access) = Server::s3(1);
+    let store = store::open(&access).unwrap();
+    let stored = put_many(&*store).unwrap();
+    // The first page ends between the delete marker and the version of the middle one.
+    for name in [&stored[1], &stored[998], &stored[1099]] {
+        store.delete(REPOSITORY, FileKind::Pack, name).unwrap();
+    }
+    assert_eq!(store::undelete(&access, Duration::MAX).unwrap().files, 3);
+    assert_eq!(names(&*store, REPOSITORY, FileKind::Pack).unwrap(), stored);
+}

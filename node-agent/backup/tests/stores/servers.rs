@@ -1,0 +1,249 @@
+//! rclone, SeaweedFS, and a proxy that throttles.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use drover_capabilities::reserved_addr;
+use drover_http::{Client, Proxies};
+use drover_proto::v1::StoreAccess;
+use hyper::Request;
+use hyper::body::Bytes;
+use rusty_s3::{Bucket, Credentials, S3Action, UrlStyle};
+use tempfile::TempDir;
+
+use crate::common::{SECRET, USER, access};
+
+/// A server with its data. It is killed when this is dropped.
+pub struct Server {
+    child: Child,
+    pub addr: SocketAddr,
+    folder: TempDir,
+}
+
+impl Server {
+    fn start(command: &mut Command, addr: SocketAddr, folder: TempDir) -> Self {
+        let log = File::create(folder.path().join("log")).expect("a log file");
+        command
+            .env_clear()
+            .env("HOME", folder.path())
+            .current_dir(folder.path());
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        let child = command.spawn().expect("the server starts");
+        let mut server = Self { child, addr, folder };
+        server.wait_until(|| TcpStream::connect(addr).is_ok());
+        server
+    }
+
+    fn wait_until(&mut self, is_ready: impl Fn() -> bool) {
+        let start = Instant::now();
+        while !is_ready() {
+            let runs = matches!(self.child.try_wait(), Ok(None));
+            let log = self.folder.path().join("log");
+            assert!(
+                runs && start.elapsed() < Duration::from_secs(120),
+                "{}",
+                fs::read_to_string(log).unwrap_or_default()
+            );
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// `rclone serve restic` with these further options, and its store.
+    pub fn rest(options: &[&str]) -> (Self, StoreAccess) {
+        let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
+        let mut command = Command::new(on_path("rclone").expect("rclone is installed"));
+        command.args(["serve", "restic", "data", "--user", USER, "--pass", SECRET]);
+        command.arg(format!("--addr={addr}")).args(options);
+        (
+            Self::start(&mut command, addr, folder),
+            access(&format!("rest:http://{addr}/team")),
+        )
+    }
+
+    /// SeaweedFS with the bucket `vms`, and a store in it.
+    pub fn s3(object_lock_days: u32) -> (Self, StoreAccess) {
+        let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
+        let identities = serde_json::json!({"identities": [{
+            "name": "test",
+            "credentials": [{"accessKey": USER, "secretKey": SECRET}],
+            "actions": ["Admin", "Read", "Write", "List"],
+        }]});
+        fs::write(folder.path().join("s3.json"), identities.to_string()).expect("a file");
+        let mut command = Command::new(weed());
+        command.args([
+            "server",
+            "-dir=.",
+            "-ip=127.0.0.1",
+            "-ip.bind=127.0.0.1",
+            "-master.telemetry=false",
+        ]);
+        command.args([
+            "-master.peers=none",
+            "-master.volumeSizeLimitMB=64",
+            "-volume.max=100",
+            "-volume.minFreeSpace=1MiB",
+        ]);
+        command.args([
+            "-s3",
+            "-s3.config=s3.json",
+            "-s3.port.iceberg=0",
+            "-s3.localSocket=s3.sock",
+            "-filer.localSocket=filer.sock",
+        ]);
+        command.arg(format!("-s3.port={}", addr.port()));
+        for option in [
+            "master.port",
+            "master.port.grpc",
+            "volume.port",
+            "volume.port.grpc",
+            "filer.port",
+            "filer.port.grpc",
+            "s3.port.grpc",
+        ] {
+            command.arg(format!("-{option}={}", reserved_addr().port()));
+        }
+        let mut server = Self::start(&mut command, addr, folder);
+        server.wait_until(|| create_bucket(addr, object_lock_days > 0));
+        let mut store = access(&format!("s3:http://{addr}/vms/site"));
+        store.store.get_or_insert_default().object_lock_days = object_lock_days;
+        (server, store)
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn on_path(program: &str) -> Option<PathBuf> {
+    let folders = std::env::var_os("PATH")?;
+    std::env::split_paths(&folders)
+        .map(|folder| folder.join(program))
+        .find(|file| file.is_file())
+}
+
+/// SeaweedFS's program. If the machine lacks it, it is installed from conda-forge into the target folder, once.
+fn weed() -> PathBuf {
+    on_path("weed").unwrap_or_else(|| {
+        let prefix = Path::new(env!("CARGO_TARGET_TMPDIR")).join("seaweedfs");
+        fs::create_dir_all(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+        let lock = File::create(prefix.with_extension("lock")).expect("a lock file");
+        lock.lock().expect("a lock");
+        let complete = prefix.join("complete");
+        if !complete.exists() {
+            let _ = fs::remove_dir_all(&prefix);
+            let mut install = Command::new("micromamba");
+            install
+                .args(["create", "-y", "-q", "-c", "conda-forge", "-p"])
+                .arg(&prefix)
+                .arg("seaweedfs");
+            assert!(
+                install.status().is_ok_and(|status| status.success()),
+                "{install:?}"
+            );
+            fs::write(complete, "").expect("a file");
+        }
+        prefix.join("bin/weed")
+    })
+}
+
+fn bucket(addr: SocketAddr) -> (Bucket, Credentials) {
+    let endpoint = format!("http://{addr}").parse().expect("a URL");
+    let bucket = Bucket::new(endpoint, UrlStyle::Path, "vms", "us-east-1").expect("a bucket");
+    (bucket, Credentials::new(USER, SECRET))
+}
+
+/// The body of a successful answer.
+fn send<'a, A: S3Action<'a>>(mut action: A, headers: &[(&'static str, &'static str)]) -> Option<String> {
+    let mut request = Request::builder().method(A::METHOD.to_str());
+    for (name, value) in headers {
+        action.headers_mut().insert(*name, *value);
+        request = request.header(*name, *value);
+    }
+    let request = request.body(Bytes::new()).expect("a request");
+    let client = Client {
+        tls: None,
+        proxies: Proxies::default(),
+    };
+    let url = action.sign(Duration::from_secs(600));
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let answer = runtime
+        .block_on(client.fetch(&url, request, 1 << 20, Duration::from_secs(60)))
+        .ok()?;
+    answer
+        .status()
+        .is_success()
+        .then(|| String::from_utf8_lossy(answer.body()).into_owned())
+}
+
+fn create_bucket(addr: SocketAddr, has_object_lock: bool) -> bool {
+    let (bucket, credentials) = bucket(addr);
+    let headers = [("x-amz-bucket-object-lock-enabled", "true")];
+    send(
+        bucket.create_bucket(&credentials),
+        &headers[..usize::from(has_object_lock)],
+    )
+    .is_some()
+}
+
+/// The hours until the Object Lock of a file in the store ends; `None` if it has none.
+pub fn locked_hours(server: &Server, path: &str) -> Option<i64> {
+    let (bucket, credentials) = bucket(server.addr);
+    let key = format!("site/{path}");
+    let mut action = bucket.get_object(Some(&credentials), &key);
+    action.query_mut().insert("retention", "");
+    let answer = send(action, &[])?;
+    let (date, _) = answer.split_once("<RetainUntilDate>")?.1.split_once('<')?;
+    let until: jiff::Timestamp = date.parse().ok()?;
+    Some((until.as_second() - jiff::Timestamp::now().as_second()) / 3600)
+}
+
+/// A proxy that answers its first connections with these statuses, and forwards the others. Also returns their count.
+pub fn throttle(server: SocketAddr, statuses: &'static [u16]) -> (SocketAddr, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let addr = listener.local_addr().expect("an address");
+    let connections = Arc::new(AtomicUsize::new(0));
+    let counter = connections.clone();
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let status = statuses.get(counter.fetch_add(1, Ordering::Relaxed));
+            thread::spawn(move || match status {
+                Some(status) => refuse(&client, *status),
+                None => forward(&client, &TcpStream::connect(server)?),
+            });
+        }
+    });
+    (addr, connections)
+}
+
+fn refuse(mut client: &TcpStream, status: u16) -> io::Result<()> {
+    client.peek(&mut [0])?;
+    let body = "<Error><Code>SlowDown</Code></Error>";
+    let answer = format!(
+        "HTTP/1.1 {status} Busy\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    client.write_all(answer.as_bytes())?;
+    io::copy(&mut client, &mut io::sink()).map(drop)
+}
+
+fn forward(client: &TcpStream, server: &TcpStream) -> io::Result<()> {
+    let pass = |mut from: &TcpStream, mut to: &TcpStream| {
+        to.set_nodelay(true)?;
+        io::copy(&mut from, &mut to)?;
+        to.shutdown(Shutdown::Write)
+    };
+    thread::scope(|scope| {
+        scope.spawn(|| pass(server, client));
+        pass(client, server)
+    })
+}
