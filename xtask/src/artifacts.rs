@@ -29,6 +29,7 @@ const VMM: Daemon = ("drover-vmm", "drover-vmm");
 const CTL: Daemon = ("drover-ctl", "ctl");
 const CONTROLLER: Daemon = ("drover-controller", "drover-controller");
 const AGENT: Daemon = ("drover-node-agent", "drover-agent");
+const BACKUP: Daemon = ("drover-backup", "drover-backup");
 const SCALE: Daemon = ("drover-scale", "drover-scale");
 /// What the cluster tests and the benchmark of migrations start.
 const DAEMONS: [Daemon; 3] = [CONTROLLER, AGENT, VMM];
@@ -81,10 +82,10 @@ pub struct Plain {
     pub probe: PathBuf,
 }
 
-/// Builds what the demo runs.
-pub fn build_plain() -> Outcome<Plain> {
+/// Builds what the demo runs, and on request the worker that gives its cluster a backup store.
+pub fn build_plain(with_backups: bool) -> Outcome<Plain> {
     web::build()?;
-    build_programs(product())?;
+    build_programs(product().chain(with_backups.then_some(BACKUP.1)))?;
     let target = target_dir()?;
     Ok(Plain {
         ctl: target.join("debug/ctl"),
@@ -107,27 +108,27 @@ pub fn build_probe(target: &Path) -> Outcome<PathBuf> {
 
 /// Builds the programs of the runs with random failures.
 pub fn build_chaos() -> Outcome<()> {
-    build_programs(product().chain(["drover-soak", "drover-losses"]))?;
+    build_programs(product().chain([BACKUP.1, "drover-soak", "drover-losses"]))?;
     finish_chaos_build(&target_dir()?)
 }
 
 /// Puts the chaos binaries aside that were just built, and builds the probe.
 pub fn finish_chaos_build(target: &Path) -> Outcome<()> {
-    let programs = [&DAEMONS[..], &[CTL]].concat();
+    let programs = [&DAEMONS[..], &[CTL, BACKUP]].concat();
     put_aside(&target.join("debug"), &target.join("chaos-bin"), &programs)?;
     build_probe(target).map(drop)
 }
 
 /// Builds the programs as they are installed, or the VMM alone, and puts them aside; the folder where they are.
 pub fn build_installed(vmm_alone: bool) -> Outcome<PathBuf> {
-    let all = [&DAEMONS[..], &[CTL]].concat();
+    let all = [&DAEMONS[..], &[CTL, BACKUP]].concat();
     build_release(&all, if vmm_alone { &[VMM] } else { &all })
 }
 
 /// Like [`build_installed`], for `drover-scale` and the programs that it starts.
 pub fn build_scale() -> Outcome<PathBuf> {
     build_release(
-        &[&DAEMONS[..], &[CTL, SCALE]].concat(),
+        &[&DAEMONS[..], &[CTL, BACKUP, SCALE]].concat(),
         &[CONTROLLER, AGENT, CTL, SCALE],
     )
 }

@@ -58,7 +58,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     } else {
         Need::Demo
     })?;
-    let plain = build_plain()?;
+    let plain = build_plain(options.keep)?;
     let result = if options.keep {
         let cluster = Cluster::kept(plain);
         let result = play(&cluster, options)

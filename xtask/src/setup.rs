@@ -68,8 +68,10 @@ const TO_TEST: [Package; 7] = [
 ];
 
 /// Without these some tests of the other tiers are skipped.
-const TO_TEST_ALL: [Package; 11] = [
+const TO_TEST_ALL: [Package; 13] = [
     DPKG_DEV,
+    ["restic", "restic", "restic"],
+    ["rclone", "rclone", "rclone"],
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
     ["fdisk", "util-linux", "util-linux"],

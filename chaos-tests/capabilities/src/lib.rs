@@ -115,6 +115,12 @@ capabilities! {
     Tc = "tc",
     /// The programs `qemu-img` and `qemu-nbd`.
     QemuUtils = "qemu-utils",
+    /// The program `restic`.
+    Restic = "restic",
+    /// The program `rclone`.
+    Rclone = "rclone",
+    /// SeaweedFS is installed, or micromamba can install it.
+    S3Server = "s3-server",
     /// The program `mmdebstrap`.
     Mmdebstrap = "mmdebstrap",
     /// The programs that build and install Debian packages.
@@ -193,6 +199,9 @@ impl Capability {
             Self::Tc => installed(&["tc"], "iproute2"),
             Self::Openssl => installed(&["openssl"], "openssl"),
             Self::QemuUtils => installed(&["qemu-img", "qemu-nbd"], "qemu-utils"),
+            Self::Restic => installed(&["restic"], "restic"),
+            Self::Rclone => installed(&["rclone"], "rclone"),
+            Self::S3Server => programs::s3_server(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
             Self::Dpkg => programs::dpkg(),
             Self::Systemd => programs::systemd(),

@@ -70,6 +70,13 @@ pub fn chromium() -> Probe {
     installed(&[&browser], "chromium")
 }
 
+pub fn s3_server() -> Probe {
+    let missing =
+        "SeaweedFS's program weed is not installed, nor is micromamba, which gets it from conda-forge";
+    let found = find("weed").or_else(|| find("micromamba"));
+    found.map(drop).ok_or_else(|| missing.to_owned())
+}
+
 pub fn spin() -> Probe {
     installed(&["spin"], "spin")?;
     installed(&["gcc"], "gcc")

@@ -17,6 +17,7 @@ mod job;
 mod layout;
 mod listing;
 mod lock;
+mod maintain;
 mod reader;
 mod repository;
 mod restore;

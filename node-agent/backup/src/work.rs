@@ -9,7 +9,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::job::{Job, Timing};
 use crate::tasks::Progress;
-use crate::{backup, listing, restore, store};
+use crate::{backup, listing, maintain, restore, store};
 
 /// Does the work of a request. `socket` carries the disk stream or file, and `ready` is called before a backup reads it.
 ///
@@ -67,7 +67,10 @@ pub fn serve(
             restore::restore(&job, given(&work.repository)?, work, socket)?;
             result.job = Some(BackupJobResult::default());
         }
-        Work::Maintain(_) => return Err(lacks("work that this version knows")),
+        Work::Maintain(work) => {
+            given(&work.repository)?;
+            result.job = Some(maintain::run(access, work, &job.scratch)?);
+        }
         Work::Undelete(work) => {
             result.undeleted = Some(store::undelete(
                 access,

@@ -144,6 +144,7 @@ pub const SUITES: &[Suite] = &[
         minutes: 6,
         paths: &[],
         content: Content::Tests(&[
+            light("drover-backup "),
             light("drover-bench::bin/"),
             light("drover-capabilities"),
             light("drover-chaos-cluster "),
@@ -596,6 +597,13 @@ pub const SUITES: &[Suite] = &[
             "chaos-tests/firmware/",
         ],
         content: Content::Jobs(python::firmware_bios),
+    },
+    Suite {
+        name: "backup-stores",
+        tier: Tier::Rotating,
+        minutes: 3,
+        paths: &["node-agent/backup/", "lib/backup-protocol/", "lib/http/"],
+        content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
     },
     Suite {
         name: "firmware-uefi",
