@@ -192,3 +192,31 @@ impl Zeros {
         Ok(id)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn a_folder_has_each_part_at_most_once(names in prop::collection::vec("0?[0-9]|\\.\\.|-1|", 0..5), count in 0..12u64) {
+            let nodes = names.iter().map(|name| Node::folder(name.clone(), Id::of(name.as_bytes())));
+            if let Ok(children) = parse_folder(&tree::encode(nodes.collect()), count) {
+                prop_assert_eq!(children.len() as u64, count);
+                prop_assert_eq!(children.iter().flatten().count(), names.len());
+            }
+        }
+
+        #[test]
+        fn a_segment_has_exactly_its_blocks(size in 1..300_000u64, count in 0..6usize, claims_more: bool) {
+            let json = segment_tree(size + u64::from(claims_more), vec![Id::of(b""); count]);
+            let is_right = !claims_more && count as u64 == size.div_ceil(64 << 10);
+            prop_assert_eq!(parse_segment(&json, Geometry(size), 0).is_ok(), is_right);
+        }
+    }
+}
