@@ -84,7 +84,7 @@ proptest! {
     }
 
     #[test]
-    fn a_blob_opens_only_unchanged_and_under_its_hash(byte: u8, length in 1..300usize, at: prop::sample::Index, bit in 0..8) {
+    fn a_blob_opens_only_unchanged_and_under_its_hash(byte: u8, length in 1..300usize, at: prop::sample::Index, bit in 0..8u8) {
         let (cipher, content) = (cipher(), vec![byte; length]);
         let mut blob = cipher.seal_blob(Id::of(&content), &content).unwrap();
         let open = |id, bytes: &[u8]| cipher.open_blob(id, bytes, blob.uncompressed_length);
@@ -92,7 +92,7 @@ proptest! {
         prop_assert!(open(Id::of(b"other"), &blob.bytes).is_err());
         let at = at.index(blob.bytes.len());
         prop_assert!(open(blob.id, &blob.bytes[..at]).is_err());
-        blob.bytes[at] ^= 1 << bit;
+        blob.bytes[at] ^= 1u8 << bit;
         prop_assert!(open(blob.id, &blob.bytes).is_err());
     }
 

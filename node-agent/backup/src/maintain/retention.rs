@@ -9,12 +9,12 @@ use std::collections::HashSet;
 use drover_proto::v1::{BackupRetention, PolicyRetention, VmBackup};
 use drover_proto::{ApiError, Code};
 use jiff::tz::TimeZone;
-use jiff::{Timestamp, Zoned};
+use jiff::{Timestamp, ZonedDateTime};
 
 /// Identifies an hour, a day, a week, a month or a year.
 type Period = (i16, i16, i8, i32);
 
-fn hour(time: &Zoned) -> Period {
+fn hour(time: &ZonedDateTime) -> Period {
     // The hour that is repeated at the end of daylight saving time counts twice.
     (
         time.year(),
@@ -24,20 +24,20 @@ fn hour(time: &Zoned) -> Period {
     )
 }
 
-fn day(time: &Zoned) -> Period {
+fn day(time: &ZonedDateTime) -> Period {
     (time.year(), time.day_of_year(), 0, 0)
 }
 
-fn week(time: &Zoned) -> Period {
+fn week(time: &ZonedDateTime) -> Period {
     let date = time.date().iso_week_date();
     (date.year(), date.week().into(), 0, 0)
 }
 
-fn month(time: &Zoned) -> Period {
+fn month(time: &ZonedDateTime) -> Period {
     (time.year(), time.month().into(), 0, 0)
 }
 
-fn year(time: &Zoned) -> Period {
+fn year(time: &ZonedDateTime) -> Period {
     (time.year(), 0, 0, 0)
 }
 
@@ -69,7 +69,7 @@ pub(super) fn expired(
             .filter(|(_, backup)| backup.policy == policy.policy && backup.time_ms <= now_ms);
         let dated = own.filter_map(|(position, backup)| {
             let time = Timestamp::from_millisecond(backup.time_ms.try_into().ok()?).ok()?;
-            Some((position, time.to_zoned(zone.clone())))
+            Some((position, time.to_zoned_datetime(zone.clone())))
         });
         let dated: Vec<_> = dated.collect();
         governed.extend(dated.iter().map(|(position, _)| *position));
@@ -95,11 +95,11 @@ fn zone_of(policy: &PolicyRetention) -> Result<TimeZone, ApiError> {
 }
 
 /// The positions that one of the rules keeps.
-fn selected(mut dated: Vec<(usize, Zoned)>, keep: &BackupRetention) -> Vec<usize> {
+fn selected(mut dated: Vec<(usize, ZonedDateTime)>, keep: &BackupRetention) -> Vec<usize> {
     let last = dated.iter().take(keep.last.max(1) as usize);
     let mut kept: Vec<usize> = last.map(|(position, _)| *position).collect();
     dated.sort_by_key(|(_, time)| Reverse(time.timestamp()));
-    let periods: [fn(&Zoned) -> Period; 5] = [hour, day, week, month, year];
+    let periods: [fn(&ZonedDateTime) -> Period; 5] = [hour, day, week, month, year];
     let counts = [keep.hourly, keep.daily, keep.weekly, keep.monthly, keep.yearly];
     for (period, count) in periods.into_iter().zip(counts) {
         let mut seen = HashSet::new();
