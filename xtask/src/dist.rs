@@ -16,11 +16,18 @@ use crate::tool::{ask, command, succeeds};
 use crate::{Outcome, artifacts, web};
 
 const USAGE: &str = "usage: cargo xtask dist [--binaries DIR] [--out DIR] [--revision N] [--verify]";
-const PROGRAMS: [&str; 4] = ["ctl", "drover-controller", "drover-agent", "drover-vmm"];
+const PROGRAMS: [&str; 5] = [
+    "ctl",
+    "drover-controller",
+    "drover-agent",
+    "drover-vmm",
+    "drover-backup",
+];
 /// The crates of each package's programs.
 const CTL_CRATES: &[&str] = &["drover-ctl", "drover-probe"];
 const CONTROLLER_CRATES: &[&str] = &["drover-controller"];
 const AGENT_CRATES: &[&str] = &["drover-node-agent", "drover-vmm"];
+const BACKUP_CRATES: &[&str] = &["drover-backup"];
 /// The controller and its RocksDB; `deploy/debian/controller.sh` has the same.
 const PRIVATE_DIR: &str = "usr/lib/drover";
 const COMPLETIONS: [(&str, &str); 3] = [
@@ -75,7 +82,7 @@ impl Options {
     }
 }
 
-/// Makes the three packages and prints their paths.
+/// Makes the four packages and prints their paths.
 pub fn run(words: &[&str]) -> Outcome<()> {
     let options = Options::parse(words)?;
     if options.verify {
@@ -108,6 +115,7 @@ pub fn run(words: &[&str]) -> Outcome<()> {
         (ctl(&out, &binaries, &probe)?, CTL_CRATES),
         (controller(&out, &binaries)?, CONTROLLER_CRATES),
         (agent(&out, &binaries)?, AGENT_CRATES),
+        (backup(&out, &binaries)?, BACKUP_CRATES),
     ] {
         tree.notice("crates", &dependencies.notices(crates)?)?;
         let package = tree.pack(&version)?;
@@ -200,6 +208,15 @@ fn agent(out: &Path, binaries: &Path) -> Outcome<Tree> {
         "deploy/debian/devices.link",
         "usr/lib/systemd/network/60-drover.link",
     )?;
+    Ok(tree)
+}
+
+fn backup(out: &Path, binaries: &Path) -> Outcome<Tree> {
+    let mut tree = Tree::new(out, "drover-backup")?;
+    tree.binary(&binaries.join("drover-backup"), "usr/bin/drover-backup")?;
+    tree.add("deploy/man/drover-backup.8", "usr/share/man/man8/drover-backup.8")?;
+    // A daemon can write below this folder only if it exists when the daemon starts.
+    tree.folder("var/lib/drover/backups")?;
     Ok(tree)
 }
 

@@ -23,7 +23,10 @@ fn an_increment_builds_on_the_last_backup_and_stores_only_its_changes() {
     let (first, original) = (fixture.take(&whole_stream(&disk)[..]).unwrap(), disk.clone());
     let second = fixture.increment(&mut disk, 2, &[3]).unwrap();
     let (ready, backup) = (first.ready.clone().unwrap(), second.backup());
-    assert_eq!((&ready.base[..], &ready.no_base[..]), ("", "this is the first backup"));
+    assert_eq!(
+        (&ready.base[..], &ready.no_base[..]),
+        ("", "this is the first backup")
+    );
     assert_eq!(second.ready.unwrap().base, ready.instant);
     assert!(backup.bytes_stored < BLOCK as u64, "{backup:?}");
     assert!(fixture.vm.read_backup(&backup).unwrap() == disk);
@@ -46,7 +49,10 @@ fn the_latest_backup_is_the_last_one_even_if_the_clock_went_back() {
         vm.run(Work::List(work), io::empty())
     };
     let result = describe("latest").unwrap().result;
-    assert_eq!((result.backups, result.vm), (vec![last], vm.backup_work("", 0).vm));
+    assert_eq!(
+        (result.backups, result.vm),
+        (vec![last], vm.backup_work("", 0).vm)
+    );
     assert_eq!(code(describe("0123abcd")), Code::BackupNotFound);
 }
 
@@ -55,7 +61,9 @@ fn a_repeated_job_returns_its_backup() {
     let Fixture { folder: _folder, vm } = Fixture::new();
     let mut work = vm.backup_work("", 1);
     work.job = "job".into();
-    let first = vm.run(Work::Backup(work.clone()), &whole_stream(&[1])[..]).unwrap();
+    let first = vm
+        .run(Work::Backup(work.clone()), &whole_stream(&[1])[..])
+        .unwrap();
     let again = vm.run(Work::Backup(work), io::empty()).unwrap();
     assert_eq!((again.backup(), again.ready), (first.backup(), None));
 }
@@ -71,8 +79,16 @@ fn an_audit_counts_and_stores_changes_without_a_mark() {
         length: BLOCK as u64,
         marked,
     };
-    let pieces = [data(0, &disk[..BLOCK], true), data(BLOCK, &disk[BLOCK..3 * BLOCK], false), zeros(3, true), zeros(4, false)];
-    let backup = fixture.take(&testing::stream(disk.len() as u64, Extent::Audit, pieces)[..]).unwrap().backup();
+    let pieces = [
+        data(0, &disk[..BLOCK], true),
+        data(BLOCK, &disk[BLOCK..3 * BLOCK], false),
+        zeros(3, true),
+        zeros(4, false),
+    ];
+    let backup = fixture
+        .take(&testing::stream(disk.len() as u64, Extent::Audit, pieces)[..])
+        .unwrap()
+        .backup();
     assert_eq!(backup.disks[0].untracked_blocks, 3, "blocks 1, 4 and 5");
     assert!(fixture.vm.read_backup(&backup).unwrap() == disk);
 }
@@ -110,7 +126,10 @@ fn damage_to_the_parent_begins_a_new_generation() {
         }
         let next = fixture.take(&whole_stream(&disk)[..]).unwrap();
         let ready = next.ready.clone().unwrap();
-        assert!(ready.base.is_empty() && ready.no_base.contains("damage"), "{kind}: {ready:?}");
+        assert!(
+            ready.base.is_empty() && ready.no_base.contains("damage"),
+            "{kind}: {ready:?}"
+        );
         assert_eq!(next.backup().generation, 2);
         assert!(fixture.vm.read_backup(&next.backup()).unwrap() == disk);
         let problems = fixture.vm.list().unwrap().problems;
@@ -135,14 +154,20 @@ fn the_newest_generation_is_found_after_an_old_one_was_deleted() {
 fn a_backup_whose_lock_was_removed_leaves_no_snapshot() {
     let fixture = Fixture::new();
     let unlock = || fs::remove_file(&fixture.files("locks")[0]).unwrap();
-    assert_eq!(code(fixture.take(before_end(&whole_stream(&[1]), unlock))), Code::BackupInterrupted);
+    assert_eq!(
+        code(fixture.take(before_end(&whole_stream(&[1]), unlock))),
+        Code::BackupInterrupted
+    );
     assert!(fixture.files("snapshots").is_empty() && fixture.files("index").is_empty());
 }
 
 #[test]
 fn changes_without_a_base_are_refused() {
     let fixture = Fixture::new();
-    assert_eq!(code(fixture.increment(&mut [0; BLOCK], 1, &[0])), Code::InvalidArgument);
+    assert_eq!(
+        code(fixture.increment(&mut [0; BLOCK], 1, &[0])),
+        Code::InvalidArgument
+    );
     assert!(fixture.files("snapshots").is_empty());
 }
 
@@ -155,7 +180,10 @@ fn a_store_opens_only_with_its_key_and_its_folder() {
             folder: "key-check".into(),
             password: password.into(),
         });
-        vm.run(Work::OpenStore(WorkerOpenStore { key_check, create }), io::empty())
+        vm.run(
+            Work::OpenStore(WorkerOpenStore { key_check, create }),
+            io::empty(),
+        )
     };
     let password = vm.repository.password.clone();
     for create in [false, true] {

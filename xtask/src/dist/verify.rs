@@ -27,7 +27,7 @@ pub fn run(out: &Path, packages: &[PathBuf]) -> Outcome<()> {
         "apt-get install -y --no-install-recommends /tmp/drover-*.deb; \
          for program in {programs}; do $program --version; done; \
          grep -q drover-keeper /usr/bin/drover-agent; \
-         apt-get purge -y drover-agent drover-controller drover-ctl; \
+         apt-get purge -y drover-agent drover-backup drover-controller drover-ctl; \
          for program in {programs}; do test ! -e /usr/bin/$program; done"
     );
     // Without a mirror, mmdebstrap takes its default.

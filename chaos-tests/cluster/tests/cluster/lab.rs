@@ -22,7 +22,13 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-const PROGRAMS: [&str; 4] = ["drover-controller", "drover-agent", "drover-vmm", "ctl"];
+const PROGRAMS: [&str; 5] = [
+    "drover-controller",
+    "drover-agent",
+    "drover-vmm",
+    "drover-backup",
+    "ctl",
+];
 
 pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")

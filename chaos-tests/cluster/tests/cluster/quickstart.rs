@@ -120,6 +120,7 @@ fn assert_packages_have_notices(lab: &Lab) {
     for (file, words) in [
         ("drover-ctl/copyright.crates", "Tokio Contributors"),
         ("drover-agent/copyright.crates", "kvm-ioctls"),
+        ("drover-backup/copyright.crates", "rusty-s3"),
         ("drover-controller/copyright.crates", "openraft"),
         ("drover-controller/copyright.console", "noVNC"),
     ] {
@@ -141,7 +142,7 @@ fn install(lab: &Lab) {
     );
     let files = lab.on(
         "node1",
-        "dpkg --listfiles drover-ctl drover-controller drover-agent",
+        "dpkg --listfiles drover-ctl drover-controller drover-agent drover-backup",
     );
     for file in [
         "man1/ctl-vm.1.gz",
@@ -150,6 +151,7 @@ fn install(lab: &Lab) {
         "userfaultfd.rules",
         "tmpfiles.d/drover-agent.conf",
         "60-drover.link",
+        "/usr/bin/drover-backup",
     ] {
         assert_has(&files, file);
     }
@@ -158,11 +160,21 @@ fn install(lab: &Lab) {
         depends.contains("libstdc++") && !depends.contains("rocksdb"),
         "{depends}"
     );
+    for daemon in ["agent", "controller"] {
+        let writable = format!("systemctl show --property ReadWritePaths drover-{daemon}");
+        assert_has(&lab.on("node1", &writable), "/var/lib/drover/backups");
+    }
+    lab.on("node1", "test -d /var/lib/drover/backups");
 }
 
 /// Boots machines, and installs the packages on the page's three. `None` if the test is skipped.
 pub fn installed_or_skip(machines: &[(&str, &str)]) -> Option<Lab> {
-    if !require(&[Capability::Kvm, Capability::Dpkg, Capability::Nft]) {
+    if !require(&[
+        Capability::Kvm,
+        Capability::Dpkg,
+        Capability::Nft,
+        Capability::Restic,
+    ]) {
         return None;
     }
     let lab = Lab::or_skip(machines)?;
@@ -511,7 +523,10 @@ fn remove(lab: &Lab, host: &str) {
     await_reports(lab);
     lab.on(host, &format!("ctl host drain {host}"));
     lab.await_on(host, "! pgrep drover-vmm", |_| true);
-    lab.on(host, "apt remove -y drover-agent drover-controller drover-ctl");
+    lab.on(
+        host,
+        "apt remove -y drover-agent drover-backup drover-controller drover-ctl",
+    );
     assert_eq!(
         lab.on(
             host,

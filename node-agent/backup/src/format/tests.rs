@@ -39,16 +39,30 @@ fn snapshot(name: &str) -> Snapshot {
 
 #[test]
 fn a_key_file_opens_only_with_its_password() {
-    let file = MasterKey::derive("password", "vms/a/1").to_file("password").unwrap();
+    let file = MasterKey::derive("password", "vms/a/1")
+        .to_file("password")
+        .unwrap();
     assert!(MasterKey::from_file(&file, "other").unwrap().is_none());
     let opened = MasterKey::from_file(&file, "password").unwrap().unwrap();
-    assert_eq!(opened.cipher().decrypt(&mut cipher().encrypt(b"text")).unwrap(), b"text");
+    assert_eq!(
+        opened.cipher().decrypt(&mut cipher().encrypt(b"text")).unwrap(),
+        b"text"
+    );
 }
 
 #[test]
 fn costly_key_derivations_are_refused() {
-    let file = MasterKey::derive("password", "vms/a/1").to_file("password").unwrap();
-    for (field, value) in [("N", 1u64 << 40), ("N", 0), ("N", 1000), ("r", 0), ("r", 1 << 20), ("p", 1 << 20)] {
+    let file = MasterKey::derive("password", "vms/a/1")
+        .to_file("password")
+        .unwrap();
+    for (field, value) in [
+        ("N", 1u64 << 40),
+        ("N", 0),
+        ("N", 1000),
+        ("r", 0),
+        ("r", 1 << 20),
+        ("p", 1 << 20),
+    ] {
         let mut json: Value = from_json(&file).unwrap();
         json[field] = value.into();
         let error = MasterKey::from_file(&to_json(&json), "password").err().unwrap();
@@ -61,9 +75,15 @@ fn decompression_stops_at_the_limit() {
     let (cipher, bomb) = (cipher(), vec![b' '; 1 << 20]);
     let file = cipher.seal_file(&bomb).unwrap();
     assert_eq!(cipher.open_file(file.clone(), bomb.len()).unwrap(), bomb);
-    assert_eq!(cipher.open_file(file, bomb.len() - 1).unwrap_err().code, Code::BackupDamaged);
+    assert_eq!(
+        cipher.open_file(file, bomb.len() - 1).unwrap_err().code,
+        Code::BackupDamaged
+    );
     let blob = cipher.seal_blob(Id::of(&bomb), &bomb).unwrap();
-    assert_eq!(cipher.open_blob(blob.id, &blob.bytes, 4096).unwrap_err().code, Code::BackupDamaged);
+    assert_eq!(
+        cipher.open_blob(blob.id, &blob.bytes, 4096).unwrap_err().code,
+        Code::BackupDamaged
+    );
 }
 
 #[test]

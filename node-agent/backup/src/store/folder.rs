@@ -91,7 +91,7 @@ impl Folder {
             ),
             ErrorKind::ReadOnlyFilesystem => (
                 Code::StoreRefused,
-                "mount it writable, and add it to ReadWritePaths= of drover-agent and drover-controller",
+                "mount it writable below /var/lib/drover/backups, or add it to ReadWritePaths= of both daemons",
             ),
             ErrorKind::NotFound | ErrorKind::NotADirectory => (
                 Code::StoreRefused,

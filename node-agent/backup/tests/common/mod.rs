@@ -34,7 +34,11 @@ impl Fixture {
     pub fn files(&self, kind: &str) -> Vec<PathBuf> {
         let (mut files, mut folders) = (Vec::new(), vec![self.repository().join(kind)]);
         while let Some(folder) = folders.pop() {
-            for path in fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path()) {
+            for path in fs::read_dir(folder)
+                .into_iter()
+                .flatten()
+                .map(|entry| entry.unwrap().path())
+            {
                 if path.is_dir() {
                     folders.push(path);
                 } else if path.file_name().unwrap().len() == 64 {
@@ -47,7 +51,8 @@ impl Fixture {
     }
 
     pub fn take(&self, stream: impl Read) -> Result<Outcome, ApiError> {
-        self.vm.run(Work::Backup(self.vm.backup_work("", 1_700_000_000_000)), stream)
+        self.vm
+            .run(Work::Backup(self.vm.backup_work("", 1_700_000_000_000)), stream)
     }
 
     /// Overwrites these blocks of the disk, and backs up only them.
@@ -61,7 +66,9 @@ pub fn change(disk: &mut [u8], seed: u64, blocks: &[usize]) -> Vec<u8> {
     for block in blocks {
         disk[block * BLOCK..][..BLOCK].copy_from_slice(&testing::sample(seed << 32 | *block as u64, BLOCK));
     }
-    let frames = blocks.iter().map(|block| data(block * BLOCK, &disk[block * BLOCK..][..BLOCK], true));
+    let frames = blocks
+        .iter()
+        .map(|block| data(block * BLOCK, &disk[block * BLOCK..][..BLOCK], true));
     testing::stream(disk.len() as u64, Extent::Changes, frames)
 }
 

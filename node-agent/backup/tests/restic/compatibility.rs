@@ -22,7 +22,13 @@ fn restic_checks_and_restores_disks_with_holes_repeats_and_odd_sizes() {
     let mut work = fixture.vm.backup_work("nightly", 1_700_000_000_000);
     let mut stream = Vec::new();
     for (slot, content) in [(KERNEL_SLOT, &kernel[..]), (KERNEL_SLOT + 1, &[])] {
-        work.disks.insert(0, BackupDisk { slot, ..BackupDisk::default() });
+        work.disks.insert(
+            0,
+            BackupDisk {
+                slot,
+                ..BackupDisk::default()
+            },
+        );
         let header = DiskHeader {
             slot,
             size_bytes: content.len() as u64,
@@ -35,14 +41,22 @@ fn restic_checks_and_restores_disks_with_holes_repeats_and_odd_sizes() {
         }
     }
     stream.extend(whole_stream(&disk));
-    let backup = fixture.vm.run(Work::Backup(work.clone()), &stream[..]).unwrap().backup();
+    let backup = fixture
+        .vm
+        .run(Work::Backup(work.clone()), &stream[..])
+        .unwrap()
+        .backup();
 
     fixture.run_restic("check --read-data");
     fixture.assert_restores(&backup, &disk);
     assert!(fixture.dump(&backup, KERNEL_SLOT) == kernel);
-    let summary: serde_json::Value = serde_json::from_slice(&fixture.run_restic("dump latest /vm.json")).unwrap();
+    let summary: serde_json::Value =
+        serde_json::from_slice(&fixture.run_restic("dump latest /vm.json")).unwrap();
     assert_eq!(summary["name"], "web");
-    assert_eq!(summary["backed_up_vm"], BASE64_STANDARD.encode(work.vm.unwrap().encode_to_vec()));
+    assert_eq!(
+        summary["backed_up_vm"],
+        BASE64_STANDARD.encode(work.vm.unwrap().encode_to_vec())
+    );
 }
 
 #[test]
@@ -56,7 +70,11 @@ fn restic_restores_a_saved_file() {
     };
     let short = fixture.vm.run(Work::SaveFile(work.clone()), &content[1..]);
     assert_eq!(short.unwrap_err().code, Code::BackupInterrupted);
-    let backup = fixture.vm.run(Work::SaveFile(work), &content[..]).unwrap().backup();
+    let backup = fixture
+        .vm
+        .run(Work::SaveFile(work), &content[..])
+        .unwrap()
+        .backup();
     assert_eq!(backup.policy, "cluster");
     assert_eq!(fixture.vm.list().unwrap().backups, [backup]);
     fixture.run_restic("check --read-data");
@@ -69,8 +87,13 @@ fn increments_continue_after_restic_has_repacked() {
     let original = disk.clone();
     let mut last = fixture.take(&whole_stream(&disk)[..]).unwrap();
     for round in 2..5 {
-        let next = fixture.increment(&mut disk, round, &[round as usize, 300, 511]).unwrap();
-        assert_eq!(next.ready.clone().unwrap().base, last.ready.clone().unwrap().instant);
+        let next = fixture
+            .increment(&mut disk, round, &[round as usize, 300, 511])
+            .unwrap();
+        assert_eq!(
+            next.ready.clone().unwrap().base,
+            last.ready.clone().unwrap().instant
+        );
         assert!(next.backup().bytes_stored < 3 * BLOCK as u64);
         fixture.run_restic(&format!("forget {} --prune --max-unused 0", last.backup().id));
         fixture.run_restic("check --read-data");
@@ -123,10 +146,22 @@ fn a_damaged_pack_fails_the_restore_and_is_not_inherited() {
         } else {
             flip_bit(&pack);
         }
-        assert!(!fixture.restic("check --read-data").output().unwrap().status.success());
+        assert!(
+            !fixture
+                .restic("check --read-data")
+                .output()
+                .unwrap()
+                .status
+                .success()
+        );
         let error = fixture.vm.read_backup(&backup).unwrap_err();
         assert_eq!(error.code, Code::BackupDamaged);
-        assert!(error.message.contains(&pack.file_name().unwrap().to_str().unwrap()[..8]), "{error}");
+        assert!(
+            error
+                .message
+                .contains(&pack.file_name().unwrap().to_str().unwrap()[..8]),
+            "{error}"
+        );
         let next = fixture.vm.write_backup(&disk, "", 2).unwrap();
         assert_eq!(next.generation, 2);
         assert!(fixture.vm.read_backup(&next).unwrap() == disk);
@@ -143,10 +178,16 @@ fn keys_and_snapshots_that_restic_adds_do_no_harm() {
     fixture.run_restic(&format!("backup {}", file.display()));
     fixture.vm.repository.password = "second".into();
     assert_eq!(fixture.vm.list().unwrap().backups, [backup]);
-    let next = fixture.take(&testing::stream(1, Extent::Changes, [])[..]).unwrap().backup();
+    let next = fixture
+        .take(&testing::stream(1, Extent::Changes, [])[..])
+        .unwrap()
+        .backup();
     fixture.assert_restores(&next, &[1]);
 
     fixture.vm.repository.password = "wrong".into();
     assert!(!fixture.restic("snapshots").output().unwrap().status.success());
-    assert_eq!(fixture.vm.read_backup(&next).unwrap_err().code, Code::WrongRecoveryKey);
+    assert_eq!(
+        fixture.vm.read_backup(&next).unwrap_err().code,
+        Code::WrongRecoveryKey
+    );
 }

@@ -18,7 +18,11 @@ type Model = BTreeMap<usize, u8>;
 
 /// Blocks at the edges of segments and groups.
 fn edge() -> impl Strategy<Value = usize> {
-    (0..3usize, prop::sample::select(&[0, 256, 512, 65_280][..]), 0..4usize)
+    (
+        0..3usize,
+        prop::sample::select(&[0, 256, 512, 65_280][..]),
+        0..4usize,
+    )
         .prop_map(|(group, segment, block)| (group * 65_536 + segment + block).saturating_sub(2))
 }
 
@@ -35,13 +39,15 @@ struct Step {
 fn step() -> impl Strategy<Value = Step> {
     let extents = prop::sample::select(&[Extent::Changes, Extent::Changes, Extent::Whole, Extent::Audit][..]);
     let written = prop::collection::btree_map(edge(), 0..4u8, 0..12);
-    (edge(), (edge(), edge()), written, extents, any::<bool>()).prop_map(|(blocks, discarded, written, extent, fails_first)| Step {
-        blocks,
-        discarded,
-        written,
-        extent,
-        fails_first,
-    })
+    (edge(), (edge(), edge()), written, extents, any::<bool>()).prop_map(
+        |(blocks, discarded, written, extent, fails_first)| Step {
+            blocks,
+            discarded,
+            written,
+            extent,
+            fails_first,
+        },
+    )
 }
 
 /// Changes the model, and returns the stream.
@@ -56,11 +62,25 @@ fn apply(step: &Step, model: &mut Model, blocks: usize, extent: Extent) -> Vec<u
     let unmarked = model.iter().filter(|_| extent != Extent::Changes);
     let mut pieces = BTreeMap::new();
     for (block, byte) in unmarked.chain(&written) {
-        pieces.insert(*block, data(block * BLOCK, &contents[usize::from(*byte)], written.contains_key(block)));
+        pieces.insert(
+            *block,
+            data(
+                block * BLOCK,
+                &contents[usize::from(*byte)],
+                written.contains_key(block),
+            ),
+        );
     }
     if !discarded.is_empty() {
         let (offset, length) = ((discarded.start * BLOCK) as u64, (discarded.len() * BLOCK) as u64);
-        pieces.insert(discarded.start, Frame::Zeros { offset, length, marked: true });
+        pieces.insert(
+            discarded.start,
+            Frame::Zeros {
+                offset,
+                length,
+                marked: true,
+            },
+        );
     }
     testing::stream((blocks * BLOCK) as u64, extent, pieces.into_values())
 }
@@ -71,7 +91,9 @@ fn restored(fixture: &Fixture, backup: &VmBackup) -> Model {
     let (mut stream, mut model) = (StreamReader::new(&output[..]), Model::new());
     loop {
         match stream.next_frame().unwrap() {
-            Frame::Data { offset, data, .. } => model.extend((offset as usize / BLOCK..).zip(data.iter().copied().step_by(BLOCK))),
+            Frame::Data { offset, data, .. } => {
+                model.extend((offset as usize / BLOCK..).zip(data.iter().copied().step_by(BLOCK)))
+            }
             Frame::End(_) => return model,
             _ => {}
         }

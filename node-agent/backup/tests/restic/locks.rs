@@ -18,14 +18,22 @@ use crate::common::{BLOCK, Fixture, SEGMENT, before_end};
 fn lock_elsewhere(fixture: &Fixture, exclusive: bool, age_minutes: i64) {
     let key: Value = serde_json::from_slice(&fixture.run_restic("--no-lock cat masterkey")).unwrap();
     let parts = [&key["encrypt"], &key["mac"]["k"], &key["mac"]["r"]];
-    let key = parts.map(|part| BASE64_STANDARD.decode(part.as_str().unwrap()).unwrap()).concat();
+    let key = parts
+        .map(|part| BASE64_STANDARD.decode(part.as_str().unwrap()).unwrap())
+        .concat();
     let time = (Timestamp::now() - SignedDuration::from_mins(age_minutes)).to_string();
     let lock = json!({"time": time, "exclusive": exclusive, "hostname": "far\u{1b}[2J", "pid": 7});
     let (nonce, mut text) = ([1; 16], lock.to_string().into_bytes());
     let cipher = Aes256CtrPoly1305Aes::new(key[..].into());
-    let tag = cipher.encrypt_in_place_detached(&nonce.into(), &[], &mut text).unwrap();
+    let tag = cipher
+        .encrypt_in_place_detached(&nonce.into(), &[], &mut text)
+        .unwrap();
     let file = [&nonce[..], &text, &tag].concat();
-    fs::write(fixture.repository().join("locks").join(store::sha256_hex(&file)), file).unwrap();
+    fs::write(
+        fixture.repository().join("locks").join(store::sha256_hex(&file)),
+        file,
+    )
+    .unwrap();
 }
 
 #[test]
@@ -38,9 +46,15 @@ fn a_prune_during_a_backup_is_refused_also_after_a_refresh() {
             std::thread::sleep(Duration::from_millis(10));
         }
         let output = fixture.restic("prune").output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stderr).contains("already locked"), "{output:?}");
+        assert!(
+            String::from_utf8_lossy(&output.stderr).contains("already locked"),
+            "{output:?}"
+        );
     };
-    let backup = fixture.take(before_end(&whole_stream(&disk), prune)).unwrap().backup();
+    let backup = fixture
+        .take(before_end(&whole_stream(&disk), prune))
+        .unwrap()
+        .backup();
     fixture.assert_restores(&backup, &disk);
 }
 
@@ -72,7 +86,12 @@ fn only_stale_and_unreadable_shared_locks_are_removed() {
     let fresh = fixture.files("locks");
     lock_elsewhere(&fixture, false, 31);
     fs::write(fixture.repository().join("locks").join("0".repeat(64)), "").unwrap();
-    catalog::remove_stale_locks(&store::open(&fixture.vm.store).unwrap(), &fixture.vm.repository, 1).unwrap();
+    catalog::remove_stale_locks(
+        &store::open(&fixture.vm.store).unwrap(),
+        &fixture.vm.repository,
+        1,
+    )
+    .unwrap();
     assert_eq!(fixture.files("locks"), fresh);
 }
 
@@ -82,7 +101,10 @@ fn an_exclusive_lock_refuses_jobs_but_not_listings() {
     fixture.vm.timing.lock.wait = Duration::ZERO;
     let backup = fixture.vm.write_backup(&[1], "", 1).unwrap();
     lock_elsewhere(&fixture, true, 1);
-    for error in [fixture.vm.write_backup(&[2], "", 2).unwrap_err(), fixture.vm.read_backup(&backup).unwrap_err()] {
+    for error in [
+        fixture.vm.write_backup(&[2], "", 2).unwrap_err(),
+        fixture.vm.read_backup(&backup).unwrap_err(),
+    ] {
         assert_eq!(error.code, Code::RepositoryLocked);
         assert!(error.message.contains("process 7 on far?[2J"), "{error}");
     }

@@ -34,7 +34,12 @@ impl Fixture {
     /// The documented `restic dump ID /diskSLOT | tar -xO`.
     fn dump(&self, backup: &VmBackup, slot: u32) -> Vec<u8> {
         let archive = self.run_restic(&format!("dump {} /disk{slot}", backup.id));
-        let mut tar = Command::new("tar").arg("-xO").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut tar = Command::new("tar")
+            .arg("-xO")
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let mut input = tar.stdin.take().unwrap();
         std::thread::spawn(move || input.write_all(&archive));
         tar.wait_with_output().unwrap().stdout
@@ -42,7 +47,13 @@ impl Fixture {
 
     /// Both programs must restore these bytes.
     fn assert_restores(&self, backup: &VmBackup, disk: &[u8]) {
-        assert!(self.vm.read_backup(backup).unwrap() == disk, "drover-backup restores other bytes");
-        assert!(self.dump(backup, backup.disks.last().unwrap().slot) == disk, "restic restores other bytes");
+        assert!(
+            self.vm.read_backup(backup).unwrap() == disk,
+            "drover-backup restores other bytes"
+        );
+        assert!(
+            self.dump(backup, backup.disks.last().unwrap().slot) == disk,
+            "restic restores other bytes"
+        );
     }
 }

@@ -25,7 +25,11 @@ struct Worker {
 impl Worker {
     fn start(fixture: &Fixture, work: Work) -> Self {
         let (mut socket, theirs) = UnixStream::pair().unwrap();
-        let child = Command::new(PROGRAM).stdin(OwnedFd::from(theirs)).stdout(Stdio::piped()).spawn().unwrap();
+        let child = Command::new(PROGRAM)
+            .stdin(OwnedFd::from(theirs))
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         write_message(&mut socket, &fixture.vm.request(work)).unwrap();
         Self { child, socket }
     }
@@ -38,7 +42,11 @@ impl Worker {
 
     fn next_step(&mut self) -> Event {
         loop {
-            match read_message::<WorkerEvent>(self.child.stdout.as_mut().unwrap()).unwrap().event.unwrap() {
+            match read_message::<WorkerEvent>(self.child.stdout.as_mut().unwrap())
+                .unwrap()
+                .event
+                .unwrap()
+            {
                 Event::Progress(_) => {}
                 event => return event,
             }
@@ -55,7 +63,10 @@ impl Worker {
     /// The most memory that the process has used so far must be within the documented limit.
     fn assert_memory_is_bounded(&self) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let peak = status
+            .lines()
+            .find_map(|line| line.strip_prefix("VmHWM:"))
+            .unwrap();
         let peak_kib: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
         println!("peak memory: {} MiB", peak_kib >> 10);
         assert!(peak_kib <= 256 << 10);
@@ -71,10 +82,18 @@ impl Drop for Worker {
 
 #[test]
 fn the_program_prints_its_version_and_help() {
-    for (flag, code, text) in [("--version", 0, "drover-backup 0."), ("--help", 0, "Usage"), ("--wrong", 2, "Usage")] {
+    for (flag, code, text) in [
+        ("--version", 0, "drover-backup 0."),
+        ("--help", 0, "Usage"),
+        ("--wrong", 2, "Usage"),
+    ] {
         let output = Command::new(PROGRAM).arg(flag).output().unwrap();
         assert_eq!(output.status.code(), Some(code));
-        assert!(String::from_utf8([output.stdout, output.stderr].concat()).unwrap().contains(text));
+        assert!(
+            String::from_utf8([output.stdout, output.stderr].concat())
+                .unwrap()
+                .contains(text)
+        );
     }
 }
 
@@ -124,10 +143,14 @@ fn a_sparse_tebibyte_is_backed_up_and_restored_in_256_mib() {
         };
         Frame::Disk(header).write_to(&mut worker.socket).unwrap();
         for piece in (0..pieces).step_by(every) {
-            data(piece * stride, &content(piece), true).write_to(&mut worker.socket).unwrap();
+            data(piece * stride, &content(piece), true)
+                .write_to(&mut worker.socket)
+                .unwrap();
         }
         worker.assert_memory_is_bounded();
-        Frame::End(BackupConsistency::Stopped).write_to(&mut worker.socket).unwrap();
+        Frame::End(BackupConsistency::Stopped)
+            .write_to(&mut worker.socket)
+            .unwrap();
         backups.push(worker.backup());
     }
     assert!(backups[1].bytes_stored < BLOCK as u64, "{backups:?}");
@@ -141,5 +164,8 @@ fn a_sparse_tebibyte_is_backed_up_and_restored_in_256_mib() {
         }
         assert!(stream.next_frame().unwrap() == data(piece * stride, &content(piece), false));
     }
-    assert_eq!(stream.next_frame().unwrap(), Frame::End(BackupConsistency::Stopped));
+    assert_eq!(
+        stream.next_frame().unwrap(),
+        Frame::End(BackupConsistency::Stopped)
+    );
 }
