@@ -27,7 +27,7 @@ use crate::huge_pages::HugePages;
 use crate::machine::{CLUSTER_NEEDS, FOLDER, KEPT, can_run_guests, sweep};
 use crate::network::{Network, second_ip};
 use crate::privileges::{Privileges, needs_root, packaged_user};
-use crate::process::{Daemon, Spawner, find, kill_all, pause_all};
+use crate::process::{Daemon, Spawner, find, find_children, kill_all, pause_all};
 use crate::slowdown::slowdown;
 use crate::vmms::{VmmPoller, VmmSample};
 use crate::{Client, Points, await_some};
@@ -585,6 +585,14 @@ impl Cluster {
         let vmms = find("drover-vmm", &self.vm_dir(index, vm).join(format!("e{epoch}-")));
         kill_all(&vmms);
         vmms.len()
+    }
+
+    /// `kill -9` of the backup workers that a host's agent has started; how many there were.
+    pub fn kill_backup_workers(&self, index: usize) -> usize {
+        let agent = self.hosts[index].daemon.as_ref().expect("the agent runs");
+        let workers = find_children(agent.pid(), "drover-backup");
+        kill_all(&workers);
+        workers.len()
     }
 
     /// The VMM's program, as it was built.

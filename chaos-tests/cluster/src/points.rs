@@ -112,6 +112,14 @@ pub const AFTER_DISK_RESTORED: &str = "agent.after_disk_restored";
 /// The agent's points in a backup: once its worker is ready, and once the disks are sent but the stream is not complete.
 pub const BACKUP_DISKS: [&str; 2] = ["agent.before_backup_disks", "agent.after_backup_disks"];
 
+/// The VMM's points in a backup: before its instant and during it, and before and after it sends the disks.
+pub const BACKUP_VMM: [&str; 4] = [
+    "backup.before_pause",
+    "backup.paused",
+    "backup.before_send",
+    "backup.sent",
+];
+
 /// The agent's point after it has learnt that a restored VM may run, before it lets the VMM run it.
 pub const AFTER_BEGIN_RESTORE: &str = "agent.after_begin_restore";
 

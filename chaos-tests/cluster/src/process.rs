@@ -238,6 +238,17 @@ pub fn find_keepers(folder: &Path) -> Vec<Pid> {
     find_by(|words| matches!(words, [_, "--keeper", order, ..] if order.contains(&*wanted)))
 }
 
+/// The children of `parent` that run `program`.
+pub(crate) fn find_children(parent: Pid, program: &str) -> Vec<Pid> {
+    let mut found = find_by(|words| words.first().is_some_and(|first| first.ends_with(program)));
+    let line = format!("\nPPid:\t{parent}\n");
+    found.retain(|pid| {
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status"));
+        status.is_ok_and(|status| status.contains(&line))
+    });
+    found
+}
+
 /// The processes whose command lines satisfy `fits`.
 fn find_by(fits: impl Fn(&[&str]) -> bool) -> Vec<Pid> {
     let mut found = Vec::new();

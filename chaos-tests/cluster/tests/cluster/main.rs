@@ -3,6 +3,7 @@
 //! One cluster a test, reused inside its loops. Every test ends with two checks: no VM ever ran twice or without run permission,
 //! and the guest lost nothing.
 
+mod backups;
 mod bad_input;
 mod balloon;
 mod boot_disk;

@@ -157,7 +157,7 @@ impl Drop for Site {
     }
 }
 
-fn json_on(lab: &Lab, machine: &str, command: &str) -> Value {
+pub(super) fn json_on(lab: &Lab, machine: &str, command: &str) -> Value {
     let said = lab.await_on(machine, &format!("{command} 2> /dev/null"), |_| true);
     serde_json::from_str(&said).unwrap_or_else(|error| panic!("{command}: {error}: {said}"))
 }

@@ -324,7 +324,13 @@ impl StorageCluster {
         let volumes = self.client.volumes()?;
         let data = volumes.iter().map(|volume| self.file_of(volume));
         let data: BTreeSet<_> = data
-            .flat_map(|file| [file.with_extension("identity"), file])
+            .flat_map(|file| {
+                [
+                    file.with_extension("identity"),
+                    file.with_extension("tracking"),
+                    file,
+                ]
+            })
             .collect();
         let request = ListSnapshotsRequest::default();
         let listed = self.client.call(&request, |mut client, request| async move {

@@ -24,22 +24,24 @@ const LARGE_MIB: u64 = 144;
 const LARGE: &str = "large";
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Party {
+pub(super) enum Party {
     /// The agent of this host.
     Agent(usize),
     Leader,
     /// The VMM of [`VM`] on the first host.
     Vmm,
+    /// The backup worker of the first host.
+    Worker,
 }
 
 /// The parties of a job on the first host.
-const JOB: [Party; 2] = [Party::Agent(0), Party::Leader];
+pub(super) const JOB: [Party; 2] = [Party::Agent(0), Party::Leader];
 
 /// The parties of a copy between the first two hosts.
 const COPY: [Party; 3] = [Party::Agent(0), Party::Agent(1), Party::Leader];
 
 /// All pairs of a point and a party.
-fn steps(points: &[&'static str], parties: &[Party]) -> Vec<(&'static str, Party)> {
+pub(super) fn steps(points: &[&'static str], parties: &[Party]) -> Vec<(&'static str, Party)> {
     let pairs = points
         .iter()
         .flat_map(|&point| parties.iter().map(move |&party| (point, party)));
@@ -64,24 +66,25 @@ fn with_stopped_vm() -> Option<(StorageCluster, u64)> {
     Some((cluster, written))
 }
 
-/// Kills a party, calls `meanwhile`, and starts the party again unless it is a VMM.
+/// Kills a party, calls `meanwhile`, and starts the party again if it is a daemon.
 fn kill(cluster: &mut StorageCluster, party: Party, meanwhile: impl FnOnce(&StorageCluster)) {
     let leader = cluster.leader();
     match party {
         Party::Agent(host) => cluster.kill_agent(host),
         Party::Leader => cluster.kill_controller(leader),
         Party::Vmm => assert_eq!(cluster.kill_vmms(0, VM), 1),
+        Party::Worker => assert_eq!(cluster.kill_backup_workers(0), 1),
     }
     meanwhile(cluster);
     match party {
         Party::Agent(host) => cluster.start_agent(host),
         Party::Leader => cluster.start_controller(leader),
-        Party::Vmm => {}
+        Party::Vmm | Party::Worker => {}
     }
 }
 
 /// Starts an operation with `ctl`, and returns its ID once it waits at `point`.
-fn begin(cluster: &StorageCluster, line: &str, point: &str) -> String {
+pub(super) fn begin(cluster: &StorageCluster, line: &str, point: &str) -> String {
     cluster.hold(point);
     let flag = match line.starts_with("migrate ") {
         true => "--detach",
@@ -122,7 +125,7 @@ fn assert_succeeded(ended: &OperationRecord, step: (&str, Party)) {
 }
 
 /// Runs an operation that must succeed although a party is killed.
-fn survive(cluster: &mut StorageCluster, line: &str, step: (&str, Party)) {
+pub(super) fn survive(cluster: &mut StorageCluster, line: &str, step: (&str, Party)) {
     let id = begin(cluster, line, step.0);
     assert_succeeded(&interrupt(cluster, &id, step), step);
 }
@@ -312,7 +315,7 @@ fn a_clone_of_a_stopped_vm_has_all_its_disks() {
 }
 
 /// Starts the VM again after the kill of its VMM.
-fn boot_after_kill(cluster: &StorageCluster, written: u64) -> Console {
+pub(super) fn boot_after_kill(cluster: &StorageCluster, written: u64) -> Console {
     cluster
         .client
         .await_vm(VM, "failed", |vm| vm.state() == VmState::Failed);
