@@ -606,6 +606,27 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
     },
     Suite {
+        name: "backup",
+        tier: Tier::Rotating,
+        minutes: 4,
+        paths: &[
+            "node-agent/",
+            "vmm/src/backup/",
+            "vmm/src/machine/",
+            "lib/backup-protocol/",
+            "controller/state/",
+            "controller/src/",
+            "ctl/src/commands/backup/",
+            "deploy/",
+            "docs/guides/backups.md",
+            "docs/runbooks/restore-from-backups.md",
+        ],
+        content: Content::Tests(&[
+            cluster!("backups::"),
+            cluster!("backups::runbook::", Guest).timeout_minutes(16),
+        ]),
+    },
+    Suite {
         name: "firmware-uefi",
         tier: Tier::All,
         minutes: 11,
