@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use drover_proto::space::Space;
 use drover_proto::v1::{
-    BackupConsistency, BeginBackupRequest, CancelBackupRequest, SnapshotStage, TakeBackup, VmDisk, VmmInfo,
-    Volume, WorkerReady,
+    BackupConsistency, BeginBackupRequest, CancelBackupRequest, SnapshotStage, TakeBackup, VmDisk,
+    VmmDeviceState, VmmInfo, Volume, WorkerReady,
 };
 use drover_proto::{ApiError, Code};
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
@@ -80,12 +80,16 @@ pub(super) async fn send_disks(
     }
 }
 
-/// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown.
+/// Fails unless the VMM has exactly the job's disks. A disk is smaller than its volume until it has grown. The job leaves out
+/// the disks that are being detached, because the guest may never release them.
 fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume]) -> Result<(), ApiError> {
-    let mut found = disks_of(
-        info.devices.as_ref().map_or(&[][..], |all| &all.devices[..]),
-        volumes,
-    );
+    let devices = info.devices.as_ref().map_or(&[][..], |all| &all.devices[..]);
+    let mut found = disks_of(devices, volumes);
+    for device in devices {
+        if matches!(device.state(), VmmDeviceState::Ejecting | VmmDeviceState::Leaving) {
+            found.remove(&device.slot);
+        }
+    }
     for &(disk, volume) in disks {
         let device = found.remove(&disk.slot);
         let fits = device.is_some_and(|(name, bytes)| name == volume.name && bytes <= volume.size_bytes);

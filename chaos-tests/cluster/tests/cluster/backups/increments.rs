@@ -89,3 +89,15 @@ fn a_backup_has_the_disks_of_its_instant_and_an_audit_finds_foreign_writes() {
     add_increment(&cluster, &mut console);
     assert_sound_at_the_end(&cluster, &mut console);
 }
+
+#[test]
+fn a_backup_leaves_out_a_disk_that_the_guest_does_not_release() {
+    let Some(cluster) = with_store(Layout::Shared) else {
+        return;
+    };
+    cluster.boot(VM, 0);
+    cluster.run(&format!("vm detach-disk {VM} {DATA} --no-wait"));
+    let backup = back_up(&cluster);
+    assert_eq!(backup.volumes().count(), 1, "{backup:?}");
+    assert_eq!(cluster.disks(VM), [ROOT, DATA], "the detach still waits");
+}
