@@ -15,6 +15,7 @@ fn main() -> Result<()> {
     let files = [
         "access",
         "backup",
+        "backup_state",
         "backup_work",
         "common",
         "controller",
@@ -65,6 +66,7 @@ fn main() -> Result<()> {
             "drover.v1.RestoreClusterRequest",
             "drover.v1.SendKeysRequest",
             "drover.v1.SetHostBmcRequest",
+            "drover.v1.StoredBackupStore",
             "drover.v1.Token",
             "drover.v1.User",
         ])

@@ -3,9 +3,9 @@
 use crate::v1::command::Kind;
 use crate::v1::job::Work;
 use crate::v1::{
-    BackupJob, DiskRestore, EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportJobRequest,
-    ReportSnapshotRequest, ReportVolumeRequest, Snapshot, SnapshotProgress, SnapshotTransfer, SnapshotUpdate,
-    Transfer, Volume, VolumeUpdate, backup_job,
+    BackupJob, DiskRestore, EndSnapshotMove, GrowthReport, Job, JobUpdate, Removal, ReportBackupJob,
+    ReportJobRequest, ReportSnapshotRequest, ReportVolumeRequest, Snapshot, SnapshotProgress,
+    SnapshotTransfer, SnapshotUpdate, Transfer, Volume, VolumeUpdate, backup_job,
 };
 use crate::{ApiError, Code};
 
@@ -53,6 +53,21 @@ impl Transfer {
 }
 
 impl BackupJob {
+    fn end(&self, report: &ReportJobRequest) -> Option<Kind> {
+        let unsaid = || ApiError::new(Code::Internal, "its host gave no reason").to_reason();
+        let failure = match report.update() {
+            JobUpdate::Done => None,
+            JobUpdate::Failed => Some(report.reason.clone().unwrap_or_else(unsaid)),
+            JobUpdate::Progress | JobUpdate::Unspecified => return None,
+        };
+        Some(Kind::ReportBackupJob(ReportBackupJob {
+            host: report.host.clone(),
+            job: self.id.clone(),
+            result: report.backup.clone(),
+            failure,
+        }))
+    }
+
     /// A restore is known by its first volume, like a [`DiskRestore`], and other work by its repository.
     fn data(&self) -> Removal {
         if let Some(backup_job::Work::Read(read)) = &self.work
@@ -250,7 +265,8 @@ impl Work {
                     ..ReportSnapshotRequest::default()
                 }));
             }
-            (Self::Removal(_) | Self::Backup(_), _) | (_, JobUpdate::Unspecified) => return None,
+            (Self::Removal(_), _) | (_, JobUpdate::Unspecified) => return None,
+            (Self::Backup(job), _) => return job.end(report),
             (Self::Transfer(transfer), _) => {
                 return match &transfer.snapshot {
                     Some(snapshot) => snapshot.end(report),

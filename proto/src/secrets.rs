@@ -40,6 +40,7 @@ show_only! {
     RestoreClusterRequest { request_id, offset, total }
     SendKeysRequest { request_id, vm, layout, delay_ms }
     SetHostBmcRequest { request_id, name, url }
+    StoredBackupStore { store }
     Token { id, user, description, roles, created_ms, expires_ms, session }
     User { name, roles, has_password, disabled, created_ms }
 }
@@ -91,7 +92,7 @@ mod tests {
             secret_hash: bytes(),
             ..Default::default()
         };
-        let messages: [&dyn fmt::Debug; 12] = [
+        let messages: [&dyn fmt::Debug; 13] = [
             &v1::CreateUserRequest {
                 user: Some(user.clone()),
                 password: text(),
@@ -142,6 +143,14 @@ mod tests {
                 users: vec![user],
                 tokens: vec![token],
                 join_tokens: vec![join_token],
+                ..Default::default()
+            },
+            &v1::StoredBackupStore {
+                credentials: Some(v1::BackupCredentials {
+                    secret: text(),
+                    ..Default::default()
+                }),
+                recovery_key: text(),
                 ..Default::default()
             },
             &v1::SetHostBmcRequest {

@@ -249,6 +249,9 @@ pub const LARGE_VMS: u32 = 3;
 /// VMs have a port for the guest agent, which freezes their file systems for snapshots of only disks.
 pub const GUEST_AGENT: u32 = 3;
 
+/// Backup stores and policies, and the operations that take and restore backups of VMs.
+pub const BACKUPS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
@@ -278,6 +281,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
         (!spec.configured_pools.is_empty(), LOCAL_POOLS),
         (spec.supports_network_boot, BOOT_CHOICES),
         (spec.supports_guest_options, LARGE_VMS),
+        (spec.supports_backups, BACKUPS),
         (spec.supports_growth_trials, GROWTH_TRIALS),
         (!spec.pool_limits.is_empty(), GROWTH_TRIALS),
     ];
@@ -348,6 +352,7 @@ fn level_of_other_fields(kind: &Kind) -> u32 {
         Kind::NoteAction(note) if matches!(note.action, Some(Action::IssueAdminCertificate(_))) => {
             REVOCATIONS
         }
+        Kind::NoteAction(note) if matches!(note.action, Some(Action::UndeleteBackupStore(_))) => BACKUPS,
         Kind::OrderSwitchOff(order) if order.found_off => BMC_CHECKS,
         Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
         Kind::AdoptHost(report) if report.known_boot_id.is_some() => HOST_UPDATES,

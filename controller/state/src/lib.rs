@@ -18,6 +18,8 @@
 
 pub mod access;
 mod apply;
+pub mod backup_planner;
+pub mod backups;
 mod desired;
 mod fields;
 mod hosts;

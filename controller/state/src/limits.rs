@@ -205,6 +205,45 @@ pub const HOSTNAME_BYTES_MAX: usize = 253;
 /// Bytes of cloud-init data of all VMs together: an eighth of a snapshot.
 pub const CLOUD_CLUSTER_BYTES_MAX: usize = 64 << 20;
 
+/// Backup stores of the cluster. Each VM can have a record for each.
+pub const BACKUP_STORES_MAX: usize = 16;
+/// Backup policies of the cluster.
+pub const BACKUP_POLICIES_MAX: usize = 256;
+/// Times of day of a backup policy: one every 15 minutes.
+pub const BACKUP_TIMES_MAX: usize = 96;
+/// Jobs that use a backup store at a time, by default.
+pub const BACKUP_CONCURRENCY: u32 = 8;
+/// The highest concurrency of a backup store or policy.
+pub const BACKUP_CONCURRENCY_MAX: u64 = 256;
+/// Backup jobs that a host gets at the same time. Each has a worker process, which takes memory from the guests.
+pub const HOST_BACKUP_JOBS_MAX: usize = 4;
+/// Scheduled backups and maintenance that run or wait: a quarter of [`OPERATIONS_ACTIVE_MAX`].
+pub const SCHEDULED_BACKUP_TASKS_MAX: usize = OPERATIONS_ACTIVE_MAX / 4;
+/// Delay before the second attempt of a backup job, ms. Each further delay is four times as long.
+pub const BACKUP_RETRY_MS: u64 = 1_000;
+/// Attempts of a job for which a user waits. Their delays add up to 85 s.
+pub const BACKUP_ATTEMPTS_MAX: u32 = 5;
+/// Attempts of a scheduled job. Their delays add up to 23 minutes.
+pub const SCHEDULED_BACKUP_ATTEMPTS_MAX: u32 = 7;
+/// Backup records of deleted VMs that are kept. Their backups stay in the store in any case.
+pub const DELETED_BACKUP_RECORDS_MAX: usize = 10_000;
+/// The longest period in the settings of backups, in days: ten years.
+pub const BACKUP_DAYS_MAX: u64 = 3_650;
+/// Days over which a verification is spread: restic divides a repository into at most this many parts.
+pub const BACKUP_VERIFY_DAYS_MAX: u64 = 256;
+/// Backups that one rule of a retention keeps.
+pub const BACKUP_KEPT_MAX: u64 = 100_000;
+/// Bytes of the certificates of a backup store, which are part of each job.
+pub const BACKUP_CA_BYTES_MAX: usize = 32 << 10;
+/// Bytes of each text in the description of a backup; longer ones are truncated.
+pub const BACKUP_TEXT_BYTES_MAX: usize = 256;
+/// Bytes of a backup's description of its VM: twice what the largest VM needs.
+pub const BACKED_UP_VM_BYTES_MAX: usize = 128 << 10;
+/// The slot under which a backup has the VM's kernel. See `BackupDisk.slot`.
+pub(crate) const KERNEL_BACKUP_SLOT: u32 = 100;
+/// The slot under which a backup has the VM's initrd.
+pub(crate) const INITRD_BACKUP_SLOT: u32 = 101;
+
 /// The last slot for a disk or NIC of this VM.
 pub fn assignable_slots(spec: &VmSpec) -> u32 {
     slots::last_assignable(spec.cd_drive, spec.rng, spec.vsock)

@@ -77,6 +77,7 @@ pub fn prepare_messages(state: &State, command: &mut Command) {
     }
     let host = match &command.kind {
         Some(Kind::AbortMigration(report)) if !report.host.is_empty() => report.host.clone(),
+        Some(Kind::ReportBackupJob(report)) => report.host.clone(),
         Some(Kind::ReportSnapshot(report)) => report.host.clone(),
         Some(Kind::ReportVm(report)) => report.host.clone(),
         Some(Kind::ReportVolume(report)) => report.host.clone(),

@@ -9,6 +9,7 @@
 //!
 //! [`Principal::check`] compares the permissions with the [`Scope`] of a request.
 
+mod backups;
 mod images;
 mod lists;
 mod permissions;
@@ -19,6 +20,7 @@ mod sign_on;
 mod targets;
 mod tokens;
 
+pub(crate) use backups::{attachment_scope, backups_of, mapped, restore_scope};
 pub use images::list_images;
 pub use lists::{
     join_token_without_secrets, list_audit, list_tokens, list_users, token_without_secrets,

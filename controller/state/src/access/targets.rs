@@ -33,7 +33,7 @@ pub struct Target<'a> {
     pub(crate) labels_before: Option<&'a [String]>,
 }
 
-fn one_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) -> Target<'a> {
+pub(super) fn one_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) -> Target<'a> {
     Target {
         vms: vms.into_iter().map(Cow::Borrowed).collect(),
         needs_all: false,

@@ -8,7 +8,10 @@ use drover_proto::v1::{Authorization, Command, Role, Snapshot};
 use drover_proto::{ApiError, rpc};
 
 use super::Tx;
-use crate::access::{Permissions, Principal, Scope, Scoped, cancel_scope, permissions_of};
+use crate::access::{
+    Permissions, Principal, Scope, Scoped, attachment_scope, backups_of, cancel_scope, permissions_of,
+    restore_scope,
+};
 use crate::state::State;
 use crate::storage::snapshots::labels_of_snapshot;
 
@@ -129,6 +132,13 @@ fn check_role(
         Kind::AbortMigration(of) => check!(CancelMigration { id: of.migration }),
         Kind::RequestPostCopy(of) => check!(PostcopyMigration { id: of.id }),
         Kind::CloneVm(request) => check!(CloneVm, request),
+        Kind::CreateVmBackup(request) => check!(CreateVmBackup, request),
+        Kind::VerifyVmBackups(of) => principal.check(state, method, role, || {
+            let asked = of.asked.as_ref().map_or("", |asked| asked.vm.as_str());
+            Scope::Vms(vec![backups_of(state, &of.uuid, asked)])
+        }),
+        Kind::RestoreVmBackup(of) => principal.check(state, method, role, || restore_scope(state, of)),
+        Kind::AttachVmBackup(of) => principal.check(state, method, role, || attachment_scope(state, of)),
         Kind::BeginOperation(request) => check!(BeginOperation, request),
         Kind::EndOperation(request) => check!(EndOperation, request),
         Kind::CancelOperation(request) => {

@@ -157,6 +157,7 @@ impl State {
             visit(&mut operation.created_ms);
             visit(&mut operation.changed_ms);
         });
+        self.backups.tasks.update_all(|task| visit(&mut task.retry_ms));
         self.events.update_all(|event| visit(&mut event.time_ms));
         let mut times = Vec::new();
         times.extend(self.removed_hosts.values_mut());

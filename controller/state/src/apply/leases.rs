@@ -132,6 +132,7 @@ impl Tx<'_> {
         self.end_post_copy_sources(host);
         self.stop_awaiting_host(host);
         self.end_stray_runs(host, |_| true);
+        self.release_repositories(host);
     }
 
     /// Ends a run that was lost with its host, which is off according to `who`.

@@ -6,7 +6,7 @@
 //! `quarantine`, `vms`, `restarts`, `crashes`, `changes`, `boot`, `availability`, `devices`, `memory`, `volumes`, `volume_moves`, `networks`,
 //! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
 //! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
-//! `volume_adoption`, `witnesses`; `authorization` checks the caller,
+//! `volume_adoption`, `witnesses`, `backups`; `authorization` checks the caller,
 //! `quotas` takes back a command that exceeds a quota, and `audit` writes the audit log.
 
 mod access;
@@ -15,6 +15,7 @@ mod audit;
 mod authorization;
 mod autostart;
 mod availability;
+mod backups;
 mod bmc;
 mod bmc_checks;
 mod boot;
@@ -152,6 +153,7 @@ fn apply_all(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         state.snapshots.end_command();
         state.removals.end_command();
         state.operations.end_command();
+        state.backups.tasks.end_command();
     }
     let response = CommandResponse {
         answers,
@@ -244,8 +246,8 @@ pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandRe
 }
 
 /// Identifies a request by caller and content. Leaves out the time, the request id and what the leader adds: the phase
-/// of a cancelled migration, the forecast, the host of an upgrade, ids of controllers, found data, and the result of a
-/// noted action.
+/// of a cancelled migration, the forecast, the host of an upgrade, ids of controllers, found data and backups, and the
+/// result of a noted action.
 fn digest_of(command: &Command) -> u64 {
     let mut body = Command {
         caller: command.caller.clone(),
@@ -272,6 +274,13 @@ fn digest_of(command: &Command) -> u64 {
         note.error = None;
         note.field.clear();
         note.hosts.clear();
+    }
+    match body.kind.as_mut() {
+        Some(Kind::DeleteVmBackup(delete)) => (delete.backup, delete.remaining) = (None, None),
+        Some(Kind::VerifyVmBackups(verify)) => (verify.uuid, verify.store) = Default::default(),
+        Some(Kind::RestoreVmBackup(restore)) => restore.source = None,
+        Some(Kind::AttachVmBackup(attach)) => attach.source = None,
+        _ => {}
     }
     body.remove_details();
     digest(&body.encode_to_vec())

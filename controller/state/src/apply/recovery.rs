@@ -345,6 +345,7 @@ impl Tx<'_> {
         self.merge_revocations(revocations);
         self.assign_uuids();
         self.end_restored_operations();
+        self.end_restored_backup_tasks();
         let names: Vec<String> = self.state.vms.keys().cloned().collect();
         for name in names {
             if self.state.restored_backup.is_some() {

@@ -75,27 +75,7 @@ impl Tx<'_> {
             }
         }
         self.state.vms.insert(new.to_owned(), vm);
-        for number in snapshots {
-            let snapshot = self.snapshot_mut(number);
-            new.clone_into(&mut snapshot.vm);
-            new.clone_into(&mut snapshot.spec.get_or_insert_default().name);
-        }
-        let migrations = self.state.migrations.iter();
-        let migrations = migrations.filter(|(_, migration)| migration.vm_uuid == uuid);
-        for number in migrations.map(|(number, _)| *number).collect::<Vec<u64>>() {
-            if let Some(migration) = self.state.migrations.get_mut(&number) {
-                new.clone_into(&mut migration.vm);
-            }
-        }
-        for (_, number) in self.state.operations.tagged(OperationBy::Vm, &uuid).keys() {
-            let operation = self.state.operations.get_mut(number).into_iter();
-            for then in operation
-                .flat_map(|operation| &mut operation.vms)
-                .filter(|then| then.uuid == uuid)
-            {
-                new.clone_into(&mut then.name);
-            }
-        }
+        self.rename_references(&uuid, new, snapshots);
         for (_, host) in self.state.hosts.tagged(By::Task, "").keys() {
             let drain = self
                 .state
@@ -111,6 +91,39 @@ impl Tx<'_> {
             }
         }
         used
+    }
+
+    /// Gives the name `new` to the VM with this UUID in these snapshots, and in its migrations and operations.
+    pub(super) fn rename_references(&mut self, uuid: &str, new: &str, snapshots: Vec<u64>) {
+        for number in snapshots {
+            let snapshot = self.snapshot_mut(number);
+            new.clone_into(&mut snapshot.vm);
+            new.clone_into(&mut snapshot.spec.get_or_insert_default().name);
+        }
+        let migrations = self.state.migrations.iter();
+        let migrations = migrations.filter(|(_, migration)| migration.vm_uuid == uuid);
+        for number in migrations.map(|(number, _)| *number).collect::<Vec<u64>>() {
+            if let Some(migration) = self.state.migrations.get_mut(&number) {
+                new.clone_into(&mut migration.vm);
+            }
+        }
+        for (_, number) in self.state.operations.tagged(OperationBy::Vm, uuid).keys() {
+            let has_task = self.state.backups.tasks.contains_key(number);
+            let Some(operation) = self.state.operations.get_mut(number) else {
+                continue;
+            };
+            for then in operation.vms.iter_mut().filter(|then| then.uuid == uuid) {
+                let old = format!("vm/{}", std::mem::replace(&mut then.name, new.to_owned()));
+                // Only the operations of backups go on after a rename.
+                if let Some(subject) = operation
+                    .subjects
+                    .iter_mut()
+                    .find(|subject| has_task && **subject == old)
+                {
+                    *subject = format!("vm/{new}");
+                }
+            }
+        }
     }
 
     /// After a restore of the cluster, renames the VM of a reported run that was renamed after the backup. Returns false if the

@@ -215,7 +215,7 @@ impl Tx<'_> {
 }
 
 /// `spec` with the settings of `now` that a restore in place does not change.
-fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
+pub(super) fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
     VmSpec {
         uuid: now.uuid.clone(),
         host: now.host.clone(),
@@ -260,7 +260,7 @@ fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
 
 /// Removes what a new VM that boots must not share with the original. Its cloud-init instance ID follows from its name and
 /// its creation time.
-fn forget_identity(spec: &mut VmSpec) {
+pub(super) fn forget_identity(spec: &mut VmSpec) {
     spec.nics.retain(|nic| !nic.unplugged);
     for nic in &mut spec.nics {
         nic.mac.clear();

@@ -26,6 +26,7 @@ use super::leases::{host_lost_message, is_left_alone};
 use super::lost_volumes::check_no_lost_volumes;
 use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, is_permanent, may_restart, reason};
+use crate::backups::tasks::check_not_being_restored;
 use crate::fields::{self, listed, quoted};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::levels::{OPERATIONS, WITNESSES};
@@ -127,6 +128,7 @@ impl Tx<'_> {
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
         check_runs_nowhere_else("name", vm)?;
+        check_not_being_restored(self.state, vm)?;
         check_no_lost_volumes(vm)?;
         let (state, is_desired) = (vm.state(), vm.desired_running);
         self.replace_lost_variables(name)?;
@@ -579,6 +581,7 @@ impl Tx<'_> {
         }
         self.vm_event("vm.deleted", name, message);
         self.keep_labels_in_operations(&vm);
+        self.keep_backups_of_deleted(&vm);
         self.state.vms.remove(name);
         self.delete_variables(spec_of(&vm));
         self.retire(name, epoch_of(&vm).max(vm.epoch_floor));

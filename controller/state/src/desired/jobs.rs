@@ -3,8 +3,10 @@
 use drover_proto::v1::job::Work;
 use drover_proto::v1::{Job, Removal, SnapshotPhase, Transfer};
 
+use crate::backups::tasks::job_of;
 use crate::hosts::has_pool;
 use crate::limits::HOST_TASKS_MAX;
+use crate::state::backups::TaskBy;
 use crate::state::index::{By, READS_VOLUMES_TASK, VmBy};
 use crate::state::{State, is_importing};
 use crate::storage::disk_snapshots::restore_job;
@@ -26,6 +28,7 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
     let restores = (state.vms.find(VmBy::DiskRestore, ""))
         .filter(|vm| vm.restore.as_ref().is_some_and(|restore| restore.host == host))
         .filter_map(|vm| restore_job(state, vm));
+    let backups = (state.backups.tasks.find(TaskBy::Host, host)).filter_map(|task| job_of(state, task));
     (removals(state, host).into_iter().map(Work::Removal))
         .chain(imports.take(HOST_TASKS_MAX).cloned().map(Work::ImageImport))
         .chain(moves.take(HOST_TASKS_MAX).cloned().map(Work::VolumeMove))
@@ -33,6 +36,7 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
         .chain(restores.take(HOST_TASKS_MAX).map(Work::DiskRestore))
         .chain(transfers.take(HOST_TASKS_MAX).map(Work::Transfer))
         .chain(growths.take(HOST_TASKS_MAX).cloned().map(Work::VolumeGrowth))
+        .chain(backups.map(Work::Backup))
         .map(work_for_agent)
         .map(Job::from)
         .collect()

@@ -12,7 +12,7 @@ pub(super) fn jobs_to_lists(desired: &mut HostDesired) {
             Work::VolumeMove(volume) => desired.volume_moves.push(volume),
             // Its agent knows jobs, and gets it with the next call that says so.
             Work::DiskSnapshot(_) | Work::DiskRestore(_) => {}
-            Work::Transfer(_) | Work::VolumeGrowth(_) => {}
+            Work::Transfer(_) | Work::VolumeGrowth(_) | Work::Backup(_) => {}
         }
     }
 }

@@ -29,6 +29,8 @@ pub enum Topic {
     Drains,
     /// A stored operation.
     Operations,
+    /// A backup store, policy or task.
+    Backups,
     /// The desired state of this host, without its peers.
     Host(String),
     /// The hosts in this network.
@@ -45,10 +47,17 @@ struct Changes {
     snapshots: BTreeSet<u64>,
     removals: BTreeSet<(String, u64)>,
     operations: BTreeSet<u64>,
+    /// Also those whose store or policy may have changed.
+    backup_tasks: BTreeSet<u64>,
 }
 
 /// The topics in which `after` may differ from `before`, its copy from the start of the entry.
 pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
+    after.backups.records.take_changes(&before.backups.records);
+    let mut backup_tasks = after.backups.tasks.take_changes(&before.backups.tasks);
+    if has_new_backup_settings(before, after) {
+        backup_tasks.extend(after.backups.tasks.keys().copied());
+    }
     let changes = Changes {
         hosts: after.hosts.take_changes(&before.hosts),
         vms: after.vms.take_changes(&before.vms),
@@ -58,6 +67,7 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
         snapshots: after.snapshots.take_changes(&before.snapshots),
         removals: after.removals.take_changes(&before.removals),
         operations: after.operations.take_changes(&before.operations),
+        backup_tasks,
     };
     after.index_migrations(before, &changes.vms, &changes.migrations);
     let common = |state: &State| {
@@ -86,6 +96,11 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
     topics
 }
 
+fn has_new_backup_settings(before: &State, after: &State) -> bool {
+    let (before, after) = (&before.backups, &after.backups);
+    !before.stores.is_shared_with(&after.stores) || !before.policies.is_shared_with(&after.policies)
+}
+
 fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
     let cluster = !changes.hosts.is_empty()
         || (before.policy, before.mass_loss) != (after.policy, after.mass_loss)
@@ -109,6 +124,8 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
         (objects && !after.hosts.tagged(By::Task, "").is_empty()).then_some(Topic::Drains),
         (!changes.migrations.is_empty()).then_some(Topic::Migrations),
         (!changes.operations.is_empty()).then_some(Topic::Operations),
+        (!changes.backup_tasks.is_empty() || has_new_backup_settings(before, after))
+            .then_some(Topic::Backups),
         vms.any(|vm| vm.shutdown != 0).then_some(Topic::Shutdowns),
     ];
     topics.into_iter().flatten().collect()
@@ -173,6 +190,11 @@ impl Dependents<'_> {
         for pool in changes.removals.iter().filter_map(|key| state.removals.get(key)) {
             self.hosts(state.removal_host(pool, ""));
         }
+        let tasks = changes
+            .backup_tasks
+            .iter()
+            .filter_map(|number| state.backups.tasks.get(number));
+        self.hosts(tasks.map(|task| task.host.as_str()));
         changes.networks.iter().for_each(|name| self.network(name));
         changes
             .hosts

@@ -8,6 +8,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::levels::DETACH_REMEDY;
 use crate::reasons::vm_name;
+use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP};
 use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
 use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
@@ -50,6 +51,10 @@ pub(crate) enum Intent<'a> {
     SnapshotStopped,
     /// Recording the devices of a running VM in its snapshot, at this feature level.
     SnapshotDevices(u32),
+    /// Reading the disks for a backup.
+    BackUp,
+    /// Attaching disks as soon as work that ends by itself allows it.
+    AwaitDevices,
     /// Moving a snapshot to another pool.
     MoveSnapshot,
     /// Restoring a clone in place.
@@ -83,6 +88,8 @@ impl Intent<'_> {
             Self::ChangeDevices => &[Deletion, Migration, Snapshot, Restore],
             Self::Restart | Self::MoveVm => &[Deletion, Restore, UnknownRun],
             Self::Migrate | Self::Snapshot => &[Migration, Snapshot, UnknownRun],
+            Self::BackUp => &[Migration, Snapshot, Restore, UnknownRun],
+            Self::AwaitDevices => &[Migration, Snapshot],
             Self::MoveSnapshot => &[Move],
             Self::Relocate | Self::ResizeShared(_) => &[Migration],
             Self::ResizeWritten => &[Snapshot, Restore, UnknownRun],
@@ -125,7 +132,9 @@ pub(crate) fn is_free(intent: Intent<'_>, object: &impl Busy) -> bool {
 
 /// Refuses an object that an active operation works on, because its steps refer to it by name.
 pub(crate) fn check_no_operation(state: &State, code: Code, subject: &str) -> Result<(), ApiError> {
-    let id = state.operation_with(subject, |_| true);
+    let id = state.operation_with(subject, |step| {
+        ![TAKE_STEP, MAINTAIN_STEP].contains(&step.action.as_str())
+    });
     if id.is_empty() {
         return Ok(());
     }
@@ -288,6 +297,7 @@ fn check_no_migration(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), Ap
                 "{name} is being migrated by {migration}; take the snapshot before or after the migration"
             )
         }
+        Intent::BackUp => format!("{name} is being migrated by {migration}"),
         Intent::ResizeShared(volume) => {
             let rest = format!(
                 " has volume {volume} and is being migrated by {migration}; resize it after the migration"

@@ -4,7 +4,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, Role, StoredOperation, StoredStep};
 
 use super::steps::created::CLIENT_STEPS;
-use super::steps::{Action, restore, snapshot_moves, snapshots, vm_moves, volumes};
+use super::steps::{Action, backups, restore, snapshot_moves, snapshots, vm_moves, volumes};
 use crate::storage::volume_moves::group_of;
 
 pub(crate) struct OperationKind {
@@ -53,6 +53,24 @@ pub(crate) const DISK_ATTACHMENT: OperationKind = OperationKind {
     keeps_failed: false,
     ..kind("disk-attachment", &[&vm_moves::MoveDisks, &vm_moves::Attach])
 };
+
+const fn of_backups(name: &'static str, steps: &'static [&'static dyn Action]) -> OperationKind {
+    OperationKind {
+        keeps_failed: false,
+        ..kind(name, steps)
+    }
+}
+
+const BACKUP: OperationKind = of_backups("backup", &[&backups::TAKE]);
+const BACKUP_RESTORE: OperationKind = of_backups("backup-restore", &[&backups::READ, &backups::Commit]);
+const BACKUP_ATTACHMENT: OperationKind = of_backups("backup-attachment", &[&backups::READ, &backups::Commit]);
+const BACKUP_MAINTENANCE: OperationKind = of_backups("backup-maintenance", &[&backups::MAINTAIN]);
+const BACKUP_VERIFICATION: OperationKind = of_backups("backup-verification", &[&backups::MAINTAIN]);
+const BACKUP_DELETION: OperationKind = OperationKind {
+    role: Role::Admin,
+    ..of_backups("backup-deletion", &[&backups::MAINTAIN])
+};
+
 pub(crate) const VM_IMPORT: OperationKind = kind("vm-import", &[]);
 pub(crate) const VM_CREATION: OperationKind = kind("vm-creation", &[]);
 pub(crate) const VALIDATION: OperationKind = kind("validation", &[]);
@@ -67,6 +85,12 @@ const KINDS: &[OperationKind] = &[
     VOLUME_MOVE,
     VM_MOVE,
     DISK_ATTACHMENT,
+    BACKUP,
+    BACKUP_RESTORE,
+    BACKUP_ATTACHMENT,
+    BACKUP_MAINTENANCE,
+    BACKUP_VERIFICATION,
+    BACKUP_DELETION,
     VM_IMPORT,
     VM_CREATION,
     VALIDATION,
@@ -135,6 +159,40 @@ pub(crate) fn started_by(command: &Kind, response: &CommandResponse) -> Option<(
             VOLUME_MOVE,
             format!("move volume {} to pool {}", of.name, of.pool),
         ),
+        _ => return started_by_backup(command),
+    })
+}
+
+fn started_by_backup(command: &Kind) -> Option<(OperationKind, String)> {
+    Some(match command {
+        Kind::CreateVmBackup(of) => (BACKUP, format!("back up {}", of.vm)),
+        Kind::ScheduleBackup(of) if of.policy.is_empty() => {
+            (BACKUP_MAINTENANCE, format!("maintain the backups of {}", of.vm))
+        }
+        Kind::ScheduleBackup(of) => (BACKUP, format!("back up {} for policy {}", of.vm, of.policy)),
+        Kind::VerifyVmBackups(of) => (
+            BACKUP_VERIFICATION,
+            format!("verify the backups of {}", of.asked.as_ref()?.vm),
+        ),
+        Kind::DeleteVmBackup(of) => {
+            let (id, vm) = (&of.backup.as_ref()?.id, &of.asked.as_ref()?.vm);
+            (BACKUP_DELETION, format!("delete backup {id} of {vm}"))
+        }
+        Kind::RestoreVmBackup(of) => {
+            let (id, asked) = (&of.source.as_ref()?.backup.as_ref()?.id, of.asked.as_ref()?);
+            let title = match asked.new_name.as_str() {
+                "" => format!("restore {} from backup {id}", asked.vm),
+                name => format!("restore backup {id} of {} as {name}", asked.vm),
+            };
+            (BACKUP_RESTORE, title)
+        }
+        Kind::AttachVmBackup(of) => {
+            let (id, asked) = (&of.source.as_ref()?.backup.as_ref()?.id, of.asked.as_ref()?);
+            (
+                BACKUP_ATTACHMENT,
+                format!("attach backup {id} of {} to {}", asked.vm, asked.to),
+            )
+        }
         _ => return None,
     })
 }

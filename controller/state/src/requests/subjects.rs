@@ -23,6 +23,7 @@ pub fn action_and_subject(kind: &Kind) -> (&'static str, String) {
             Action::DeleteImage(name) => ("DeleteImage", format!("image/{name}")),
             Action::MoveController(of) => ("MoveController", format!("controller/{}", of.name)),
             Action::IssueAdminCertificate(user) => ("IssueAdminCertificate", format!("user/{user}")),
+            Action::UndeleteBackupStore(name) => ("UndeleteBackupStore", format!("backup-store/{name}")),
             Action::StepDown(_) => ("StepDown", String::new()),
         },
         _ => (kind.name(), kind.subject()),

@@ -4,19 +4,22 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    ClusterClock, Lineage, Policy, Removal, RemovedHost, Revocations, StateSnapshot, StoredOperation, VmRef,
+    ClusterClock, Lineage, Policy, Removal, RemovedHost, Revocations, StateSnapshot, StoredBackups,
+    StoredOperation, VmRef,
 };
 use prost::Message;
 
 use crate::desired::touched::Topic;
 use crate::levels::FEATURE_LEVEL;
 use crate::limits::{
-    AUDIT_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX, HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX,
-    OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX, OPERATIONS_ENDED_MAX, QUOTAS_MAX, REMOVALS_MAX,
-    REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX,
-    SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX, VMS_MAX, VOLUMES_MAX,
+    AUDIT_MAX, BACKUP_POLICIES_MAX, BACKUP_STORES_MAX, CEPH_POOLS_MAX, CONTROLLERS_AWAITED_MAX, EVENTS_MAX,
+    HOSTS_MAX, JOIN_TOKENS_MAX, NETWORKS_MAX, OPERATION_STEPS_MAX, OPERATIONS_ACTIVE_MAX,
+    OPERATIONS_ENDED_MAX, QUOTAS_MAX, REMOVALS_MAX, REMOVED_HOSTS_MAX, REQUESTS_MAX, RETIRED_MAX,
+    REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX, SNAPSHOT_BYTES_MAX, SNAPSHOTS_MAX, TOKENS_MAX, USERS_MAX,
+    VMS_MAX, VOLUMES_MAX,
 };
 use crate::operations::kinds::{action_named, kind_named};
+use crate::state::backups::Backups;
 use crate::state::collections::Table;
 use crate::state::view_cache::ViewCache;
 use crate::state::{Pieces, Removals, Requests, SpareMigrations, State, migration_number, snapshot_number};
@@ -67,6 +70,7 @@ impl State {
             migrations: self.migrations.values().cloned().collect(),
             operations: self.operations.values().cloned().collect(),
             last_operation: self.last_operation,
+            backups: self.backups.stored(),
             events: self.events.values().cloned().collect(),
             requests: requests.collect(),
             next_migration: self.next_migration,
@@ -219,6 +223,7 @@ impl State {
             spare_migrations: SpareMigrations::default(),
             operations: operations_of(snapshot.operations, snapshot.last_operation)?,
             last_operation: snapshot.last_operation,
+            backups: backups_of(snapshot.backups.unwrap_or_default())?,
             events: snapshot
                 .events
                 .into_iter()
@@ -310,6 +315,36 @@ fn operations_of(list: Vec<StoredOperation>, last: u64) -> Result<Table<u64, Sto
         key,
     )
     .map(Table::from_iter)
+}
+
+fn backups_of(stored: StoredBackups) -> Result<Backups, DecodeError> {
+    let stores = keyed(stored.stores, BACKUP_STORES_MAX, "backup stores", |stored| {
+        Some(stored.store.as_ref()?.name.clone())
+    })?;
+    let policies = keyed(
+        stored.policies,
+        BACKUP_POLICIES_MAX,
+        "backup policies",
+        |stored| {
+            let policy = stored.policy.as_ref()?;
+            stores.contains_key(&policy.store).then(|| policy.name.clone())
+        },
+    )?;
+    let records = keyed(stored.records, usize::MAX, "backup records", |record| {
+        stores
+            .contains_key(&record.store)
+            .then(|| (record.uuid.clone(), record.store.clone()))
+    })?;
+    let tasks = keyed(stored.tasks, OPERATIONS_ACTIVE_MAX, "backup tasks", |task| {
+        let has_work = task.job.as_ref()?.work.is_some();
+        (has_work && stores.contains_key(&task.store)).then_some(task.number)
+    })?;
+    Ok(Backups {
+        stores: stores.into(),
+        policies: policies.into(),
+        records: Table::from_iter(records),
+        tasks: Table::from_iter(tasks),
+    })
 }
 
 fn removals_of(list: Vec<Removal>) -> Result<Removals, DecodeError> {

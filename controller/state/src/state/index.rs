@@ -46,6 +46,7 @@ pub(crate) enum VmBy {
     /// Its state is unknown.
     Lost,
     ShuttingDown,
+    Uuid,
     /// Its last crash has console output.
     CrashConsole,
 }
@@ -135,6 +136,7 @@ impl Row for Vm {
         let own = [
             Some((VmBy::Host, host_of(self), 0)),
             Some((VmBy::Kernel, spec_of(self).kernel.as_str(), 0)),
+            tag_if(!spec_of(self).uuid.is_empty(), VmBy::Uuid, &spec_of(self).uuid),
             tag_if(boots, VmBy::BootsOn, host_of(self)),
             self.restore
                 .as_ref()

@@ -1,5 +1,6 @@
 //! The state and its getters. Only `apply` changes it.
 
+pub(crate) mod backups;
 pub(crate) mod codec;
 pub(crate) mod collections;
 pub(crate) mod dependents;
@@ -30,6 +31,7 @@ use drover_proto::v1::{
 };
 use rpds::QueueSync;
 
+use crate::state::backups::Backups;
 use crate::state::collections::{CopyOnWrite, Map, Table};
 use crate::state::index::VmBy;
 use crate::state::view_cache::ViewCache;
@@ -53,6 +55,7 @@ pub struct State {
     pub(crate) spare_migrations: SpareMigrations,
     pub(crate) operations: Table<u64, StoredOperation>,
     pub(crate) last_operation: u64,
+    pub(crate) backups: Backups,
     pub(crate) events: Map<u64, Event>,
     pub(crate) requests: Requests,
     pub(crate) retired: Map<String, u64>,
@@ -155,6 +158,7 @@ impl Default for State {
             spare_migrations: SpareMigrations::default(),
             operations: Table::default(),
             last_operation: 0,
+            backups: Backups::default(),
             events: Map::default(),
             requests: Requests::default(),
             retired: Map::default(),

@@ -22,6 +22,10 @@
 //! | volume → image | refused during the import, then history | by digest |
 //! | active operation → the object of a step | the step ends or gives the object up in the same command | by UUID, ID or creation time |
 //! | operation → VM, for its visibility | stays, with the VM's last labels | by UUID |
+//! | backup record → VM | stays, with the VM's last name and labels | by UUID, which a restore can bring back |
+//! | backup policy, backup task → store | refused | |
+//! | backup record → store | removed | |
+//! | backup task → VM, volume, host | the attempt or the task ends in the same command | by UUID or creation time |
 //! | active migration → host | refused | |
 //! | volume, snapshot → the only host of its pool | refused, or removed on request; the volume's VMs keep its name and do not start | |
 //! | move, removal, unplaced volume → the only host of a pool | the move ends; the removal is dropped; the volume gets another pool | |

@@ -7,10 +7,11 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::job::Work;
-use drover_proto::v1::{Snapshot, VmDesired, VmDisk, VmRun, Volume};
+use drover_proto::v1::{Snapshot, VmDesired, VmDisk, VmRun, Volume, backup_job};
 
 use crate::limits::NAME_BYTES_MAX;
 use crate::state::State;
+use crate::state::backups::TaskBy;
 use crate::state::index::By;
 use crate::vms::serials::serial_of;
 
@@ -43,7 +44,10 @@ impl State {
 
     /// The stored name for a new volume.
     pub(crate) fn free_stored_name(&self, name: &str) -> String {
-        free_name(name, |stored| self.stored_volume(stored).is_none())
+        let is_being_filled = |stored: &str| self.backups.count(TaskBy::StoredName, stored) > 0;
+        free_name(name, |stored| {
+            self.stored_volume(stored).is_none() && !is_being_filled(stored)
+        })
     }
 
     /// A reported run with the names that its volumes have, or would get, in the cluster.
@@ -157,6 +161,14 @@ pub(crate) fn work_for_agent(mut work: Work) -> Work {
             let volumes = restore.disks.iter_mut().flat_map(|disk| &mut disk.volume);
             volumes.for_each(Volume::use_stored_name);
         }
+        Work::Backup(job) => match &mut job.work {
+            Some(backup_job::Work::Take(take)) => take.volumes.iter_mut().for_each(Volume::use_stored_name),
+            Some(backup_job::Work::Read(read)) => {
+                let volumes = read.disks.iter_mut().flat_map(|disk| &mut disk.volume);
+                volumes.for_each(Volume::use_stored_name);
+            }
+            Some(backup_job::Work::Maintain(_)) | None => {}
+        },
         // It was ordered by the stored name.
         Work::Removal(_) => {}
     }

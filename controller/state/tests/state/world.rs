@@ -328,6 +328,7 @@ impl World {
                 let is_written = volumes.all(|volume| self.write(file_of(volume)));
                 end_of_job(host, &Work::DiskRestore(restore), is_written)
             }
+            Some(Work::Backup(_)) => panic!("the cluster has no backup store"),
             None => panic!("a job has no work"),
         }
     }

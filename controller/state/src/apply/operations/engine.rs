@@ -36,9 +36,14 @@ impl Tx<'_> {
                 self.expire_without_pools();
             }
             self.update_disk_jobs();
+            self.update_backup_tasks();
             self.advance_touched();
             // Steps may have started or ended such jobs.
-            while self.withdraw_failed_restores() || self.update_disk_jobs() || self.skip_dropped_removals() {
+            while self.withdraw_failed_restores()
+                || self.update_disk_jobs()
+                || self.update_backup_tasks()
+                || self.skip_dropped_removals()
+            {
                 self.advance_touched();
             }
         }
@@ -390,6 +395,7 @@ fn update_claim(state: &State, own: &OwnVms, step: &mut StoredStep) {
 /// The operations that the changes of this command may concern. Advancing any other one would change nothing.
 fn touched_operations(state: &State) -> BTreeSet<u64> {
     let mut numbers: BTreeSet<u64> = state.operations.changed_keys().copied().collect();
+    numbers.extend(state.backups.tasks.changed_keys().copied());
     // A clean-up waits only for hosts that are up; no other step depends on a host. It also waits for volumes that are
     // filled from its image, and a deleted volume names no image any more.
     let is_deleted = |name: &String| state.volume(name).is_none();

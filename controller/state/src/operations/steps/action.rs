@@ -124,6 +124,8 @@ pub enum ProgressSource {
     Content(u64),
     /// The ID of a migration.
     Migration(String),
+    /// The ID of a `BackupJob`.
+    BackupJob(String),
 }
 
 #[derive(Default)]

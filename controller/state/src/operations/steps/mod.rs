@@ -1,6 +1,7 @@
 //! The steps of which operations consist.
 
 mod action;
+pub(crate) mod backups;
 pub(crate) mod created;
 pub(crate) mod restore;
 pub(crate) mod snapshot_moves;

@@ -13,6 +13,7 @@ use drover_proto::Code;
 use drover_proto::v1::{BalanceMove, BalancePlan, Vm, VmState};
 
 pub use self::cpu::{CpuUse, CpuUses, SUSTAINED_MINUTES};
+use crate::backups::tasks::is_being_backed_up;
 use crate::operations::conflicts::{Intent, is_free};
 use crate::scheduling::affinity::broken_rules;
 use crate::scheduling::leaving::assign_to;
@@ -151,6 +152,7 @@ impl Planner {
         vm.state() == VmState::Running
             && vm.desired_running
             && is_free(Intent::Migrate, vm)
+            && !is_being_backed_up(&self.state, vm)
             && spec.host.is_empty()
             && !has_local_disks(&self.state, spec)
             && !self.resting.contains(&spec.name)

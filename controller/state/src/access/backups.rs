@@ -1,0 +1,99 @@
+//! What requests for backups are about. The API knows only the request. `apply` also knows the backup that the leader has
+//! found, and checks what a VM would get from it like the request for a new VM.
+
+use std::borrow::Cow;
+
+use drover_proto::rpc;
+use drover_proto::v1::{AttachVmBackup, RestoreVmBackup, RestoreVmBackupRequest};
+
+use super::scope::{Scope, Scoped};
+use super::targets::{Target, groups_of_clone, initrd, network, new_vm, one_of, vm};
+use crate::backups::backups_not_found;
+use crate::backups::saved::source_uuid;
+use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
+use crate::state::State;
+
+/// The backups of the VM with this UUID, which the request calls `asked`.
+pub(crate) fn backups_of<'a>(state: &'a State, uuid: &str, asked: &str) -> Target<'a> {
+    let labels = state.backup_owner(uuid).map(|(_, labels)| labels);
+    one_of(labels, backups_not_found(asked))
+}
+
+fn backups_named<'a>(state: &'a State, asked: &str) -> Target<'a> {
+    match state.backed_up_uuids(asked).as_slice() {
+        [uuid] => backups_of(state, uuid, asked),
+        _ => one_of(None, backups_not_found(asked)),
+    }
+}
+
+/// As for a clone, choosing a pool needs a role for the whole cluster.
+fn unless_pool<'a>(pool: &str, targets: Vec<Target<'a>>) -> Scope<'a> {
+    match pool {
+        "" => Scope::Vms(targets),
+        _ => Scope::Cluster,
+    }
+}
+
+impl Scoped for rpc::CreateVmBackup {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![backups_named(state, &request.vm)])
+    }
+}
+
+impl Scoped for rpc::VerifyVmBackups {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        Scope::Vms(vec![backups_named(state, &request.vm)])
+    }
+}
+
+impl Scoped for rpc::RestoreVmBackup {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        unless_pool(&request.pool, vec![backups_named(state, &request.vm)])
+    }
+}
+
+impl Scoped for rpc::AttachVmBackup {
+    fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a> {
+        let targets = vec![backups_named(state, &request.vm), vm(state, "to", &request.to)];
+        unless_pool(&request.pool, targets)
+    }
+}
+
+pub(crate) fn attachment_scope<'a>(state: &'a State, attach: &'a AttachVmBackup) -> Scope<'a> {
+    let Some(asked) = &attach.asked else {
+        return Scope::Cluster;
+    };
+    let source = backups_of(state, source_uuid(attach.source.as_ref()), &asked.vm);
+    unless_pool(&asked.pool, vec![source, vm(state, "to", &asked.to)])
+}
+
+/// The network in which a restore puts the NICs that were in `from`.
+pub(crate) fn mapped<'a>(asked: &'a RestoreVmBackupRequest, from: &'a str) -> &'a str {
+    let mapping = asked.networks.iter().find(|mapping| mapping.from == from);
+    mapping.map_or(from, |mapping| mapping.to.as_str())
+}
+
+pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) -> Scope<'a> {
+    let source = restore.source.as_ref();
+    let saved = source.and_then(|source| source.vm.as_ref()?.spec.as_ref());
+    let Some((asked, saved)) = restore.asked.as_ref().zip(saved) else {
+        return Scope::Cluster;
+    };
+    // `apply` refuses so many. Until then each would cost a list of VMs.
+    if saved.nics.len() > NICS_MAX || saved.rules.len() > PLACEMENT_RULES_MAX {
+        return Scope::Cluster;
+    }
+    let uuid = source_uuid(source);
+    let mut targets = vec![backups_of(state, uuid, &asked.vm)];
+    // A restore in place keeps the VM's labels and rules.
+    if !asked.new_name.is_empty() || state.vm_with_uuid(uuid).is_none() {
+        let labels = state.backup_owner(uuid).map_or(&[][..], |(_, labels)| labels);
+        // `apply` leaves out the labels that the caller may not give.
+        targets.push(new_vm("new_name", labels, Cow::Borrowed(labels)));
+        targets.extend(groups_of_clone(state, "backup", &saved.rules, false));
+    }
+    let networks = saved.nics.iter().map(|nic| mapped(asked, &nic.network));
+    targets.extend(networks.map(|name| network(state, "networks", name)));
+    targets.extend(initrd(state, "backup", &saved.initrd));
+    unless_pool(&asked.pool, targets)
+}

@@ -1,0 +1,297 @@
+//! Begins, interrupts and ends the attempts of tasks.
+
+use std::collections::BTreeSet;
+
+use drover_proto::v1::backup_job::Work;
+use drover_proto::v1::{
+    BackedUpVm, BackupTask, CommandResponse, EndBackupTask, ReportBackupJob, StartBackupTask, TakeBackup, Vm,
+};
+use drover_proto::{ApiError, Code, text};
+
+use crate::apply::{Applied, Tx, applied, bounded};
+use crate::backups::due::retention;
+use crate::backups::saved::{checked_backup, is_backup_id};
+use crate::backups::settings::store_fault;
+use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal};
+use crate::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, SCHEDULED_BACKUP_ATTEMPTS_MAX};
+use crate::state::backups::{TaskBy, is_read, job_id, staged, work_mut, work_of};
+use crate::state::{State, epoch_of, occupies, spec_of};
+use crate::vms::slots::assign_slots;
+use crate::vms::uuid::uuid_of;
+
+/// Puts the VM as it is now into the job. Devices that the guest was asked to release are left out.
+fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
+    let mut spec = spec_of(vm).clone();
+    assign_slots(&mut spec);
+    spec.disks.retain(|disk| disk.detach_revision == 0);
+    spec.nics.retain(|nic| nic.detach_revision == 0 && !nic.unplugged);
+    let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
+    take.volumes = volumes.cloned().collect();
+    take.epoch = if occupies(vm) { epoch_of(vm) } else { 0 };
+    let networks = spec.nics.iter().filter_map(|nic| state.network(&nic.network));
+    let networks = networks.cloned().collect();
+    let instance_name = Some(&vm.instance_name).filter(|name| !name.is_empty());
+    take.vm = Some(BackedUpVm {
+        volumes: take.volumes.clone(),
+        networks,
+        instance_name: instance_name.unwrap_or(&spec.name).clone(),
+        instance_ms: Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms),
+        cluster_id: state.cluster_id.clone(),
+        spec: Some(spec),
+    });
+}
+
+/// Whether another attempt may succeed. After damage, a backup begins a new generation.
+fn is_worth_retrying(task: &BackupTask, code: Code) -> bool {
+    match code {
+        Code::BackupInterrupted | Code::StoreUnreachable | Code::RepositoryLocked => true,
+        Code::BackupDamaged => matches!(work_of(task), Work::Take(_)),
+        _ => false,
+    }
+}
+
+/// The tasks that the changes of this command may concern.
+fn touched_tasks(state: &State) -> BTreeSet<u64> {
+    let tasks = &state.backups.tasks;
+    let mut numbers: BTreeSet<u64> = tasks.changed_keys().copied().collect();
+    let snapshots = state
+        .snapshots
+        .changed_keys()
+        .filter_map(|number| state.snapshots.get(number));
+    let vms = state
+        .vms
+        .changed_keys()
+        .chain(snapshots.map(|snapshot| &snapshot.vm));
+    let vms = vms.filter_map(|name| Some((TaskBy::Vm, uuid_of(state.vm(name)?))));
+    let volumes = state
+        .volumes
+        .changed_keys()
+        .map(|name| (TaskBy::Volume, name.as_str()));
+    let hosts = state
+        .hosts
+        .changed_keys()
+        .map(|name| (TaskBy::Host, name.as_str()));
+    for (by, name) in vms.chain(volumes).chain(hosts) {
+        numbers.extend(tasks.tagged(by, name).keys().map(|(_, number)| *number));
+    }
+    numbers
+}
+
+impl Tx<'_> {
+    /// Stores a new task, and begins its first attempt if that is possible now.
+    pub(super) fn add_task(&mut self, mut task: BackupTask) {
+        self.try_attempt(&mut task);
+        // The record keeps the labels if the VM is deleted before the task ends.
+        if !is_read(&task) {
+            self.record_mut(&task);
+        }
+        self.state.backups.tasks.insert(task.number, task);
+    }
+
+    pub(in crate::apply) fn start_backup_task(&mut self, start: &StartBackupTask) -> Applied {
+        let is_waiting =
+            |task: &&BackupTask| task.host.is_empty() && !task.filled && task.attempts == start.attempts;
+        let Some(mut task) = self
+            .state
+            .backups
+            .tasks
+            .get(&start.task)
+            .filter(is_waiting)
+            .cloned()
+        else {
+            let message = format!("operation o{} does not wait for this attempt", start.task);
+            return Err(ApiError::new(Code::Changed, message));
+        };
+        if let Some(fault) = self.try_attempt(&mut task) {
+            return Err(fault);
+        }
+        self.state.backups.tasks.insert(task.number, task);
+        Ok(applied())
+    }
+
+    /// Gives the task a host, or fails it if none will ever do. Otherwise returns what it waits for, and changes nothing.
+    fn try_attempt(&mut self, task: &mut BackupTask) -> Option<ApiError> {
+        match host_for(self.state, task).map(str::to_owned) {
+            Ok(host) => self.begin_attempt(task, host),
+            Err(fault) if is_fatal(&fault) => task.failure = Some(fault.to_reason()),
+            Err(fault) => return Some(fault),
+        }
+        None
+    }
+
+    fn begin_attempt(&mut self, task: &mut BackupTask, host: String) {
+        let (state, now_ms) = (&*self.state, self.now_ms);
+        (task.host, task.retry_ms) = (host, 0);
+        task.attempts += 1;
+        // The lineage sets apart the numbers of other clusters, and those that a restored cluster uses again.
+        let (formed_ms, restores) = (state.lineage.formed_ms, state.lineage.restores);
+        let id = format!("{formed_ms:x}-{restores:x}-{}-{}", task.number, task.attempts);
+        task.job.get_or_insert_default().id = id;
+        let (uuid, store) = (task.uuid.clone(), task.store.clone());
+        let applies_retention = task.scheduled && task.prunes;
+        match work_mut(task) {
+            Work::Take(take) => {
+                take.time_ms = now_ms;
+                if let Some(vm) = state.vm_with_uuid(&uuid) {
+                    describe_vm(state, vm, take);
+                }
+            }
+            Work::Maintain(work) => {
+                work.time_ms = now_ms;
+                if applies_retention {
+                    work.retention = retention(state, &store, &uuid);
+                }
+                let record = state.backups.record(&uuid, &store);
+                work.verified_backup = record
+                    .map(|record| record.verified_backup.clone())
+                    .unwrap_or_default();
+            }
+            Work::Read(read) => {
+                // The host of an earlier attempt may still write to its contents.
+                for volume in read.disks.iter_mut().flat_map(|disk| &mut disk.volume) {
+                    volume.content_id = state.new_content_id(now_ms);
+                }
+                // The event uses up this content ID.
+                let backup = read.backup.clone();
+                let message = format!("{} reads backup {backup}", task.host);
+                self.task_event("backup.reading", task, message.into());
+            }
+        }
+    }
+
+    /// Takes the job from its host, and orders the removal of what it has filled.
+    fn withdraw_attempt(&mut self, task: &mut BackupTask) {
+        let host = std::mem::take(&mut task.host);
+        if host.is_empty() && !std::mem::take(&mut task.filled) {
+            return;
+        }
+        if task.prunes && self.state.host(&host).is_some_and(|host| !host.is_reachable()) {
+            self.record_mut(task).pruning_host = host;
+        }
+        for (_, volume) in staged(task) {
+            // A user may have adopted it from the pool.
+            let owner = self.state.stored_volume(volume.stored_as());
+            if owner.is_none_or(|owner| owner.content_id != volume.content_id) {
+                self.remove_content(volume, volume.content_id);
+            }
+        }
+        if let Work::Take(take) = work_mut(task) {
+            (take.vm, take.volumes, take.epoch) = (None, Vec::new(), 0);
+        }
+    }
+
+    /// Ends the attempt. Another one follows after a growing delay, if that may help.
+    fn fail_attempt(&mut self, mut task: BackupTask, fault: &ApiError) {
+        self.withdraw_attempt(&mut task);
+        let attempts = task.attempts;
+        let attempts_max = match task.scheduled {
+            true => SCHEDULED_BACKUP_ATTEMPTS_MAX,
+            false => BACKUP_ATTEMPTS_MAX,
+        };
+        if !is_worth_retrying(&task, fault.code) {
+            task.failure = Some(fault.to_reason());
+        } else if attempts >= attempts_max {
+            let message = text![format!("{attempts} attempts have failed; the last: "), fault];
+            task.failure = Some(ApiError::typed(fault.code, message).to_reason());
+        } else {
+            let delay_ms = BACKUP_RETRY_MS * 4_u64.pow(attempts.saturating_sub(1));
+            task.retry_ms = self.now_ms.saturating_add(delay_ms);
+            task.interruption = Some(fault.to_reason());
+        }
+        self.state.backups.tasks.insert(task.number, task);
+    }
+
+    /// Ends the attempts and tasks that this command has made invalid. Returns whether there were any.
+    pub(in crate::apply) fn update_backup_tasks(&mut self) -> bool {
+        if self.state.backups.stores.is_empty() {
+            return false;
+        }
+        let state = &*self.state;
+        let is_harmless = |name: &&String| state.host(name).is_none_or(|host| host.is_reachable());
+        let hosts: Vec<String> = state.hosts.changed_keys().filter(is_harmless).cloned().collect();
+        let mut ended = Vec::new();
+        for number in touched_tasks(state) {
+            let Some(task) = state
+                .backups
+                .tasks
+                .get(&number)
+                .filter(|task| task.failure.is_none())
+            else {
+                continue;
+            };
+            if let Err(fault) = check_possible(state, task) {
+                ended.push((task.clone(), fault));
+            } else if !task.host.is_empty()
+                && let Err(cause) = check_attempt(state, task)
+            {
+                let message = text!["the job was interrupted: ", &cause];
+                ended.push((task.clone(), ApiError::typed(Code::BackupInterrupted, message)));
+            }
+        }
+        for host in hosts {
+            self.release_repositories(&host);
+        }
+        let has_any = !ended.is_empty();
+        for (task, fault) in ended {
+            self.fail_attempt(task, &fault);
+        }
+        has_any
+    }
+
+    pub(in crate::apply) fn report_backup_job(&mut self, report: &ReportBackupJob) -> Applied {
+        let mut tasks = self.state.backups.tasks.find(TaskBy::Host, &report.host);
+        let Some(mut task) = tasks.find(|task| job_id(task) == report.job).cloned() else {
+            return Ok(CommandResponse::default());
+        };
+        if let Some(why) = report.failure.as_ref().map(bounded) {
+            let fault = store_fault(&task.store, ApiError::reported(&why.code, &why));
+            self.fail_attempt(task, &fault);
+            return Ok(applied());
+        }
+        let result = report.result.clone().unwrap_or_default();
+        match work_of(&task) {
+            Work::Take(take) => {
+                match checked_backup(result.backup.unwrap_or_default(), &task.store, &task.uuid) {
+                    Ok(backup) => self.note_backup(&task, take.audit, backup),
+                    Err(fault) => {
+                        self.fail_attempt(task, &fault);
+                        return Ok(applied());
+                    }
+                }
+            }
+            Work::Maintain(work) => {
+                let newest = Some(result.newest_backup.as_str()).filter(|id| is_backup_id(id));
+                self.note_maintenance(&task, work, newest.unwrap_or_default());
+            }
+            Work::Read(_) => {
+                (task.host, task.filled) = (String::new(), true);
+                self.state.backups.tasks.insert(task.number, task);
+                return Ok(applied());
+            }
+        }
+        self.state.backups.tasks.remove(&task.number);
+        Ok(applied())
+    }
+
+    pub(in crate::apply) fn end_backup_task(&mut self, end: &EndBackupTask) -> Applied {
+        let Some(mut task) = self.state.backups.tasks.remove(&end.task) else {
+            return Ok(CommandResponse::default());
+        };
+        self.withdraw_attempt(&mut task);
+        if let Some(why) = &end.failure {
+            let why = self.stored(bounded(why));
+            self.note_task_failure(&task, why);
+        }
+        Ok(applied())
+    }
+
+    /// Forgets the tasks in a restored backup of the cluster. Their contents stay, because they may have been committed since.
+    pub(in crate::apply) fn end_restored_backup_tasks(&mut self) {
+        for task in self.state.backups.tasks.values().cloned().collect::<Vec<_>>() {
+            if task.prunes && !task.host.is_empty() {
+                self.record_mut(&task).pruning_host.clone_from(&task.host);
+            }
+            self.state.backups.tasks.remove(&task.number);
+        }
+    }
+}

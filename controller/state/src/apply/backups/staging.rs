@@ -1,0 +1,247 @@
+//! The volumes that are filled from a backup, and their attachment to a VM.
+//!
+//! ```text
+//!   request ── trial of the commit ──> a job fills new contents ──> one entry gives them all to the VM
+//!                                         └── failure or cancellation ──> the contents are removed
+//! ```
+//!
+//! Until the commit the volumes are only in their task, so there is nothing else to undo.
+
+use std::collections::BTreeMap;
+
+use drover_proto::v1::backup_job::Work;
+use drover_proto::v1::{AttachDisk, AttachVmBackup, BackupTask, ReadBackup, ReadBackupDisk, VmDisk, Volume};
+use drover_proto::{ApiError, Code};
+
+use crate::apply::{Applied, Tx, applied};
+use crate::backups::pools::choose_pools;
+use crate::backups::saved::Saved;
+use crate::backups::tasks::{check_possible, new_task};
+use crate::fields::{self, invalid, listed, quoted};
+use crate::hosts::has_pool;
+use crate::limits::VOLUMES_MAX;
+use crate::state::backups::{TaskBy, staged, store_of};
+use crate::state::{host_of, occupies, spec_of};
+use crate::storage::clone_names::volume_of_clone;
+use crate::storage::stored_names::free_name;
+use crate::storage::variables::boot_volume;
+use crate::vms::uuid::uuid_of;
+
+impl Tx<'_> {
+    /// A new volume with the size and the pool of `then`. Its name is `wanted`, with a number if that is taken.
+    pub(super) fn volume_to_fill(&self, wanted: &str, then: &Volume, earlier: &[Volume]) -> Volume {
+        let state = &*self.state;
+        let is_free = |name: &str| {
+            let is_staged =
+                state.backups.count(TaskBy::Volume, name) + state.backups.count(TaskBy::StoredName, name) > 0;
+            let is_known = state.volume(name).is_some() || state.stored_volume(name).is_some();
+            !is_staged && !is_known && earlier.iter().all(|other| other.name != name)
+        };
+        self.new_volume(Volume {
+            name: free_name(wanted, is_free),
+            pool: then.pool.clone(),
+            size_bytes: then.size_bytes,
+            ..Volume::default()
+        })
+    }
+
+    /// The task that fills the volumes from the disks in `slots`, and creates `images`.
+    pub(super) fn reading_task(
+        &self,
+        saved: &Saved,
+        slots: &[u32],
+        volumes: Vec<Volume>,
+        images: Vec<ReadBackupDisk>,
+    ) -> Result<BackupTask, ApiError> {
+        let backup = &saved.backup;
+        let store = store_of(self.state.backup_store("store", &backup.store)?);
+        let disks = slots.iter().zip(volumes).map(|(slot, volume)| ReadBackupDisk {
+            slot: *slot,
+            volume: Some(volume),
+            image: String::new(),
+        });
+        let read = ReadBackup {
+            backup: backup.id.clone(),
+            generation: backup.generation,
+            disks: disks.chain(images).collect(),
+        };
+        Ok(new_task(self.state, &store.name, &backup.uuid, Work::Read(read)))
+    }
+
+    /// Begins the task if its commit would succeed now.
+    pub(super) fn request_reading(
+        &mut self,
+        task: BackupTask,
+        commit: impl FnOnce(&mut Self, &BackupTask) -> Applied,
+    ) -> Applied {
+        check_possible(self.state, &task)?;
+        let (state, effects) = (self.state.clone(), self.effects.len());
+        let trial = self.within_quotas(|tx| commit(tx, &task));
+        *self.state = state;
+        self.effects.truncate(effects);
+        trial?;
+        self.request_task(task)
+    }
+
+    /// Commits a filled task completely, or changes nothing.
+    pub(super) fn commit_reading(
+        &mut self,
+        number: u64,
+        commit: impl FnOnce(&mut Self, &BackupTask) -> Applied,
+    ) -> Applied {
+        let Some(task) = self
+            .state
+            .backups
+            .tasks
+            .get(&number)
+            .filter(|task| task.filled)
+            .cloned()
+        else {
+            let message = format!("operation o{number} has not filled its volumes");
+            return Err(ApiError::new(Code::Internal, message));
+        };
+        check_possible(self.state, &task)?;
+        let (state, effects) = (self.state.clone(), self.effects.len());
+        self.state.backups.tasks.remove(&number);
+        let response = commit(self, &task);
+        if response.is_err() {
+            *self.state = state;
+            self.effects.truncate(effects);
+        }
+        response
+    }
+
+    /// Puts the task's volumes into the state for a VM with these labels. Returns their names by the slots in the backup.
+    pub(super) fn install_volumes(
+        &mut self,
+        task: &BackupTask,
+        labels: &[String],
+    ) -> Result<BTreeMap<u32, String>, ApiError> {
+        let volumes = staged(task);
+        let added = volumes.len().saturating_sub(task.replaced.len());
+        if self.state.volumes.len() + added > VOLUMES_MAX {
+            let message = format!("the cluster can have at most {VOLUMES_MAX} volumes; delete some first");
+            return Err(invalid("backup", message));
+        }
+        self.check_team_volumes("backup", labels, added)?;
+        let mut names = BTreeMap::new();
+        for (slot, filled) in volumes {
+            if !self.state.hosts().any(|host| has_pool(host, &filled.pool)) {
+                let message = format!("no host has pool {} any more; try again", filled.pool);
+                return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
+            }
+            let is_replaced = task.replaced.iter().any(|then| then.name == filled.name);
+            let name = match self.state.volume(&filled.name).filter(|_| is_replaced).cloned() {
+                Some(old) => self.replace_content(old, filled),
+                None => self.add_filled_volume(filled.clone(), labels)?,
+            };
+            names.insert(slot, name);
+        }
+        Ok(names)
+    }
+
+    fn replace_content(&mut self, old: Volume, filled: &Volume) -> String {
+        self.remove_content(&old, old.content_id);
+        let name = old.name.clone();
+        let volume = Volume {
+            pool: filled.pool.clone(),
+            size_bytes: filled.size_bytes,
+            content_id: filled.content_id,
+            initial_bytes: 0,
+            initialized: true,
+            unplaced: false,
+            provisional_copy: false,
+            move_in_backup: 0,
+            ..old
+        };
+        self.state.volumes.insert(name.clone(), volume);
+        name
+    }
+
+    fn add_filled_volume(&mut self, mut volume: Volume, labels: &[String]) -> Result<String, ApiError> {
+        let stored = volume.stored_as().to_owned();
+        if self.state.stored_volume(&stored).is_some() {
+            let message = format!("the data of {stored} was adopted as another volume meanwhile; try again");
+            return Err(ApiError::new(Code::VolumeExists, message));
+        }
+        // A user may have taken the name, but not the stored one.
+        let name = free_name(&volume.name, |name| self.state.volume(name).is_none());
+        volume.set_names(&name, &stored);
+        volume.initialized = true;
+        if self.is_called_by_team() {
+            // So a copy that the VM only reads counts for the quota too.
+            volume.kept_for = labels.to_vec();
+        }
+        let message = format!("{} created {name} from a backup", self.caller);
+        self.record_volume("volume.created", volume, message);
+        Ok(name)
+    }
+
+    pub(in crate::apply) fn attach_vm_backup(&mut self, attach: &AttachVmBackup) -> Applied {
+        let asked = attach.asked.clone().unwrap_or_default();
+        let commit = |tx: &mut Self, task: &BackupTask| tx.attach_filled(&asked.to, task);
+        if attach.task != 0 {
+            return self.commit_reading(attach.task, commit);
+        }
+        fields::name("vm", &asked.vm)?;
+        let saved = Saved::of(self.state.feature_level, attach.source.as_ref())?;
+        let to = self.known_vm("to", &asked.to)?;
+        let names: Vec<String> = saved
+            .vm
+            .volumes
+            .iter()
+            .map(|volume| volume.name.clone())
+            .collect();
+        if let Some(unknown) = asked.volumes.iter().find(|name| !names.contains(name)) {
+            let message = format!(
+                "the backup has no volume {}, only: {}",
+                quoted(unknown),
+                listed(&names)
+            );
+            return Err(ApiError::new(Code::VolumeNotFound, message).field("volumes"));
+        }
+        let pool = boot_volume(self.state, spec_of(to)).map(|volume| volume.pool.clone());
+        let (mut slots, mut volumes) = (Vec::new(), Vec::new());
+        for (disk, then) in saved.spec.disks.iter().zip(&saved.vm.volumes) {
+            if asked.volumes.contains(&disk.volume) || asked.volumes.is_empty() && !disk.uefi_variables {
+                let name = volume_of_clone(self.state, &asked.to, &disk.volume, &[])?;
+                let mut volume = self.volume_to_fill(&name, then, &volumes);
+                volume.pool = pool.clone().unwrap_or_default();
+                slots.push(disk.slot);
+                volumes.push(volume);
+            }
+        }
+        if volumes.is_empty() {
+            return Err(invalid("backup", "the backup has no disk to attach".to_owned()));
+        }
+        let host = occupies(to).then(|| host_of(to));
+        choose_pools(self.state, &asked.pool, host, &mut volumes)?;
+        let task = BackupTask {
+            target: uuid_of(to).to_owned(),
+            ..self.reading_task(&saved, &slots, volumes, Vec::new())?
+        };
+        self.request_reading(task, commit)
+    }
+
+    /// The copies are writable, so that the guest can replay their journals. Their serial numbers follow from their names.
+    fn attach_filled(&mut self, to: &str, task: &BackupTask) -> Applied {
+        let labels = spec_of(self.known_vm("to", to)?).labels.clone();
+        for volume in self.install_volumes(task, &labels)?.into_values() {
+            let disk = VmDisk {
+                volume,
+                ..VmDisk::default()
+            };
+            let attach = AttachDisk {
+                vm: to.to_owned(),
+                disk: Some(disk),
+            };
+            let response = self.attach_disk(&attach).map_err(|fault| fault.field("to"))?;
+            // The attachment would have to move the volume first.
+            if response.volume.is_some() {
+                let message = format!("{to} has moved to a host without the pool of the copies; try again");
+                return Err(ApiError::new(Code::PoolNotFound, message).field("to"));
+            }
+        }
+        Ok(applied())
+    }
+}

@@ -1,0 +1,21 @@
+//! Backups of VMs: the rules. `apply::backups` changes the state, and [`crate::backup_planner`] decides what begins next.
+//!
+//! | file | what |
+//! | --- | --- |
+//! | `settings` | checks of stores and policies, and the secrets that a worker gets |
+//! | `catalog` | whose backups a name means, and their status |
+//! | `saved` | checks of what a repository says |
+//! | `tasks` | which host can do a task, and when an attempt is no longer valid |
+//! | `due` | the scheduled work |
+//! | `pools` | the pools of restored volumes |
+
+pub(crate) mod catalog;
+pub(crate) mod due;
+pub(crate) mod pools;
+pub(crate) mod saved;
+pub(crate) mod settings;
+pub(crate) mod tasks;
+
+pub use catalog::backups_not_found;
+pub use saved::{check_saved_size, checked_backup};
+pub use settings::{WEEKDAYS, checked_store, minutes_of, repository_access, store_access, store_fault};

@@ -1,0 +1,340 @@
+//! Which host can do a task, and when an attempt is no longer valid.
+//!
+//! ```text
+//!   waiting ── its turn, and a host ──> running ── done ──> removed, or filled until its operation commits
+//!      ^                                   │
+//!      └───── interrupted: after a delay ──┴── any other failure, or the last attempt ──> failed
+//! ```
+//!
+//! A backup holds no lock on its VM. Any change that could make it wrong ends its attempt in the same log entry.
+
+use drover_proto::v1::backup_job::Work;
+use drover_proto::v1::{BackupJob, BackupTask, Host, TakeBackup, Vm, VmState, Volume};
+use drover_proto::{ApiError, Code, text};
+
+use crate::backups::settings::{repository_access, store_access};
+use crate::hosts::cluster_shutdown::check_not_shut_down;
+use crate::hosts::{has_pool, host_name};
+use crate::limits::HOST_BACKUP_JOBS_MAX;
+use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
+use crate::reasons::vm_name;
+use crate::state::backups::{TaskBy, is_read, policy_of, staged, store_of, work_of};
+use crate::state::{State, epoch_of, host_of, occupies, spec_of};
+use crate::storage::images::image_on;
+use crate::storage::snapshots::is_unchanged;
+use crate::storage::volumes::check_pool_of;
+use crate::vms::checks::wrong_vm_state;
+use crate::vms::uuid::uuid_of;
+
+pub(crate) fn supports_backups(host: &Host) -> bool {
+    host.spec.as_ref().is_some_and(|spec| spec.supports_backups)
+}
+
+/// Whether a refusal of [`host_for`] only means that other tasks come first.
+pub(crate) fn is_queued(fault: &ApiError) -> bool {
+    fault.code == Code::OperationConflict
+}
+
+/// Whether waiting does not help against a refusal of [`host_for`].
+pub(crate) fn is_fatal(fault: &ApiError) -> bool {
+    matches!(
+        fault.code,
+        Code::BackupUnsupported | Code::VolumeNotFound | Code::Cancelled
+    )
+}
+
+/// Whether a refusal of [`host_for`] is due to work that ends by itself, however long it takes.
+pub(crate) fn is_passing(fault: &ApiError) -> bool {
+    is_queued(fault)
+        || matches!(
+            fault.code,
+            Code::MigrationActive | Code::SnapshotActive | Code::VolumeMoving
+        )
+}
+
+fn queued(message: String) -> ApiError {
+    ApiError::new(Code::OperationConflict, message)
+}
+
+/// Whether a host takes a backup of the VM now.
+pub(crate) fn is_being_backed_up(state: &State, vm: &Vm) -> bool {
+    let is_taking = |task: &BackupTask| !task.host.is_empty() && matches!(work_of(task), Work::Take(_));
+    !state.backups.tasks.is_empty() && state.backups.tasks.find(TaskBy::Vm, uuid_of(vm)).any(is_taking)
+}
+
+/// Refuses to start a VM whose disks are being restored from a backup.
+pub(crate) fn check_not_being_restored(state: &State, vm: &Vm) -> Result<(), ApiError> {
+    if state.backups.tasks.is_empty() {
+        return Ok(());
+    }
+    let name = &spec_of(vm).name;
+    let mut restores = state.backups.tasks.find(TaskBy::Restores, name);
+    let Some(task) = restores.find(|task| task.target == uuid_of(vm)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "{name} is being restored from a backup; wait until operation o{} has ended, or cancel it",
+        task.number
+    );
+    Err(ApiError::new(Code::RestoreActive, message).field("name"))
+}
+
+/// The host that can begin an attempt now.
+pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, ApiError> {
+    check_possible(state, task)?;
+    check_not_shut_down(state)?;
+    check_turn(state, task)?;
+    let host = match work_of(task) {
+        Work::Take(_) => host_for_backup(state, existing_vm(state, &task.uuid)?),
+        Work::Read(_) => choose(state, state.hosts().filter(|host| can_fill(task, host)), |_| true),
+        Work::Maintain(_) => choose(state, state.hosts(), |_| true),
+    }?;
+    let record = state.backups.record(&task.uuid, &task.store);
+    let pruner = record.map_or("", |record| record.pruning_host.as_str());
+    if pruner.is_empty() || is_read(task) {
+        return Ok(host);
+    }
+    let message = format!(
+        "{pruner} was lost while it pruned the VM's repository; wait until it returns, or power it off and confirm that: ctl host confirm-off {pruner}"
+    );
+    Err(ApiError::new(Code::RepositoryLocked, message))
+}
+
+/// Whether the store, and the policy if there is one, allow another job.
+pub(crate) fn has_room(state: &State, store: &str, policy: &str) -> bool {
+    let backups = &state.backups;
+    let is_below = |by, name: &str, limit: u32| limit == 0 || backups.count(by, name) < limit as usize;
+    let of_store = backups
+        .stores
+        .get(store)
+        .map_or(0, |stored| store_of(stored).concurrency);
+    let of_policy = backups
+        .policies
+        .get(policy)
+        .map_or(0, |stored| policy_of(stored).concurrency);
+    is_below(TaskBy::Store, store, of_store) && is_below(TaskBy::Policy, policy, of_policy)
+}
+
+fn check_turn(state: &State, task: &BackupTask) -> Result<(), ApiError> {
+    let is_take = |task: &BackupTask| matches!(work_of(task), Work::Take(_));
+    let excludes = |other: &&BackupTask| {
+        let in_repository = match is_read(task) || is_read(other) {
+            true => task.prunes || other.prunes,
+            false => true,
+        };
+        // A VMM serves one backup at a time, whatever its store is.
+        let collides = other.store == task.store && in_repository || is_take(task) && is_take(other);
+        !other.host.is_empty() && other.uuid == task.uuid && collides
+    };
+    if let Some(other) = state.backups.tasks.find(TaskBy::Vm, &task.uuid).find(excludes) {
+        return Err(queued(format!(
+            "operation o{} works on the VM's backups",
+            other.number
+        )));
+    }
+    if has_room(state, &task.store, &task.policy) {
+        return Ok(());
+    }
+    Err(queued(format!(
+        "backup store {}, or the policy, has as many jobs as its concurrency allows",
+        task.store
+    )))
+}
+
+fn can_fill(task: &BackupTask, host: &Host) -> bool {
+    staged(task)
+        .iter()
+        .all(|(_, volume)| has_pool(host, &volume.pool))
+}
+
+fn volumes_of<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Volume> {
+    let disks = spec_of(vm).disks.iter();
+    disks.filter_map(|disk| state.volume(&disk.volume)).collect()
+}
+
+fn host_for_backup<'a>(state: &'a State, vm: &Vm) -> Result<&'a str, ApiError> {
+    check_readable(state, vm)?;
+    if occupies(vm) {
+        return choose(state, state.host(host_of(vm)).into_iter(), |_| true);
+    }
+    let (spec, volumes) = (spec_of(vm), volumes_of(state, vm));
+    let reaches = |host: &&Host| {
+        let mut placed = volumes.iter().filter(|volume| !volume.unplaced);
+        placed.all(|volume| check_pool_of(volume, host).is_ok())
+    };
+    let has_images = |host: &Host| {
+        let mut images = [&spec.kernel, &spec.initrd].into_iter();
+        images.all(|name| name.is_empty() || image_on(host, name).is_some())
+    };
+    choose(state, state.hosts().filter(reaches), has_images)
+}
+
+/// The least busy one of the hosts that reach the data. Those that are not `preferred` count only if no other one is up.
+fn choose<'a>(
+    state: &State,
+    hosts: impl Iterator<Item = &'a Host>,
+    preferred: impl Fn(&Host) -> bool,
+) -> Result<&'a str, ApiError> {
+    let mut hosts: Vec<&Host> = hosts.collect();
+    let Some(first) = hosts.first().copied().map(host_name) else {
+        let message = "no host has all pools of the disks; see `ctl pool list`";
+        return Err(ApiError::new(Code::PoolNotFound, message));
+    };
+    hosts.retain(|host| supports_backups(host));
+    let Some(able) = hosts.first().copied().map(host_name) else {
+        let message = format!(
+            "{first} does not support backups, and no other host can do this; upgrade its agent, and install drover-backup there"
+        );
+        return Err(ApiError::new(Code::BackupUnsupported, message));
+    };
+    hosts.retain(|host| host.is_reachable());
+    if hosts.iter().any(|host| preferred(host)) {
+        hosts.retain(|host| preferred(host));
+    }
+    let jobs = |host: &Host| state.backups.count(TaskBy::Host, host_name(host));
+    let rank = |host: &&Host| {
+        (
+            jobs(host) >= HOST_BACKUP_JOBS_MAX,
+            host.cordon.is_some(),
+            jobs(host),
+        )
+    };
+    match hosts.into_iter().min_by_key(rank) {
+        Some(host) if jobs(host) < HOST_BACKUP_JOBS_MAX => Ok(host_name(host)),
+        Some(host) => Err(queued(format!(
+            "{} has {HOST_BACKUP_JOBS_MAX} backup jobs, the maximum",
+            host_name(host)
+        ))),
+        None => {
+            let message = format!("{able} is down or unreachable, and no other host can do this");
+            Err(ApiError::new(Code::HostDown, message))
+        }
+    }
+}
+
+fn existing_vm<'a>(state: &'a State, uuid: &str) -> Result<&'a Vm, ApiError> {
+    let vm = state.vm_with_uuid(uuid).filter(|vm| !vm.deleting);
+    vm.ok_or_else(|| ApiError::new(Code::Cancelled, "the VM was deleted"))
+}
+
+/// Whether all disks of the VM can be read at one instant now.
+fn check_readable(state: &State, vm: &Vm) -> Result<(), ApiError> {
+    check_free(Intent::BackUp, "vm", vm)?;
+    let name = &spec_of(vm).name;
+    if let Some(lost) = vm.lost_volumes.first() {
+        // Retention would replace the backups that have the disk.
+        let message = format!("{name} has lost its volume {lost}: restore the VM, or detach that volume");
+        return Err(ApiError::new(Code::VolumeNotFound, message).field("vm"));
+    }
+    match vm.state() {
+        VmState::Running | VmState::Paused => Ok(()),
+        _ if occupies(vm) => Err(wrong_vm_state(
+            name,
+            vm,
+            "a backup needs a running or a stopped VM",
+        )),
+        _ => volumes_of(state, vm).into_iter().try_for_each(|volume| {
+            check_free(Intent::UseVolume, "vm", volume)?;
+            check_not_being_copied(state, "vm", volume)
+        }),
+    }
+}
+
+fn is_same(state: &State, then: &Volume) -> bool {
+    let now = state.volume(&then.name);
+    now.is_some_and(|now| is_unchanged(now, then) && now.pool == then.pool && now.moving.is_none())
+}
+
+/// Fails if no attempt can succeed any more.
+pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), ApiError> {
+    if matches!(work_of(task), Work::Take(_)) {
+        existing_vm(state, &task.uuid)?;
+    }
+    if task.target.is_empty() {
+        return Ok(());
+    }
+    let vm = existing_vm(state, &task.target)?;
+    if task.restored_vm.is_empty() {
+        return Ok(());
+    }
+    if occupies(vm) {
+        let message = text![
+            vm_name(vm),
+            " was started during the restore; stop it, and try again"
+        ];
+        return Err(ApiError::typed(Code::VmState, message));
+    }
+    check_free(Intent::SnapshotStopped, "vm", vm)?;
+    let is_ready = |then: &&Volume| {
+        let mut disks = spec_of(vm).disks.iter();
+        let is_written = disks.any(|disk| disk.volume == then.name && !disk.read_only);
+        let grows = state.volume(&then.name).is_some_and(|now| now.growth.is_some());
+        is_written && !grows && is_same(state, then)
+    };
+    let Some(changed) = task.replaced.iter().find(|then| !is_ready(then)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "volume {} was detached, moved or resized, so the restore cannot replace it; try again when that is complete",
+        changed.name
+    );
+    Err(ApiError::new(Code::VolumeChanged, message))
+}
+
+/// Fails if the running attempt cannot go on, or if its result could be wrong.
+pub(crate) fn check_attempt(state: &State, task: &BackupTask) -> Result<(), ApiError> {
+    let can_work = |host: &Host| host.is_reachable() && supports_backups(host) && can_fill(task, host);
+    if !state.host(&task.host).is_some_and(can_work) {
+        let message = format!("{} is down or unreachable, or has lost a pool", task.host);
+        return Err(ApiError::new(Code::HostDown, message));
+    }
+    match work_of(task) {
+        Work::Take(take) => check_instant(state, existing_vm(state, &task.uuid)?, take),
+        Work::Read(_) | Work::Maintain(_) => Ok(()),
+    }
+}
+
+fn check_instant(state: &State, vm: &Vm, take: &TakeBackup) -> Result<(), ApiError> {
+    check_readable(state, vm)?;
+    let then = take.vm.as_ref().and_then(|then| then.spec.as_ref());
+    let has_same_devices = then.is_some_and(|then| then.devices_revision == spec_of(vm).devices_revision);
+    let message = match take.epoch {
+        0 if take.volumes.iter().all(|then| is_same(state, then)) => return Ok(()),
+        0 => "the VM was started, or one of its volumes was changed",
+        epoch if !occupies(vm) || epoch_of(vm) != epoch => "the VM's run has ended",
+        _ if !has_same_devices => "a device of the VM was attached or detached",
+        _ => return Ok(()),
+    };
+    Err(ApiError::new(Code::VolumeChanged, message))
+}
+
+/// The job of a running attempt, with the secrets of this one repository.
+pub(crate) fn job_of(state: &State, task: &BackupTask) -> Option<BackupJob> {
+    let stored = state.backups.stores.get(&task.store)?;
+    let mut access = store_access(stored);
+    let policy = state.backups.policies.get(&task.policy).map(policy_of);
+    let limits = [
+        access.bandwidth_mib_s,
+        policy.map_or(0, |policy| policy.bandwidth_mib_s),
+    ];
+    access.bandwidth_mib_s = limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(0);
+    Some(BackupJob {
+        store: Some(access),
+        repository: Some(repository_access(stored, format!("vms/{}", task.uuid))),
+        ..task.job.clone()?
+    })
+}
+
+/// A task that waits for its first attempt. Its number is that of the next operation.
+pub(crate) fn new_task(state: &State, store: &str, uuid: &str, work: Work) -> BackupTask {
+    BackupTask {
+        number: state.last_operation + 1,
+        store: store.to_owned(),
+        uuid: uuid.to_owned(),
+        job: Some(BackupJob {
+            work: Some(work),
+            ..BackupJob::default()
+        }),
+        ..BackupTask::default()
+    }
+}

@@ -1,0 +1,137 @@
+//! The steps of backups. `StoredStep.number` is that of the task, which `crate::backups::tasks` describes.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{BackupTask, CommandResponse, EndBackupTask, StepState, StoredOperation, StoredStep};
+
+use super::action::{Action, Layer, ProgressSource, Status, Work, add_subject, add_vm};
+use crate::backups::tasks::{host_for, is_passing};
+use crate::operations::conflicts::{Intent, is_free};
+use crate::state::State;
+use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, job_id, staged};
+
+/// A step whose work is a task.
+pub(crate) struct Task {
+    name: &'static str,
+    title: &'static str,
+}
+
+pub(crate) const TAKE: Task = Task {
+    name: TAKE_STEP,
+    title: "copy the disks to the store",
+};
+pub(crate) const MAINTAIN: Task = Task {
+    name: MAINTAIN_STEP,
+    title: "maintain the VM's repository",
+};
+pub(crate) const READ: Task = Task {
+    name: "read-backup",
+    title: "copy the disks from the store",
+};
+
+fn task_of<'a>(state: &'a State, step: &StoredStep) -> Option<&'a BackupTask> {
+    state.backups.tasks.get(&step.number)
+}
+
+impl Action for Task {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn title(&self, _: &StoredStep) -> String {
+        self.title.to_owned()
+    }
+
+    fn bind(&self, state: &State, _: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        // The operation is about to get this number.
+        operation.steps[at].number = state.last_operation + 1;
+        let Some(task) = task_of(state, &operation.steps[at]) else {
+            return;
+        };
+        for uuid in [&task.uuid, &task.target] {
+            if let Some((name, labels)) = state.backup_owner(uuid) {
+                add_vm(operation, name, uuid, labels);
+            }
+        }
+        if !task.restored_vm.is_empty() {
+            add_subject(operation, "vm", &task.restored_vm);
+        }
+        add_subject(operation, "backup-store", &task.store);
+        for (_, volume) in staged(task) {
+            add_subject(operation, "volume", &volume.name);
+        }
+    }
+
+    fn examine(&self, state: &State, _: &StoredOperation, step: &StoredStep) -> Status {
+        let Some(task) = task_of(state, step) else {
+            return Status::Done;
+        };
+        // Disks are attached after a migration or a snapshot that has begun meanwhile.
+        let is_ready = || {
+            let vm = state.vm_with_uuid(&task.target);
+            vm.is_none_or(|vm| is_free(Intent::AwaitDevices, vm))
+        };
+        match &task.failure {
+            Some(why) => Status::Failed(why.clone()),
+            None if task.filled && is_ready() => Status::Done,
+            None => Status::Running,
+        }
+    }
+
+    fn work(&self, state: &State, step: &StoredStep) -> Work {
+        let Some(task) = task_of(state, step).filter(|task| !task.filled) else {
+            return Work::default();
+        };
+        if !task.host.is_empty() {
+            return Work::on(&task.host, ProgressSource::BackupJob(job_id(task).to_owned()));
+        }
+        let obstacle = host_for(state, task).err();
+        Work {
+            is_limited: obstacle.as_ref().is_some_and(|fault| !is_passing(fault)),
+            waits_for: (obstacle.map(|fault| fault.to_reason())).or_else(|| task.interruption.clone()),
+            ..Work::default()
+        }
+    }
+
+    fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
+        let task = task_of(state, step)?;
+        // A task without a failure of its own has waited too long.
+        let failure = task.failure.clone().or_else(|| self.work(state, step).waits_for);
+        Some(Kind::EndBackupTask(EndBackupTask {
+            task: task.number,
+            failure: failure.filter(|_| step.state() == StepState::Failed),
+        }))
+    }
+
+    fn layer(&self) -> Layer {
+        Layer::Volume
+    }
+}
+
+/// Gives the filled contents to their VM in one log entry. Access and quotas are checked again.
+pub(crate) struct Commit;
+
+impl Action for Commit {
+    fn name(&self) -> &'static str {
+        "commit-backup"
+    }
+
+    fn title(&self, _: &StoredStep) -> String {
+        "give the disks to the VM".to_owned()
+    }
+
+    fn start(&self, _: &State, operation: &StoredOperation) -> Option<Kind> {
+        let mut kind = operation.request.as_ref()?.kind.clone()?;
+        match &mut kind {
+            Kind::RestoreVmBackup(restore) => restore.task = operation.number,
+            Kind::AttachVmBackup(attach) => attach.task = operation.number,
+            _ => return None,
+        }
+        Some(kind)
+    }
+
+    fn bind(&self, _: &State, _: &CommandResponse, _: &mut StoredOperation, _: usize) {}
+
+    fn layer(&self) -> Layer {
+        Layer::Vm
+    }
+}
