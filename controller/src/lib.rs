@@ -1,6 +1,8 @@
 //! The controller of a Drover cluster. See ARCHITECTURE.md.
 
 pub mod api;
+mod backup_schedule;
+pub mod backup_workers;
 pub mod bmc;
 mod certificate;
 pub mod config;

@@ -21,6 +21,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tonic::transport::Server;
 
+use crate::backup_workers::BackupWorkers;
 use crate::bmc::RedfishBmcs;
 use crate::config::Config;
 use crate::connection_limits::{CONNECTIONS, DRAIN_TIMEOUT, KEEPALIVE_INTERVAL, KEEPALIVE_TIMEOUT};
@@ -121,6 +122,11 @@ impl Controller {
     /// Where browsers and programs without a certificate reach it, if the configuration has `api_listen`.
     pub fn api_addr(&self) -> Option<SocketAddr> {
         self.api_port.as_ref().map(Port::addr)
+    }
+
+    /// See [`Services::set_backup_workers`].
+    pub fn set_backup_workers(&self, workers: Arc<dyn BackupWorkers>) {
+        self.services.set_backup_workers(workers);
     }
 
     /// See [`Services::interrupted`].

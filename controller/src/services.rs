@@ -13,12 +13,13 @@ use drover_proto::request_id::named;
 use drover_proto::v1::witness_server::WitnessServer;
 use drover_storage::{LogStore, StorageError};
 use drover_witness::WitnessService;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join};
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
 use crate::api::Api;
 use crate::api::memory::leader_memory::LeaderMemory;
+use crate::backup_workers::BackupWorkers;
 use crate::bmc::Bmcs;
 use crate::config::Config;
 use crate::consensus::{Consensus, Member, Peer, is_transient, name_formation};
@@ -127,6 +128,10 @@ impl Services {
             bmcs,
             Arc::new(hears),
         ));
+        tasks.spawn_on(
+            run_backups(consensus.clone(), api.clone()),
+            &Threads::Planning.handle(),
+        );
         Ok(Self {
             limits: RequestLimits::new(&config.cluster_id, consensus.clone()),
             consensus,
@@ -161,6 +166,11 @@ impl Services {
                 name_formation,
             ));
         Routes::from(routes)
+    }
+
+    /// Replaces the program `drover-backup`, through which the leader reaches backup stores. Only the first call has an effect.
+    pub fn set_backup_workers(&self, workers: Arc<dyn BackupWorkers>) {
+        self.api.set_backup_workers(workers);
     }
 
     /// The replicated log of this controller.
@@ -206,6 +216,12 @@ impl Services {
 
 fn has_memory(store: &dyn LogStore) -> Result<bool, StorageError> {
     Ok(store.vote()?.is_some() || store.last()?.is_some() || store.purged()?.is_some())
+}
+
+/// The leader's tasks for backups. A cluster without a store has no timer for them.
+async fn run_backups(consensus: Consensus, api: Api) {
+    consensus.first_backup_store().await;
+    join(reconcile::run_backups(consensus), api.back_up_cluster()).await;
 }
 
 /// Records the first log entry, so that a later loss of the data is detected.

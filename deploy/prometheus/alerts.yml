@@ -166,3 +166,37 @@ groups:
         annotations:
           summary: "One in a hundred migrations of the last hour stopped its guest for more than 300 ms."
           runbook: docs/runbooks/alerts.md#droverlongblackout
+      - alert: DroverBackupsOverdue
+        expr: max without (instance) (drover_backup_overdue_vms) > 0
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $value }} VMs have had no good backup in store {{ $labels.store }} for two scheduled runs; ctl backup status names them."
+          runbook: docs/runbooks/alerts.md#droverbackupsoverdue
+      - alert: DroverBackupsFailed
+        expr: max without (instance) (drover_backup_failed_vms) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last backup of {{ $value }} VMs to store {{ $labels.store }} has failed; ctl backup status says why."
+          runbook: docs/runbooks/alerts.md#droverbackupsfailed
+      - alert: DroverBackupMaintenanceFailed
+        expr: max without (instance) (drover_backup_maintenance_failed_vms) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backups of {{ $value }} VMs in store {{ $labels.store }} are damaged, or could not be pruned or verified."
+          runbook: docs/runbooks/alerts.md#droverbackupmaintenancefailed
+      - alert: DroverBackupUntrackedBlocks
+        expr: max without (instance) (drover_backup_untracked_blocks) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Audits have found {{ $value }} changed blocks that earlier backups in store {{ $labels.store }} may lack."
+          runbook: docs/runbooks/alerts.md#droverbackupuntrackedblocks
+      - alert: DroverClusterBackupOld
+        expr: max without (instance) (drover_backup_cluster_age_seconds / drover_backup_cluster_interval_seconds) > 3
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The last three backups of the cluster's state to store {{ $labels.store }} are missing."
+          runbook: docs/runbooks/alerts.md#droverclusterbackupold

@@ -354,3 +354,55 @@ tests:
             exp_annotations:
               summary: One in a hundred migrations of the last hour stopped its guest for more than 300 ms.
               runbook: docs/runbooks/alerts.md#droverlongblackout
+
+  - name: Backups to one of two stores go wrong after ten minutes
+    interval: 1m
+    input_series:
+      - { series: 'drover_backup_overdue_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 2x30" }
+      - { series: 'drover_backup_failed_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 3x30" }
+      - { series: 'drover_backup_maintenance_failed_vms{cluster="prod",instance="c1",store="far"}', values: "0x10 4x30" }
+      - { series: 'drover_backup_untracked_blocks{cluster="prod",instance="c1",store="far"}', values: "0x10 5x30" }
+      - { series: 'drover_backup_cluster_age_seconds{cluster="prod",instance="c1",store="far"}', values: "10200+60x40" }
+      - { series: 'drover_backup_cluster_interval_seconds{cluster="prod",instance="c1",store="far"}', values: "3600x40" }
+      - { series: 'drover_backup_overdue_vms{cluster="prod",instance="c1",store="near"}', values: "0x40" }
+    alert_rule_test:
+      - { alertname: DroverBackupsOverdue, eval_time: 20m }
+      - alertname: DroverBackupsOverdue
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: critical, cluster: prod, store: far }
+            exp_annotations:
+              summary: "2 VMs have had no good backup in store far for two scheduled runs; ctl backup status names them."
+              runbook: docs/runbooks/alerts.md#droverbackupsoverdue
+      - { alertname: DroverBackupsFailed, eval_time: 20m }
+      - alertname: DroverBackupsFailed
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, store: far }
+            exp_annotations:
+              summary: "The last backup of 3 VMs to store far has failed; ctl backup status says why."
+              runbook: docs/runbooks/alerts.md#droverbackupsfailed
+      - { alertname: DroverBackupMaintenanceFailed, eval_time: 20m }
+      - alertname: DroverBackupMaintenanceFailed
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, store: far }
+            exp_annotations:
+              summary: "The backups of 4 VMs in store far are damaged, or could not be pruned or verified."
+              runbook: docs/runbooks/alerts.md#droverbackupmaintenancefailed
+      - { alertname: DroverBackupUntrackedBlocks, eval_time: 9m }
+      - alertname: DroverBackupUntrackedBlocks
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, store: far }
+            exp_annotations:
+              summary: "Audits have found 5 changed blocks that earlier backups in store far may lack."
+              runbook: docs/runbooks/alerts.md#droverbackupuntrackedblocks
+      - { alertname: DroverClusterBackupOld, eval_time: 20m }
+      - alertname: DroverClusterBackupOld
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, store: far }
+            exp_annotations:
+              summary: "The last three backups of the cluster's state to store far are missing."
+              runbook: docs/runbooks/alerts.md#droverclusterbackupold

@@ -8,6 +8,7 @@
 //! | `cluster` | handlers for the cluster and its hosts |
 //! | `guests` | handlers for VMs |
 //! | `storage` | handlers for volumes and images |
+//! | `backups` | handlers for the backups of VMs |
 //! | `operations` | handlers for long-running operations |
 //! | `memory` | what only the leader holds, shared with reconcilers and metrics |
 //!
@@ -16,6 +17,7 @@
 
 mod agents;
 pub mod auth;
+mod backups;
 mod calls;
 mod cluster;
 mod guests;
@@ -34,6 +36,7 @@ use drover_proto::v1::fleet_server::FleetServer;
 
 use self::agents::pacing::Pacing;
 pub(crate) use self::auth::caller::{Caller, Service};
+use self::backups::stores::Stores;
 use self::calls::channels::Channels;
 use self::calls::overload::Overload;
 use self::calls::places::Places;
@@ -44,6 +47,7 @@ pub use self::memory::leader_memory::LeaderMemory;
 pub(crate) use self::storage::downloads::{Downloads, UrlImport};
 pub use self::storage::downloads::{MediaConfig, UrlPrefix};
 pub(crate) use self::storage::volumes::volume_matches;
+use crate::backup_workers::BackupWorkers;
 use crate::bmc::Bmcs;
 use crate::consensus::Consensus;
 
@@ -66,6 +70,7 @@ pub(crate) struct Shared {
     credentials: Arc<Credentials>,
     memory: Arc<LeaderMemory>,
     bmcs: Arc<dyn Bmcs>,
+    stores: Stores,
     channels: Channels,
     /// For forwarded calls of agents, which must not share a connection with long lists.
     agent_channels: Channels,
@@ -101,6 +106,7 @@ impl Api {
                 consensus,
                 memory,
                 bmcs,
+                stores: Stores::default(),
                 screens: Places::screens(),
                 exports: Places::exports(),
                 ids: AtomicU64::new(0),
@@ -117,6 +123,11 @@ impl Api {
     /// Sets the address at which new machines join.
     pub(crate) fn advertise(&self, addr: SocketAddr) {
         self.shared.api_addr.get_or_init(|| addr);
+    }
+
+    /// Replaces the program `drover-backup`.
+    pub(crate) fn set_backup_workers(&self, workers: Arc<dyn BackupWorkers>) {
+        self.shared.stores.set_workers(workers);
     }
 
     /// The certificate of this controller.

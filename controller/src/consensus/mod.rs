@@ -600,6 +600,14 @@ impl Consensus {
         self.inner.shared.wakeups.subscribe(topics)
     }
 
+    /// Returns when the cluster has a backup store.
+    pub(crate) async fn first_backup_store(&self) {
+        let announced = self.inner.shared.wakeups.next_store();
+        if self.read(|state| state.backup_stores().next().is_none()) {
+            announced.await;
+        }
+    }
+
     /// Whether this member believes to be the leader. [`Self::linearize`] confirms it.
     pub fn is_leader(&self) -> bool {
         self.inner.shared.vote.get().leader() == Some(self.inner.me.id)

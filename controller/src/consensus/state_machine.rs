@@ -105,6 +105,9 @@ impl Shared {
         self.index
             .send_modify(|index| *index = self.read_at(|index, _| index));
         self.wakeups.wake(topics);
+        if self.read(|state| state.backup_stores().next().is_some()) {
+            self.wakeups.announce_store();
+        }
     }
 
     /// Notifies watchers after [`HAND_OVER_QUIET`].

@@ -5,11 +5,12 @@ use std::sync::{Mutex, PoisonError};
 
 use drover_state::Topic;
 use futures_util::future::select_all;
-use tokio::sync::watch;
+use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, watch};
 
-/// A topic's sender is dropped when the topic is touched, which wakes its receivers.
+/// A topic's sender is dropped when the topic is touched, which wakes its receivers. The [`Notify`] is for the first backup store.
 #[derive(Default)]
-pub(super) struct Wakeups(Mutex<BTreeMap<Topic, watch::Sender<()>>>);
+pub(super) struct Wakeups(Mutex<BTreeMap<Topic, watch::Sender<()>>>, Notify);
 
 /// Ends with the first change of one of its topics after its creation.
 pub(crate) struct Wakeup(Vec<watch::Receiver<()>>);
@@ -23,6 +24,16 @@ impl Wakeups {
                 .map(|topic| senders.entry(topic).or_default().subscribe())
                 .collect(),
         )
+    }
+
+    /// Ends with the next [`Self::announce_store`]. Unlike waiting for a topic, this draws no random number from the runtime,
+    /// so a simulated cluster without a store does not notice it.
+    pub(super) fn next_store(&self) -> Notified<'_> {
+        self.1.notified()
+    }
+
+    pub(super) fn announce_store(&self) {
+        self.1.notify_waiters();
     }
 
     pub(super) fn wake(&self, topics: &[Topic]) {

@@ -7,11 +7,13 @@
 //! | `hosts` | capacity of each host, and how much is assigned | the leader |
 //! | `load` | measured load of each VM and host | the leader |
 //! | `pools` | the space of a pool, from the reports of all hosts | the leader |
+//! | `backups` | ages and failures of backups, for each store and each VM | the leader |
 //! | `http` | requests at the port for browsers and programs | every controller: sum them |
 //! | `finished` | counters and histograms of migrations that ended while this controller was the leader | every controller: sum them |
 //!
 //! The format is OpenMetrics 1.0. The port supports only HTTP/2, which Prometheus and curl select automatically (ALPN).
 
+mod backups;
 pub mod finished;
 mod gauges;
 mod hosts;
@@ -69,6 +71,10 @@ pub(crate) fn route(
         consensus: consensus.clone(),
         memory: memory.clone(),
     }));
+    for (registry, of_vms) in [(&mut registry, false), (&mut of_vms, true)] {
+        let consensus = consensus.clone();
+        registry.register_collector(Box::new(backups::BackupGauges { consensus, of_vms }));
+    }
     let serve = |registry| {
         get(scrape).with_state(Arc::new(Metrics {
             cluster: cluster.to_owned(),

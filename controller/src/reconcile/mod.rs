@@ -10,6 +10,7 @@
 //! so it needs no history. It does not retry; the next run does. Planning is pure and tested as such. `apply` checks
 //! every command again and refuses those that were planned from an old state.
 
+mod backups;
 mod balance;
 mod clock;
 mod cluster_shutdown;
@@ -138,6 +139,11 @@ pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     start(&mut tasks, consensus, shutdowns::Shutdowns::default());
     start(&mut tasks, consensus, migrations::Migrations::new(memory.clone()));
     tasks
+}
+
+/// Runs the task `backups`. Unlike the others, it is started only when the cluster has a backup store.
+pub(crate) async fn run_backups(consensus: Consensus) {
+    run(consensus, backups::Backups::default()).await;
 }
 
 fn start<R: Reconciler>(tasks: &mut JoinSet<()>, consensus: &Consensus, task: R) {

@@ -5,6 +5,7 @@
 mod access;
 mod agreement;
 mod api;
+mod backups;
 mod bmc;
 mod certificates;
 mod clock;

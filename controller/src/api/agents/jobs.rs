@@ -29,6 +29,7 @@ pub(super) async fn report_job(
     if is_progress {
         let entry = match &work {
             Work::DiskSnapshot(snapshot) => (snapshot.id.clone(), 0),
+            Work::Backup(job) => (job.id.clone(), 0),
             _ => (String::new(), work.data().content_id),
         };
         call.api

@@ -127,7 +127,7 @@ impl Call {
     pub(crate) fn authorization(&self, kind: &Kind) -> Option<Authorization> {
         let (method, role) = self.needs?;
         let sso_labels = match kind {
-            Kind::RestoreVm(_) | Kind::CloneVm(_) => self.api.sso_labels(),
+            Kind::RestoreVm(_) | Kind::CloneVm(_) | Kind::RestoreVmBackup(_) => self.api.sso_labels(),
             _ => &[],
         };
         (self.api.consensus.read(State::feature_level) >= CHECKED_CALLERS).then(|| Authorization {

@@ -21,6 +21,8 @@ use super::requests::{Answer, Incoming};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
 use crate::api::auth::{join_tokens, log_in, passwords, quotas, secrets, tokens, users};
+use crate::api::backups;
+use crate::api::backups::stores::STORE_TIME;
 use crate::api::cluster::{
     admission, authority, backup, bmc, controllers, events, host_checks, hosts, load, revocations,
 };
@@ -108,6 +110,20 @@ handlers! {
         Ok(v1::ListImagesResponse { images })
     });
     DeleteImage => slow(images::DELETE_TIMEOUT).call(images::delete);
+
+    // Backups of VMs.
+    ListBackupStores => read_by(backups::settings::list_stores);
+    AddBackupStore => slow(STORE_TIME).call(backups::settings::add_store);
+    UndeleteBackupStore => slow(STORE_TIME).call(backups::settings::undelete);
+    ListBackupPolicies => read(backups::settings::list_policies);
+    SetBackupPolicy => call(backups::settings::set_policy);
+    ListBackupStatus => read_by(backups::catalog::list_status);
+    ListVmBackups => slow(STORE_TIME).call(backups::catalog::list);
+    CreateVmBackup => change(Kind::CreateVmBackup);
+    DeleteVmBackup => slow(STORE_TIME).call(backups::requests::delete);
+    VerifyVmBackups => slow(STORE_TIME).call(backups::requests::verify);
+    RestoreVmBackup => slow(STORE_TIME).call(backups::requests::restore);
+    AttachVmBackup => slow(STORE_TIME).call(backups::requests::attach);
 
     // Migrations.
     MigrateVm => call(migrations::plan);

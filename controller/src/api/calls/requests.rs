@@ -9,8 +9,8 @@ use std::time::Duration;
 use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    CephPool, Cluster, CommandResponse, Host, Migration, Network, OperationRecord, Quota, Snapshot, Token,
-    User, Vm, Volume,
+    BackupPolicy, BackupStore, CephPool, Cluster, CommandResponse, Host, Migration, Network, OperationRecord,
+    Quota, Snapshot, Token, User, Vm, Volume,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
@@ -48,7 +48,7 @@ macro_rules! changed_objects {
 
 changed_objects! {
     CephPool ceph_pool, Host host, Network network, Quota quota, Snapshot snapshot, Token token, User user, Vm vm,
-    Volume volume,
+    Volume volume, BackupPolicy backup_policy, BackupStore backup_store,
 }
 
 impl Changed for Migration {

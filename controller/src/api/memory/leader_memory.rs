@@ -52,7 +52,9 @@ impl LeaderMemory {
     /// The progress of a step of any operation.
     pub(crate) fn progress_of(&self, state: &State, source: &ProgressSource) -> Option<SnapshotProgress> {
         match source {
-            ProgressSource::Snapshot(id) => self.snapshots.get(&(id.clone(), 0)),
+            ProgressSource::Snapshot(id) | ProgressSource::BackupJob(id) => {
+                self.snapshots.get(&(id.clone(), 0))
+            }
             ProgressSource::Content(number) => self.snapshots.get(&(String::new(), *number)),
             ProgressSource::Migration(id) => {
                 let progress = self.progress.merge(state.migration(id)?.clone()).progress?;

@@ -11,7 +11,7 @@ use drover_state::content_to_fill;
 /// reports fill it again.
 const ENTRIES_MAX: usize = 4_096;
 
-/// A snapshot by its id, a restore by its number, or an image import by its content id, which no restore uses.
+/// A snapshot or a backup job by its id, a restore by its number, or an image import by its content id, which no restore uses.
 pub(crate) type Entry = (String, u64);
 
 /// Progress of snapshots, restores and image imports.

@@ -7,7 +7,7 @@ use drover_proto::rpc;
 use drover_proto::v1::{AttachVmBackup, RestoreVmBackup, RestoreVmBackupRequest};
 
 use super::scope::{Scope, Scoped};
-use super::targets::{Target, groups_of_clone, initrd, network, new_vm, one_of, vm};
+use super::targets::{Target, groups, initrd, network, new_vm, one_of, vm};
 use crate::backups::backups_not_found;
 use crate::backups::saved::source_uuid;
 use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
@@ -90,7 +90,7 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
         let labels = state.backup_owner(uuid).map_or(&[][..], |(_, labels)| labels);
         // `apply` leaves out the labels that the caller may not give.
         targets.push(new_vm("new_name", labels, Cow::Borrowed(labels)));
-        targets.extend(groups_of_clone(state, "backup", &saved.rules, false));
+        targets.extend(groups(state, "backup", &saved.rules, &[]));
     }
     let networks = saved.nics.iter().map(|nic| mapped(asked, &nic.network));
     targets.extend(networks.map(|name| network(state, "networks", name)));

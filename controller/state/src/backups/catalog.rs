@@ -113,6 +113,8 @@ impl State {
             policies: (policies.iter())
                 .map(|stored| policy_of(stored).name.clone())
                 .collect(),
+            // A restored cluster may have found it running.
+            vm_deleted: false,
             overdue: policies.iter().any(is_overdue),
             ..record.map(|record| self.status_of(record)).unwrap_or_default()
         })

@@ -84,12 +84,13 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
     check_possible(state, task)?;
     check_not_shut_down(state)?;
     check_turn(state, task)?;
+    let record = state.backups.record(&task.uuid, &task.store);
+    let has_pruned = |host: &Host| record.is_some_and(|record| record.last_pruner == host_name(host));
     let host = match work_of(task) {
         Work::Take(_) => host_for_backup(state, existing_vm(state, &task.uuid)?),
         Work::Read(_) => choose(state, state.hosts().filter(|host| can_fill(task, host)), |_| true),
-        Work::Maintain(_) => choose(state, state.hosts(), |_| true),
+        Work::Maintain(_) => choose(state, state.hosts(), has_pruned),
     }?;
-    let record = state.backups.record(&task.uuid, &task.store);
     let pruner = record.map_or("", |record| record.pruning_host.as_str());
     if pruner.is_empty() || is_read(task) {
         return Ok(host);

@@ -4,6 +4,9 @@
 
 mod access;
 mod adoption;
+mod backup_restores;
+mod backup_support;
+mod backups;
 mod balance;
 mod boot;
 mod ceph_pools;

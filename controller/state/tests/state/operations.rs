@@ -5,11 +5,11 @@ use drover_proto::v1::note_action::Action;
 use drover_proto::v1::{
     Authorization, BeginOperationRequest, CancelOperationRequest, ChangeUserRequest, CloneVmRequest, Command,
     CommandBatch, CommandResponse, CreateToken, CreateUserRequest, CreateVolume, DeleteUserRequest,
-    DrainHostRequest, EndOperationRequest, ExpireOperation, Image, ImageOnHost, MoveVolumeRequest,
-    NoteAction, OperationRecord, OperationState, PlacementRule, PlacementRuleKind, RecordImage,
-    RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest, ReportVmRequest, RevokeTokenRequest, Role,
-    RoleBinding, Snapshot, SnapshotPhase, SnapshotUpdate, StepState, Token, User, VmState, Volume,
-    VolumeUpdate,
+    DeleteVmBackup, DeleteVmBackupRequest, DrainHostRequest, EndOperationRequest, ExpireOperation, Image,
+    ImageOnHost, MoveVolumeRequest, NoteAction, OperationRecord, OperationState, PlacementRule,
+    PlacementRuleKind, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest,
+    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, Snapshot, SnapshotPhase, SnapshotUpdate,
+    StepState, Token, User, VerifyVmBackups, VerifyVmBackupsRequest, VmState, Volume, VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -21,6 +21,9 @@ use drover_state::{
     State, apply, broken_references, content_to_fill, desired, epoch_of, host_of, into_result, rows_visited,
 };
 
+use crate::backup_support::{
+    add_store, attach_backup, back_up, backed_up, backup_jobs, job_ended, restore_as,
+};
 use crate::common::*;
 use crate::devices::has;
 use crate::disk_snapshots::{disks_restored, take_disks};
@@ -40,6 +43,7 @@ fn cluster() -> Cluster {
         let mut spec = with_both_pools(host);
         spec.supports_transfers = true;
         spec.supports_disk_snapshots = true;
+        spec.supports_backups = true;
         spec.images.extend((host == "host1").then(|| Image {
             name: "debian".into(),
             kind: "qcow2".into(),
@@ -124,6 +128,12 @@ fn part(c: &mut Cluster, operation: &str, request_id: &str, kind: Kind) -> Resul
 
 /// The next report of a host or the leader: for work that has succeeded, and for work that has failed.
 fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
+    if let Some(job) = backup_jobs(state).pop() {
+        return Some((
+            job_ended(&job, None),
+            Some(job_ended(&job, Some(Code::StoreFull))),
+        ));
+    }
     if let Some(of) = state
         .snapshots()
         .find(|found| found.phase() == SnapshotPhase::Creating)
@@ -259,6 +269,26 @@ fn cases() -> Vec<Case> {
     let mut with_own_pool = with_both_pools("host2");
     with_own_pool.supports_transfers = true;
     with_own_pool.pools.push("own".into());
+    let store = || add_store(|_, _| ());
+    let mut with_store = cluster();
+    with_store.ok(store());
+    let source = backed_up(&mut with_store, "vm1");
+    let verify = Kind::VerifyVmBackups(VerifyVmBackups {
+        asked: Some(VerifyVmBackupsRequest {
+            vm: "vm1".into(),
+            ..VerifyVmBackupsRequest::default()
+        }),
+        uuid: source.backup.clone().unwrap().uuid,
+        store: "far".into(),
+    });
+    let delete_backup = Kind::DeleteVmBackup(DeleteVmBackup {
+        asked: Some(DeleteVmBackupRequest {
+            vm: "vm1".into(),
+            ..DeleteVmBackupRequest::default()
+        }),
+        backup: source.backup.clone(),
+        remaining: None,
+    });
     vec![
         case("clone", vec![], clone_vm("vm1", "vm2"), 2),
         case("clone", vec![stop("vm1")], clone_vm("vm1", "vm2"), 2),
@@ -312,6 +342,23 @@ fn cases() -> Vec<Case> {
             attach_disk("vm1", "far"),
             0,
         ),
+        case("backup", vec![store()], back_up("vm1"), 0),
+        case("backup", vec![store(), stop("vm1")], back_up("vm1"), 0),
+        case(
+            "backup-restore",
+            vec![store(), stop("vm1")],
+            restore_as(&source, ""),
+            0,
+        ),
+        case("backup-restore", vec![store()], restore_as(&source, "vm2"), 2),
+        case(
+            "backup-attachment",
+            vec![store()],
+            attach_backup(&source, "vm1"),
+            1,
+        ),
+        case("backup-verification", vec![store()], verify, 0),
+        case("backup-deletion", vec![store()], delete_backup, 0),
         of_client("vm-import", 2, vec![]),
         of_client("vm-creation", 2, vec![]),
         of_client(

@@ -7,9 +7,11 @@ pub mod scripted_host;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_capabilities::reserved_addr;
+use drover_controller::backup_workers::BackupWorkers;
 use drover_controller::config::Config;
 use drover_controller::consensus::Consensus;
 use drover_controller::server::Controller;
@@ -196,6 +198,13 @@ impl Cluster {
 
     pub fn node(&self, at: usize) -> &Consensus {
         self.nodes[at].as_ref().expect("it runs").consensus()
+    }
+
+    pub fn set_backup_workers(&self, at: usize, workers: Arc<dyn BackupWorkers>) {
+        self.nodes[at]
+            .as_ref()
+            .expect("it runs")
+            .set_backup_workers(workers);
     }
 
     /// Where browsers and programs without a certificate reach it.

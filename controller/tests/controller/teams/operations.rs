@@ -58,6 +58,8 @@ impl Tour {
             RestoreHost PlanDrain SetHostLabels SetHostBmc SetHostBandwidth RemoveHost ListHostLoads GetHostLoad
             AddPool RemovePool ScanPool AdoptVolume CreateVolume CreateNetwork ListNetworks ImportImage NoteImport DeleteImage
             SetQuota DeleteQuota
+            AddBackupStore RemoveBackupStore UndeleteBackupStore DeleteVmBackup
+            ListBackupPolicies SetBackupPolicy DeleteBackupPolicy
             ListUsers CreateUser ChangeUser DeleteUser LogIn ListAudit CreateJoinToken
         }
         // The only credential for this method is a join token.
@@ -176,6 +178,24 @@ impl Tour {
             CreateSnapshot CreateSnapshotRequest { vm: team, name: "new" };
             RestoreVm RestoreVmRequest { vm: team, snapshot: snap(team), clone: "web-3", new_addresses: true };
             DeleteVm DeleteVmRequest { name: if team == OTHER { OTHER } else { "web-3" } };
+        }
+    }
+
+    /// The cluster has no store.
+    async fn backups(&mut self) {
+        both_teams! { self, team:
+            CreateVmBackup CreateVmBackupRequest { vm: team } => BackupNotFound;
+            VerifyVmBackups VerifyVmBackupsRequest { vm: team } => BackupNotFound;
+            RestoreVmBackup RestoreVmBackupRequest { vm: team, backup: "latest" } => BackupNotFound;
+            RestoreVmBackup RestoreVmBackupRequest { vm: team, backup: "latest", pool: "far" } => Denied;
+            AttachVmBackup AttachVmBackupRequest { vm: team, backup: "latest", to: "web" } => BackupNotFound;
+            AttachVmBackup AttachVmBackupRequest { vm: "web", backup: "latest", to: team } => BackupNotFound;
+            ListBackupStatus ListBackupStatusRequest { vm: team };
+        }
+        lists! { self:
+            ListBackupStatus ListBackupStatusRequest { allow_stale: true } => "web";
+            ListBackupStores ListBackupStoresRequest { allow_stale: true } => "stores: []";
+            ListVmBackups ListVmBackupsRequest { vm: "" } => "backups: []";
         }
     }
 
@@ -317,6 +337,7 @@ async fn no_operation_names_or_changes_the_objects_of_another_team() {
     tour.loads().await;
     tour.migrations().await;
     tour.storage().await;
+    tour.backups().await;
     tour.power_and_devices().await;
     tour.operations().await;
     tour.lists().await;

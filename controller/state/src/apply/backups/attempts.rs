@@ -120,6 +120,9 @@ impl Tx<'_> {
     }
 
     fn begin_attempt(&mut self, task: &mut BackupTask, host: String) {
+        if task.prunes {
+            self.record_mut(task).last_pruner.clone_from(&host);
+        }
         let (state, now_ms) = (&*self.state, self.now_ms);
         (task.host, task.retry_ms) = (host, 0);
         task.attempts += 1;

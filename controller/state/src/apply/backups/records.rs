@@ -131,6 +131,9 @@ impl Tx<'_> {
         if (record.last_good.as_ref()).is_some_and(|last| work.delete.contains(&last.id)) {
             record.last_good = task.remaining.clone().filter(|remaining| remaining.id == newest);
         }
+        if task.prunes {
+            record.last_pruner.clear();
+        }
         let ends_round = work.verify_parts > 0 && work.verify_part == work.verify_parts;
         if work.verify_parts > 0 {
             if work.verify_part == 1 {

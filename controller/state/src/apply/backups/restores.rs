@@ -304,14 +304,14 @@ impl Tx<'_> {
         spec: &mut VmSpec,
     ) -> Result<(), ApiError> {
         for mapping in &asked.networks {
-            let (from, to) = (quoted(&mapping.from), quoted(&mapping.to));
+            let (from, to) = (quoted(&mapping.from), mapped(asked, &mapping.from));
             if spec.nics.iter().all(|nic| nic.network != mapping.from) {
                 let message =
                     format!("networks maps {from}, but the backup has no NIC in that network; omit it");
                 return Err(invalid("networks", message));
             }
-            if self.state.network(&mapping.to).is_none() {
-                let message = format!("network {to} not found; create it first");
+            if self.state.network(to).is_none() {
+                let message = format!("network {} not found; create it first", quoted(to));
                 return Err(ApiError::new(Code::NetworkNotFound, message).field("networks"));
             }
         }

@@ -1,0 +1,140 @@
+//! The leader saves the cluster's state in the stores. It contains the CA's key, so no host gets this password.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::worker_request::Work;
+use drover_proto::v1::{
+    BackupRetention, BackupStore, GetBackupRequest, MaintainBackups, NoteClusterBackup, PolicyRetention,
+    StoredBackupStore, WorkerMaintain, WorkerSaveFile,
+};
+use drover_proto::{ApiError, backup_file};
+use drover_state::backups::repository_access;
+use drover_state::{State, Topic};
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout};
+
+use super::stores::name_of;
+use crate::api::cluster::backup::backup;
+use crate::api::{Api, Shared};
+use crate::threads::compute;
+
+/// The file in each backup. It has the format of `ctl cluster backup`.
+const FILE: &str = "cluster.backup";
+/// The policy that the worker gives to these backups.
+const POLICY: &str = "cluster";
+const KEEP: BackupRetention = BackupRetention {
+    last: 24,
+    hourly: 24,
+    daily: 14,
+    weekly: 8,
+    monthly: 12,
+    yearly: 0,
+};
+/// The time between two looks at the clock.
+const PERIOD: Duration = Duration::from_secs(5);
+/// The shortest time between two attempts for one store.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The time limit for saving and pruning.
+const TIME_MAX: Duration = Duration::from_secs(15 * 60);
+
+impl Api {
+    /// Returns only when the consensus has stopped.
+    pub(crate) async fn back_up_cluster(self) {
+        let mut leadership = self.shared.consensus.leadership();
+        while leadership.wait_for(Option::is_some).await.is_ok() {
+            tokio::select! {
+                () = keep_saving(&self.shared) => {}
+                alive = leadership.changed() => if alive.is_err() { return },
+            }
+        }
+    }
+}
+
+/// The stores whose last backup is too old. After the clock was set back, it can also be too far in the future.
+fn due_stores(state: &State, now_ms: u64) -> Vec<StoredBackupStore> {
+    let is_due = |store: &&BackupStore| {
+        let interval_ms = u64::from(store.cluster_backup_minutes) * 60_000;
+        interval_ms > 0
+            && state.recovery().is_none()
+            && now_ms.abs_diff(store.cluster_backup_ms) >= interval_ms
+    };
+    let due = state.backup_stores().filter(is_due);
+    due.filter_map(|store| state.backup_store("", &store.name).ok().cloned())
+        .collect()
+}
+
+async fn keep_saving(api: &Shared) {
+    let consensus = &api.consensus;
+    let mut tried: BTreeMap<String, Instant> = BTreeMap::new();
+    loop {
+        let change = consensus.next_change([Topic::Backups]);
+        tried.retain(|_, since| since.elapsed() < RETRY_INTERVAL);
+        let due = consensus.read(|state| due_stores(state, consensus.now_ms(state)));
+        let mut saving = Vec::new();
+        for stored in due {
+            if !tried.contains_key(name_of(&stored)) {
+                tried.insert(name_of(&stored).to_owned(), Instant::now());
+                saving.push(save_and_note(api, stored));
+            }
+        }
+        join_all(saving).await;
+        let _ = timeout(PERIOD, change.wait()).await;
+    }
+}
+
+async fn save_and_note(api: &Shared, stored: StoredBackupStore) {
+    // A leader that was replaced must not save its outdated state as the newest.
+    if api.consensus.linearize().await.is_err() {
+        return;
+    }
+    let mut note = NoteClusterBackup {
+        store: name_of(&stored).to_owned(),
+        ..NoteClusterBackup::default()
+    };
+    let saved = save(api, &stored, &mut note.saved_ms).await;
+    note.failure = saved.err().map(|fault| fault.to_reason());
+    if let Err(fault) = api
+        .consensus
+        .propose_as_leader(Kind::NoteClusterBackup(note))
+        .await
+    {
+        tracing::info!(%fault, "the backup of the cluster's state was not recorded");
+    }
+}
+
+/// Sets `saved_ms` as soon as the state is in the store.
+async fn save(api: &Shared, stored: &StoredBackupStore, saved_ms: &mut u64) -> Result<(), ApiError> {
+    let until = Instant::now() + TIME_MAX;
+    let encode =
+        || backup(api, &GetBackupRequest::default()).map(|made| (made.made_ms, backup_file::encode(&made)));
+    let (time_ms, file) = compute(encode)?;
+    let repository = Some(repository_access(stored, format!("clusters/{}", api.cluster)));
+    let save = WorkerSaveFile {
+        repository: repository.clone(),
+        name: FILE.to_owned(),
+        size_bytes: file.len() as u64,
+        time_ms,
+    };
+    api.stores.run(stored, Work::SaveFile(save), file, until).await?;
+    *saved_ms = time_ms;
+    if stored.store.as_ref().is_some_and(|store| store.append_only) {
+        return Ok(());
+    }
+    let retention = PolicyRetention {
+        policy: POLICY.to_owned(),
+        keep: Some(KEEP),
+        time_zone: "UTC".to_owned(),
+    };
+    let work = Some(MaintainBackups {
+        retention: vec![retention],
+        time_ms,
+        ..MaintainBackups::default()
+    });
+    let maintain = Work::Maintain(WorkerMaintain { repository, work });
+    api.stores
+        .run(stored, maintain, Vec::new(), until)
+        .await
+        .map(drop)
+}

@@ -1,0 +1,9 @@
+//! Handlers for the backups of VMs, and the leader's backups of the cluster's state.
+//!
+//! The stores are the catalogue of backups. So a handler first asks them, and puts what it has found into its command.
+
+pub(super) mod catalog;
+mod cluster_state;
+pub(super) mod requests;
+pub(super) mod settings;
+pub(super) mod stores;

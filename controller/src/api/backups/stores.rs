@@ -1,0 +1,99 @@
+//! The leader's requests to backup stores, with bounds on their number and their time.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use drover_proto::v1::worker_request::Work;
+use drover_proto::v1::{StoredBackupStore, WorkerRequest, WorkerResult};
+use drover_proto::{ApiError, Code};
+use drover_state::backups::{store_access, store_fault};
+use drover_state::limits::REASON_BYTES_MAX;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use crate::backup_workers::{BackupWorkers, Installed};
+
+/// How long a call may wait for stores altogether: less than a REST request may take.
+pub(crate) const STORE_TIME: Duration = Duration::from_secs(50);
+/// Workers that serve users' calls at a time. Each is a process.
+const WORKERS_MAX: usize = 8;
+/// The folder of the repository that shows whether a key is the store's.
+pub(super) const KEY_CHECK: &str = "key-check";
+
+/// The end of the time for a call that begins now.
+pub(super) fn deadline() -> Instant {
+    Instant::now() + STORE_TIME
+}
+
+pub(super) fn name_of(stored: &StoredBackupStore) -> &str {
+    stored.store.as_ref().map_or("", |store| store.name.as_str())
+}
+
+/// A worker's words, which may quote a server or a repository, as users may read them.
+pub(super) fn shown(stored: &StoredBackupStore, code: Code, message: &str) -> ApiError {
+    let printable = message.chars().filter(|character| !character.is_control());
+    let message: String = printable.take(REASON_BYTES_MAX).collect();
+    store_fault(name_of(stored), ApiError::new(code, message))
+}
+
+pub(crate) struct Stores {
+    workers: OnceLock<Arc<dyn BackupWorkers>>,
+    places: Semaphore,
+}
+
+impl Default for Stores {
+    fn default() -> Self {
+        Self {
+            workers: OnceLock::new(),
+            places: Semaphore::new(WORKERS_MAX),
+        }
+    }
+}
+
+impl Stores {
+    /// Replaces the installed program. Only the first call has an effect.
+    pub(crate) fn set_workers(&self, workers: Arc<dyn BackupWorkers>) {
+        self.workers.get_or_init(|| workers);
+    }
+
+    /// Does the work of a user's call.
+    pub(super) async fn ask(
+        &self,
+        stored: &StoredBackupStore,
+        work: Work,
+        until: Instant,
+    ) -> Result<WorkerResult, ApiError> {
+        let Ok(_place) = timeout_at(until, self.places.acquire()).await else {
+            let message = "too many requests wait for backup stores; try again";
+            return Err(ApiError::new(Code::Overloaded, message));
+        };
+        self.run(stored, work, Vec::new(), until).await
+    }
+
+    /// Does work that users' calls must not delay.
+    pub(super) async fn run(
+        &self,
+        stored: &StoredBackupStore,
+        work: Work,
+        input: Vec<u8>,
+        until: Instant,
+    ) -> Result<WorkerResult, ApiError> {
+        let request = WorkerRequest {
+            store: Some(store_access(stored)),
+            work: Some(work),
+            ..WorkerRequest::default()
+        };
+        let running = match self.workers.get() {
+            Some(workers) => workers.run(request, input),
+            None => BackupWorkers::run(&Installed, request, input),
+        };
+        let Ok(result) = timeout_at(until, running).await else {
+            let message = format!(
+                "backup store {} has not answered in time; try again",
+                name_of(stored)
+            );
+            return Err(ApiError::new(Code::StoreUnreachable, message));
+        };
+        result.map_err(|fault| shown(stored, fault.code, &fault.message))
+    }
+}

@@ -1,0 +1,201 @@
+//! When a backup policy runs. Pure, but outside `apply`, because the rules of time zones change with the version.
+//!
+//! The state has one time for each policy, `since_ms`. The latest scheduled time after it is due, so missed runs become one,
+//! and neither a new leader nor a clock that steps back to before the last run repeats that. A time of day that daylight
+//! saving skips is late by the length of the gap. One that it repeats counts the first time.
+
+use drover_proto::v1::{AdvanceBackupPolicy, BackupPolicy, StoredBackupPolicy};
+use drover_proto::{ApiError, Code};
+use drover_state::backups::{WEEKDAYS, minutes_of};
+use drover_state::quoted;
+use jiff::Timestamp;
+use jiff::civil::{Date, Time};
+use jiff::tz::TimeZone;
+
+/// A policy runs at least once a week. Daylight saving can move a time into the next day.
+const DAYS_SEARCHED: usize = 10;
+
+/// The time zone of this name. An empty name means UTC.
+pub(crate) fn time_zone(name: &str) -> Result<TimeZone, ApiError> {
+    if name.is_empty() || name == "UTC" {
+        return Ok(TimeZone::UTC);
+    }
+    TimeZone::get(name).map_err(|_| {
+        let message = format!(
+            "unknown time zone {}, expected one such as Europe/Berlin or UTC",
+            quoted(name)
+        );
+        ApiError::new(Code::InvalidArgument, message).field("policy.time_zone")
+    })
+}
+
+/// The policy's zone, and the date there. Another version may lack the zone; backups at the wrong hour are better than none.
+fn today(policy: &BackupPolicy, now_ms: u64) -> Option<(TimeZone, Date)> {
+    let zone = time_zone(&policy.time_zone).unwrap_or(TimeZone::UTC);
+    let now = Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?;
+    let date = zone.to_datetime(now).date();
+    Some((zone, date))
+}
+
+/// The scheduled times of one date, in Unix milliseconds.
+fn runs_on(policy: &BackupPolicy, zone: &TimeZone, date: Date) -> Vec<u64> {
+    let weekday = WEEKDAYS[usize::from(date.weekday().to_monday_zero_offset().unsigned_abs())];
+    if !policy.days.is_empty() && !policy.days.iter().any(|day| day == weekday) {
+        return Vec::new();
+    }
+    let run_ms = |time: &String| {
+        let minutes = minutes_of(time)?;
+        let (hour, minute) = (i8::try_from(minutes / 60).ok()?, i8::try_from(minutes % 60).ok()?);
+        let civil = date.to_datetime(Time::new(hour, minute, 0, 0).ok()?);
+        u64::try_from(zone.to_timestamp(civil).ok()?.as_millisecond()).ok()
+    };
+    policy.times.iter().filter_map(run_ms).collect()
+}
+
+/// The first scheduled time after `now_ms`.
+pub(crate) fn next_run_ms(policy: &BackupPolicy, now_ms: u64) -> Option<u64> {
+    let (zone, today) = today(policy, now_ms)?;
+    let dates = std::iter::successors(today.yesterday().ok(), |date| date.tomorrow().ok());
+    let first = |date| {
+        runs_on(policy, &zone, date)
+            .into_iter()
+            .filter(|run_ms| *run_ms > now_ms)
+            .min()
+    };
+    dates.take(DAYS_SEARCHED).find_map(first)
+}
+
+/// The last scheduled time up to `now_ms`.
+fn latest_run_ms(policy: &BackupPolicy, now_ms: u64) -> Option<u64> {
+    let (zone, today) = today(policy, now_ms)?;
+    let dates = std::iter::successors(today.tomorrow().ok(), |date| date.yesterday().ok());
+    let last = |date| {
+        runs_on(policy, &zone, date)
+            .into_iter()
+            .filter(|run_ms| *run_ms <= now_ms)
+            .max()
+    };
+    dates.take(DAYS_SEARCHED).find_map(last)
+}
+
+/// The command that the policy needs at the cluster's time `now_ms`, if any.
+pub(crate) fn advance(stored: &StoredBackupPolicy, now_ms: u64) -> Option<AdvanceBackupPolicy> {
+    let policy = stored.policy.as_ref().filter(|policy| !policy.paused)?;
+    let (to_ms, runs) = if now_ms < stored.since_ms {
+        // The clock was so far ahead that waiting for it would skip runs.
+        (next_run_ms(policy, now_ms)? < stored.since_ms).then_some((now_ms, false))?
+    } else {
+        (
+            latest_run_ms(policy, now_ms).filter(|run_ms| *run_ms > stored.since_ms)?,
+            true,
+        )
+    };
+    Some(AdvanceBackupPolicy {
+        name: policy.name.clone(),
+        since_ms: stored.since_ms,
+        to_ms,
+        runs,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE_MS: usize = 60_000;
+
+    /// `time` is in UTC, such as "2027-03-28T01:30".
+    fn ms(time: &str) -> u64 {
+        let time: Timestamp = format!("{time}:00Z").parse().unwrap();
+        time.as_millisecond().try_into().unwrap()
+    }
+
+    fn policy(time_zone: &str, time: &str, days: &[&str], created: &str) -> StoredBackupPolicy {
+        StoredBackupPolicy {
+            policy: Some(BackupPolicy {
+                times: vec![time.into()],
+                days: days.iter().map(|day| (*day).to_owned()).collect(),
+                time_zone: time_zone.into(),
+                ..BackupPolicy::default()
+            }),
+            since_ms: ms(created),
+            ..StoredBackupPolicy::default()
+        }
+    }
+
+    /// When runs begin while the clock goes from one time to the other. Each look is that of a new leader, which knows only
+    /// the state.
+    fn runs(stored: &mut StoredBackupPolicy, from: &str, to: &str) -> Vec<u64> {
+        let mut begun = Vec::new();
+        for now_ms in (ms(from)..ms(to)).step_by(10 * MINUTE_MS) {
+            while let Some(command) = advance(stored, now_ms) {
+                stored.since_ms = command.to_ms;
+                begun.extend(command.runs.then_some(now_ms));
+            }
+        }
+        begun
+    }
+
+    #[test]
+    fn a_time_that_daylight_saving_skips_runs_after_the_gap() {
+        let mut stored = policy("Europe/Berlin", "02:30", &[], "2027-03-27T00:00");
+        assert_eq!(
+            runs(&mut stored, "2027-03-27T00:00", "2027-03-30T00:00"),
+            ["2027-03-27T01:30", "2027-03-28T01:30", "2027-03-29T00:30"].map(ms)
+        );
+    }
+
+    #[test]
+    fn a_time_that_daylight_saving_repeats_runs_once() {
+        let mut stored = policy("Europe/Berlin", "02:30", &[], "2027-10-30T00:00");
+        assert_eq!(
+            runs(&mut stored, "2027-10-30T00:00", "2027-11-02T00:00"),
+            ["2027-10-30T00:30", "2027-10-31T00:30", "2027-11-01T01:30"].map(ms)
+        );
+    }
+
+    #[test]
+    fn runs_that_an_outage_or_a_step_forward_has_missed_become_one() {
+        let mut stored = policy("UTC", "02:00", &[], "2027-01-01T12:00");
+        assert_eq!(
+            runs(&mut stored, "2027-02-09T12:00", "2027-02-10T12:00"),
+            ["2027-02-09T12:00", "2027-02-10T02:00"].map(ms)
+        );
+    }
+
+    #[test]
+    fn a_step_back_over_a_run_does_not_repeat_it() {
+        let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
+        assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-01T03:00").len(), 1);
+        assert_eq!(
+            runs(&mut stored, "2026-12-31T20:00", "2027-01-02T03:00"),
+            [ms("2027-01-02T02:00")]
+        );
+    }
+
+    #[test]
+    fn a_clock_that_was_a_year_ahead_suppresses_no_run() {
+        let mut stored = policy("UTC", "02:00", &[], "2027-01-01T12:00");
+        assert_eq!(runs(&mut stored, "2028-01-01T12:00", "2028-01-01T13:00").len(), 1);
+        assert_eq!(
+            runs(&mut stored, "2027-01-01T13:00", "2027-01-03T12:00"),
+            ["2027-01-02T02:00", "2027-01-03T02:00"].map(ms)
+        );
+    }
+
+    #[test]
+    fn days_of_the_week_are_those_of_the_time_zone() {
+        let mut stored = policy("Asia/Tokyo", "02:00", &["mon"], "2027-01-01T00:00");
+        assert_eq!(
+            runs(&mut stored, "2027-01-01T00:00", "2027-01-12T00:00"),
+            ["2027-01-03T17:00", "2027-01-10T17:00"].map(ms)
+        );
+        let policy = stored.policy.as_mut().unwrap();
+        assert_eq!(
+            next_run_ms(policy, ms("2027-01-10T17:00")),
+            Some(ms("2027-01-17T17:00"))
+        );
+        policy.paused = true;
+        assert_eq!(advance(&stored, ms("2027-02-01T00:00")), None);
+    }
+}

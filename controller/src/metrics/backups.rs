@@ -1,0 +1,135 @@
+//! The state of backups, from the leader. A cluster without a store has none of these series.
+
+use std::fmt;
+
+use drover_proto::v1::{BackupStatus, BackupStore};
+use drover_state::State;
+use prometheus_client::collector::Collector;
+use prometheus_client::encoding::DescriptorEncoder;
+
+use super::gauges::{Figure, gauges};
+use crate::consensus::Consensus;
+
+/// A store, and the statuses of the existing VMs in it.
+struct Summary {
+    store: BackupStore,
+    statuses: Vec<BackupStatus>,
+    untracked_blocks: u64,
+    now_ms: u64,
+}
+
+impl Summary {
+    fn count(&self, counts: fn(&BackupStatus) -> bool) -> Option<f64> {
+        Some(self.statuses.iter().filter(|status| counts(status)).count() as f64)
+    }
+
+    /// The time between two backups of the cluster's state, in seconds.
+    fn cluster_interval(&self) -> Option<f64> {
+        let minutes = self.store.cluster_backup_minutes;
+        (minutes > 0).then_some(f64::from(minutes) * 60.0)
+    }
+}
+
+fn age_seconds(now_ms: u64, time_ms: u64) -> f64 {
+    now_ms.saturating_sub(time_ms) as f64 / 1e3
+}
+
+const FIGURES: [Figure<Summary>; 8] = [
+    ("backup_vms", "VMs that have a good backup in a store", |of| {
+        of.count(|status| status.last_good.is_some())
+    }),
+    (
+        "backup_overdue_vms",
+        "VMs for which two scheduled runs have passed without a good backup",
+        |of| of.count(|status| status.overdue),
+    ),
+    ("backup_failed_vms", "VMs whose last backup has failed", |of| {
+        of.count(|status| status.failure.is_some())
+    }),
+    (
+        "backup_maintenance_failed_vms",
+        "VMs whose backups are damaged, or could not be pruned or verified",
+        |of| of.count(|status| status.maintenance_failure.is_some()),
+    ),
+    (
+        "backup_oldest_age_seconds",
+        "Age of the oldest last good backup among the VMs that a policy selects",
+        |of| {
+            let selected = of.statuses.iter().filter(|status| !status.policies.is_empty());
+            let times = selected.filter_map(|status| Some(status.last_good.as_ref()?.time_ms));
+            Some(age_seconds(of.now_ms, times.min()?))
+        },
+    ),
+    (
+        "backup_untracked_blocks",
+        "Changed blocks without a mark that the last audit of each VM has found",
+        |of| Some(of.untracked_blocks as f64),
+    ),
+    (
+        "backup_cluster_age_seconds",
+        "Age of the last backup of the cluster's state, or else of the store",
+        |of| {
+            let time_ms = of.store.cluster_backup_ms.max(of.store.created_ms);
+            of.cluster_interval().and(Some(age_seconds(of.now_ms, time_ms)))
+        },
+    ),
+    (
+        "backup_cluster_interval_seconds",
+        "Configured time between two backups of the cluster's state",
+        Summary::cluster_interval,
+    ),
+];
+
+/// Collects the gauges of each store, or with `of_vms` those of each VM.
+pub(super) struct BackupGauges {
+    pub(super) consensus: Consensus,
+    pub(super) of_vms: bool,
+}
+
+impl fmt::Debug for BackupGauges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("BackupGauges")
+    }
+}
+
+impl Collector for BackupGauges {
+    fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
+        let state = self.consensus.read(State::clone);
+        if self.consensus.leadership().borrow().is_none() || state.backup_stores().next().is_none() {
+            return Ok(());
+        }
+        let now_ms = self.consensus.now_ms(&state);
+        let mut statuses = state.backup_statuses(|_, _| true);
+        statuses.retain(|status| !status.vm_deleted);
+        if self.of_vms {
+            let ages = statuses.iter().filter_map(|status| {
+                let labels = [("vm", status.vm.as_str()), ("store", status.store.as_str())];
+                Some((labels, age_seconds(now_ms, status.last_good.as_ref()?.time_ms)))
+            });
+            return gauges(
+                &mut encoder,
+                "vm_backup_age_seconds",
+                "Age of a VM's last good backup",
+                ages,
+            );
+        }
+        let summary = |store: &BackupStore| Summary {
+            statuses: (statuses
+                .iter()
+                .filter(|status| status.store == store.name)
+                .cloned())
+            .collect(),
+            untracked_blocks: state.untracked_blocks(&store.name),
+            store: store.clone(),
+            now_ms,
+        };
+        let summaries: Vec<Summary> = state.backup_stores().map(summary).collect();
+        for (name, help, read) in FIGURES {
+            let values = summaries
+                .iter()
+                .filter_map(|of| Some(([("store", of.store.name.as_str())], read(of)?)));
+            gauges(&mut encoder, name, help, values)?;
+        }
+        Ok(())
+    }
+}

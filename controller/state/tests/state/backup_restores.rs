@@ -1,0 +1,301 @@
+//! Restores and attachments of backups, also by teams and from repositories that lie.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    BackupSource, HostSpec, NetworkMapping, OperationState, ReadBackup, VmSpec, VmState, backup_job,
+};
+use drover_state::{broken_references, uuid_of};
+
+use crate::backup_support::*;
+use crate::common::*;
+use crate::operations::{by_ada, with_team};
+use crate::quotas::quota;
+use crate::volume_moves::removals;
+
+fn spec<'a>(c: &'a Cluster, vm: &str) -> &'a VmSpec {
+    c.vm(vm).spec.as_ref().unwrap()
+}
+
+fn reading(c: &Cluster) -> ReadBackup {
+    match only_job(c).1.work {
+        Some(backup_job::Work::Read(read)) => read,
+        other => panic!("{other:?} reads no backup"),
+    }
+}
+
+fn filled_content(c: &Cluster) -> u64 {
+    reading(c).disks[0].volume.as_ref().unwrap().content_id
+}
+
+fn complete(c: &mut Cluster, request: Kind) {
+    let id = c.ok(request).operation;
+    end_job(c, None);
+    assert_eq!(operation(c, &id).reason, None);
+    assert_eq!(broken_references(&c.state), [""; 0]);
+}
+
+fn saved_spec(source: &mut BackupSource) -> &mut VmSpec {
+    source.vm.as_mut().unwrap().spec.as_mut().unwrap()
+}
+
+#[test]
+fn a_restore_in_place_switches_to_the_contents_of_its_last_attempt() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    assert_eq!(c.refused(restore_as(&source, "")), Code::VmState);
+    halt(&mut c, "vm1");
+    let (before, old) = (c.vm("vm1").clone(), c.state.volume("data").unwrap().clone());
+    c.ok(restore_as(&source, ""));
+    assert_eq!(c.refused(start("vm1")), Code::RestoreActive);
+    let abandoned = filled_content(&c);
+    end_job(&mut c, Some(Code::BackupInterrupted));
+    assert_eq!((c.vm("vm1"), c.state.volume("data")), (&before, Some(&old)));
+
+    plan_after(&mut c, 1_000);
+    let content = filled_content(&c);
+    end_job(&mut c, None);
+    assert_eq!(c.state.volume("data").unwrap().content_id, content);
+    assert_eq!(
+        removals(&c),
+        [old.content_id, abandoned].map(|id| ("data".to_owned(), id))
+    );
+    let vm = c.vm("vm1");
+    assert_eq!((vm.state(), uuid_of(vm)), (VmState::Stopped, uuid_of(&before)));
+    assert_ne!(vm.generation, before.generation);
+    assert_eq!(spec(&c, "vm1").nics[0].mac, before.spec.unwrap().nics[0].mac);
+}
+
+#[test]
+fn a_restore_in_place_leaves_a_pool_that_is_gone() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    halt(&mut c, "vm1");
+    for host in ["host1", "host2", "host3"] {
+        c.ok(Kind::RegisterHost(HostSpec {
+            pools: vec!["default".into()],
+            ..backup_host(host)
+        }));
+    }
+    complete(&mut c, restore_as(&source, ""));
+    assert_eq!(c.state.volume("data").unwrap().pool, "default");
+    c.ok(start("vm1"));
+    c.run("vm1", "host2");
+}
+
+#[test]
+fn a_new_vm_shares_only_its_serial_numbers_with_the_original() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    complete(&mut c, restore_as(&source, "vm2"));
+    let (old, new) = (spec(&c, "vm1"), spec(&c, "vm2"));
+    assert!(new.uuid != old.uuid && new.nics[0].mac != old.nics[0].mac && new.nics[0].ip != old.nics[0].ip);
+    assert_eq!(
+        (&*new.disks[0].volume, &*new.disks[0].serial),
+        ("vm2-data", "data")
+    );
+    assert_eq!(c.vm("vm2").instance_name, "");
+    let twin = restore_backup(&source, |asked| {
+        (asked.new_name, asked.keep_identity) = ("vm3".into(), true)
+    });
+    assert_eq!(c.refused(twin), Code::VmExists);
+}
+
+#[test]
+fn a_new_cluster_gets_the_vm_with_its_identity_its_network_and_its_kernel() {
+    let mut old = with_vm();
+    let source = backed_up(&mut old, "vm1");
+    let mut c = empty_cluster("new");
+    c.ok(restore_as(&source, ""));
+    assert_eq!(reading(&c).disks[1].image, "probe");
+    assert!(c.state.vm("vm1").is_none() && c.state.network("net").is_none());
+    end_job(&mut c, None);
+
+    let (then, now) = (spec(&old, "vm1"), spec(&c, "vm1"));
+    assert_eq!((&now.uuid, &now.nics[0].mac), (&then.uuid, &then.nics[0].mac));
+    assert_eq!(
+        (&*now.nics[0].ip, now.disks[0].slot, now.nics[0].slot),
+        ("10.1.0.77", 1, 2)
+    );
+    assert_eq!(c.vm("vm1").instance_ms, old.vm("vm1").created_ms);
+    assert_eq!(c.state.network("net").unwrap().vni, 5);
+    assert!(c.state.volume("data").unwrap().initialized && status(&c, "vm1").last_good.is_some());
+}
+
+#[test]
+fn a_mapped_network_keeps_the_mac_and_gives_another_address() {
+    let mut old = with_vm();
+    let source = backed_up(&mut old, "vm1");
+    let mut c = empty_cluster("new");
+    c.ok(create_network("test", 5, "10.2.0.0/24"));
+    let fault = c.fault(restore_as(&source, ""));
+    assert!(fault.message.contains("--network net=NAME"), "{fault}");
+    let mapping = NetworkMapping {
+        from: "net".into(),
+        to: "test".into(),
+    };
+    complete(
+        &mut c,
+        restore_backup(&source, |asked| asked.networks.push(mapping)),
+    );
+    let nic = &spec(&c, "vm1").nics[0];
+    assert_eq!((&nic.mac, &*nic.ip), (&spec(&old, "vm1").nics[0].mac, "10.2.0.2"));
+}
+
+#[test]
+fn a_deleted_vm_returns_under_another_name_beside_its_old_volume_and_with_its_snapshots() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    let uuid = spec(&c, "vm1").uuid.clone();
+    c.ok(take("vm1", "a"));
+    c.ok(news("host1", "s1", 1, drover_proto::v1::SnapshotUpdate::Done));
+    halt(&mut c, "vm1");
+    c.ok(delete("vm1"));
+    assert_eq!(c.state.backed_up_uuids("vm1"), [uuid.as_str()]);
+    c.ok(create("vm1"));
+    assert_eq!(c.refused(restore_as(&source, "")), Code::VmExists);
+
+    let back = restore_backup(&source, |asked| {
+        (asked.new_name, asked.keep_identity) = ("back".into(), true)
+    });
+    complete(&mut c, back);
+    let disk = &spec(&c, "back").disks[0];
+    assert_eq!((&*disk.volume, &*disk.serial), ("data-2", "data"));
+    assert_eq!(
+        (&spec(&c, "back").uuid, &*c.vm("back").instance_name),
+        (&uuid, "vm1")
+    );
+    assert_eq!(c.state.snapshot("s1").unwrap().vm, "back");
+    assert!(!status(&c, "back").vm_deleted);
+}
+
+#[test]
+fn a_restore_whose_vm_name_was_taken_meanwhile_changes_nothing() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    let id = c.ok(restore_as(&source, "vm2")).operation;
+    let content = filled_content(&c);
+    c.ok(create("vm2"));
+    end_job(&mut c, None);
+    assert_eq!(failure_of(&c, &id), Some(Code::VmExists));
+    assert!(c.state.volume("vm2-data").is_none() && spec(&c, "vm2").disks.is_empty());
+    assert_eq!(removals(&c), [("vm2-data".to_owned(), content)]);
+}
+
+#[test]
+fn an_attachment_shares_no_folder_with_a_volume_that_has_taken_its_name() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    let id = c.ok(attach_backup(&source, "vm1")).operation;
+    c.ok(create_volume("vm1-data", "", MIB));
+    end_job(&mut c, None);
+    assert_eq!(operation(&c, &id).state(), OperationState::Succeeded);
+    let copy = c.state.volume(&spec(&c, "vm1").disks[1].volume).unwrap();
+    assert_eq!(
+        (&*copy.name, copy.stored_as(), &*copy.pool),
+        ("vm1-data-2", "vm1-data", "fast")
+    );
+    assert_ne!(c.state.volume("vm1-data").unwrap().stored_as(), "vm1-data");
+}
+
+#[test]
+fn what_a_repository_says_passes_the_checks_of_a_new_vm() {
+    let mut c = with_vm();
+    let good = backed_up(&mut c, "vm1");
+    let lies: [fn(&mut BackupSource); 9] = [
+        |source| saved_spec(source).vcpus = 100_000,
+        |source| saved_spec(source).kernel = "../shadow".into(),
+        |source| saved_spec(source).disks[0].volume = "../data".into(),
+        |source| saved_spec(source).disks[0].slot = 2,
+        |source| saved_spec(source).labels = vec!["no label".into()],
+        |source| source.vm.as_mut().unwrap().volumes.clear(),
+        |source| source.vm.as_mut().unwrap().instance_name = "a\nruncmd: x".into(),
+        |source| source.backup.as_mut().unwrap().disks[0].size_bytes = u64::MAX,
+        |source| source.backup.as_mut().unwrap().id = "--delete".into(),
+    ];
+    for (at, lie) in lies.into_iter().enumerate() {
+        let mut source = good.clone();
+        lie(&mut source);
+        assert_eq!(c.refused(restore_as(&source, "vm2")), Code::BackupDamaged, "{at}");
+    }
+}
+
+/// vm1 is the team's, and has a backup.
+fn team_with_backup() -> (Cluster, String, BackupSource) {
+    let (mut c, token) = with_team();
+    c.ok(add_store(|_, _| ()));
+    let source = backed_up(&mut c, "vm1");
+    (c, token, source)
+}
+
+fn give_away(vm: &str) -> Kind {
+    update(vm, |change| change.set_labels = vec!["team=db".into()])
+}
+
+#[test]
+fn a_team_gains_no_label_network_or_image_through_a_backup() {
+    let (mut c, token, mut source) = team_with_backup();
+    c.ok(create_network("net", 5, ""));
+    saved_spec(&mut source).labels = vec!["team=db".into()];
+    let mut with_nic = source.clone();
+    saved_spec(&mut with_nic).nics.push(drover_proto::v1::VmNic {
+        network: "net".into(),
+        slot: 2,
+        ..Default::default()
+    });
+    let mut with_image = source.clone();
+    saved_spec(&mut with_image).initrd = "debian".into();
+    for (request, code) in [
+        (restore_as(&with_nic, "vm2"), Code::NetworkNotFound),
+        (restore_as(&with_image, "vm2"), Code::Denied),
+        (
+            restore_backup(&source, |asked| asked.pool = "fast".into()),
+            Code::Denied,
+        ),
+    ] {
+        assert_eq!(by_ada(&mut c, &token, request).unwrap_err().code, code);
+    }
+    by_ada(&mut c, &token, restore_as(&source, "vm2")).unwrap();
+    assert_eq!(reading(&c).disks.len(), 1);
+    end_job(&mut c, None);
+    assert_eq!(spec(&c, "vm2").labels, ["team=web"]);
+}
+
+#[test]
+fn a_team_loses_the_backups_with_their_vm_even_during_a_restore_and_after_its_deletion() {
+    let (mut c, token, source) = team_with_backup();
+    let id = by_ada(&mut c, &token, restore_as(&source, "vm2"))
+        .unwrap()
+        .operation;
+    c.ok(give_away("vm1"));
+    end_job(&mut c, None);
+    assert_eq!(failure_of(&c, &id), Some(Code::VmNotFound));
+
+    halt(&mut c, "vm1");
+    c.ok(delete("vm1"));
+    c.ok(create("vm1"));
+    c.ok(update("vm1", |change| {
+        change.set_labels = vec!["team=web".into()]
+    }));
+    for request in [restore_as(&source, "vm2"), attach_backup(&source, "vm1")] {
+        assert_eq!(
+            by_ada(&mut c, &token, request).unwrap_err().code,
+            Code::VmNotFound
+        );
+    }
+}
+
+#[test]
+fn a_quota_counts_at_the_request_and_at_the_commit() {
+    let (mut c, token, source) = team_with_backup();
+    c.ok(quota([0, 0, 2]));
+    let id = by_ada(&mut c, &token, attach_backup(&source, "vm1"))
+        .unwrap()
+        .operation;
+    c.ok(quota([0, 0, 1]));
+    end_job(&mut c, None);
+    assert_eq!(failure_of(&c, &id), Some(Code::QuotaExceeded));
+    assert_eq!(spec(&c, "vm1").disks.len(), 1);
+    let refused = by_ada(&mut c, &token, restore_as(&source, "vm2"));
+    assert_eq!(refused.unwrap_err().code, Code::QuotaExceeded);
+}

@@ -1,0 +1,230 @@
+//! A cluster with a backup store, and short words for the commands of backups.
+
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AddBackupStoreRequest, AttachVmBackup, AttachVmBackupRequest, BackupCredentials, BackupDisk, BackupJob,
+    BackupJobResult, BackupSource, BackupStatus, BackupStore, CreateVmBackupRequest, HostSpec, JobUpdate,
+    OperationRecord, ReportJobRequest, RestoreVmBackup, RestoreVmBackupRequest, TakeBackup, VmBackup,
+    VmState, WatchDesiredRequest, backup_job, job,
+};
+use drover_proto::{ApiError, Code};
+use drover_state::{HostView, State, backup_planner, host_of};
+
+use crate::common::*;
+use crate::recovery::formed;
+use crate::volume_moves::with_both_pools;
+
+pub const MIB: u64 = 1 << 20;
+pub const KEY: &str = "0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef";
+pub const SECRET: &str = "hunter2";
+
+pub fn backup_host(name: &str) -> HostSpec {
+    HostSpec {
+        supports_backups: true,
+        ..with_both_pools(name)
+    }
+}
+
+/// Adds the store `far`.
+pub fn add_store(change: impl FnOnce(&mut AddBackupStoreRequest, &mut BackupStore)) -> Kind {
+    let mut store = BackupStore {
+        name: "far".into(),
+        url: "rest:https://backups.example/vms".into(),
+        ..BackupStore::default()
+    };
+    let mut request = AddBackupStoreRequest {
+        credentials: Some(BackupCredentials {
+            user: "drover".into(),
+            secret: SECRET.into(),
+            ..BackupCredentials::default()
+        }),
+        recovery_key: KEY.into(),
+        ..AddBackupStoreRequest::default()
+    };
+    change(&mut request, &mut store);
+    request.store = Some(store);
+    Kind::AddBackupStore(request)
+}
+
+/// Three hosts and the store.
+pub fn empty_cluster(id: &str) -> Cluster {
+    let mut c = formed(id, 1_000);
+    for host in ["host1", "host2", "host3"] {
+        c.ok(Kind::RegisterHost(backup_host(host)));
+    }
+    c.ok(add_store(|_, _| ()));
+    c
+}
+
+/// vm1 runs on host1, with the volume `data` in the pool `fast` and a NIC in `net`.
+pub fn with_vm() -> Cluster {
+    let mut c = empty_cluster("prod");
+    c.ok(create_volume("data", "fast", MIB));
+    c.ok(create_network("net", 5, "10.1.0.0/24"));
+    let (Kind::CreateVm(mut create), Kind::CreateVm(other)) = (
+        create_with_disks("vm1", &["data"]),
+        create_with_nics("vm1", &["net,ip=10.1.0.77"]),
+    ) else {
+        unreachable!()
+    };
+    create.spec.as_mut().unwrap().nics = other.spec.unwrap().nics;
+    c.ok(Kind::CreateVm(create));
+    c.run("vm1", "host1");
+    c
+}
+
+pub fn halt(c: &mut Cluster, vm: &str) {
+    c.ok(stop(vm));
+    let (host, epoch) = (host_of(c.vm(vm)).to_owned(), c.epoch(vm));
+    c.ok(report(&host, vm, epoch, VmState::Stopped));
+}
+
+pub fn back_up(vm: &str) -> Kind {
+    Kind::CreateVmBackup(CreateVmBackupRequest {
+        vm: vm.into(),
+        ..CreateVmBackupRequest::default()
+    })
+}
+
+/// The backup jobs of all hosts. Each must also be in its host's cached view.
+pub fn backup_jobs(state: &State) -> Vec<(String, BackupJob)> {
+    let request = WatchDesiredRequest {
+        knows_jobs: true,
+        ..WatchDesiredRequest::default()
+    };
+    let mut all = Vec::new();
+    for spec in state.hosts().flat_map(|host| &host.spec) {
+        for one in HostView::new(state, &spec.name).answer(&request).jobs {
+            if let Some(job::Work::Backup(backup)) = &one.work {
+                assert_eq!(HostView::new(state, &spec.name).job(&one.id), one.work);
+                all.push((spec.name.clone(), backup.clone()));
+            }
+        }
+    }
+    all
+}
+
+pub fn only_job(c: &Cluster) -> (String, BackupJob) {
+    let mut jobs = backup_jobs(&c.state);
+    assert_eq!(jobs.len(), 1, "{jobs:?}");
+    jobs.remove(0)
+}
+
+pub fn take_of(job: &BackupJob) -> &TakeBackup {
+    match &job.work {
+        Some(backup_job::Work::Take(take)) => take,
+        other => panic!("{other:?} takes no backup"),
+    }
+}
+
+/// What the repository has after the job.
+fn source_of(take: &TakeBackup) -> BackupSource {
+    let spec = take.vm.as_ref().unwrap().spec.as_ref().unwrap();
+    let sizes = spec.disks.iter().zip(&take.volumes);
+    let sizes = sizes.map(|(disk, volume)| (disk.slot, volume.size_bytes));
+    let disks = sizes.chain([(100, 4_096)]).map(|(slot, size_bytes)| BackupDisk {
+        slot,
+        size_bytes,
+        ..BackupDisk::default()
+    });
+    BackupSource {
+        backup: Some(VmBackup {
+            id: format!("{:08x}", take.time_ms),
+            store: "far".into(),
+            vm: spec.name.clone(),
+            uuid: spec.uuid.clone(),
+            time_ms: take.time_ms,
+            disks: disks.collect(),
+            generation: 1,
+            ..VmBackup::default()
+        }),
+        vm: take.vm.clone(),
+    }
+}
+
+/// The host's report of the job's end.
+pub fn job_ended((host, job): &(String, BackupJob), failure: Option<Code>) -> Kind {
+    let backup = match &job.work {
+        Some(backup_job::Work::Take(take)) => source_of(take).backup,
+        _ => None,
+    };
+    let update = failure.map_or(JobUpdate::Done, |_| JobUpdate::Failed);
+    let report = ReportJobRequest {
+        host: host.clone(),
+        update: update.into(),
+        reason: failure.map(|code| ApiError::new(code, "said by the worker").into()),
+        backup: Some(BackupJobResult {
+            backup,
+            newest_backup: "0000cafe".into(),
+            ..BackupJobResult::default()
+        }),
+        ..ReportJobRequest::default()
+    };
+    job::Work::Backup(job.clone()).command(&report).unwrap()
+}
+
+pub fn end_job(c: &mut Cluster, failure: Option<Code>) {
+    let job = only_job(c);
+    c.ok(job_ended(&job, failure));
+}
+
+/// Takes a backup.
+pub fn backed_up(c: &mut Cluster, vm: &str) -> BackupSource {
+    c.ok(back_up(vm));
+    let source = source_of(take_of(&only_job(c).1));
+    end_job(c, None);
+    source
+}
+
+/// Lets the time pass, and applies the leader's plan. Returns the number of its commands.
+pub fn plan_after(c: &mut Cluster, ms: u64) -> usize {
+    c.now_ms += ms;
+    let commands = backup_planner::plan(&c.state, c.now_ms, true);
+    for kind in &commands {
+        c.ok(kind.clone());
+    }
+    commands.len()
+}
+
+pub fn restore_backup(source: &BackupSource, change: impl FnOnce(&mut RestoreVmBackupRequest)) -> Kind {
+    let mut asked = RestoreVmBackupRequest {
+        vm: "vm1".into(),
+        ..RestoreVmBackupRequest::default()
+    };
+    change(&mut asked);
+    Kind::RestoreVmBackup(RestoreVmBackup {
+        asked: Some(asked),
+        source: Some(source.clone()),
+        task: 0,
+    })
+}
+
+pub fn restore_as(source: &BackupSource, name: &str) -> Kind {
+    restore_backup(source, |asked| asked.new_name = name.into())
+}
+
+pub fn attach_backup(source: &BackupSource, to: &str) -> Kind {
+    let asked = AttachVmBackupRequest {
+        vm: "vm1".into(),
+        to: to.into(),
+        ..AttachVmBackupRequest::default()
+    };
+    Kind::AttachVmBackup(AttachVmBackup {
+        asked: Some(asked),
+        source: Some(source.clone()),
+        task: 0,
+    })
+}
+
+pub fn operation(c: &Cluster, id: &str) -> OperationRecord {
+    c.state.operation(id).unwrap().record(&c.state, &|_| None)
+}
+
+pub fn failure_of(c: &Cluster, id: &str) -> Option<Code> {
+    operation(c, id).reason.and_then(|why| Code::parse(&why.code))
+}
+
+pub fn status(c: &Cluster, vm: &str) -> BackupStatus {
+    let statuses = c.state.backup_statuses(|_, _| true);
+    statuses.into_iter().find(|status| status.vm == vm).unwrap()
+}

@@ -1,0 +1,355 @@
+//! Stores, backups that make way for other work, policies and maintenance.
+
+use drover_proto::Code;
+use drover_proto::v1::command::Kind;
+use drover_proto::v1::{
+    AddBackupStoreRequest, AdvanceBackupPolicy, BackupJob, BackupPolicy, BackupRetention, BackupStore,
+    ConfirmHostOffRequest, MaintainBackups, OperationState, RemoveBackupStoreRequest, RenameVmRequest,
+    SetBackupPolicyRequest, StateSnapshot, backup_job,
+};
+use drover_state::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS};
+use drover_state::{State, rows_visited};
+use prost::Message;
+
+use crate::backup_support::*;
+use crate::common::*;
+use crate::recovery::{formed, pieces};
+use crate::volume_moves::with_both_pools;
+
+const HOUR_MS: u64 = 3_600_000;
+
+fn set_policy(change: impl FnOnce(&mut BackupPolicy)) -> Kind {
+    let mut policy = BackupPolicy {
+        name: "nightly".into(),
+        times: vec!["02:00".into()],
+        ..BackupPolicy::default()
+    };
+    change(&mut policy);
+    Kind::SetBackupPolicy(SetBackupPolicyRequest {
+        policy: Some(policy),
+        ..SetBackupPolicyRequest::default()
+    })
+}
+
+fn keep_three(policy: &mut BackupPolicy) {
+    policy.keep = Some(BackupRetention {
+        last: 3,
+        ..BackupRetention::default()
+    });
+}
+
+/// The policy's next run, a day later.
+fn next_run(c: &mut Cluster) -> Kind {
+    c.now_ms += 24 * HOUR_MS;
+    Kind::AdvanceBackupPolicy(AdvanceBackupPolicy {
+        name: "nightly".into(),
+        since_ms: c.state.backup_policies().next().unwrap().since_ms,
+        to_ms: c.now_ms,
+        runs: true,
+    })
+}
+
+fn begin_run(c: &mut Cluster) {
+    let run = next_run(c);
+    c.ok(run);
+    plan_after(c, 0);
+}
+
+fn maintenance_of(job: BackupJob) -> MaintainBackups {
+    match job.work {
+        Some(backup_job::Work::Maintain(work)) => work,
+        other => panic!("{other:?} is no maintenance"),
+    }
+}
+
+#[test]
+fn secrets_reach_only_the_host_that_has_a_job_and_the_key_reaches_none() {
+    let mut c = with_vm();
+    let changed = c.apply_as("r1", add_store(|request, _| request.replace = true));
+    c.ok(back_up("vm1"));
+    let snapshot = StateSnapshot::decode(c.state.encode().as_slice()).unwrap();
+    let shown = format!("{changed:?} {snapshot:?} {:?}", c.state);
+    assert!(!shown.contains(SECRET) && !shown.contains(KEY));
+
+    let (host, job) = only_job(&c);
+    assert_eq!(host, "host1");
+    assert!(!String::from_utf8_lossy(&job.encode_to_vec()).contains(KEY));
+    assert_eq!(job.store.unwrap().credentials.unwrap().secret, SECRET);
+    let uuid = drover_state::uuid_of(c.vm("vm1"));
+    assert_eq!(job.repository.unwrap().folder, format!("vms/{uuid}"));
+}
+
+#[test]
+fn a_store_with_bad_settings_is_refused_without_quoting_a_secret() {
+    type Change = fn(&mut AddBackupStoreRequest, &mut BackupStore);
+    let changes: [(&str, Change); 7] = [
+        ("store.url", |_, store| {
+            store.url = format!("rest:https://ann:{SECRET}@host/")
+        }),
+        ("store.url", |_, store| store.url = "backups".into()),
+        ("store.url", |_, store| store.url = "s3:https://host".into()),
+        ("store.object_lock_days", |_, store| store.object_lock_days = 1),
+        ("store.concurrency", |_, store| store.concurrency = 257),
+        ("recovery_key", |request, _| request.recovery_key = SECRET.into()),
+        ("credentials", |request, store| {
+            (request.credentials, store.url) = (None, "s3:https://host/bucket".into());
+        }),
+    ];
+    let mut c = formed("prod", 1_000);
+    for (field, change) in changes {
+        let fault = c.fault(add_store(change));
+        assert_eq!((fault.code, fault.field.as_str()), (Code::InvalidArgument, field));
+        assert!(!fault.message.contains(SECRET), "{fault}");
+    }
+    c.ok(add_store(|_, _| ()));
+    let same_url = add_store(|_, store| store.name = "again".into());
+    assert_eq!(c.refused(same_url), Code::BackupNameTaken);
+}
+
+#[test]
+fn a_store_that_a_policy_or_an_operation_uses_stays() {
+    let remove = || {
+        Kind::RemoveBackupStore(RemoveBackupStoreRequest {
+            name: "far".into(),
+            ..RemoveBackupStoreRequest::default()
+        })
+    };
+    let mut c = with_vm();
+    c.ok(back_up("vm1"));
+    assert_eq!(c.refused(remove()), Code::StoreInUse);
+    end_job(&mut c, None);
+    let mut with_policy = c.clone();
+    with_policy.ok(set_policy(|_| ()));
+    assert_eq!(with_policy.refused(remove()), Code::StoreInUse);
+    c.ok(remove());
+    assert_eq!(status(&c, "vm1").store, "");
+}
+
+#[test]
+fn a_migration_interrupts_a_backup_which_continues_on_the_target_with_a_new_id() {
+    let mut c = with_vm();
+    let id = c.ok(back_up("vm1")).operation;
+    let first = only_job(&c);
+    let migration = c.copying("vm1", "host2");
+    assert!(!c.ok(job_ended(&first, None)).current);
+    assert_eq!(plan_after(&mut c, HOUR_MS), 0);
+    let waits_for = operation(&c, &id).steps.remove(0).waits_for.unwrap();
+    assert_eq!(waits_for.code, Code::MigrationActive.as_str());
+
+    c.ok(commit(&migration, "host2", "vm1", 2));
+    c.ok(report("host2", "vm1", 2, drover_proto::v1::VmState::Running));
+    c.ok(finish(&migration, 1));
+    plan_after(&mut c, 0);
+    let (host, job) = only_job(&c);
+    assert_eq!((host.as_str(), take_of(&job).epoch), ("host2", 2));
+    assert_ne!(job.id, first.1.id);
+    end_job(&mut c, None);
+    assert_eq!(operation(&c, &id).state(), OperationState::Succeeded);
+    assert!(status(&c, "vm1").last_good.is_some());
+}
+
+#[test]
+fn the_backup_of_a_stopped_vm_survives_a_rename_but_not_a_start() {
+    let mut c = with_vm();
+    halt(&mut c, "vm1");
+    let id = c.ok(back_up("vm1")).operation;
+    let first = only_job(&c);
+    c.ok(Kind::RenameVm(RenameVmRequest {
+        name: "vm1".into(),
+        new_name: "web".into(),
+        ..RenameVmRequest::default()
+    }));
+    assert_eq!(only_job(&c), first);
+    assert!(operation(&c, &id).subjects.contains(&"vm/web".to_owned()));
+
+    c.ok(start("web"));
+    c.run("web", "host2");
+    assert!(!c.ok(job_ended(&first, None)).current);
+    assert_eq!(status(&c, "web").last_good, None);
+    c.ok(delete("web"));
+    assert_eq!(failure_of(&c, &id), Some(Code::Cancelled));
+}
+
+#[test]
+fn attempts_have_growing_delays_and_a_limit() {
+    let mut c = with_vm();
+    let id = c.ok(back_up("vm1")).operation;
+    for attempt in 0..BACKUP_ATTEMPTS_MAX - 1 {
+        end_job(&mut c, Some(Code::StoreUnreachable));
+        assert_eq!(plan_after(&mut c, BACKUP_RETRY_MS * 4_u64.pow(attempt) - 1), 0);
+        assert_eq!(plan_after(&mut c, 1), 1);
+    }
+    end_job(&mut c, Some(Code::StoreUnreachable));
+    assert_eq!(failure_of(&c, &id), Some(Code::StoreUnreachable));
+    let failure = status(&c, "vm1").failure.unwrap();
+    assert!(failure.message.contains("said by the worker"), "{failure:?}");
+    backed_up(&mut c, "vm1");
+    assert_eq!(status(&c, "vm1").failure, None);
+}
+
+#[test]
+fn a_host_with_an_older_agent_gets_no_job() {
+    let mut c = with_vm();
+    c.ok(Kind::RegisterHost(with_both_pools("host1")));
+    assert_eq!(c.refused(back_up("vm1")), Code::BackupUnsupported);
+    halt(&mut c, "vm1");
+    c.ok(back_up("vm1"));
+    assert_eq!(only_job(&c).0, "host2");
+}
+
+#[test]
+fn a_run_backs_up_each_vm_once_with_few_operations_and_after_the_requests_of_users() {
+    let mut c = empty_cluster("prod");
+    c.ok(add_store(|request, store| {
+        (request.replace, store.concurrency) = (true, 2)
+    }));
+    for number in 0..6 {
+        c.ok(create(&format!("vm{number}")));
+    }
+    c.ok(set_policy(|_| ()));
+    let run = next_run(&mut c);
+    c.ok(run.clone());
+    assert_eq!(c.refused(run), Code::Changed);
+    c.ok(create("later"));
+    assert_eq!(plan_after(&mut c, 0), 2);
+    c.ok(back_up("later"));
+
+    let mut order = Vec::new();
+    loop {
+        let jobs = backup_jobs(&c.state);
+        assert!(jobs.len() <= 2 && c.state.operations(true).len() <= 3);
+        let Some(oldest) = jobs.iter().min_by_key(|(_, job)| take_of(job).time_ms) else {
+            break;
+        };
+        order.push(take_of(&oldest.1).vm.clone().unwrap().spec.unwrap().name);
+        c.ok(job_ended(oldest, None));
+        plan_after(&mut c, 0);
+    }
+    assert_eq!(order, ["vm0", "vm1", "later", "vm2", "vm3", "vm4", "vm5"]);
+}
+
+#[test]
+fn the_commands_of_a_run_read_no_more_in_a_larger_cluster() {
+    let visits = |vms: usize| {
+        let mut c = empty_cluster("prod");
+        for number in 0..vms {
+            c.ok(create(&format!("vm{number:03}")));
+        }
+        c.ok(set_policy(|policy| policy.concurrency = 1));
+        let run = next_run(&mut c);
+        let mut measured = |kind: Option<Kind>| {
+            let kind = kind
+                .unwrap_or_else(|| drover_state::backup_planner::plan(&c.state, c.now_ms, true).remove(0));
+            let command = drover_proto::v1::Command {
+                now_ms: c.now_ms,
+                kind: Some(kind),
+                ..Default::default()
+            };
+            let before = rows_visited();
+            assert_eq!(drover_state::apply(&mut c.state, &command).0.error, None);
+            rows_visited() - before
+        };
+        [measured(Some(run)), measured(None)]
+    };
+    assert_eq!(visits(2), visits(20));
+}
+
+#[test]
+fn a_vm_is_overdue_after_two_runs_without_a_good_backup() {
+    let mut c = with_vm();
+    c.ok(set_policy(|_| ()));
+    for is_overdue in [false, true] {
+        begin_run(&mut c);
+        end_job(&mut c, Some(Code::StoreFull));
+        assert_eq!(plan_after(&mut c, 0), 0);
+        assert_eq!(status(&c, "vm1").overdue, is_overdue);
+    }
+    backed_up(&mut c, "vm1");
+    assert!(!status(&c, "vm1").overdue);
+}
+
+#[test]
+fn each_day_has_its_retention_and_its_part_of_the_verification_and_some_an_audit() {
+    let mut c = with_vm();
+    c.ok(set_policy(|policy| {
+        keep_three(policy);
+        (policy.verify_days, policy.audit_days) = (2, 2);
+    }));
+    let mut days = Vec::new();
+    for _ in 0..3 {
+        begin_run(&mut c);
+        let (mut audit, mut parts, mut prunings) = (false, Vec::new(), 0);
+        while let Some(job) = backup_jobs(&c.state).pop() {
+            if let Some(backup_job::Work::Take(take)) = &job.1.work {
+                audit = take.audit;
+            } else {
+                let work = maintenance_of(job.1.clone());
+                prunings += work.retention.len();
+                parts.extend((work.verify_parts > 0).then_some((work.verify_part, work.verified_backup)));
+            }
+            c.ok(job_ended(&job, None));
+            plan_after(&mut c, 0);
+        }
+        days.push((audit, prunings, parts));
+    }
+    let day = |audit, part, verified: &str| (audit, 1, vec![(part, verified.to_owned())]);
+    assert_eq!(
+        days,
+        [day(false, 1, ""), day(false, 2, ""), day(true, 1, "0000cafe")]
+    );
+}
+
+#[test]
+fn nothing_is_pruned_in_an_append_only_store_or_for_a_deleted_vm() {
+    for is_append_only in [true, false] {
+        let mut c = with_vm();
+        c.ok(add_store(|request, store| {
+            (request.replace, store.append_only) = (true, is_append_only)
+        }));
+        c.ok(set_policy(keep_three));
+        begin_run(&mut c);
+        end_job(&mut c, None);
+        if !is_append_only {
+            halt(&mut c, "vm1");
+            c.ok(delete("vm1"));
+            assert!(status(&c, "vm1").vm_deleted);
+        }
+        assert_eq!(plan_after(&mut c, 0), 0);
+    }
+}
+
+#[test]
+fn no_writer_follows_a_pruning_host_that_is_lost_until_it_is_known_to_be_off() {
+    let mut c = with_vm();
+    halt(&mut c, "vm1");
+    c.ok(set_policy(keep_three));
+    begin_run(&mut c);
+    end_job(&mut c, None);
+    plan_after(&mut c, 0);
+    let (pruner, job) = only_job(&c);
+    assert_eq!(maintenance_of(job).retention.len(), 1);
+    c.ok(back_up("vm1"));
+    c.ok(host_down(&pruner));
+    assert_eq!(plan_after(&mut c, HOUR_MS), 0);
+
+    c.ok(Kind::ConfirmHostOff(ConfirmHostOffRequest {
+        name: pruner,
+        ..ConfirmHostOffRequest::default()
+    }));
+    assert_eq!(plan_after(&mut c, 0), 1);
+    assert_eq!(take_of(&only_job(&c).1).policy, "");
+}
+
+#[test]
+fn a_restored_cluster_keeps_stores_and_results_and_has_no_jobs() {
+    let mut c = with_vm();
+    backed_up(&mut c, "vm1");
+    let id = c.ok(back_up("vm1")).operation;
+    let mut new = formed("prod", 50_000);
+    for piece in pieces(&c.state) {
+        new.ok(piece);
+    }
+    assert_eq!(State::decode(&new.state.encode()).unwrap(), new.state);
+    assert_eq!(failure_of(&new, &id), Some(Code::Recovering));
+    assert!(backup_jobs(&new.state).is_empty() && status(&new, "vm1").last_good.is_some());
+}

@@ -1,0 +1,244 @@
+//! Backups through the API of a controller whose store is in this process.
+
+use std::sync::{Arc, Mutex};
+
+use drover_controller::backup_workers::BackupWorkers;
+use drover_proto::v1::worker_request::Work;
+use drover_proto::v1::{self, JobUpdate, OperationState, WorkerRequest, WorkerResult, backup_job, job};
+use drover_proto::{ApiError, Code, backup_file};
+use drover_state::State;
+use drover_state::levels::FEATURE_LEVEL;
+use futures_util::future::BoxFuture;
+
+use crate::observe::metrics;
+use crate::support::callers::{WAIT_MS, agent, create, fault, host_spec, user};
+use crate::support::{Cluster, patient, soon, until};
+
+#[derive(Default)]
+struct Contents {
+    /// The password of the key check.
+    password: Option<String>,
+    backups: Vec<v1::BackupSource>,
+    files: Vec<Vec<u8>>,
+}
+
+#[derive(Default)]
+struct Store(Mutex<Contents>);
+
+impl Store {
+    fn serve(&self, work: Work, input: Vec<u8>) -> Result<WorkerResult, ApiError> {
+        let (mut contents, mut result) = (self.0.lock().unwrap(), WorkerResult::default());
+        match work {
+            Work::OpenStore(open) => {
+                let password = open.key_check.unwrap().password;
+                if *contents.password.get_or_insert_with(|| password.clone()) != password {
+                    return Err(ApiError::new(Code::WrongRecoveryKey, "another key"));
+                }
+                let backups = contents.backups.iter().flat_map(|source| &source.backup);
+                result.uuids = backups.map(|backup| backup.uuid.clone()).collect();
+            }
+            Work::List(_) => {
+                let newest = contents.backups.last().cloned().unwrap_or_default();
+                (result.backups, result.vm) = (Vec::from_iter(newest.backup), newest.vm);
+            }
+            Work::SaveFile(_) => contents.files.push(input),
+            _ => {}
+        }
+        Ok(result)
+    }
+}
+
+impl BackupWorkers for Store {
+    fn run(&self, request: WorkerRequest, input: Vec<u8>) -> BoxFuture<'_, Result<WorkerResult, ApiError>> {
+        Box::pin(std::future::ready(self.serve(request.work.unwrap(), input)))
+    }
+}
+
+fn add_store(key_digit: &str, cluster_backup_minutes: u32) -> v1::AddBackupStoreRequest {
+    v1::AddBackupStoreRequest {
+        store: Some(v1::BackupStore {
+            name: "far".into(),
+            url: "/nonexistent".into(),
+            cluster_backup_minutes,
+            ..Default::default()
+        }),
+        recovery_key: key_digit.repeat(64),
+        ..Default::default()
+    }
+}
+
+/// One controller and host1.
+async fn cluster_with(store: &Arc<Store>) -> Cluster {
+    let cluster = Cluster::start(1, &patient()).await;
+    cluster.set_backup_workers(0, store.clone());
+    let level = || cluster.node(0).read(State::feature_level);
+    until("all features", || (level() == FEATURE_LEVEL).then_some(())).await;
+    let request = v1::RegisterHostRequest {
+        spec: Some(v1::HostSpec {
+            supports_backups: true,
+            ..host_spec("host1", "127.0.0.1:1")
+        }),
+        ..Default::default()
+    };
+    agent(&cluster, 0, "host1").register_host(request).await.unwrap();
+    cluster
+}
+
+/// Does the next backup job of host1.
+async fn do_job(cluster: &Cluster, store: &Store) {
+    let mut host1 = agent(cluster, 0, "host1");
+    let mut watch = v1::WatchDesiredRequest {
+        host: "host1".into(),
+        knows_jobs: true,
+        wait_ms: WAIT_MS,
+        ..Default::default()
+    };
+    let next = soon("a job", async {
+        loop {
+            let mut desired = host1.watch_desired(watch.clone()).await.unwrap().into_inner();
+            if let Some(job) = desired.jobs.pop() {
+                return job;
+            }
+            watch.seen_revision = desired.revision;
+        }
+    });
+    let next = next.await;
+    let mut result = v1::BackupJobResult::default();
+    if let Some(job::Work::Backup(job)) = next.work
+        && let Some(backup_job::Work::Take(take)) = job.work
+    {
+        let spec = take.vm.clone().unwrap().spec.unwrap();
+        result.backup = Some(v1::VmBackup {
+            id: "0000cafe".into(),
+            vm: spec.name,
+            uuid: spec.uuid,
+            policy: take.policy,
+            time_ms: take.time_ms,
+            ..Default::default()
+        });
+        store.0.lock().unwrap().backups.push(v1::BackupSource {
+            backup: result.backup.clone(),
+            vm: take.vm,
+        });
+    }
+    let report = v1::ReportJobRequest {
+        host: "host1".into(),
+        id: next.id,
+        update: JobUpdate::Done.into(),
+        backup: Some(result),
+        ..Default::default()
+    };
+    assert!(host1.report_job(report).await.unwrap().into_inner().current);
+}
+
+async fn create_stopped(cluster: &Cluster, name: &str) -> v1::Vm {
+    let request = v1::CreateVmRequest {
+        start: false,
+        ..create(name)
+    };
+    user(cluster, 0).create_vm(request).await.unwrap().into_inner()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_restores_a_vm_by_its_name_with_only_the_store_and_the_key() {
+    let store = Arc::new(Store::default());
+    let (old, new) = tokio::join!(cluster_with(&store), cluster_with(&store));
+    user(&old, 0).add_backup_store(add_store("a", 0)).await.unwrap();
+    let vm = create_stopped(&old, "web").await;
+    let request = v1::CreateVmBackupRequest {
+        vm: "web".into(),
+        ..Default::default()
+    };
+    user(&old, 0).create_vm_backup(request).await.unwrap();
+    do_job(&old, &store).await;
+
+    let mut admin = user(&new, 0);
+    let refused = admin.add_backup_store(add_store("b", 0)).await;
+    assert_eq!(fault(refused).code, Code::WrongRecoveryKey);
+    admin.add_backup_store(add_store("A", 0)).await.unwrap();
+    let listed = admin.list_vm_backups(v1::ListVmBackupsRequest::default()).await;
+    let backup = listed.unwrap().into_inner().backups.remove(0);
+    assert_eq!((&*backup.vm, &*backup.store), ("web", "far"));
+
+    let restore = v1::RestoreVmBackupRequest {
+        request_id: "restore".into(),
+        vm: "web".into(),
+        backup: "latest".into(),
+        ..Default::default()
+    };
+    let begun = admin
+        .restore_vm_backup(restore.clone())
+        .await
+        .unwrap()
+        .into_inner();
+    do_job(&new, &store).await;
+    store.0.lock().unwrap().backups.clear();
+    let repeated = admin.restore_vm_backup(restore).await.unwrap().into_inner();
+    assert_eq!(
+        (repeated.state(), repeated.id),
+        (OperationState::Succeeded, begun.id)
+    );
+    let restored = new.node(0).read(|state| state.vm("web").cloned()).unwrap();
+    assert_eq!(restored.spec.unwrap().uuid, vm.spec.unwrap().uuid);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_leader_saves_the_cluster_and_begins_the_run_of_a_policy() {
+    let store = Arc::new(Store::default());
+    let cluster = cluster_with(&store).await;
+    let mut admin = user(&cluster, 0);
+    create_stopped(&cluster, "web").await;
+    admin.add_backup_store(add_store("a", 60)).await.unwrap();
+    let is_saved = |state: &State| state.backup_stores().all(|store| store.cluster_backup_ms > 0);
+    until("the cluster's backup", || {
+        cluster.node(0).read(is_saved).then_some(())
+    })
+    .await;
+    let file = store.0.lock().unwrap().files.remove(0);
+    let saved = State::decode(&backup_file::decode(&file).unwrap().state).unwrap();
+    assert!(saved.vm("web").is_some());
+
+    let policy = |time_zone: &str| v1::SetBackupPolicyRequest {
+        policy: Some(v1::BackupPolicy {
+            name: "nightly".into(),
+            times: vec!["02:00".into()],
+            time_zone: time_zone.into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let refused = admin.set_backup_policy(policy("Mars/Olympus")).await;
+    assert_eq!(fault(refused).field, "policy.time_zone");
+    let nightly = admin
+        .set_backup_policy(policy("Europe/Berlin"))
+        .await
+        .unwrap()
+        .into_inner();
+    assert!(nightly.next_run_ms > nightly.created_ms);
+
+    // The run is proposed here, because its time is hours away.
+    let run = v1::AdvanceBackupPolicy {
+        name: nightly.name,
+        since_ms: nightly.created_ms,
+        to_ms: nightly.next_run_ms,
+        runs: true,
+    };
+    let command = v1::Command {
+        kind: Some(v1::command::Kind::AdvanceBackupPolicy(run)),
+        ..Default::default()
+    };
+    assert_eq!(cluster.propose(command).await.error, None);
+    do_job(&cluster, &store).await;
+    let statuses = admin
+        .list_backup_status(v1::ListBackupStatusRequest::default())
+        .await;
+    let status = statuses.unwrap().into_inner().statuses.remove(0);
+    assert_eq!(status.last_good.unwrap().policy, "nightly");
+    let text = metrics(&cluster, 0).await;
+    for series in [
+        "drover_backup_vms{store=\"far\"} 1",
+        "drover_backup_overdue_vms{store=\"far\"} 0",
+    ] {
+        assert!(text.contains(series), "{text}");
+    }
+}
