@@ -58,7 +58,7 @@ fn a_restore_in_place_switches_to_the_contents_of_its_last_attempt() {
     assert_eq!(c.state.volume("data").unwrap().content_id, content);
     assert_eq!(
         removals(&c),
-        [old.content_id, abandoned].map(|id| ("data".to_owned(), id))
+        [old.content_id, abandoned].map(|id| ("fast".to_owned(), id))
     );
     let vm = c.vm("vm1");
     assert_eq!((vm.state(), uuid_of(vm)), (VmState::Stopped, uuid_of(&before)));
@@ -179,7 +179,7 @@ fn a_restore_whose_vm_name_was_taken_meanwhile_changes_nothing() {
     end_job(&mut c, None);
     assert_eq!(failure_of(&c, &id), Some(Code::VmExists));
     assert!(c.state.volume("vm2-data").is_none() && spec(&c, "vm2").disks.is_empty());
-    assert_eq!(removals(&c), [("vm2-data".to_owned(), content)]);
+    assert_eq!(removals(&c), [("fast".to_owned(), content)]);
 }
 
 #[test]
