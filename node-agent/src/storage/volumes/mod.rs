@@ -329,12 +329,17 @@ fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
 
 /// The writer generation of the fencing token in a volume's folder, if it has a valid one.
 fn last_writer_generation(folder: &Path) -> Option<u64> {
-    let mut token = [0; 40];
+    let mut token = [0; TOKEN_BYTES];
     File::open(folder.join(WRITER))
         .ok()?
         .read_exact(&mut token)
         .ok()?;
-    decode_token(&token).map(|(generation, _)| generation)
+    writer_generation_in(&token)
+}
+
+/// The writer generation of the fencing token at the start of `bytes`, if that is valid.
+pub(super) fn writer_generation_in(bytes: &[u8]) -> Option<u64> {
+    decode_token(bytes.get(..TOKEN_BYTES)?).map(|(generation, _)| generation)
 }
 
 /// The writer generation and the epoch of a valid fencing token. The VMM's module `fence` defines the format.
