@@ -161,6 +161,7 @@ pub async fn supervise(
         exit.reason = ApiError::new(code, "the VMM did not answer and was killed").into();
     }
     vmm.exited.store(true, Ordering::SeqCst);
+    tracking::note_exit(&vmm);
     context.networks.detach(&vmm.id);
     notify(VmmEvent::Exited(exit)).await;
     if is_abandoned {

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_backup_protocol::tracking::{RECORDS_FILE, Record};
-use drover_proto::v1::{VmmTracking, Volume};
+use drover_proto::v1::{VmmInfo, VmmTracking, Volume};
 use drover_vmm_config::served::DiskName;
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -53,10 +53,16 @@ pub(crate) async fn store_tracking(context: &Context, vmm: &VmmHandle) {
     }
 }
 
+/// Ends the wait for the records of a VMM that has exited without saving them.
+pub(super) fn note_exit(vmm: &VmmHandle) {
+    let is_awaited = |info: &VmmInfo| info.tracking() == VmmTracking::Active;
+    vmm.info
+        .send_if_modified(|info| info.as_ref().is_some_and(is_awaited));
+}
+
 async fn store(context: &Context, vmm: &VmmHandle, volumes: Vec<Volume>) {
-    if !vmm.exited.load(Ordering::SeqCst) {
-        wait_for_info(vmm, |info| info.tracking() != VmmTracking::Active).await;
-    }
+    let has_exited = || vmm.exited.load(Ordering::SeqCst);
+    wait_for_info(vmm, |info| info.tracking() != VmmTracking::Active || has_exited()).await;
     let path = vmm.folder.join(RECORDS_FILE);
     let records = within(STORE_TIMEOUT, move || read(&path, volumes)).await;
     let mut stores = Vec::new();
