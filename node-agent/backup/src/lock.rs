@@ -36,17 +36,16 @@ struct LockFile {
 
 /// The process behind a lock.
 struct Holder {
-    id: Id,
     file: LockFile,
     is_stale: bool,
 }
 
 impl Holder {
-    fn parse(id: Id, json: &[u8]) -> Result<Self, ApiError> {
+    fn parse(json: &[u8]) -> Result<Self, ApiError> {
         let file: LockFile = from_json(json)?;
         let time: Timestamp = file.time.parse().map_err(|_| damaged("its time is malformed"))?;
         let is_stale = Timestamp::now().duration_since(time) > STALE_AFTER;
-        Ok(Self { id, file, is_stale })
+        Ok(Self { file, is_stale })
     }
 
     fn is_dead(&self) -> bool {
@@ -93,7 +92,7 @@ impl Survey {
                 survey.has_own = true;
                 continue;
             }
-            match repository.load(FileKind::Lock, id, JSON_BYTES_MAX, |json| Holder::parse(id, json)) {
+            match repository.load(FileKind::Lock, id, JSON_BYTES_MAX, Holder::parse) {
                 Ok(Some(holder)) if holder.can_be_removed() => repository.delete(FileKind::Lock, id)?,
                 Ok(holder) => survey.holders.extend(holder),
                 Err(error) if error.code == Code::BackupDamaged => survey.unreadable.push(id),

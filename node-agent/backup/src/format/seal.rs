@@ -12,7 +12,7 @@ use super::id::{Id, random};
 
 const NONCE_BYTES: usize = 16;
 const TAG_BYTES: usize = 16;
-/// Level 3 takes half as long again on blocks of 64 KiB, and makes lists of IDs larger.
+/// The fastest regular level, because a job shares its host with guests.
 const ZSTD_LEVEL: i32 = 1;
 /// The first byte of a compressed file.
 const COMPRESSED: u8 = 2;

@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use drover_backup::testing::{self, sample, whole_stream};
 use drover_backup_protocol::KERNEL_SLOT;
 use drover_backup_protocol::stream::{DiskHeader, Extent, Frame};
+use drover_capabilities::{Capability, require};
 use drover_proto::Code;
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{BackupDisk, WorkerSaveFile};
@@ -16,6 +17,9 @@ use crate::common::{BLOCK, Fixture, SEGMENT, data, flip_bit};
 
 #[test]
 fn restic_checks_and_restores_disks_with_holes_repeats_and_odd_sizes() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (fixture, mut disk, kernel) = (Fixture::new(), sample(1, 5 * SEGMENT + 512), sample(2, 70_001));
     disk[SEGMENT - BLOCK..3 * SEGMENT + BLOCK].fill(0);
     disk.copy_within(..BLOCK, 4 * SEGMENT);
@@ -61,6 +65,9 @@ fn restic_checks_and_restores_disks_with_holes_repeats_and_odd_sizes() {
 
 #[test]
 fn restic_restores_a_saved_file() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (fixture, content) = (Fixture::new(), sample(1, 3_000_000));
     let work = WorkerSaveFile {
         repository: Some(fixture.vm.repository.clone()),
@@ -83,6 +90,9 @@ fn restic_restores_a_saved_file() {
 
 #[test]
 fn increments_continue_after_restic_has_repacked() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (fixture, mut disk) = (Fixture::new(), sample(1, 2 * SEGMENT));
     let original = disk.clone();
     let mut last = fixture.take(&whole_stream(&disk)[..]).unwrap();
@@ -106,6 +116,9 @@ fn increments_continue_after_restic_has_repacked() {
 
 #[test]
 fn a_checkpoint_survives_a_prune() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (mut fixture, disk) = (Fixture::new(), sample(1, 2 * SEGMENT));
     let stream = whole_stream(&disk);
     fixture.vm.timing.checkpoint = Duration::ZERO;
@@ -121,6 +134,9 @@ fn a_checkpoint_survives_a_prune() {
 
 #[test]
 fn an_increment_reads_no_large_index_of_data() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (fixture, blocks) = (Fixture::new(), 2100);
     let mut disk = vec![0; blocks * BLOCK];
     for (number, block) in disk.chunks_mut(BLOCK).enumerate() {
@@ -137,6 +153,9 @@ fn an_increment_reads_no_large_index_of_data() {
 
 #[test]
 fn a_damaged_pack_fails_the_restore_and_is_not_inherited() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     for is_deleted in [false, true] {
         let (fixture, disk) = (Fixture::new(), sample(1, 8 * BLOCK));
         let backup = fixture.vm.write_backup(&disk, "", 1).unwrap();
@@ -170,6 +189,9 @@ fn a_damaged_pack_fails_the_restore_and_is_not_inherited() {
 
 #[test]
 fn keys_and_snapshots_that_restic_adds_do_no_harm() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let mut fixture = Fixture::new();
     let backup = fixture.vm.write_backup(&[1], "", 1).unwrap();
     let file = fixture.folder.path().join("password");

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use drover_backup::testing;
 use drover_backup_protocol::stream::{Extent, Frame, StreamReader};
+use drover_capabilities::{Capability, require};
 use drover_proto::v1::VmBackup;
 use drover_proto::v1::worker_request::Work;
 use proptest::prelude::*;
@@ -105,6 +106,9 @@ proptest! {
 
     #[test]
     fn each_backup_of_a_growing_disk_has_its_instant(steps in prop::collection::vec(step(), 2..7)) {
+        if !require(&[Capability::Restic]) {
+            return Ok(());
+        }
         let mut fixture = Fixture::new();
         let (mut model, mut blocks, mut taken) = (Model::new(), 0, Vec::new());
         for step in &steps {

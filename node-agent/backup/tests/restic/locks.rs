@@ -8,6 +8,7 @@ use aes256ctr_poly1305aes::aead::AeadInPlace;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use drover_backup::testing::{sample, whole_stream};
 use drover_backup::{catalog, store};
+use drover_capabilities::{Capability, require};
 use drover_proto::Code;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
@@ -38,6 +39,9 @@ fn lock_elsewhere(fixture: &Fixture, exclusive: bool, age_minutes: i64) {
 
 #[test]
 fn a_prune_during_a_backup_is_refused_also_after_a_refresh() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (mut fixture, disk) = (Fixture::new(), sample(1, 4 * BLOCK));
     fixture.vm.timing.lock.refresh = Duration::from_secs(1);
     let prune = || {
@@ -60,6 +64,9 @@ fn a_prune_during_a_backup_is_refused_also_after_a_refresh() {
 
 #[test]
 fn a_forced_prune_fails_the_backup_and_harms_no_other() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (fixture, old, disk) = (Fixture::new(), sample(1, BLOCK), sample(2, 4 * SEGMENT));
     let earlier = fixture.vm.write_backup(&old, "", 1).unwrap();
     let prune = || {
@@ -80,6 +87,9 @@ fn a_forced_prune_fails_the_backup_and_harms_no_other() {
 
 #[test]
 fn only_stale_and_unreadable_shared_locks_are_removed() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let fixture = Fixture::new();
     fixture.vm.write_backup(&[1], "", 1).unwrap();
     lock_elsewhere(&fixture, false, 20);
@@ -97,6 +107,9 @@ fn only_stale_and_unreadable_shared_locks_are_removed() {
 
 #[test]
 fn an_exclusive_lock_refuses_jobs_but_not_listings() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let mut fixture = Fixture::new();
     fixture.vm.timing.lock.wait = Duration::ZERO;
     let backup = fixture.vm.write_backup(&[1], "", 1).unwrap();
@@ -114,6 +127,9 @@ fn an_exclusive_lock_refuses_jobs_but_not_listings() {
 
 #[test]
 fn an_abandoned_exclusive_lock_stays_but_stops_neither_backups_nor_restores() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let fixture = Fixture::new();
     let backup = fixture.vm.write_backup(&[1], "", 1).unwrap();
     lock_elsewhere(&fixture, true, 31);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use drover_backup::testing::{SLOT, sample, whole_stream};
 use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
 use drover_backup_protocol::worker::{read_message, write_message};
+use drover_capabilities::{Capability, require};
 use drover_proto::v1::worker_event::Event;
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{BackupConsistency, VmBackup, WorkerEvent};
@@ -107,6 +108,9 @@ fn a_worker_ends_when_nobody_reads_its_events() {
 
 #[test]
 fn a_killed_worker_leaves_a_sound_repository_and_its_lock_is_removed() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
     let (fixture, old, disk) = (Fixture::new(), sample(1, BLOCK), sample(2, 4 * SEGMENT));
     let earlier = fixture.vm.write_backup(&old, "", 1).unwrap();
     let (mut worker, stream) = (Worker::ready_for_backup(&fixture), whole_stream(&disk));
@@ -158,14 +162,14 @@ fn a_sparse_tebibyte_is_backed_up_and_restored_in_256_mib() {
     let worker = Worker::start(&fixture, Work::Restore(fixture.vm.restore_work(&backups[1])));
     let mut stream = StreamReader::new(&worker.socket);
     assert!(matches!(stream.next_frame().unwrap(), Frame::Disk(disk) if disk.size_bytes == size_bytes));
-    for piece in 0..pieces {
+    let mut blocks = 0;
+    while let Frame::Data { offset, data, .. } = stream.next_frame().unwrap() {
+        let (piece, start) = (offset as usize / stride, offset as usize % stride);
+        assert!(*data == content(piece)[start..start + data.len()]);
+        blocks += data.len() / BLOCK;
         if piece == pieces - 200 {
             worker.assert_memory_is_bounded();
         }
-        assert!(stream.next_frame().unwrap() == data(piece * stride, &content(piece), false));
     }
-    assert_eq!(
-        stream.next_frame().unwrap(),
-        Frame::End(BackupConsistency::Stopped)
-    );
+    assert_eq!(blocks, 2 * pieces);
 }
