@@ -145,6 +145,7 @@ pub const SUITES: &[Suite] = &[
         paths: &[],
         content: Content::Tests(&[
             light("drover-backup "),
+            light("drover-backup::backups "),
             light("drover-bench::bin/"),
             light("drover-capabilities"),
             light("drover-chaos-cluster "),
