@@ -1,8 +1,8 @@
 //! When a backup policy runs. Pure, but outside `apply`, because the rules of time zones change with the version.
 //!
-//! The state has one time for each policy, `since_ms`. The latest scheduled time after it is due, so missed runs become one,
-//! and neither a new leader nor a clock that steps back to before the last run repeats that. A time of day that daylight
-//! saving skips is late by the length of the gap. One that it repeats counts the first time.
+//! The latest scheduled time after a policy's `since_ms` is due, so missed runs become one, and a new leader repeats none.
+//! After a large step back, `since_ms` follows the clock, but the times of the last two runs are not due again. A time of day
+//! that daylight saving skips is late by the length of the gap. One that it repeats counts the first time.
 
 use drover_proto::v1::{AdvanceBackupPolicy, BackupPolicy, StoredBackupPolicy};
 use drover_proto::{ApiError, Code};
@@ -85,10 +85,9 @@ pub(crate) fn advance(stored: &StoredBackupPolicy, now_ms: u64) -> Option<Advanc
         // The clock was so far ahead that waiting for it would skip runs.
         (next_run_ms(policy, now_ms)? < stored.since_ms).then_some((now_ms, false))?
     } else {
-        (
-            latest_run_ms(policy, now_ms).filter(|run_ms| *run_ms > stored.since_ms)?,
-            true,
-        )
+        let run_ms = latest_run_ms(policy, now_ms).filter(|run_ms| *run_ms > stored.since_ms)?;
+        let has_run = [policy.last_run_ms, stored.previous_run_ms].contains(&run_ms);
+        (run_ms, !has_run)
     };
     Some(AdvanceBackupPolicy {
         name: policy.name.clone(),
@@ -130,7 +129,11 @@ mod tests {
         for now_ms in (ms(from)..ms(to)).step_by(10 * MINUTE_MS) {
             while let Some(command) = advance(stored, now_ms) {
                 stored.since_ms = command.to_ms;
-                begun.extend(command.runs.then_some(now_ms));
+                if command.runs {
+                    let last_run_ms = &mut stored.policy.as_mut().unwrap().last_run_ms;
+                    stored.previous_run_ms = std::mem::replace(last_run_ms, command.to_ms);
+                    begun.push(now_ms);
+                }
             }
         }
         begun
@@ -169,6 +172,27 @@ mod tests {
         assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-01T03:00").len(), 1);
         assert_eq!(
             runs(&mut stored, "2026-12-31T20:00", "2027-01-02T03:00"),
+            [ms("2027-01-02T02:00")]
+        );
+    }
+
+    #[test]
+    fn a_step_back_over_two_runs_repeats_neither() {
+        let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
+        assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-02T03:00").len(), 2);
+        assert_eq!(
+            runs(&mut stored, "2026-12-31T20:00", "2027-01-03T03:00"),
+            [ms("2027-01-03T02:00")]
+        );
+    }
+
+    #[test]
+    fn a_clock_that_was_a_year_behind_for_an_hour_repeats_no_run() {
+        let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
+        assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-01T03:00").len(), 1);
+        assert!(runs(&mut stored, "2026-01-01T12:00", "2026-01-01T13:00").is_empty());
+        assert_eq!(
+            runs(&mut stored, "2027-01-01T04:00", "2027-01-02T03:00"),
             [ms("2027-01-02T02:00")]
         );
     }
