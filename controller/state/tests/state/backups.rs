@@ -18,7 +18,7 @@ use crate::volume_moves::with_both_pools;
 
 const HOUR_MS: u64 = 3_600_000;
 
-fn set_policy(change: impl FnOnce(&mut BackupPolicy)) -> Kind {
+pub fn set_policy(change: impl FnOnce(&mut BackupPolicy)) -> Kind {
     let mut policy = BackupPolicy {
         name: "nightly".into(),
         times: vec!["02:00".into()],
@@ -31,7 +31,7 @@ fn set_policy(change: impl FnOnce(&mut BackupPolicy)) -> Kind {
     })
 }
 
-fn keep_three(policy: &mut BackupPolicy) {
+pub fn keep_three(policy: &mut BackupPolicy) {
     policy.keep = Some(BackupRetention {
         last: 3,
         ..BackupRetention::default()
@@ -39,7 +39,7 @@ fn keep_three(policy: &mut BackupPolicy) {
 }
 
 /// The policy's next run, a day later.
-fn next_run(c: &mut Cluster) -> Kind {
+pub fn next_run(c: &mut Cluster) -> Kind {
     c.now_ms += 24 * HOUR_MS;
     Kind::AdvanceBackupPolicy(AdvanceBackupPolicy {
         name: "nightly".into(),

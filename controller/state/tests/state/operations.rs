@@ -8,8 +8,9 @@ use drover_proto::v1::{
     DeleteVmBackup, DeleteVmBackupRequest, DrainHostRequest, EndOperationRequest, ExpireOperation, Image,
     ImageOnHost, MoveVolumeRequest, NoteAction, OperationRecord, OperationState, PlacementRule,
     PlacementRuleKind, RecordImage, RemoveHostRequest, ReportImageRemoval, ReportSnapshotRequest,
-    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, Snapshot, SnapshotPhase, SnapshotUpdate,
-    StepState, Token, User, VerifyVmBackups, VerifyVmBackupsRequest, VmState, Volume, VolumeUpdate,
+    ReportVmRequest, RevokeTokenRequest, Role, RoleBinding, ScheduleBackup, Snapshot, SnapshotPhase,
+    SnapshotUpdate, StepState, Token, User, VerifyVmBackups, VerifyVmBackupsRequest, VmState, Volume,
+    VolumeUpdate,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::access::hash_secret;
@@ -24,6 +25,7 @@ use drover_state::{
 use crate::backup_support::{
     add_store, attach_backup, back_up, backed_up, backup_jobs, job_ended, restore_as,
 };
+use crate::backups::{keep_three, next_run, set_policy};
 use crate::common::*;
 use crate::devices::has;
 use crate::disk_snapshots::{disks_restored, take_disks};
@@ -289,6 +291,19 @@ fn cases() -> Vec<Case> {
         backup: source.backup.clone(),
         remaining: None,
     });
+    let schedule = |policy: &str| {
+        Kind::ScheduleBackup(ScheduleBackup {
+            uuid: source.backup.clone().unwrap().uuid,
+            store: "far".into(),
+            policy: policy.into(),
+            vm: "vm1".into(),
+        })
+    };
+    let mut with_policy = cluster();
+    with_policy.ok(store());
+    with_policy.ok(set_policy(keep_three));
+    let begun_run = vec![store(), set_policy(keep_three), next_run(&mut with_policy)];
+    let served_run = [begun_run.clone(), vec![schedule("nightly")]].concat();
     vec![
         case("clone", vec![], clone_vm("vm1", "vm2"), 2),
         case("clone", vec![stop("vm1")], clone_vm("vm1", "vm2"), 2),
@@ -357,6 +372,8 @@ fn cases() -> Vec<Case> {
             attach_backup(&source, "vm1"),
             1,
         ),
+        case("backup", begun_run, schedule("nightly"), 0),
+        case("backup-maintenance", served_run, schedule(""), 0),
         case("backup-verification", vec![store()], verify, 0),
         case("backup-deletion", vec![store()], delete_backup, 0),
         of_client("vm-import", 2, vec![]),
