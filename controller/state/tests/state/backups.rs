@@ -5,7 +5,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AddBackupStoreRequest, AdvanceBackupPolicy, BackupJob, BackupPolicy, BackupRetention, BackupStore,
     ConfirmHostOffRequest, MaintainBackups, OperationState, RemoveBackupStoreRequest, RenameVmRequest,
-    SetBackupPolicyRequest, StateSnapshot, backup_job,
+    SetBackupPolicyRequest, StateSnapshot, VerifyVmBackups, VerifyVmBackupsRequest, backup_job,
 };
 use drover_state::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS};
 use drover_state::{State, rows_visited};
@@ -297,6 +297,36 @@ fn each_day_has_its_retention_and_its_part_of_the_verification_and_some_an_audit
         days,
         [day(false, 1, ""), day(false, 2, ""), day(true, 1, "0000cafe")]
     );
+}
+
+#[test]
+fn a_verification_that_finds_no_backup_fails_and_is_recorded_only_if_one_was_taken() {
+    let mut c = with_vm();
+    let verify = Kind::VerifyVmBackups(VerifyVmBackups {
+        asked: Some(VerifyVmBackupsRequest {
+            vm: "vm1".into(),
+            ..VerifyVmBackupsRequest::default()
+        }),
+        uuid: drover_state::uuid_of(c.vm("vm1")).to_owned(),
+        store: "far".into(),
+    });
+    for was_taken in [false, true] {
+        if was_taken {
+            backed_up(&mut c, "vm1");
+        }
+        let id = c.ok(verify.clone()).operation;
+        let Kind::ReportBackupJob(mut ended) = job_ended(&only_job(&c), None) else {
+            unreachable!()
+        };
+        ended.result = None;
+        c.ok(Kind::ReportBackupJob(ended));
+        assert_eq!(failure_of(&c, &id), Some(Code::BackupNotFound));
+        let shown = status(&c, "vm1");
+        assert_eq!(
+            (shown.verified_ms, shown.maintenance_failure.is_some()),
+            (0, was_taken)
+        );
+    }
 }
 
 #[test]

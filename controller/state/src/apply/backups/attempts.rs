@@ -264,6 +264,12 @@ impl Tx<'_> {
             }
             Work::Maintain(work) => {
                 let newest = Some(result.newest_backup.as_str()).filter(|id| is_backup_id(id));
+                // A store that has lost the repository must not pass as intact.
+                if work.verify_parts > 0 && newest.is_none() {
+                    let message = format!("backup store {} has no backup of the VM to verify", task.store);
+                    self.fail_attempt(task, &ApiError::new(Code::BackupNotFound, message));
+                    return Ok(applied());
+                }
                 self.note_maintenance(&task, work, newest.unwrap_or_default());
             }
             Work::Read(_) => {

@@ -162,6 +162,10 @@ impl Tx<'_> {
             }
             Work::Maintain(_) => {
                 let record = self.record_mut(task);
+                // Nothing is wrong with backups that were never taken.
+                if record.last_good.is_none() && why.code == Code::BackupNotFound.as_str() {
+                    return;
+                }
                 if is_damage(&why) {
                     record.verified_parts = 0;
                 }
