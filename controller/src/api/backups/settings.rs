@@ -50,9 +50,16 @@ pub(crate) async fn add_store(
         return first;
     }
     let stored = call.api.consensus.read(|state| checked_store(state, &request))?;
+    // The cluster keeps its records of the store's backups, so another URL must lead to the same contents.
+    let has_moved = call.api.consensus.read(|state| {
+        state.backup_store("", name_of(&stored)).is_ok_and(|known| {
+            let urls = known.store.as_ref().zip(stored.store.as_ref());
+            known.recovery_key == stored.recovery_key && urls.is_some_and(|(old, new)| old.url != new.url)
+        })
+    });
     let open = WorkerOpenStore {
         key_check: Some(repository_access(&stored, KEY_CHECK.to_owned())),
-        create: true,
+        create: !has_moved,
     };
     call.api
         .stores
