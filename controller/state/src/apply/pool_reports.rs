@@ -187,9 +187,10 @@ impl State {
         // The host of a running VM knows best which content it has.
         let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &known.name);
         let may_replace = || !in_recovery || !self.vms_with_volume(&known.name).any(is_reported);
+        // A move, or a restore from a VM's backup, was filling this file when the cluster was saved.
+        let of_move = |file: &&PoolFile| file.content_id == known.move_in_backup && file.content_id != 0;
+        let of_move = found.files.iter().filter(is_valid).find(of_move);
         if known.pool != found.pool {
-            let of_move = |file: &&PoolFile| file.content_id == known.move_in_backup && file.content_id != 0;
-            let of_move = found.files.iter().filter(is_valid).find(of_move);
             let file = newer.first().copied().or(of_move)?;
             let is_written = generation > known.writer_generation;
             let is_newer_copy =
@@ -224,7 +225,7 @@ impl State {
         // It may have moved to a pool that the reporting host lacks.
         let is_deleted =
             is_deleted && self.hosts_have_same_pools(&known.pool) && !is_local(self, &known.pool);
-        let finding = match newer.first() {
+        let finding = match newer.first().copied().or(of_move) {
             Some(file) => Finding::Changed(Box::new(of_file(file, known))),
             None if is_deleted => Finding::Deleted,
             None => return None,
@@ -301,6 +302,14 @@ impl Tx<'_> {
         let mut changes = Vec::new();
         match &before {
             None => changes.push("was created after the backup".to_owned()),
+            Some(before)
+                if before.pool == found.pool
+                    && before.content_id != content
+                    && before.move_in_backup == content
+                    && content != 0 =>
+            {
+                changes.push("was restored from a VM's backup after the cluster was saved".to_owned());
+            }
             Some(_) if has_moved => changes.push("was moved there after the backup".to_owned()),
             // The files do not tell which, and a new volume must not reach the VMs of the old one.
             Some(before) if before.pool != found.pool => {

@@ -7,6 +7,7 @@ use drover_proto::v1::{
 };
 use drover_state::{broken_references, uuid_of};
 
+use crate::adoption;
 use crate::backup_support::*;
 use crate::common::*;
 use crate::operations::{by_ada, with_team};
@@ -298,4 +299,36 @@ fn a_quota_counts_at_the_request_and_at_the_commit() {
     assert_eq!(spec(&c, "vm1").disks.len(), 1);
     let refused = by_ada(&mut c, &token, restore_as(&source, "vm2"));
     assert_eq!(refused.unwrap_err().code, Code::QuotaExceeded);
+}
+
+#[test]
+fn a_cluster_that_was_saved_during_a_restore_finds_the_filled_contents() {
+    for (new_name, volume) in [("", "db"), ("vm2", "vm2-db")] {
+        let mut lost = adoption::cluster();
+        lost.ok(Kind::RegisterHost(backup_host("host1")));
+        lost.ok(add_store(|_, _| ()));
+        lost.ok(create_with_disks("vm1", &["db"]));
+        lost.run("vm1", "host1");
+        let source = backed_up(&mut lost, "vm1");
+        halt(&mut lost, "vm1");
+        lost.ok(restore_as(&source, new_name));
+        let saved = lost.state.clone();
+        end_job(&mut lost, None);
+        let filled = adoption::folder(&lost.state, volume);
+        let content = filled.files[0].content_id;
+
+        let mut c = adoption::restored(&saved, &lost);
+        if new_name.is_empty() {
+            // While the old file exists, the restore may not have been committed.
+            let mut both = adoption::folder(&saved, volume);
+            both.files.extend(filled.files.clone());
+            adoption::report_pool(&mut c, "host2", vec![both]);
+            assert_ne!(c.state.volume(volume).unwrap().content_id, content);
+        }
+        adoption::report_pool(&mut c, "host1", vec![filled]);
+        adoption::recover(&mut c, &["host1", "host2", "host3"], &lost);
+        let found = c.state.volume(volume).unwrap();
+        assert_eq!((found.content_id, found.initialized), (content, true));
+        assert_eq!(spec(&c, "vm1").disks[0].volume, "db");
+    }
 }

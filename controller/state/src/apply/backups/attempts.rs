@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
     BackedUpVm, BackupTask, CommandResponse, EndBackupTask, ReportBackupJob, StartBackupTask, TakeBackup, Vm,
+    Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
@@ -13,9 +14,10 @@ use crate::backups::due::retention;
 use crate::backups::saved::{checked_backup, is_backup_id};
 use crate::backups::settings::store_fault;
 use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal};
-use crate::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, SCHEDULED_BACKUP_ATTEMPTS_MAX};
+use crate::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX};
 use crate::state::backups::{TaskBy, is_read, job_id, staged, work_mut, work_of};
 use crate::state::{State, epoch_of, occupies, spec_of};
+use crate::storage::stored_names::free_name;
 use crate::vms::slots::assign_slots;
 use crate::vms::uuid::uuid_of;
 
@@ -301,6 +303,33 @@ impl Tx<'_> {
                 self.record_mut(&task).pruning_host.clone_from(&task.host);
             }
             self.state.backups.tasks.remove(&task.number);
+            if task.filled || !task.host.is_empty() {
+                for (_, volume) in staged(&task) {
+                    self.remember_staged(&task, volume);
+                }
+            }
+        }
+    }
+
+    /// The content is older than the cluster's backup, so `pool_reports` would not adopt it without a record.
+    fn remember_staged(&mut self, task: &BackupTask, filled: &Volume) {
+        let (name, stored) = (&filled.name, filled.stored_as());
+        if task.replaced.iter().any(|then| then.name == *name) {
+            if let Some(volume) = self.state.volumes.get_mut(name) {
+                volume.move_in_backup = filled.content_id;
+            }
+        } else if self.state.stored_volume(stored).is_none() && self.state.volumes.len() < VOLUMES_MAX {
+            let mut volume = Volume {
+                // An agent must not create an empty file in place of the content.
+                initialized: true,
+                ..filled.clone()
+            };
+            volume.set_names(&free_name(name, |name| self.state.volume(name).is_none()), stored);
+            let message = format!(
+                "{} was being filled from a VM's backup when the cluster was saved, and may be incomplete",
+                volume.name
+            );
+            self.record_volume("volume.adopted", volume, message);
         }
     }
 }
