@@ -339,24 +339,59 @@ pub fn repository_access(stored: &StoredBackupStore, folder: String) -> Reposito
     RepositoryAccess { folder, password }
 }
 
-/// A worker's failure as it is shown. Teams do not see what it says about the store's server or folder.
+/// A job's or a worker's failure as it is shown. Teams do not see its text, which may name the store's server or folder.
 pub fn store_fault(store: &str, fault: ApiError) -> ApiError {
-    if !matches!(
-        fault.code,
-        Code::StoreUnreachable | Code::StoreRefused | Code::StoreFull
-    ) {
-        return fault;
-    }
+    let summary = match fault.code {
+        // Only agents and VMMs use these codes, for what concerns the VM.
+        Code::VmState
+        | Code::VmStopped
+        | Code::MigrationActive
+        | Code::SnapshotActive
+        | Code::DeviceMissing
+        | Code::NoDriver
+        | Code::PortClosed => return fault,
+        Code::StoreUnreachable | Code::StoreRefused | Code::StoreFull => {
+            format!("backup store {store} cannot be used")
+        }
+        Code::BackupNotFound => format!("the backup was not found in store {store}"),
+        Code::BackupDamaged => format!("data in backup store {store} is damaged"),
+        Code::RepositoryLocked => format!("the repository in backup store {store} is locked"),
+        Code::BackupInterrupted => "the job was interrupted".to_owned(),
+        _ => format!("the work with backup store {store} has failed"),
+    };
     let words = Text::by_administrator(Text::from(&fault).full());
-    ApiError::typed(
-        fault.code,
-        text!["backup store ", store, " cannot be used: ", words],
-    )
+    ApiError::typed(fault.code, text![summary, ": ", words])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_text_of_a_worker_is_only_for_administrators() {
+        let words = "cannot read /srv/backups/vms";
+        for code in [
+            Code::StoreFull,
+            Code::BackupDamaged,
+            Code::BackupNotFound,
+            Code::RepositoryLocked,
+            Code::BackupInterrupted,
+            Code::InvalidArgument,
+            Code::Internal,
+        ] {
+            let fault = store_fault("far", ApiError::new(code, words));
+            let text = Text::from(&fault);
+            let arguments = text.arguments().iter();
+            let hidden: Vec<_> = arguments
+                .map(|it| (it.kind(), &text.full()[it.bytes()]))
+                .collect();
+            assert_eq!(fault.code, code);
+            assert_eq!(
+                hidden,
+                [(drover_proto::v1::ArgumentKind::AdministratorText, words)]
+            );
+        }
+    }
 
     /// RFC 4231, test case 2.
     #[test]
