@@ -20,6 +20,8 @@ struct Contents {
     password: Option<String>,
     backups: Vec<v1::BackupSource>,
     files: Vec<Vec<u8>>,
+    /// The attempts to save a file in the store named `hung`, which never end.
+    hung_saves: usize,
 }
 
 #[derive(Default)]
@@ -50,6 +52,12 @@ impl Store {
 
 impl BackupWorkers for Store {
     fn run(&self, request: WorkerRequest, input: Vec<u8>) -> BoxFuture<'_, Result<WorkerResult, ApiError>> {
+        let store = request.store.as_ref().and_then(|access| access.store.as_ref());
+        if store.is_some_and(|store| store.name == "hung") && matches!(request.work, Some(Work::SaveFile(_)))
+        {
+            self.0.lock().unwrap().hung_saves += 1;
+            return Box::pin(std::future::pending());
+        }
         Box::pin(std::future::ready(self.serve(request.work.unwrap(), input)))
     }
 }
@@ -241,4 +249,25 @@ async fn the_leader_saves_the_cluster_and_begins_the_run_of_a_policy() {
     ] {
         assert!(text.contains(series), "{text}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_hung_store_does_not_delay_saving_the_cluster_in_another() {
+    let store = Arc::new(Store::default());
+    let cluster = cluster_with(&store).await;
+    let mut admin = user(&cluster, 0);
+    let mut hung = add_store("a", 60);
+    let settings = hung.store.as_mut().unwrap();
+    (settings.name, settings.url) = ("hung".into(), "/nonexistent-hung".into());
+    admin.add_backup_store(hung).await.unwrap();
+    let hung_saves = || store.0.lock().unwrap().hung_saves;
+    until("the hung attempt", || (hung_saves() > 0).then_some(())).await;
+
+    admin.add_backup_store(add_store("a", 60)).await.unwrap();
+    let is_saved = |state: &State| state.backup_stores().any(|store| store.cluster_backup_ms > 0);
+    until("the cluster's backup", || {
+        cluster.node(0).read(is_saved).then_some(())
+    })
+    .await;
+    assert_eq!(hung_saves(), 1);
 }

@@ -1,6 +1,6 @@
 //! The leader saves the cluster's state in the stores. It contains the CA's key, so no host gets this password.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
@@ -12,7 +12,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, backup_file};
 use drover_state::backups::repository_access;
 use drover_state::{State, Topic};
-use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout};
 
 use super::stores::name_of;
@@ -68,19 +68,30 @@ fn due_stores(state: &State, now_ms: u64) -> Vec<StoredBackupStore> {
 async fn keep_saving(api: &Shared) {
     let consensus = &api.consensus;
     let mut tried: BTreeMap<String, Instant> = BTreeMap::new();
+    // Each store has at most one attempt at a time, and waits for no other store.
+    let mut busy: BTreeSet<String> = BTreeSet::new();
+    let mut saving = FuturesUnordered::new();
     loop {
         let change = consensus.next_change([Topic::Backups]);
         tried.retain(|_, since| since.elapsed() < RETRY_INTERVAL);
         let due = consensus.read(|state| due_stores(state, consensus.now_ms(state)));
-        let mut saving = Vec::new();
         for stored in due {
-            if !tried.contains_key(name_of(&stored)) {
-                tried.insert(name_of(&stored).to_owned(), Instant::now());
-                saving.push(save_and_note(api, stored));
+            let name = name_of(&stored).to_owned();
+            if !tried.contains_key(&name) && busy.insert(name.clone()) {
+                tried.insert(name.clone(), Instant::now());
+                saving.push(async move {
+                    save_and_note(api, stored).await;
+                    name
+                });
             }
         }
-        join_all(saving).await;
-        let _ = timeout(PERIOD, change.wait()).await;
+        tokio::select! {
+            biased;
+            Some(name) = saving.next() => {
+                busy.remove(&name);
+            }
+            _ = timeout(PERIOD, change.wait()) => {}
+        }
     }
 }
 
