@@ -1,4 +1,5 @@
 //! Backups, listings and restores of small disks in a folder.
+#![allow(clippy::unwrap_used)]
 
 mod common;
 

@@ -1,4 +1,5 @@
 //! The format beside the real restic, the program `drover-backup`, and large disks.
+#![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
 mod common;
