@@ -139,6 +139,20 @@ fn damage_to_the_parent_begins_a_new_generation() {
 }
 
 #[test]
+fn a_damaged_index_fails_only_the_restores_that_need_it() {
+    let (fixture, disk) = (Fixture::new(), sample(1, BLOCK));
+    let first = fixture.vm.write_backup(&disk, "", 1).unwrap();
+    let intact = fixture.files("index");
+    let second = fixture.vm.write_backup(&sample(2, BLOCK), "", 2).unwrap();
+    let indexes = fixture.files("index");
+    flip_bit(indexes.iter().find(|file| !intact.contains(file)).unwrap());
+    assert!(fixture.vm.read_backup(&first).unwrap() == disk);
+    let error = fixture.vm.read_backup(&second).unwrap_err();
+    assert_eq!(error.code, Code::BackupDamaged);
+    assert!(error.message.starts_with("index "), "{error}");
+}
+
+#[test]
 fn the_newest_generation_is_found_after_an_old_one_was_deleted() {
     let fixture = Fixture::new();
     let (store, access) = (store::open(&fixture.vm.store).unwrap(), &fixture.vm.repository);

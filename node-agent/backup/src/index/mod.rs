@@ -33,6 +33,7 @@ const BLOBS_MAX: usize = 1 << 28;
 /// Which blobs an index must find.
 #[derive(Clone, Copy)]
 pub enum Scope<'a> {
+    /// All that intact files list. A damaged file fails only the lookups that need it.
     All,
     /// Only trees, of which the files with these [hints](hint) have none.
     Trees(&'a BTreeSet<String>),
@@ -43,6 +44,8 @@ pub struct Index {
     scratch: PathBuf,
     /// The hints of the large files without trees.
     pub data_files: BTreeSet<String>,
+    /// The error of a damaged file that was left out.
+    damage: Option<ApiError>,
 }
 
 /// What a snapshot records of an index file's name.
@@ -64,23 +67,32 @@ impl Index {
         let mut data_files: BTreeSet<_> = skipped.into_iter().map(|(id, _)| hint(id)).collect();
         let mut table = TableBuilder::new(scratch.into(), RUN_ENTRIES);
         let (mut left, mut entries) = (&files[..], 0);
+        let mut damage = None;
         while !left.is_empty() {
             let batch;
             (batch, left) = left.split_at(batch_length(left));
-            let fetch = |(id, bytes): &(Id, u64)| {
-                repository.get(FileKind::Index, *id, FILE_BYTES_MAX.min(*bytes) as usize)
+            let fetch = |(id, bytes): &(Id, u64)| match repository.get(
+                FileKind::Index,
+                *id,
+                FILE_BYTES_MAX.min(*bytes) as usize,
+            ) {
+                Err(error) if error.code != Code::BackupDamaged => Err(error),
+                sealed => Ok(sealed),
             };
             for (sealed, (id, _)) in map_in_parallel(batch, REQUESTS_MAX, fetch)?
                 .into_iter()
                 .zip(batch)
             {
                 let blame = |error| repository.blame(&format!("index {}", id.short()), error);
+                let packs = match sealed.and_then(|sealed| decode(repository, sealed).map_err(blame)) {
+                    Err(error) if error.code == Code::BackupDamaged && matches!(scope, Scope::All) => {
+                        damage = Some(error);
+                        None
+                    }
+                    file => file?.packs,
+                };
                 let (mut blobs, mut has_trees) = (0, false);
-                for pack in decode(repository, sealed)
-                    .map_err(blame)?
-                    .packs
-                    .unwrap_or_default()
-                {
+                for pack in packs.unwrap_or_default() {
                     blobs += pack.blobs.len();
                     for blob in pack.blobs {
                         has_trees |= blob.kind == BlobKind::Tree;
@@ -113,13 +125,15 @@ impl Index {
             table: table.finish().map_err(|error| no_scratch(scratch, &error))?,
             scratch: scratch.into(),
             data_files,
+            damage,
         })
     }
 
     pub fn get(&self, id: Id) -> Result<Option<Location>, ApiError> {
-        self.table
-            .get(id)
-            .map_err(|error| no_scratch(&self.scratch, &error))
+        match (self.table.get(id), &self.damage) {
+            (Ok(None), Some(damage)) => Err(damage.clone()),
+            (found, _) => found.map_err(|error| no_scratch(&self.scratch, &error)),
+        }
     }
 }
 
