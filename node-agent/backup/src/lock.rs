@@ -44,7 +44,8 @@ impl Holder {
     fn parse(json: &[u8]) -> Result<Self, ApiError> {
         let file: LockFile = from_json(json)?;
         let time: Timestamp = file.time.parse().map_err(|_| damaged("its time is malformed"))?;
-        let is_stale = Timestamp::now().duration_since(time) > STALE_AFTER;
+        // A lock from a clock that was far ahead would otherwise stay until that date.
+        let is_stale = Timestamp::now().duration_since(time).abs() > STALE_AFTER;
         Ok(Self { file, is_stale })
     }
 

@@ -93,8 +93,10 @@ fn only_stale_and_unreadable_shared_locks_are_removed() {
     let fixture = Fixture::new();
     fixture.vm.write_backup(&[1], "", 1).unwrap();
     lock_elsewhere(&fixture, false, 20);
+    lock_elsewhere(&fixture, false, -20);
     let fresh = fixture.files("locks");
     lock_elsewhere(&fixture, false, 31);
+    lock_elsewhere(&fixture, false, -24 * 60);
     fs::write(fixture.repository().join("locks").join("0".repeat(64)), "").unwrap();
     catalog::remove_stale_locks(
         &store::open(&fixture.vm.store).unwrap(),
