@@ -5,6 +5,7 @@
 
 mod restic;
 mod retention;
+mod unpruned;
 mod verify;
 
 use std::path::Path;
@@ -14,6 +15,7 @@ use drover_proto::v1::{BackupJobResult, MaintainBackups, RepositoryAccess, Store
 use drover_proto::{ApiError, Code};
 
 use self::restic::Restic;
+use self::unpruned::Marker;
 use crate::catalog::{self, ListedBackup, Listing};
 use crate::store::{self, FileKind, Store};
 use crate::tasks::map_in_parallel;
@@ -26,6 +28,8 @@ const SNAPSHOTS_PER_COMMAND: usize = 1000;
 const THREADS: usize = 8;
 /// The limit on repacking bounds restic's memory, its time, and the space that it needs.
 const PRUNE: [&str; 3] = ["prune", "--max-unused=10%", "--max-repack-size=16G"];
+/// restic repacks before it deletes any pack that an index lists, so a full store needs a run without repacking.
+const PRUNE_FULL_STORE: [&str; 2] = ["prune", "--max-repack-size=0"];
 
 /// Does a job's work in the generations of one VM. `scratch` is a folder for restic's cache.
 ///
@@ -97,6 +101,19 @@ impl Job<'_> {
             password: &self.repository.password,
             scratch: self.scratch,
         }
+    }
+
+    fn marker(&self) -> Marker<'_> {
+        Marker {
+            store: &*self.store,
+            folder: &self.repository.folder,
+        }
+    }
+
+    /// Whether this job continues an unfinished prune. A mere verification does not, because a prune keeps restores out.
+    fn resumes_prune(&self) -> Result<bool, ApiError> {
+        let may_delete = !self.work.retention.is_empty() || !self.work.delete.is_empty();
+        Ok(may_delete && self.marker().exists()?)
     }
 
     fn note_damage<T>(&self, generation: u32, outcome: Result<T, ApiError>) -> Result<T, ApiError> {
@@ -177,7 +194,11 @@ impl Job<'_> {
     fn doomed(&self, generations: &[Generation]) -> Result<Vec<(u32, String)>, ApiError> {
         let mut doomed = Vec::new();
         for backup in &self.work.delete {
-            doomed.push(self.find(generations, backup)?);
+            match self.find(generations, backup) {
+                // An earlier attempt has deleted the snapshot.
+                Err(error) if error.code == Code::BackupNotFound && self.resumes_prune()? => {}
+                found => doomed.push(found?),
+            }
         }
         // What a user deletes must not count as kept.
         let others: Vec<_> = backups(generations)
@@ -223,17 +244,24 @@ impl Job<'_> {
     }
 
     fn forget(&self, generation: u32, snapshots: &[&str]) -> Result<(), ApiError> {
-        if snapshots.is_empty() {
+        if snapshots.is_empty() && !self.resumes_prune()? {
             return Ok(());
         }
         let restic = self.restic(generation);
         let unlock = || catalog::remove_stale_locks(&self.store, &self.repository, generation);
         unlock()?;
+        self.marker().set()?;
         let forgets = snapshots
             .chunks(SNAPSHOTS_PER_COMMAND)
             .map(|some| [&["forget"][..], some].concat());
         for arguments in forgets.chain([PRUNE.to_vec()]) {
-            let Err(failure) = restic.run(&arguments, |_| false) else {
+            let outcome = match restic.run(&arguments, |_| false) {
+                Err(failure) if failure.error.code == Code::StoreFull && arguments == PRUNE => {
+                    restic.run(&PRUNE_FULL_STORE, |_| false)
+                }
+                outcome => outcome,
+            };
+            let Err(failure) = outcome else {
                 continue;
             };
             // restic leaves its lock if it is killed, and only this host can tell that it is dead.
@@ -253,7 +281,7 @@ impl Job<'_> {
                 );
                 Err(ApiError::new(Code::StoreUnreachable, message))
             }
-            None => Ok(()),
+            None => self.marker().clear(),
         }
     }
 

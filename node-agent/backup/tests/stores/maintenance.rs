@@ -18,6 +18,9 @@ use tempfile::TempDir;
 
 use crate::common::{assert_fails, back_up, disk, keep_days, maintain, maintenance};
 
+/// A restic that deletes the one snapshot that it is given, and is killed when it prunes.
+const FORGET_THEN_DIE: &str = r#"[ "$2" = forget ] || exit 137; rm -f "$RESTIC_REPOSITORY/snapshots/$3""#;
+
 /// A store in a folder, with one backup.
 struct Site {
     folder: TempDir,
@@ -134,6 +137,50 @@ fn a_user_may_delete_the_last_backup_but_no_unknown_one() {
     let result = maintain(&site.vm, delete(&site.backup.id)).unwrap();
     assert_eq!((result.deleted, result.newest_backup.as_str()), (1, ""));
     assert!(site.files("data").is_empty());
+}
+
+#[test]
+fn an_interrupted_prune_is_repeated_by_the_next_job_that_may_delete() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
+    for repeats_deletion in [false, true] {
+        let site = Site::new();
+        let next = back_up(&site.vm, 1).unwrap();
+        let packs = site.files("data").len();
+        let failure = site.failure_with(FORGET_THEN_DIE);
+        assert_eq!(failure.code, "backup_interrupted", "{failure:?}");
+        assert_eq!(site.files("snapshots").len(), 1);
+        maintain(&site.vm, MaintainBackups::default()).unwrap();
+        assert_eq!(site.files("data").len(), packs);
+
+        let work = if repeats_deletion {
+            delete(&site.backup.id)
+        } else {
+            keep_days(1)
+        };
+        assert_eq!(maintain(&site.vm, work).unwrap().newest_backup, next.id);
+        assert!(site.files("data").len() < packs);
+        assert!(site.vm.read_backup(&next).unwrap() == disk(1));
+        assert_fails(
+            maintain(&site.vm, delete(&site.backup.id)),
+            Code::BackupNotFound,
+            "not found",
+        );
+    }
+}
+
+#[test]
+fn a_full_store_is_pruned_without_repacking() {
+    let site = Site::new();
+    back_up(&site.vm, 1).unwrap();
+    let failure = site.failure_with(
+        "case \"$*\" in *forget*) exit 0;; esac
+         echo \"$*\" >> seen; echo 'no space left on device'; exit 1",
+    );
+    assert_eq!(failure.code, "store_full", "{failure:?}");
+    let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
+    assert!(seen.ends_with("prune --max-repack-size=0\n"), "{seen}");
 }
 
 #[test]
