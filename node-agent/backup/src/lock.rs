@@ -21,6 +21,8 @@ use crate::store::FileKind;
 
 /// restic refreshes its locks every 5 minutes, and calls them stale after 30.
 const STALE_AFTER: SignedDuration = SignedDuration::from_mins(30);
+/// A lock of this age has missed a refresh, even if the clocks differ by some minutes.
+const OVERDUE_AFTER: SignedDuration = SignedDuration::from_mins(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 const JSON_BYTES_MAX: usize = 4096;
 
@@ -32,12 +34,16 @@ struct LockFile {
     hostname: String,
     #[serde(default)]
     pid: i32,
+    /// See [`pid_scope`]. restic's locks have none.
+    #[serde(default)]
+    pid_scope: Option<String>,
 }
 
 /// The process behind a lock.
 struct Holder {
     file: LockFile,
     is_stale: bool,
+    is_overdue: bool,
 }
 
 impl Holder {
@@ -45,13 +51,21 @@ impl Holder {
         let file: LockFile = from_json(json)?;
         let time: Timestamp = file.time.parse().map_err(|_| damaged("its time is malformed"))?;
         // A lock from a clock that was far ahead would otherwise stay until that date.
-        let is_stale = Timestamp::now().duration_since(time).abs() > STALE_AFTER;
-        Ok(Self { file, is_stale })
+        let age = Timestamp::now().duration_since(time);
+        let is_stale = age.abs() > STALE_AFTER;
+        let is_overdue = is_stale || age > OVERDUE_AFTER;
+        Ok(Self {
+            file,
+            is_stale,
+            is_overdue,
+        })
     }
 
     fn is_dead(&self) -> bool {
         let pid = self.file.pid;
-        self.file.hostname == hostname()
+        let is_local = self.file.pid_scope.is_some() && self.file.pid_scope == pid_scope();
+        // Another machine may have the same host name.
+        (is_local || (self.is_overdue && self.file.hostname == hostname()))
             && pid > 0
             && nix::sys::signal::kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH)
     }
@@ -74,6 +88,13 @@ impl Holder {
 fn hostname() -> String {
     let name = nix::unistd::gethostname().unwrap_or_default();
     name.to_string_lossy().into_owned()
+}
+
+/// Names this boot of this machine and the PID namespace, within which a process ID is unique.
+fn pid_scope() -> Option<String> {
+    let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let namespace = std::fs::read_link("/proc/self/ns/pid").ok()?;
+    Some(format!("{} {}", boot.trim(), namespace.display()))
 }
 
 /// The locks of a repository.
@@ -119,6 +140,20 @@ pub fn remove_stale(repository: &Repository) -> Result<(), ApiError> {
     Ok(())
 }
 
+/// Removes the locks of a restic that this process has run, and that has just ended.
+pub fn remove_of_child(repository: &Repository, pid: i32) -> Result<(), ApiError> {
+    for (id, _) in repository.list(FileKind::Lock)? {
+        match repository.load(FileKind::Lock, id, JSON_BYTES_MAX, Holder::parse) {
+            Ok(Some(Holder { file, .. })) if file.pid == pid && file.hostname == hostname() => {
+                repository.delete(FileKind::Lock, id)?;
+            }
+            Err(error) if error.code != Code::BackupDamaged => return Err(error),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
 /// How locks wait and are refreshed.
 #[derive(Clone, Copy, Debug)]
 pub struct LockTiming {
@@ -146,6 +181,7 @@ impl OwnFile {
             exclusive: false,
             hostname: hostname(),
             pid: nix::unistd::getpid().as_raw(),
+            pid_scope: pid_scope(),
         };
         Ok(repository.save(FileKind::Lock, &to_json(&file))?.0)
     }
@@ -219,5 +255,40 @@ impl Drop for Lock {
             drop(stop);
             let _ = refresher.join();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestVm;
+
+    #[test]
+    fn a_fresh_lock_with_this_host_name_is_removed_only_if_it_is_known_to_be_local() {
+        let folder = tempfile::tempdir().unwrap();
+        let vm = TestVm::in_folder(folder.path()).unwrap();
+        let store = crate::store::open(&vm.store).unwrap();
+        let repository = Repository::create(&store, &vm.repository, 1).unwrap();
+        // No process has this ID.
+        let pid = i32::MAX;
+        let write = |age_minutes, pid_scope| {
+            let file = LockFile {
+                time: (Timestamp::now() - SignedDuration::from_mins(age_minutes)).to_string(),
+                exclusive: true,
+                hostname: hostname(),
+                pid,
+                pid_scope,
+            };
+            repository.save(FileKind::Lock, &to_json(&file)).unwrap()
+        };
+        let locks = || repository.list(FileKind::Lock).unwrap();
+        let fresh = [write(6, None), write(0, Some("another boot".to_owned()))];
+        write(11, None);
+        write(0, pid_scope());
+        remove_stale(&repository).unwrap();
+        remove_of_child(&repository, pid - 1).unwrap();
+        assert!(locks().len() == 2 && locks().iter().all(|lock| fresh.contains(lock)));
+        remove_of_child(&repository, pid).unwrap();
+        assert!(locks().is_empty());
     }
 }

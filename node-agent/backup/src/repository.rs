@@ -10,7 +10,7 @@ use crate::format::damaged;
 use crate::format::id::Id;
 use crate::format::key::{self, MasterKey};
 use crate::format::seal::{Cipher, sealed_bytes_max};
-use crate::store::{FileKind, Store};
+use crate::store::{FileKind, KEY_CHECK, Store};
 
 /// The most key files that are tried, as in restic.
 const KEYS_MAX: usize = 20;
@@ -56,6 +56,13 @@ impl Repository {
             Some(key) => key,
             None if config.is_some() => return Err(damaged(format!("repository {path} has no key file"))),
             None => {
+                // A server whose storage is not mounted looks like an empty store.
+                if access.folder != KEY_CHECK && !exists(&**store, &format!("{KEY_CHECK}/1"))? {
+                    let message = format!(
+                        "repository {path} cannot be created, because the backup store has lost its repository {KEY_CHECK}; check that the store's storage is mounted"
+                    );
+                    return Err(ApiError::new(Code::StoreRefused, message));
+                }
                 store.create(&path)?;
                 let key = MasterKey::derive(&access.password, &path);
                 let file = key.to_file(&access.password)?;

@@ -96,7 +96,7 @@ fn write_stream(
     );
 
     let files = repository.list(FileKind::Index)?;
-    let index = Index::load(repository, &files, Scope::All, &job.scratch, job.progress)?;
+    let index = Index::load(repository, &files, Scope::All, None, &job.scratch, job.progress)?;
     let (reader, computing) = (Reader::new(repository.clone(), index), Pool::for_computing());
     let root = layout::read_root(&reader, snapshot.tree)?;
     let mut bytes_before = 0u64;

@@ -213,3 +213,33 @@ fn a_store_opens_only_with_its_key_and_its_folder() {
         assert_eq!(code(open(&vm, &password, create)), Code::StoreRefused);
     }
 }
+
+#[test]
+fn a_lost_or_short_pack_is_not_inherited() {
+    for is_deleted in [false, true] {
+        let (fixture, disk) = (Fixture::new(), sample(1, 4 * BLOCK));
+        fixture.vm.write_backup(&disk, "", 1).unwrap();
+        let pack = fixture.files("data").pop().unwrap();
+        let content = fs::read(&pack).unwrap();
+        fs::remove_file(&pack).unwrap();
+        if !is_deleted {
+            fs::write(&pack, &content[..content.len() - 1]).unwrap();
+        }
+        let next = fixture.take(&whole_stream(&disk)[..]).unwrap();
+        let ready = next.ready.clone().unwrap();
+        assert!(
+            ready.base.is_empty() && ready.no_base.starts_with("pack "),
+            "{ready:?}"
+        );
+        assert_eq!(next.backup().generation, 2);
+        assert!(fixture.vm.read_backup(&next.backup()).unwrap() == disk);
+    }
+}
+
+#[test]
+fn no_repository_is_created_without_the_key_check() {
+    let fixture = Fixture::new();
+    fs::remove_dir_all(fixture.folder.path().join("key-check/1")).unwrap();
+    assert_eq!(code(fixture.vm.write_backup(&[1], "", 1)), Code::StoreRefused);
+    assert!(!fixture.repository().exists());
+}

@@ -16,7 +16,8 @@ use std::io::Read;
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use drover_backup_protocol::stream::{DiskHeader, Frame, StreamReader};
+use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
+use drover_backup_protocol::{INITRD_SLOT, KERNEL_SLOT};
 use drover_proto::v1::{
     BackupConsistency, BackupDisk, RepositoryAccess, VmBackup, WorkerBackup, WorkerReady,
 };
@@ -73,8 +74,13 @@ pub fn take(
             finished: StoredDisks::new(),
             current: None,
             bytes_read: 0,
+            has_full_read: false,
         };
         let consistency = backup.read_stream(job, input)?;
+        // This comes after the stream, so that the guest does not wait for it.
+        if backup.has_full_read {
+            backup.parents.check_all_packs(job, &backup.session)?;
+        }
         backup.complete(consistency)
     })
 }
@@ -101,6 +107,7 @@ struct Backup<'a> {
     finished: StoredDisks,
     current: Option<DiskWriter>,
     bytes_read: u64,
+    has_full_read: bool,
 }
 
 impl Backup<'_> {
@@ -165,6 +172,8 @@ impl Backup<'_> {
                 "the disk stream has disk {slot} twice, or the VM does not have it"
             ))
         })?;
+        // The kernel and the initrd are sent whole with every increment.
+        self.has_full_read |= header.extent != Extent::Changes && ![KERNEL_SLOT, INITRD_SLOT].contains(&slot);
         let builder = self.parents.builder_for(&header)?;
         let description = BackupDisk {
             slot,

@@ -15,11 +15,14 @@ use crate::catalog::{self, ListedBackup};
 use crate::format::damaged;
 use crate::format::id::Id;
 use crate::format::snapshot::Snapshot;
-use crate::index::{Index, Scope};
+use crate::index::{self, Index, Scope, StoredPacks};
 use crate::job::Job;
 use crate::layout::{self, Geometry, Level};
 use crate::reader::Reader;
 use crate::tasks::Pool;
+
+/// With a larger index, which means about 300 GiB of data, listing the packs takes too long for each increment.
+const QUICK_INDEX_BYTES_MAX: u64 = 256 << 20;
 
 /// Disks with their trees, by slot.
 pub type StoredDisks = BTreeMap<u32, (BackupDisk, Id)>;
@@ -30,6 +33,8 @@ pub struct Parents {
     pub instant: String,
     base: BTreeMap<u32, EarlierDisk>,
     pub checkpoint: StoredDisks,
+    /// The index files whose packs have not been looked for.
+    unchecked: Vec<(Id, u64)>,
 }
 
 impl Parents {
@@ -50,10 +55,16 @@ impl Parents {
             .as_ref()
             .or(base.as_ref())
             .map_or(&no_hints, |last| &last.record.data_indexes);
+        let sizes = session.indexes.iter().map(|(_, bytes)| *bytes);
+        let is_quick = (1..=QUICK_INDEX_BYTES_MAX).contains(&sizes.fold(0, u64::saturating_add));
+        let stored = is_quick.then(|| StoredPacks::list(repository)).transpose()?;
+        let mut unchecked = session.indexes.clone();
+        unchecked.retain(|(id, _)| !is_quick || hints.contains(&index::hint(*id)));
         let mut index = Index::load(
             repository,
             &session.indexes,
             Scope::Trees(hints),
+            stored.as_ref(),
             &job.scratch,
             job.progress,
         )?;
@@ -73,7 +84,26 @@ impl Parents {
             checkpoint: disks(&trees, checkpoint.as_ref())?,
             instant: base.map(|base| base.record.instant).unwrap_or_default(),
             trees,
+            unchecked,
         })
+    }
+
+    /// Looks for the packs that [`Self::load`] has not looked for. That may read the whole index.
+    pub fn check_all_packs(&self, job: &Job, session: &Session) -> Result<(), ApiError> {
+        if self.unchecked.is_empty() {
+            return Ok(());
+        }
+        let (repository, no_hints) = (&session.repository, BTreeSet::new());
+        let (scope, stored) = (Scope::Trees(&no_hints), StoredPacks::list(repository)?);
+        Index::load(
+            repository,
+            &self.unchecked,
+            scope,
+            Some(&stored),
+            &job.scratch,
+            job.progress,
+        )
+        .map(drop)
     }
 
     pub fn builder_for(&mut self, header: &DiskHeader) -> Result<TreeBuilder, ApiError> {

@@ -10,6 +10,8 @@ const PACK_BYTES: usize = 16 << 20;
 /// Keeps index files small if blobs are tiny.
 const PACK_BLOBS_MAX: usize = 8192;
 const HEADER_ENTRY_BYTES_MAX: usize = 41;
+/// The nonce, the tag and the length of a header.
+const TRAILER_BYTES: u64 = 16 + 16 + 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -28,6 +30,17 @@ pub struct IndexFile {
 pub struct IndexedPack {
     pub id: Id,
     pub blobs: Vec<IndexedBlob>,
+}
+
+impl IndexedPack {
+    /// The size of a file with these blobs, their encrypted header, and the header's length.
+    pub fn file_bytes(&self) -> u64 {
+        let with_entry = |blob: &IndexedBlob| {
+            let omitted = if blob.uncompressed_length == 0 { 4 } else { 0 };
+            u64::from(blob.length) + HEADER_ENTRY_BYTES_MAX as u64 - omitted
+        };
+        self.blobs.iter().map(with_entry).sum::<u64>() + TRAILER_BYTES
+    }
 }
 
 #[derive(Clone, Serialize, Deserialize)]

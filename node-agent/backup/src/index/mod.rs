@@ -3,6 +3,7 @@
 //! A backup needs only trees, which are few. It skips the large index files in which its parent has seen none. Files never
 //! change, so that knowledge cannot be wrong; after a prune has replaced them, one backup reads them all.
 
+mod packs;
 mod table;
 
 use std::collections::BTreeSet;
@@ -17,6 +18,7 @@ use crate::format::{damaged, from_json};
 use crate::repository::Repository;
 use crate::store::FileKind;
 use crate::tasks::{Progress, REQUESTS_MAX, map_in_parallel};
+pub use packs::StoredPacks;
 pub use table::Location;
 use table::{RUN_ENTRIES, Table, TableBuilder};
 
@@ -54,11 +56,12 @@ pub fn hint(file: Id) -> String {
 }
 
 impl Index {
-    /// Reads these index files, which are given with their sizes.
+    /// Reads these index files, which are given with their sizes. With `stored`, a lost pack in them is damage.
     pub fn load(
         repository: &Repository,
         files: &[(Id, u64)],
         scope: Scope,
+        stored: Option<&StoredPacks>,
         scratch: &Path,
         progress: &Progress,
     ) -> Result<Self, ApiError> {
@@ -93,6 +96,9 @@ impl Index {
                 };
                 let (mut blobs, mut has_trees) = (0, false);
                 for pack in packs.unwrap_or_default() {
+                    if let Some(stored) = stored {
+                        stored.check(repository, &pack)?;
+                    }
                     blobs += pack.blobs.len();
                     for blob in pack.blobs {
                         has_trees |= blob.kind == BlobKind::Tree;

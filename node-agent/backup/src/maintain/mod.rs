@@ -17,6 +17,8 @@ use drover_proto::{ApiError, Code};
 use self::restic::Restic;
 use self::unpruned::Marker;
 use crate::catalog::{self, ListedBackup, Listing};
+use crate::lock;
+use crate::repository::Repository;
 use crate::store::{self, FileKind, Store};
 use crate::tasks::map_in_parallel;
 
@@ -56,14 +58,10 @@ pub fn run(
     let cleaned = job.clean();
     // The locks must not run out because pruning keeps failing.
     let extended = store::extend_object_lock(access, &job.repository.folder);
-    let (generations, deleted) = cleaned?;
+    let (generations, deleted) = cleaned.map_err(|error| job.verify_despite(error))?;
+    job.verify(&generations)?;
     extended?;
     let newest = backups(&generations).next().map(|listed| &listed.backup);
-    // The newest generation may still be empty, and the result must not vouch for a backup that was not read.
-    if let Some(backup) = newest.filter(|_| parts > 0) {
-        let verdict = verify::check(&job.restic(backup.generation), Some(&verify::subset(part, parts)));
-        job.note_damage(backup.generation, verdict)?;
-    }
     Ok(BackupJobResult {
         backup: None,
         deleted: u32::try_from(deleted).unwrap_or(u32::MAX),
@@ -125,6 +123,30 @@ impl Job<'_> {
             let _ = catalog::mark_damaged(&self.store, &self.repository, generation);
         }
         outcome
+    }
+
+    fn verify(&self, generations: &[Generation]) -> Result<(), ApiError> {
+        let (part, parts) = (self.work.verify_part, self.work.verify_parts);
+        // The newest generation may still be empty, and the result must not vouch for a backup that was not read.
+        let Some(newest) = backups(generations).next().filter(|_| parts > 0) else {
+            return Ok(());
+        };
+        let generation = newest.backup.generation;
+        let verdict = verify::check(&self.restic(generation), Some(&verify::subset(part, parts)));
+        self.note_damage(generation, verdict)
+    }
+
+    /// Verifies after the cleaning has failed. Returns the damage if there is any, and otherwise `failure`.
+    fn verify_despite(&self, failure: ApiError) -> ApiError {
+        // A lock may belong to another prune, whose deletions would look like damage.
+        if self.work.verify_parts == 0 || matches!(failure.code, Code::BackupDamaged | Code::RepositoryLocked)
+        {
+            return failure;
+        }
+        match self.survey().and_then(|generations| self.verify(&generations)) {
+            Err(damage) if damage.code == Code::BackupDamaged => damage,
+            _ => failure,
+        }
     }
 
     /// The generations, the newest first.
@@ -195,8 +217,9 @@ impl Job<'_> {
         let mut doomed = Vec::new();
         for backup in &self.work.delete {
             match self.find(generations, backup) {
-                // An earlier attempt has deleted the snapshot.
-                Err(error) if error.code == Code::BackupNotFound && self.resumes_prune()? => {}
+                // The controller has seen the backup, so an earlier attempt has deleted it. But a store that shows no
+                // repository may only have lost its storage.
+                Err(error) if error.code == Code::BackupNotFound && !generations.is_empty() => {}
                 found => doomed.push(found?),
             }
         }
@@ -248,8 +271,7 @@ impl Job<'_> {
             return Ok(());
         }
         let restic = self.restic(generation);
-        let unlock = || catalog::remove_stale_locks(&self.store, &self.repository, generation);
-        unlock()?;
+        catalog::remove_stale_locks(&self.store, &self.repository, generation)?;
         self.marker().set()?;
         let forgets = snapshots
             .chunks(SNAPSHOTS_PER_COMMAND)
@@ -265,7 +287,10 @@ impl Job<'_> {
                 continue;
             };
             // restic leaves its lock if it is killed, and only this host can tell that it is dead.
-            unlock()?;
+            if let Some(pid) = failure.pid {
+                let repository = Repository::open(&self.store, &self.repository, generation)?;
+                lock::remove_of_child(&repository, pid)?;
+            }
             if failure.error.code == Code::StoreUnreachable {
                 verify::check(&restic, None)?;
             }

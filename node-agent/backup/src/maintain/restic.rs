@@ -24,6 +24,8 @@ use crate::store::{FileKind, Location, Store};
 
 /// The arguments of `timeout`. Two days are enough to verify 8 TiB at 50 MiB/s.
 const TIMEOUT: [&str; 3] = ["--signal=INT", "--kill-after=20s", "48h"];
+/// A shell script that records restic's process ID, which its lock names.
+const LAUNCHER: &str = r#"echo $$ > "$HOME/pid"; exec restic "$@""#;
 /// restic is stopped when it has written this much. A healthy run writes a few lines.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -76,6 +78,8 @@ pub(super) struct Failure {
     pub(super) output: String,
     /// Never `backup_damaged`: restic's word is not enough for that.
     pub(super) error: ApiError,
+    /// The process ID that restic had.
+    pub(super) pid: Option<i32>,
 }
 
 impl From<ApiError> for Failure {
@@ -83,6 +87,7 @@ impl From<ApiError> for Failure {
         Self {
             output: String::new(),
             error,
+            pid: None,
         }
     }
 }
@@ -118,7 +123,9 @@ impl Restic<'_> {
         }
         let output = read(&log).map_err(cannot_run)?;
         let error = self.explain(arguments.first().copied().unwrap_or_default(), status, &output);
-        Err(Failure { output, error })
+        let pid = std::fs::read_to_string(folder.path().join("pid")).ok();
+        let pid = pid.and_then(|text| text.trim().parse().ok());
+        Err(Failure { output, error, pid })
     }
 
     /// Fails unless the store answers and has the repository.
@@ -140,7 +147,10 @@ impl Restic<'_> {
         let mut repository = location.for_restic(&self.repository)?;
         let credentials = self.access.credentials.clone().unwrap_or_default();
         let mut command = Command::new("timeout");
-        command.args(TIMEOUT).arg("restic").env_clear();
+        command
+            .args(TIMEOUT)
+            .args(["/bin/sh", "-c", LAUNCHER, "sh"])
+            .env_clear();
         command.envs(
             INHERITED
                 .iter()

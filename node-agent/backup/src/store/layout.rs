@@ -6,7 +6,7 @@ use ring::digest::{SHA256, digest};
 use super::FileKind;
 
 /// The folder of the repository that proves the recovery key.
-pub(super) const KEY_CHECK: &str = "key-check";
+pub(crate) const KEY_CHECK: &str = "key-check";
 /// The folder of the VMs' repositories.
 pub(super) const VMS: &str = "vms";
 /// The most entries of a listing. A million packs hold 16 TiB.

@@ -18,6 +18,7 @@ use drover_proto::{ApiError, Code};
 use checked::Checked;
 use folder::Folder;
 pub use interface::{FileKind, ListedFile, Store};
+pub(crate) use layout::KEY_CHECK;
 pub use layout::sha256_hex;
 pub use location::{BucketLocation, Location};
 use rest::Rest;
@@ -46,7 +47,7 @@ pub fn open(access: &StoreAccess) -> Result<Arc<dyn Store>, ApiError> {
 pub fn extend_object_lock(access: &StoreAccess, folder: &str) -> Result<(), ApiError> {
     layout::check_repository(folder)?;
     match Location::of(access)? {
-        Location::S3(bucket) => S3::new(access, &bucket)?.extend_locks(&[layout::KEY_CHECK, folder]),
+        Location::S3(bucket) => S3::new(access, &bucket)?.extend_locks(&[KEY_CHECK, folder]),
         _ => Ok(()),
     }
 }

@@ -152,6 +152,19 @@ fn an_increment_reads_no_large_index_of_data() {
 }
 
 #[test]
+fn a_full_read_finds_a_lost_pack_of_a_large_index() {
+    let (fixture, mut disk) = (Fixture::new(), vec![0; 2100 * BLOCK]);
+    for (number, block) in disk.chunks_mut(BLOCK).enumerate() {
+        block[..8].copy_from_slice(&(number + 1).to_le_bytes());
+    }
+    fixture.vm.write_backup(&disk, "", 1).unwrap();
+    fs::remove_file(fixture.files("data").pop().unwrap()).unwrap();
+    let error = fixture.vm.write_backup(&disk, "", 2).unwrap_err();
+    assert_eq!(error.code, Code::BackupDamaged);
+    assert_eq!(fixture.vm.write_backup(&disk, "", 3).unwrap().generation, 2);
+}
+
+#[test]
 fn a_damaged_pack_fails_the_restore_and_is_not_inherited() {
     if !require(&[Capability::Restic]) {
         return;

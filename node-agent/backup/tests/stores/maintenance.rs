@@ -122,21 +122,41 @@ fn await_file(file: &Path) {
 }
 
 #[test]
-fn a_user_may_delete_the_last_backup_but_no_unknown_one() {
+fn a_user_may_delete_the_last_backup_and_the_deletion_may_be_repeated() {
     if !require(&[Capability::Restic]) {
         return;
     }
     let site = Site::new();
     for unknown in ["", "00000000"] {
-        assert_fails(
-            maintain(&site.vm, delete(unknown)),
-            Code::BackupNotFound,
-            "not found",
-        );
+        let result = maintain(&site.vm, delete(unknown)).unwrap();
+        assert_eq!((result.deleted, &result.newest_backup), (0, &site.backup.id));
     }
     let result = maintain(&site.vm, delete(&site.backup.id)).unwrap();
     assert_eq!((result.deleted, result.newest_backup.as_str()), (1, ""));
     assert!(site.files("data").is_empty());
+    let again = maintain(&site.vm, delete(&site.backup.id)).unwrap();
+    assert_eq!((again.deleted, again.newest_backup.as_str()), (0, ""));
+
+    fs::remove_dir_all(site.generation(1)).unwrap();
+    assert_fails(
+        maintain(&site.vm, delete(&site.backup.id)),
+        Code::BackupNotFound,
+        "not found",
+    );
+}
+
+#[test]
+fn a_failing_prune_does_not_hide_damage() {
+    let site = Site::new();
+    back_up(&site.vm, 1).unwrap();
+    let pack = site.files("data").pop().unwrap();
+    flip(&pack);
+    let pack = pack.file_name().unwrap().to_str().unwrap();
+    let failure = site.failure_with(&format!(
+        "case \"$*\" in *read-data*) echo 'pack {pack} is wrong';; *) echo 'permission denied';; esac; exit 1"
+    ));
+    assert_eq!(failure.code, "backup_damaged", "{failure:?}");
+    assert!(site.generation(2).exists());
 }
 
 #[test]
@@ -162,11 +182,8 @@ fn an_interrupted_prune_is_repeated_by_the_next_job_that_may_delete() {
         assert_eq!(maintain(&site.vm, work).unwrap().newest_backup, next.id);
         assert!(site.files("data").len() < packs);
         assert!(site.vm.read_backup(&next).unwrap() == disk(1));
-        assert_fails(
-            maintain(&site.vm, delete(&site.backup.id)),
-            Code::BackupNotFound,
-            "not found",
-        );
+        let again = maintain(&site.vm, delete(&site.backup.id)).unwrap();
+        assert_eq!((again.deleted, &again.newest_backup), (0, &next.id));
     }
 }
 
@@ -175,7 +192,7 @@ fn a_full_store_is_pruned_without_repacking() {
     let site = Site::new();
     back_up(&site.vm, 1).unwrap();
     let failure = site.failure_with(
-        "case \"$*\" in *forget*) exit 0;; esac
+        "case \"$*\" in *forget*|*read-data*) exit 0;; esac
          echo \"$*\" >> seen; echo 'no space left on device'; exit 1",
     );
     assert_eq!(failure.code, "store_full", "{failure:?}");

@@ -98,3 +98,15 @@ fn a_server_that_does_not_listen_is_unreachable() {
     let store = store::open(&access(&format!("rest:http://{}", reserved_addr()))).unwrap();
     assert_fails(store.list_vms(), Code::StoreUnreachable, "does not answer");
 }
+
+#[test]
+fn a_server_that_has_lost_its_storage_gets_no_backup() {
+    if !require(&[Capability::Rclone]) {
+        return;
+    }
+    let [(_first, used), (_second, empty)] = [Server::rest(&[]), Server::rest(&[])];
+    let mut vm = TestVm::new(used).unwrap();
+    vm.store = empty;
+    assert_fails(back_up(&vm, 0), Code::StoreRefused, "mounted");
+    assert!(store::open(&vm.store).unwrap().list_vms().unwrap().is_empty());
+}
