@@ -452,7 +452,9 @@ mod tests {
         assert!(names_in(&dir.path().join("default")).is_empty());
 
         mark(dir.path(), "default");
-        perform(&context, &import, Arc::new(|_| true)).await.unwrap();
+        perform(&context, &import, Arc::new(|_| true), &Default::default())
+            .await
+            .unwrap();
         restore_disks(&context, &vmm, &desired, &restore).await.unwrap();
         // There is no VMM that could take the snapshot, but its folder is there.
         try_to_take(&context, &vmm, &snapshot, &[1]).await.unwrap_err();
