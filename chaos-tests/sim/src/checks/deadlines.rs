@@ -348,7 +348,10 @@ impl Scene<'_> {
         if !self.applies(vm, &duty) {
             return None;
         }
-        if !self.must_wait(vm) && !self.must_yield(vm) {
+        // A restart that becomes due lets the migration in progress end first, because that may still save the guest.
+        let awaits_migration =
+            duty.trouble == Trouble::LostPool && duty.elapsed >= PATIENCE && !vm.migration.is_empty();
+        if !self.must_wait(vm) && !self.must_yield(vm) && !awaits_migration {
             duty.elapsed += SAMPLE_INTERVAL;
         }
         for member in duty.group.iter().filter_map(|name| self.state.vm(name)) {
