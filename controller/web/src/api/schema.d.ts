@@ -21,6 +21,160 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/backup-policies": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the backup policies */
+        get: operations["list_backup_policies"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/backup-policies/{policy}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the backup policy */
+                policy: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Create a backup policy */
+        post: operations["create_backup_policy"];
+        /**
+         * Delete a backup policy
+         * @description Its backups stay.
+         */
+        delete: operations["delete_backup_policy"];
+        options?: never;
+        head?: never;
+        /** Change, pause or resume a backup policy */
+        patch: operations["change_backup_policy"];
+        trace?: never;
+    };
+    "/api/v1/backup-status": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List each VM's last good backup in each store, and the VMs that have none
+         * @description The request reads no store.
+         */
+        get: operations["list_backup_status"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/backup-stores": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the backup stores
+         * @description A team sees only their names.
+         */
+        get: operations["list_backup_stores"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/backup-stores/{store}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Add a backup store
+         * @description The request is refused if the leader cannot open the store with the credentials and the recovery key. Save the key
+         *     first: no request returns it, and without it the backups are lost with the cluster.
+         */
+        post: operations["add_backup_store"];
+        /**
+         * Remove a backup store from the cluster
+         * @description Its contents stay. The request is refused while a policy or an operation uses the store.
+         */
+        delete: operations["remove_backup_store"];
+        options?: never;
+        head?: never;
+        /** Change the settings or the credentials of a backup store */
+        patch: operations["change_backup_store"];
+        trace?: never;
+    };
+    "/api/v1/backup-stores/{store}/undelete": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Recover the deleted files of a store with S3 Object Lock
+         * @description Repeat the request while `incomplete` is true.
+         */
+        post: operations["undelete_backup_store"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/backups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * List the backups that the stores contain
+         * @description The list includes deleted VMs and those of other clusters. The request reads the stores, so it can be slow.
+         */
+        get: operations["list_vm_backups"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/cluster": {
         parameters: {
             query?: never;
@@ -1424,6 +1578,105 @@ export interface paths {
         patch: operations["change_vm"];
         trace?: never;
     };
+    "/api/v1/vms/{vm}/backups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Back up a running or stopped VM
+         * @description The request returns immediately; `GET /operations/{id}` shows the progress.
+         */
+        post: operations["create_vm_backup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/backups/{backup}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        post?: never;
+        /**
+         * Delete a backup and free its space
+         * @description The VM may also be named by its UUID.
+         */
+        delete: operations["delete_vm_backup"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/backups/{backup}/attach": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Copy the disks of a backup into new volumes, and attach these to a VM
+         * @description The backup's VM may also be named by its UUID, and the backup may be `latest`.
+         */
+        post: operations["attach_vm_backup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/api/v1/vms/{vm}/backups/{backup}/restore": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Restore a backup, in place or as a new VM
+         * @description Without `name`, the operation replaces the disks of the stopped VM, or creates the VM if the cluster does not have it.
+         *     A failure changes nothing. The VM may also be named by its UUID, and the backup may be `latest`.
+         */
+        post: operations["restore_vm_backup"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/vms/{vm}/clone": {
         parameters: {
             query?: never;
@@ -1940,6 +2193,29 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/api/v1/vms/{vm}/verify-backups": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Verify all backups of a VM in a store
+         * @description The operation reads all their data. The VM may also be named by its UUID.
+         */
+        post: operations["verify_vm_backups"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/api/v1/volumes": {
         parameters: {
             query?: never;
@@ -2138,6 +2414,326 @@ export interface components {
             message: string;
             /** @description Action that ends the condition. */
             remedy: string;
+        };
+        /**
+         * @description State of the guest's file systems in a backup.
+         *
+         *     - `crash-consistent`: The disks are as after a power failure.
+         *     - `quiesced`: The guest agent had frozen the file systems.
+         *     - `stopped`: The VM was stopped.
+         *     - `unspecified`: A value that this version does not know.
+         * @enum {string}
+         */
+        BackupConsistency: "crash-consistent" | "quiesced" | "stopped" | "unspecified";
+        /** @description A disk in a backup. */
+        BackupDiskView: {
+            /** @description Reason why the whole disk was read; null if only its changed blocks were. */
+            full_read: string | null;
+            /** @description Name of the volume or image. */
+            name: string;
+            /**
+             * Format: int64
+             * @description Size of the disk, in bytes.
+             */
+            size_bytes: number;
+            /**
+             * Format: int32
+             * @description Slot of the disk; 100 for the kernel and 101 for the initrd.
+             */
+            slot: number;
+            /**
+             * Format: int64
+             * @description Number of changed blocks that the tracking had missed. The backup contains them.
+             */
+            untracked_blocks: number;
+        };
+        /**
+         * @description The settings of a backup policy. In a change, an absent field keeps its value.
+         * @example {
+         *       "keep": {
+         *         "daily": 7
+         *       },
+         *       "labels": [
+         *         "env=prod"
+         *       ],
+         *       "store": "far",
+         *       "times": [
+         *         "02:00"
+         *       ]
+         *     }
+         */
+        BackupPolicySettings: {
+            /**
+             * Format: int32
+             * @description Days between two full reads that check the tracking of changed blocks; 0 for never. Default: 30.
+             */
+            audit_days?: number | null;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of each backup, in MiB/s. Default, or 0: only the store's limit applies.
+             */
+            bandwidth_mib_s?: number | null;
+            /**
+             * Format: int32
+             * @description Maximum number of its backups at a time. Default, or 0: only the store's limit applies.
+             */
+            concurrency?: number | null;
+            /** @description Days of the week, `mon` to `sun`. Default, or empty: every day. */
+            days?: string[] | null;
+            freeze?: components["schemas"]["FreezePolicy"] | null;
+            keep?: components["schemas"]["BackupRetention"] | null;
+            /** @description Labels that a VM must all have. Default, or empty: all VMs. */
+            labels?: string[] | null;
+            /** @description Whether the policy is paused. Default: false. */
+            paused?: boolean | null;
+            /** @description Name of the store that gets the backups. Required for a new policy. */
+            store?: string | null;
+            /** @description Time zone, such as `Europe/Berlin`. Default: `UTC`. */
+            time_zone?: string | null;
+            /** @description Times of day, such as `02:00`. Required for a new policy. */
+            times?: string[] | null;
+            /**
+             * Format: int32
+             * @description Days in which verification reads each repository once; 0 for never. Default: 30.
+             */
+            verify_days?: number | null;
+        };
+        /** @description A schedule of backups, with their retention. */
+        BackupPolicyView: {
+            /**
+             * Format: int32
+             * @description Days between two full reads that check the tracking of changed blocks; null for never.
+             */
+            audit_days: number | null;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of each backup, in MiB/s; null if only the store's limit applies.
+             */
+            bandwidth_mib_s: number | null;
+            /**
+             * Format: int32
+             * @description Maximum number of its backups at a time; null if only the store's limit applies.
+             */
+            concurrency: number | null;
+            /**
+             * Format: int64
+             * @description Time at which the policy was created, in Unix milliseconds.
+             */
+            created_ms: number;
+            /** @description Days of the week, `mon` to `sun`. Empty: every day. */
+            days: string[];
+            /** @description Whether the guest agent freezes the guest's file systems. */
+            freeze: components["schemas"]["FreezePolicy"];
+            /** @description Backups that are kept. */
+            keep: components["schemas"]["BackupRetentionView"];
+            /** @description Labels that a VM must all have. Empty: the policy selects all VMs. */
+            labels: string[];
+            /**
+             * Format: int64
+             * @description Scheduled time of the last run, in Unix milliseconds; null if there was none.
+             */
+            last_run_ms: number | null;
+            /** @description Name of the policy. */
+            name: string;
+            /**
+             * Format: int64
+             * @description Time of the next run, in Unix milliseconds; null if the policy is paused.
+             */
+            next_run_ms: number | null;
+            /** @description Whether the policy is paused. */
+            paused: boolean;
+            /** @description Name of the store that gets the backups. */
+            store: string;
+            /** @description Time zone of the schedule and of the retention, such as `Europe/Berlin`. */
+            time_zone: string;
+            /** @description Times of day, such as `02:00`. */
+            times: string[];
+            /**
+             * Format: int32
+             * @description Days in which verification reads each repository once; null for never.
+             */
+            verify_days: number | null;
+        };
+        /** @description The backups to keep of each VM. An absent count is 0, and periods without a backup do not count. */
+        BackupRetention: {
+            /**
+             * Format: int32
+             * @description Number of days of which the newest backup is kept.
+             */
+            daily?: number | null;
+            /**
+             * Format: int32
+             * @description Number of hours of which the newest backup is kept.
+             */
+            hourly?: number | null;
+            /**
+             * Format: int32
+             * @description Number of newest backups.
+             */
+            last?: number | null;
+            /**
+             * Format: int32
+             * @description Number of months of which the newest backup is kept.
+             */
+            monthly?: number | null;
+            /**
+             * Format: int32
+             * @description Number of weeks of which the newest backup is kept.
+             */
+            weekly?: number | null;
+            /**
+             * Format: int32
+             * @description Number of years of which the newest backup is kept.
+             */
+            yearly?: number | null;
+        };
+        /** @description The backups that a policy keeps of each VM. Periods without a backup do not count. */
+        BackupRetentionView: {
+            /**
+             * Format: int32
+             * @description Number of days of which the newest backup is kept.
+             */
+            daily: number;
+            /**
+             * Format: int32
+             * @description Number of hours of which the newest backup is kept.
+             */
+            hourly: number;
+            /**
+             * Format: int32
+             * @description Number of newest backups.
+             */
+            last: number;
+            /**
+             * Format: int32
+             * @description Number of months of which the newest backup is kept.
+             */
+            monthly: number;
+            /**
+             * Format: int32
+             * @description Number of weeks of which the newest backup is kept.
+             */
+            weekly: number;
+            /**
+             * Format: int32
+             * @description Number of years of which the newest backup is kept.
+             */
+            yearly: number;
+        };
+        /** @description What the cluster knows about the backups of one VM in one store. */
+        BackupStatusView: {
+            /**
+             * Format: int64
+             * @description Time of that failure, in Unix milliseconds; null without one.
+             */
+            failed_ms: number | null;
+            failure: components["schemas"]["ReasonView"] | null;
+            last_good: components["schemas"]["VmBackupView"] | null;
+            maintenance_failure: components["schemas"]["ReasonView"] | null;
+            /** @description ID of the operation that uses the VM's repository now; null if there is none. */
+            operation: string | null;
+            /** @description Whether two scheduled runs have passed without a good backup. */
+            overdue: boolean;
+            /** @description Names of the store's policies that select the VM. */
+            policies: string[];
+            /** @description Name of the store; null if the VM has no backup and no policy. */
+            store: string | null;
+            /** @description UUID of the VM. */
+            uuid: string;
+            /**
+             * Format: int64
+             * @description Time of the last verification that found no damage, in Unix milliseconds; null if there was none.
+             */
+            verified_ms: number | null;
+            /** @description Name of the VM. */
+            vm: string;
+            /** @description Whether the VM was deleted. */
+            vm_deleted: boolean;
+        };
+        /** @description The credentials for the server of a backup store. */
+        BackupStoreCredentials: {
+            /** @description Region of the S3 bucket. Default: `us-east-1`. */
+            region?: string | null;
+            /** @description Secret key or password. */
+            secret: string;
+            /** @description ID of the S3 access key, or name of the REST server's user. */
+            user: string;
+        };
+        /** @description The settings of a backup store. In a change, an absent field keeps its value. */
+        BackupStoreSettings: {
+            /** @description Whether the server refuses deletions, so that its owner prunes instead of the cluster. Default: false. */
+            append_only?: boolean | null;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of each job, in MiB/s. Default, or 0: none.
+             */
+            bandwidth_mib_s?: number | null;
+            /** @description Certificates to trust for the server, in PEM. Default, or empty: those of the system. */
+            ca_pem?: string | null;
+            /**
+             * Format: int32
+             * @description Minutes between two backups of the cluster's state; 0 for none. Default: 60.
+             */
+            cluster_backup_minutes?: number | null;
+            /**
+             * Format: int32
+             * @description Maximum number of jobs that use the store at a time, 1 to 256. Default: 8.
+             */
+            concurrency?: number | null;
+            credentials?: components["schemas"]["BackupStoreCredentials"] | null;
+            /**
+             * Format: int32
+             * @description Days for which S3 Object Lock protects the files of each kept backup. Default, or 0: no lock.
+             */
+            object_lock_days?: number | null;
+            /** @description Recovery key: 64 random hexadecimal digits. Required for a new store. Answers never include it. */
+            recovery_key?: string | null;
+            /** @description An absolute path, `s3:https://HOST/BUCKET/PREFIX` or `rest:https://HOST/PREFIX`. Required for a new store. */
+            url?: string | null;
+        };
+        /** @description A place outside the pools that holds backups. */
+        BackupStoreView: {
+            /** @description Whether the server refuses deletions, so that its owner prunes instead of the cluster. */
+            append_only: boolean;
+            /**
+             * Format: int64
+             * @description Bandwidth limit of each job, in MiB/s; null if there is none.
+             */
+            bandwidth_mib_s: number | null;
+            /** @description Certificates that are trusted for the server, in PEM; null for those of the system. */
+            ca_pem: string | null;
+            cluster_backup_failure: components["schemas"]["ReasonView"] | null;
+            /**
+             * Format: int32
+             * @description Minutes between two backups of the cluster's state; null if the store gets none.
+             */
+            cluster_backup_minutes: number | null;
+            /**
+             * Format: int64
+             * @description Time of the last good backup of the cluster's state, in Unix milliseconds; null if there is none.
+             */
+            cluster_backup_ms: number | null;
+            /**
+             * Format: int32
+             * @description Maximum number of jobs that use the store at a time; null for a team.
+             */
+            concurrency: number | null;
+            /**
+             * Format: int64
+             * @description Time at which the store was added, in Unix milliseconds; null for a team.
+             */
+            created_ms: number | null;
+            /** @description Fingerprint of the recovery key; null for a team. */
+            key_id: string | null;
+            /** @description Name of the store. */
+            name: string;
+            /**
+             * Format: int32
+             * @description Days for which S3 Object Lock protects the files of each kept backup; null without a lock.
+             */
+            object_lock_days: number | null;
+            /** @description Folder or URL of the store; null for a team, which sees only the name. */
+            url: string | null;
         };
         /** @description A migration that balancing would perform. */
         BalanceMoveView: {
@@ -2878,10 +3474,10 @@ export interface components {
         /** @description A single dry run if the request names a target host; otherwise a page with one for each other host. */
         Forecasts: components["schemas"]["DryRunView"] | components["schemas"]["Page_DryRunView"];
         /**
-         * @description Whether the guest agent freezes the guest's file systems for a snapshot of only disks.
+         * @description Whether the guest agent freezes the guest's file systems for a backup, or for a snapshot of only disks.
          *
-         *     - `auto`: Freeze them if possible, and take the snapshot in any case.
-         *     - `require`: Fail the snapshot unless they are frozen.
+         *     - `auto`: Freeze them if possible, and continue in any case.
+         *     - `require`: Fail unless they are frozen.
          *     - `never`: Do not freeze them.
          * @enum {string}
          */
@@ -4204,6 +4800,14 @@ export interface components {
             /** @description Add a vsock device, through which users can connect to ports of the guest. */
             vsock?: boolean;
         };
+        /** @description A new backup of a VM. */
+        NewVmBackup: {
+            freeze?: components["schemas"]["FreezePolicy"] | null;
+            /** @description Read all blocks, and check the tracking of changed blocks. */
+            full_read?: boolean;
+            /** @description Name of the store. Default: the only store. */
+            store?: string | null;
+        };
         /** @description The new name of a VM. */
         NewVmName: {
             /** @description New name of the VM. */
@@ -4380,6 +4984,27 @@ export interface components {
         Page_AuditView: {
             /** @description Items of this page, in the order of the list. */
             items: components["schemas"]["AuditView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
+        Page_BackupPolicyView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["BackupPolicyView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
+        Page_BackupStatusView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["BackupStatusView"][];
+            /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
+            next_page: string | null;
+        };
+        /** @description One page of a list. */
+        Page_BackupStoreView: {
+            /** @description Items of this page, in the order of the list. */
+            items: components["schemas"]["BackupStoreView"][];
             /** @description Value to pass as `page_token` for the next page; null if this is the last page. */
             next_page: string | null;
         };
@@ -5327,6 +5952,16 @@ export interface components {
             /** @description Name of the user who owns the token. */
             user: string;
         };
+        /** @description The result of recovering the deleted files of a store. */
+        UndeletedFilesView: {
+            /**
+             * Format: int64
+             * @description Number of files that were recovered.
+             */
+            files: number;
+            /** @description Whether the time was not enough for all files. Another request continues. */
+            incomplete: boolean;
+        };
         /** @description The source of an image. */
         UrlImport: {
             /** @description Replace a different file with the same name. */
@@ -5373,6 +6008,89 @@ export interface components {
             name: string;
             /** @description Role bindings of the user. */
             roles: components["schemas"]["RoleView"][];
+        };
+        /**
+         * @description The options of attaching a backup's disks to a VM.
+         * @example {
+         *       "to": "rescue"
+         *     }
+         */
+        VmBackupAttachment: {
+            /** @description Pool of the new volumes. Default: the pool of the first disk of `to`, or else the default pool. */
+            pool?: string | null;
+            /** @description Name of the store. Default: any store that has the backup. */
+            store?: string | null;
+            /** @description Name of the VM that gets the disks. */
+            to: string;
+            /** @description Names of the backup's volumes to attach. Default: all but the UEFI variables. */
+            volumes?: string[];
+        };
+        /** @description The backups that the stores contain. */
+        VmBackupListView: {
+            /** @description Backups, newest first. */
+            backups: components["schemas"]["VmBackupView"][];
+            /** @description Reasons why stores, repositories or backups could not be read. The list is complete if there are none. */
+            problems: components["schemas"]["ReasonView"][];
+        };
+        /**
+         * @description The options of restoring a backup of a VM.
+         * @example {
+         *       "name": "web2",
+         *       "pool": "fast"
+         *     }
+         */
+        VmBackupRestoration: {
+            /** @description With `name`: keep the UUID, MAC addresses and cloud-init identity. The original VM must be gone. */
+            keep_identity?: boolean;
+            /** @description Name of a new VM with a new identity. If absent, the original VM is restored. */
+            name?: string | null;
+            /** @description Networks to use instead of those in the backup, by the old network's name. */
+            networks?: {
+                [key: string]: string;
+            } | null;
+            /** @description Pool of the volumes that are created. Default: the original pool if the cluster has it, or else the default pool. */
+            pool?: string | null;
+            /** @description Name of the store. Default: any store that has the backup. */
+            store?: string | null;
+        };
+        /** @description One complete backup of a VM. */
+        VmBackupView: {
+            /**
+             * Format: int64
+             * @description Data read from the disks, without holes, in bytes.
+             */
+            bytes_read: number;
+            /**
+             * Format: int64
+             * @description Data added to the store, in bytes.
+             */
+            bytes_stored: number;
+            /** @description State of the guest's file systems in the backup. */
+            consistency: components["schemas"]["BackupConsistency"];
+            /** @description Disks of the backup, including the kernel and the initrd. */
+            disks: components["schemas"]["BackupDiskView"][];
+            /**
+             * Format: int32
+             * @description Number of the backup's repository, which is the folder `vms/UUID/GENERATION` of the store.
+             */
+            generation: number;
+            /** @description ID of the backup, which is also the short ID of its restic snapshot. */
+            id: string;
+            /** @description Labels of the VM at the time of the backup. */
+            labels: string[];
+            /** @description Name of the policy that took the backup; null if a user asked for it. */
+            policy: string | null;
+            /** @description Name of the store. */
+            store: string;
+            /**
+             * Format: int64
+             * @description Instant of the backup, in Unix milliseconds.
+             */
+            time_ms: number;
+            /** @description UUID of the VM. */
+            uuid: string;
+            /** @description Name of the VM at the time of the backup. */
+            vm: string;
         };
         /**
          * @description Changes to a VM. Absent fields stay unchanged.
@@ -5779,6 +6497,337 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Page_AuditView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_backup_policies: {
+        parameters: {
+            query?: {
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_BackupPolicyView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    create_backup_policy: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup policy */
+                policy: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["BackupPolicySettings"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackupPolicyView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    delete_backup_policy: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup policy */
+                policy: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackupPolicyView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    change_backup_policy: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup policy */
+                policy: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["BackupPolicySettings"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackupPolicyView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_backup_status: {
+        parameters: {
+            query?: {
+                /** @description List only the VM with this name or UUID. */
+                vm?: string;
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_BackupStatusView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_backup_stores: {
+        parameters: {
+            query?: {
+                /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
+                limit?: number;
+                /** @description Value of `next_page` from the previous page. */
+                page_token?: string;
+                /** @description Include every change accepted before this request. Otherwise the list may lag slightly. */
+                consistent?: boolean;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Page_BackupStoreView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    add_backup_store: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["BackupStoreSettings"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackupStoreView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    remove_backup_store: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackupStoreView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    change_backup_store: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["BackupStoreSettings"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["BackupStoreView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    undelete_backup_store: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the backup store */
+                store: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["UndeletedFilesView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    list_vm_backups: {
+        parameters: {
+            query?: {
+                /** @description List all backups of the VM with this name or UUID. Default: the newest backup of each VM. */
+                vm?: string;
+                /** @description Read only this store. */
+                store?: string;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["VmBackupListView"];
                 };
             };
             default: components["responses"]["Refusal"];
@@ -8437,6 +9486,143 @@ export interface operations {
             default: components["responses"]["Refusal"];
         };
     };
+    create_vm_backup: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["NewVmBackup"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    delete_vm_backup: {
+        parameters: {
+            query?: {
+                /** @description Name of the store. Needed if the cluster has several. */
+                store?: string;
+            };
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    attach_vm_backup: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["VmBackupAttachment"];
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    restore_vm_backup: {
+        parameters: {
+            query?: never;
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+                /** @description ID of the backup */
+                backup: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["VmBackupRestoration"] | null;
+            };
+        };
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
     clone_vm: {
         parameters: {
             query?: never;
@@ -9111,6 +10297,38 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["VmView"];
+                };
+            };
+            default: components["responses"]["Refusal"];
+        };
+    };
+    verify_vm_backups: {
+        parameters: {
+            query?: {
+                /** @description Name of the store. Needed if the cluster has several. */
+                store?: string;
+            };
+            header?: {
+                /** @description Client-chosen ID of this change, at most 120 characters. A retry with the same ID changes nothing and returns the first answer. */
+                "Idempotency-Key"?: components["parameters"]["IdempotencyKey"];
+                /** @description ETag from an earlier answer, or a list of them. The change is refused with status 412 if the object's configuration has changed since. */
+                "If-Match"?: components["parameters"]["IfMatch"];
+            };
+            path: {
+                /** @description Name of the VM */
+                vm: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["OperationView"];
                 };
             };
             default: components["responses"]["Refusal"];
