@@ -129,7 +129,7 @@ fn source_of(take: &TakeBackup) -> BackupSource {
     });
     BackupSource {
         backup: Some(VmBackup {
-            id: format!("{:08x}", take.time_ms),
+            id: format!("{:08x}", take.time_ms & 0xffff_ffff),
             store: "far".into(),
             vm: spec.name.clone(),
             uuid: spec.uuid.clone(),
