@@ -37,7 +37,8 @@ struct Lost {
 /// The VM's UUID, MAC address and IP address.
 fn identity(lab: &Lab, machine: &str) -> [Value; 3] {
     let vm = json_on(lab, machine, "ctl vm show web -o json");
-    let identity = [&vm["uuid"], &vm["nics"][0]["mac"], &vm["nics"][0]["ip"]].map(Value::clone);
+    let nic = &vm["spec"]["nics"][0];
+    let identity = [&vm["uuid"], &nic["mac"], &nic["ip"]].map(Value::clone);
     assert!(identity.iter().all(Value::is_string), "{vm}");
     identity
 }
