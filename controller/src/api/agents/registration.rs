@@ -200,6 +200,10 @@ async fn adopt(
     mut runs: HostRuns,
 ) -> Result<(), ApiError> {
     let unknown = call.api.consensus.read(|state| {
+        call.api
+            .memory
+            .reported_folders
+            .complete(state, &mut runs.volumes);
         state.keep_pool_news(&mut runs);
         if state.feature_level() < WITNESSES {
             runs.terms.clear();

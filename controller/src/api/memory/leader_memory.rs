@@ -12,6 +12,7 @@ use super::loads::Loads;
 use super::lost_leases::LostLeases;
 use super::progress::ProgressTable;
 use super::renewals::Renewals;
+use super::reported_folders::ReportedFolders;
 use super::snapshot_progress::SnapshotTable;
 use super::witnesses::Witnesses;
 use crate::api::auth::attempts::Attempts;
@@ -30,6 +31,8 @@ pub struct LeaderMemory {
     pub host_links: HostLinks,
     /// The leases from before a restore.
     pub lost_leases: LostLeases,
+    /// The volumes' folders that hosts have reported since a restore.
+    pub reported_folders: ReportedFolders,
     /// VMs that are frozen because their lease has expired.
     pub freezes: Freezes,
     /// Progress of migrations.

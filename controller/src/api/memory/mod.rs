@@ -7,6 +7,7 @@
 //! | `witnesses` | keepers' reports, and probes of witnesses |
 //! | `availability` | warnings about failover, derived from these and the state |
 //! | `lost_leases` | leases of lost controllers |
+//! | `reported_folders` | volumes' folders during a recovery |
 //! | `freezes` | frozen guests |
 //! | `host_links` | hosts' reports about their links |
 //! | `host_problems` | problems of hosts' data folders |
@@ -28,5 +29,6 @@ pub mod loads;
 pub mod lost_leases;
 pub mod progress;
 pub mod renewals;
+pub mod reported_folders;
 pub mod snapshot_progress;
 pub mod witnesses;
