@@ -13,7 +13,7 @@ use drover_proto::request_id::named;
 use drover_proto::v1::witness_server::WitnessServer;
 use drover_storage::{LogStore, StorageError};
 use drover_witness::WitnessService;
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::{BoxFuture, FutureExt, join};
 use tokio::task::JoinSet;
 use tonic::service::Routes;
 
@@ -115,7 +115,9 @@ impl Services {
             credentials.clone(),
         ));
         tasks.spawn(certificate::run(consensus.clone(), credentials));
-        tasks.spawn_on(api.clone().remove_unused_downloads(), &Threads::Planning.handle());
+        let backups = run_backups(consensus.clone(), api.clone());
+        let chores = join(api.clone().remove_unused_downloads(), backups);
+        tasks.spawn_on(chores.map(drop), &Threads::Planning.handle());
         tasks.spawn_on(
             api.clone().remove_images_of_operations(),
             &Threads::Planning.handle(),
@@ -128,10 +130,6 @@ impl Services {
             bmcs,
             Arc::new(hears),
         ));
-        tasks.spawn_on(
-            run_backups(consensus.clone(), api.clone()),
-            &Threads::Planning.handle(),
-        );
         Ok(Self {
             limits: RequestLimits::new(&config.cluster_id, consensus.clone()),
             consensus,

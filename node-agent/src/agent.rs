@@ -329,7 +329,6 @@ fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSp
         restores_across_pools: true,
         moves_detaching_disks: true,
         supports_disk_snapshots: true,
-        supports_backups: true,
         snapshots: true,
         installation: installation.to_owned(),
         ..HostSpec::default()

@@ -206,6 +206,7 @@ impl Storage for LinuxStorage {
         spec.pools = self.offered();
         spec.pool_limits = sizes::limits(self.pools.statuses());
         spec.supports_growth_trials = true;
+        spec.supports_backups = true;
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
