@@ -73,7 +73,9 @@ function Line({ backup }: { backup: VmBackup }) {
   return (
     <tr>
       <th class="wrap">
-        <a href={at`/backups/vms/${backup.uuid}`}>{backup.vm}</a>@{backup.id}
+        <a href={at`/backups/vms/${backup.uuid}`}>
+          {backup.vm}@{backup.id}
+        </a>
         <div class="small muted">
           <Ago ms={backup.time_ms} />
           {backup.policy !== null && `, policy ${backup.policy}`}
