@@ -194,7 +194,10 @@ impl Api {
             .find_map(|on| Some((&on.host, on.failure.as_ref()?)))
         {
             let message = format!("{host} has not stored the image: {}", why.message);
-            return Err(ApiError::new(Code::ImageUnusable, message));
+            let fault = ApiError::new(Code::ImageUnusable, message);
+            // The host has refused the file itself, so the caller's URL is wrong.
+            let is_refused = why.code == Code::ImageUnusable.as_str();
+            return Err(if is_refused { fault.field("cdrom") } else { fault });
         }
         let is_reported = |state: &State| {
             let mut hosts = imported.hosts.iter().filter_map(|on| state.host(&on.host));
