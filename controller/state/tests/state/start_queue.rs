@@ -106,6 +106,32 @@ fn an_affinity_group_fails_over_to_a_host_with_room_for_all_members() {
     assert_eq!(c.serve_queue(&[]), ["a@host3", "b@host3"]);
 }
 
+/// The group of `first` and `last` has lost its host in a power cut, and `between` its run on host1.
+fn with_a_vm_between_two_group_members(host3_mib: u64) -> Cluster {
+    let mut c = Cluster::with_hosts(&[1_024, 1_024, host3_mib]);
+    c.run_new("between", "host1", 400, Normal);
+    c.never_restart("between", true);
+    for (name, memory_mib, priority) in [("first", 256, High), ("last", 512, Low)] {
+        c.run_new(name, "host2", memory_mib, priority);
+        join(&mut c, name, PlacementRuleKind::Affinity);
+    }
+    cut_power(&mut c, &["host1", "host3"]);
+    end_grace_period(&mut c);
+    c
+}
+
+#[test]
+fn a_vm_leaves_its_own_host_to_a_waiting_member_of_a_group_only_if_it_fits_elsewhere() {
+    assert_eq!(
+        with_a_vm_between_two_group_members(512).serve_queue(&[]),
+        ["first@host1", "between@host3", "last@host1"]
+    );
+    assert_eq!(
+        with_a_vm_between_two_group_members(256).serve_queue(&[]),
+        ["first@host1", "between@host1", "last:no_host_fits"]
+    );
+}
+
 #[test]
 fn a_vm_keeps_its_only_host_if_others_of_its_priority_can_go_elsewhere() {
     let mut c = Cluster::with_hosts(&[2_048, 1_024, 1_024]);

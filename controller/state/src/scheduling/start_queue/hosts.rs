@@ -9,7 +9,7 @@ use drover_proto::v1::{Vm, VmState};
 use super::claims::needs_host;
 use crate::scheduling::affinity::{group_members, required_groups};
 use crate::scheduling::placement::{check_data_folder, check_host, risk, select_host_among};
-use crate::state::{State, host_of, spec_of};
+use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::storage::volumes::check_pools;
 use crate::vms::checks::{awaits_first_report, is_highly_available};
@@ -28,11 +28,23 @@ pub(super) enum Choice {
     OnlySilentHosts,
 }
 
+impl Choice {
+    fn host(&self) -> Option<&str> {
+        match self {
+            Self::Now(host) | Self::Later(host) => Some(host),
+            Self::OnlySilentHosts => None,
+        }
+    }
+}
+
 /// Whether the host can begin another start now.
 pub(super) fn is_free(state: &State, host: &str, is_responsive: &dyn Fn(&str) -> bool) -> bool {
     state.boots_on(host) < BOOTS_AT_ONCE_MAX && is_responsive(host)
 }
 
+/// The waiting members of an affinity group can start only on the host of its other members. So another VM leaves them
+/// that room if it has an equally safe host elsewhere, whatever its priority is.
+///
 /// # Errors
 /// `no_host_fits`, with the reason of every host.
 pub(super) fn choose(
@@ -40,6 +52,44 @@ pub(super) fn choose(
     vm: &Vm,
     is_responsive: &dyn Fn(&str) -> bool,
 ) -> Result<Choice, ApiError> {
+    let best = choose_among(state, vm, is_responsive)?;
+    let Some(needed) = best.host().filter(|host| splits_group(state, vm, host)) else {
+        return Ok(best);
+    };
+    let risk_of = |host: &str| state.host(host).map_or(0, |host| risk(Some(vm), host));
+    let followers = followers_of(state, vm);
+    let other = choose_among(state, vm, &|host| {
+        is_responsive(host)
+            && risk_of(host) <= risk_of(needed)
+            && !splits_group(state, vm, host)
+            && takes_all(state, vm, &followers, host)
+    })?;
+    Ok(if other.host().is_some() { other } else { best })
+}
+
+/// Whether the VM would take the room that the waiting members of another affinity group need on the host.
+fn splits_group(state: &State, vm: &Vm, host: &str) -> bool {
+    let mut placed = state.vms_on(host).filter(|other| {
+        required_groups(other).next().is_some() && occupies(other) && !needs_host(state, other)
+    });
+    placed.any(|member| {
+        let followers = followers_of(state, member);
+        followers
+            .iter()
+            .all(|other| spec_of(other).name != spec_of(vm).name)
+            && !takes_all(state, vm, &followers, host)
+            && takes_all(state, member, &followers, host)
+    })
+}
+
+/// The VMs of [`group_of`] that need a host.
+fn followers_of<'a>(state: &'a State, vm: &'a Vm) -> Vec<&'a Vm> {
+    let mut group = group_of(state, vm);
+    group.retain(|other| needs_host(state, other));
+    group
+}
+
+fn choose_among(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bool) -> Result<Choice, ApiError> {
     let (spec, purpose) = (spec_of(vm), start_purpose(state, vm));
     let select = |allows: &dyn Fn(&str) -> bool| select_host_among(state, spec, purpose, allows);
     let risk_of = |host: &str| state.host(host).map_or(0, |host| risk(Some(vm), host));
