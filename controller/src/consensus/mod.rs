@@ -444,6 +444,11 @@ impl Consensus {
         self.inner.resignation.hand_over(within).await
     }
 
+    /// Whether this member is handing the leadership over. Meanwhile it accepts no proposals and renews no leases.
+    pub fn is_handing_over(&self) -> bool {
+        self.inner.resignation.refuse_while_resigning().is_err()
+    }
+
     /// Removes a member, or cancels an addition. The leader cannot remove itself: it hands over first, and the caller
     /// must ask the next leader.
     ///

@@ -51,6 +51,8 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 struct Sample {
     at: Duration,
     quorum: bool,
+    /// The leader is handing over, which renews no leases for as long as an election takes.
+    hand_over: bool,
     hosts: Vec<&'static str>,
     /// Hosts with a broken part.
     defective: Vec<&'static str>,
@@ -94,7 +96,10 @@ impl Outages {
 
     pub fn sample(&mut self) {
         let (at, quorum, sync_time) = (kernel::now(), Quorum::now(), sync_time());
-        let leader = cluster().leader().map(|(leader, _)| leader.machine);
+        let leader = cluster().leader().map(|(leader, _)| leader);
+        let consensus = leader.as_ref().and_then(|leader| leader.consensus());
+        let hands_over = consensus.is_some_and(|consensus| consensus.is_handing_over());
+        let leader = leader.map(|leader| leader.machine);
         let is_led = leader.is_some_and(|leader| quorum.includes(leader));
         let leader_has = |link| leader.is_some_and(|leader| quorum.has_link(leader, link));
         // A leader behind poor links is still heard, so nobody replaces it.
@@ -133,6 +138,7 @@ impl Outages {
         self.samples.push(Sample {
             at,
             quorum: is_broken || (!is_led && may_elect),
+            hand_over: hands_over && may_elect,
             hosts: hosts.map(|server| server.name).collect(),
             defective: defective.map(|server| server.name).collect(),
             sync_time,
@@ -175,7 +181,8 @@ impl Outages {
     /// which the guest's own VMM took no grants.
     fn explain(&self, host: &str, delay: Duration, hang: &[std::ops::Range<Duration>]) -> bool {
         let is_out = |sample: &&Sample| {
-            sample.quorum || sample.hosts.contains(&host) || hang.iter().any(|hang| hang.contains(&sample.at))
+            let hangs = hang.iter().any(|hang| hang.contains(&sample.at));
+            sample.quorum || sample.hand_over || sample.hosts.contains(&host) || hangs
         };
         self.leases.iter().any(|lease| {
             let samples = self.last(*lease + SAMPLE_INTERVAL * 3 + delay).filter(is_out);
