@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use drover_proto::Code;
 use drover_proto::v1::{Host, NetworkKind, PlacementRuleKind, Vm, VmSpec, VmState};
-use drover_state::{State, host_of};
+use drover_state::{State, host_of, occupies};
 
 use super::causes::Outages;
 use super::room::{
@@ -52,6 +52,11 @@ fn is_waiting(state: &State, vm: &Vm) -> bool {
 /// Whether the VM has failed, and the cluster starts it again after a pause. Its room is reserved meanwhile.
 fn awaits_restart(vm: &Vm) -> bool {
     vm.state() == VmState::Failed && is_highly_available(vm)
+}
+
+/// Whether the VM needs no room until its lost host returns, which nobody can foresee.
+fn stays_with_lost_host(state: &State, vm: &Vm) -> bool {
+    occupies(vm) && !is_highly_available(vm) && !state.host_is_up(host_of(vm))
 }
 
 /// The hosts to which the VM's affinity groups bind it. Without one of them, it may start elsewhere.
@@ -129,9 +134,9 @@ impl Priorities {
             let mut servers = healthy_hosts(state, &outages.quorum);
             servers.retain(|server| state.host(server.name).is_some_and(Host::is_reachable));
             let labels = |name| Some((name, state.host(name)?.labels.clone()));
-            let rivals = state
-                .vms()
-                .filter(|other| other.desired_running && rank(other) >= rank(vm));
+            let rivals = state.vms().filter(|other| {
+                other.desired_running && rank(other) >= rank(vm) && !stays_with_lost_host(state, other)
+            });
             let mut wait = Wait {
                 since: outages.prompt_time,
                 hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),
