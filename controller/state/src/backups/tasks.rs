@@ -19,6 +19,7 @@ use crate::limits::HOST_BACKUP_JOBS_MAX;
 use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::vm_name;
 use crate::state::backups::{TaskBy, is_read, policy_of, staged, store_of, work_of};
+use crate::state::digest::digest;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::storage::images::image_on;
 use crate::storage::snapshots::is_unchanged;
@@ -86,10 +87,26 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
     check_turn(state, task)?;
     let record = state.backups.record(&task.uuid, &task.store);
     let has_pruned = |host: &Host| record.is_some_and(|record| record.last_pruner == host_name(host));
+    // A job reveals the repository's password, so it goes to a host that has the VM's data anyway, if one is up.
+    let vm = state.vm_with_uuid(&task.uuid);
+    let volumes = vm.map(|vm| volumes_of(state, vm)).unwrap_or_default();
+    let closeness = |host: &Host| {
+        let runs_it = vm.is_some_and(|vm| occupies(vm) && host_of(vm) == host_name(host));
+        let reached = volumes.iter().filter(|volume| has_pool(host, &volume.pool));
+        (runs_it, reached.count())
+    };
     let host = match work_of(task) {
         Work::Take(_) => host_for_backup(state, existing_vm(state, &task.uuid)?),
-        Work::Read(_) => choose(state, state.hosts().filter(|host| can_fill(task, host)), |_| true),
-        Work::Maintain(_) => choose(state, state.hosts(), has_pruned),
+        Work::Read(_) => choose(
+            state,
+            state.hosts().filter(|host| can_fill(task, host)),
+            closeness,
+        ),
+        Work::Maintain(_) => choose(state, state.hosts(), |host| {
+            // Among equal hosts it is the same one every day.
+            let turn = digest(format!("{}/{}", host_name(host), task.uuid).as_bytes());
+            (has_pruned(host), closeness(host), host.cordon.is_none(), turn)
+        }),
     }?;
     let pruner = record.map_or("", |record| record.pruning_host.as_str());
     if pruner.is_empty() || is_read(task) {
@@ -170,11 +187,11 @@ fn host_for_backup<'a>(state: &'a State, vm: &Vm) -> Result<&'a str, ApiError> {
     choose(state, state.hosts().filter(reaches), has_images)
 }
 
-/// The least busy one of the hosts that reach the data. Those that are not `preferred` count only if no other one is up.
-fn choose<'a>(
+/// The least busy one of the hosts that reach the data. Of those that are up, only the ones with the highest `preference` count.
+fn choose<'a, P: Ord>(
     state: &State,
     hosts: impl Iterator<Item = &'a Host>,
-    preferred: impl Fn(&Host) -> bool,
+    preference: impl Fn(&Host) -> P,
 ) -> Result<&'a str, ApiError> {
     let mut hosts: Vec<&Host> = hosts.collect();
     let Some(first) = hosts.first().copied().map(host_name) else {
@@ -189,8 +206,8 @@ fn choose<'a>(
         return Err(ApiError::new(Code::BackupUnsupported, message));
     };
     hosts.retain(|host| host.is_reachable());
-    if hosts.iter().any(|host| preferred(host)) {
-        hosts.retain(|host| preferred(host));
+    if let Some(highest) = hosts.iter().map(|host| preference(host)).max() {
+        hosts.retain(|host| preference(host) == highest);
     }
     let jobs = |host: &Host| state.backups.count(TaskBy::Host, host_name(host));
     let rank = |host: &&Host| {

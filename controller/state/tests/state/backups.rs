@@ -55,6 +55,17 @@ fn begin_run(c: &mut Cluster) {
     plan_after(c, 0);
 }
 
+fn verification(c: &Cluster, vm: &str) -> Kind {
+    Kind::VerifyVmBackups(VerifyVmBackups {
+        asked: Some(VerifyVmBackupsRequest {
+            vm: vm.into(),
+            ..VerifyVmBackupsRequest::default()
+        }),
+        uuid: drover_state::uuid_of(c.vm(vm)).to_owned(),
+        store: "far".into(),
+    })
+}
+
 fn maintenance_of(job: BackupJob) -> MaintainBackups {
     match job.work {
         Some(backup_job::Work::Maintain(work)) => work,
@@ -77,6 +88,33 @@ fn secrets_reach_only_the_host_that_has_a_job_and_the_key_reaches_none() {
     assert_eq!(job.store.unwrap().credentials.unwrap().secret, SECRET);
     let uuid = drover_state::uuid_of(c.vm("vm1"));
     assert_eq!(job.repository.unwrap().folder, format!("vms/{uuid}"));
+}
+
+#[test]
+fn jobs_prefer_the_host_of_the_vm_and_then_a_host_with_its_pool() {
+    let host_of_job = |c: &Cluster, request: Kind| {
+        let mut c = c.clone();
+        c.ok(request);
+        only_job(&c).0
+    };
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    halt(&mut c, "vm1");
+    c.ok(start("vm1"));
+    c.run("vm1", "host3");
+    for request in [verification(&c, "vm1"), restore_as(&source, "vm2")] {
+        assert_eq!(host_of_job(&c, request), "host3");
+    }
+
+    halt(&mut c, "vm1");
+    for host in ["host1", "host3"] {
+        let mut spec = backup_host(host);
+        spec.pools.retain(|pool| pool != "fast");
+        c.ok(Kind::RegisterHost(spec));
+    }
+    assert_eq!(host_of_job(&c, verification(&c, "vm1")), "host2");
+    c.ok(host_down("host2"));
+    assert_ne!(host_of_job(&c, verification(&c, "vm1")), "host2");
 }
 
 #[test]
@@ -302,14 +340,7 @@ fn each_day_has_its_retention_and_its_part_of_the_verification_and_some_an_audit
 #[test]
 fn a_verification_that_finds_no_backup_fails_and_is_recorded_only_if_one_was_taken() {
     let mut c = with_vm();
-    let verify = Kind::VerifyVmBackups(VerifyVmBackups {
-        asked: Some(VerifyVmBackupsRequest {
-            vm: "vm1".into(),
-            ..VerifyVmBackupsRequest::default()
-        }),
-        uuid: drover_state::uuid_of(c.vm("vm1")).to_owned(),
-        store: "far".into(),
-    });
+    let verify = verification(&c, "vm1");
     for was_taken in [false, true] {
         if was_taken {
             backed_up(&mut c, "vm1");
