@@ -63,7 +63,7 @@ const fn of_backups(name: &'static str, steps: &'static [&'static dyn Action]) -
 
 const BACKUP: OperationKind = of_backups("backup", &[&backups::TAKE]);
 const BACKUP_RESTORE: OperationKind = of_backups("backup-restore", &[&backups::READ, &backups::Commit]);
-const BACKUP_ATTACHMENT: OperationKind = of_backups("backup-attachment", &[&backups::READ, &backups::Commit]);
+const BACKUP_ATTACHMENT: OperationKind = of_backups("backup-attachment", &[&backups::READ, &backups::Attach]);
 const BACKUP_MAINTENANCE: OperationKind = of_backups("backup-maintenance", &[&backups::MAINTAIN]);
 const BACKUP_VERIFICATION: OperationKind = of_backups("backup-verification", &[&backups::MAINTAIN]);
 const BACKUP_DELETION: OperationKind = OperationKind {

@@ -3,7 +3,8 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BackupSource, HostSpec, NetworkMapping, OperationState, ReadBackup, VmSpec, VmState, backup_job,
+    BackupSource, ExpireOperation, HostSpec, NetworkMapping, OperationState, ReadBackup, StepState, VmSpec,
+    VmState, backup_job,
 };
 use drover_state::{broken_references, uuid_of};
 
@@ -190,6 +191,8 @@ fn an_attachment_shares_no_folder_with_a_volume_that_has_taken_its_name() {
     let id = c.ok(attach_backup(&source, "vm1")).operation;
     c.ok(create_volume("vm1-data", "", MIB));
     end_job(&mut c, None);
+    assert_eq!(operation(&c, &id).state(), OperationState::Running);
+    c.ok(plugged(&c.state, None));
     assert_eq!(operation(&c, &id).state(), OperationState::Succeeded);
     let copy = c.state.volume(&spec(&c, "vm1").disks[1].volume).unwrap();
     assert_eq!(
@@ -197,6 +200,37 @@ fn an_attachment_shares_no_folder_with_a_volume_that_has_taken_its_name() {
         ("vm1-data-2", "vm1-data", "fast")
     );
     assert_ne!(c.state.volume("vm1-data").unwrap().stored_as(), "vm1-data");
+}
+
+#[test]
+fn an_attachment_ends_with_its_hot_plug_or_with_the_run_and_keeps_the_copy() {
+    let mut filled = with_vm();
+    let source = backed_up(&mut filled, "vm1");
+    let id = filled.ok(attach_backup(&source, "vm1")).operation;
+    end_job(&mut filled, None);
+    let waiting = operation(&filled, &id);
+    assert_eq!(
+        (waiting.state(), waiting.can_cancel),
+        (OperationState::Running, false)
+    );
+
+    let mut c = filled.clone();
+    c.ok(plugged(&c.state, Some(Code::DiskUnusable)));
+    assert_eq!(failure_of(&c, &id), Some(Code::DiskUnusable));
+    assert_eq!(operation(&c, &id).steps[0].state(), StepState::Done);
+    assert!(spec(&c, "vm1").disks.len() == 2 && removals(&c).is_empty());
+
+    let mut c = filled.clone();
+    let (_, revision) = c.state.operations_with_limited_waits().remove(0);
+    c.ok(Kind::ExpireOperation(ExpireOperation {
+        id: id.clone(),
+        abandoned: false,
+        revision,
+    }));
+    assert_eq!(failure_of(&c, &id), Some(Code::DeviceBusy));
+
+    halt(&mut filled, "vm1");
+    assert_eq!(operation(&filled, &id).state(), OperationState::Succeeded);
 }
 
 #[test]

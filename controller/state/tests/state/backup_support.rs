@@ -4,8 +4,8 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AddBackupStoreRequest, AttachVmBackup, AttachVmBackupRequest, BackupCredentials, BackupDisk, BackupJob,
     BackupJobResult, BackupSource, BackupStatus, BackupStore, CreateVmBackupRequest, HostSpec, JobUpdate,
-    OperationRecord, ReportJobRequest, RestoreVmBackup, RestoreVmBackupRequest, TakeBackup, VmBackup,
-    VmState, WatchDesiredRequest, backup_job, job,
+    OperationRecord, ReportJobRequest, ReportVmRequest, RestoreVmBackup, RestoreVmBackupRequest, TakeBackup,
+    VmBackup, VmDevice, VmDeviceState, VmDevices, VmState, WatchDesiredRequest, backup_job, job,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{HostView, State, backup_planner, host_of};
@@ -213,6 +213,33 @@ pub fn attach_backup(source: &BackupSource, to: &str) -> Kind {
         asked: Some(asked),
         source: Some(source.clone()),
         task: 0,
+    })
+}
+
+/// The report of vm1's host that the VM's last disk is plugged in, or why it is not.
+pub fn plugged(state: &State, failure: Option<Code>) -> Kind {
+    let vm = state.vm("vm1").unwrap();
+    let spec = vm.spec.as_ref().unwrap();
+    let disk = spec.disks.last().unwrap();
+    let reached = failure.map_or(VmDeviceState::Attached, |_| VmDeviceState::Failed);
+    let device = VmDevice {
+        slot: disk.slot,
+        volume: state.volume(&disk.volume).unwrap().stored_as().to_owned(),
+        state: reached.into(),
+        reason: failure.map(|code| ApiError::new(code, "said by the VMM").into()),
+        ..VmDevice::default()
+    };
+    Kind::ReportVm(ReportVmRequest {
+        host: host_of(vm).to_owned(),
+        vm: "vm1".into(),
+        epoch: drover_state::epoch_of(vm),
+        state: VmState::Running.into(),
+        devices: Some(VmDevices {
+            devices: vec![device],
+            revision: spec.devices_revision,
+            ..VmDevices::default()
+        }),
+        ..ReportVmRequest::default()
     })
 }
 

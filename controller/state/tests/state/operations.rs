@@ -23,7 +23,7 @@ use drover_state::{
 };
 
 use crate::backup_support::{
-    add_store, attach_backup, back_up, backed_up, backup_jobs, job_ended, restore_as,
+    add_store, attach_backup, back_up, backed_up, backup_jobs, job_ended, plugged, restore_as,
 };
 use crate::backups::{keep_three, next_run, set_policy};
 use crate::common::*;
@@ -180,6 +180,10 @@ fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
             ..ReportSnapshotRequest::default()
         };
         return Some((Kind::ReportSnapshot(removed), None));
+    }
+    let mut active = state.operations(true).into_iter();
+    if active.any(|found| found.record(state, &|_| None).kind == "backup-attachment") {
+        return Some((plugged(state, None), None));
     }
     let (operation, name) = state.images_to_remove().into_iter().next()?;
     let say = |failure: Option<ApiError>| {

@@ -10,10 +10,12 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::backup_job::Work;
-use drover_proto::v1::{AttachDisk, AttachVmBackup, BackupTask, ReadBackup, ReadBackupDisk, VmDisk, Volume};
+use drover_proto::v1::{
+    AttachDisk, AttachVmBackup, BackupTask, CommandResponse, ReadBackup, ReadBackupDisk, VmDisk, Volume,
+};
 use drover_proto::{ApiError, Code};
 
-use crate::apply::{Applied, Tx, applied};
+use crate::apply::{Applied, Tx};
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
 use crate::backups::tasks::{check_possible, new_task};
@@ -224,9 +226,15 @@ impl Tx<'_> {
     }
 
     /// The copies are writable, so that the guest can replay their journals. Their serial numbers follow from their names.
+    /// The response has the VM, and an answer with each volume.
     fn attach_filled(&mut self, to: &str, task: &BackupTask) -> Applied {
         let labels = spec_of(self.known_vm("to", to)?).labels.clone();
+        let mut answers = Vec::new();
         for volume in self.install_volumes(task, &labels)?.into_values() {
+            answers.push(CommandResponse {
+                volume: self.state.volume(&volume).cloned(),
+                ..CommandResponse::default()
+            });
             let disk = VmDisk {
                 volume,
                 ..VmDisk::default()
@@ -242,6 +250,9 @@ impl Tx<'_> {
                 return Err(ApiError::new(Code::PoolNotFound, message).field("to"));
             }
         }
-        Ok(applied())
+        Ok(CommandResponse {
+            answers,
+            ..self.vm_response(to, true)
+        })
     }
 }

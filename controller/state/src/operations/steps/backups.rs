@@ -1,13 +1,19 @@
 //! The steps of backups. `StoredStep.number` is that of the task, which `crate::backups::tasks` describes.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{BackupTask, CommandResponse, EndBackupTask, StepState, StoredOperation, StoredStep};
+use drover_proto::v1::{
+    BackupTask, CommandResponse, EndBackupTask, StepState, StoredOperation, StoredStep, VmDeviceState,
+};
+use drover_proto::{ApiError, Code, text};
 
-use super::action::{Action, Layer, ProgressSource, Status, Work, add_subject, add_vm};
+use super::action::{
+    Action, Claim, Layer, OwnVms, ProgressSource, Status, Work, add_subject, add_vm, bind_vm, cancelled,
+    vm_of,
+};
 use crate::backups::tasks::{host_for, is_passing};
 use crate::operations::conflicts::{Intent, is_free};
-use crate::state::State;
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, job_id, staged};
+use crate::state::{State, host_of, occupies, spec_of};
 
 /// A step whose work is a task.
 pub(crate) struct Task {
@@ -92,6 +98,11 @@ impl Action for Task {
         }
     }
 
+    /// Contents that were committed stay with their VM.
+    fn claim(&self, state: &State, _: &OwnVms, step: &StoredStep) -> Claim {
+        task_of(state, step).map_or(Claim::Taken, |_| Claim::Own)
+    }
+
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
         let task = task_of(state, step)?;
         // A task without a failure of its own has waited too long.
@@ -130,6 +141,85 @@ impl Action for Commit {
     }
 
     fn bind(&self, _: &State, _: &CommandResponse, _: &mut StoredOperation, _: usize) {}
+
+    fn layer(&self) -> Layer {
+        Layer::Vm
+    }
+}
+
+/// Like [`Commit`], and then waits until a VM that runs has the disks. They stay in its specification if the hot-plug fails,
+/// as after `AttachDisk`.
+pub(crate) struct Attach;
+
+impl Action for Attach {
+    fn name(&self) -> &'static str {
+        "attach-backup"
+    }
+
+    fn title(&self, _: &StoredStep) -> String {
+        "attach the disks to the VM".to_owned()
+    }
+
+    fn start(&self, state: &State, operation: &StoredOperation) -> Option<Kind> {
+        Commit.start(state, operation)
+    }
+
+    fn bind(&self, _: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
+        let Some(vm) = &response.vm else { return };
+        bind_vm(vm, operation, at);
+        // A copy has another name than planned if a user has taken that one meanwhile.
+        operation
+            .subjects
+            .retain(|subject| !subject.starts_with("volume/"));
+        for volume in response.answers.iter().flat_map(|answer| &answer.volume) {
+            add_subject(operation, "volume", &volume.name);
+        }
+    }
+
+    fn examine(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Status {
+        let Some(vm) = vm_of(state, step).filter(|vm| !vm.deleting) else {
+            return cancelled(format!("{} was deleted", step.name));
+        };
+        let awaited = spec_of(vm).disks.iter().filter(|disk| {
+            let is_copy = operation.subjects.contains(&format!("volume/{}", disk.volume));
+            is_copy && disk.detach_revision == 0 && occupies(vm)
+        });
+        let mut status = Status::Done;
+        for disk in awaited {
+            let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
+            let device = devices.find(|device| device.volume == disk.volume);
+            match device.map(|device| (device.state(), &device.reason)) {
+                Some((VmDeviceState::Attached, _)) => {}
+                Some((VmDeviceState::Failed, Some(why))) => {
+                    let message = text![
+                        format!("the hot-plug of volume {} has failed: ", disk.volume),
+                        why,
+                        format!("; {} keeps the copies until you detach them", step.name)
+                    ];
+                    return Status::Failed(message.into_reason(&why.code));
+                }
+                _ => status = Status::Committed,
+            }
+        }
+        status
+    }
+
+    fn work(&self, state: &State, step: &StoredStep) -> Work {
+        let Some(vm) = vm_of(state, step) else {
+            return Work::default();
+        };
+        let message = format!(
+            "{} has not confirmed the hot-plug; {} keeps the copies until you detach them",
+            host_of(vm),
+            step.name
+        );
+        Work {
+            host: host_of(vm).to_owned(),
+            waits_for: Some(ApiError::new(Code::DeviceBusy, message).to_reason()),
+            is_limited: true,
+            ..Work::default()
+        }
+    }
 
     fn layer(&self) -> Layer {
         Layer::Vm
