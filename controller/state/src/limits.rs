@@ -22,6 +22,8 @@ pub const OPERATIONS_OF_TEAM_USER_MAX: usize = 256;
 pub const OPERATIONS_ENDED_MAX: usize = 1_000;
 /// The share of one user whose roles are for some VMs only. All its active operations can end together and still be read.
 pub const OPERATIONS_ENDED_OF_TEAM_USER_MAX: usize = OPERATIONS_OF_TEAM_USER_MAX;
+/// The share of scheduled backups and their maintenance. `ctl backup status` keeps the result of each VM in any case.
+pub const OPERATIONS_ENDED_SCHEDULED_MAX: usize = OPERATIONS_ENDED_MAX / 5;
 /// Active operations that one user has begun with `BeginOperation`.
 pub const CLIENT_OPERATIONS_OF_USER_MAX: usize = 32;
 /// Steps of an operation: enough for a validation with a VM, a volume and a snapshot on each host.

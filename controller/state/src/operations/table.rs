@@ -5,6 +5,7 @@ use drover_proto::{ApiError, Code, text};
 
 use crate::fields::quoted;
 use crate::state::State;
+use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP};
 use crate::state::collections::{Row, Tag};
 
 /// The tags of operations.
@@ -23,6 +24,8 @@ pub(crate) enum OperationBy {
     Ended,
     /// The same for one user whose roles are for some VMs only.
     EndedOfTeamUser,
+    /// The same for the backups and the maintenance that the leader has scheduled.
+    EndedScheduled,
     /// The UUID of one of its VMs.
     Vm,
     /// The ID of a migration that is a part of it.
@@ -51,6 +54,7 @@ impl Row for StoredOperation {
             tags.extend(is_client_driven(self).then_some((OperationBy::Client, "", 0)));
         } else {
             tags.push((OperationBy::Ended, "", self.end_event));
+            tags.extend(is_scheduled(self).then_some((OperationBy::EndedScheduled, "", self.end_event)));
             if self.of_team {
                 tags.push((
                     OperationBy::EndedOfTeamUser,
@@ -68,6 +72,11 @@ pub(crate) fn is_active(operation: &StoredOperation) -> bool {
         operation.state(),
         OperationState::Running | OperationState::Undoing
     )
+}
+
+fn is_scheduled(operation: &StoredOperation) -> bool {
+    let is_of_backups = |step: &StoredStep| [TAKE_STEP, MAINTAIN_STEP].contains(&step.action.as_str());
+    operation.requested_by == "leader" && operation.steps.iter().any(is_of_backups)
 }
 
 pub(crate) fn is_client_driven(operation: &StoredOperation) -> bool {

@@ -7,7 +7,7 @@ use drover_proto::v1::{
     ConfirmHostOffRequest, MaintainBackups, OperationState, RemoveBackupStoreRequest, RenameVmRequest,
     SetBackupPolicyRequest, StateSnapshot, VerifyVmBackups, VerifyVmBackupsRequest, backup_job,
 };
-use drover_state::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS};
+use drover_state::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATIONS_ENDED_SCHEDULED_MAX};
 use drover_state::{State, rows_visited};
 use prost::Message;
 
@@ -290,6 +290,30 @@ fn the_commands_of_a_run_read_no_more_in_a_larger_cluster() {
         [measured(Some(run)), measured(None)]
     };
     assert_eq!(visits(2), visits(20));
+}
+
+#[test]
+fn scheduled_backups_have_only_a_share_of_the_history() {
+    let mut c = with_vm();
+    backed_up(&mut c, "vm1");
+    c.ok(set_policy(|_| ()));
+    for _ in 0..OPERATIONS_ENDED_SCHEDULED_MAX + 5 {
+        let run = next_run(&mut c);
+        c.ok(run);
+        let command = drover_proto::v1::Command {
+            now_ms: c.now_ms,
+            caller: "leader".into(),
+            kind: drover_state::backup_planner::plan(&c.state, c.now_ms, true).pop(),
+            ..Default::default()
+        };
+        assert_eq!(drover_state::apply(&mut c.state, &command).0.error, None);
+        end_job(&mut c, None);
+    }
+    assert_eq!(
+        c.state.operations(false).len(),
+        OPERATIONS_ENDED_SCHEDULED_MAX + 1
+    );
+    assert!(c.state.operation("o1").is_some() && c.state.operation("o2").is_none());
 }
 
 #[test]

@@ -4,7 +4,10 @@ use drover_proto::Code;
 use drover_proto::v1::{OperationState, Reason, StepState, StoredOperation, StoredStep, Vm};
 
 use crate::apply::{Tx, reason};
-use crate::limits::{OPERATION_STEPS_KEPT_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_ENDED_OF_TEAM_USER_MAX};
+use crate::limits::{
+    OPERATION_STEPS_KEPT_MAX, OPERATIONS_ENDED_MAX, OPERATIONS_ENDED_OF_TEAM_USER_MAX,
+    OPERATIONS_ENDED_SCHEDULED_MAX,
+};
 use crate::operations::outcome;
 use crate::operations::table::{OperationBy, id_of};
 use crate::state::{State, spec_of};
@@ -41,7 +44,7 @@ impl Tx<'_> {
         self.state.operations.insert(operation.number, operation);
     }
 
-    /// Moves an operation into the history, and drops the one that ended first if that, or its user's share, is full.
+    /// Moves an operation into the history, and drops the one that ended first if that, or its share, is full.
     pub(super) fn finish_operation(&mut self, mut operation: StoredOperation) {
         let state = outcome(operation.reason.as_ref());
         let result = match (state, &operation.reason) {
@@ -78,6 +81,9 @@ impl Tx<'_> {
             &user,
             OPERATIONS_ENDED_OF_TEAM_USER_MAX,
         );
+        if !self.state.backups.stores.is_empty() {
+            self.drop_oldest_operations(OperationBy::EndedScheduled, "", OPERATIONS_ENDED_SCHEDULED_MAX);
+        }
         self.drop_oldest_operations(OperationBy::Ended, "", OPERATIONS_ENDED_MAX);
     }
 
