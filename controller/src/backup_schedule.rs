@@ -1,8 +1,9 @@
 //! When a backup policy runs. Pure, but outside `apply`, because the rules of time zones change with the version.
 //!
 //! The latest scheduled time after a policy's `since_ms` is due, so missed runs become one, and a new leader repeats none.
-//! After a large step back, `since_ms` follows the clock, but the times of the last two runs are not due again. A time of day
-//! that daylight saving skips is late by the length of the gap. One that it repeats counts the first time.
+//! A step back moves `since_ms` with the clock. The times of the last two runs are not due again, and neither is a time that
+//! would follow the last run after less than half of its usual interval. A time of day that daylight saving skips is late by the
+//! length of the gap. One that it repeats counts the first time.
 
 use drover_proto::v1::{AdvanceBackupPolicy, BackupPolicy, StoredBackupPolicy};
 use drover_proto::{ApiError, Code};
@@ -87,7 +88,9 @@ pub(crate) fn advance(stored: &StoredBackupPolicy, now_ms: u64) -> Option<Advanc
     } else {
         let run_ms = latest_run_ms(policy, now_ms).filter(|run_ms| *run_ms > stored.since_ms)?;
         let has_run = [policy.last_run_ms, stored.previous_run_ms].contains(&run_ms);
-        (run_ms, !has_run)
+        let interval_ms = latest_run_ms(policy, run_ms - 1).map_or(0, |before_ms| run_ms - before_ms);
+        let is_early = stored.since_ms < policy.last_run_ms && run_ms - stored.since_ms < interval_ms / 2;
+        (run_ms, !has_run && !is_early)
     };
     Some(AdvanceBackupPolicy {
         name: policy.name.clone(),
@@ -184,6 +187,20 @@ mod tests {
             runs(&mut stored, "2026-12-31T20:00", "2027-01-03T03:00"),
             [ms("2027-01-03T02:00")]
         );
+    }
+
+    #[test]
+    fn a_step_back_over_many_runs_neither_doubles_nor_skips_the_next_one() {
+        for (from, to, next) in [
+            ("2027-01-09T03:00", "2027-01-02T01:00", "2027-01-03T02:00"),
+            ("2027-01-10T01:00", "2027-01-02T03:00", "2027-01-02T03:00"),
+        ] {
+            let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
+            assert_eq!(runs(&mut stored, "2027-01-01T00:00", from).len(), 9);
+            // `SetClock` does this.
+            stored.since_ms -= ms(from) - ms(to);
+            assert_eq!(runs(&mut stored, to, "2027-01-04T00:00")[0], ms(next));
+        }
     }
 
     #[test]

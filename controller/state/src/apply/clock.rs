@@ -113,6 +113,14 @@ impl State {
             .collect();
         self.visit_times(|time_ms| *time_ms = new(*time_ms));
         self.removed_hosts.extend(rejoined);
+        // After a step back over a policy's last run, the time since that run keeps its length.
+        if !self.backups.policies.is_empty() {
+            for stored in self.backups.policies.values_mut() {
+                if stored.since_ms > to_ms {
+                    stored.since_ms = stored.since_ms.saturating_sub(from_ms.saturating_sub(to_ms));
+                }
+            }
+        }
         self.clock.set_back_ms = self
             .clock
             .set_back_ms

@@ -317,6 +317,23 @@ fn scheduled_backups_have_only_a_share_of_the_history() {
 }
 
 #[test]
+fn the_time_since_a_run_keeps_its_length_when_the_clock_steps_back_over_it() {
+    let mut c = with_vm();
+    c.ok(set_policy(|_| ()));
+    let run = next_run(&mut c);
+    let run_ms = c.now_ms;
+    c.ok(run);
+    c.ok(Kind::SetClock(drover_proto::v1::SetClock {
+        offset_ms: -3_600_000,
+        ..Default::default()
+    }));
+    assert_eq!(
+        c.state.backup_policies().next().unwrap().since_ms,
+        run_ms - HOUR_MS
+    );
+}
+
+#[test]
 fn a_vm_is_overdue_after_two_runs_without_a_good_backup() {
     let mut c = with_vm();
     c.ok(set_policy(|_| ()));
