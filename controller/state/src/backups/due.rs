@@ -108,10 +108,18 @@ pub(crate) fn scheduled_task(state: &State, asked: &ScheduleBackup, now_ms: u64)
     (!must_queue).then_some(task)
 }
 
+/// Whether the last pruning has not succeeded, and a policy will try it again.
+pub(crate) fn is_pruning_failing(state: &State, record: &BackupRecord) -> bool {
+    !record.last_pruner.is_empty() && !retention(state, &record.store, &record.uuid).is_empty()
+}
+
 /// The maintenance that is due, and whether it prunes.
 pub(crate) fn maintenance(state: &State, record: &BackupRecord, now_ms: u64) -> Option<(Work, bool)> {
-    let prunes = record.needs_pruning && !retention(state, &record.store, &record.uuid).is_empty();
     let check = daily_check(state, record, now_ms);
+    // A job has one result. So while pruning fails, the check has a job of its own, and pruning follows.
+    let is_deferred = check.is_some() && is_pruning_failing(state, record);
+    let prunes =
+        record.needs_pruning && !is_deferred && !retention(state, &record.store, &record.uuid).is_empty();
     let verify_parts = check.unwrap_or(0);
     let work = MaintainBackups {
         verify_parts,

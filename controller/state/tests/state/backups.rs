@@ -379,6 +379,35 @@ fn each_day_has_its_retention_and_its_part_of_the_verification_and_some_an_audit
 }
 
 #[test]
+fn verification_advances_while_pruning_fails_and_does_not_hide_that_failure() {
+    let mut c = with_vm();
+    c.ok(set_policy(|policy| {
+        keep_three(policy);
+        policy.verify_days = 5;
+    }));
+    let (mut parts, mut prunings) = (Vec::new(), 0);
+    for _ in 0..3 {
+        // The daily check is due a day after the last one began.
+        c.now_ms += HOUR_MS;
+        begin_run(&mut c);
+        while let Some(job) = backup_jobs(&c.state).pop() {
+            let mut failure = None;
+            if let Some(backup_job::Work::Maintain(work)) = &job.1.work {
+                if work.retention.is_empty() {
+                    parts.push(work.verify_part);
+                } else {
+                    (failure, prunings) = (Some(Code::StoreFull), prunings + 1);
+                }
+            }
+            c.ok(job_ended(&job, failure));
+            assert_eq!(status(&c, "vm1").maintenance_failure.is_some(), prunings > 0);
+            plan_after(&mut c, 0);
+        }
+    }
+    assert_eq!((parts, prunings), (vec![1, 2], 3));
+}
+
+#[test]
 fn a_verification_that_finds_no_backup_fails_and_is_recorded_only_if_one_was_taken() {
     let mut c = with_vm();
     let verify = verification(&c, "vm1");

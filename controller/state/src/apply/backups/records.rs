@@ -6,6 +6,7 @@ use drover_proto::v1::{BackupRecord, BackupTask, MaintainBackups, Reason, Vm, Vm
 use drover_proto::{Code, text};
 
 use crate::apply::Tx;
+use crate::backups::due::is_pruning_failing;
 use crate::limits::DELETED_BACKUP_RECORDS_MAX;
 use crate::reasons::with_code;
 use crate::state::backups::{RecordBy, TaskBy, work_of};
@@ -127,6 +128,8 @@ impl Tx<'_> {
     /// `newest`: the ID of the newest backup that is left.
     pub(super) fn note_maintenance(&mut self, task: &BackupTask, work: &MaintainBackups, newest: &str) {
         let now_ms = self.now_ms;
+        let known = self.state.backups.record(&task.uuid, &task.store);
+        let is_unpruned = !task.prunes && known.is_some_and(|record| is_pruning_failing(self.state, record));
         let record = self.record_mut(task);
         if (record.last_good.as_ref()).is_some_and(|last| work.delete.contains(&last.id)) {
             record.last_good = task.remaining.clone().filter(|remaining| remaining.id == newest);
@@ -145,10 +148,10 @@ impl Tx<'_> {
             record.verified_backup = std::mem::take(&mut record.verifying_backup);
             record.verified_parts = 0;
         }
-        // An intact part says nothing about the damaged one.
+        // An intact part says nothing about the damaged one, and a verification nothing about pruning.
         record
             .maintenance_failure
-            .take_if(|why| ends_round || !is_damage(why));
+            .take_if(|why| if is_damage(why) { ends_round } else { !is_unpruned });
     }
 
     pub(super) fn note_task_failure(&mut self, task: &BackupTask, why: Reason) {

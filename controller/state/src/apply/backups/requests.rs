@@ -8,7 +8,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 use crate::apply::{Applied, Tx, applied};
-use crate::backups::due::{daily_check, scheduled_task};
+use crate::backups::due::{daily_check, is_pruning_failing, scheduled_task};
 use crate::backups::settings::check_freeze;
 use crate::backups::tasks::{host_for, is_fatal, new_task};
 use crate::backups::{backups_not_found, checked_backup};
@@ -95,6 +95,7 @@ impl Tx<'_> {
         };
         let known = state.backups.record(&task.uuid, &task.store);
         let is_checked = known.is_some_and(|record| daily_check(state, record, now_ms).is_some());
+        let defers_pruning = !task.prunes && known.is_some_and(|record| is_pruning_failing(state, record));
         let (policies, event) = (state.backups.policies.clone(), state.next_event);
         let record = self.record_mut(&task);
         match policies.get(&task.policy) {
@@ -109,7 +110,8 @@ impl Tx<'_> {
                 });
             }
             None => {
-                (record.needs_pruning, record.maintained_event) = (false, event);
+                record.needs_pruning &= defers_pruning;
+                record.maintained_event = event;
                 if is_checked {
                     record.checked_ms = now_ms;
                 }
