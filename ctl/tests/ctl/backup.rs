@@ -218,6 +218,8 @@ fn a_restore_needs_confirmation_only_if_it_replaces_disks() {
         [&*sent.backup, &*sent.pool, &*sent.networks[0].to],
         ["1a2b3c4d", "fast", "test"]
     );
+    succeeds(&fake, "backup restore web@1a2b3c4d --network lan=");
+    assert_eq!(fake.state().backups.restores.pop().unwrap().networks[0].to, "");
 }
 
 #[test]

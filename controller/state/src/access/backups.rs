@@ -3,13 +3,14 @@
 
 use std::borrow::Cow;
 
-use drover_proto::rpc;
 use drover_proto::v1::{AttachVmBackup, RestoreVmBackup, RestoreVmBackupRequest};
+use drover_proto::{ApiError, Code, rpc};
 
 use super::scope::{Scope, Scoped};
 use super::targets::{Target, groups, initrd, network, new_vm, one_of, vm};
 use crate::backups::backups_not_found;
 use crate::backups::saved::source_uuid;
+use crate::fields::quoted;
 use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
 use crate::state::State;
 
@@ -67,10 +68,22 @@ pub(crate) fn attachment_scope<'a>(state: &'a State, attach: &'a AttachVmBackup)
     unless_pool(&asked.pool, vec![source, vm(state, "to", &asked.to)])
 }
 
-/// The network in which a restore puts the NICs that were in `from`.
+/// The network in which a restore puts the NICs that were in `from`. Empty: it leaves them out.
 pub(crate) fn mapped<'a>(asked: &'a RestoreVmBackupRequest, from: &'a str) -> &'a str {
     let mapping = asked.networks.iter().find(|mapping| mapping.from == from);
     mapping.map_or(from, |mapping| mapping.to.as_str())
+}
+
+/// The refusal is the same whether or not the network exists.
+fn restored_network<'a>(state: &'a State, name: &str) -> Target<'a> {
+    let message = format!(
+        "none of your VMs is in network {}; choose another one with `--network OLD=NEW`, omit the NICs with `--network OLD=` (REST: `networks`), or ask an operator of the whole cluster to restore the backup",
+        quoted(name)
+    );
+    Target {
+        refusal: ApiError::new(Code::NetworkNotFound, message).field("networks"),
+        ..network(state, "networks", name)
+    }
 }
 
 pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) -> Scope<'a> {
@@ -93,7 +106,11 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
         targets.extend(groups(state, "backup", &saved.rules, &[]));
     }
     let networks = saved.nics.iter().map(|nic| mapped(asked, &nic.network));
-    targets.extend(networks.map(|name| network(state, "networks", name)));
+    targets.extend(
+        networks
+            .filter(|name| !name.is_empty())
+            .map(|name| restored_network(state, name)),
+    );
     targets.extend(initrd(state, "backup", &saved.initrd));
     unless_pool(&asked.pool, targets)
 }

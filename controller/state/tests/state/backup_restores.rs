@@ -297,6 +297,31 @@ fn a_team_gains_no_label_network_or_image_through_a_backup() {
 }
 
 #[test]
+fn a_team_restores_a_deleted_vm_without_the_network_that_it_has_lost() {
+    let (mut c, token, mut source) = team_with_backup();
+    c.ok(create_network("net", 5, ""));
+    saved_spec(&mut source).nics.push(drover_proto::v1::VmNic {
+        network: "net".into(),
+        slot: 2,
+        ..Default::default()
+    });
+    halt(&mut c, "vm1");
+    c.ok(delete("vm1"));
+    let fault = by_ada(&mut c, &token, restore_as(&source, "")).unwrap_err();
+    assert!(fault.message.contains("`--network OLD=`"), "{fault}");
+    let without_nics = restore_backup(&source, |asked| {
+        asked.networks.push(NetworkMapping {
+            from: "net".into(),
+            to: String::new(),
+        });
+    });
+    by_ada(&mut c, &token, without_nics).unwrap();
+    end_job(&mut c, None);
+    let restored = spec(&c, "vm1");
+    assert_eq!((restored.disks.len(), restored.nics.len()), (1, 0));
+}
+
+#[test]
 fn a_team_loses_the_backups_with_their_vm_even_during_a_restore_and_after_its_deletion() {
     let (mut c, token, source) = team_with_backup();
     let id = by_ada(&mut c, &token, restore_as(&source, "vm2"))

@@ -58,7 +58,12 @@ fn parse_mapping(text: &str) -> std::result::Result<v1::NetworkMapping, String> 
     let (from, to) = text.split_once('=').ok_or("expected OLD=NEW, e.g. lan=test")?;
     Ok(v1::NetworkMapping {
         from: parse_name(from)?,
-        to: parse_name(to)?,
+        // Without a new network, the NICs are left out.
+        to: if to.is_empty() {
+            String::new()
+        } else {
+            parse_name(to)?
+        },
     })
 }
 

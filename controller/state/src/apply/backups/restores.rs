@@ -310,11 +310,12 @@ impl Tx<'_> {
                     format!("networks maps {from}, but the backup has no NIC in that network; omit it");
                 return Err(invalid("networks", message));
             }
-            if self.state.network(to).is_none() {
+            if !to.is_empty() && self.state.network(to).is_none() {
                 let message = format!("network {} not found; create it first", quoted(to));
                 return Err(ApiError::new(Code::NetworkNotFound, message).field("networks"));
             }
         }
+        spec.nics.retain(|nic| !mapped(asked, &nic.network).is_empty());
         for nic in &mut spec.nics {
             nic.network = mapped(asked, &nic.network).to_owned();
             if self.state.network(&nic.network).is_some() {
