@@ -223,6 +223,33 @@ fn a_restore_needs_confirmation_only_if_it_replaces_disks() {
 }
 
 #[test]
+fn a_restore_warns_of_a_kernel_that_some_hosts_lack() {
+    let fake = cluster();
+    let restored = vm("vm1", v1::VmState::Stopped);
+    fake.state().vms.insert("vm1".to_owned(), (restored, vec![]));
+    let host = |image: &str| v1::Host {
+        spec: Some(v1::HostSpec {
+            images: vec![v1::Image {
+                name: image.to_owned(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    for (second, warns) in [("probe", false), ("other", true)] {
+        fake.state().hosts = vec![host("probe"), host(second)];
+        fake.state().operation = vec![operation(Succeeded)];
+        let ended = succeeds(&fake, "backup restore shop@latest --as vm1");
+        assert_eq!(
+            ended.stderr.contains("image probe is on only 1 of 2 hosts"),
+            warns,
+            "{ended:?}"
+        );
+    }
+}
+
+#[test]
 fn a_list_names_what_could_not_be_read() {
     let fake = cluster();
     fake.state().backups.listing.problems =

@@ -125,6 +125,21 @@ fn a_new_cluster_gets_the_vm_with_its_identity_its_network_and_its_kernel() {
 }
 
 #[test]
+fn an_event_names_the_hosts_that_lack_a_restored_kernel() {
+    let mut c = with_vm();
+    let mut source = backed_up(&mut c, "vm1");
+    for (kernel, is_missing) in [("probe", false), ("lost", true)] {
+        let mut c = c.clone();
+        saved_spec(&mut source).kernel = kernel.into();
+        c.ok(restore_as(&source, "vm2"));
+        let events = c.events_of(job_ended(&only_job(&c), None));
+        let is_told =
+            |event: &String| event.starts_with("backup.image_missing") && event.contains("to host2, host3;");
+        assert_eq!(events.iter().any(is_told), is_missing, "{events:?}");
+    }
+}
+
+#[test]
 fn a_mapped_network_keeps_the_mac_and_gives_another_address() {
     let mut old = with_vm();
     let source = backed_up(&mut old, "vm1");

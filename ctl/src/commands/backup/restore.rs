@@ -8,6 +8,7 @@ use crate::client::RetryPolicy;
 use crate::commands::{Session, parse_name};
 use crate::confirm::confirm;
 use crate::failure::Result;
+use crate::output::Output;
 use crate::units::instant;
 
 /// `ctl backup restore …`
@@ -87,7 +88,37 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
         keep_identity: args.keep_identity,
     };
     let started = Work::start::<rpc::RestoreVmBackup>(session, request, &args.work).await?;
-    started.report(&done).await
+    let Some(ended) = started.finish().await? else {
+        return Ok(());
+    };
+    // The restored VM follows the backup's VM.
+    let mut subjects = ended.subjects.iter().rev();
+    if let Some(name) = subjects.find_map(|subject| subject.strip_prefix("vm/")) {
+        // The restore has succeeded, so errors do not matter here. Teams may not read the hosts.
+        let _ = warn_of_missing_images(session, name).await;
+    }
+    session.out.done(&ended, &done)
+}
+
+/// A restore creates a missing kernel or initrd on only one host.
+async fn warn_of_missing_images(session: &Session, name: &str) -> Result<()> {
+    let spec = session.client.vm(name).await?.spec.unwrap_or_default();
+    for image in [&spec.kernel, &spec.initrd]
+        .into_iter()
+        .filter(|image| !image.is_empty())
+    {
+        let hosts = session.client.hosts(RetryPolicy::default()).await?;
+        let specs = hosts.iter().flat_map(|host| &host.spec);
+        let having = specs.filter(|host| host.images.iter().any(|known| known.name == *image));
+        // The host of the restore may not have reported it yet.
+        let (having, all) = (having.count().max(1), hosts.len());
+        if having < all {
+            Output::warn(&format!(
+                "image {image} is on only {having} of {all} hosts, so {name} cannot migrate or fail over to the others; find it with `ctl image list`, and run `ctl image import` with that host's file"
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Prompts if the cluster has the backup's VM. It is found by its UUID, because it may have been renamed.

@@ -14,9 +14,12 @@ use crate::backups::due::retention;
 use crate::backups::saved::{checked_backup, is_backup_id};
 use crate::backups::settings::store_fault;
 use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal};
+use crate::fields::listed;
+use crate::hosts::host_name;
 use crate::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX};
 use crate::state::backups::{TaskBy, is_read, job_id, staged, work_mut, work_of};
 use crate::state::{State, epoch_of, occupies, spec_of};
+use crate::storage::images::image_on;
 use crate::storage::stored_names::free_name;
 use crate::vms::slots::assign_slots;
 use crate::vms::uuid::uuid_of;
@@ -274,7 +277,10 @@ impl Tx<'_> {
                 }
                 self.note_maintenance(&task, work, newest.unwrap_or_default());
             }
-            Work::Read(_) => {
+            Work::Read(read) => {
+                for disk in read.disks.iter().filter(|disk| !disk.image.is_empty()) {
+                    self.note_missing_image(&disk.image, &task.host);
+                }
                 (task.host, task.filled) = (String::new(), true);
                 self.state.backups.tasks.insert(task.number, task);
                 return Ok(applied());
@@ -282,6 +288,20 @@ impl Tx<'_> {
         }
         self.state.backups.tasks.remove(&task.number);
         Ok(applied())
+    }
+
+    /// A restore creates an image only on the host of its job, which may not have reported it yet.
+    fn note_missing_image(&mut self, image: &str, filler: &str) {
+        let without = self.state.hosts().filter(|host| image_on(host, image).is_none());
+        let others = without.map(host_name).filter(|name| *name != filler);
+        let others: Vec<String> = others.map(str::to_owned).collect();
+        if !others.is_empty() {
+            let message = format!(
+                "a restored VM boots image {image}, and cannot start on, migrate to or fail over to {}; run `ctl image import` on {filler} with that file from its images folder",
+                listed(&others)
+            );
+            self.event("backup.image_missing", format!("image/{image}"), message);
+        }
     }
 
     pub(in crate::apply) fn end_backup_task(&mut self, end: &EndBackupTask) -> Applied {
