@@ -116,7 +116,20 @@ fn registered(state: &State, host: &Host) -> Vec<HostCheck> {
         .into_iter()
         .chain(tsc(state, host))
         .chain(mtu)
+        .chain(backups(&spec, state.backup_stores().next().is_some()))
         .collect()
+}
+
+/// `None`: the cluster has no backup store.
+fn backups(spec: &HostSpec, has_store: bool) -> Option<HostCheck> {
+    has_store.then(|| match spec.supports_backups {
+        true => HostCheck::ok("backups", "its agent supports backups"),
+        false => HostCheck::warning(
+            "backups",
+            "it cannot take or restore backups, so the VMs that run here get none",
+            "install drover-backup and the current drover-agent there",
+        ),
+    })
 }
 
 /// `None`: the host does not report its TSC.
@@ -283,6 +296,21 @@ mod tests {
         );
         assert!(offset(7_000).unwrap().contains("3000 ms behind"));
         assert!(offset(17_000).unwrap().contains("2000 ms ahead"));
+    }
+
+    #[test]
+    fn a_host_without_backups_is_a_warning_only_while_a_store_exists() {
+        let result = |supports_backups, has_store| {
+            let spec = HostSpec {
+                supports_backups,
+                ..HostSpec::default()
+            };
+            backups(&spec, has_store).map(|check| check.result())
+        };
+        assert_eq!(
+            [result(false, false), result(false, true), result(true, true)],
+            [None, Some(CheckResult::Warning), Some(CheckResult::Ok)]
+        );
     }
 
     #[test]
