@@ -5,8 +5,8 @@
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AttachVmBackup, AttachVmBackupRequest, DeleteVmBackup, DeleteVmBackupRequest, OperationRecord,
-    RestoreVmBackup, RestoreVmBackupRequest, VerifyVmBackups, VerifyVmBackupsRequest,
+    AttachVmBackup, AttachVmBackupRequest, BackupSource, DeleteVmBackup, DeleteVmBackupRequest,
+    OperationRecord, RestoreVmBackup, RestoreVmBackupRequest, VerifyVmBackups, VerifyVmBackupsRequest,
 };
 
 use super::catalog::{Catalog, no_backup};
@@ -14,6 +14,24 @@ use super::stores::name_of;
 use crate::api::calls::on_leader::Call;
 
 type Begun = Result<OperationRecord, ApiError>;
+
+/// Finds the backup of a VM, and proposes the `command` that reads it.
+async fn read_backup(
+    call: &Call,
+    request_id: &str,
+    store: &str,
+    vm: &str,
+    backup: &str,
+    command: impl Fn(Option<BackupSource>) -> Kind,
+) -> Begun {
+    call.linearize().await?;
+    if let Some(first) = call.first_answer(request_id, command(None)) {
+        return first;
+    }
+    let catalog = Catalog::new(call, store)?;
+    let source = catalog.source(vm, backup).await?;
+    call.change(request_id, command(Some(source))).await
+}
 
 pub(crate) async fn restore(call: Call, mut asked: RestoreVmBackupRequest) -> Begun {
     let request_id = std::mem::take(&mut asked.request_id);
@@ -24,13 +42,15 @@ pub(crate) async fn restore(call: Call, mut asked: RestoreVmBackupRequest) -> Be
             task: 0,
         })
     };
-    call.linearize().await?;
-    if let Some(first) = call.first_answer(&request_id, command(None)) {
-        return first;
-    }
-    let catalog = Catalog::new(&call, &asked.store)?;
-    let source = catalog.source(&asked.vm, &asked.backup).await?;
-    call.change(&request_id, command(Some(source))).await
+    read_backup(
+        &call,
+        &request_id,
+        &asked.store,
+        &asked.vm,
+        &asked.backup,
+        command,
+    )
+    .await
 }
 
 pub(crate) async fn attach(call: Call, mut asked: AttachVmBackupRequest) -> Begun {
@@ -42,13 +62,15 @@ pub(crate) async fn attach(call: Call, mut asked: AttachVmBackupRequest) -> Begu
             task: 0,
         })
     };
-    call.linearize().await?;
-    if let Some(first) = call.first_answer(&request_id, command(None)) {
-        return first;
-    }
-    let catalog = Catalog::new(&call, &asked.store)?;
-    let source = catalog.source(&asked.vm, &asked.backup).await?;
-    call.change(&request_id, command(Some(source))).await
+    read_backup(
+        &call,
+        &request_id,
+        &asked.store,
+        &asked.vm,
+        &asked.backup,
+        command,
+    )
+    .await
 }
 
 pub(crate) async fn delete(call: Call, mut asked: DeleteVmBackupRequest) -> Begun {
