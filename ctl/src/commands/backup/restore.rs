@@ -103,10 +103,10 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
 /// A restore creates a missing kernel or initrd on only one host.
 async fn warn_of_missing_images(session: &Session, name: &str) -> Result<()> {
     let spec = session.client.vm(name).await?.spec.unwrap_or_default();
-    for image in [&spec.kernel, &spec.initrd]
-        .into_iter()
-        .filter(|image| !image.is_empty())
-    {
+    for image in [&spec.kernel, &spec.initrd] {
+        if image.is_empty() {
+            continue;
+        }
         let hosts = session.client.hosts(RetryPolicy::default()).await?;
         let specs = hosts.iter().flat_map(|host| &host.spec);
         let having = specs.filter(|host| host.images.iter().any(|known| known.name == *image));
