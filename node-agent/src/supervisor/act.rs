@@ -335,7 +335,8 @@ async fn destroy(context: &Context, vmm: &VmmHandle, reason: Reason, kill: bool)
         force_kill(context, vmm).await;
     }
     let request = DestroyRequest { reason: Some(reason) };
-    with_timeout(VMM_CALL_TIMEOUT, vmm.client.clone().destroy(request)).await?;
+    let info = with_timeout(VMM_CALL_TIMEOUT, vmm.client.clone().destroy(request)).await?;
+    task::note_destroyed(vmm, info);
     Ok(())
 }
 

@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const BACKOFF_MIN: Duration = Duration::from_millis(200);
 /// Longest pause after a failed attach or resize.
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// A VMM that still runs this long after it was asked to end is killed.
+/// A VMM that still runs this long after it was asked to end is killed, unless it flushes tracked disks.
 const DESTROY_GRACE: Duration = Duration::from_secs(3);
 
 /// What the supervisor knows about one VMM.
@@ -402,7 +402,7 @@ impl Supervisor {
             if record.destroying_since.is_none() {
                 tracing::info!(vmm = %record.vmm.id, "destroying it: {why}");
             }
-            kill = record.destroying_since.get_or_insert_with(Instant::now).elapsed() >= DESTROY_GRACE;
+            kill = record.destroying_since.get_or_insert_with(Instant::now).elapsed() >= record.grace();
         }
         let vmm = record.map(|record| record.vmm.clone());
         let (context, events) = (self.context.clone(), self.events.clone());
@@ -443,6 +443,13 @@ impl Supervisor {
 }
 
 impl VmmRecord {
+    /// How long the VMM may take to end. The report of its end has already waited for its flush.
+    fn grace(&self) -> Duration {
+        let info = self.vmm.info.borrow();
+        let awaited = info.as_ref().filter(|_| !self.end_reported);
+        awaited.and_then(task::flush_timeout).unwrap_or(DESTROY_GRACE)
+    }
+
     fn observe(&self, nics: Vec<Nic>, addresses: BTreeMap<String, Vec<String>>) -> ObservedVmm {
         let process = match (&self.exit, self.vmm.newest_info()) {
             (Some(exit), _) => ProcessState::Exited(exit.reason.clone()),

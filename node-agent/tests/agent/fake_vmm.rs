@@ -38,6 +38,8 @@ pub const SLOW: &str = "DROVER_FAKE_SLOW";
 pub const DEVICE_MODEL: u32 = 23;
 /// The CPU features that it can show beyond a profile.
 pub const CPU_FEATURES: [&str; 2] = ["md_clear", "pcid"];
+/// Longer than the agent waits for a VMM without tracked disks.
+const FLUSH_TIME: Duration = Duration::from_secs(4);
 
 /// The balloon's state before the guest has done anything.
 fn balloon(config: &BalloonConfig, memory_mib: u64) -> VmmDevices {
@@ -114,6 +116,8 @@ struct Fake {
     folder: Mutex<PathBuf>,
     /// Ignores requests to end.
     deaf: bool,
+    /// Has tracked disks, whose last flush takes [`FLUSH_TIME`].
+    flushes_slowly: bool,
     info: watch::Sender<VmmInfo>,
     requests: Arc<Mutex<Vec<String>>>,
 }
@@ -338,6 +342,16 @@ impl Vmm for Fake {
     }
 
     async fn destroy(&self, _: Request<DestroyRequest>) -> Result<Response<VmmInfo>, Status> {
+        if self.flushes_slowly {
+            std::thread::spawn(|| {
+                std::thread::sleep(FLUSH_TIME);
+                std::process::exit(0)
+            });
+            return Ok(Response::new(self.change(|info| {
+                info.set_state(VmmState::Exited);
+                info.set_tracking(VmmTracking::Active);
+            })));
+        }
         Ok(Response::new(self.end_as_told()))
     }
 
@@ -784,6 +798,7 @@ pub fn live() {
         streams,
         folder: Mutex::default(),
         deaf: config.cmdline == "deaf",
+        flushes_slowly: config.cmdline == "slow-flush",
         info: watch::Sender::new(info),
         requests: Arc::default(),
     };

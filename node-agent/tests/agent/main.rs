@@ -112,6 +112,7 @@ tests! {
     vm_tests::a_missing_image_fails_the_vm_and_names_it,
     vm_tests::silence_destroys_nothing_and_neither_does_an_unconfirmed_absence,
     vm_tests::a_vmm_that_hangs_is_killed_when_it_is_to_end,
+    vm_tests::a_vmm_that_flushes_tracked_disks_slowly_is_not_killed,
     vm_tests::without_a_lease_only_a_vmm_that_hangs_is_killed,
     vm_tests::a_vmm_that_ignores_its_end_is_killed_also_by_the_next_agent,
     volume_tests::a_vm_gets_its_volumes_as_disks_and_their_files_are_made_once,

@@ -333,6 +333,23 @@ pub async fn a_vmm_that_hangs_is_killed_when_it_is_to_end() {
     assert_eq!(killed, ("vm1".to_owned(), 1));
 }
 
+pub async fn a_vmm_that_flushes_tracked_disks_slowly_is_not_killed() {
+    let world = World::new().await;
+    world.fleet.say(|script| script.feature_level = 3);
+    let _agent = world.agent().await;
+    world.fleet.say(|script| {
+        started(script);
+        script.desired.vms[0].spec.as_mut().unwrap().cmdline = "slow-flush".into();
+    });
+    let info = world.until_state("e1-start", VmmState::Running).await;
+    world
+        .fleet
+        .say(|script| (script.desired, script.grants) = (stopping(), vec![]));
+    world.fleet.until_vm(VmState::Stopped, 1).await;
+    until_ended(&info).await;
+    assert_eq!(world.fleet.calls().iter().find_map(kill_report), None);
+}
+
 pub async fn without_a_lease_only_a_vmm_that_hangs_is_killed() {
     let (hung, healthy) = (World::new().await, World::new().await);
     let mut runs = Vec::new();

@@ -17,8 +17,9 @@ use super::{Core, Machine};
 use crate::sys::time::boottime_ns;
 use crate::vm::Vm;
 
-/// How long the end of a run waits for requests in progress before it gives up the changed blocks.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the end of a run waits for requests in progress before it gives up the changed blocks. One of them may be the
+/// guest's own flush, so this is as long as the agent waits.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whether the VM will never run in this VMM again.
 fn has_ended(core: &Core) -> bool {

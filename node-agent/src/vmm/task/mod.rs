@@ -49,7 +49,7 @@ pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
 use self::moving_disks::{discard_copies, received_volumes, store_copies};
 use self::setup::no_longer_desired;
-pub(crate) use self::tracking::store_tracking;
+pub(crate) use self::tracking::{flush_timeout, note_destroyed, store_tracking};
 use self::watchdog::Watchdog;
 pub(crate) use self::watchdog::run_of;
 use super::handle::{Liveness, VmmHandle, call_vmm, wait_for_info};

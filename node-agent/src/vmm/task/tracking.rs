@@ -8,7 +8,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use drover_backup_protocol::tracking::{RECORDS_FILE, Record};
-use drover_proto::v1::{VmmInfo, VmmTracking, Volume};
+use drover_proto::Code;
+use drover_proto::v1::{VmmInfo, VmmState, VmmTracking, Volume};
 use drover_vmm_config::served::DiskName;
 use futures_util::future::join_all;
 use tokio::time::timeout;
@@ -19,8 +20,37 @@ use crate::host::store::write_private;
 use crate::storage::volumes;
 use crate::vmm::handle::{VmmHandle, wait_for_info};
 
-/// How long the report of a run's end waits for its records. Without them the next backup reads everything.
+/// How long a VMM may flush its disks after a stop or a reboot. Without its records the next backup reads everything.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same after a failure, whose cause may be this host's storage.
+const FAILED_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long the report of a run's end then waits for the records to be stored.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long a VMM may take for its records; `None` unless it has tracked disks and its run has ended on this host.
+pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
+    let has_left = info
+        .migration
+        .as_ref()
+        .is_some_and(|migration| migration.outgoing);
+    if info.tracking() == VmmTracking::Unspecified || has_left {
+        return None;
+    }
+    let has_rebooted = (info.reason.as_ref()).is_some_and(|reason| reason.code == Code::GuestReset.as_str());
+    match info.state() {
+        VmmState::Failed if !has_rebooted => Some(FAILED_FLUSH_TIMEOUT),
+        VmmState::Failed | VmmState::Exited => Some(FLUSH_TIMEOUT),
+        _ => None,
+    }
+}
+
+/// Keeps a VMM's answer to `Destroy` if it still has to flush. It closes its socket first, so no watch may see that state.
+pub(crate) fn note_destroyed(vmm: &VmmHandle, info: VmmInfo) {
+    let is_newer = vmm.newest_info().is_some_and(|known| known.seq < info.seq);
+    if is_newer && flush_timeout(&info).is_some() {
+        vmm.info.send_replace(Some(info));
+    }
+}
 
 /// Gives a list of records to the VMM that will start in `folder`. It works without them, so a failure is only logged.
 pub(super) fn hand_in(folder: &Path, records: &[u8]) {
@@ -37,15 +67,19 @@ pub(super) fn hand_in(folder: &Path, records: &[u8]) {
 /// Stores the records of a run that has ended beside its volumes, once. The next run may start as soon as the end is reported,
 /// so this comes first.
 pub(crate) async fn store_tracking(context: &Context, vmm: &VmmHandle) {
-    if vmm
-        .newest_info()
-        .is_none_or(|info| info.tracking() == VmmTracking::Unspecified)
-    {
+    let is_tracked = |info: &VmmInfo| info.tracking() != VmmTracking::Unspecified;
+    let Some(info) = vmm.newest_info().filter(is_tracked) else {
+        return;
+    };
+    let volumes = vmm.volumes.send_replace(Vec::new());
+    if volumes.is_empty() {
         return;
     }
-    let volumes = vmm.volumes.send_replace(Vec::new());
-    if !volumes.is_empty()
-        && timeout(STORE_TIMEOUT, store(context, vmm, volumes))
+    let has_exited = || vmm.exited.load(Ordering::SeqCst);
+    let saved = wait_for_info(vmm, |info| info.tracking() != VmmTracking::Active || has_exited());
+    let limit = flush_timeout(&info).unwrap_or(FAILED_FLUSH_TIMEOUT);
+    if timeout(limit, saved).await.is_err()
+        || timeout(STORE_TIMEOUT, store(context, vmm, volumes))
             .await
             .is_err()
     {
@@ -61,8 +95,6 @@ pub(super) fn note_exit(vmm: &VmmHandle) {
 }
 
 async fn store(context: &Context, vmm: &VmmHandle, volumes: Vec<Volume>) {
-    let has_exited = || vmm.exited.load(Ordering::SeqCst);
-    wait_for_info(vmm, |info| info.tracking() != VmmTracking::Active || has_exited()).await;
     let path = vmm.folder.join(RECORDS_FILE);
     let records = within(STORE_TIMEOUT, move || read(&path, volumes)).await;
     let mut stores = Vec::new();
@@ -107,6 +139,27 @@ fn is_path_of(path: &str, volume: &Volume) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_ended_run_with_tracked_disks_gets_time_to_flush() {
+        let limit = |state: VmmState, tracking: VmmTracking, code: Code| {
+            flush_timeout(&VmmInfo {
+                state: state.into(),
+                tracking: tracking.into(),
+                reason: Some(drover_proto::ApiError::new(code, "why").into()),
+                ..VmmInfo::default()
+            })
+        };
+        let (active, other) = (VmmTracking::Active, Code::Internal);
+        assert_eq!(limit(VmmState::Exited, VmmTracking::Unspecified, other), None);
+        assert_eq!(limit(VmmState::Running, active, other), None);
+        assert_eq!(limit(VmmState::Exited, active, other), Some(FLUSH_TIMEOUT));
+        assert_eq!(
+            limit(VmmState::Failed, active, Code::GuestReset),
+            Some(FLUSH_TIMEOUT)
+        );
+        assert_eq!(limit(VmmState::Failed, active, other), Some(FAILED_FLUSH_TIMEOUT));
+    }
 
     #[test]
     fn a_path_names_one_content_of_one_volume() {
