@@ -72,7 +72,7 @@ impl Machine {
         };
         {
             let core = self.core();
-            let Some(vm) = self.vm().filter(|_| core.running) else {
+            let Some(vm) = self.vm().filter(|_| core.takes_input()) else {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot change the memory target of a VM in {state}");
                 return Err(ApiError::new(Code::VmState, message));

@@ -14,7 +14,7 @@ impl Machine {
     /// Connects to this port of the guest. Fails if the VM is not running.
     pub fn connect(&self, port: u32) -> Result<Connection, ApiError> {
         let core = self.core();
-        let Some(vm) = self.vm().filter(|_| core.running) else {
+        let Some(vm) = self.vm().filter(|_| core.takes_input()) else {
             let state = core.permission.state(boottime_ns()).as_str_name();
             let message = format!("cannot connect to a VM in {state}");
             return Err(ApiError::new(Code::VmState, message));

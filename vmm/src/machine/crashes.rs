@@ -156,7 +156,7 @@ impl Machine {
     pub fn inject_nmi(&self, request: &InjectNmiRequest) -> Result<VmmInfo, ApiError> {
         {
             let core = self.core();
-            let Some(vm) = self.vm().filter(|_| core.running) else {
+            let Some(vm) = self.vm().filter(|_| core.takes_input()) else {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot send an NMI to a VM in {state}");
                 return Err(ApiError::new(Code::VmState, message));

@@ -113,7 +113,7 @@ impl Machine {
         }
         core.snapshots.newest.refuse_if_active()?;
         match self.vm() {
-            Some(vm) if core.running || core.backups.is_paused() => Ok(vm),
+            Some(vm) if core.takes_input() => Ok(vm),
             _ => {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot change or snapshot a VM in {state}");
@@ -356,7 +356,7 @@ impl Machine {
     pub fn power_button(&self, request: &PowerButtonRequest) -> Result<VmmInfo, ApiError> {
         {
             let mut core = self.core();
-            let is_up = core.running || core.backups.is_paused() || core.reboots.is_waiting();
+            let is_up = core.takes_input() || core.reboots.is_waiting();
             let Some(vm) = self.vm().filter(|_| is_up) else {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot press the power button of a VM in {state}");

@@ -25,7 +25,7 @@ impl Machine {
             return *accepted;
         }
         let accepted = match self.vm() {
-            Some(vm) if core.running && core.permission.may_run(boottime_ns()) => vm.write_input(bytes),
+            Some(vm) if core.takes_input() && core.permission.may_run(boottime_ns()) => vm.write_input(bytes),
             _ => 0,
         };
         if accepted > 0 && write_id != 0 {

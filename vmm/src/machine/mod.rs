@@ -95,6 +95,14 @@ struct Core {
     is_tracking_saved: bool,
 }
 
+impl Core {
+    /// Whether the guest runs, or is paused only for the instant of a backup. That saves no state of a device, so the guest
+    /// may be given input, which it sees when it continues.
+    fn takes_input(&self) -> bool {
+        self.running || self.backups.is_paused()
+    }
+}
+
 /// One VM of this process.
 pub struct Machine {
     config: Config,
@@ -604,7 +612,7 @@ impl Machine {
             return Err(ApiError::new(Code::MigrationActive, message).field("vm"));
         }
         match self.vm() {
-            Some(vm) if core.running => Ok(vm),
+            Some(vm) if core.takes_input() => Ok(vm),
             _ => {
                 let state = core.permission.state(boottime_ns()).as_str_name();
                 let message = format!("cannot measure the writes of a VM in {state}");

@@ -42,7 +42,7 @@ impl Machine {
     pub fn write_screen(&self, request: &WriteScreenRequest) -> Result<u32, ApiError> {
         let (vm, chipset) = self.with_screen()?;
         let core = self.core();
-        if !core.running || !core.permission.may_run(boottime_ns()) {
+        if !core.takes_input() || !core.permission.may_run(boottime_ns()) {
             return Ok(0);
         }
         Ok(chipset.write_screen(request, vm.devices().manager.tablet().as_deref()))

@@ -31,20 +31,20 @@ const ALL_SENT: usize = 4;
 const DISK: &str = "disk.raw";
 
 /// Where VMMs wait: see `drover_failpoints`.
-struct Points(PathBuf);
+pub struct Points(pub PathBuf);
 
 impl Points {
-    fn new(world: &World) -> Self {
+    pub fn new(world: &World) -> Self {
         let dir = world.path().join("points");
         fs::create_dir(&dir).unwrap();
         Self(dir)
     }
 
-    fn hold(&self, point: &str) {
+    pub fn hold(&self, point: &str) {
         fs::write(self.0.join(point), "").unwrap();
     }
 
-    async fn await_reached(&self, point: &str) {
+    pub async fn await_reached(&self, point: &str) {
         let (reached, began) = (self.0.join(format!("{point}.reached")), Instant::now());
         while !reached.exists() {
             assert!(began.elapsed() < PATIENCE, "nobody comes to {point}");
@@ -53,7 +53,7 @@ impl Points {
         fs::remove_file(reached).unwrap();
     }
 
-    fn release(&self, point: &str) {
+    pub fn release(&self, point: &str) {
         fs::remove_file(self.0.join(point)).unwrap();
     }
 }

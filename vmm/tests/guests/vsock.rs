@@ -217,3 +217,58 @@ async fn without_the_device_or_its_driver_nobody_is_connected_and_it_is_said_whi
         assert_eq!(refused(&vm, ECHO).await, code);
     }
 }
+
+#[cfg(feature = "chaos")]
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backups_pause_refuses_no_connection_memory_target_or_input() {
+    use drover_proto::v1::{InjectNmiRequest, SetMemoryRequest, WriteConsoleRequest};
+
+    use crate::backups::{Images, begin, receive, request};
+    use crate::hand_over_kills::Points;
+
+    const PAUSED: &str = "backup.paused";
+    needs_kvm!();
+    let world = World::new();
+    let (points, disk) = (Points::new(&world), world.path().join("disk.raw"));
+    std::fs::write(&disk, [1; 4096]).unwrap();
+    let change = |config: &mut serde_json::Value| {
+        with_vsock(config);
+        config.as_object_mut().unwrap().remove("sandbox");
+        config["disks"] = serde_json::json!([{ "path": disk }]);
+        config["balloon"] = serde_json::json!({"slot": 31});
+    };
+    let mut caged = Caged::start_with(&world, "host1", 1, change, |command| {
+        command.env("DROVER_POINTS_DIR", &points.0)
+    })
+    .await;
+    caged.grant().await;
+    caged.console("line", has_seconds(1)).await;
+    let mut vmm = caged.vmm.clone();
+    points.hold(PAUSED);
+    let begun = begin(&mut vmm, &caged.folder, request("i1", "", &[1])).await;
+    points.await_reached(PAUSED).await;
+
+    let other_calls = async {
+        let target = SetMemoryRequest {
+            revision: 1,
+            target_mib: 16,
+        };
+        let info = vmm.set_memory(target).await.unwrap().into_inner();
+        assert_eq!(info.devices.unwrap().memory.unwrap().target_mib, 16);
+        let input = WriteConsoleRequest {
+            data: b" ".to_vec(),
+            ..Default::default()
+        };
+        assert_eq!(vmm.write_console(input).await.unwrap().into_inner().accepted, 1);
+        // The request 0 sends nothing.
+        let nmi = vmm.inject_nmi(InjectNmiRequest { request: 0 }).await;
+        assert_ne!(
+            nmi.err().map(|status| ApiError::from(&status).code),
+            Some(Code::VmState)
+        );
+        points.release(PAUSED);
+    };
+    let (stream, ()) = tokio::join!(connect(&caged, ECHO), other_calls);
+    stream.unwrap().echo().await;
+    receive(&mut vmm, begun.unwrap(), &mut Images::new()).await;
+}
