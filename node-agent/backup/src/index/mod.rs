@@ -31,6 +31,8 @@ const FILE_BYTES_MAX: u64 = 24 << 20;
 const BATCH_BYTES: u64 = 8 << 20;
 /// Sixteen full disks of 1 TiB. The table then keeps 32 MiB in memory.
 const BLOBS_MAX: usize = 1 << 28;
+/// A real entry has 32 bytes that do not compress. Small files that repeat one entry must not fill the scratch folder.
+const ENTRY_BYTES_MIN: usize = 4;
 
 /// Which blobs an index must find.
 #[derive(Clone, Copy)]
@@ -69,7 +71,7 @@ impl Index {
         let (skipped, files): (Vec<_>, Vec<_>) = files.iter().copied().partition(|(id, _)| is_skipped(*id));
         let mut data_files: BTreeSet<_> = skipped.into_iter().map(|(id, _)| hint(id)).collect();
         let mut table = TableBuilder::new(scratch.into(), RUN_ENTRIES);
-        let (mut left, mut entries) = (&files[..], 0);
+        let (mut left, mut entries, mut bytes_read) = (&files[..], 0, 0);
         let mut damage = None;
         while !left.is_empty() {
             let batch;
@@ -87,6 +89,9 @@ impl Index {
                 .zip(batch)
             {
                 let blame = |error| repository.blame(&format!("index {}", id.short()), error);
+                if let Ok(Some(content)) = &sealed {
+                    bytes_read += content.len();
+                }
                 let packs = match sealed.and_then(|sealed| decode(repository, sealed).map_err(blame)) {
                     Err(error) if error.code == Code::BackupDamaged && matches!(scope, Scope::All) => {
                         damage = Some(error);
@@ -116,9 +121,10 @@ impl Index {
                         }
                     }
                 }
-                if entries > BLOBS_MAX {
+                let blobs_max = BLOBS_MAX.min(RUN_ENTRIES + bytes_read / ENTRY_BYTES_MIN);
+                if entries > blobs_max {
                     return Err(blame(damaged(format!(
-                        "all indexes together list more than {BLOBS_MAX} blobs"
+                        "indexes of {bytes_read} bytes list more than {blobs_max} blobs"
                     ))));
                 }
                 if !has_trees && blobs >= LARGE_FILE_BLOBS {
@@ -169,4 +175,28 @@ fn no_scratch(folder: &Path, error: &io::Error) -> ApiError {
         folder.display()
     );
     ApiError::new(Code::BackupInterrupted, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::TestVm;
+
+    #[test]
+    fn a_small_index_that_repeats_one_blob_is_damaged() {
+        let folder = tempfile::tempdir().unwrap();
+        let vm = TestVm::in_folder(folder.path()).unwrap();
+        let store = crate::store::open(&vm.store).unwrap();
+        let repository = Repository::create(&store, &vm.repository, 1).unwrap();
+        let id = Id::of(b"blob");
+        let blob = format!(r#"{{"id":"{id}","type":"data","offset":0,"length":40}}"#);
+        let blobs = vec![blob; RUN_ENTRIES / 32].join(",");
+        let json = format!(r#"{{"packs":[{{"id":"{id}","blobs":[{blobs}]}}]}}"#);
+        let files = [repository.save(FileKind::Index, json.as_bytes()).unwrap(); 36];
+        let progress = Progress::default();
+        let loaded = Index::load(&repository, &files, Scope::All, None, folder.path(), &progress);
+        let error = loaded.err().unwrap();
+        assert_eq!(error.code, Code::BackupDamaged);
+        assert!(error.message.contains("list more than"), "{error}");
+    }
 }

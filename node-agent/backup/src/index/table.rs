@@ -10,6 +10,8 @@ use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
+use drover_proto::space::Space;
+
 use crate::format::id::Id;
 
 /// 15 MiB of entries.
@@ -102,9 +104,14 @@ impl TableBuilder {
             Some(runs) => runs,
             None => (tempfile::tempfile_in(&self.scratch)?, 0),
         };
+        let entries = before + self.entries.len();
+        // This run and the merged table must leave the reserve, because guests may have their disks on this storage.
+        let needed_bytes = ((self.entries.len() + entries) * ENTRY_BYTES) as u64;
+        if Space::of_file(&file).is_some_and(|space| space.spare_bytes() < needed_bytes) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         self.entries.sort_unstable_by_key(|entry| key(entry));
         file.write_all(self.entries.as_flattened())?;
-        let entries = before + self.entries.len();
         self.entries.clear();
         Ok((file, entries))
     }

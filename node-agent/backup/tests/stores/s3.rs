@@ -1,6 +1,7 @@
 //! A store in SeaweedFS.
 
 use std::sync::atomic::Ordering;
+use std::sync::mpsc;
 use std::time::Duration;
 
 use drover_backup::store::{self, FileKind};
@@ -11,7 +12,7 @@ use drover_proto::Code;
 use crate::common::{
     REPOSITORY, access, assert_fails, back_up, check_files, check_maintenance, disk, names, put, put_many,
 };
-use crate::servers::{Server, locked_hours, throttle};
+use crate::servers::{Server, locked_hours, scripted, throttle};
 
 #[test]
 fn files_are_stored_listed_and_deleted() {
@@ -146,4 +147,38 @@ fn recovery_reads_all_pages_of_versions() {
     }
     assert_eq!(store::undelete(&access, Duration::MAX).unwrap().files, 3);
     assert_eq!(names(&*store, REPOSITORY, FileKind::Pack).unwrap(), stored);
+}
+
+#[test]
+fn recovery_continues_after_a_refused_file_and_one_with_many_versions() {
+    let [refused, junk, deleted] = ["a", "b", "c"].map(|digit| digit.repeat(64));
+    let entry = |tag: &str, name: &str, version: u32| {
+        format!(
+            "<{tag}><Key>{REPOSITORY}/index/{name}</Key><VersionId>v{version}</VersionId><Size>4</Size>\
+             <IsLatest>{}</IsLatest></{tag}>",
+            version == 0
+        )
+    };
+    let mut listing = String::from("<ListVersionsResult>");
+    listing.extend((0..2).map(|version| entry("Version", &refused, version)));
+    listing.extend((0..200).map(|version| entry("Version", &junk, version)));
+    listing.extend([entry("DeleteMarker", &deleted, 0), entry("Version", &deleted, 1)]);
+    listing += "</ListVersionsResult>";
+    let (sender, requests) = mpsc::channel();
+    let server = scripted(move |request| {
+        sender.send(request.to_owned()).unwrap();
+        if request.contains(&refused) {
+            (403, "<Error><Code>AccessDenied</Code></Error>".to_owned())
+        } else if request.contains("/index/") {
+            (200, "junk".to_owned())
+        } else {
+            (200, listing.clone())
+        }
+    });
+    let outcome = store::undelete(&access(&format!("s3:http://{server}/vms")), Duration::MAX);
+    assert_fails(outcome, Code::StoreRefused, "all other files were tried");
+    let requests: Vec<String> = requests.try_iter().collect();
+    assert!(requests.len() < 10, "{} requests", requests.len());
+    let last = requests.last().unwrap();
+    assert!(last.starts_with("DELETE") && last.contains(&deleted), "{last}");
 }

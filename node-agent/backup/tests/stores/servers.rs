@@ -1,7 +1,7 @@
-//! rclone, SeaweedFS, and a proxy that throttles.
+//! rclone, SeaweedFS, a proxy that throttles, and a server with scripted answers.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -246,4 +246,25 @@ fn forward(client: &TcpStream, server: &TcpStream) -> io::Result<()> {
         scope.spawn(|| pass(server, client));
         pass(client, server)
     })
+}
+
+/// A server for requests without a body. `answer` gets the request's first line, and returns the status and the body.
+pub fn scripted(answer: impl Fn(&str) -> (u16, String) + Send + 'static) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let addr = listener.local_addr().expect("an address");
+    thread::spawn(move || {
+        for mut client in listener.incoming().map_while(Result::ok) {
+            let lines = BufReader::new(&client).lines().map_while(Result::ok);
+            let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+            let Some((status, body)) = head.first().map(|line| answer(line)) else {
+                continue;
+            };
+            let bytes = body.len();
+            let _ = write!(
+                client,
+                "HTTP/1.1 {status} Scripted\r\nConnection: close\r\nContent-Length: {bytes}\r\n\r\n{body}"
+            );
+        }
+    });
+    addr
 }

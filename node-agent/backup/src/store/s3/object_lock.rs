@@ -21,7 +21,19 @@ pub(super) const MODE: &str = "COMPLIANCE";
 const DAY_SECONDS: i64 = 24 * 3600;
 /// Larger versions were not written by Drover or by its restic.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-const VERSIONS_MAX: usize = 100_000;
+/// The oldest versions of a file that are tried. Nobody can know a file's name before its first version exists.
+const CANDIDATES_MAX: usize = 3;
+/// A file with more delete markers is uploaded again, which takes fewer requests.
+const MARKERS_MAX: usize = 8;
+
+/// The progress of one call of `undelete`.
+struct Recovery {
+    start: Instant,
+    limit: Duration,
+    response: UndeleteBackupStoreResponse,
+    /// The error of the first file that could not be recovered.
+    failure: Option<ApiError>,
+}
 
 impl S3 {
     /// The end of a lock that begins now: a midnight, so that hosts whose clocks differ rarely try to shorten a lock.
@@ -84,38 +96,43 @@ impl S3 {
         &self,
         limit: Duration,
     ) -> Result<UndeleteBackupStoreResponse, ApiError> {
-        let start = Instant::now();
-        let mut response = UndeleteBackupStoreResponse::default();
+        let mut recovery = Recovery {
+            start: Instant::now(),
+            limit,
+            response: UndeleteBackupStoreResponse::default(),
+            failure: None,
+        };
         // The versions of the last key may continue on the next page.
         let mut pending: Vec<Object> = Vec::new();
         self.pages(&self.prefix, &[("versions", "")], |page| {
             let last_key = page.objects.iter().map(|object| object.key.clone()).max();
             pending.extend(page.objects);
-            if pending.len() > VERSIONS_MAX {
-                return Err(self
-                    .server
-                    .nonsense(&format!("more than {VERSIONS_MAX} versions of one file")));
-            }
             if let Some(last_key) = last_key {
                 let complete = pending.extract_if(.., |object| object.key != last_key).collect();
-                self.recover_all(complete, start, limit, &mut response)?;
+                self.recover_all(complete, &mut recovery);
+                thin_out(&mut pending);
             }
-            Ok(!response.incomplete)
+            Ok(!recovery.response.incomplete)
         })?;
-        if !response.incomplete {
-            self.recover_all(pending, start, limit, &mut response)?;
+        if !recovery.response.incomplete {
+            self.recover_all(pending, &mut recovery);
         }
-        Ok(response)
+        // While calls make progress, the caller must repeat them. The last one meets the same failure.
+        let continues = recovery.response.incomplete && recovery.response.files > 0;
+        match recovery.failure {
+            Some(mut failure) if !continues => {
+                if !recovery.response.incomplete {
+                    failure.message += "; all other files were tried";
+                }
+                Err(failure)
+            }
+            _ => Ok(recovery.response),
+        }
     }
 
-    /// Each call recovers at least one file before it gives up, so that repeated calls finish.
-    fn recover_all(
-        &self,
-        mut objects: Vec<Object>,
-        start: Instant,
-        limit: Duration,
-        response: &mut UndeleteBackupStoreResponse,
-    ) -> Result<(), ApiError> {
+    /// Each call has a result for at least one file before it gives up, so that repeated calls finish. A file that fails does
+    /// not keep the later ones hidden.
+    fn recover_all(&self, mut objects: Vec<Object>, recovery: &mut Recovery) {
         // The sort is stable, so each key's versions remain the newest first.
         objects.sort_by(|a, b| a.key.cmp(&b.key));
         for versions in objects.chunk_by(|a, b| a.key == b.key) {
@@ -125,13 +142,16 @@ impl S3 {
             else {
                 continue;
             };
-            if response.files > 0 && start.elapsed() >= limit {
-                response.incomplete = true;
+            let has_result = recovery.response.files > 0 || recovery.failure.is_some();
+            if has_result && recovery.start.elapsed() >= recovery.limit {
+                recovery.response.incomplete = true;
                 break;
             }
-            response.files += u64::from(self.recover(name, versions)?);
+            match self.recover(name, versions) {
+                Ok(has_changed) => recovery.response.files += u64::from(has_changed),
+                Err(failure) => recovery.failure = recovery.failure.take().or(Some(failure)),
+            }
         }
-        Ok(())
     }
 
     /// Returns whether it has changed the current version.
@@ -139,13 +159,14 @@ impl S3 {
         let key = &versions[0].key;
         let (markers, contents): (Vec<_>, Vec<_>) =
             versions.iter().partition(|version| version.is_delete_marker);
-        if contents.len() == 1 && self.remove_markers(&markers)? {
+        if contents.len() == 1 && markers.len() <= MARKERS_MAX && self.remove_markers(&markers)? {
             return Ok(true);
         }
         // A `config` is not named by its hash, but it is written only once.
         for version in contents
             .iter()
             .rev()
+            .take(CANDIDATES_MAX)
             .filter(|version| version.bytes <= FILE_BYTES_MAX)
         {
             let query = [("versionId", version.version.as_str())];
@@ -178,6 +199,25 @@ impl S3 {
     }
 }
 
+/// Drops the versions of one key that its recovery does not use. An intruder can add any number of them.
+fn thin_out(versions: &mut Vec<Object>) {
+    let mut older = versions
+        .iter()
+        .filter(|version| !version.is_delete_marker)
+        .count();
+    let (mut markers, mut has_current) = (0, false);
+    versions.retain(|version| {
+        if version.is_delete_marker {
+            markers += 1;
+            // One more shows that there are too many.
+            return markers <= MARKERS_MAX + 1;
+        }
+        older -= 1;
+        let is_current = version.is_latest && !std::mem::replace(&mut has_current, true);
+        is_current || older < CANDIDATES_MAX
+    });
+}
+
 /// Whether the first content that a key has had may differ from its current one.
 fn is_hidden(versions: &[Object]) -> bool {
     let Some(oldest) = versions.iter().rfind(|version| !version.is_delete_marker) else {
@@ -189,4 +229,27 @@ fn is_hidden(versions: &[Object]) -> bool {
     current.is_none_or(|current| {
         current.version != oldest.version && (current.etag.is_empty() || current.etag != oldest.etag)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thinning_keeps_the_current_and_the_oldest_versions() {
+        let version = |number: u64| Object {
+            bytes: number,
+            is_latest: number == 0,
+            is_delete_marker: number % 2 == 1,
+            ..Object::default()
+        };
+        let mut versions = Vec::new();
+        for page in 0..5 {
+            versions.extend((page * 100..page * 100 + 100).map(version));
+            thin_out(&mut versions);
+        }
+        assert_eq!(versions.len(), 1 + MARKERS_MAX + 1 + CANDIDATES_MAX);
+        versions.retain(|version| !version.is_delete_marker);
+        assert_eq!(versions, [0, 494, 496, 498].map(version));
+    }
 }
