@@ -3,6 +3,7 @@
 //! Only the newest generation is pruned. An older one may be damaged or locked for ever, so its snapshots are deleted without
 //! restic, and its data goes with the last of them. Its key stays, because generations are found by counting.
 
+mod limits;
 mod restic;
 mod retention;
 mod unpruned;

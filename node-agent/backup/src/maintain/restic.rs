@@ -3,10 +3,14 @@
 //! restic removes its lock when it is interrupted, but not when it is killed. So it runs under coreutils' `timeout`, which
 //! gets SIGINT when the worker dies, passes that on, and kills restic if it lingers. The output goes to a file, because a
 //! pipe without a reader would kill restic at its first message.
+//!
+//! Secrets are neither in its command line, nor in its environment, nor on a disk. It reads the password from a pipe, and the
+//! store's credentials from files in memory, which it inherits.
 #![allow(unsafe_code, reason = "settings of the child between fork and exec")]
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -15,17 +19,21 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::StoreAccess;
 use drover_proto::{ApiError, Code};
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
+use super::limits::{self, SpaceFloor};
 use crate::format::snapshot::make_printable;
 use crate::store::{FileKind, Location, Store};
 
 /// The arguments of `timeout`. Two days are enough to verify 8 TiB at 50 MiB/s.
 const TIMEOUT: [&str; 3] = ["--signal=INT", "--kill-after=20s", "48h"];
-/// A shell script that records restic's process ID, which its lock names.
-const LAUNCHER: &str = r#"echo $$ > "$HOME/pid"; exec restic "$@""#;
+/// A shell script that records restic's process ID, which its lock names, and limits its memory. `ulimit` fails only if a
+/// lower limit is in force.
+const LAUNCHER: &str = r#"echo $$ > "$HOME/pid"; ulimit -d "$MEMORY_KIB" 2>/dev/null; exec restic "$@""#;
 /// restic is stopped when it has written this much. A healthy run writes a few lines.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,7 +51,12 @@ const INHERITED: [&str; 9] = [
     "NO_PROXY",
 ];
 /// Words of restic's messages in lower case, with their code and remedy. The first that occurs decides.
-const CAUSES: [(&[&str], Code, &str); 3] = [
+const CAUSES: [(&[&str], Code, &str); 4] = [
+    (
+        &["out of memory", "cannot allocate memory", "pthread_create failed"],
+        Code::BackupInterrupted,
+        "it may use half of the host's available memory, so free some memory there",
+    ),
     (&["already locked"], Code::RepositoryLocked, "try again later"),
     (
         &["no space left", "quota exceeded", "insufficient storage"],
@@ -103,6 +116,20 @@ fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
+/// Gives the command's program a file in memory with this content, and its path in the environment variable `name`.
+fn pass_file(command: &mut Command, name: &str, content: &str) -> io::Result<()> {
+    let mut file = File::from(memfd_create(c"restic", MFdFlags::MFD_CLOEXEC)?);
+    file.write_all(content.as_bytes())?;
+    command.env(name, format!("/proc/self/fd/{}", file.as_raw_fd()));
+    let inherit = move || -> io::Result<()> {
+        fcntl(&file, FcntlArg::F_SETFD(FdFlag::empty()))?;
+        Ok(())
+    };
+    // SAFETY: the closure makes one system call, and allocates nothing.
+    unsafe { command.pre_exec(inherit) };
+    Ok(())
+}
+
 impl Restic<'_> {
     /// Runs a subcommand. It is stopped early when `is_hopeless` says so of its output.
     pub(super) fn run(&self, arguments: &[&str], is_hopeless: fn(&str) -> bool) -> Result<(), Failure> {
@@ -158,18 +185,28 @@ impl Restic<'_> {
         );
         // restic shares the host with guests.
         command.envs([("GOMAXPROCS", "2"), ("GOGC", "50")]);
+        // Go collects garbage more often when it comes close to this, so that only live data reaches the hard limit.
+        let memory_kib = limits::memory_kib();
+        command.env("GOMEMLIMIT", format!("{}KiB", memory_kib / 3 * 2));
+        command.env("MEMORY_KIB", memory_kib.to_string());
         command.envs([("HOME", folder), ("TMPDIR", folder)]);
         match &location {
             Location::Folder(_) => {
                 command.arg("--no-cache");
             }
-            // `Location` guarantees both keys. restic looks no further if it finds them here.
+            // restic also reads AWS's format, but that has no quoting for arbitrary keys.
             Location::S3(at) => {
-                command.args(["--option", "s3.bucket-lookup=path"]).envs([
-                    ("AWS_ACCESS_KEY_ID", &credentials.user),
-                    ("AWS_SECRET_ACCESS_KEY", &credentials.secret),
-                    ("AWS_DEFAULT_REGION", &at.region),
-                ]);
+                let keys = serde_json::json!({"version": "9", "hosts": {"s3": {
+                    "accessKey": credentials.user,
+                    "secretKey": credentials.secret,
+                    "api": "S3v4",
+                }}});
+                pass_file(&mut command, "MINIO_SHARED_CREDENTIALS_FILE", &keys.to_string())
+                    .map_err(cannot_run)?;
+                command.args(["--option", "s3.bucket-lookup=path"]);
+                command.env("AWS_DEFAULT_REGION", &at.region);
+                // A restic that finds no keys fails at this URL without a host, instead of asking a metadata service.
+                command.env("AWS_CONTAINER_CREDENTIALS_FULL_URI", "none");
             }
             Location::Rest(_) if credentials.user.is_empty() => {}
             // restic 0.14 takes them only in the URL.
@@ -182,7 +219,7 @@ impl Restic<'_> {
                 repository = repository.replacen("://", &login, 1);
             }
         }
-        command.env("RESTIC_REPOSITORY", repository);
+        pass_file(&mut command, "RESTIC_REPOSITORY_FILE", &repository).map_err(cannot_run)?;
         if let Some(store) = self
             .access
             .store
@@ -228,7 +265,9 @@ impl Restic<'_> {
     /// Returns whether restic has ended by itself.
     fn watch(&self, child: &mut Child, log: &File, is_hopeless: fn(&str) -> bool) -> Result<bool, ApiError> {
         let (mut probed, mut seen_bytes) = (Instant::now(), 0);
+        let floor = SpaceFloor::of(self.scratch);
         while child.try_wait().map_err(cannot_run)?.is_none() {
+            floor.check()?;
             let bytes = log.metadata().map_err(cannot_run)?.len();
             if bytes > OUTPUT_BYTES_MAX
                 || (bytes > seen_bytes && is_hopeless(&read(log).map_err(cannot_run)?))

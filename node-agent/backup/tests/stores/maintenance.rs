@@ -16,10 +16,12 @@ use drover_proto::v1::worker_event::Event;
 use drover_proto::v1::{MaintainBackups, Reason, VmBackup, WorkerEvent};
 use tempfile::TempDir;
 
-use crate::common::{assert_fails, back_up, disk, keep_days, maintain, maintenance};
+use crate::common::{USER, assert_fails, back_up, disk, keep_days, maintain, maintenance};
+use crate::servers::Server;
 
 /// A restic that deletes the one snapshot that it is given, and is killed when it prunes.
-const FORGET_THEN_DIE: &str = r#"[ "$2" = forget ] || exit 137; rm -f "$RESTIC_REPOSITORY/snapshots/$3""#;
+const FORGET_THEN_DIE: &str =
+    r#"[ "$2" = forget ] || exit 137; rm -f "$(cat "$RESTIC_REPOSITORY_FILE")/snapshots/$3""#;
 
 /// A store in a folder, with one backup.
 struct Site {
@@ -272,9 +274,40 @@ fn the_password_is_only_on_restics_standard_input() {
     );
     let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
     assert!(
-        seen.contains("RESTIC_REPOSITORY=") && !seen.contains(password) && !seen.contains("AWS_PROFILE"),
+        seen.contains("RESTIC_REPOSITORY_FILE=") && !seen.contains(password) && !seen.contains("AWS_PROFILE"),
         "{seen}"
     );
+}
+
+#[test]
+fn a_stores_credentials_are_only_in_files_that_restic_inherits() {
+    if !require(&[Capability::Rclone, Capability::S3Server]) {
+        return;
+    }
+    for (_server, access) in [Server::rest(&[]), Server::s3(0)] {
+        let (folder, vm) = (tempfile::tempdir().unwrap(), TestVm::new(access).unwrap());
+        let backup = back_up(&vm, 0).unwrap();
+        let site = Site { folder, vm, backup };
+        site.failure_with(
+            "(echo \"$@\"; env; grep -rh . \"$HOME\") > seen
+             cat $RESTIC_REPOSITORY_FILE $MINIO_SHARED_CREDENTIALS_FILE > passed; exit 1",
+        );
+        let read = |name: &str| fs::read_to_string(site.folder.path().join(name)).unwrap();
+        let (seen, passed) = (read("seen"), read("passed"));
+        // A URL spells the rest of the secret differently.
+        assert!(!seen.contains("s3cr") && !seen.contains(USER), "{seen}");
+        assert!(passed.contains("s3cr"), "{passed}");
+    }
+}
+
+#[test]
+fn restic_has_a_memory_limit_and_exceeding_it_is_no_damage() {
+    let site = Site::new();
+    let failure = site.failure_with("ulimit -d > seen; echo 'fatal error: runtime: out of memory'; exit 2");
+    assert_eq!(failure.code, "backup_interrupted", "{failure:?}");
+    assert!(failure.message.contains("available memory"), "{failure:?}");
+    let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
+    assert!(seen.trim().parse::<u64>().is_ok(), "{seen}");
 }
 
 #[test]
