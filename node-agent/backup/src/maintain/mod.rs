@@ -109,10 +109,9 @@ impl Job<'_> {
         }
     }
 
-    /// Whether this job continues an unfinished prune. A mere verification does not, because a prune keeps restores out.
-    fn resumes_prune(&self) -> Result<bool, ApiError> {
-        let may_delete = !self.work.retention.is_empty() || !self.work.delete.is_empty();
-        Ok(may_delete && self.marker().exists()?)
+    /// Whether the controllers keep restores away from this job. They do not for a mere verification.
+    fn may_delete(&self) -> bool {
+        !self.work.retention.is_empty() || !self.work.delete.is_empty()
     }
 
     fn note_damage<T>(&self, generation: u32, outcome: Result<T, ApiError>) -> Result<T, ApiError> {
@@ -191,6 +190,9 @@ impl Job<'_> {
         }
         let doomed = self.doomed(&generations)?;
         store::remove_leftovers(self.access, &self.repository.folder)?;
+        if !self.may_delete() {
+            return Ok((generations, 0));
+        }
         // Old generations come first, because they free space without needing any.
         for generation in generations.iter_mut().rev() {
             let own = doomed.iter().filter(|(number, _)| *number == generation.number);
@@ -268,7 +270,7 @@ impl Job<'_> {
     }
 
     fn forget(&self, generation: u32, snapshots: &[&str]) -> Result<(), ApiError> {
-        if snapshots.is_empty() && !self.resumes_prune()? {
+        if snapshots.is_empty() && !self.marker().exists()? {
             return Ok(());
         }
         let restic = self.restic(generation);

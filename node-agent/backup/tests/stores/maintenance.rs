@@ -8,11 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use drover_backup::testing::TestVm;
+use drover_backup::testing::{self, TestVm};
+use drover_backup_protocol::stream::{Extent, Frame};
 use drover_backup_protocol::worker::{read_message, write_message};
 use drover_capabilities::{Capability, require};
 use drover_proto::Code;
 use drover_proto::v1::worker_event::Event;
+use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{MaintainBackups, Reason, VmBackup, WorkerEvent};
 use tempfile::TempDir;
 
@@ -187,6 +189,34 @@ fn an_interrupted_prune_is_repeated_by_the_next_job_that_may_delete() {
         let again = maintain(&site.vm, delete(&site.backup.id)).unwrap();
         assert_eq!((again.deleted, &again.newest_backup), (0, &next.id));
     }
+}
+
+#[test]
+fn a_verification_leaves_an_old_checkpoint_to_a_job_that_may_delete() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
+    let mut site = Site::new();
+    site.vm.timing.checkpoint = Duration::ZERO;
+    let block = testing::sample(1, 64 << 10);
+    let pieces = [0, 16 << 20].map(|offset| Frame::Data {
+        offset,
+        data: &block,
+        marked: false,
+    });
+    let stream = testing::stream(32 << 20, Extent::Whole, pieces);
+    let work = Work::Backup(site.vm.backup_work("", site.backup.time_ms));
+    assert!(site.vm.run(work, &stream[..stream.len() - 1]).is_err());
+    assert_eq!(site.files("snapshots").len(), 2);
+
+    let verification = MaintainBackups {
+        retention: Vec::new(),
+        ..keep_days(1)
+    };
+    maintain(&site.vm, verification).unwrap();
+    assert_eq!(site.files("snapshots").len(), 2);
+    maintain(&site.vm, keep_days(1)).unwrap();
+    assert_eq!(site.files("snapshots").len(), 1);
 }
 
 #[test]
