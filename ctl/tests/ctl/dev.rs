@@ -210,6 +210,43 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
     assert_eq!(dev.running(), Vec::<String>::new());
 }
 
+#[test]
+fn a_development_cluster_has_a_working_backup_store() {
+    if !require(&[Capability::Restic]) {
+        return;
+    }
+    let (dev, files) = (Dev::new(), tempfile::tempdir().unwrap());
+    let succeed = |line: &str| {
+        let ended = dev.run(line);
+        assert_eq!(ended.code, Some(0), "{line}: {ended:?}");
+    };
+    let image = files.path().join("disk.raw");
+    std::fs::write(&image, vec![7; 1 << 20]).unwrap();
+    // On a busy machine the first call may end before the cluster has the feature level.
+    await_some("the store", || {
+        dev.done(&format!("dev up --no-linux --image disk.raw={}", image.display()));
+        let stores = dev.done("backup store list");
+        (stores[0]["name"] == "local")
+            .then_some(())
+            .ok_or(stores.to_string())
+    });
+    assert!(dev.dir.join("recovery.key").is_file());
+    await_some("the hosts to offer the image", || {
+        let created = dev.run("volume create data --image disk.raw");
+        (created.code == Some(0)).then_some(()).ok_or(created.stderr)
+    });
+    succeed("vm create web --image probe --memory 32MiB --disk data");
+    succeed("backup create web");
+    succeed("backup verify web");
+    succeed("backup restore web@latest --as copy");
+    let [original, restored] = ["data", "copy-data"].map(|volume| {
+        let file = files.path().join(volume);
+        succeed(&format!("volume export {volume} {}", file.display()));
+        std::fs::read(file).unwrap()
+    });
+    assert!(original == restored, "the restored volume differs");
+}
+
 /// Whether the web console accepts `login`. `up` is the output of `ctl dev up`.
 fn logs_in(up: &Value, login: &Value) -> bool {
     let url = up["api"].as_str().unwrap();

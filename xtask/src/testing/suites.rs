@@ -396,6 +396,7 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[
             Entry::new("drover-vmm::guests backup::", Load::Cluster),
             Entry::new("drover-vmm::guests backup_tracking::", Load::Cluster),
+            Entry::new("drover-vmm::guests vsock::a_backups_pause", Load::Cluster),
         ]),
     },
     Suite {
@@ -618,12 +619,17 @@ pub const SUITES: &[Suite] = &[
             "controller/state/",
             "controller/src/",
             "ctl/src/commands/backup/",
+            "ctl/src/dev/backups.rs",
             "deploy/",
             "docs/guides/backups.md",
             "docs/runbooks/restore-from-backups.md",
         ],
         content: Content::Tests(&[
             cluster!("backups::"),
+            Entry::new(
+                "drover-ctl::ctl dev::a_development_cluster_has_a_working_backup_store",
+                Load::Cluster,
+            ),
             cluster!("backups::runbook::", Guest).timeout_minutes(16),
         ]),
     },

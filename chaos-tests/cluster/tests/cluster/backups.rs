@@ -1,5 +1,7 @@
 //! Backups of VMs in a folder store, made with `ctl backup` and read back with plain restic.
 
+mod ceph_pool;
+mod identity;
 mod increments;
 mod kills;
 mod policies;
@@ -101,11 +103,16 @@ fn with_store(layout: Layout) -> Option<StorageCluster> {
     write_noise(&cluster, DATA, 15, 2);
     write_noise(&cluster, DATA, 16, 3);
     cluster.create_vm(VM, &[ROOT, DATA]);
-    fs::create_dir(cluster.scratch().join(STORE)).expect("the folder is new");
-    // A new cluster refuses the store until it has raised its feature level.
-    let add = add_store(&cluster, &format!("--new-key {KEY_FILE}"));
-    await_some("the store to be added", || cluster.try_run(&add));
+    open_store(&cluster, "--new-key");
     Some(cluster)
+}
+
+/// Adds the store. `key_option` is `--new-key` or `--key`.
+fn open_store(cluster: &StorageCluster, key_option: &str) {
+    fs::create_dir_all(cluster.scratch().join(STORE)).expect("the folder can be created");
+    // A new cluster refuses the store until it has raised its feature level.
+    let add = add_store(cluster, &format!("{key_option} {KEY_FILE}"));
+    await_some("the store to be added", || cluster.try_run(&add));
 }
 
 /// The arguments of `ctl` that add the store with this option for its key.
@@ -228,7 +235,13 @@ fn assert_equal(cluster: &StorageCluster, backup: &Backup) {
 /// Returns the journal's last write.
 #[track_caller]
 fn assert_consistent(cluster: &StorageCluster, backup: &Backup, written: u64) -> u64 {
-    let (saved, now) = (dump(cluster, backup).concat(), cluster.contents(VM).concat());
+    assert_consistent_with(cluster, backup, &cluster.contents(VM).concat(), written)
+}
+
+/// Like [`assert_consistent`], for volumes whose joined contents are `now`.
+#[track_caller]
+fn assert_consistent_with(cluster: &Cluster, backup: &Backup, now: &[u8], written: u64) -> u64 {
+    let saved = dump(cluster, backup).concat();
     assert!(
         saved[JOURNAL_BYTES..] == now[JOURNAL_BYTES..],
         "other data in {backup:?}"

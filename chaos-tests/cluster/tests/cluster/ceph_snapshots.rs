@@ -22,7 +22,7 @@ fn cluster_and_ceph() -> Option<(Cluster, Ceph)> {
 }
 
 /// `POOL/IMAGE` of the volume's only image that is not removed.
-fn image_of(ceph: &Ceph, volume: &str) -> String {
+pub(super) fn image_of(ceph: &Ceph, volume: &str) -> String {
     await_some(&format!("one image of {volume}"), || {
         let images = ceph.run(&format!("rbd ls {RBD_POOL}"));
         let is_its =
@@ -35,7 +35,7 @@ fn image_of(ceph: &Ceph, volume: &str) -> String {
 }
 
 /// Writes an image to a raw file in the scratch folder, by Ceph's own tool.
-fn save(cluster: &Cluster, ceph: &Ceph, image: &str, file: &str) {
+pub(super) fn save(cluster: &Cluster, ceph: &Ceph, image: &str, file: &str) {
     ceph.run(&format!(
         "rbd export {image} {}",
         cluster.scratch().join(file).display()
