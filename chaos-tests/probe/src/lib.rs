@@ -21,6 +21,7 @@ pub mod params;
 pub mod pattern;
 pub mod rate_limiter;
 pub mod report;
+pub mod scatter;
 pub mod spare;
 
 /// Bytes of a page.

@@ -71,8 +71,10 @@ pub struct Params {
     pub cpus: Option<u32>,
     /// Timer ticks a second on each processor.
     pub hz: u32,
-    /// Whether to keep a journal on a disk.
+    /// Whether to write to a disk: a journal, unless `scatter` is set.
     pub disk: bool,
+    /// Whether that disk is written only on command; see [`crate::scatter`].
+    pub scatter: bool,
     /// The IPv4 address for which a NIC answers pings, if any.
     pub net: Option<[u8; 4]>,
     /// Whether that disk may come and go.
@@ -187,6 +189,7 @@ impl Params {
             cpus: None,
             hz: 1000,
             disk: false,
+            scatter: false,
             net: None,
             hot_plug: false,
             balloon: false,
@@ -222,6 +225,7 @@ impl Params {
                 "spare" => params.spare_written = spare(value).map_err(bad)?,
                 "disk" => {
                     bench.disk = value == "bench";
+                    params.scatter = value == "scatter";
                     (params.disk, params.hot_plug) = journal(value).map_err(bad)?;
                 }
                 "depth" => bench.depth = Some((word, number32(value, 1, DEPTH_MAX).map_err(bad)?)),
@@ -393,13 +397,13 @@ fn content(text: &str) -> Result<Content, Why> {
     }
 }
 
-/// Whether there is to be a journal, and whether its disk may come and go.
+/// Whether the disk gets a journal or scattered writes, and whether it may come and go.
 fn journal(text: &str) -> Result<(bool, bool), Why> {
     match text {
         "none" | "bench" => Ok((false, false)),
-        "journal" => Ok((true, false)),
+        "journal" | "scatter" => Ok((true, false)),
         "hot-plug" => Ok((true, true)),
-        _ => Err(Why::NotOneOf("none, journal, hot-plug, bench")),
+        _ => Err(Why::NotOneOf("none, journal, hot-plug, bench, scatter")),
     }
 }
 
@@ -488,6 +492,7 @@ mod tests {
             cpus: Some(2),
             hz: 100,
             disk: true,
+            scatter: false,
             net: Some([10, 0, 0, 2]),
             hot_plug: false,
             balloon: true,
@@ -583,6 +588,8 @@ mod tests {
     #[test]
     fn the_last_word_of_a_name_counts() {
         assert_eq!(Params::parse("hz=100 hz=200").unwrap().hz, 200);
+        assert!(Params::parse("disk=journal disk=scatter").unwrap().scatter);
+        assert!(!Params::parse("disk=scatter disk=journal").unwrap().scatter);
         assert!(
             Params::parse("console=ttyS0 console=virtio")
                 .unwrap()

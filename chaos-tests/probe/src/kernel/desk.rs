@@ -5,6 +5,7 @@ use core::sync::atomic::Ordering;
 use drover_probe::clock::microseconds;
 use drover_probe::params::Fault;
 use drover_probe::report::{ConsoleSecond, Second};
+use drover_probe::scatter::Scatter;
 
 use super::console::{self, say};
 use super::crashes::Crashes;
@@ -40,6 +41,8 @@ pub struct Desk {
     input: [u8; INPUT_MAX],
     length: usize,
     crashes: Crashes,
+    /// A typed command that is for the disk.
+    pub scatter: Option<Scatter>,
 }
 
 impl Desk {
@@ -57,6 +60,7 @@ impl Desk {
             input: [0; INPUT_MAX],
             length: 0,
             crashes: Crashes::default(),
+            scatter: None,
         }
     }
 
@@ -139,11 +143,13 @@ impl Desk {
             .trim();
         let is_answered =
             self.crashes.answer(line) || (self.plan.cpus == 1 && processors::answer(line, &self.plan.clock));
+        let scatter = Scatter::parse(line);
         match line.split_once(' ') {
+            _ if scatter.is_some() => self.scatter = scatter,
             _ if line.is_empty() || is_answered => {}
             Some(("ping", word)) => say!("probe pong {}", word.trim()),
             _ => say!(
-                "probe unknown command \"{line}\", known: ping <word>, panic, crash-loaded, watchdog <seconds>, hang, kexec, nmis, generation, accept, wake <processors>"
+                "probe unknown command \"{line}\", known: ping <word>, panic, crash-loaded, watchdog <seconds>, hang, kexec, nmis, generation, accept, wake <processors>, scatter <count> <seed> <rate>"
             ),
         }
         self.length = 0;

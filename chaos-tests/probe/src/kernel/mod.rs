@@ -15,6 +15,7 @@ mod crashes;
 mod desk;
 mod disk;
 mod disk_load;
+mod disk_scatter;
 mod draft;
 mod machine;
 mod net;
@@ -41,6 +42,7 @@ use self::console::say;
 use self::desk::Desk;
 use self::disk::Bay;
 use self::disk_load::LoadedDisk;
+use self::disk_scatter::ScatterDisk;
 use self::draft::Draft;
 use self::net::Post;
 use self::net_load::LoadedNet;
@@ -107,6 +109,12 @@ fn first(kind: u64, boot_address: u64) -> ! {
     loop {
         let worked = worker.step();
         desk.tend(drivers.step());
+        if let Some(command) = desk.scatter.take() {
+            match &mut drivers.disk_scatter {
+                Some(disk) => disk.begin(command),
+                None => say!("probe no disk: scatter needs disk=scatter"),
+            }
+        }
         if !worked && !drivers.are_loaded() {
             machine::idle();
         }
@@ -120,6 +128,7 @@ struct Drivers {
     bay: Option<Bay>,
     post: Option<Post>,
     disk_load: Option<LoadedDisk>,
+    disk_scatter: Option<ScatterDisk>,
     net_load: Option<LoadedNet>,
     balloon: Option<Balloon>,
     vsock: Option<Vsock>,
@@ -138,6 +147,7 @@ impl Drivers {
             bay: None,
             post: None,
             disk_load: None,
+            disk_scatter: None,
             net_load: None,
             balloon: None,
             vsock: None,
@@ -147,6 +157,10 @@ impl Drivers {
         match (disk, params.disk_bench) {
             (Some(memory), Some(bench)) => {
                 drivers.disk_load = Some(LoadedDisk::open(plan, memory, bench).map_err(no_disk)?);
+            }
+            (Some(memory), None) if params.scatter => {
+                drivers.disk_scatter =
+                    Some(ScatterDisk::open(memory, plan.clock.ticks_per_s()).map_err(no_disk)?);
             }
             (Some(memory), None) => {
                 drivers.bay = Some(Bay::open(memory, params.hot_plug, &plan.clock).map_err(no_disk)?);
@@ -193,6 +207,9 @@ impl Drivers {
             if let Some(post) = self.post.as_mut().filter(|_| self.params.net_hot_plug) {
                 post.change(&events);
             }
+        }
+        if let Some(disk) = &mut self.disk_scatter {
+            disk.step();
         }
         Second {
             disk: self.bay.as_mut().and_then(Bay::step),
