@@ -125,6 +125,11 @@ pub fn build_installed(vmm_alone: bool) -> Outcome<PathBuf> {
     build_release(&all, if vmm_alone { &[VMM] } else { &all })
 }
 
+/// Like [`build_installed`], for the VMM and the backup worker.
+pub fn build_backup() -> Outcome<PathBuf> {
+    build_release(&[&DAEMONS[..], &[CTL, BACKUP]].concat(), &[VMM, BACKUP])
+}
+
 /// Like [`build_installed`], for `drover-scale` and the programs that it starts.
 pub fn build_scale() -> Outcome<PathBuf> {
     build_release(

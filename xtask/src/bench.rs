@@ -9,13 +9,25 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 
 use crate::Outcome;
-use crate::artifacts::{build_bench, build_installed, build_scale};
+use crate::artifacts::{build_backup, build_bench, build_installed, build_scale};
 use crate::setup::{Need, is_root, kvm_problem, prepare};
 use crate::tool::{ROOT, ask, command, typed};
 
 /// The benchmarks and their options, each with a value. Their values are judged by `drover-bench` and `drover-scale`.
-const BENCHMARKS: [(&str, &[&str]); 10] = [
+const BENCHMARKS: [(&str, &[&str]); 11] = [
     ("api", &["--json", "--runs"]),
+    (
+        "backup",
+        &[
+            "--json",
+            "--runs",
+            "--only",
+            "--pairs",
+            "--size-mib",
+            "--increments",
+            "--binaries",
+        ],
+    ),
     ("drain", &["--json", "--runs"]),
     (
         "failover",
@@ -50,12 +62,14 @@ const BENCHMARKS: [(&str, &[&str]); 10] = [
 ];
 
 const USAGE: &str = "\
-usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net|firmware [options]
+usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|disk|net|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns
   storage          disks that move while the guest writes (rows move, move-1T, and move-busy if it is named), moves and clones
                    of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
+  backup           backups and restores beside restic and QEMU (parts full, increment, restore), a restore after many
+                   increments (history), the worker's memory for 1 TiB (sparse), and the cost of tracking (iops, blackout)
   failover         freezes and restarts in outages (rows controllers, agent, first-link, second-link, leader, leader-2s), a
                    keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s)
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
@@ -69,11 +83,12 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
                    virtualization; the blackout with firmware and a watched screen, beside direct boot (row blackout)
 
   --json FILE      writes every figure to this file
-  --only NAME,…    only these workloads or rows
-  --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads
+  --only NAME,…    only these workloads, rows or parts
+  --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads;
+                   backup: guests with tracking and without, 5 by default
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
   --qemu PROGRAM   migration, storage: the QEMU to compare with; by default 10 or newer, on Debian 12 unpacked from backports
-  --binaries DIR   storage, failover: measures the daemons and ctl in this folder, instead of building a release
+  --binaries DIR   storage, backup, failover: measures the daemons and ctl in this folder, instead of building a release
   --baseline DIR   failover: the daemons and ctl of the side without witnesses; by default the measured ones;
                    vmm: compares a default VM's start, memory and blackout with the drover-vmm there, instead of QEMU
   --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
@@ -82,9 +97,11 @@ usage: cargo xtask bench migration|storage|failover|drain|api|scale|vmm|disk|net
   --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
+  --size-mib N     backup: the size of the disk, 8192 by default
+  --increments N   backup: increments before the last restore, 100 by default
   --hosts N        scale: simulated hosts, 1000 by default
   --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage
-  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware, storage: 3";
+  --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware, storage: 3; backup: 1";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
 pub fn run(words: &[&str]) -> Outcome<()> {
@@ -103,7 +120,11 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     if !of_firmware && let Some(problem) = kvm_problem() {
         return Err(problem);
     }
-    prepare(if of_firmware { Need::AllTests } else { Need::Tests })?;
+    prepare(match words[0] {
+        "firmware" => Need::AllTests,
+        "backup" => Need::BackupPeers,
+        _ => Need::Tests,
+    })?;
     let iso = of_firmware.then(build_grub_iso).transpose()?;
     let peer = needs_qemu(words[0], &options).then(qemu::recent).transpose()?;
     let (program, probe) = build_bench()?;
@@ -111,7 +132,11 @@ pub fn run(words: &[&str]) -> Outcome<()> {
     let mut bench = Command::new(program);
     bench.args(words).arg("--probe").arg(probe);
     if options.iter().all(|(name, _)| *name != "--binaries") {
-        bench.arg("--binaries").arg(build_installed(!of_cluster)?);
+        let binaries = match words[0] {
+            "backup" => build_backup()?,
+            _ => build_installed(!of_cluster)?,
+        };
+        bench.arg("--binaries").arg(binaries);
     }
     if let Some(peer) = peer {
         bench.arg("--qemu").arg(peer);

@@ -32,6 +32,7 @@ usage: cargo xtask <command>
   chaos --hosts        hosts and controllers that are lost in all ways while VMs run on five hosts
   bench migration      one guest moved by us and by QEMU in turns, measured side by side; docs/internals/bench.md has the options
   bench storage        moving disks and requests on Ceph beside QEMU, and a failover on Ceph
+  bench backup         backups and restores beside restic and QEMU, and the cost of changed-block tracking
   bench failover       how long VMs are down after the loss of a host, and whether outages freeze them
   bench drain          how long it takes to empty a host
   bench api            how long REST reads take with many VMs and open event streams

@@ -56,10 +56,13 @@ const TO_DEMONSTRATE: [Package; 5] = [
     ["zstd", "zstd", "zstd"],
 ];
 
+const RESTIC: Package = ["restic", "restic", "restic"];
+const QEMU_UTILS: Package = ["qemu-utils", "qemu-img", "qemu-img"];
+
 /// Without these some tests of the default tier are skipped or fail.
 const TO_TEST: [Package; 7] = [
     ["acpica-tools", "acpica-tools", "acpica"],
-    ["qemu-utils", "qemu-img", "qemu-img"],
+    QEMU_UTILS,
     ["xfsprogs", "xfsprogs", "xfsprogs"],
     ["cpio", "cpio", "cpio"],
     ["curl", "curl", "curl"],
@@ -70,7 +73,7 @@ const TO_TEST: [Package; 7] = [
 /// Without these some tests of the other tiers are skipped.
 const TO_TEST_ALL: [Package; 13] = [
     DPKG_DEV,
-    ["restic", "restic", "restic"],
+    RESTIC,
     ["rclone", "rclone", "rclone"],
     ["openssh-client", "openssh-clients", "openssh"],
     ["chromium", "chromium", "chromium"],
@@ -95,6 +98,8 @@ pub enum Need {
     Building,
     /// To make Debian packages.
     Packages,
+    /// To compare backups with those of restic and QEMU.
+    BackupPeers,
     /// To run a development cluster with the web console.
     Demo,
     /// Also to emulate a host with KVM on a machine that has none.
@@ -110,6 +115,7 @@ impl Need {
     fn optional(self) -> Vec<Package> {
         let mut packages = match self {
             Need::Building => return Vec::new(),
+            Need::BackupPeers => return vec![RESTIC, QEMU_UTILS],
             Need::Packages => vec![DPKG_DEV],
             Need::Demo => TO_DEMONSTRATE.to_vec(),
             Need::Emulation => [&TO_DEMONSTRATE[..], &TO_EMULATE].concat(),

@@ -58,7 +58,7 @@ const ROWS: [Load; 8] = [
 ];
 
 /// The disk; all of it is in use.
-const DISK_BYTES: u64 = 256 << 20;
+pub const DISK_BYTES: u64 = 256 << 20;
 const MEMORY_MIB: u64 = 64;
 /// Whole seconds that are measured.
 const SECONDS: usize = 3;
@@ -79,17 +79,18 @@ fn make_disk(bench: &Bench<'_>) -> Result<PathBuf> {
     Ok(path)
 }
 
-fn measure(bench: &Bench<'_>, row: &Load, side: Side) -> Result<Values> {
-    let disk = make_disk(bench)?;
-    let setup = GuestSetup {
+/// A guest that keeps `depth` requests in progress on `disk`, of which `writes` percent write.
+pub fn guest(disk: PathBuf, depth: u32, writes: u32) -> GuestSetup {
+    GuestSetup {
         memory_mib: MEMORY_MIB,
-        parameters: format!(
-            "own=64K hot=4K rate=0 hz=10 disk=bench depth={} writes={}",
-            row.depth, row.writes
-        ),
+        parameters: format!("own=64K hot=4K rate=0 hz=10 disk=bench depth={depth} writes={writes}"),
         disk: Some(disk),
         tap: None,
-    };
+    }
+}
+
+fn measure(bench: &Bench<'_>, row: &Load, side: Side) -> Result<Values> {
+    let setup = guest(make_disk(bench)?, row.depth, row.writes);
     if side == Side::Ours {
         return watch(&mut Ours::start(bench, &setup)?);
     }

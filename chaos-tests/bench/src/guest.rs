@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use drover_probe::report::{Second, Up};
+use drover_probe::scatter;
 
 use crate::work::{self, WorkLost};
 use crate::workload::Workload;
@@ -32,6 +33,8 @@ pub struct GuestLog {
     pub up: bool,
     /// Every report so far.
     pub reports: Vec<Second>,
+    /// The number of `scatter` commands that the guest has completed.
+    pub scattered: u64,
     complaint: Option<String>,
 }
 
@@ -79,6 +82,7 @@ impl GuestLog {
             self.complaint = Some(line.to_owned());
         }
         self.up |= Up::parse(line).is_some();
+        self.scattered += u64::from(line == scatter::DONE);
         self.reports.extend(Second::parse(line));
     }
 

@@ -1,6 +1,6 @@
 //! `cargo xtask bench`: what we cost beside QEMU, of one guest in turns.
 //!
-//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface, `storage` of its disks. The rest is of `migration`: one guest, moved by us and by QEMU over the same
+//! `vmm`, `disk`, `net` and `firmware` are of one VM on this machine (`beside`), `failover` of a cluster that loses a host, `drain` of one whose host is emptied, `api` of its REST interface, `storage` of its disks, `backup` of one VM's backups. The rest is of `migration`: one guest, moved by us and by QEMU over the same
 //! links, and what it cost.
 //!
 //! ```text
@@ -18,6 +18,7 @@
 //! It does not know how either side works, and fails only if pages are lost: people and programs judge the figures.
 
 mod api;
+mod backup;
 mod beside;
 mod blackout_parts;
 mod chart;
@@ -108,6 +109,8 @@ enum Benchmark {
     Migration(migration::Arguments),
     /// Disks that move or are cloned, and disks on Ceph
     Storage(storage::Arguments),
+    /// Backups and restores beside restic and QEMU, and the cost of changed-block tracking
+    Backup(backup::Arguments),
     /// A host with 10 VMs that is emptied
     Drain(drain::Arguments),
     /// The loss of a host with 20 VMs, and outages of controllers, agents and links
@@ -131,6 +134,7 @@ fn main() -> ExitCode {
     let done = match Arguments::parse().benchmark {
         Benchmark::Migration(arguments) => migration::bench(&arguments),
         Benchmark::Storage(arguments) => storage::bench(&arguments),
+        Benchmark::Backup(arguments) => backup::bench(&arguments),
         Benchmark::Drain(arguments) => drain::bench(&arguments),
         Benchmark::Failover(arguments) => failover::bench(&arguments),
         Benchmark::Api(arguments) => api::bench(&arguments),

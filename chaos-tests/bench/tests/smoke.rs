@@ -217,3 +217,25 @@ fn a_disk_moved_by_each_side_gives_times_and_stays_thin() {
         assert!(ours["allocation"].as_f64() < Some(1.05), "{ours:#}");
     }
 }
+
+#[test]
+fn backups_of_a_small_disk_give_every_row() {
+    if !require(&[Capability::Restic, Capability::QemuUtils]) {
+        return;
+    }
+    let Some(done) = bench(&["backup", "--size-mib=32", "--increments=2", "--pairs=1"]) else {
+        return;
+    };
+    let comparisons = done.json["comparisons"].as_array().unwrap();
+    let has_qemu = done.json["peers"]["qemu"].is_string();
+    assert_eq!(comparisons.len(), 9 + usize::from(has_qemu), "{}", done.table);
+    for row in comparisons {
+        let name = row["name"].as_str().unwrap();
+        assert!(done.table.contains(&format!("| {name} ")), "{}", done.table);
+        assert!(row["ratio"].as_f64() > Some(0.0), "{row:#}");
+        // The guest has changed four blocks of 64 KiB, and half of the data compresses.
+        if name.starts_with("increment-bytes") {
+            assert!((0.1..1.0).contains(&row["ours"].as_f64().unwrap()), "{row:#}");
+        }
+    }
+}

@@ -99,6 +99,16 @@ impl<'a> Bench<'a> {
 
     /// Like [`Self::new`], for a benchmark that can use an emulated host.
     pub fn without_kvm(arguments: &'a Arguments) -> Result<Self> {
+        ensure!(
+            !host::qemu_version().is_empty(),
+            "no benchmark on this machine: {} cannot be started (package qemu-system-x86)",
+            crate::qemu::PROGRAM
+        );
+        Self::without_qemu(arguments)
+    }
+
+    /// Like [`Self::without_kvm`], for a benchmark that starts no VM of QEMU.
+    pub fn without_qemu(arguments: &'a Arguments) -> Result<Self> {
         for (file, what) in [
             (arguments.binaries.join("drover-vmm"), "drover-vmm"),
             (arguments.probe.clone(), "the probe guest"),
@@ -111,11 +121,6 @@ impl<'a> Bench<'a> {
         ensure!(
             nix::unistd::geteuid().is_root(),
             "no benchmark on this machine: needs root"
-        );
-        ensure!(
-            !host::qemu_version().is_empty(),
-            "no benchmark on this machine: {} cannot be started (package qemu-system-x86)",
-            crate::qemu::PROGRAM
         );
         if let Some(file) = &arguments.json {
             fs::write(file, "").with_context(|| format!("--json {}", file.display()))?;

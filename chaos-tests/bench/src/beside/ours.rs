@@ -196,6 +196,11 @@ impl Ours {
         Ok(runtime.block_on(call(client))?.into_inner())
     }
 
+    /// The path of a file or socket in its folder.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.log.with_file_name(name)
+    }
+
     /// The content of its log.
     pub fn log(&self) -> String {
         fs::read_to_string(&self.log).unwrap_or_default()

@@ -1,0 +1,271 @@
+//! Backups and restores by `drover-backup`, with a folder store. The calls are those of an agent.
+
+use std::fs::{self, File};
+use std::io::{self, IoSlice, PipeReader, Read};
+use std::net::Shutdown;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, bail, ensure};
+use drover_backup_protocol::stream::{Frame, StreamReader};
+use drover_backup_protocol::worker::{PROGRAM, read_message, write_message};
+use drover_proto::fd_passing::{self, Kind};
+use drover_proto::v1::worker_event::Event;
+use drover_proto::v1::worker_request::Work;
+use drover_proto::v1::{
+    BackedUpVm, BackupConsistency, BackupDisk, BackupStore, BeginBackupRequest, RepositoryAccess,
+    SnapshotStage, StoreAccess, VmBackup, VmSpec, WatchInfoRequest, WorkerBackup, WorkerEvent,
+    WorkerOpenStore, WorkerReady, WorkerRequest, WorkerRestore, WorkerResult,
+};
+use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use serde_json::Value;
+
+use super::results::Cost;
+use super::{files, process};
+use crate::beside::mover::{NAME, WAIT_MS};
+use crate::beside::ours::Ours;
+use crate::beside::{Bench, GuestSetup};
+use crate::interrupt;
+
+/// The slot of the VM's only disk.
+const SLOT: u32 = 1;
+const UUID: &str = "0a1b2c3d-0000-8000-8000-000000000001";
+/// The limit of the VMM's scratch file.
+const SCRATCH_BYTES: u64 = 1 << 30;
+/// An agent writes a restored disk in pieces of this size.
+const PIECE_BYTES: usize = 64 << 10;
+
+/// Puts the disk in a VMM's configuration into the slot that is backed up.
+pub fn configure(config: &mut Value) {
+    config["disks"][0]["slot"] = SLOT.into();
+}
+
+/// Starts a VM that can be backed up.
+pub fn boot(bench: &Bench<'_>, setup: &GuestSetup) -> Result<Ours> {
+    let mut vm = Ours::launch(bench, "ours", setup, configure)?;
+    vm.grant(1)?;
+    Ok(vm)
+}
+
+/// A backup that has succeeded.
+pub struct Taken {
+    /// The worker's description of it.
+    pub backup: VmBackup,
+    /// Its time and size.
+    pub cost: Cost,
+}
+
+/// Starts a worker process for each request.
+pub struct Worker<'a> {
+    bench: &'a Bench<'a>,
+    /// The most resident memory that one of the processes has had, in MiB.
+    pub peak_mib: f64,
+}
+
+impl<'a> Worker<'a> {
+    /// Starts no process yet.
+    pub fn new(bench: &'a Bench<'a>) -> Self {
+        Self { bench, peak_mib: 0.0 }
+    }
+
+    /// Creates the folder `store`, with a key check.
+    pub fn create_store(&mut self, store: &Path) -> Result<()> {
+        fs::create_dir(store).with_context(|| format!("making {}", store.display()))?;
+        let work = Work::OpenStore(WorkerOpenStore {
+            key_check: Some(access("key-check".to_owned())),
+            create: true,
+        });
+        self.run(store, work, |_, _| Ok(())).map(drop)
+    }
+
+    /// Takes a backup, and fails if the VMM has not sent only the changed blocks.
+    pub fn increment(&mut self, vm: &mut Ours, store: &Path) -> Result<Taken> {
+        let taken = self.full(vm, store)?;
+        for disk in &taken.backup.disks {
+            ensure!(
+                disk.full_read.is_empty(),
+                "an increment has read the whole disk: {}",
+                disk.full_read
+            );
+        }
+        Ok(taken)
+    }
+
+    /// Takes a backup, which is a full one if the store has none.
+    pub fn full(&mut self, vm: &mut Ours, store: &Path) -> Result<Taken> {
+        let spec = VmSpec {
+            name: NAME.to_owned(),
+            uuid: UUID.to_owned(),
+            ..VmSpec::default()
+        };
+        let work = Work::Backup(WorkerBackup {
+            repository: Some(access(format!("vms/{UUID}"))),
+            vm: Some(BackedUpVm {
+                spec: Some(spec),
+                ..BackedUpVm::default()
+            }),
+            disks: vec![BackupDisk {
+                slot: SLOT,
+                name: "root".to_owned(),
+                ..BackupDisk::default()
+            }],
+            time_ms: u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?,
+            ..WorkerBackup::default()
+        });
+        let before = files::bytes(store)?;
+        let scratch = tempfile::tempfile_in(self.bench.folder.path()).context("making a scratch file")?;
+        let (result, seconds) = self.run(store, work, |stream, events| {
+            let ready = match next_event(events)? {
+                Event::Ready(ready) => ready,
+                other => bail!("{PROGRAM} does not take a disk stream: {other:?}"),
+            };
+            pass_descriptors(vm, &ready.instant, stream, &scratch)?;
+            send_disk(vm, ready)?;
+            Ok(Frame::End(BackupConsistency::CrashConsistent).write_to(stream)?)
+        })?;
+        let backup = result.job.and_then(|job| job.backup);
+        let bytes = files::bytes(store)?.saturating_sub(before);
+        Ok(Taken {
+            backup: backup.context("the worker's result has no backup")?,
+            cost: Cost { seconds, bytes },
+        })
+    }
+
+    /// Restores `backup` into the new file `path`, without syncing it. Returns the seconds.
+    pub fn restore(&mut self, store: &Path, backup: &VmBackup, path: &Path) -> Result<f64> {
+        let work = Work::Restore(WorkerRestore {
+            repository: Some(access(format!("vms/{UUID}"))),
+            backup: backup.id.clone(),
+            generation: backup.generation,
+            slots: vec![SLOT],
+        });
+        let (_, seconds) = self.run(store, work, |stream, _| receive_disk(stream, path))?;
+        Ok(seconds)
+    }
+
+    /// Runs one worker, with whose socket and events `transfer` is called. Returns its result and its lifetime in seconds.
+    fn run(
+        &mut self,
+        store: &Path,
+        work: Work,
+        transfer: impl FnOnce(&mut UnixStream, &mut PipeReader) -> Result<()>,
+    ) -> Result<(WorkerResult, f64)> {
+        let request = WorkerRequest {
+            store: Some(StoreAccess {
+                store: Some(BackupStore {
+                    name: NAME.to_owned(),
+                    url: store.display().to_string(),
+                    ..BackupStore::default()
+                }),
+                ..StoreAccess::default()
+            }),
+            work: Some(work),
+            scratch_folder: self.bench.folder.path().display().to_string(),
+        };
+        let (mut stream, input) = UnixStream::pair()?;
+        let (mut events, output) = io::pipe()?;
+        let mut command = Command::new(self.bench.arguments.binaries.join(PROGRAM));
+        command.stdin(OwnedFd::from(input)).stdout(output);
+        let (result, usage) = process::run_with(self.bench, command, || {
+            write_message(&mut stream, &request)?;
+            let transferred = transfer(&mut stream, &mut events);
+            if transferred.is_err() {
+                // The worker then ends, and its last event may have the cause.
+                let _ = stream.shutdown(Shutdown::Both);
+            }
+            match (transferred, next_event(&mut events)) {
+                (Ok(()), Ok(Event::Result(result))) => Ok(result),
+                (Err(error), event) => Err(error.context(format!("the worker's last event is {event:?}"))),
+                (Ok(()), event) => bail!("the worker's last event is {event:?}"),
+            }
+        })?;
+        self.peak_mib = self.peak_mib.max(usage.peak_mib);
+        Ok((result, usage.seconds))
+    }
+}
+
+fn access(folder: String) -> RepositoryAccess {
+    RepositoryAccess {
+        folder,
+        password: "5".repeat(64),
+    }
+}
+
+/// The next event that is not a report of progress.
+fn next_event(events: &mut PipeReader) -> Result<Event> {
+    loop {
+        match read_message::<WorkerEvent>(events)?.event {
+            Some(Event::Progress(_)) | None => {}
+            Some(event) => return Ok(event),
+        }
+    }
+}
+
+fn pass_descriptors(vm: &Ours, instant: &str, stream: &UnixStream, scratch: &File) -> Result<()> {
+    let socket = vm.file(fd_passing::BACKUP_SOCKET);
+    let mut socket = UnixStream::connect(&socket).with_context(|| socket.display().to_string())?;
+    let message = fd_passing::encode(Kind::Backup, instant);
+    let descriptors = [stream.as_raw_fd(), scratch.as_raw_fd()];
+    sendmsg::<()>(
+        socket.as_raw_fd(),
+        &[IoSlice::new(&message)],
+        &[ControlMessage::ScmRights(&descriptors)],
+        MsgFlags::empty(),
+        None,
+    )?;
+    let mut answer = String::new();
+    socket.read_to_string(&mut answer)?;
+    ensure!(
+        answer.as_bytes() == fd_passing::ACCEPTED,
+        "the VMM refuses the descriptors of a backup: {answer}"
+    );
+    Ok(())
+}
+
+/// Returns when the VMM has sent the disk.
+fn send_disk(vm: &mut Ours, ready: WorkerReady) -> Result<()> {
+    let request = BeginBackupRequest {
+        instant: ready.instant,
+        base: ready.base,
+        no_base: ready.no_base,
+        store: NAME.to_owned(),
+        slots: vec![SLOT],
+        scratch_bytes: SCRATCH_BYTES,
+        ..BeginBackupRequest::default()
+    };
+    let mut info = vm.call(async |vmm| vmm.begin_backup(request).await)?;
+    loop {
+        let request = WatchInfoRequest {
+            seen_seq: info.seq,
+            wait_ms: WAIT_MS,
+        };
+        let backup = info.backup.context("the VMM reports no backup")?;
+        match backup.stage() {
+            SnapshotStage::Done => return Ok(()),
+            SnapshotStage::Running => interrupt::check()?,
+            _ => bail!("the VMM has not sent the disk: {backup:?}"),
+        }
+        info = vm.call(async |vmm| vmm.watch_info(request).await)?;
+    }
+}
+
+fn receive_disk(stream: &mut UnixStream, path: &Path) -> Result<()> {
+    let file = File::create_new(path).with_context(|| format!("making {}", path.display()))?;
+    let mut reader = StreamReader::new(stream);
+    loop {
+        match reader.next_frame().context("reading the disk stream")? {
+            Frame::Disk(header) => file.set_len(header.size_bytes)?,
+            Frame::Data { offset, data, .. } => {
+                for (piece, at) in data.chunks(PIECE_BYTES).zip((offset..).step_by(PIECE_BYTES)) {
+                    file.write_all_at(piece, at).context("writing a restored disk")?;
+                }
+            }
+            Frame::Zeros { .. } => {}
+            Frame::End(_) => return Ok(()),
+        }
+    }
+}
