@@ -7,7 +7,8 @@ use drover_proto::Code;
 use drover_proto::v1::VmPriority::{High, Low, Normal};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BeginGracePeriod, EndGracePeriod, PlacementRule, PlacementRuleKind, UpdateSettingsRequest, VmState,
+    BeginGracePeriod, CreateVm, EndGracePeriod, PlacementRule, PlacementRuleKind, UpdateSettingsRequest,
+    VmSpec, VmState,
 };
 use drover_state::limits::BOOT_WAIT_MS;
 use drover_state::start_queue::{self, Situation};
@@ -129,6 +130,26 @@ fn a_vm_leaves_its_own_host_to_a_waiting_member_of_a_group_only_if_it_fits_elsew
     assert_eq!(
         with_a_vm_between_two_group_members(256).serve_queue(&[]),
         ["first@host1", "between@host1", "last:no_host_fits"]
+    );
+}
+
+#[test]
+fn room_is_not_left_to_a_group_at_the_cost_of_a_vm_of_a_higher_priority() {
+    let mut c = with_a_vm_between_two_group_members(512);
+    let spec = Some(VmSpec {
+        memory_mib: 384,
+        host: "host3".into(),
+        ..vm_spec("pinned")
+    });
+    c.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+    assert_eq!(
+        c.serve_queue(&[]),
+        [
+            "first@host1",
+            "between@host1",
+            "pinned@host3",
+            "last:no_host_fits"
+        ]
     );
 }
 

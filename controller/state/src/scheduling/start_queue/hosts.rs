@@ -1,7 +1,7 @@
 //! Chooses the host for one VM of the queue. Beyond `placement`, it considers the VM's affinity group, the host that the VM
 //! had before a power cut, and how many VMs each host is starting.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::ApiError;
 use drover_proto::v1::{Vm, VmState};
@@ -28,52 +28,49 @@ pub(super) enum Choice {
     OnlySilentHosts,
 }
 
-impl Choice {
-    fn host(&self) -> Option<&str> {
-        match self {
-            Self::Now(host) | Self::Later(host) => Some(host),
-            Self::OnlySilentHosts => None,
-        }
-    }
-}
-
 /// Whether the host can begin another start now.
 pub(super) fn is_free(state: &State, host: &str, is_responsive: &dyn Fn(&str) -> bool) -> bool {
     state.boots_on(host) < BOOTS_AT_ONCE_MAX && is_responsive(host)
 }
 
-/// The waiting members of an affinity group can start only on the host of its other members. So another VM leaves them
-/// that room if it has an equally safe host elsewhere, whatever its priority is.
-///
-/// # Errors
-/// `no_host_fits`, with the reason of every host.
-pub(super) fn choose(
+/// A way to choose the host for a VM: [`choose`] or [`choose_sparing_groups`].
+pub(super) type Chooser = fn(&State, &Vm, &dyn Fn(&str) -> bool) -> Result<Choice, ApiError>;
+
+/// Like [`choose`], but the VM leaves the waiting members of an affinity group their room if it can start at once on an
+/// equally safe host. Those members can start only on the host of the others.
+pub(super) fn choose_sparing_groups(
     state: &State,
     vm: &Vm,
     is_responsive: &dyn Fn(&str) -> bool,
 ) -> Result<Choice, ApiError> {
-    let best = choose_among(state, vm, is_responsive)?;
-    let Some(needed) = best.host().filter(|host| splits_group(state, vm, host)) else {
-        return Ok(best);
+    let best = choose(state, vm, is_responsive)?;
+    let needed = match &best {
+        Choice::Now(host) | Choice::Later(host) if splits_group(state, vm, host) => host,
+        _ => return Ok(best),
     };
     let risk_of = |host: &str| state.host(host).map_or(0, |host| risk(Some(vm), host));
-    let followers = followers_of(state, vm);
-    let other = choose_among(state, vm, &|host| {
-        is_responsive(host)
-            && risk_of(host) <= risk_of(needed)
-            && !splits_group(state, vm, host)
-            && takes_all(state, vm, &followers, host)
+    let other = choose(state, vm, &|host| {
+        host != needed && risk_of(host) <= risk_of(needed) && is_free(state, host, is_responsive)
     })?;
-    Ok(if other.host().is_some() { other } else { best })
+    Ok(if matches!(other, Choice::Now(_)) {
+        other
+    } else {
+        best
+    })
 }
 
 /// Whether the VM would take the room that the waiting members of another affinity group need on the host.
 fn splits_group(state: &State, vm: &Vm, host: &str) -> bool {
-    let mut placed = state.vms_on(host).filter(|other| {
-        required_groups(other).next().is_some() && occupies(other) && !needs_host(state, other)
-    });
-    placed.any(|member| {
-        let followers = followers_of(state, member);
+    let mut seen = BTreeSet::new();
+    let mut members = state
+        .vms_on(host)
+        .filter(|other| occupies(other) && !needs_host(state, other));
+    members.any(|member| {
+        if required_groups(member).all(|rule| !seen.insert(&rule.name)) {
+            return false;
+        }
+        let mut followers = group_of(state, member);
+        followers.retain(|other| needs_host(state, other));
         followers
             .iter()
             .all(|other| spec_of(other).name != spec_of(vm).name)
@@ -82,14 +79,13 @@ fn splits_group(state: &State, vm: &Vm, host: &str) -> bool {
     })
 }
 
-/// The VMs of [`group_of`] that need a host.
-fn followers_of<'a>(state: &'a State, vm: &'a Vm) -> Vec<&'a Vm> {
-    let mut group = group_of(state, vm);
-    group.retain(|other| needs_host(state, other));
-    group
-}
-
-fn choose_among(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bool) -> Result<Choice, ApiError> {
+/// # Errors
+/// `no_host_fits`, with the reason of every host.
+pub(super) fn choose(
+    state: &State,
+    vm: &Vm,
+    is_responsive: &dyn Fn(&str) -> bool,
+) -> Result<Choice, ApiError> {
     let (spec, purpose) = (spec_of(vm), start_purpose(state, vm));
     let select = |allows: &dyn Fn(&str) -> bool| select_host_among(state, spec, purpose, allows);
     let risk_of = |host: &str| state.host(host).map_or(0, |host| risk(Some(vm), host));

@@ -26,10 +26,11 @@ use self::claims::{Claim, claims};
 pub use self::gathering::GATHERING_PAUSE_MS;
 use self::gathering::{Gathering, awaits_volumes, continued, gathering};
 pub use self::hosts::{BOOTS_AT_ONCE_MAX, start_obstacle};
-use self::hosts::{Choice, choose, is_free};
+use self::hosts::{Choice, Chooser, choose, choose_sparing_groups, is_free};
 use self::order::StartOrder;
 use self::room::Room;
 use crate::hosts::cluster_shutdown::check_not_shut_down;
+use crate::scheduling::affinity::required_groups;
 use crate::scheduling::placement::select_host;
 use crate::state::{State, spec_of};
 use crate::storage::snapshots::start_purpose;
@@ -82,15 +83,26 @@ pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
         };
     }
     let state = &with_problems(state, situation);
-    let mut best = assign(state, &queue, situation);
+    let mut best = assign(state, &queue, situation, choose);
     let mut displaced = best.displaced.clone();
     let mut fewest = count_by_priority(&queue, &displaced);
+    // Another order does not help the member of a group whose room was taken by a VM of a higher priority.
+    if displaced
+        .iter()
+        .any(|at| required_groups(queue[*at].vm).next().is_some())
+    {
+        let plan = assign(state, &queue, situation, choose_sparing_groups);
+        let count = count_by_priority(&queue, &plan.displaced);
+        if count < fewest && plan.starts.len() >= best.starts.len() {
+            (best, fewest) = (plan, count);
+        }
+    }
     for _ in 0..RETRIES_MAX {
-        if displaced.is_empty() || best.starts.is_empty() {
+        if displaced.is_empty() || best.displaced.is_empty() || best.starts.is_empty() {
             break;
         }
         promote(&mut queue, &displaced);
-        let plan = assign(state, &queue, situation);
+        let plan = assign(state, &queue, situation, choose);
         displaced.clone_from(&plan.displaced);
         let count = count_by_priority(&queue, &displaced);
         if count < fewest {
@@ -144,7 +156,7 @@ fn promote(queue: &mut Vec<Claim<'_>>, positions: &[usize]) {
 }
 
 /// Gives capacity to the claims in the order of the queue.
-fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>) -> Plan<'a> {
+fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, choose: Chooser) -> Plan<'a> {
     let (mut room, mut plan) = (Room::new(state), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
     let (mut is_untouched, mut reservations) = (true, 0);
