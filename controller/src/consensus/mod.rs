@@ -444,9 +444,9 @@ impl Consensus {
         self.inner.resignation.hand_over(within).await
     }
 
-    /// Whether this member is handing the leadership over. Meanwhile it accepts no proposals and renews no leases.
+    /// Whether this member has fallen silent to hand the leadership over. Meanwhile it renews no leases.
     pub fn is_handing_over(&self) -> bool {
-        self.inner.resignation.refuse_while_resigning().is_err()
+        self.inner.resignation.is_silent()
     }
 
     /// Removes a member, or cancels an addition. The leader cannot remove itself: it hands over first, and the caller

@@ -67,6 +67,11 @@ impl Drop for ResignationGuard<'_> {
 }
 
 impl Resignation {
+    /// Whether a hand-over has paused the heartbeats.
+    pub(crate) fn is_silent(&self) -> bool {
+        self.rounds.paused.load(Ordering::SeqCst)
+    }
+
     /// Refuses proposals during a hand-over.
     pub(crate) fn refuse_while_resigning(&self) -> Result<(), ApiError> {
         if self.in_progress.load(Ordering::SeqCst) {
