@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use drover_proto::Code;
 use drover_proto::v1::{Host, NetworkKind, PlacementRuleKind, Vm, VmSpec, VmState};
-use drover_state::{State, host_of, occupies};
+use drover_state::{State, host_of};
 
 use super::causes::Outages;
 use super::room::{
@@ -52,11 +52,6 @@ fn is_waiting(state: &State, vm: &Vm) -> bool {
 /// Whether the VM has failed, and the cluster starts it again after a pause. Its room is reserved meanwhile.
 fn awaits_restart(vm: &Vm) -> bool {
     vm.state() == VmState::Failed && is_highly_available(vm)
-}
-
-/// Whether the VM needs no room until its lost host returns, which nobody can foresee.
-fn stays_with_lost_host(state: &State, vm: &Vm) -> bool {
-    occupies(vm) && !is_highly_available(vm) && !state.host_is_up(host_of(vm))
 }
 
 /// The hosts to which the VM's affinity groups bind it. Without one of them, it may start elsewhere.
@@ -111,6 +106,22 @@ fn is_kept_from(state: &State, vm: &Vm, host: &str, outages: &Outages) -> bool {
     state.host(host).is_some_and(|host| !offers_all(state, host, vm)) && outages.was_defective(host)
 }
 
+/// What decides where the VM gets room.
+fn describe(vm: &Vm) -> String {
+    let spec = spec_of(vm);
+    format!(
+        "{} ({} MiB, priority {:?}, highly available: {}, pinned to {:?}, {:?}) is {:?} on {:?}",
+        spec.name,
+        spec.memory_mib,
+        spec.priority(),
+        is_highly_available(vm),
+        spec.host,
+        spec.rules,
+        vm.state(),
+        host_of(vm)
+    )
+}
+
 impl Priorities {
     pub fn follow(&mut self, state: &State, outages: &Outages) {
         let places_of = |vm| hosts_of(state, vm).map(move |host| (spec_of(vm).name.clone(), host.to_owned()));
@@ -134,9 +145,9 @@ impl Priorities {
             let mut servers = healthy_hosts(state, &outages.quorum);
             servers.retain(|server| state.host(server.name).is_some_and(Host::is_reachable));
             let labels = |name| Some((name, state.host(name)?.labels.clone()));
-            let rivals = state.vms().filter(|other| {
-                other.desired_running && rank(other) >= rank(vm) && !stays_with_lost_host(state, other)
-            });
+            let rivals = state
+                .vms()
+                .filter(|other| other.desired_running && rank(other) >= rank(vm));
             let mut wait = Wait {
                 since: outages.prompt_time,
                 hosts: servers.iter().filter_map(|server| labels(server.name)).collect(),
@@ -181,12 +192,18 @@ impl Priorities {
             if let (None, Some(server)) = (room_without(&[]), room_without(&wait.overtaken_by))
                 && !ahead.iter().any(has_room)
             {
+                let others: Vec<_> = state
+                    .vms()
+                    .filter(|vm| vm.desired_running)
+                    .map(describe)
+                    .collect();
                 violation(
                     "priority-gets-room",
                     format!(
-                        "{name} has lost its room on {} to {}, of lower priority",
+                        "{name} has lost its room on {} to {}, of lower priority; {}",
                         server.name,
-                        wait.overtaken_by.join(", ")
+                        wait.overtaken_by.join(", "),
+                        others.join("; ")
                     ),
                 );
             }

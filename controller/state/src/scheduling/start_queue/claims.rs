@@ -60,17 +60,19 @@ pub(super) fn claims<'a>(
 
 /// Whether the VM has no run that can be counted on, and the cluster will begin the next without a further request.
 pub(super) fn needs_host(state: &State, vm: &Vm) -> bool {
-    let awaits_power_cut = || {
-        let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
-        bmc.is_some_and(|bmc| bmc.switching_off_ms != 0)
-    };
     vm.desired_running
         && match vm.state() {
             VmState::Pending | VmState::Stopped => true,
             VmState::Failed => may_restart(state, vm) && !vm.reason.as_ref().is_some_and(is_permanent),
-            VmState::Unknown => state.feature_level >= FAILOVER && (fails_over(vm) || awaits_power_cut()),
+            VmState::Unknown => state.feature_level >= FAILOVER && leaves_lost_host(state, vm),
             _ => false,
         }
+}
+
+/// Whether the VM starts elsewhere even if its lost host never returns: it fails over, or a BMC is about to end its run.
+fn leaves_lost_host(state: &State, vm: &Vm) -> bool {
+    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
+    fails_over(vm) || vm.desired_running && bmc.is_some_and(|bmc| bmc.switching_off_ms != 0)
 }
 
 fn is_due(state: &State, vm: &Vm, now_ms: u64) -> bool {
@@ -98,7 +100,7 @@ fn endangered<'a>(state: &'a State, is_responsive: &dyn Fn(&str) -> bool) -> imp
             .then(|| state.vms_on(host_name(host)))?;
         Some(vms.filter(move |vm| match is_silent {
             true => occupies(vm) && fails_over(vm),
-            false if !is_up => vm.state() == VmState::Stopping && fails_over(vm),
+            false if !is_up => vm.state() == VmState::Stopping && leaves_lost_host(state, vm),
             false => vm.desired_running && (awaits_first_report(vm) || vm.state() == VmState::Stopping),
         }))
     });
