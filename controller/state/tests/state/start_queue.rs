@@ -7,8 +7,8 @@ use drover_proto::Code;
 use drover_proto::v1::VmPriority::{High, Low, Normal};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BeginGracePeriod, CreateVm, EndGracePeriod, PlacementRule, PlacementRuleKind, UpdateSettingsRequest,
-    VmSpec, VmState,
+    BeginGracePeriod, CreateVm, EndGracePeriod, PlacementRule, PlacementRuleKind, SetHostBmcRequest,
+    UpdateSettingsRequest, VmSpec, VmState,
 };
 use drover_state::limits::BOOT_WAIT_MS;
 use drover_state::start_queue::{self, Situation};
@@ -84,6 +84,32 @@ fn a_vm_on_a_silent_host_reserves_room_until_the_host_answers() {
     c.ok(create("new"));
     assert!(c.serve_queue(&["host1"]).is_empty());
     assert_eq!(c.serve_queue(&[]), ["new@host2"]);
+}
+
+#[test]
+fn a_restarting_vm_without_a_lease_reserves_room_only_while_it_waits_for_a_bmc() {
+    for (has_bmc, expected) in [(true, "new:no_host_fits"), (false, "new@host2")] {
+        let mut c = Cluster::with_hosts(&[1_024; 2]);
+        let spec = Some(VmSpec {
+            memory_mib: 1_000,
+            priority: High.into(),
+            ..vm_spec("high")
+        });
+        c.ok(Kind::CreateVm(CreateVm { spec, start: true }));
+        c.run("high", "host1");
+        if has_bmc {
+            c.ok(Kind::SetHostBmc(SetHostBmcRequest {
+                name: "host1".into(),
+                url: "http://bmc1".into(),
+                ..SetHostBmcRequest::default()
+            }));
+        }
+        c.ok(restart_vm("high", true, 0));
+        c.ok(host_down("host1"));
+        assert!(c.vm("high").without_lease);
+        c.ok(create("new"));
+        assert_eq!(c.serve_queue(&[]), [expected]);
+    }
 }
 
 #[test]
