@@ -205,7 +205,7 @@ impl Restic<'_> {
                     .map_err(cannot_run)?;
                 command.args(["--option", "s3.bucket-lookup=path"]);
                 command.env("AWS_DEFAULT_REGION", &at.region);
-                // A restic that finds no keys fails at this URL without a host, instead of asking a metadata service.
+                // A restic that finds no keys tries this URL without a host, instead of asking a metadata service.
                 command.env("AWS_CONTAINER_CREDENTIALS_FULL_URI", "none");
             }
             Location::Rest(_) if credentials.user.is_empty() => {}
@@ -265,9 +265,11 @@ impl Restic<'_> {
     /// Returns whether restic has ended by itself.
     fn watch(&self, child: &mut Child, log: &File, is_hopeless: fn(&str) -> bool) -> Result<bool, ApiError> {
         let (mut probed, mut seen_bytes) = (Instant::now(), 0);
-        let floor = SpaceFloor::of(self.scratch);
+        // A folder store has no cache. It may share the scratch folder's file system, and must be pruned when that is full.
+        let has_cache = !matches!(Location::of(self.access)?, Location::Folder(_));
+        let floor = has_cache.then(|| SpaceFloor::of(self.scratch));
         while child.try_wait().map_err(cannot_run)?.is_none() {
-            floor.check()?;
+            floor.as_ref().map_or(Ok(()), SpaceFloor::check)?;
             let bytes = log.metadata().map_err(cannot_run)?.len();
             if bytes > OUTPUT_BYTES_MAX
                 || (bytes > seen_bytes && is_hopeless(&read(log).map_err(cannot_run)?))

@@ -16,6 +16,7 @@ use drover_proto::Code;
 use drover_proto::v1::worker_event::Event;
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{MaintainBackups, Reason, VmBackup, WorkerEvent};
+use nix::sched::{CloneFlags, unshare};
 use tempfile::TempDir;
 
 use crate::common::{USER, assert_fails, back_up, disk, keep_days, maintain, maintenance};
@@ -34,7 +35,10 @@ struct Site {
 
 impl Site {
     fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
+        Self::at(tempfile::tempdir().expect("a folder"))
+    }
+
+    fn at(folder: TempDir) -> Self {
         let vm = TestVm::in_folder(folder.path()).expect("a store");
         let backup = back_up(&vm, 0).expect("a backup");
         Self { folder, vm, backup }
@@ -229,6 +233,34 @@ fn a_full_store_is_pruned_without_repacking() {
     );
     assert_eq!(failure.code, "store_full", "{failure:?}");
     let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
+    assert!(seen.ends_with("prune --max-repack-size=0\n"), "{seen}");
+}
+
+#[test]
+fn a_store_that_fills_the_file_system_of_the_scratch_folder_is_pruned_without_repacking() {
+    if !require(&[Capability::Namespaces]) {
+        return;
+    }
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().to_str().unwrap().to_owned();
+    let run = |program, arguments: &[&str]| {
+        assert!(Command::new(program).args(arguments).status().unwrap().success());
+    };
+    // Only this thread, and the processes that it starts, see the mount.
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    run("mount", &["--make-rprivate", "/"]);
+    run("mount", &["-t", "tmpfs", "-o", "size=64m", "tmpfs", &path]);
+    let site = Site::at(folder);
+    back_up(&site.vm, 1).unwrap();
+    // Like restic, which retries a write, it keeps the file system full for several checks of the free space.
+    let failure = site.failure_with(
+        "case \"$*\" in *forget*|*read-data*) exit 0;; esac
+         echo \"$*\" >> seen; cat /dev/zero > pack 2>/dev/null; sleep 0.3; rm pack
+         echo 'no space left on device'; exit 1",
+    );
+    let seen = fs::read_to_string(site.folder.path().join("seen")).unwrap();
+    run("umount", &["--lazy", &path]);
+    assert_eq!(failure.code, "store_full", "{failure:?}");
     assert!(seen.ends_with("prune --max-repack-size=0\n"), "{seen}");
 }
 
