@@ -108,6 +108,17 @@ impl VmmHandle {
     pub fn newest_info(&self) -> Option<VmmInfo> {
         self.info.borrow().clone()
     }
+
+    /// Keeps the info unless a later one is known. The answers to a watch and to another call can overtake each other.
+    pub(crate) fn note_info(&self, info: VmmInfo) {
+        self.info.send_if_modified(|known| {
+            let is_current = known.as_ref().is_none_or(|known| known.seq <= info.seq);
+            if is_current {
+                *known = Some(info);
+            }
+            is_current
+        });
+    }
 }
 
 /// Waits until the info matches `what`.

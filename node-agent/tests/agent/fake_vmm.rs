@@ -259,7 +259,14 @@ impl Vmm for Fake {
         let mut info = self.info.subscribe();
         let wait = Duration::from_millis(request.wait_ms.into());
         let _ = tokio::time::timeout(wait, info.wait_for(|info| info.seq != request.seen_seq)).await;
-        Ok(Response::new(self.info.borrow().clone()))
+        let mut info = self.info.borrow().clone();
+        if self.flushes_slowly && info.state() == VmmState::Exited {
+            // The last state before the end arrives after the answer to `Destroy`, and no watch sees the end.
+            tokio::time::sleep(FLUSH_TIME / 8).await;
+            info.seq -= 1;
+            info.set_state(VmmState::Running);
+        }
+        Ok(Response::new(info))
     }
 
     async fn grant(&self, request: Request<GrantRequest>) -> Result<Response<VmmInfo>, Status> {
@@ -348,6 +355,7 @@ impl Vmm for Fake {
                 std::process::exit(0)
             });
             return Ok(Response::new(self.change(|info| {
+                info.seq += 1; // Leaves a number for the late answer of `watch_info`.
                 info.set_state(VmmState::Exited);
                 info.set_tracking(VmmTracking::Active);
             })));

@@ -294,7 +294,7 @@ async fn watch_info_forever<F: Future<Output = ()>>(
         if info.rebooting {
             context.heartbeat_now.notify_one(); // The answer tells the VMM that the cluster can reboot its guest.
         }
-        vmm.info.send_replace(Some(info));
+        vmm.note_info(info);
         notify(VmmEvent::Changed).await;
     }
 }

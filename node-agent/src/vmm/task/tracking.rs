@@ -46,9 +46,8 @@ pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
 
 /// Keeps a VMM's answer to `Destroy` if it still has to flush. It closes its socket first, so no watch may see that state.
 pub(crate) fn note_destroyed(vmm: &VmmHandle, info: VmmInfo) {
-    let is_newer = vmm.newest_info().is_some_and(|known| known.seq < info.seq);
-    if is_newer && flush_timeout(&info).is_some() {
-        vmm.info.send_replace(Some(info));
+    if flush_timeout(&info).is_some() {
+        vmm.note_info(info);
     }
 }
 
