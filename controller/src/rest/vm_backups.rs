@@ -168,7 +168,7 @@ struct VmBackupRestoration {
     keep_identity: bool,
     /// Pool of the volumes that are created. Default: the original pool if the cluster has it, or else the default pool.
     pool: Option<String>,
-    /// Networks to use instead of those in the backup, by the old network's name.
+    /// Networks to use instead of those in the backup, by the old network's name. An empty string leaves out its NICs.
     networks: Option<BTreeMap<String, String>>,
 }
 

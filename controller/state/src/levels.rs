@@ -281,7 +281,7 @@ fn level_of_host(spec: &HostSpec) -> u32 {
         (!spec.configured_pools.is_empty(), LOCAL_POOLS),
         (spec.supports_network_boot, BOOT_CHOICES),
         (spec.supports_guest_options, LARGE_VMS),
-        (spec.supports_backups, BACKUPS),
+        (spec.supports_backups || spec.lacks_restic, BACKUPS),
         (spec.supports_growth_trials, GROWTH_TRIALS),
         (!spec.pool_limits.is_empty(), GROWTH_TRIALS),
     ];

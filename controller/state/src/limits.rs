@@ -227,6 +227,8 @@ pub const BACKUP_RETRY_MS: u64 = 1_000;
 pub const BACKUP_ATTEMPTS_MAX: u32 = 5;
 /// Attempts of a scheduled job. Their delays add up to 23 minutes.
 pub const SCHEDULED_BACKUP_ATTEMPTS_MAX: u32 = 7;
+/// Hosts that try a restore or maintenance which keeps failing. Each of them learns the repository's password.
+pub(crate) const BACKUP_HOSTS_TRIED_MAX: usize = 3;
 /// Backup records of deleted VMs that are kept. Their backups stay in the store in any case.
 pub const DELETED_BACKUP_RECORDS_MAX: usize = 10_000;
 /// The longest period in the settings of backups, in days: ten years.

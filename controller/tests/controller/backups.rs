@@ -44,6 +44,20 @@ impl Store {
                 (result.backups, result.vm) = (Vec::from_iter(newest.backup), newest.vm);
             }
             Work::SaveFile(_) => contents.files.push(input),
+            // A recovery takes three calls, and fails for a file in the first one. `files` is the call's number.
+            Work::Undelete(work) => {
+                let mut cursor = work.cursor.unwrap_or_else(|| v1::UndeleteCursor {
+                    after: String::new(),
+                    failure: Some(ApiError::new(Code::StoreRefused, "denied").into()),
+                });
+                cursor.after.push('a');
+                let files = cursor.after.len() as u64;
+                result.undeleted = Some(v1::UndeleteBackupStoreResponse {
+                    files,
+                    incomplete: files < 3,
+                });
+                result.undelete_cursor = Some(cursor);
+            }
             _ => {}
         }
         Ok(result)
@@ -270,4 +284,30 @@ async fn a_hung_store_does_not_delay_saving_the_cluster_in_another() {
     })
     .await;
     assert_eq!(hung_saves(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn undelete_continues_with_the_same_settings_and_reports_a_failed_file_at_its_end() {
+    let cluster = cluster_with(&Arc::default()).await;
+    let mut add = add_store("a", 0);
+    user(&cluster, 0).add_backup_store(add.clone()).await.unwrap();
+    let undelete = async || {
+        let request = v1::UndeleteBackupStoreRequest { name: "far".into() };
+        user(&cluster, 0).undelete_backup_store(request).await
+    };
+    for call in [1, 2] {
+        assert_eq!(undelete().await.unwrap().into_inner().files, call);
+    }
+    let failure = fault(undelete().await);
+    assert_eq!(failure.code, Code::StoreRefused);
+    assert!(
+        failure.message.contains("all other files were tried"),
+        "{failure}"
+    );
+    assert_eq!(undelete().await.unwrap().into_inner().files, 1);
+
+    add.replace = true;
+    add.store.as_mut().unwrap().url = "/nonexistent/moved".into();
+    user(&cluster, 0).add_backup_store(add).await.unwrap();
+    assert_eq!(undelete().await.unwrap().into_inner().files, 1);
 }

@@ -130,7 +130,7 @@ fn store_set_keeps_the_other_settings() {
 fn undelete_continues_until_all_files_are_recovered() {
     let fake = Fake::start();
     let part = |(files, incomplete)| v1::UndeleteBackupStoreResponse { files, incomplete };
-    fake.state().backups.undeleted = [(2, false), (5, true)].map(part).to_vec();
+    fake.state().backups.undeleted = [(2, false), (0, true), (5, true)].map(part).to_vec();
     assert_eq!(
         succeeds(&fake, "backup store undelete far --json").json()["files"],
         7
@@ -225,27 +225,18 @@ fn a_restore_needs_confirmation_only_if_it_replaces_disks() {
 #[test]
 fn a_restore_warns_of_a_kernel_that_some_hosts_lack() {
     let fake = cluster();
-    let restored = vm("vm1", v1::VmState::Stopped);
-    fake.state().vms.insert("vm1".to_owned(), (restored, vec![]));
-    let host = |image: &str| v1::Host {
-        spec: Some(v1::HostSpec {
-            images: vec![v1::Image {
-                name: image.to_owned(),
-                ..Default::default()
-            }],
+    let own = operation(Succeeded).id;
+    for (id, warns) in [(format!("{own}0"), false), (own, true)] {
+        let message = format!("operation {id} has not brought image probe to host2");
+        fake.state().events = vec![v1::Event {
+            seq: 900,
+            kind: "backup.image_missing".to_owned(),
+            message: message.clone(),
             ..Default::default()
-        }),
-        ..Default::default()
-    };
-    for (second, warns) in [("probe", false), ("other", true)] {
-        fake.state().hosts = vec![host("probe"), host(second)];
+        }];
         fake.state().operation = vec![operation(Succeeded)];
         let ended = succeeds(&fake, "backup restore shop@latest --as vm1");
-        assert_eq!(
-            ended.stderr.contains("image probe is on only 1 of 2 hosts"),
-            warns,
-            "{ended:?}"
-        );
+        assert_eq!(ended.stderr.contains(&message), warns, "{ended:?}");
     }
 }
 

@@ -72,10 +72,11 @@ pub fn serve(
             result.job = Some(maintain::run(access, work, &job.scratch)?);
         }
         Work::Undelete(work) => {
-            result.undeleted = Some(store::undelete(
-                access,
-                Duration::from_millis(work.limit_ms.into()),
-            )?)
+            let cursor = result
+                .undelete_cursor
+                .insert(work.cursor.clone().unwrap_or_default());
+            let limit = Duration::from_millis(work.limit_ms.into());
+            result.undeleted = Some(store::undelete(access, limit, cursor)?);
         }
     }
     Ok(result)

@@ -206,7 +206,7 @@ impl Storage for LinuxStorage {
         spec.pools = self.offered();
         spec.pool_limits = sizes::limits(self.pools.statuses());
         spec.supports_growth_trials = true;
-        spec.supports_backups = true;
+        (spec.supports_backups, spec.lacks_restic) = self.backups.support();
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
@@ -219,6 +219,7 @@ impl Storage for LinuxStorage {
                 || self.offered() != spec.pools
                 || sizes::limits(self.pools.statuses()) != spec.pool_limits
                 || firmware::names(&self.config.firmware_dirs) != spec.firmware
+                || self.backups.support() != (spec.supports_backups, spec.lacks_restic)
             {
                 return;
             }

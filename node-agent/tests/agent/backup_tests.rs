@@ -15,6 +15,7 @@ use drover_proto::{ApiError, Code};
 use prost::Message;
 
 use crate::PATIENCE;
+use crate::fake_fleet::Call;
 use crate::transfer_tests::{order, result};
 use crate::world::{World, run, run_spec};
 
@@ -421,4 +422,19 @@ pub async fn a_failed_or_cancelled_restore_leaves_nothing() {
     until("both disks have begun", || files() == before + 2).await;
     world.fleet.say(|script| script.desired.jobs.clear());
     until("their files are removed", || files() == before).await;
+}
+
+pub async fn a_host_supports_backups_once_its_worker_is_installed() {
+    let world = World::new().await;
+    // This file cannot be run, and hides a worker that the machine may have.
+    fs::write(world.config.vmm.with_file_name(PROGRAM), "").unwrap();
+    let _agent = world.agent().await;
+    let registered = |expected: bool| {
+        move |call: &Call| {
+            matches!(call, Call::Register(spec) if spec.supports_backups == expected).then_some(())
+        }
+    };
+    world.fleet.until("no support", registered(false)).await;
+    install_worker(&world, TAKES);
+    world.fleet.until("support", registered(true)).await;
 }

@@ -38,7 +38,6 @@ pub async fn a_host_registers_what_it_has_and_again_when_an_image_is_added() {
     assert_eq!(spec.agent_addr, agent.addr().to_string());
     assert!(!spec.cpu_features.is_empty() && !spec.boot_id.is_empty());
     assert_eq!(spec.kvm_caps, KVM_CAPS);
-    assert!(spec.supports_backups);
     assert_eq!(spec.optional_cpu_features, CPU_FEATURES);
     assert_eq!(spec.kvm_cpu.as_ref().map(|cpu| cpu.tsc_khz), Some(2_400_000));
     assert_eq!(

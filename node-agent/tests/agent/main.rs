@@ -64,6 +64,7 @@ tests! {
     backup_tests::a_running_vm_is_sent_by_its_vmm_and_the_first_failure_is_reported,
     backup_tests::a_restore_creates_sparse_contents_and_missing_images_and_keeps_existing_ones,
     backup_tests::a_failed_or_cancelled_restore_leaves_nothing,
+    backup_tests::a_host_supports_backups_once_its_worker_is_installed,
     boot_tests::firmware_that_is_installed_later_is_registered_and_boots_the_vm,
     boot_tests::a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it_comes_first,
     boot_tests::a_cd_is_passed_to_a_sandboxed_vmm_and_a_missing_one_is_reported_until_it_is_there,

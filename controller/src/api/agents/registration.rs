@@ -93,6 +93,7 @@ pub(crate) async fn register_host(
         spec.supports_network_boot &= state.feature_level() >= drover_state::levels::BOOT_CHOICES;
         spec.supports_guest_options &= state.feature_level() >= drover_state::levels::LARGE_VMS;
         spec.supports_backups &= state.feature_level() >= drover_state::levels::BACKUPS;
+        spec.lacks_restic &= spec.supports_backups;
         spec.supports_transfers &= state.feature_level() >= drover_state::levels::TRANSFERS;
         if state.feature_level() < drover_state::levels::LOCAL_POOLS {
             spec.more_local_pools.clear();

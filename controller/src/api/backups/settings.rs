@@ -7,7 +7,7 @@ use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{
     AddBackupStoreRequest, BackupPolicy, BackupStore, ListBackupPoliciesRequest, ListBackupPoliciesResponse,
     ListBackupStoresRequest, ListBackupStoresResponse, Role, SetBackupPolicyRequest, StoredBackupPolicy,
-    UndeleteBackupStoreRequest, UndeleteBackupStoreResponse, WorkerOpenStore, WorkerUndelete,
+    UndeleteBackupStoreRequest, UndeleteBackupStoreResponse, WorkerOpenStore,
 };
 use drover_state::backups::{checked_store, repository_access};
 
@@ -17,9 +17,6 @@ use crate::api::auth::access::Reader;
 use crate::api::calls::actions::{Asked, to_the_end};
 use crate::api::calls::on_leader::Call;
 use crate::backup_schedule::{next_run_ms, time_zone};
-
-/// How long one call recovers files, in milliseconds. The rest of its time is for the requests under way.
-const UNDELETE_MS: u32 = 35_000;
 
 pub(crate) fn list_stores(
     api: &Shared,
@@ -75,14 +72,11 @@ pub(crate) async fn undelete(
     call.linearize().await?;
     let stored = (call.api.consensus).read(|state| state.backup_store("name", &request.name).cloned())?;
     to_the_end(async move {
-        let work = Work::Undelete(WorkerUndelete {
-            limit_ms: UNDELETE_MS,
-        });
-        let result = call.api.stores.ask(&stored, work, deadline()).await;
+        let result = call.api.stores.undelete(&stored).await;
         let outcome = result.as_ref().map(|_| Vec::new()).map_err(ApiError::clone);
         let action = Action::UndeleteBackupStore(name_of(&stored).to_owned());
         Asked::new(&call, String::new(), action).record(&outcome).await?;
-        result.map(|result| result.undeleted.unwrap_or_default())
+        result
     })
     .await
 }

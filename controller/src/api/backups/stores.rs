@@ -1,10 +1,13 @@
 //! The leader's requests to backup stores, with bounds on their number and their time.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use drover_proto::v1::worker_request::Work;
-use drover_proto::v1::{StoredBackupStore, WorkerRequest, WorkerResult};
+use drover_proto::v1::{
+    StoreAccess, StoredBackupStore, UndeleteBackupStoreResponse, UndeleteCursor, WorkerRequest, WorkerResult,
+    WorkerUndelete,
+};
 use drover_proto::{ApiError, Code};
 use drover_state::backups::{store_access, store_fault};
 use drover_state::limits::REASON_BYTES_MAX;
@@ -17,6 +20,10 @@ use crate::backup_workers::{BackupWorkers, Installed};
 pub(crate) const STORE_TIME: Duration = Duration::from_secs(50);
 /// Workers that serve users' calls at a time. Each is a process.
 const WORKERS_MAX: usize = 8;
+/// How long one call recovers files, in milliseconds. The rest of its time is for the requests under way.
+const UNDELETE_MS: u32 = 35_000;
+/// After a longer pause a recovery begins again, because the files that it has passed may have been hidden since.
+const UNDELETE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// The folder of the repository that shows whether a key is the store's.
 pub(super) const KEY_CHECK: &str = "key-check";
 
@@ -36,9 +43,17 @@ pub(super) fn shown(stored: &StoredBackupStore, code: Code, message: &str) -> Ap
     store_fault(name_of(stored), ApiError::new(code, message))
 }
 
+/// An incomplete recovery of deleted files. It does not continue with other credentials or settings.
+struct Recovery {
+    access: StoreAccess,
+    cursor: UndeleteCursor,
+    paused: Instant,
+}
+
 pub(crate) struct Stores {
     workers: OnceLock<Arc<dyn BackupWorkers>>,
     places: Semaphore,
+    recoveries: Mutex<Vec<Recovery>>,
 }
 
 impl Default for Stores {
@@ -46,6 +61,7 @@ impl Default for Stores {
         Self {
             workers: OnceLock::new(),
             places: Semaphore::new(WORKERS_MAX),
+            recoveries: Mutex::default(),
         }
     }
 }
@@ -68,6 +84,44 @@ impl Stores {
             return Err(ApiError::new(Code::Overloaded, message));
         };
         self.run(stored, work, Vec::new(), until).await
+    }
+
+    /// Recovers deleted files for the time of one call, from where the last call has stopped.
+    pub(super) async fn undelete(
+        &self,
+        stored: &StoredBackupStore,
+    ) -> Result<UndeleteBackupStoreResponse, ApiError> {
+        let access = store_access(stored);
+        let recoveries = || self.recoveries.lock().expect("the lock is never poisoned");
+        recoveries().retain(|recovery| recovery.paused.elapsed() < UNDELETE_PAUSE_MAX);
+        let cursor = recoveries()
+            .iter()
+            .find(|recovery| recovery.access == access)
+            .map(|recovery| recovery.cursor.clone());
+        let work = Work::Undelete(WorkerUndelete {
+            limit_ms: UNDELETE_MS,
+            cursor,
+        });
+        let result = self.ask(stored, work, deadline()).await?;
+        let response = result.undeleted.unwrap_or_default();
+        let cursor = result.undelete_cursor.unwrap_or_default();
+        let mut recoveries = recoveries();
+        recoveries.retain(|recovery| recovery.access != access);
+        if response.incomplete {
+            recoveries.push(Recovery {
+                access,
+                cursor,
+                paused: Instant::now(),
+            });
+        } else if let Some(why) = cursor.failure {
+            let message = format!("{}; all other files were tried", why.message);
+            return Err(shown(
+                stored,
+                Code::parse(&why.code).unwrap_or(Code::Internal),
+                &message,
+            ));
+        }
+        Ok(response)
     }
 
     /// Does work that users' calls must not delay.

@@ -123,7 +123,12 @@ fn registered(state: &State, host: &Host) -> Vec<HostCheck> {
 /// `None`: the cluster has no backup store.
 fn backups(spec: &HostSpec, has_store: bool) -> Option<HostCheck> {
     has_store.then(|| match spec.supports_backups {
-        true => HostCheck::ok("backups", "its agent supports backups"),
+        true if spec.lacks_restic => HostCheck::warning(
+            "backups",
+            "it cannot prune or verify backups, because its agent does not find restic",
+            "install restic there",
+        ),
+        true => HostCheck::ok("backups", "it has drover-backup and restic"),
         false => HostCheck::warning(
             "backups",
             "it cannot take or restore backups, so the VMs that run here get none",
@@ -311,6 +316,16 @@ mod tests {
             [result(false, false), result(false, true), result(true, true)],
             [None, Some(CheckResult::Warning), Some(CheckResult::Ok)]
         );
+    }
+
+    #[test]
+    fn a_host_without_restic_is_a_warning() {
+        let spec = HostSpec {
+            supports_backups: true,
+            lacks_restic: true,
+            ..HostSpec::default()
+        };
+        assert_eq!(backups(&spec, true).unwrap().result(), CheckResult::Warning);
     }
 
     #[test]

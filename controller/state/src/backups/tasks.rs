@@ -6,7 +6,12 @@
 //!      └───── interrupted: after a delay ──┴── any other failure, or the last attempt ──> failed
 //! ```
 //!
+//! A filled restore has one more attempt for each of its `image_hosts`, whose failure does not fail the task.
+//!
 //! A backup holds no lock on its VM. Any change that could make it wrong ends its attempt in the same log entry.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{BackupJob, BackupTask, Host, TakeBackup, Vm, VmState, Volume};
@@ -15,10 +20,10 @@ use drover_proto::{ApiError, Code, text};
 use crate::backups::settings::{repository_access, store_access};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::{has_pool, host_name};
-use crate::limits::HOST_BACKUP_JOBS_MAX;
+use crate::limits::{BACKUP_HOSTS_TRIED_MAX, HOST_BACKUP_JOBS_MAX};
 use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::vm_name;
-use crate::state::backups::{TaskBy, is_read, policy_of, staged, store_of, work_of};
+use crate::state::backups::{TaskBy, is_read, policy_of, restored_images, staged, store_of, work_of};
 use crate::state::digest::digest;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::storage::images::image_on;
@@ -53,6 +58,73 @@ pub(crate) fn is_passing(fault: &ApiError) -> bool {
         )
 }
 
+/// Whether a job's failure will repeat on its host, but may not on another one.
+fn is_host_fault(code: Code) -> bool {
+    matches!(
+        code,
+        Code::BackupUnsupported | Code::StoreRefused | Code::DiskUnusable | Code::Internal
+    )
+}
+
+/// Whether the host has failed at the task, or may become one of the few that try it.
+fn may_try(task: &BackupTask, host: &Host) -> bool {
+    let tried: BTreeSet<&str> = task.failed_hosts.iter().map(String::as_str).collect();
+    tried.len() < BACKUP_HOSTS_TRIED_MAX || tried.contains(host_name(host))
+}
+
+fn failures_on(task: &BackupTask, host: &Host) -> usize {
+    task.failed_hosts
+        .iter()
+        .filter(|name| *name == host_name(host))
+        .count()
+}
+
+/// Ranks the hosts by their failures at the task. A host gets two attempts in a row, unless the second one is hopeless.
+fn standing(task: &BackupTask, host: &Host) -> (bool, Reverse<usize>) {
+    let last = task.interruption.as_ref().and_then(|why| Code::parse(&why.code));
+    let in_a_row = if last.is_some_and(is_host_fault) { 1 } else { 2 };
+    (may_try(task, host), Reverse(failures_on(task, host) / in_a_row))
+}
+
+/// Whether a restore or maintenance that has failed with `code` may succeed on a host that has not tried it.
+pub(crate) fn may_succeed_elsewhere(state: &State, task: &BackupTask, code: Code) -> bool {
+    let is_next = |host: &Host| can_work(task, host) && failures_on(task, host) == 0 && may_try(task, host);
+    is_host_fault(code) && !matches!(work_of(task), Work::Take(_)) && state.hosts().any(is_next)
+}
+
+/// The hosts that get a restored kernel or initrd which no host has. They reach the VM's disks, so a job tells them little.
+pub(crate) fn image_hosts(state: &State, task: &BackupTask) -> Vec<String> {
+    let is_new = |image: &str| state.hosts().all(|host| image_on(host, image).is_none());
+    let has_new = restored_images(task).into_iter().any(is_new);
+    let hosts = state.hosts().filter(|host| has_new && can_fill(task, host));
+    hosts.map(|host| host_name(host).to_owned()).collect()
+}
+
+fn host_for_images<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, ApiError> {
+    let images = restored_images(task);
+    let is_due =
+        |host: &&Host| can_work(task, host) && images.iter().any(|image| image_on(host, image).is_none());
+    let hosts = task.image_hosts.iter().filter_map(|name| state.host(name));
+    let mut hosts = hosts.filter(is_due).peekable();
+    if hosts.peek().is_none() {
+        return Err(ApiError::new(
+            Code::Cancelled,
+            "no further host can get the images",
+        ));
+    }
+    check_turn(state, task)?;
+    choose(state, hosts, |_| true)
+}
+
+/// An agent runs one restic at a time, to bound its memory. A second job would only keep backups and restores waiting.
+fn check_not_maintaining(state: &State, host: &str) -> Result<(), ApiError> {
+    let mut tasks = state.backups.tasks.find(TaskBy::Host, host);
+    if tasks.any(|task| matches!(work_of(task), Work::Maintain(_))) {
+        return Err(queued(format!("{host} maintains another repository")));
+    }
+    Ok(())
+}
+
 fn queued(message: String) -> ApiError {
     ApiError::new(Code::OperationConflict, message)
 }
@@ -84,6 +156,9 @@ pub(crate) fn check_not_being_restored(state: &State, vm: &Vm) -> Result<(), Api
 pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, ApiError> {
     check_possible(state, task)?;
     check_not_shut_down(state)?;
+    if task.filled {
+        return host_for_images(state, task);
+    }
     check_turn(state, task)?;
     let record = state.backups.record(&task.uuid, &task.store);
     let has_pruned = |host: &Host| record.is_some_and(|record| record.last_pruner == host_name(host));
@@ -97,16 +172,20 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
     };
     let host = match work_of(task) {
         Work::Take(_) => host_for_backup(state, existing_vm(state, &task.uuid)?),
-        Work::Read(_) => choose(
-            state,
-            state.hosts().filter(|host| can_fill(task, host)),
-            closeness,
-        ),
+        Work::Read(_) => choose(state, state.hosts().filter(|host| can_fill(task, host)), |host| {
+            (standing(task, host), closeness(host))
+        }),
         Work::Maintain(_) => choose(state, state.hosts(), |host| {
             // Among equal hosts it is the same one every day.
             let turn = digest(format!("{}/{}", host_name(host), task.uuid).as_bytes());
-            (has_pruned(host), closeness(host), host.cordon.is_none(), turn)
-        }),
+            // Object Lock is renewed without restic too.
+            let has_restic = host.spec.as_ref().is_some_and(|spec| !spec.lacks_restic);
+            let mut failed = record.into_iter().flat_map(|record| &record.failed_hosts);
+            let has_failed = failed.any(|name| name == host_name(host));
+            let fitness = (standing(task, host), has_restic, has_pruned(host), !has_failed);
+            (fitness, closeness(host), host.cordon.is_none(), turn)
+        })
+        .and_then(|host| check_not_maintaining(state, host).map(|()| host)),
     }?;
     let pruner = record.map_or("", |record| record.pruning_host.as_str());
     if pruner.is_empty() || is_read(task) {
@@ -163,6 +242,10 @@ fn can_fill(task: &BackupTask, host: &Host) -> bool {
     staged(task)
         .iter()
         .all(|(_, volume)| has_pool(host, &volume.pool))
+}
+
+fn can_work(task: &BackupTask, host: &Host) -> bool {
+    host.is_reachable() && supports_backups(host) && can_fill(task, host)
 }
 
 fn volumes_of<'a>(state: &'a State, vm: &Vm) -> Vec<&'a Volume> {
@@ -301,9 +384,11 @@ pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), Api
 
 /// Fails if the running attempt cannot go on, or if its result could be wrong.
 pub(crate) fn check_attempt(state: &State, task: &BackupTask) -> Result<(), ApiError> {
-    let can_work = |host: &Host| host.is_reachable() && supports_backups(host) && can_fill(task, host);
-    if !state.host(&task.host).is_some_and(can_work) {
-        let message = format!("{} is down or unreachable, or has lost a pool", task.host);
+    if !state.host(&task.host).is_some_and(|host| can_work(task, host)) {
+        let message = format!(
+            "{} is down or unreachable, or has lost a pool or drover-backup",
+            task.host
+        );
         return Err(ApiError::new(Code::HostDown, message));
     }
     match work_of(task) {
@@ -336,10 +421,16 @@ pub(crate) fn job_of(state: &State, task: &BackupTask) -> Option<BackupJob> {
         policy.map_or(0, |policy| policy.bandwidth_mib_s),
     ];
     access.bandwidth_mib_s = limits.into_iter().filter(|limit| *limit > 0).min().unwrap_or(0);
+    let mut job = task.job.clone()?;
+    if task.filled
+        && let Some(Work::Read(read)) = &mut job.work
+    {
+        read.disks.retain(|disk| disk.volume.is_none());
+    }
     Some(BackupJob {
         store: Some(access),
         repository: Some(repository_access(stored, format!("vms/{}", task.uuid))),
-        ..task.job.clone()?
+        ..job
     })
 }
 

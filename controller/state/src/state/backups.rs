@@ -81,6 +81,25 @@ pub(crate) fn is_read(task: &BackupTask) -> bool {
     matches!(work_of(task), Work::Read(_))
 }
 
+/// Whether the task needs another attempt.
+pub(crate) fn is_waiting(task: &BackupTask) -> bool {
+    task.host.is_empty() && !awaits_commit(task) && task.failure.is_none()
+}
+
+/// Whether all jobs of a restore or an attachment are done.
+pub(crate) fn awaits_commit(task: &BackupTask) -> bool {
+    task.filled && task.host.is_empty() && task.image_hosts.is_empty()
+}
+
+/// The kernel and initrd that the task creates on a host without them.
+pub(crate) fn restored_images(task: &BackupTask) -> Vec<&str> {
+    let Work::Read(read) = work_of(task) else {
+        return Vec::new();
+    };
+    let names = read.disks.iter().map(|disk| disk.image.as_str());
+    names.filter(|name| !name.is_empty()).collect()
+}
+
 /// The volumes that the task fills, with their slots in the backup. The state gets them when all are complete.
 pub(crate) fn staged(task: &BackupTask) -> Vec<(u32, &Volume)> {
     let Work::Read(read) = work_of(task) else {
@@ -137,8 +156,7 @@ impl Row for BackupTask {
             named.extend(names.map(|name| (TaskBy::Volume, name)));
         }
         named.retain(|(_, name)| !name.is_empty());
-        let is_waiting = self.host.is_empty() && !self.filled && self.failure.is_none();
-        named.extend(is_waiting.then_some((TaskBy::Waiting, "")));
+        named.extend(is_waiting(self).then_some((TaskBy::Waiting, "")));
         named.extend(self.scheduled.then_some((TaskBy::Scheduled, "")));
         named.into_iter().map(|(by, name)| (by, name, 0)).collect()
     }

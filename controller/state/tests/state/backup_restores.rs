@@ -124,19 +124,71 @@ fn a_new_cluster_gets_the_vm_with_its_identity_its_network_and_its_kernel() {
     assert!(c.state.volume("data").unwrap().initialized && status(&c, "vm1").last_good.is_some());
 }
 
+/// Begins to restore vm2, whose kernel no host has. Returns the operation's ID.
+fn restore_with_lost_kernel(c: &mut Cluster) -> String {
+    let mut source = backed_up(c, "vm1");
+    saved_spec(&mut source).kernel = "lost".into();
+    c.ok(restore_as(&source, "vm2")).operation
+}
+
+fn warns_of(events: &[String], hosts: &str) -> bool {
+    let words = format!("has not brought image lost to {hosts}");
+    events
+        .iter()
+        .any(|event| event.starts_with("backup.image_missing") && event.contains(&words))
+}
+
 #[test]
-fn an_event_names_the_hosts_that_lack_a_restored_kernel() {
+fn a_lost_kernel_is_restored_on_each_host_with_the_pools_of_the_vm() {
     let mut c = with_vm();
-    let mut source = backed_up(&mut c, "vm1");
-    for (kernel, is_missing) in [("probe", false), ("lost", true)] {
-        let mut c = c.clone();
-        saved_spec(&mut source).kernel = kernel.into();
-        c.ok(restore_as(&source, "vm2"));
-        let events = c.events_of(job_ended(&only_job(&c), None));
-        let is_told =
-            |event: &String| event.starts_with("backup.image_missing") && event.contains("to host2, host3;");
-        assert_eq!(events.iter().any(is_told), is_missing, "{events:?}");
+    let mut apart = backup_host("host4");
+    apart.pools.retain(|pool| pool != "fast");
+    c.ok(Kind::RegisterHost(apart));
+    let id = restore_with_lost_kernel(&mut c);
+    let content = filled_content(&c);
+    assert!(warns_of(
+        &c.events_of(job_ended(&only_job(&c), None)),
+        "host4, so"
+    ));
+    for host in ["host2", "host3"] {
+        let (job, disks) = (only_job(&c), reading(&c).disks);
+        assert_eq!((&*job.0, disks.len(), &*disks[0].image), (host, 1, "lost"));
+        assert!(!warns_of(&c.events_of(job_ended(&job, None)), ""));
     }
+    assert_eq!(operation(&c, &id).state(), OperationState::Succeeded);
+    assert_eq!(c.state.volume("vm2-data").unwrap().content_id, content);
+}
+
+#[test]
+fn a_restore_succeeds_without_the_hosts_that_fail_to_get_its_kernel() {
+    let mut filled = with_vm();
+    let id = restore_with_lost_kernel(&mut filled);
+    end_job(&mut filled, None);
+    filled.ok(host_down("host3"));
+    for ending in [
+        job_ended(&only_job(&filled), Some(Code::StoreRefused)),
+        host_down("host2"),
+    ] {
+        let mut c = filled.clone();
+        let events = c.events_of(ending);
+        assert!(
+            warns_of(&events, "host2") && warns_of(&events, "host3"),
+            "{events:?}"
+        );
+        assert_eq!(operation(&c, &id).state(), OperationState::Succeeded);
+        assert!(removals(&c).is_empty());
+    }
+}
+
+#[test]
+fn a_restore_that_is_cancelled_while_hosts_get_its_kernel_removes_its_contents() {
+    let mut c = with_vm();
+    let id = restore_with_lost_kernel(&mut c);
+    let content = filled_content(&c);
+    end_job(&mut c, None);
+    c.ok(crate::operations::cancel(&id));
+    assert!(backup_jobs(&c.state).is_empty() && c.state.vm("vm2").is_none());
+    assert_eq!(removals(&c), [("fast".to_owned(), content)]);
 }
 
 #[test]

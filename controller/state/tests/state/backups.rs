@@ -118,6 +118,75 @@ fn jobs_prefer_the_host_of_the_vm_and_then_a_host_with_its_pool() {
 }
 
 #[test]
+fn restores_and_maintenance_that_keep_failing_are_tried_on_three_hosts() {
+    let mut ready = with_vm();
+    ready.ok(Kind::RegisterHost(backup_host("host4")));
+    let source = backed_up(&mut ready, "vm1");
+    for request in [verification(&ready, "vm1"), restore_as(&source, "vm2")] {
+        for (code, expected) in [
+            (Code::StoreUnreachable, vec![2, 2, 1]),
+            (Code::StoreRefused, vec![1, 1, 1]),
+            (Code::BackupDamaged, vec![1]),
+        ] {
+            let (mut c, mut hosts) = (ready.clone(), Vec::new());
+            let id = c.ok(request.clone()).operation;
+            while let Some(job) = backup_jobs(&c.state).pop() {
+                c.ok(job_ended(&job, Some(code)));
+                hosts.push(job.0);
+                plan_after(&mut c, HOUR_MS);
+            }
+            let in_a_row: Vec<usize> = hosts.chunk_by(|a, b| a == b).map(<[_]>::len).collect();
+            assert_eq!(in_a_row, expected, "{hosts:?}");
+            assert_eq!(std::collections::BTreeSet::from_iter(hosts).len(), expected.len());
+            assert_eq!(failure_of(&c, &id), Some(code));
+        }
+    }
+}
+
+#[test]
+fn the_renewal_of_object_lock_stays_with_the_host_that_has_taken_it_over() {
+    let mut c = with_vm();
+    c.ok(add_store(|request, store| {
+        (request.replace, store.object_lock_days) = (true, 30);
+        store.url = "s3:https://backups.example/vms".into();
+    }));
+    backed_up(&mut c, "vm1");
+    let hosts = [Some(Code::StoreRefused), None, None, None].map(|failure| {
+        plan_after(&mut c, 24 * HOUR_MS);
+        let job = only_job(&c);
+        c.ok(job_ended(&job, failure));
+        job.0
+    });
+    assert_ne!(hosts[0], hosts[1]);
+    assert!(hosts[2..].iter().all(|host| *host == hosts[1]), "{hosts:?}");
+}
+
+#[test]
+fn a_host_without_restic_takes_backups_and_leaves_maintenance_to_another() {
+    let mut c = with_vm();
+    let mut spec = backup_host("host1");
+    spec.lacks_restic = true;
+    c.ok(Kind::RegisterHost(spec));
+    backed_up(&mut c, "vm1");
+    c.ok(verification(&c, "vm1"));
+    assert_ne!(only_job(&c).0, "host1");
+}
+
+#[test]
+fn a_host_maintains_one_repository_at_a_time() {
+    let mut c = with_vm();
+    c.ok(create("vm2"));
+    c.run("vm2", "host1");
+    for vm in ["vm1", "vm2"] {
+        c.ok(verification(&c, vm));
+    }
+    assert_eq!(plan_after(&mut c, HOUR_MS), 0);
+    end_job(&mut c, None);
+    plan_after(&mut c, 0);
+    assert_eq!(only_job(&c).0, "host1");
+}
+
+#[test]
 fn a_store_with_bad_settings_is_refused_without_quoting_a_secret() {
     type Change = fn(&mut AddBackupStoreRequest, &mut BackupStore);
     let changes: [(&str, Change); 7] = [

@@ -6044,7 +6044,7 @@ export interface components {
             keep_identity?: boolean;
             /** @description Name of a new VM with a new identity. If absent, the original VM is restored. */
             name?: string | null;
-            /** @description Networks to use instead of those in the backup, by the old network's name. */
+            /** @description Networks to use instead of those in the backup, by the old network's name. An empty string leaves out its NICs. */
             networks?: {
                 [key: string]: string;
             } | null;

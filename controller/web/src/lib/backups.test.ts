@@ -30,6 +30,7 @@ test("a retention is read as it is shown", () => {
 
 test("networks are mapped by their old name", () => {
   expect(parseNetworks("lan=test, dmz=test")).toEqual({ lan: "test", dmz: "test" });
+  expect(parseNetworks("lan=")).toEqual({ lan: "" });
   expect(parseNetworks("")).toEqual({});
   expect(parseNetworks("lan")).toBeNull();
 });

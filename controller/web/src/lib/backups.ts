@@ -42,8 +42,8 @@ export function parseRetention(text: string): Partial<BackupRetention> | null {
 export function parseNetworks(text: string): Record<string, string> | null {
   const networks: Record<string, string> = {};
   for (const part of listed(text)) {
-    const [, from, to] = /^([a-z\d-]+)=([a-z\d-]+)$/.exec(part) ?? [];
-    if (!from || !to) return null;
+    const [, from, to] = /^([a-z\d-]+)=([a-z\d-]*)$/.exec(part) ?? [];
+    if (!from || to === undefined) return null;
     networks[from] = to;
   }
   return networks;

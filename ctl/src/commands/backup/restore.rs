@@ -11,6 +11,9 @@ use crate::failure::Result;
 use crate::output::Output;
 use crate::units::instant;
 
+/// The newest events that are searched for a restore's warnings: one page.
+const RECENT_EVENTS: u64 = 500;
+
 /// `ctl backup restore …`
 #[derive(Debug, Args)]
 pub struct RestoreArgs {
@@ -26,7 +29,7 @@ pub struct RestoreArgs {
     /// Pool for new volumes [default: the original pool if the cluster has it, or else the default]
     #[arg(long, value_parser = parse_name)]
     pool: Option<String>,
-    /// Use another network than the backup names; can be repeated
+    /// Use another network than the backup names, or leave out its NICs with OLD=; can be repeated
     #[arg(long = "network", value_parser = parse_mapping, value_name = "OLD=NEW")]
     networks: Vec<v1::NetworkMapping>,
     /// Replace the disks of an existing VM without a prompt
@@ -56,7 +59,9 @@ pub struct AttachArgs {
 }
 
 fn parse_mapping(text: &str) -> std::result::Result<v1::NetworkMapping, String> {
-    let (from, to) = text.split_once('=').ok_or("expected OLD=NEW, e.g. lan=test")?;
+    let (from, to) = text
+        .split_once('=')
+        .ok_or("expected OLD=NEW, e.g. lan=test, or OLD= to leave out the NICs")?;
     Ok(v1::NetworkMapping {
         from: parse_name(from)?,
         // Without a new network, the NICs are left out.
@@ -91,31 +96,22 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
     let Some(ended) = started.finish().await? else {
         return Ok(());
     };
-    // The restored VM follows the backup's VM.
-    let mut subjects = ended.subjects.iter().rev();
-    if let Some(name) = subjects.find_map(|subject| subject.strip_prefix("vm/")) {
-        // The restore has succeeded, so errors do not matter here. Teams may not read the hosts.
-        let _ = warn_of_missing_images(session, name).await;
-    }
+    // The restore has succeeded, so errors do not matter here.
+    let _ = warn_of_missing_images(session, &ended.id).await;
     session.out.done(&ended, &done)
 }
 
-/// A restore creates a missing kernel or initrd on only one host.
-async fn warn_of_missing_images(session: &Session, name: &str) -> Result<()> {
-    let spec = session.client.vm(name).await?.spec.unwrap_or_default();
-    for image in [&spec.kernel, &spec.initrd] {
-        if image.is_empty() {
-            continue;
-        }
-        let hosts = session.client.hosts(RetryPolicy::default()).await?;
-        let specs = hosts.iter().flat_map(|host| &host.spec);
-        let having = specs.filter(|host| host.images.iter().any(|known| known.name == *image));
-        // The host of the restore may not have reported it yet.
-        let (having, all) = (having.count().max(1), hosts.len());
-        if having < all {
-            Output::warn(&format!(
-                "image {image} is on only {having} of {all} hosts, so {name} cannot migrate or fail over to the others; find it with `ctl image list`, and run `ctl image import` with that host's file"
-            ));
+/// Shows the events about hosts to which the operation has not brought the VM's kernel or initrd.
+async fn warn_of_missing_images(session: &Session, operation: &str) -> Result<()> {
+    let last = session.client.events(0, 0).await?.last_seq;
+    let recent = session
+        .client
+        .events(last.saturating_sub(RECENT_EVENTS), 0)
+        .await?;
+    let beginning = format!("operation {operation} ");
+    for event in recent.events {
+        if event.kind == "backup.image_missing" && event.message.starts_with(&beginning) {
+            Output::warn(&event.message);
         }
     }
     Ok(())

@@ -214,12 +214,6 @@ async fn undelete(session: &Session, name: String) -> Result<()> {
     while total.incomplete {
         let request = v1::UndeleteBackupStoreRequest { name: name.clone() };
         let part = ask::<rpc::UndeleteBackupStore>(session, request).await?;
-        if part.incomplete && part.files == 0 {
-            return Err(CliError::timed_out(format!(
-                "recovered {} files of store {name}, but the store is too slow to check the rest; repeat the command",
-                total.files
-            )));
-        }
         total.files = total.files.saturating_add(part.files);
         total.incomplete = part.incomplete;
     }

@@ -12,7 +12,7 @@ mod s3;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_proto::v1::{StoreAccess, UndeleteBackupStoreResponse};
+use drover_proto::v1::{StoreAccess, UndeleteBackupStoreResponse, UndeleteCursor};
 use drover_proto::{ApiError, Code};
 
 use checked::Checked;
@@ -65,12 +65,17 @@ pub fn remove_leftovers(access: &StoreAccess, folder: &str) -> Result<(), ApiErr
 }
 
 /// Makes the deleted and overwritten files of an S3 store current again. Begins no further file after `limit`.
+/// It continues at `cursor` and advances it. The failure of a single file is only noted there.
 ///
 /// # Errors
 /// Those of a [`Store`], and `invalid_argument` for another kind of store.
-pub fn undelete(access: &StoreAccess, limit: Duration) -> Result<UndeleteBackupStoreResponse, ApiError> {
+pub fn undelete(
+    access: &StoreAccess,
+    limit: Duration,
+    cursor: &mut UndeleteCursor,
+) -> Result<UndeleteBackupStoreResponse, ApiError> {
     match Location::of(access)? {
-        Location::S3(bucket) => S3::new(access, &bucket)?.undelete(limit),
+        Location::S3(bucket) => S3::new(access, &bucket)?.undelete(limit, cursor),
         _ => {
             let problem = "keeps no deleted files; only an S3 bucket with Object Lock does";
             Err(Title::of(access).error(Code::InvalidArgument, problem))

@@ -7,12 +7,27 @@ use std::time::Duration;
 use drover_backup::store::{self, FileKind};
 use drover_backup::testing::TestVm;
 use drover_capabilities::{Capability, require, reserved_addr};
-use drover_proto::Code;
+use drover_proto::v1::{StoreAccess, UndeleteCursor};
+use drover_proto::{ApiError, Code};
 
 use crate::common::{
     REPOSITORY, access, assert_fails, back_up, check_files, check_maintenance, disk, names, put, put_many,
 };
 use crate::servers::{Server, locked_hours, scripted, throttle};
+
+/// Repeats `undelete` until it is complete. Returns the recovered files of each call, or the failure of a file.
+fn undelete(access: &StoreAccess, limit: Duration) -> Result<Vec<u64>, ApiError> {
+    let (mut cursor, mut files) = (UndeleteCursor::default(), Vec::new());
+    loop {
+        let part = store::undelete(access, limit, &mut cursor)?;
+        files.push(part.files);
+        if !part.incomplete {
+            return cursor
+                .failure
+                .map_or(Ok(files), |why| Err(ApiError::reported(&why.code, &why)));
+        }
+    }
+}
 
 #[test]
 fn files_are_stored_listed_and_deleted() {
@@ -124,11 +139,9 @@ fn deleted_and_overwritten_backups_are_recovered() {
     }
     assert!(vm.read_backup(&backup).is_err());
 
-    let first = store::undelete(&access, Duration::ZERO).unwrap();
-    assert_eq!((first.files, first.incomplete), (1, true));
-    let rest = store::undelete(&access, Duration::MAX).unwrap();
-    assert_eq!((rest.files, rest.incomplete), (lost - 1, false));
-    assert_eq!(store::undelete(&access, Duration::MAX).unwrap().files, 0);
+    let calls = undelete(&access, Duration::ZERO).unwrap();
+    assert_eq!((calls.iter().sum::<u64>(), calls.iter().max()), (lost, Some(&1)));
+    assert_eq!(undelete(&access, Duration::MAX).unwrap(), [0]);
     assert!(vm.read_backup(&backup).unwrap() == disk(0));
     assert_eq!(back_up(&vm, 1).unwrap().generation, 1);
 }
@@ -145,7 +158,10 @@ fn recovery_reads_all_pages_of_versions() {
     for name in [&stored[1], &stored[998], &stored[1099]] {
         store.delete(REPOSITORY, FileKind::Pack, name).unwrap();
     }
-    assert_eq!(store::undelete(&access, Duration::MAX).unwrap().files, 3);
+    assert_eq!(undelete(&access, Duration::MAX).unwrap(), [3]);
+    // Without time, a call ends after one page, even if nothing is hidden there.
+    store.delete(REPOSITORY, FileKind::Pack, &stored[1099]).unwrap();
+    assert_eq!(undelete(&access, Duration::ZERO).unwrap(), [0, 0, 1]);
     assert_eq!(names(&*store, REPOSITORY, FileKind::Pack).unwrap(), stored);
 }
 
@@ -175,10 +191,33 @@ fn recovery_continues_after_a_refused_file_and_one_with_many_versions() {
             (200, listing.clone())
         }
     });
-    let outcome = store::undelete(&access(&format!("s3:http://{server}/vms")), Duration::MAX);
-    assert_fails(outcome, Code::StoreRefused, "all other files were tried");
+    let outcome = undelete(&access(&format!("s3:http://{server}/vms")), Duration::MAX);
+    assert_fails(outcome, Code::StoreRefused, "AccessDenied");
     let requests: Vec<String> = requests.try_iter().collect();
     assert!(requests.len() < 10, "{} requests", requests.len());
     let last = requests.last().unwrap();
     assert!(last.starts_with("DELETE") && last.contains(&deleted), "{last}");
+}
+
+#[test]
+fn recovery_passes_a_file_whose_versions_outlast_a_call() {
+    let [endless, deleted] = ["a", "b"].map(|digit| format!("{REPOSITORY}/index/{}", digit.repeat(64)));
+    let entry = |tag: &str, key: &str| format!("<{tag}><Key>{key}</Key><Size>4</Size></{tag}>");
+    let (sender, requests) = mpsc::channel();
+    let server = scripted(move |request| {
+        sender.send(request.to_owned()).unwrap();
+        let page = if request.contains("key-marker") && !request.contains("version-id-marker") {
+            entry("DeleteMarker", &deleted) + &entry("Version", &deleted)
+        } else {
+            format!(
+                "{}<IsTruncated>true</IsTruncated><NextKeyMarker>{endless}</NextKeyMarker>\
+                 <NextVersionIdMarker>v</NextVersionIdMarker>",
+                entry("Version", &endless)
+            )
+        };
+        (200, format!("<ListVersionsResult>{page}</ListVersionsResult>"))
+    });
+    let failure = undelete(&access(&format!("s3:http://{server}/vms")), Duration::ZERO).unwrap_err();
+    assert!(failure.message.contains("too many versions"), "{failure}");
+    assert!(requests.try_iter().last().unwrap().starts_with("DELETE"));
 }

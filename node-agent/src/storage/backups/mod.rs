@@ -18,9 +18,11 @@ mod session;
 mod stopped;
 mod take;
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::path::PathBuf;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use drover_backup_protocol::worker::{self, PROGRAM};
@@ -52,6 +54,14 @@ impl Backups {
             config,
             cleaned: OnceCell::new(),
         }
+    }
+
+    /// The current values of `HostSpec.supports_backups` and `HostSpec.lacks_restic`.
+    pub(super) fn support(&self) -> (bool, bool) {
+        let has_worker = find_program(&self.config).is_ok_and(|program| is_executable(&program));
+        // The worker inherits the search path.
+        let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
+        (has_worker, has_worker && !has_restic(&search_path))
     }
 
     /// See [`Storage::run_backup_job`].
@@ -119,6 +129,14 @@ fn find_program(config: &Config) -> Result<PathBuf, ApiError> {
     })
 }
 
+fn has_restic(search_path: &OsStr) -> bool {
+    std::env::split_paths(search_path).any(|folder| is_executable(&folder.join("restic")))
+}
+
+fn is_executable(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
+}
+
 fn unless_missing(error: io::Error) -> Result<(), ApiError> {
     match error.kind() {
         ErrorKind::NotFound => Ok(()),
@@ -130,4 +148,20 @@ fn no_scratch(error: io::Error) -> ApiError {
     let message =
         format!("the folder {SCRATCH_FOLDER} in the agent's data folder cannot be changed: {error}");
     ApiError::new(Code::Internal, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restic_counts_only_as_an_executable_in_the_search_path() {
+        let folder = tempfile::tempdir().unwrap();
+        let search_path = std::env::join_paths([Path::new("/nonexistent"), folder.path()]).unwrap();
+        let program = folder.path().join("restic");
+        fs::write(&program, "").unwrap();
+        assert!(!has_restic(&search_path));
+        fs::set_permissions(program, fs::Permissions::from_mode(0o755)).unwrap();
+        assert!(has_restic(&search_path));
+    }
 }

@@ -13,11 +13,13 @@ use crate::apply::{Applied, Tx, applied, bounded};
 use crate::backups::due::retention;
 use crate::backups::saved::{checked_backup, is_backup_id};
 use crate::backups::settings::store_fault;
-use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal};
+use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal, may_succeed_elsewhere};
 use crate::fields::listed;
 use crate::hosts::host_name;
 use crate::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX};
-use crate::state::backups::{TaskBy, is_read, job_id, staged, work_mut, work_of};
+use crate::state::backups::{
+    TaskBy, is_read, is_waiting, job_id, restored_images, staged, work_mut, work_of,
+};
 use crate::state::{State, epoch_of, occupies, spec_of};
 use crate::storage::images::image_on;
 use crate::storage::stored_names::free_name;
@@ -94,14 +96,12 @@ impl Tx<'_> {
     }
 
     pub(in crate::apply) fn start_backup_task(&mut self, start: &StartBackupTask) -> Applied {
-        let is_waiting =
-            |task: &&BackupTask| task.host.is_empty() && !task.filled && task.attempts == start.attempts;
         let Some(mut task) = self
             .state
             .backups
             .tasks
             .get(&start.task)
-            .filter(is_waiting)
+            .filter(|task| is_waiting(task) && task.attempts == start.attempts)
             .cloned()
         else {
             let message = format!("operation o{} does not wait for this attempt", start.task);
@@ -118,6 +118,10 @@ impl Tx<'_> {
     fn try_attempt(&mut self, task: &mut BackupTask) -> Option<ApiError> {
         match host_for(self.state, task).map(str::to_owned) {
             Ok(host) => self.begin_attempt(task, host),
+            Err(fault) if is_fatal(&fault) && task.filled => {
+                let left = std::mem::take(&mut task.image_hosts);
+                self.note_missing_images(task, |host| left.iter().any(|name| name == host));
+            }
             Err(fault) if is_fatal(&fault) => task.failure = Some(fault.to_reason()),
             Err(fault) => return Some(fault),
         }
@@ -135,6 +139,9 @@ impl Tx<'_> {
         let (formed_ms, restores) = (state.lineage.formed_ms, state.lineage.restores);
         let id = format!("{formed_ms:x}-{restores:x}-{}-{}", task.number, task.attempts);
         task.job.get_or_insert_default().id = id;
+        if task.filled {
+            return;
+        }
         let (uuid, store) = (task.uuid.clone(), task.store.clone());
         let applies_retention = task.scheduled && task.prunes;
         match work_mut(task) {
@@ -170,7 +177,8 @@ impl Tx<'_> {
     /// Takes the job from its host, and orders the removal of what it has filled.
     fn withdraw_attempt(&mut self, task: &mut BackupTask) {
         let host = std::mem::take(&mut task.host);
-        if host.is_empty() && !std::mem::take(&mut task.filled) {
+        let was_filled = std::mem::take(&mut task.filled);
+        if host.is_empty() && !was_filled {
             return;
         }
         if task.prunes && self.state.host(&host).is_some_and(|host| !host.is_reachable()) {
@@ -196,7 +204,7 @@ impl Tx<'_> {
             true => SCHEDULED_BACKUP_ATTEMPTS_MAX,
             false => BACKUP_ATTEMPTS_MAX,
         };
-        if !is_worth_retrying(&task, fault.code) {
+        if !is_worth_retrying(&task, fault.code) && !may_succeed_elsewhere(self.state, &task, fault.code) {
             task.failure = Some(fault.to_reason());
         } else if attempts >= attempts_max {
             let message = text![format!("{attempts} attempts have failed; the last: "), fault];
@@ -241,7 +249,11 @@ impl Tx<'_> {
         }
         let has_any = !ended.is_empty();
         for (task, fault) in ended {
-            self.fail_attempt(task, &fault);
+            if task.filled && fault.code == Code::BackupInterrupted {
+                self.skip_image_host(task);
+            } else {
+                self.fail_attempt(task, &fault);
+            }
         }
         has_any
     }
@@ -252,6 +264,11 @@ impl Tx<'_> {
             return Ok(CommandResponse::default());
         };
         if let Some(why) = report.failure.as_ref().map(bounded) {
+            if task.filled {
+                self.skip_image_host(task);
+                return Ok(applied());
+            }
+            task.failed_hosts.push(report.host.clone());
             let fault = store_fault(&task.store, ApiError::reported(&why.code, &why));
             self.fail_attempt(task, &fault);
             return Ok(applied());
@@ -277,12 +294,15 @@ impl Tx<'_> {
                 }
                 self.note_maintenance(&task, work, newest.unwrap_or_default());
             }
-            Work::Read(read) => {
-                for disk in read.disks.iter().filter(|disk| !disk.image.is_empty()) {
-                    self.note_missing_image(&disk.image, &task.host);
+            Work::Read(_) => {
+                if !task.filled {
+                    // The job's host may not have reported its new images yet.
+                    let is_left_out =
+                        |host: &str| host != task.host && task.image_hosts.iter().all(|name| name != host);
+                    self.note_missing_images(&task, is_left_out);
                 }
-                (task.host, task.filled) = (String::new(), true);
-                self.state.backups.tasks.insert(task.number, task);
+                task.filled = true;
+                self.pass_to_next_image_host(task);
                 return Ok(applied());
             }
         }
@@ -290,17 +310,38 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// A restore creates an image only on the host of its job, which may not have reported it yet.
-    fn note_missing_image(&mut self, image: &str, filler: &str) {
-        let without = self.state.hosts().filter(|host| image_on(host, image).is_none());
-        let others = without.map(host_name).filter(|name| *name != filler);
-        let others: Vec<String> = others.map(str::to_owned).collect();
-        if !others.is_empty() {
-            let message = format!(
-                "a restored VM boots image {image}, and cannot start on, migrate to or fail over to {}; run `ctl image import` on {filler} with that file from its images folder",
-                listed(&others)
-            );
-            self.event("backup.image_missing", format!("image/{image}"), message);
+    /// Ends an attempt of a filled task, and begins the next one if another host needs the images.
+    fn pass_to_next_image_host(&mut self, mut task: BackupTask) {
+        let host = std::mem::take(&mut task.host);
+        task.image_hosts.retain(|name| *name != host);
+        task.interruption = None;
+        // The ended job must not count against the limits.
+        self.state.backups.tasks.insert(task.number, task.clone());
+        self.try_attempt(&mut task);
+        self.state.backups.tasks.insert(task.number, task);
+    }
+
+    /// The VM can run elsewhere, so its restore does not wait for a host that has failed to get the images.
+    fn skip_image_host(&mut self, task: BackupTask) {
+        self.note_missing_images(&task, |host| host == task.host);
+        self.pass_to_next_image_host(task);
+    }
+
+    /// Warns of hosts that stay without a restored image. `ctl` finds the event by its first two words.
+    fn note_missing_images(&mut self, task: &BackupTask, is_left_out: impl Fn(&str) -> bool) {
+        for image in restored_images(task) {
+            let without = self.state.hosts().filter(|host| image_on(host, image).is_none());
+            let hosts = without.map(host_name).filter(|name| is_left_out(name));
+            let hosts: Vec<String> = hosts.map(str::to_owned).collect();
+            if !hosts.is_empty() {
+                let message = format!(
+                    "operation o{} has not brought image {image} to {}, so {} cannot run there; find a host that has it with `ctl image list`, and run `ctl image import` with the file from its images folder",
+                    task.number,
+                    listed(&hosts),
+                    task.restored_vm
+                );
+                self.event("backup.image_missing", format!("image/{image}"), message);
+            }
         }
     }
 

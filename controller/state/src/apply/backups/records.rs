@@ -7,7 +7,7 @@ use drover_proto::{Code, text};
 
 use crate::apply::Tx;
 use crate::backups::due::is_pruning_failing;
-use crate::limits::DELETED_BACKUP_RECORDS_MAX;
+use crate::limits::{BACKUP_HOSTS_TRIED_MAX, DELETED_BACKUP_RECORDS_MAX};
 use crate::reasons::with_code;
 use crate::state::backups::{RecordBy, TaskBy, work_of};
 use crate::state::spec_of;
@@ -137,6 +137,14 @@ impl Tx<'_> {
         if task.prunes {
             record.last_pruner.clear();
         }
+        // Only this success shows that the earlier failures were not the store's.
+        let mut failed = Vec::new();
+        for host in task.failed_hosts.iter().chain(&record.failed_hosts) {
+            if *host != task.host && !failed.contains(host) && failed.len() < BACKUP_HOSTS_TRIED_MAX {
+                failed.push(host.clone());
+            }
+        }
+        record.failed_hosts = failed;
         let ends_round = work.verify_parts > 0 && work.verify_part == work.verify_parts;
         if work.verify_parts > 0 {
             if work.verify_part == 1 {

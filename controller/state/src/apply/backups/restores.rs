@@ -15,6 +15,7 @@ use crate::apply::restore_specs::{forget_identity, with_settings_of};
 use crate::apply::{Applied, Tx, applied};
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
+use crate::backups::tasks::image_hosts;
 use crate::fields::{self, invalid, quoted};
 use crate::limits::{INITRD_BACKUP_SLOT, KERNEL_BACKUP_SLOT};
 use crate::networks::addresses::assign_addresses;
@@ -182,11 +183,13 @@ impl Tx<'_> {
             volume: None,
             image: image.clone(),
         });
+        let task = self.reading_task(saved, &slots, volumes, images.collect())?;
         Ok(BackupTask {
             target: now.map(|_| saved.backup.uuid.clone()).unwrap_or_default(),
             restored_vm: name.clone(),
             replaced,
-            ..self.reading_task(saved, &slots, volumes, images.collect())?
+            image_hosts: image_hosts(state, &task),
+            ..task
         })
     }
 

@@ -12,7 +12,7 @@ use super::action::{
 };
 use crate::backups::tasks::{host_for, is_passing};
 use crate::operations::conflicts::{Intent, is_free};
-use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, job_id, staged};
+use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, awaits_commit, job_id, staged};
 use crate::state::{State, host_of, occupies, spec_of};
 
 /// A step whose work is a task.
@@ -78,13 +78,13 @@ impl Action for Task {
         };
         match &task.failure {
             Some(why) => Status::Failed(why.clone()),
-            None if task.filled && is_ready() => Status::Done,
+            None if awaits_commit(task) && is_ready() => Status::Done,
             None => Status::Running,
         }
     }
 
     fn work(&self, state: &State, step: &StoredStep) -> Work {
-        let Some(task) = task_of(state, step).filter(|task| !task.filled) else {
+        let Some(task) = task_of(state, step).filter(|task| !awaits_commit(task)) else {
             return Work::default();
         };
         if !task.host.is_empty() {

@@ -124,7 +124,7 @@ function RestoreDialog({ backup, onClose }: Props) {
       <PoolField {...field("pool")} />
       <TextField
         label="Other networks"
-        hint="Such as lan=test. Leave empty to use the backup's networks"
+        hint="Such as lan=test, or lan= to omit its NICs. Leave empty to use the backup's networks"
         problem={networks ? "" : "Enter OLD=NEW, separated by commas."}
         {...field("networks")}
       />

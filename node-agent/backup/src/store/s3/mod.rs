@@ -193,17 +193,17 @@ impl S3 {
         &self,
         prefix: &str,
         options: &[(&str, &str)],
+        mut position: Vec<(&'static str, String)>,
         mut visit: impl FnMut(Page) -> Result<bool, ApiError>,
     ) -> Result<(), ApiError> {
-        let mut position: Vec<(&str, String)> = Vec::new();
         for _ in 0..PAGES_MAX {
             let mut query = vec![("prefix", prefix)];
             query.extend_from_slice(options);
             query.extend(position.iter().map(|(name, value)| (*name, value.as_str())));
             let body = self.succeed(self.send(&Call::get(PAGE_BYTES_MAX), "", &query)?, "list", prefix)?;
-            let mut page =
+            let page =
                 Page::parse(&body).ok_or_else(|| self.server.nonsense("a listing that is not S3's"))?;
-            let next = std::mem::take(&mut page.next);
+            let next = page.next.clone();
             if !visit(page)? || next.is_empty() {
                 return Ok(());
             }
@@ -223,15 +223,20 @@ impl S3 {
         select: impl Fn(Page) -> Vec<T>,
     ) -> Result<Vec<T>, ApiError> {
         let mut all = Vec::new();
-        self.pages(prefix, &[options, &[("list-type", "2")][..]].concat(), |page| {
-            all.extend(select(page));
-            if all.len() > ENTRIES_MAX {
-                return Err(self
-                    .server
-                    .nonsense(&format!("a listing of more than {ENTRIES_MAX} files")));
-            }
-            Ok(true)
-        })?;
+        self.pages(
+            prefix,
+            &[options, &[("list-type", "2")][..]].concat(),
+            Vec::new(),
+            |page| {
+                all.extend(select(page));
+                if all.len() > ENTRIES_MAX {
+                    return Err(self
+                        .server
+                        .nonsense(&format!("a listing of more than {ENTRIES_MAX} files")));
+                }
+                Ok(true)
+            },
+        )?;
         Ok(all)
     }
 }

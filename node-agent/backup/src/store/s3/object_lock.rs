@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use drover_proto::ApiError;
-use drover_proto::v1::UndeleteBackupStoreResponse;
+use drover_proto::v1::{UndeleteBackupStoreResponse, UndeleteCursor};
 use hyper::Method;
 use jiff::Timestamp;
 
@@ -27,12 +27,31 @@ const CANDIDATES_MAX: usize = 3;
 const MARKERS_MAX: usize = 8;
 
 /// The progress of one call of `undelete`.
-struct Recovery {
+struct Recovery<'a> {
     start: Instant,
     limit: Duration,
     response: UndeleteBackupStoreResponse,
-    /// The error of the first file that could not be recovered.
-    failure: Option<ApiError>,
+    cursor: &'a mut UndeleteCursor,
+    /// Each call passes at least one key, so that repeated calls finish.
+    has_advanced: bool,
+}
+
+impl Recovery<'_> {
+    fn is_late(&self) -> bool {
+        self.start.elapsed() >= self.limit
+    }
+
+    /// A file that fails does not keep the later ones hidden.
+    fn pass(&mut self, key: &str, outcome: Result<bool, ApiError>) {
+        match outcome {
+            Ok(has_changed) => self.response.files += u64::from(has_changed),
+            Err(failure) => {
+                self.cursor.failure.get_or_insert_with(|| failure.into());
+            }
+        }
+        key.clone_into(&mut self.cursor.after);
+        self.has_advanced = true;
+    }
 }
 
 impl S3 {
@@ -61,6 +80,7 @@ impl S3 {
             self.pages(
                 &format!("{}{folder}/", self.prefix),
                 &[("list-type", "2")],
+                Vec::new(),
                 |mut page| {
                     page.objects
                         .retain(|object| self.protected_name(&object.key).is_some());
@@ -95,62 +115,55 @@ impl S3 {
     pub(in crate::store) fn undelete(
         &self,
         limit: Duration,
+        cursor: &mut UndeleteCursor,
     ) -> Result<UndeleteBackupStoreResponse, ApiError> {
+        let after = cursor.after.clone();
+        let position = Vec::from_iter((!after.is_empty()).then(|| ("key-marker", after.clone())));
         let mut recovery = Recovery {
             start: Instant::now(),
             limit,
             response: UndeleteBackupStoreResponse::default(),
-            failure: None,
+            cursor,
+            has_advanced: false,
         };
         // The versions of the last key may continue on the next page.
         let mut pending: Vec<Object> = Vec::new();
-        self.pages(&self.prefix, &[("versions", "")], |page| {
-            let last_key = page.objects.iter().map(|object| object.key.clone()).max();
-            pending.extend(page.objects);
-            if let Some(last_key) = last_key {
-                let complete = pending.extract_if(.., |object| object.key != last_key).collect();
-                self.recover_all(complete, &mut recovery);
-                thin_out(&mut pending);
+        self.pages(&self.prefix, &[("versions", "")], position, |page| {
+            let was_open = !pending.is_empty();
+            // Some servers begin with the marker's own key.
+            pending.extend(page.objects.into_iter().filter(|object| object.key != after));
+            let last_key = pending.iter().map(|object| object.key.clone()).max();
+            let open = last_key.filter(|_| !page.next.is_empty());
+            let complete = pending.extract_if(.., |object| Some(&object.key) != open.as_ref());
+            self.recover_all(complete.collect(), &mut recovery);
+            thin_out(&mut pending);
+            if let Some(key) = open.filter(|_| recovery.is_late()) {
+                // The next call would get no further in this key's versions.
+                if was_open && !recovery.has_advanced {
+                    let endless = |_| Err(self.server.nonsense(&format!("too many versions of {key}")));
+                    recovery.pass(&key, self.protected_name(&key).map_or(Ok(false), endless));
+                }
+                recovery.response.incomplete = recovery.has_advanced;
             }
             Ok(!recovery.response.incomplete)
         })?;
-        if !recovery.response.incomplete {
-            self.recover_all(pending, &mut recovery);
+        if recovery.response.incomplete && recovery.cursor.after <= after {
+            return Err(self.server.nonsense("a listing that does not continue"));
         }
-        // While calls make progress, the caller must repeat them. The last one meets the same failure.
-        let continues = recovery.response.incomplete && recovery.response.files > 0;
-        match recovery.failure {
-            Some(mut failure) if !continues => {
-                if !recovery.response.incomplete {
-                    failure.message += "; all other files were tried";
-                }
-                Err(failure)
-            }
-            _ => Ok(recovery.response),
-        }
+        Ok(recovery.response)
     }
 
-    /// Each call has a result for at least one file before it gives up, so that repeated calls finish. A file that fails does
-    /// not keep the later ones hidden.
-    fn recover_all(&self, mut objects: Vec<Object>, recovery: &mut Recovery) {
+    fn recover_all(&self, mut objects: Vec<Object>, recovery: &mut Recovery<'_>) {
         // The sort is stable, so each key's versions remain the newest first.
         objects.sort_by(|a, b| a.key.cmp(&b.key));
         for versions in objects.chunk_by(|a, b| a.key == b.key) {
-            let Some(name) = self
-                .protected_name(&versions[0].key)
-                .filter(|_| is_hidden(versions))
-            else {
-                continue;
-            };
-            let has_result = recovery.response.files > 0 || recovery.failure.is_some();
-            if has_result && recovery.start.elapsed() >= recovery.limit {
+            let key = &versions[0].key;
+            let hidden = self.protected_name(key).filter(|_| is_hidden(versions));
+            if hidden.is_some() && recovery.has_advanced && recovery.is_late() {
                 recovery.response.incomplete = true;
                 break;
             }
-            match self.recover(name, versions) {
-                Ok(has_changed) => recovery.response.files += u64::from(has_changed),
-                Err(failure) => recovery.failure = recovery.failure.take().or(Some(failure)),
-            }
+            recovery.pass(key, hidden.map_or(Ok(false), |name| self.recover(name, versions)));
         }
     }
 
