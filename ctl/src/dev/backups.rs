@@ -1,10 +1,12 @@
 //! The backup store `local` of a development cluster: the folder `backups`, with its key in `recovery.key`.
 //!
-//! It gets no backups of the cluster's state, so that nothing happens unless a user asks for it.
+//! It gets no backups of the cluster's state, so that nothing happens unless a user asks for it. Emulated hosts cannot
+//! reach that folder, but they get the programs for a store on a server.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use drover_emulated_host::{Copied, command};
 use drover_proto::rpc;
 use drover_views::requests::BackupStoreSettings;
 
@@ -20,6 +22,8 @@ use crate::wait::{Deadline, POLL_INTERVAL};
 const STORE: &str = "local";
 const KEY_FILE: &str = "recovery.key";
 const PROGRAM: &str = "drover-backup";
+/// The CAs that this machine trusts, on Debian and Ubuntu.
+const TRUSTED_CAS: &str = "/etc/ssl/certs/ca-certificates.crt";
 /// The first feature level with backups.
 const LEVEL: u32 = 3;
 /// How long a new cluster may take to reach that level.
@@ -27,13 +31,41 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for the leader to open the store.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
+fn worker() -> Option<PathBuf> {
+    Some(own_folder()?.join(PROGRAM)).filter(|program| program.is_file())
+}
+
+/// The files that emulated hosts need for backups, as far as this machine has them.
+pub fn files_for_emulated_hosts() -> Vec<Copied> {
+    let Some(worker) = worker() else {
+        return Vec::new();
+    };
+    let installed = |file, name: &str| Copied::new(file, Path::new("/usr/bin").join(name));
+    let mut files = vec![installed(worker, PROGRAM)];
+    // The worker runs restic under `timeout`, with options that busybox lacks.
+    for name in ["restic", "timeout"] {
+        files.extend(command::find(name).map(|file| installed(file, name)));
+    }
+    files.extend(
+        Path::new(TRUSTED_CAS)
+            .is_file()
+            .then(|| Copied::same(TRUSTED_CAS)),
+    );
+    files
+}
+
 /// Why the cluster cannot have the store, if it cannot.
 fn obstacle(folder: &Folder) -> Option<&'static str> {
-    if folder.plan.emulated {
-        return Some("emulated hosts share no folder with the controllers");
+    match (folder.plan.emulated, worker()) {
+        (true, Some(_)) => {
+            Some("emulated hosts share no folder with the controllers, so use an S3 or REST store")
+        }
+        (true, None) => {
+            Some("run `cargo build -p drover-backup`, restart the cluster, and add an S3 or REST store")
+        }
+        (false, None) => Some("run `cargo build -p drover-backup`, then `ctl dev up` again"),
+        (false, Some(_)) => None,
     }
-    let is_installed = own_folder().is_some_and(|programs| programs.join(PROGRAM).is_file());
-    (!is_installed).then_some("build it with `cargo build -p drover-backup`, then run `ctl dev up` again")
 }
 
 /// Adds the store, unless the cluster has one or cannot have it.
@@ -73,7 +105,7 @@ pub fn note_missing_store(context_file: Option<&Path>, out: Output) {
     if let Some(folder) = folder.filter(|folder| !folder.root.join(KEY_FILE).exists()) {
         let remedy = obstacle(&folder).unwrap_or("`ctl dev up` adds it at feature level 3");
         out.note(&format!(
-            "note: this development cluster lacks the store \"{STORE}\", which needs {PROGRAM}; {remedy}"
+            "note: this development cluster lacks the store \"{STORE}\"; {remedy}"
         ));
     }
 }

@@ -30,7 +30,7 @@ use super::daemons::{Kind, Programs};
 use super::folder::{Folder, dev, emulation_failed, make_dir, write_json};
 use super::memory::mem_total_mib;
 use super::process::{self, ProcessId, not_ending};
-use super::{linux, network};
+use super::{backups, linux, network};
 use crate::failure::{CliError, Result};
 use crate::output::Output;
 
@@ -127,7 +127,12 @@ impl<'a> EmulatedHosts<'a> {
             counts_instructions: false,
             memory_mib: memory_mib()?,
             server: std::env::current_exe().map_err(|error| CliError::io("ctl", &error))?,
-            copied: copied.into_iter().chain(nft).chain(qemu_img).collect(),
+            copied: copied
+                .into_iter()
+                .chain(nft)
+                .chain(qemu_img)
+                .chain(backups::files_for_emulated_hosts())
+                .collect(),
             ports: (self.folder.plan.hosts.iter().map(|node| node.port))
                 .chain(self.folder.plan.witness_ports.iter().copied())
                 .collect(),
