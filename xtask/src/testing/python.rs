@@ -1,4 +1,5 @@
-//! What needs Python's packages: its lints, and the suites `operators`, `firmware-*`, `guests` and `redfish-*`, which pytest runs.
+//! What needs Python's packages: its lints, and the suites `operators`, `firmware-*`, `guests`, `backup-linux` and
+//! `redfish-*`, which pytest runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -126,7 +127,8 @@ pub fn firmware_installer(context: &Context) -> Vec<Job<'_>> {
 
 /// It takes all other files, so that no test is left out.
 pub fn firmware_uefi(context: &Context) -> Vec<Job<'_>> {
-    let others = "not test_bios.py and not test_installer.py and not test_guests_";
+    let others =
+        "not test_bios.py and not test_installer.py and not test_guests_ and not test_backup_linux.py";
     firmware(context, "firmware-uefi", FIRMWARE, others, minutes(120))
 }
 
@@ -144,6 +146,25 @@ pub fn guests(context: &Context) -> Vec<Job<'_>> {
         Capability::FirmwareGuests,
         Capability::Nft,
         Capability::Root,
+    ];
+    vec![run.job(context, Load::Processor).needing(needs)]
+}
+
+pub fn backup_linux(context: &Context) -> Vec<Job<'_>> {
+    let run = Pytest {
+        suite: "backup-linux",
+        folder: FIRMWARE,
+        selection: "test_backup_linux.py",
+        timeout: minutes(30),
+    };
+    let needs = &[
+        Capability::Python,
+        Capability::EmulatedHost,
+        Capability::FirmwareGuests,
+        Capability::Mke2fs,
+        Capability::Nft,
+        Capability::Rclone,
+        Capability::Restic,
     ];
     vec![run.job(context, Load::Processor).needing(needs)]
 }

@@ -634,6 +634,23 @@ pub const SUITES: &[Suite] = &[
         ]),
     },
     Suite {
+        name: "backup-linux",
+        tier: Tier::Rotating,
+        minutes: 9,
+        paths: &[
+            "node-agent/backup/",
+            "node-agent/src/storage/backups/",
+            "vmm/src/backup/",
+            "vmm/src/devices/guest_agent/",
+            "lib/backup-protocol/",
+            "controller/state/src/apply/backups/",
+            "ctl/src/dev/",
+            "chaos-tests/firmware/",
+            "docs/runbooks/restore-from-backups.md",
+        ],
+        content: Content::Jobs(python::backup_linux),
+    },
+    Suite {
         name: "firmware-uefi",
         tier: Tier::All,
         minutes: 11,
