@@ -11,6 +11,7 @@ use drover_controller::services::{Resources, Services};
 use drover_pki::Credentials;
 use tokio::sync::Notify;
 
+use crate::backups::leader::Workers;
 use crate::bmc::SimulatedBmcs;
 use crate::disk::Disk;
 use crate::kernel::{self, MachineId, ProcessId, lock, net};
@@ -202,6 +203,7 @@ impl Controller {
                 bmcs: Arc::new(SimulatedBmcs),
             };
             let mut services = Services::start(&config, resources).await?;
+            services.set_backup_workers(Arc::new(Workers));
             net::serve(PORT, services.routes());
             lock(&self.life).consensus = Some(services.consensus().clone());
             let ended = tokio::select! {

@@ -12,6 +12,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use crate::cluster::{cluster, until};
 use crate::kernel::random;
 use crate::pools;
+use crate::shape::has_backups;
 use crate::timeline::{note, violation};
 
 const OLDEST_WITH_FAULTS: u32 = 2;
@@ -27,9 +28,10 @@ pub struct Levels {
 }
 
 impl Levels {
-    /// Mostly the newest. Always with local pools or two links, for which the rules expect what that level has brought.
+    /// Mostly the newest. Always with backups, local pools or two links, for which the rules expect what that level has brought.
     pub fn choose() -> Self {
-        let first = if !pools::has_local() && !cluster().has_two_links && random::chance(40) {
+        let first = if !has_backups() && !pools::has_local() && !cluster().has_two_links && random::chance(40)
+        {
             random::one_of([1, OLDEST_WITH_FAULTS])
         } else {
             FEATURE_LEVEL

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc
-//!                                              │           └─ server ─ host ── real agent and keeper, vmm, storage
+//!                                              │           └─ server ─ host ── real agent and keeper, vmm, storage, backups
 //!                                              ├─ users, faults
 //!                                              └─ checks ─► timeline
 //!                                        all on the kernel: processes, clocks, random numbers, network
 //! ```
 
 mod allocator;
+mod backups;
 mod bmc;
 mod checks;
 mod child;
@@ -58,6 +59,9 @@ struct Arguments {
     /// The first seed
     #[arg(long, value_name = "S", default_value_t = 1)]
     first: u64,
+    /// Skip the seeds without VM backups
+    #[arg(long, conflicts_with = "seed")]
+    backups: bool,
     /// Continue after a violation, and sum the violations up by rule
     #[arg(long)]
     keep_going: bool,

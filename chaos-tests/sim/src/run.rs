@@ -23,11 +23,16 @@ const START_TIMEOUT: Duration = Duration::from_secs(20);
 const WITNESS_TIME: Duration = Duration::from_secs(8);
 /// How long faults begin and users work, ms.
 const STORM_MS: (u64, u64) = (10_000, 30_000);
+/// The time of day at which a run with backups begins: shortly before the first time of its policies.
+const BACKUP_START: Duration = Duration::from_secs(50);
 
 /// Runs `seed` with the machines' disks in `folder`, and ends the process with its outcome.
 pub fn run(seed: u64, identities: &'static Identities, folder: PathBuf) -> ! {
     random::seed(seed);
     shape::note_seed(seed);
+    if shape::has_backups() {
+        kernel::set_time_of_day(BACKUP_START);
+    }
     kernel::simulate_clocks(true);
     std::panic::set_hook(Box::new(|panic| violation("no-panic", panic.to_string())));
     net::set_latency(Duration::from_micros(random::one_of([200, 1_000, 8_000])));

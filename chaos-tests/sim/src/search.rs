@@ -12,7 +12,7 @@ use crate::Arguments;
 use crate::child::{Child, Output, next_outcome};
 use crate::identities::Identities;
 use crate::timeline::{Outcome, Violation, print_line};
-use crate::{checks, users};
+use crate::{checks, shape, users};
 
 /// In so many seeds the cluster must accept each kind of command and meet each kind of deadline at least once; otherwise
 /// the generator is useless.
@@ -68,7 +68,11 @@ impl Totals {
     fn check_coverage(&mut self) {
         let unused: Vec<_> = users::methods()
             .filter(|method| !self.accepted.contains_key(*method))
-            .chain(checks::deadline_rules().filter(|rule| !self.met.contains_key(*rule)))
+            .chain(
+                checks::deadline_rules()
+                    .chain(checks::BACKUP_GOALS)
+                    .filter(|rule| !self.met.contains_key(*rule)),
+            )
             .collect();
         if self.seeds >= SEEDS_FOR_ALL_COMMANDS && !unused.is_empty() {
             self.violations += 1;
@@ -138,6 +142,7 @@ pub fn search(arguments: &Arguments) -> anyhow::Result<bool> {
     let times = if arguments.twice { 2 } else { 1 };
     let mut runs = arguments
         .seeds()
+        .filter(|seed| !arguments.backups || shape::is_backup_seed(*seed))
         .flat_map(|seed| (0..times).map(move |time| (seed, time)));
     let (mut children, mut totals, mut traces) = (Vec::new(), Totals::default(), BTreeMap::new());
     let (began, jobs) = (Instant::now(), arguments.jobs());

@@ -11,10 +11,22 @@ const HOSTS_USUAL: u8 = 5;
 const RUNS_PER_LARGE_CLUSTER: u64 = 400;
 
 static HAS_GUEST_FEATURES: AtomicBool = AtomicBool::new(false);
+static HAS_BACKUPS: AtomicBool = AtomicBool::new(false);
 
 /// Decides what follows from the seed itself, without a random number.
 pub fn note_seed(seed: u64) {
     HAS_GUEST_FEATURES.store(seed % 8 == 7, Ordering::Relaxed);
+    HAS_BACKUPS.store(is_backup_seed(seed), Ordering::Relaxed);
+}
+
+/// One seed in eight has VM backups.
+pub fn is_backup_seed(seed: u64) -> bool {
+    seed % 8 == 3
+}
+
+/// Whether this run has VM backups. Ask this before drawing a random number for them.
+pub fn has_backups() -> bool {
+    HAS_BACKUPS.load(Ordering::Relaxed)
 }
 
 /// One seed in eight has guests with an agent, added vCPUs, crashes and reboots. Ask this before drawing a random number for them.

@@ -37,3 +37,28 @@ fn a_seed_has_the_same_timeline_in_another_process_and_with_logs() {
     );
     assert_ne!(first.last(), timeline(&["--seed", "10"]).last());
 }
+
+/// Any change of the product changes what a seed reaches, so the test takes as many as it needs.
+#[test]
+fn the_workload_completes_backups_restores_and_prunes() {
+    let mut missing = vec![
+        " backup succeeds",
+        " backup-restore succeeds",
+        " backup-deletion succeeds",
+    ];
+    for first in (1..80).step_by(8) {
+        let output = simulate(&[
+            "--backups",
+            "--counts",
+            "--seeds",
+            "8",
+            "--first",
+            &first.to_string(),
+        ]);
+        missing.retain(|goal| !output.contains(goal));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("ten runs with backups have not reached {missing:?}");
+}

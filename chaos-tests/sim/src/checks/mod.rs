@@ -3,6 +3,7 @@
 //!
 //! The checks see what no controller does: every replica's state, and whether each VMM's vCPUs execute.
 
+mod backups;
 mod causes;
 mod deadlines;
 mod guests;
@@ -13,6 +14,7 @@ mod readiness;
 mod replicas;
 mod retirement;
 mod room;
+mod schedules;
 mod settled;
 mod teams;
 mod testimony;
@@ -22,12 +24,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
+pub use self::backups::BACKUP_GOALS;
 use self::causes::Outages;
 pub use self::deadlines::{await_recovery, deadline_rules};
 use self::operations::Temporaries;
 pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
 pub use self::retirement::{RETIREMENT, Retirement, has_room_elsewhere};
+pub use self::schedules::POLICY_MINUTES;
 pub use self::settled::{await_rest, settle};
 pub use self::testimony::{proven_silence, witness_of};
 use crate::cluster::cluster;
@@ -66,6 +70,7 @@ struct Log {
     names: BTreeMap<String, String>,
     /// VMs that the team's user may not change.
     foreign: BTreeSet<String>,
+    backups: backups::Backups,
     teams: teams::Teams,
     priorities: Priorities,
     /// A restored cluster adopts objects without their operations, so they are forgotten with the log.

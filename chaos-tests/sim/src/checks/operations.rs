@@ -134,7 +134,7 @@ fn names_left_image(operations: &[OperationRecord], name: &str) -> bool {
         .any(|why| !matches!(Code::parse(&why.code), Some(Code::VmState | Code::VolumeNotReady)))
 }
 
-fn is_active(operation: &OperationRecord) -> bool {
+pub(super) fn is_active(operation: &OperationRecord) -> bool {
     matches!(
         operation.state(),
         OperationState::Running | OperationState::Undoing
@@ -168,6 +168,16 @@ fn waits_for_restore(state: &State, operation: &OperationRecord) -> bool {
     restores.any(|restore| names_restored_snapshot(operation, &restore.snapshot))
 }
 
+/// Whether backup work waits for the pool of a removed host, or for a restore that no host fits. Its limit is longer than a run.
+fn backup_waits(state: &State, operation: &OperationRecord) -> bool {
+    let reasons = operation.steps.iter().filter_map(|step| step.waits_for.as_ref());
+    let mut codes = reasons.filter_map(|why| Code::parse(&why.code));
+    let limited = state.operations_with_limited_waits();
+    operation.kind.starts_with("backup")
+        && codes.any(|code| matches!(code, Code::PoolNotFound | Code::RestoreActive))
+        && limited.iter().any(|(id, _)| *id == operation.id)
+}
+
 fn unsettled_operation(state: &State, operation: &OperationRecord) -> Option<Unsettled> {
     let reason = operation.reason.as_ref();
     let has_reason = reason.is_some_and(|reason| !reason.code.is_empty() && !reason.message.is_empty());
@@ -177,6 +187,7 @@ fn unsettled_operation(state: &State, operation: &OperationRecord) -> Option<Uns
         OperationState::Failed | OperationState::Cancelled => "operation-says-why",
         _ if is_active(operation) && waits_for_host(state, operation) => return None,
         _ if is_active(operation) && waits_for_restore(state, operation) => return None,
+        _ if is_active(operation) && backup_waits(state, operation) => return None,
         _ => "operation-ends",
     };
     Some((rule, format!("{}: {operation:?}", operation.title)))

@@ -50,6 +50,7 @@ impl Memory {
                 self.outages.follow(state);
                 self.log.priorities.follow(state, &self.outages);
                 self.log.temporaries.follow(state);
+                self.log.backups.follow(state);
                 // A hold begins only below the newest level.
                 if state.user(feature_hold::USER).is_some() && state.feature_level() == FEATURE_LEVEL {
                     violation(

@@ -11,9 +11,11 @@ use tokio::time::sleep;
 
 use super::operations::Unsettled;
 use super::{lacks_deleted_volume, with};
+use crate::backups::store;
 use crate::cluster::{cluster, until};
 use crate::kernel;
 use crate::kernel::net::{Effect, impair};
+use crate::shape::has_backups;
 use crate::timeline::{note, violation};
 use crate::vmm::{self, Observed};
 
@@ -71,7 +73,9 @@ pub async fn await_rest<F: Future<Output = Listed>>(list_operations: fn() -> F) 
     loop {
         let is_at_rest = until(end.saturating_sub(kernel::now()), || unsettled().is_none()).await;
         let found = match is_at_rest {
-            true => unsettled_operations(list_operations().await).or_else(unsettled),
+            true => unsettled_operations(list_operations().await)
+                .or_else(unsettled)
+                .or_else(unsettled_backups),
             false => unsettled(),
         };
         let Some((rule, what)) = found else { return };
@@ -97,8 +101,18 @@ fn unsettled_operations(listed: Listed) -> Option<Unsettled> {
     }
 }
 
+fn unsettled_backups() -> Option<Unsettled> {
+    let (leader, _) = cluster().leader().filter(|_| has_backups())?;
+    let (process, consensus) = (leader.process()?, leader.consensus()?);
+    consensus.read(|state| {
+        let now_ms = process.enter(|| consensus.now_ms(state));
+        with(|memory| memory.log.backups.unsettled(state, now_ms))
+    })
+}
+
 fn unsettled() -> Option<Unsettled> {
     cluster().switch_on_forgotten_hosts();
+    store::remove_dead_locks();
     let Some(leader) = cluster().leader().and_then(|(leader, _)| leader.consensus()) else {
         return Some(("each-controller-can-lead", "there is no leader".to_owned()));
     };

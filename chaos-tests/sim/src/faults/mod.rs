@@ -4,6 +4,7 @@
 //! from a few faults that meet again and again, not from all of them at once.
 
 mod aimed;
+mod backups;
 mod controllers;
 mod hosts;
 mod keepers;
@@ -24,6 +25,7 @@ use crate::cluster::cluster;
 use crate::controller::Controller;
 use crate::kernel::{self, lock, random};
 use crate::server::Server;
+use crate::shape::has_backups;
 use crate::timeline;
 
 type Episode = Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -67,6 +69,13 @@ const KINDS: &[Kind] = &[
     ("cut from controllers", 2, 15, |fault| Box::pin(keepers::cut_from_controllers(fault))),
     ("cut from witnesses", 2, 15, |fault| Box::pin(keepers::cut_from_witnesses(fault))),
     ("slow witnesses", 2, 0, |fault| Box::pin(keepers::slow_witnesses(fault))),
+];
+/// Every run with VM backups has these too.
+#[rustfmt::skip]
+const BACKUP_KINDS: &[Kind] = &[
+    ("store outage", 2, 15, |fault| Box::pin(backups::outage(fault))),
+    ("hung store", 2, 15, |fault| Box::pin(backups::hang(fault))),
+    ("step of all clocks", 3, 0, |fault| Box::pin(backups::time_step(fault))),
 ];
 /// Kinds that meet in races for a host's lease or for the leadership. Some runs use only one such set.
 const THEMES: [&[&str]; 5] = [
@@ -242,6 +251,7 @@ impl Faults {
         let chosen = KINDS
             .iter()
             .filter(|kind| theme.map_or_else(|| random::chance(share), |theme| theme.contains(&kind.0)));
+        let chosen = chosen.chain(BACKUP_KINDS.iter().filter(|_| has_backups()));
         let mut kinds: Vec<_> = chosen.map(|kind| (kind.1, kind)).collect();
         kinds.extend(random::pick(KINDS).map(|kind| (kind.1, kind)));
         let pause_ms = random::one_of([2_000, 4_000, 10_000]);

@@ -19,18 +19,21 @@ use drover_node_agent::inventory::images::Images;
 use drover_node_agent::machine::{LinuxStorage, MayContinue, Storage};
 use drover_node_agent::storage::partial::Partial;
 use drover_node_agent::storage::parts::Part;
-use drover_node_agent::storage::sizes;
+use drover_node_agent::storage::{Observer, sizes};
+use drover_node_agent::vmm::handle::VmmHandle;
 use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{
-    HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume, PrepareAdoptionRequest, Removal, Snapshot,
-    SnapshotCopy, Volume, VolumeContent,
+    BackupJob, BackupJobResult, HostSpec, Image, ImportImageRequest, PoolStatus, PoolVolume,
+    PrepareAdoptionRequest, Removal, Snapshot, SnapshotCopy, Volume, VolumeContent,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::defects::{Defect, Defects};
+use crate::backups::jobs;
 use crate::pools;
+use crate::shape::has_backups;
 use crate::storage::{
     FILE_BYTES_MAX, check_file_size, check_space, delay, folder_of, note_copy, status, writer_generation,
 };
@@ -102,6 +105,7 @@ impl Storage for Folders {
         spec.images.clone_from(&self.images.borrow());
         spec.pools = self.reachable_pools();
         spec.pool_limits = sizes::limits(spec.pools.iter().map(|pool| status(pool)).collect());
+        spec.supports_backups = has_backups();
         spec.supports_growth_trials = true;
         spec.firmware.clone_from(&self.firmware);
     }
@@ -294,6 +298,15 @@ impl Storage for Folders {
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
         delay().await;
         self.real.complete_snapshot(snapshot).await
+    }
+
+    async fn run_backup_job(
+        &self,
+        job: &BackupJob,
+        vmm: Option<Arc<VmmHandle>>,
+        observer: Observer<'_>,
+    ) -> Result<BackupJobResult, ApiError> {
+        jobs::run(self, job, vmm.as_deref(), observer).await
     }
 
     async fn remove(&self, removal: &Removal) -> Result<(), ApiError> {

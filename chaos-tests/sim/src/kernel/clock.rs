@@ -17,6 +17,7 @@ const READS_MAX: u64 = 1_800;
 
 static IS_SIMULATED: AtomicBool = AtomicBool::new(false);
 static NOW_NS: AtomicU64 = AtomicU64::new(0);
+static START_NS: AtomicU64 = AtomicU64::new(EPOCH_NS);
 static READS: AtomicU64 = AtomicU64::new(0);
 /// The clocks of the machine that runs.
 static BOOTTIME_NS: AtomicU64 = AtomicU64::new(BOOT_NS);
@@ -53,9 +54,14 @@ impl Clock {
     /// Makes it the clock that the process reads, until the next event.
     pub(super) fn use_now(self) {
         BOOTTIME_NS.store(self.boottime_ns(), Relaxed);
-        let wall_ns = EPOCH_NS + self.drifted(now_ns());
+        let wall_ns = START_NS.load(Relaxed) + self.drifted(now_ns());
         WALL_NS.store(wall_ns.saturating_add_signed(self.wall_offset_ns), Relaxed);
     }
+}
+
+/// Lets the run begin so long after midnight.
+pub fn set_time_of_day(time: Duration) {
+    START_NS.store(EPOCH_NS + nanos(time), Relaxed);
 }
 
 /// Whether the process reads simulated clocks from now on, or the real ones.

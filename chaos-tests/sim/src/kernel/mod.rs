@@ -25,7 +25,7 @@ use tokio::runtime::{Handle, Runtime, RuntimeMetrics};
 use tokio::task::JoinHandle;
 
 use self::clock::Clock;
-pub use self::clock::{now, simulate_clocks};
+pub use self::clock::{now, set_time_of_day, simulate_clocks};
 use crate::timeline;
 
 /// Longest delay between a timer and the run of its process, ns.

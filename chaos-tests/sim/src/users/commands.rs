@@ -51,6 +51,7 @@ macro_rules! command {
         }
     };
 }
+pub(super) use command;
 
 const IMAGE: &str = "extra";
 const IMAGE_BYTES: &[u8] = b"an initrd";

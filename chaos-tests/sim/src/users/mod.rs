@@ -1,6 +1,7 @@
 //! The workload: users who send random commands, and an administrator who changes and restores the controllers.
 
 mod adoption;
+mod backups;
 mod choices;
 mod client;
 mod commands;
@@ -30,7 +31,7 @@ pub use self::unreachable::rescue_hosts;
 use crate::checks;
 use crate::cluster::cluster;
 use crate::kernel::{self, random};
-use crate::shape::has_guest_features;
+use crate::shape::{has_backups, has_guest_features};
 
 /// Users that work at the same time.
 const USERS: usize = 2;
@@ -54,6 +55,7 @@ pub fn has_finished_procedures() -> bool {
 pub fn methods() -> impl Iterator<Item = &'static str> {
     COMMANDS
         .iter()
+        .chain(backups::COMMANDS)
         .map(|command| command.method)
         .chain(procedures::METHODS)
         .chain(operations::METHODS)
@@ -102,6 +104,11 @@ pub async fn populate() {
             send(command_for(method)).await;
         }
     }
+    if has_backups() {
+        for command in &backups::COMMANDS[..3] {
+            send(command).await;
+        }
+    }
     if random::chance(25) {
         teams::create_user().await;
         if random::chance(50) {
@@ -144,6 +151,15 @@ pub async fn work(end: Duration) {
         users.spawn(keep_sending(vec![(1, ADD_VCPU)], 3_000, end));
         users.spawn(keep_sending(vec![(1, SET_GUEST_AGENT), (2, FREEZE)], 5_000, end));
     }
+    if has_backups() {
+        let commands: Vec<_> = backups::COMMANDS
+            .iter()
+            .map(|command| (command.weight, command))
+            .collect();
+        for _ in 0..USERS {
+            users.spawn(keep_sending(commands.clone(), 1_500, end));
+        }
+    }
     procedures::administer(end).await;
     HAS_FINISHED_PROCEDURES.store(true, Ordering::Relaxed);
     users.join_all().await;
@@ -171,19 +187,6 @@ mod tests {
         "RenewOperation",
     ];
 
-    /// They need a backup store, of which the simulator has no model.
-    const NEED_STORE: [&str; 9] = [
-        "AddBackupStore",
-        "RemoveBackupStore",
-        "SetBackupPolicy",
-        "DeleteBackupPolicy",
-        "CreateVmBackup",
-        "DeleteVmBackup",
-        "VerifyVmBackups",
-        "RestoreVmBackup",
-        "AttachVmBackup",
-    ];
-
     #[test]
     fn every_method_that_changes_the_cluster_is_generated() {
         let changes = drover_proto::rpc::METHODS
@@ -191,7 +194,7 @@ mod tests {
             .filter(|method| method.is_change);
         let changing: BTreeSet<_> = changes.map(|method| method.name).chain(STEPS).collect();
         assert_eq!(
-            methods().chain(NEED_STORE).collect::<BTreeSet<_>>(),
+            methods().collect::<BTreeSet<_>>(),
             changing,
             "add the command to users/commands.rs"
         );

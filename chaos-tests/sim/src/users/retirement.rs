@@ -12,11 +12,13 @@ use tokio::time::sleep;
 
 use super::client::{self, Request};
 use super::{ATTEMPTS, list_operations, new_request_id};
+use crate::backups::store::Trouble;
 use crate::checks::{self, RETIREMENT, Retirement};
 use crate::cluster::{cluster, until};
 use crate::kernel::{self, random};
 use crate::pools;
 use crate::server::Server;
+use crate::shape::has_backups;
 use crate::timeline::{self, note, violation};
 
 /// With fewer hosts, a shared pool would become local.
@@ -30,7 +32,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// In some runs, retires a host of the cluster, which must be at rest.
 pub async fn retire_host() {
-    if !random::chance(if pools::has_local() { 60 } else { 10 }) {
+    if !random::chance(if pools::has_local() || has_backups() {
+        60
+    } else {
+        10
+    }) {
         return;
     }
     let is_dead = random::chance(40);
@@ -46,6 +52,7 @@ pub async fn retire_host() {
     if is_dead {
         timeline::fault("scrapped host", &format!("{host} is switched off for good"));
     } else {
+        let _hang = begin_hung_backups().await;
         drain(host).await;
     }
     remove(host, is_dead, &mut retirement).await;
@@ -147,6 +154,26 @@ async fn relax(host: &str, obstacle: &str) {
             .await;
         }
     }
+}
+
+/// Backups must not block a drain, even if they never end.
+async fn begin_hung_backups() -> Option<Trouble> {
+    let store = cluster().look(|state| Some(state.backup_stores().next()?.name.clone()))?;
+    let hang = Trouble::hang();
+    timeline::fault(
+        "hung backups in a drain",
+        "the backup stores hang during the drain",
+    );
+    for vm in vms(|_, _| true) {
+        let request = |request_id| v1::CreateVmBackupRequest {
+            request_id,
+            vm,
+            store: store.clone(),
+            ..Default::default()
+        };
+        try_remedy("CreateVmBackup", request).await;
+    }
+    Some(hang)
 }
 
 async fn drain(host: &str) {
