@@ -202,7 +202,7 @@ async fn maintain(job: &BackupJob, order: &MaintainBackups) -> Outcome {
         doomed.extend(
             expired
                 .map(|saved| saved.backup.id)
-                .filter(|id| *id != order.verified_backup),
+                .filter(|id| *id != order.verified_backup && *id != order.last_good_backup),
         );
     }
     if !doomed.is_empty() {

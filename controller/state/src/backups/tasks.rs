@@ -183,7 +183,9 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
             let mut failed = record.into_iter().flat_map(|record| &record.failed_hosts);
             let has_failed = failed.any(|name| name == host_name(host));
             let fitness = (standing(task, host), has_restic, has_pruned(host), !has_failed);
-            (fitness, closeness(host), host.cordon.is_none(), turn)
+            let last = task.interruption.as_ref().and_then(|why| Code::parse(&why.code));
+            let can_unlock = last == Some(Code::RepositoryLocked) && has_pruned(host);
+            (can_unlock, fitness, closeness(host), host.cordon.is_none(), turn)
         })
         .and_then(|host| check_not_maintaining(state, host).map(|()| host)),
     }?;

@@ -4,8 +4,9 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AddBackupStoreRequest, AdvanceBackupPolicy, BackupJob, BackupPolicy, BackupRetention, BackupStore,
-    ConfirmHostOffRequest, MaintainBackups, OperationState, RemoveBackupStoreRequest, RenameVmRequest,
-    SetBackupPolicyRequest, StateSnapshot, VerifyVmBackups, VerifyVmBackupsRequest, backup_job,
+    ConfirmHostOffRequest, DeleteVmBackup, DeleteVmBackupRequest, MaintainBackups, OperationState,
+    RemoveBackupStoreRequest, RenameVmRequest, SetBackupPolicyRequest, StateSnapshot, VerifyVmBackups,
+    VerifyVmBackupsRequest, backup_job,
 };
 use drover_state::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATIONS_ENDED_SCHEDULED_MAX};
 use drover_state::{State, rows_visited};
@@ -13,6 +14,7 @@ use prost::Message;
 
 use crate::backup_support::*;
 use crate::common::*;
+use crate::operations::cancel;
 use crate::recovery::{formed, pieces};
 use crate::volume_moves::with_both_pools;
 
@@ -541,6 +543,25 @@ fn no_writer_follows_a_pruning_host_that_is_lost_until_it_is_known_to_be_off() {
 }
 
 #[test]
+fn a_prune_returns_to_the_host_that_has_left_its_lock_and_spares_the_last_good_backup() {
+    let mut c = with_vm();
+    c.ok(set_policy(keep_three));
+    begin_run(&mut c);
+    end_job(&mut c, None);
+    let last_good = status(&c, "vm1").last_good.unwrap().id;
+    let (away, locked) = (Some(Code::StoreUnreachable), Some(Code::RepositoryLocked));
+    let hosts = [away, away, locked, locked, locked, None].map(|failure| {
+        plan_after(&mut c, HOUR_MS);
+        let job = only_job(&c);
+        c.ok(job_ended(&job, failure));
+        assert_eq!(maintenance_of(job.1).last_good_backup, last_good);
+        job.0
+    });
+    let is_first = hosts.each_ref().map(|host| *host == hosts[0]);
+    assert_eq!(is_first, [true, true, false, true, true, true], "{hosts:?}");
+}
+
+#[test]
 fn a_restored_cluster_keeps_stores_and_results_and_has_no_jobs() {
     let mut c = with_vm();
     backed_up(&mut c, "vm1");
@@ -552,4 +573,29 @@ fn a_restored_cluster_keeps_stores_and_results_and_has_no_jobs() {
     assert_eq!(State::decode(&new.state.encode()).unwrap(), new.state);
     assert_eq!(failure_of(&new, &id), Some(Code::Recovering));
     assert!(backup_jobs(&new.state).is_empty() && status(&new, "vm1").last_good.is_some());
+}
+
+#[test]
+fn a_backup_is_not_good_after_an_unfinished_deletion() {
+    for is_cancelled in [false, true] {
+        let mut c = with_vm();
+        let remaining = backed_up(&mut c, "vm1").backup;
+        c.now_ms += HOUR_MS;
+        let backup = backed_up(&mut c, "vm1").backup;
+        assert_eq!(status(&c, "vm1").last_good, backup);
+        c.ok(Kind::DeleteVmBackup(DeleteVmBackup {
+            asked: Some(DeleteVmBackupRequest {
+                vm: "vm1".into(),
+                ..DeleteVmBackupRequest::default()
+            }),
+            backup,
+            remaining: remaining.clone(),
+        }));
+        if is_cancelled {
+            c.ok(cancel(&status(&c, "vm1").operation));
+        } else {
+            end_job(&mut c, Some(Code::BackupDamaged));
+        }
+        assert_eq!(status(&c, "vm1").last_good, remaining);
+    }
 }

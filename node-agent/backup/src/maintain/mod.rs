@@ -238,6 +238,7 @@ impl Job<'_> {
             self.now_ms(),
         )?;
         let expired = expired.into_iter().map(|position| others[position]);
+        let expired = expired.filter(|listed| listed.backup.id != self.work.last_good_backup);
         doomed.extend(expired.map(|listed| (listed.backup.generation, listed.snapshot.clone())));
         doomed.sort_unstable();
         doomed.dedup();

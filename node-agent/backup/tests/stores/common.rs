@@ -188,10 +188,16 @@ pub fn check_maintenance(access: &StoreAccess) -> Result<(), ApiError> {
 
     let work = MaintainBackups {
         verified_backup: backups[1].id.clone(),
+        last_good_backup: backups[2].id.clone(),
+        ..keep_days(1)
+    };
+    assert_eq!(maintain(&vm, work)?.deleted, 1);
+    let work = MaintainBackups {
+        verified_backup: backups[1].id.clone(),
         ..keep_days(1)
     };
     let result = maintain(&vm, work)?;
-    assert_eq!((result.deleted, &result.newest_backup), (2, &backups[3].id));
+    assert_eq!((result.deleted, &result.newest_backup), (1, &backups[3].id));
     assert!(stored_bytes()? < before * 3 / 4);
     assert_eq!(vm.list()?.backups.len(), 3);
     let next = back_up(&vm, 4)?;

@@ -129,7 +129,9 @@ impl Tx<'_> {
     }
 
     fn begin_attempt(&mut self, task: &mut BackupTask, host: String) {
-        if task.prunes {
+        // An earlier attempt may have left a lock that only its host can remove.
+        let record = self.state.backups.record(&task.uuid, &task.store);
+        if task.prunes && record.is_none_or(|record| self.state.host(&record.last_pruner).is_none()) {
             self.record_mut(task).last_pruner.clone_from(&host);
         }
         let (state, now_ms) = (&*self.state, self.now_ms);
@@ -160,6 +162,8 @@ impl Tx<'_> {
                 work.verified_backup = record
                     .map(|record| record.verified_backup.clone())
                     .unwrap_or_default();
+                let last_good = record.and_then(|record| record.last_good.as_ref());
+                work.last_good_backup = last_good.map(|last| last.id.clone()).unwrap_or_default();
             }
             Work::Read(read) => {
                 // The host of an earlier attempt may still write to its contents.
@@ -268,8 +272,10 @@ impl Tx<'_> {
                 self.skip_image_host(task);
                 return Ok(applied());
             }
-            task.failed_hosts.push(report.host.clone());
             let fault = store_fault(&task.store, ApiError::reported(&why.code, &why));
+            if fault.code != Code::RepositoryLocked {
+                task.failed_hosts.push(report.host.clone());
+            }
             self.fail_attempt(task, &fault);
             return Ok(applied());
         }
@@ -350,6 +356,7 @@ impl Tx<'_> {
             return Ok(CommandResponse::default());
         };
         self.withdraw_attempt(&mut task);
+        self.note_unfinished_deletion(&task);
         if let Some(why) = &end.failure {
             let why = self.stored(bounded(why));
             self.note_task_failure(&task, why);
@@ -363,6 +370,7 @@ impl Tx<'_> {
             if task.prunes && !task.host.is_empty() {
                 self.record_mut(&task).pruning_host.clone_from(&task.host);
             }
+            self.note_unfinished_deletion(&task);
             self.state.backups.tasks.remove(&task.number);
             if task.filled || !task.host.is_empty() {
                 for (_, volume) in staged(&task) {

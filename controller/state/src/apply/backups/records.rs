@@ -162,6 +162,18 @@ impl Tx<'_> {
             .take_if(|why| if is_damage(why) { ends_round } else { !is_unpruned });
     }
 
+    /// A job deletes its backup before it prunes. So once an attempt has begun, that backup no longer counts as good.
+    pub(super) fn note_unfinished_deletion(&mut self, task: &BackupTask) {
+        let Work::Maintain(work) = work_of(task) else {
+            return;
+        };
+        let record = self.state.backups.record(&task.uuid, &task.store);
+        let last_good = record.and_then(|record| record.last_good.as_ref());
+        if task.attempts > 0 && last_good.is_some_and(|last| work.delete.contains(&last.id)) {
+            self.record_mut(task).last_good.clone_from(&task.remaining);
+        }
+    }
+
     pub(super) fn note_task_failure(&mut self, task: &BackupTask, why: Reason) {
         let (now_ms, message) = (self.now_ms, with_code(&why));
         let kind = match work_of(task) {
