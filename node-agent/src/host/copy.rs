@@ -9,7 +9,7 @@ use std::path::Path;
 
 use drover_migration::zero::is_zero;
 use drover_proto::space::{Guard, Space, allocated_bytes};
-use rustix::fs::{SeekFrom, ioctl_ficlone, seek};
+use rustix::fs::{Advice, SeekFrom, fadvise, ioctl_ficlone, seek};
 use rustix::io::Errno;
 
 /// Bytes copied between two calls of `may_continue`.
@@ -18,6 +18,8 @@ const BLOCK_BYTES: usize = 1 << 20;
 const PIECE_BYTES: usize = 64 << 10;
 /// So many copies can have unsynced data on one file system without reaching its reserve together.
 const COPIES_MAX: u64 = 16;
+/// A copy starts its write-back after each this many bytes.
+const WRITE_BACK_BYTES: u64 = 16 << 20;
 
 /// Copies `from` to `to`, which must be empty and at least as large. `may_continue` gets the number of processed bytes and
 /// returns false to cancel, which is an error.
@@ -104,6 +106,11 @@ impl GuardedWriter {
             self.guard.renew(bytes, space)?;
         }
         self.unsynced_bytes.set(self.unsynced_bytes.get() + bytes);
+        if self.unsynced_bytes.get() % WRITE_BACK_BYTES < bytes {
+            // Starts to write the dirty pages, and frees those that are written. So the storage works during the copy, and the
+            // copy does not fill the host's memory. The final sync reports any failure.
+            let _ = fadvise(to, 0, None, Advice::DontNeed);
+        }
         Ok(())
     }
 }

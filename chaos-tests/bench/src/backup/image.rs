@@ -1,7 +1,7 @@
 //! The content of a disk, the guest's writes to it, and the check of a restored copy.
 //!
 //! The content is computed, so a copy is compared with what the disk must have held, also after later writes. At first each
-//! page has 2 KiB of random data and 2 KiB of zeros. The random halves come from a pool that is much larger than a blob of
+//! page has 2 KiB of random data and 2 KiB of filler. The random halves come from a pool that is much larger than a blob of
 //! either side, and begin with the page's number, so that nothing can be deduplicated.
 
 use std::collections::BTreeMap;
@@ -30,6 +30,9 @@ pub const FILE: &str = "disk.raw";
 
 const PAGE_BYTES: usize = PAGE_SIZE as usize;
 const RANDOM_BYTES: usize = PAGE_BYTES / 2;
+/// Not zero: restic cuts a chunk at any 64 zeros. With those in every page, its chunks would have a fixed size, and one shifted
+/// cut would make it store the rest of the disk again.
+const FILLER: u8 = 0x5a;
 const POOL_BYTES: usize = 32 << 20;
 /// Files are written and compared in pieces of this size.
 const PIECE_BYTES: u64 = 64 << 10;
@@ -88,6 +91,7 @@ impl Image {
             for (page, content) in pages.clone().zip(piece.chunks_exact_mut(PAGE_BYTES)) {
                 let start = page as usize * RANDOM_BYTES % POOL_BYTES;
                 content[..RANDOM_BYTES].copy_from_slice(&POOL[start..start + RANDOM_BYTES]);
+                content[RANDOM_BYTES..].fill(FILLER);
                 content[..8].copy_from_slice(&page.to_le_bytes());
             }
         }
@@ -232,10 +236,10 @@ mod tests {
             .unwrap();
         image.check(&path).unwrap();
 
-        for zero in [PAGE_SIZE - 1, (1 << 30) - 1] {
-            file.write_all_at(&[1], zero).unwrap();
+        for (at, byte) in [(PAGE_SIZE - 1, FILLER), ((1 << 30) - 1, 0)] {
+            file.write_all_at(&[1], at).unwrap();
             image.check(&path).unwrap_err();
-            file.write_all_at(&[0], zero).unwrap();
+            file.write_all_at(&[byte], at).unwrap();
             image.check(&path).unwrap();
         }
     }

@@ -4,7 +4,6 @@ use std::fs::{self, File};
 use std::io::{self, IoSlice, PipeReader, Read};
 use std::net::Shutdown;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
@@ -13,6 +12,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use drover_backup_protocol::stream::{Frame, StreamReader};
 use drover_backup_protocol::worker::{PROGRAM, read_message, write_message};
+use drover_node_agent::host::copy::GuardedWriter;
 use drover_proto::fd_passing::{self, Kind};
 use drover_proto::v1::worker_event::Event;
 use drover_proto::v1::worker_request::Work;
@@ -36,8 +36,6 @@ const SLOT: u32 = 1;
 const UUID: &str = "0a1b2c3d-0000-8000-8000-000000000001";
 /// The limit of the VMM's scratch file.
 const SCRATCH_BYTES: u64 = 1 << 30;
-/// An agent writes a restored disk in pieces of this size.
-const PIECE_BYTES: usize = 64 << 10;
 
 /// Puts the disk in a VMM's configuration into the slot that is backed up.
 pub fn configure(config: &mut Value) {
@@ -255,14 +253,14 @@ fn send_disk(vm: &mut Ours, ready: WorkerReady) -> Result<()> {
 
 fn receive_disk(stream: &mut UnixStream, path: &Path) -> Result<()> {
     let file = File::create_new(path).with_context(|| format!("making {}", path.display()))?;
-    let mut reader = StreamReader::new(stream);
+    let (mut reader, writer) = (StreamReader::new(stream), GuardedWriter::default());
     loop {
         match reader.next_frame().context("reading the disk stream")? {
             Frame::Disk(header) => file.set_len(header.size_bytes)?,
             Frame::Data { offset, data, .. } => {
-                for (piece, at) in data.chunks(PIECE_BYTES).zip((offset..).step_by(PIECE_BYTES)) {
-                    file.write_all_at(piece, at).context("writing a restored disk")?;
-                }
+                writer
+                    .write(&file, data, offset)
+                    .context("writing a restored disk")?;
             }
             Frame::Zeros { .. } => {}
             Frame::End(_) => return Ok(()),
