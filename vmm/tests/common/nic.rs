@@ -2,9 +2,11 @@
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use drover_vmm::devices::virtio::net::{FRAME_BYTES_MAX, Mac, Net, NetBackend};
@@ -22,6 +24,8 @@ pub struct Cable {
     pub offloads: Mutex<Vec<u32>>,
     /// To how many pairs frames were said to come, each time.
     pub used: Mutex<Vec<usize>>,
+    /// Frames that passed through a buffer of the device.
+    pub buffered: AtomicUsize,
 }
 
 impl NetBackend for Cable {
@@ -29,10 +33,18 @@ impl NetBackend for Cable {
         self.near.len()
     }
     fn receive(&self, pair: usize, into: &mut [u8]) -> io::Result<usize> {
-        self.near[pair].recv(into)
+        let bytes = self.near[pair].recv(into)?;
+        self.buffered.fetch_add(1, Ordering::Relaxed);
+        Ok(bytes)
     }
     fn send(&self, pair: usize, frame: &[u8]) -> io::Result<()> {
+        self.buffered.fetch_add(1, Ordering::Relaxed);
         self.near[pair].send(frame).map(drop)
+    }
+    fn file(&self, pair: usize) -> Option<Arc<File>> {
+        Some(Arc::new(
+            self.near[pair].as_fd().try_clone_to_owned().unwrap().into(),
+        ))
     }
     fn set_offloads(&self, offloads: u32) -> io::Result<()> {
         self.offloads.lock().unwrap().push(offloads);
@@ -84,6 +96,7 @@ impl Nic {
             near,
             offloads: Mutex::default(),
             used: Mutex::default(),
+            buffered: AtomicUsize::new(0),
         });
         let net = Arc::new(Net::new(cable.clone(), MAC, 1500));
         Self {

@@ -37,5 +37,6 @@ mod virtio_cd;
 mod virtio_console;
 mod virtio_multiport;
 mod virtio_net;
+mod virtio_net_large;
 mod virtio_notify;
 mod virtio_vsock;

@@ -19,21 +19,21 @@ use crate::driver::{DATA, MEMORY_BYTES, Part, Ring, SIZE};
 use crate::malformed::Malformed;
 use crate::nic::{MAC, Nic};
 
-const HEADER: usize = 12;
+pub const HEADER: usize = 12;
 
 /// A frame with a header of zeroes.
-fn frame(len: usize, seed: usize) -> Vec<u8> {
+pub fn frame(len: usize, seed: usize) -> Vec<u8> {
     let body = (0..len).map(|at| u8::try_from((at * 7 + seed) % 251).unwrap());
     [0; HEADER].into_iter().chain(body).collect()
 }
 
 /// The same with the number of chains it lies in.
-fn in_chains(mut frame: Vec<u8>, chains: u16) -> Vec<u8> {
+pub fn in_chains(mut frame: Vec<u8>, chains: u16) -> Vec<u8> {
     frame[10..HEADER].copy_from_slice(&chains.to_le_bytes());
     frame
 }
 
-fn buffer(index: u64) -> u64 {
+pub fn buffer(index: u64) -> u64 {
     DATA + 0x2_0000 * index
 }
 
@@ -551,7 +551,7 @@ fn a_saved_nic_of_one_pair_stays_one_where_others_have_several() {
         if restarted {
             target.rig.set(20, &[0]);
             let sizes = [0, 1, 2, 3].map(|queue| target.rig.size(queue));
-            assert_eq!(sizes, [256, 256, 64, 0], "as where it is from");
+            assert_eq!(sizes, [1024, 1024, 64, 0], "as where it is from");
             target.start_without(0);
         } else {
             target.go_on(&source);

@@ -9,6 +9,8 @@ mod cage;
 #[path = "../common/mod.rs"]
 #[macro_use]
 mod common;
+#[path = "../common/driver.rs"]
+mod driver;
 #[path = "../common/ext2.rs"]
 mod ext2;
 #[path = "../common/image.rs"]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use drover_proto::v1::{OutcomeRequest, StartOutgoingRequest, VmmState};
 use drover_proto::{Code, LOCAL_PREFIX};
 use drover_vmm::devices::virtio::net::tap::{EarlyOpen, Tap};
-use drover_vmm::devices::virtio::net::{FRAME_BYTES_MAX, NetBackend};
+use drover_vmm::devices::virtio::net::{FRAME_BYTES_MAX, Net, NetBackend};
 use drover_vmm::machine::Machine;
 use drover_vmm::run::gate::LeasedResource;
 use drover_vmm::sys::time::NS_PER_S;
@@ -19,6 +19,7 @@ use crate::common::{
     World, assert_intact, await_console, await_info, await_state, grant, grant_for, has_seconds, incoming_by,
     listen_addr, seconds, send_by, text,
 };
+use crate::driver::{DATA, Rig, Ring};
 use crate::lan;
 use crate::lan::{Echo, Outside, Pinger, await_learned, ip, tap, tap_of_queues};
 
@@ -289,6 +290,51 @@ fn what_came_to_a_tap_before_its_vm_did_is_passed_over() {
     // The worker must not be woken for ever by a tap that is gone.
     assert!(tap.receive(0, &mut frame).is_err());
     assert_eq!(ready(&tap, 0), 0);
+}
+
+#[test]
+fn large_frames_pass_through_a_tap_in_both_directions() {
+    needs_lan!();
+    // Without a bridge and IPv6, the tap has no frames but the test's.
+    ip("link del br0");
+    ip("tuntap add tap1 mode tap vnet_hdr");
+    let _ = std::fs::write("/proc/sys/net/ipv6/conf/tap1/disable_ipv6", "1");
+    let tap = Arc::new(Tap::find("tap1", EarlyOpen::Yes, 1).unwrap());
+    ip("link set tap1 mtu 65000 up");
+    ip("addr add 10.77.0.1/24 dev tap1");
+    ip(&format!("neigh replace 10.77.0.2 lladdr {MAC} dev tap1"));
+    let mut rig = Rig::new(Arc::new(Net::new(tap.clone(), [2; 6], 65_000)));
+    rig.start();
+    let mut transmit = Ring::new(1);
+    transmit.set_up(&rig);
+    let socket = UdpSocket::bind("10.77.0.1:0").unwrap();
+    socket.set_read_timeout(Some(crate::common::PATIENCE)).unwrap();
+    let room = [(DATA, 5000, true), (DATA + 5000, 65_000, true)];
+    for len in [20_000, 60_000, 100, 30_000] {
+        let payload: Vec<u8> = (0..251).cycle().skip(len).take(len).collect();
+        socket.send_to(&payload, (lan::GUEST, 7)).unwrap();
+        rig.submit(&room);
+        assert_eq!((ready(&tap, 60_000), rig.run()), (1, 1));
+        let (_, bytes) = rig.used()[0];
+        // Swapping MAC addresses, IP addresses and ports makes it an echo with the same checksums.
+        let mut headers = rig.read(DATA, 50);
+        for (at, width) in [(12, 6), (38, 4), (46, 2)] {
+            headers[at..at + 2 * width].rotate_left(width);
+        }
+        rig.write(DATA, &headers);
+        transmit.submit(&rig, 0, &[(DATA, 70, false), (DATA + 70, bytes - 70, false)]);
+        assert_eq!(rig.run(), 1);
+        let mut echo = vec![0; FRAME_BYTES_MAX];
+        let echoed = socket.recv(&mut echo).unwrap();
+        assert!(echo[..echoed] == payload, "{len}");
+    }
+    ip("link del tap1");
+    rig.submit(&room);
+    assert_eq!(
+        (rig.run(), ready(&tap, 0)),
+        (0, 0),
+        "a deleted tap wakes no worker"
+    );
 }
 
 #[test]

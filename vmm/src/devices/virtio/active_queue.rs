@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use super::notify::Notify;
 use super::queue::{Chain, DriverError, Fit, Queue};
-use super::{F_EVENT_INDEX, RxSource};
+use super::{F_EVENT_INDEX, Placed, RxSource};
 use crate::memory::Mapped;
 
 #[derive(Default)]
@@ -224,6 +224,20 @@ impl State {
         rx_source: &dyn RxSource,
         chain: &mut Chain,
     ) -> Result<Fit, DriverError> {
+        if let Some(expected) = rx_source.expected(self.features) {
+            self.check_available(memory)?;
+            let (mut ahead, wanted) = (self.queue.clone(), (expected.bytes, expected.mergeable));
+            // Less room may be enough.
+            ahead.pop_fitting(memory, self.checked_index, wanted, chain)?;
+            match rx_source.place_next(memory, &chain.writable, self.features) {
+                Placed::Bytes(bytes) => {
+                    self.queue.pop_filled(chain, bytes);
+                    return Ok(Fit::Fits);
+                }
+                Placed::NoInput => return Ok(Fit::Never),
+                Placed::Declined => chain.clear(),
+            }
+        }
         let Some(incoming) = rx_source.next(self.features) else {
             return Ok(Fit::Never);
         };

@@ -35,7 +35,7 @@ pub mod worker;
 
 use vmm_sys_util::epoll::Epoll;
 
-use self::queue::{Chain, DriverError};
+use self::queue::{Buffer, Chain, DriverError};
 use super::saved::SavedDevice;
 use crate::memory::Mapped;
 use crate::run::gate::IoPermit;
@@ -145,11 +145,30 @@ pub trait RxSource {
     }
     /// The item that the device holds, otherwise the next one of the source. `None`: there is none.
     fn next(&self, features: u64) -> Option<RxItem>;
+    /// The room that [`Self::place_next`] should get, if the next item is probably large enough for it.
+    fn expected(&self, _features: u64) -> Option<RxItem> {
+        None
+    }
+    /// Reads the next item of the source straight into `buffers`, which the driver has made available.
+    fn place_next(&self, _memory: &Mapped, _buffers: &[Buffer], _features: u64) -> Placed {
+        Placed::Declined
+    }
     /// No chain of the driver will ever be large enough for the item: drops it. Never called if a byte is enough.
     fn drop_item(&self) {}
     /// Ready when the source has data. The queue group's wake event is added to it as [`WAKE_EVENT`], so that its
     /// worker waits for both: the sender wakes it once, and not for each item until it runs.
     fn source(&self) -> &Epoll;
+}
+
+/// Result of [`RxSource::place_next`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placed {
+    /// An item of this size is in the buffers. Their chains must be served next.
+    Bytes(u64),
+    /// The source has no item.
+    NoInput,
+    /// The buffers remain available; continue with [`RxSource::next`].
+    Declined,
 }
 
 /// Marks the wake event of a queue group in the [`RxSource::source`]; the source itself has 0.

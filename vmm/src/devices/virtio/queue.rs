@@ -12,7 +12,7 @@ use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend};
 use super::notify::{Word, Words};
 use crate::memory::Mapped;
 
-/// Largest queue.
+/// Largest queue, except for those of a NIC.
 pub const QUEUE_SIZE_MAX: u16 = 256;
 /// Bytes of a descriptor.
 const DESCRIPTOR_BYTES: u64 = 16;
@@ -193,6 +193,17 @@ impl Queue {
         } else {
             Fit::NotYet
         })
+    }
+
+    /// Pops those chains of `chain` that hold its first `bytes` bytes, and removes the others from its heads. A copy of
+    /// this queue has filled `chain`.
+    pub(super) fn pop_filled(&mut self, chain: &mut Chain, mut bytes: u64) {
+        chain.heads.retain(|&(_, room)| {
+            let is_filled = bytes > 0;
+            bytes = bytes.saturating_sub(room);
+            self.next_available = self.next_available.wrapping_add(is_filled.into());
+            is_filled
+        });
     }
 
     fn chain(&self, memory: &Mapped, head: u16, chain: &mut Chain) -> Result<(), DriverError> {

@@ -59,6 +59,21 @@ fn earlier_models_have_their_limits_and_commands() {
 }
 
 #[test]
+fn a_nic_has_larger_rings_from_model_12_on_also_after_a_move() {
+    for (device_model, entries) in [(10, 256), (11, 256), (12, 1024)] {
+        let [source, target] = [2, 4].map(|pairs| Nic::of(pairs).rig);
+        source.device.set_device_model(device_model);
+        target.device.set_device_model(device_model);
+        target.device.restore(&source.device.save()).unwrap();
+        for rig in [source, target] {
+            rig.set(20, &[0]);
+            let sizes = [0, 1, 2, 3, 4].map(|queue| rig.size(queue));
+            assert_eq!(sizes, [entries, entries, entries, entries, 64]);
+        }
+    }
+}
+
+#[test]
 fn a_state_fits_only_a_device_of_its_model() {
     for (saved_model, other_model) in [(10, 12), (12, 10)] {
         for (source, target) in all_devices().into_iter().zip(all_devices()) {

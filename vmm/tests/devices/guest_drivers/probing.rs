@@ -39,9 +39,9 @@ const ISR: usize = 3;
 pub const DEVICE: usize = 4;
 
 /// Offsets from a queue's descriptors.
-const AVAILABLE: u64 = 0x1000;
-const USED: u64 = 0x2000;
-const INDIRECT_TABLE: u64 = 0x4000;
+const AVAILABLE: u64 = 0x4000;
+const USED: u64 = 0x4c00;
+const INDIRECT_TABLE: u64 = 0x7000;
 
 /// A sparse file of 128 MiB whose first MiB has the number of each page in that page.
 pub fn image() -> (TempDir, PathBuf) {

@@ -1,6 +1,8 @@
 //! What a NIC needs from what it is connected to: a tap ([`super::tap`]).
 
+use std::fs::File;
 use std::io;
+use std::sync::Arc;
 
 use vmm_sys_util::epoll::Epoll;
 
@@ -19,6 +21,11 @@ pub trait NetBackend: Send + Sync + 'static {
     fn receive(&self, pair: usize, into: &mut [u8]) -> io::Result<usize>;
     /// Sends a frame of this pair with its header, immediately or not at all.
     fn send(&self, pair: usize, frame: &[u8]) -> io::Result<()>;
+    /// A file on which each read receives a frame of this pair and each write sends one, if there is such a file now.
+    /// Keep it for one frame only.
+    fn file(&self, _pair: usize) -> Option<Arc<File>> {
+        None
+    }
     /// Sets the `TUN_F_…` offloads that the driver accepts.
     fn set_offloads(&self, offloads: u32) -> io::Result<()>;
     /// Distributes received frames to the first `pairs` pairs.

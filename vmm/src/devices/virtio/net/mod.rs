@@ -5,6 +5,7 @@
 //! | `mod.rs` | the device: its features, configuration and commands |
 //! | `pair.rs` | a pair of queues: received and transmitted frames |
 //! | `header.rs` | the header before each frame: checked and converted (pure) |
+//! | `direct.rs` | large frames: copied by the kernel, between the tap and the guest's memory |
 //! | `backend.rs` | what is behind the NIC |
 //! | `tap.rs` | the tap: opened while the VM may run, frames, offloads |
 //! | `announce.rs` | announces the VM to the network after a start and a migration |
@@ -29,6 +30,7 @@
 
 pub mod announce;
 pub mod backend;
+mod direct;
 mod header;
 mod pair;
 pub mod tap;
@@ -52,12 +54,16 @@ use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
 
 const ID: u16 = 1;
+const QUEUES_BEFORE_MODEL_12: &[u16] = &queue_sizes(QUEUE_SIZE_MAX);
+/// A ring holds as many frames as a tap queues by default.
+const QUEUES: &[u16] = &queue_sizes(1024);
+
 /// Queue sizes for the largest number of pairs; the command queue comes last. A NIC has the last entries of them.
-const QUEUES: [u16; 2 * PAIRS_MAX + 1] = {
-    let mut sizes = [QUEUE_SIZE_MAX; 2 * PAIRS_MAX + 1];
+const fn queue_sizes(entries: u16) -> [u16; 2 * PAIRS_MAX + 1] {
+    let mut sizes = [entries; 2 * PAIRS_MAX + 1];
     sizes[2 * PAIRS_MAX] = 64;
     sizes
-};
+}
 
 /// The host completes checksums.
 pub const F_CSUM: u64 = 1;
@@ -113,8 +119,8 @@ pub struct Net {
     pairs_in_use: Arc<AtomicUsize>,
     /// The driver was asked to announce itself.
     announce: AtomicBool,
-    /// Its device model has [`F_CTRL_RX`].
-    offers_filters: AtomicBool,
+    /// Its device model has [`F_CTRL_RX`] and the larger rings.
+    has_model_12: AtomicBool,
 }
 
 /// The purpose of a queue.
@@ -150,7 +156,7 @@ impl Net {
             offered: AtomicUsize::new(count),
             pairs_in_use,
             announce: AtomicBool::new(false),
-            offers_filters: AtomicBool::new(true),
+            has_model_12: AtomicBool::new(true),
         }
     }
 
@@ -254,12 +260,12 @@ impl Device for Net {
     }
 
     fn set_device_model(&self, device_model: u32) {
-        self.offers_filters
+        self.has_model_12
             .store(device_model >= DEVICE_MODEL_GUESTS, Ordering::Relaxed);
     }
 
     fn features(&self) -> u64 {
-        let filters = if self.offers_filters.load(Ordering::Relaxed) {
+        let filters = if self.has_model_12.load(Ordering::Relaxed) {
             F_CTRL_RX
         } else {
             0
@@ -282,7 +288,12 @@ impl Device for Net {
     }
 
     fn queues(&self) -> &'static [u16] {
-        &QUEUES[2 * (PAIRS_MAX - self.offered())..]
+        let sizes = if self.has_model_12.load(Ordering::Relaxed) {
+            QUEUES
+        } else {
+            QUEUES_BEFORE_MODEL_12
+        };
+        &sizes[2 * (PAIRS_MAX - self.offered())..]
     }
 
     fn queue_group(&self, queue: usize) -> usize {

@@ -8,12 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use vmm_sys_util::epoll::Epoll;
 
 use super::backend::{FRAME_BYTES_MAX, NetBackend};
+use super::direct::{Body, LARGE_FRAME_BYTES};
 use super::header::{self, HEADER_BYTES};
 use super::{F_GUEST_CSUM, F_GUEST_TSO4, F_GUEST_TSO6, F_MQ, F_MRG_RXBUF};
 use crate::devices::traffic;
 use crate::devices::virtio::buffers::Cursor;
-use crate::devices::virtio::queue::{Chain, DriverError, total};
-use crate::devices::virtio::{RxItem, RxSource};
+use crate::devices::virtio::queue::{Buffer, Chain, DriverError, total};
+use crate::devices::virtio::{Placed, RxItem, RxSource};
 use crate::memory::Mapped;
 use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
@@ -24,6 +25,8 @@ const FILTERED_MAX: usize = 64;
 struct State {
     /// A frame that was read from the backend and is in no chain yet.
     pending_frame: PendingFrame,
+    /// The pending frame's body is already in the chains that are served next.
+    is_placed: bool,
     /// Buffer for the frame being sent.
     buffer: Box<[u8; FRAME_BYTES_MAX]>,
     /// The features for which the backend's offloads were set.
@@ -57,6 +60,8 @@ pub struct QueuePair {
     number: usize,
     /// Number of pairs used by the driver.
     used: Arc<AtomicUsize>,
+    /// Length of the last received frame, which predicts the next one.
+    last_bytes: AtomicUsize,
     /// Locked by the worker while it accesses guest memory, where it may have to wait for a page.
     state: Mutex<State>,
 }
@@ -68,12 +73,14 @@ impl QueuePair {
             backend,
             number,
             used,
+            last_bytes: AtomicUsize::new(0),
             state: Mutex::new(State {
                 pending_frame: PendingFrame {
                     buffer: Box::new([0; FRAME_BYTES_MAX]),
                     bytes: 0,
                 },
                 buffer: Box::new([0; FRAME_BYTES_MAX]),
+                is_placed: false,
                 applied_features: None,
             }),
         }
@@ -90,7 +97,9 @@ impl QueuePair {
 
     /// Sets the pending frame, which must not exceed the maximum length.
     pub fn set_pending(&self, frame: &[u8]) {
-        let pending_frame = &mut self.state().pending_frame;
+        let mut state = self.state();
+        state.is_placed = false;
+        let pending_frame = &mut state.pending_frame;
         pending_frame.bytes = frame.len();
         pending_frame.frame().copy_from_slice(frame);
     }
@@ -126,10 +135,15 @@ impl QueuePair {
         } else {
             1
         };
-        let frame = state.pending_frame.frame();
+        let frame = if std::mem::take(&mut state.is_placed) {
+            &mut state.pending_frame.buffer[..HEADER_BYTES]
+        } else {
+            state.pending_frame.frame()
+        };
         header::set_chains(frame, chains);
         Cursor::new(memory, &chain.writable).write(frame)?;
         let written = std::mem::take(&mut state.pending_frame.bytes);
+        self.last_bytes.store(written, Ordering::Relaxed);
         traffic::NETWORK_RECEIVED.add(written.saturating_sub(HEADER_BYTES) as u64);
         Ok(u32::try_from(written).expect("a frame"))
     }
@@ -156,6 +170,15 @@ impl QueuePair {
             log_guest_error(|| format!("the guest's frame of {len} bytes is too large"));
             return Ok(());
         };
+        let direct =
+            Body::of(memory, &chain.readable).and_then(|body| Some((body, self.backend.file(self.number)?)));
+        let frame = match &direct {
+            Some((body, _)) => {
+                body.await_pages();
+                &mut frame[..HEADER_BYTES]
+            }
+            None => frame,
+        };
         Cursor::new(memory, &chain.readable).read(frame)?;
         let header = frame.first_chunk_mut().expect("a header at least");
         if !header::transmit(header, features) {
@@ -166,9 +189,14 @@ impl QueuePair {
         }
         traffic::NETWORK_SENT.add(len - HEADER_BYTES as u64);
         // Reading it may have taken long: a page may have come from another host.
-        if permit.before_deadline()
-            && let Err(error) = self.backend.send(self.number, frame)
-        {
+        if !permit.before_deadline() {
+            return Ok(());
+        }
+        let sent = match direct {
+            Some((body, tap)) => body.send(&tap, frame),
+            None => self.backend.send(self.number, frame),
+        };
+        if let Err(error) = sent {
             log_guest_error(|| format!("cannot send a frame of the guest: {error}"));
         }
         Ok(())
@@ -217,6 +245,40 @@ impl RxSource for QueuePair {
             bytes: state.pending_frame.bytes as u64,
             mergeable: features & F_MRG_RXBUF != 0,
         })
+    }
+
+    fn expected(&self, features: u64) -> Option<RxItem> {
+        let last_bytes = self.last_bytes.load(Ordering::Relaxed);
+        (last_bytes >= LARGE_FRAME_BYTES).then_some(RxItem {
+            bytes: FRAME_BYTES_MAX as u64,
+            mergeable: features & F_MRG_RXBUF != 0,
+        })
+    }
+
+    fn place_next(&self, memory: &Mapped, buffers: &[Buffer], features: u64) -> Placed {
+        let mut state = self.state();
+        self.apply_features(&mut state, features);
+        let frame = &mut state.pending_frame;
+        if frame.bytes > 0 || self.number >= self.used.load(Ordering::Acquire) {
+            return Placed::Declined;
+        }
+        let (Some(body), Some(tap)) = (Body::of(memory, buffers), self.backend.file(self.number)) else {
+            return Placed::Declined;
+        };
+        frame.bytes = match body.receive(&tap, &mut frame.buffer) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Placed::NoInput,
+            // The backend finds a lasting error again, and handles it.
+            Err(_) => return Placed::Declined,
+        };
+        frame.filter(features);
+        let bytes = frame.bytes as u64;
+        state.is_placed = (1..=total(buffers)).contains(&bytes);
+        if state.is_placed {
+            Placed::Bytes(bytes)
+        } else {
+            Placed::Declined
+        }
     }
 
     fn drop_item(&self) {

@@ -16,7 +16,7 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
@@ -48,21 +48,23 @@ struct Setup {
 
 /// One queue of the tap.
 struct TapQueue {
-    file: Mutex<Option<File>>,
+    /// Shared, so that a worker never waits for a page of guest memory under the lock: a sender that has checked the
+    /// lease would wait behind it.
+    file: Mutex<Option<Arc<File>>>,
     /// The file, while the driver does not use this pair: its queue is detached and receives nothing. It is kept
     /// open, since the number of descriptors for opening another one is limited inside the sandbox, and a driver may
     /// change its pairs as often as it likes.
-    detached: Mutex<Option<File>>,
+    detached: Mutex<Option<Arc<File>>>,
     /// Contains the file while it is open: a worker may wait here while the tap is closed.
     source: Epoll,
 }
 
 impl TapQueue {
-    fn file(&self) -> MutexGuard<'_, Option<File>> {
+    fn file(&self) -> MutexGuard<'_, Option<Arc<File>>> {
         self.file.lock().expect("no holder of a tap's lock panics")
     }
 
-    fn detached(&self) -> MutexGuard<'_, Option<File>> {
+    fn detached(&self) -> MutexGuard<'_, Option<Arc<File>>> {
         self.detached.lock().expect("no holder of a tap's lock panics")
     }
 
@@ -83,7 +85,7 @@ impl TapQueue {
     }
 
     /// Attaches the queue again, if it was detached.
-    fn attach_queue(&self) -> Option<File> {
+    fn attach_queue(&self) -> Option<Arc<File>> {
         let file = self.detached().take()?;
         raw::use_queue(&file, true)
             .and_then(|()| self.add_to_epoll(&file))
@@ -199,7 +201,7 @@ impl Tap {
                 continue;
             }
             match self.open_queue(queue, setup.offloads) {
-                Ok(opened) => *file = Some(opened),
+                Ok(opened) => *file = Some(Arc::new(opened)),
                 Err(error) if pair == 0 => return Err(error),
                 Err(error) => {
                     if !is_busy(&error) {
@@ -314,6 +316,10 @@ impl NetBackend for Tap {
             }
         }
         Err(io::ErrorKind::NotConnected.into())
+    }
+
+    fn file(&self, pair: usize) -> Option<Arc<File>> {
+        self.queues[pair].file().clone()
     }
 
     fn set_offloads(&self, offloads: u32) -> io::Result<()> {
