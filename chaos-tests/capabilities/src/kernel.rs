@@ -119,6 +119,24 @@ pub fn shared_huge_pages() -> Probe {
     }
 }
 
+pub fn io_uring() -> Probe {
+    const COOP_TASKRUN: u64 = 1 << 8;
+    // `struct io_uring_params`, whose flags begin at byte 8.
+    let mut parameters = [0u64; 15];
+    parameters[1] = COOP_TASKRUN;
+    // SAFETY: the array has the size of that structure.
+    let ring = unsafe { libc::syscall(libc::SYS_io_uring_setup, 1usize, parameters.as_mut_ptr()) };
+    if ring < 0 {
+        return Err(format!(
+            "the kernel refuses io_uring: {}",
+            io::Error::last_os_error()
+        ));
+    }
+    // SAFETY: nothing else has this descriptor.
+    unsafe { libc::close(ring as libc::c_int) };
+    Ok(())
+}
+
 pub fn landlock() -> Probe {
     const ASK_FOR_VERSION: libc::c_uint = 1;
     // SAFETY: with this flag the call takes no attributes and creates no descriptor.

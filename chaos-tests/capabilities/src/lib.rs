@@ -71,6 +71,8 @@ capabilities! {
     HugePages = "huge-pages",
     /// Shared memory gets huge pages on request, or this process may enable that.
     SharedHugePages = "shared-huge-pages",
+    /// This process may use io_uring, in the version of Linux 5.19 or later.
+    IoUring = "io-uring",
     /// The kernel has Landlock.
     Landlock = "landlock",
     /// A process may lower its score for the out-of-memory killer.
@@ -177,6 +179,7 @@ impl Capability {
             Self::BridgeNetfilter => kernel::bridge_netfilter(),
             Self::HugePages => kernel::huge_pages(),
             Self::SharedHugePages => kernel::shared_huge_pages(),
+            Self::IoUring => kernel::io_uring(),
             Self::Landlock => kernel::landlock(),
             Self::OomProtection => kernel::oom_protection(),
             Self::ManyFiles => kernel::many_files(),

@@ -11,6 +11,9 @@ use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::direct_io::IoMode;
+use super::submit::Submitter;
+
 /// The storage of a disk. Offsets and lengths are bytes within it, whole sectors; changes are never requested of a
 /// read-only one.
 pub(super) trait Backend: fmt::Debug + Send + Sync {
@@ -41,6 +44,22 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     /// would use the storage's reserve.
     fn before_write(&self, _at: u64, _len: u64) -> io::Result<()> {
         Ok(())
+    }
+    /// See `Disk::choose_io_path`. Returns the path's name.
+    fn choose_io_path(&self, _mode: IoMode, _queues: usize) -> &'static str {
+        "nbd"
+    }
+    /// The submitter of one queue, if it has one.
+    fn submitter(&self) -> Option<Box<dyn Submitter>> {
+        None
+    }
+    /// The alignment of the offsets, lengths and addresses that its submitters and its [file](Backend::file) accept.
+    fn alignment(&self) -> u64 {
+        1
+    }
+    /// Called instead of [`Backend::before_write`] for a submitter's write. False: a thread has to do it.
+    fn admits_write_now(&self, _at: u64, _len: u64) -> bool {
+        true
     }
     /// Called when the disk is to grow to `bytes`, for storage that is not grown by the agent. Does not block.
     fn grow(&self, _bytes: u64) {}

@@ -19,10 +19,13 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::SECTOR;
 use super::backend::{Backend, ConnectionStatus, LostHandler, unusable};
+use super::block_locks::{BlockLocks, LockedBlocks};
+use super::direct_io::IoMode;
 use super::file::FileDisk;
-use super::held_requests::HeldRequests;
+use super::held_requests::{HeldRequests, is_out_of_space};
 use super::nbd::NbdDisk;
 use super::request_error::RequestError;
+use super::submit::Submitter;
 use super::tracker::{TrackedDisk, Tracker};
 use super::unflushed_limit::UnflushedLimit;
 use crate::run::gate::{IoPermit, LeasedResource};
@@ -66,6 +69,26 @@ pub struct Disk {
     unflushed_limit: UnflushedLimit,
     held_requests: HeldRequests,
     tracker: Tracker,
+    block_locks: BlockLocks,
+    io_path: OnceLock<&'static str>,
+}
+
+/// A write that a submitter has.
+#[must_use]
+pub(crate) struct WriteInFlight<'a> {
+    disk: &'a Disk,
+    at: u64,
+    len: u64,
+    blocks: LockedBlocks<'a>,
+}
+
+impl WriteInFlight<'_> {
+    /// The write has ended, even if it has failed.
+    pub(crate) fn end(self) {
+        drop(self.blocks);
+        // The disk may have begun to move since the write started.
+        self.disk.after_change(self.at, self.len);
+    }
 }
 
 impl Disk {
@@ -99,6 +122,8 @@ impl Disk {
             unflushed_limit: UnflushedLimit::default(),
             held_requests: HeldRequests::default(),
             tracker: Tracker::default(),
+            block_locks: BlockLocks::default(),
+            io_path: OnceLock::new(),
         }
     }
 
@@ -123,6 +148,63 @@ impl Disk {
         }
         self.backend.probe()?;
         self.read_size()
+    }
+
+    /// Lets a file bypass the page cache, with a ring for each of `queues`, if `mode` and the host allow that. Only the first
+    /// call counts. No request may be in progress.
+    pub fn choose_io_path(&self, mode: IoMode, queues: usize) {
+        self.io_path
+            .get_or_init(|| self.backend.choose_io_path(mode, queues));
+    }
+
+    /// [`Self::choose_io_path`] for a disk without a device.
+    pub fn use_direct_io(&self) {
+        self.choose_io_path(IoMode::configured(), 0);
+    }
+
+    /// How the guest's requests reach the storage: `io_uring`, `nbd`, or `threads` with the reason.
+    pub fn io_path(&self) -> &'static str {
+        self.io_path.get().copied().unwrap_or("threads")
+    }
+
+    /// The submitter of one queue, if its I/O path has one.
+    pub(crate) fn submitter(&self) -> Option<Box<dyn Submitter>> {
+        self.backend.submitter()
+    }
+
+    /// The alignment that submitters and direct users of its file must keep.
+    pub(crate) fn alignment(&self) -> u64 {
+        self.backend.alignment()
+    }
+
+    /// Whether the VM is about to be paused, which waits for the requests in flight.
+    pub(crate) fn is_pause_near(&self) -> bool {
+        self.unflushed_limit.is_enabled()
+    }
+
+    /// Begins a submitter's write. `None`: it might have to wait, so a thread has to do it.
+    pub(crate) fn try_begin_write(&self, at: u64, len: u64) -> Option<WriteInFlight<'_>> {
+        let may_wait = self.held_requests.is_frozen()
+            || self.unflushed_limit.is_enabled()
+            || self.observer().is_some()
+            || self.mirror().is_some();
+        if may_wait || self.read_only || !self.backend.admits_write_now(at, len) {
+            return None;
+        }
+        let blocks = self.block_locks.lock(at..at + len, self.alignment(), false)?;
+        self.tracker.mark(at, len);
+        Some(WriteInFlight {
+            disk: self,
+            at,
+            len,
+            blocks,
+        })
+    }
+
+    /// Whether a thread has to repeat a transfer that has ended with `error`.
+    pub(crate) fn needs_thread_after(&self, error: &io::Error) -> bool {
+        error.kind() == io::ErrorKind::WouldBlock
+            || (is_out_of_space(error) && self.backend.can_repeat_after(error))
     }
 
     /// Its file, or the URI of its export.
@@ -251,28 +333,32 @@ impl Disk {
         }
     }
 
-    /// Every change of `len` bytes at offset `at` goes through this.
+    /// Every change of `len` bytes at offset `at` goes through this, or through [`Self::try_begin_write`].
     fn change<T>(&self, at: u64, len: u64, change: impl FnOnce() -> T) -> T {
         self.tracker.mark(at, len);
-        self.before_change(at, len);
-        let result = change();
-        if let Some((mirror, slot)) = self.mirror() {
-            mirror.changed(slot, at, len);
+        self.unflushed_limit.before_write(len);
+        if let Some(observer) = self.observer() {
+            observer.before_change(at, len);
         }
+        let blocks = self.block_locks.lock(at..at + len, self.alignment(), true);
+        let result = change();
+        drop(blocks);
+        self.after_change(at, len);
         result
     }
 
-    fn before_change(&self, at: u64, len: u64) {
-        self.unflushed_limit.before_write(len);
-        let observer = self
-            .observer
+    fn after_change(&self, at: u64, len: u64) {
+        if let Some((mirror, slot)) = self.mirror() {
+            mirror.changed(slot, at, len);
+        }
+    }
+
+    fn observer(&self) -> Option<Arc<dyn ChangeObserver>> {
+        self.observer
             .0
             .lock()
             .expect("no holder of this lock panics")
-            .clone();
-        if let Some(observer) = observer {
-            observer.before_change(at, len);
-        }
+            .clone()
     }
 
     /// Number of bytes from byte `at` on that are known to be zero, such as a hole of a file; 0 if unknown.
@@ -344,7 +430,7 @@ impl Disk {
         })
     }
 
-    /// The file behind it, if there is one, for reading at any offset.
+    /// The file behind it, if there is one. After [`Self::choose_io_path`] its requests may have to be aligned.
     pub fn file_to_read(&self) -> io::Result<Option<&File>> {
         self.backend.file(false)
     }

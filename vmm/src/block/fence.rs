@@ -209,6 +209,11 @@ impl Fence {
         Ok(())
     }
 
+    /// Whether [`Self::sync`] has nothing to do.
+    pub(super) fn is_synced(&self) -> bool {
+        !self.unsynced.load(Ordering::SeqCst)
+    }
+
     /// Whether the disk could be acquired now.
     ///
     /// # Errors

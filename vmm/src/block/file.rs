@@ -9,8 +9,9 @@
 use std::fs::{File, Metadata};
 use std::io::{self, Seek, SeekFrom};
 use std::os::fd::AsFd;
-use std::os::unix::fs::{FileExt, MetadataExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use drover_backup_protocol::tracking::Token;
@@ -24,27 +25,35 @@ use vmm_sys_util::eventfd::EventFd;
 
 use super::SECTOR;
 use super::backend::{Backend, ConnectionStatus, unusable};
+use super::direct_io::{self, AlignedFile, BTRFS, EXT4, IoMode, XFS, ZFS};
 use super::dirty_limit::DirtyLimit;
 use super::fence::Fence;
 use super::file_lock::{lock, lock_within};
 use super::file_sync::FileSync;
 use super::reserve::{self, Reserve};
+use super::ring::Ring;
+use super::submit::Submitter;
 use crate::sandbox;
 
 /// Time limit for a target that only checks the lock: it is shorter because the source waits for it, and needs the
 /// lock itself if the migration fails.
 const LOCK_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// `f_type` (statfs(2)) of local file systems: ext4, XFS, btrfs, ZFS, tmpfs (device nodes, too), overlayfs.
-const OWN_FILE_SYSTEMS: [i64; 6] = [0xef53, 0x5846_5342, 0x9123_683e, ZFS, 0x0102_1994, 0x794c_7630];
-const ZFS: i64 = 0x2fc1_2fc1;
+const OWN_FILE_SYSTEMS: [i64; 6] = [EXT4, XFS, BTRFS, ZFS, 0x0102_1994, 0x794c_7630];
 /// Zeroes written in one call if the file cannot have holes.
-static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
+const ZEROES_BYTES: u64 = 1 << 20;
 
 /// A disk's file.
 #[derive(Debug)]
 pub struct FileDisk {
     path: PathBuf,
-    file: File,
+    file: Arc<File>,
+    /// `None` for a block device.
+    file_system: Option<i64>,
+    /// Set once the file bypasses the page cache.
+    alignment: OnceLock<u64>,
+    /// One for each queue whose worker has not started yet.
+    rings: Mutex<Vec<Ring>>,
     read_only: bool,
     fence: Option<Fence>,
     file_sync: FileSync,
@@ -52,8 +61,6 @@ pub struct FileDisk {
     dirty_limit: Option<DirtyLimit>,
     /// `None` for a block device.
     reserve: Option<Reserve>,
-    /// OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that is being written (CVE-2023-49298).
-    reports_holes: bool,
 }
 
 impl FileDisk {
@@ -73,14 +80,46 @@ impl FileDisk {
         let _ = fcntl_getfl(&file).and_then(|flags| fcntl_setfl(&file, flags | OFlags::NOATIME));
         Ok(Self {
             path: path.to_owned(),
-            reports_holes: !fstatfs(&file).is_ok_and(|stat| stat.f_type == ZFS),
-            file,
+            file_system: kind
+                .is_file()
+                .then(|| fstatfs(&file).map_or(0, |stat| stat.f_type)),
+            file: Arc::new(file),
+            alignment: OnceLock::new(),
+            rings: Mutex::default(),
             read_only,
             fence,
             file_sync: FileSync::default(),
             dirty_limit: (!read_only).then(DirtyLimit::new),
             reserve: kind.is_file().then(Reserve::new),
         })
+    }
+
+    /// The flag is set on the descriptor that has the lock, so that no I/O of this disk uses the page cache any more.
+    fn use_rings(&self, mode: IoMode, queues: usize) -> Result<(), &'static str> {
+        let alignment = direct_io::alignment(&self.file, self.file_system, mode)?;
+        if alignment > SECTOR && !self.bytes().is_ok_and(|bytes| bytes.is_multiple_of(alignment)) {
+            return Err("threads (the size is not a multiple of the storage's blocks)");
+        }
+        let rings = (0..queues).map(|_| Ring::new(self.file.clone()));
+        let rings = rings.collect::<Result<_, _>>()?;
+        let direct = |flags| fcntl_setfl(&self.file, (flags - OFlags::NONBLOCK) | OFlags::DIRECT);
+        fcntl_getfl(&self.file)
+            .and_then(direct)
+            .map_err(|_| direct_io::UNSUPPORTED)?;
+        self.alignment.get_or_init(|| alignment);
+        *self.rings.lock().expect("no holder of this lock panics") = rings;
+        Ok(())
+    }
+
+    fn is_direct(&self) -> bool {
+        self.alignment.get().is_some()
+    }
+
+    fn aligned(&self) -> AlignedFile<'_> {
+        AlignedFile {
+            file: &self.file,
+            alignment: self.alignment(),
+        }
     }
 
     fn lock_operation(&self) -> FlockOperation {
@@ -114,7 +153,8 @@ impl FileDisk {
             signed(len)?,
         ) {
             Ok(()) => Ok(true),
-            Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::ENODEV) => Ok(false),
+            // `EINVAL`: the range has a part of a block device's sector.
+            Err(Errno::EOPNOTSUPP | Errno::ENOSYS | Errno::ENODEV | Errno::EINVAL) => Ok(false),
             Err(error) => Err(error.into()),
         }
     }
@@ -123,12 +163,13 @@ impl FileDisk {
 impl Backend for FileDisk {
     fn bytes(&self) -> io::Result<u64> {
         // Also works for a block device. The file's own position is not used otherwise.
-        (&self.file).seek(SeekFrom::End(0))
+        (&*self.file).seek(SeekFrom::End(0))
     }
 
     fn hole_length(&self, at: u64) -> u64 {
         let Ok(from) = i64::try_from(at) else { return 0 };
-        if !self.reports_holes {
+        // OpenZFS before 2.1.14 and 2.2.2 reports false holes in a file that is being written (CVE-2023-49298).
+        if self.file_system == Some(ZFS) {
             return 0;
         }
         // The file's own position is not used otherwise.
@@ -155,19 +196,39 @@ impl Backend for FileDisk {
         Ok(Some(&self.file))
     }
 
+    fn choose_io_path(&self, mode: IoMode, queues: usize) -> &'static str {
+        self.use_rings(mode, queues).err().unwrap_or("io_uring")
+    }
+
+    fn submitter(&self) -> Option<Box<dyn Submitter>> {
+        Some(Box::new(
+            self.rings.lock().expect("no holder of this lock panics").pop()?,
+        ))
+    }
+
+    fn alignment(&self) -> u64 {
+        self.alignment.get().copied().unwrap_or(1)
+    }
+
+    fn admits_write_now(&self, at: u64, len: u64) -> bool {
+        self.fence.as_ref().is_none_or(Fence::is_synced)
+            && (self.reserve.as_ref()).is_none_or(|reserve| reserve.admits_now(at, len))
+    }
+
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
-        self.file.read_exact_at(out, at)
+        self.aligned().read_at(out, at)
     }
 
     fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {
         self.sync_fence()?;
-        self.file.write_all_at(data, at)
+        self.aligned().write_at(data, at)
     }
 
     fn before_write(&self, at: u64, len: u64) -> io::Result<()> {
         self.check_reserve(at, len)?;
         let sync = || self.file_sync.sync(&self.file);
-        (self.dirty_limit.as_ref()).map_or(Ok(()), |limit| limit.before_write(at, len, sync))
+        let limit = self.dirty_limit.as_ref().filter(|_| !self.is_direct());
+        limit.map_or(Ok(()), |limit| limit.before_write(at, len, sync))
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -197,7 +258,7 @@ impl Backend for FileDisk {
     }
 
     fn can_repeat_after(&self, error: &io::Error) -> bool {
-        if reserve::is_refusal(error) || self.has_local_locks() {
+        if reserve::is_refusal(error) || self.is_direct() || self.has_local_locks() {
             return true;
         }
         // A network file system may report by this that it has lost what was written earlier, and only once.
@@ -220,11 +281,11 @@ impl Backend for FileDisk {
         if self.allocate(FallocateFlags::FALLOC_FL_ZERO_RANGE, at, len)? {
             return Ok(());
         }
-        let mut done = 0;
+        let (zeroes, mut done) = (vec![0; len.min(ZEROES_BYTES) as usize], 0);
         while done < len {
-            let now = usize::try_from(len - done).map_or(ZEROES.len(), |left| left.min(ZEROES.len()));
+            let now = (len - done).min(ZEROES_BYTES) as usize;
             self.before_write(at + done, now as u64)?;
-            self.file.write_all_at(&ZEROES[..now], at + done)?;
+            self.aligned().write_at(&zeroes[..now], at + done)?;
             done += now as u64;
         }
         Ok(())

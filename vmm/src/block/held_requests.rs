@@ -5,8 +5,8 @@
 //! sends meanwhile: a flush covers the requests that were completed before it (5.2.6.2).
 //!
 //! When the VM is paused, held requests go back to their queue: so they delay no switchover and no snapshot, and are
-//! repeated when the VM runs again, here or on another host. They also go back where waiting would keep a worker from
-//! serving other requests, and are served beside it.
+//! repeated when the VM runs again, here or on another host. A worker, whose other requests would wait too, leaves
+//! them to a thread.
 //!
 //! Changes are held in the same way while the disk is frozen, for a snapshot by its storage.
 
@@ -64,7 +64,7 @@ impl Drop for Held<'_> {
 }
 
 /// Whether `error` says that the storage has no space for this host or user.
-fn is_out_of_space(error: &io::Error) -> bool {
+pub fn is_out_of_space(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT)) || reserve::is_refusal(error)
 }
 
@@ -104,9 +104,14 @@ impl HeldRequests {
         self.frozen.store(frozen, Ordering::SeqCst);
     }
 
+    /// Whether changes wait.
+    pub fn is_frozen(&self) -> bool {
+        self.frozen.load(Ordering::SeqCst)
+    }
+
     /// Waits while the disk is frozen.
     pub fn await_thaw<E>(&self, permit: &IoPermit<'_>) -> Result<(), RequestError<E>> {
-        while self.frozen.load(Ordering::SeqCst) {
+        while self.is_frozen() {
             if permit.leads() {
                 return Err(RequestError::Postponed);
             }

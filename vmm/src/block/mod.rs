@@ -10,6 +10,10 @@
 //! | `unflushed_limit.rs` | limits unflushed writes before a switchover |
 //! | `backend.rs` | what a disk needs from its storage |
 //! | `file.rs` | a file: reads, writes, flushes, holes, the lock |
+//! | `submit.rs` | reads and writes that complete later |
+//! | `ring.rs` | those of a file, by io_uring |
+//! | `direct_io.rs` | which files bypass the page cache, and requests that are not aligned |
+//! | `block_locks.rs` | keeps writes to parts of one block apart |
 //! | `file_lock.rs` | the wait for a lock |
 //! | `file_sync.rs` | syncs of a file, and their failures |
 //! | `dirty_limit.rs` | bounds a file's dirty pages |
@@ -20,7 +24,9 @@
 //! | `storage.rs` | read access for those who parse a disk or an image |
 
 pub mod backend;
+mod block_locks;
 pub mod cd;
+pub mod direct_io;
 mod dirty_limit;
 pub mod disk;
 pub mod fence;
@@ -32,7 +38,9 @@ pub mod nbd;
 mod recent_marks;
 pub(crate) mod request_error;
 mod reserve;
+pub(crate) mod ring;
 pub mod storage;
+pub(crate) mod submit;
 mod tracker;
 #[cfg(test)]
 mod tracker_tests;

@@ -33,6 +33,10 @@ pub fn is_refusal(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<OnlyReserveLeft>())
 }
 
+fn page_bytes(at: u64, len: u64) -> u64 {
+    (at % PAGE + len).next_multiple_of(PAGE)
+}
+
 /// Admits the writes to one file.
 #[derive(Debug)]
 pub struct Reserve {
@@ -48,10 +52,14 @@ impl Reserve {
         }
     }
 
+    /// Whether the last measurement still covers a write of `len` bytes at offset `at`.
+    pub fn admits_now(&self, at: u64, len: u64) -> bool {
+        self.guard.spend(page_bytes(at, len))
+    }
+
     /// Checks that `len` bytes may be written at offset `at`. Most calls make no system call.
     pub fn admit(&self, file: &File, at: u64, len: u64) -> io::Result<()> {
-        let bytes = (at % PAGE + len).next_multiple_of(PAGE);
-        if self.guard.spend(bytes) {
+        if self.admits_now(at, len) {
             return Ok(());
         }
         let last_shortage = || self.last_shortage.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,7 +67,10 @@ impl Reserve {
         if was_short && is_allocated(file, at, len) {
             return Ok(());
         }
-        let is_short = self.guard.renew(bytes, Space::of_file(file)).is_err();
+        let is_short = self
+            .guard
+            .renew(page_bytes(at, len), Space::of_file(file))
+            .is_err();
         *last_shortage() = is_short.then(Instant::now);
         if is_short && (was_short || !is_allocated(file, at, len)) {
             return Err(io::Error::new(io::ErrorKind::StorageFull, OnlyReserveLeft));

@@ -51,7 +51,8 @@ impl UnflushedLimit {
         self.backlog.lock().expect("no holder of this lock panics")
     }
 
-    fn is_enabled(&self) -> bool {
+    /// Whether the limit applies.
+    pub fn is_enabled(&self) -> bool {
         self.enabled.load(Ordering::SeqCst)
     }
 

@@ -26,6 +26,7 @@ use super::event_fds::IrqRouter;
 use super::pci::SLOTS;
 use super::pci::bus::Bus;
 use super::saved::SavedPci;
+use super::throttle::Limits;
 use super::virtio::balloon::{Balloon, Level, Target};
 use super::virtio::blk::Blk;
 use super::virtio::cd::CdDrive;
@@ -43,6 +44,7 @@ use super::virtio::{Device, worker};
 use crate::block::SECTOR;
 use crate::block::backend::LostHandler;
 use crate::block::cd::Cd;
+use crate::block::direct_io::IoMode;
 use crate::block::disk::Disk;
 use crate::memory::{Memory, PCI_MMIO};
 use crate::run::gate::{IoGate, LeasedResource};
@@ -168,6 +170,7 @@ impl PreparedDevice {
         let (kind, model): (_, Arc<dyn Device>) = match spec {
             DeviceSpec::Rng => (Kind::Rng, Arc::new(Rng::new()?)),
             DeviceSpec::Disk(disk, queues) => {
+                disk.choose_io_path(IoMode::configured(), queues);
                 let disk = Arc::new(disk);
                 (Kind::Disk(disk.clone()), Arc::new(Blk::new(disk, queues)))
             }
@@ -438,6 +441,24 @@ impl DeviceManager {
         if disk.grow(bytes)? {
             plugged.device.config_changed();
         }
+        Ok(())
+    }
+
+    fn plugged(&self, slot: usize) -> Option<Arc<VirtioPci>> {
+        Some(lock(&self.table).get(&slot)?.plugged.as_ref()?.device.clone())
+    }
+
+    /// The limits of the disk or NIC in `slot`.
+    pub fn limits(&self, slot: usize) -> Option<Limits> {
+        self.plugged(slot)?.limits()
+    }
+
+    /// Sets the limits of the disk or NIC in `slot`.
+    pub fn set_limits(&self, slot: usize, limits: Limits) -> Result<(), ApiError> {
+        let device = self.plugged(slot).filter(|device| device.limits().is_some());
+        let missing =
+            || ApiError::new(Code::DeviceMissing, format!("slot {slot} has no disk or NIC")).field("slot");
+        device.ok_or_else(missing)?.set_limits(limits);
         Ok(())
     }
 

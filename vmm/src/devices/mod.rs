@@ -27,6 +27,7 @@ pub mod pci;
 pub mod saved;
 pub mod screen;
 pub mod serial;
+pub mod throttle;
 pub mod traffic;
 pub mod vcpu_hotplug;
 pub mod virtio;

@@ -10,6 +10,10 @@ pub(super) static DISK_READ: Counter = Counter(AtomicU64::new(0));
 pub(super) static DISK_WRITTEN: Counter = Counter(AtomicU64::new(0));
 pub(super) static NETWORK_RECEIVED: Counter = Counter(AtomicU64::new(0));
 pub(super) static NETWORK_SENT: Counter = Counter(AtomicU64::new(0));
+pub(super) static DISK_REQUESTS: Counter = Counter(AtomicU64::new(0));
+pub(super) static DISK_LATENCY_NS: Counter = Counter(AtomicU64::new(0));
+pub(super) static DISK_THROTTLED_NS: Counter = Counter(AtomicU64::new(0));
+pub(super) static NETWORK_THROTTLED_NS: Counter = Counter(AtomicU64::new(0));
 
 /// Each has its own cache line, because different threads write them.
 #[repr(align(64))]
@@ -27,3 +31,4 @@ pub fn totals() -> Traffic {
         .map(|counter| counter.0.load(Ordering::Relaxed))
         .into()
 }
+

@@ -11,7 +11,9 @@ use drover_pki::Credentials;
 use drover_proto::{ApiError, Code};
 use kvm_ioctls::Kvm;
 
+use crate::block::direct_io::IoMode;
 use crate::block::disk::Disk;
+use crate::block::ring;
 use crate::boot::{Images, firmware};
 use crate::config::{self, Config, Incoming};
 use crate::devices::device_manager::{DeviceSpec, DeviceSpecs};
@@ -20,6 +22,9 @@ use crate::memory::uffd::Uffd;
 use crate::snapshot;
 use crate::sys::caps;
 use crate::vm::Shape;
+
+/// Disks that can be attached later and still get rings.
+const HOT_PLUGGED_DISKS: usize = 4;
 
 /// What the target of a migration receives with.
 #[derive(Debug)]
@@ -106,6 +111,9 @@ impl VmResources {
         let memory = (!local).then(|| backing::create(Shape::of(config).file_bytes(), config.huge_pages));
         let memory = memory.transpose()?;
         let device_specs = config::open_devices(config)?;
+        if IoMode::configured() != IoMode::Threads {
+            ring::reserve((config.disks.len() + HOT_PLUGGED_DISKS) * config::disk_queues(config));
+        }
         let restore = config.restore.as_ref();
         let snapshot = restore.map(|restore| snapshot::load::Files::open(&restore.folder));
         let is_cold_boot = config.incoming.is_none() && restore.is_none();

@@ -127,6 +127,11 @@ pub struct IoPermit<'a> {
 }
 
 impl IoPermit<'_> {
+    /// Another permit, for a request that another thread completes.
+    pub(crate) fn share(&self) -> Self {
+        self.gate.permit(&mut self.gate.state())
+    }
+
     /// Marks a request that may wait for storage, which the guest's watchdog must not blame on the guest.
     pub(crate) fn begin_storage_request(&self) -> StorageRequest<'_> {
         self.gate.storage_waits.begin()
@@ -336,12 +341,16 @@ impl IoGate {
             state.turned_away = true;
             return None;
         }
+        Some(self.permit(&mut state))
+    }
+
+    fn permit(&self, state: &mut State) -> IoPermit<'_> {
         state.in_progress += 1;
-        Some(IoPermit {
+        IoPermit {
             gate: self,
             postponed: Cell::new(false),
             leads: Cell::new(false),
-        })
+        }
     }
 
     /// Waits, at most `bound`, until a closed gate has no request in progress; with `sync` flushes the last writes;

@@ -8,9 +8,9 @@ use std::io;
 
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
-/// Most descriptors of a VMM: vCPUs, disks, queues' eventfds, a migration's streams and passed descriptors are a few hundred
-/// at most.
-const DESCRIPTORS_MAX: libc::rlim_t = 1024;
+/// Most descriptors of a VMM: vCPUs, disks, queues' eventfds and rings, a migration's streams and passed descriptors are about a
+/// thousand at most.
+const DESCRIPTORS_MAX: libc::rlim_t = 2048;
 /// More capabilities than any kernel has.
 const CAPABILITIES_END: libc::c_ulong = 64;
 /// `_LINUX_CAPABILITY_VERSION_3` (capget(2)).

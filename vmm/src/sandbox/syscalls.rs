@@ -4,8 +4,8 @@
 //! | --- | --- |
 //! | control | the process's whole list, since its threads start the others |
 //! | vCPU | KVM; removing a disk that the guest released |
-//! | device | files of its disk or tap, the extent map of a disk, its interrupts |
-//! | watch | as device: it pauses and resumes the VM, and starts the thread that loads a kernel for a reboot |
+//! | device | files of its disk or tap, the extent map of a disk, its interrupts; existing rings of io_uring, which only read and write |
+//! | watch | as device, without rings: it pauses and resumes the VM, and starts the thread that loads a kernel for a reboot |
 //! | migration | the process's list, with `connect`: it may have to build the whole VM |
 //! | fd receiver (`offers`) | receiving descriptors from the agent |
 //! | snapshot | KVM, locks of disks and taps, since it pauses and resumes the VM; reading disks and their extent maps, writing, cloning and syncing its files; userfaultfd |
@@ -286,6 +286,7 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
     let reflinks = requests(&[FICLONE])?;
     let all = || [with_disks(), reflinks.clone(), socket.clone(), vec![uffd.clone()]].concat();
     const CONNECT: &[libc::c_long] = &[libc::SYS_connect];
+    const RINGS: &[libc::c_long] = &[libc::SYS_io_uring_enter];
     const REST: &[libc::c_long] = &[libc::SYS_nanosleep];
     const READ_AT: &[libc::c_long] = &[libc::SYS_pread64];
     const WRITE_AT: &[libc::c_long] = &[libc::SYS_pwrite64];
@@ -296,9 +297,10 @@ fn rules(thread: Option<Thread>) -> Result<Rules, String> {
     let (ioctls, calls): (_, &[&[libc::c_long]]) = match thread {
         // The process's list equals that of migrations, since the target of an upgrade is built by one, and starts
         // all other threads.
-        None | Some(Thread::Migration) => (all(), &[&LOCKS, &FILES, &SOCKETS, &STARTS, CONNECT]),
+        None | Some(Thread::Migration) => (all(), &[&LOCKS, &FILES, &SOCKETS, &STARTS, CONNECT, RINGS]),
         Some(Thread::Vcpu) => (with_taps(), &[&LOCKS]),
-        Some(Thread::Device | Thread::Watch) => (with_disks(), &[&LOCKS, &FILES]),
+        Some(Thread::Device) => (with_disks(), &[&LOCKS, &FILES, RINGS]),
+        Some(Thread::Watch) => (with_disks(), &[&LOCKS, &FILES]),
         Some(Thread::FdReceiver) => (Vec::new(), &[&SOCKETS, REST]),
         Some(Thread::Snapshot) => (
             [with_disks(), reflinks.clone(), vec![uffd.clone()]].concat(),
@@ -375,7 +377,7 @@ mod tests {
     use super::*;
 
     /// Calls that would let a process out of the sandbox.
-    const NEVER: [libc::c_long; 36] = [
+    const NEVER: [libc::c_long; 37] = [
         libc::SYS_execve,
         libc::SYS_execveat,
         libc::SYS_fork,
@@ -411,6 +413,7 @@ mod tests {
         libc::SYS_setresuid,
         libc::SYS_capset,
         libc::SYS_io_uring_setup,
+        libc::SYS_io_uring_register,
         libc::SYS_open_by_handle_at,
     ];
 

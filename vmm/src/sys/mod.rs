@@ -4,5 +4,6 @@ pub mod abi;
 pub(crate) mod allocation;
 pub mod caps;
 pub(crate) mod fd;
+pub(crate) mod poll;
 pub mod time;
 pub mod wiping;

@@ -1,4 +1,4 @@
-//! A file system with one file, whose syncs, or all requests, fail when that is asked for.
+//! A file system with one file, whose syncs, or all requests, fail or wait when that is asked for.
 
 use std::ffi::OsStr;
 use std::path::PathBuf;
@@ -9,7 +9,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use drover_capabilities::{Capability, require};
 use fuser::{
     BackgroundSession, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, Generation, INodeNo,
-    LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite, Request, WriteFlags,
+    InitFlags, KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyWrite,
+    Request, WriteFlags,
 };
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountPropagationFlags, mount_change};
@@ -27,6 +28,27 @@ struct Files {
 struct Faults {
     next_sync: AtomicBool,
     all: AtomicBool,
+    full: AtomicBool,
+    /// By [`Held`]: the replies that wait, if that kind is held.
+    held: Mutex<[Option<Vec<Reply>>; 2]>,
+}
+
+type Reply = Box<dyn FnOnce() + Send>;
+
+/// A kind of request whose replies can be held back.
+#[derive(Clone, Copy)]
+pub enum Held {
+    Reads,
+    Syncs,
+}
+
+impl Faults {
+    fn reply(&self, kind: Held, reply: impl FnOnce() + Send + 'static) {
+        match &mut self.held.lock().unwrap()[kind as usize] {
+            Some(held) => held.push(Box::new(reply)),
+            None => reply(),
+        }
+    }
 }
 
 impl Files {
@@ -57,6 +79,11 @@ impl Files {
 }
 
 impl Filesystem for Files {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
+        config.add_capabilities(InitFlags::FUSE_ASYNC_DIO).unwrap();
+        Ok(())
+    }
+
     fn lookup(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEntry) {
         if name == "disk.raw" {
             reply.entry(&TTL, &self.about(FILE), Generation(0));
@@ -86,7 +113,8 @@ impl Filesystem for Files {
         let content = self.content.lock().unwrap();
         let from = usize::try_from(offset).unwrap().min(content.len());
         let to = (from + size as usize).min(content.len());
-        reply.data(&content[from..to]);
+        let data = content[from..to].to_vec();
+        self.faults.reply(Held::Reads, move || reply.data(&data));
     }
 
     fn write(
@@ -104,6 +132,9 @@ impl Filesystem for Files {
         if self.faults.all.load(Ordering::SeqCst) {
             return reply.error(Errno::EIO);
         }
+        if self.faults.full.load(Ordering::SeqCst) {
+            return reply.error(Errno::ENOSPC);
+        }
         let from = usize::try_from(offset).unwrap();
         self.content.lock().unwrap()[from..from + data.len()].copy_from_slice(data);
         reply.written(u32::try_from(data.len()).unwrap());
@@ -113,7 +144,7 @@ impl Filesystem for Files {
         if self.faults.next_sync.swap(false, Ordering::SeqCst) || self.faults.all.load(Ordering::SeqCst) {
             reply.error(Errno::EIO);
         } else {
-            reply.ok();
+            self.faults.reply(Held::Syncs, || reply.ok());
         }
     }
 }
@@ -149,6 +180,34 @@ impl Flaky {
     /// Its file.
     pub fn file(&self) -> PathBuf {
         self.dir.path().join("disk.raw")
+    }
+
+    /// Holds back the replies of this kind.
+    pub fn hold(&self, kind: Held) {
+        self.faults.held.lock().unwrap()[kind as usize] = Some(Vec::new());
+    }
+
+    /// The number of replies that are held back.
+    pub fn held(&self) -> usize {
+        self.faults
+            .held
+            .lock()
+            .unwrap()
+            .iter()
+            .flatten()
+            .map(Vec::len)
+            .sum()
+    }
+
+    /// Sends these replies, and holds no more.
+    pub fn release(&self) {
+        let held = std::mem::take(&mut *self.faults.held.lock().unwrap());
+        held.into_iter().flatten().flatten().for_each(|reply| reply());
+    }
+
+    /// Sets whether writes fail for lack of space.
+    pub fn set_full(&self, full: bool) {
+        self.faults.full.store(full, Ordering::SeqCst);
     }
 
     /// The next sync fails, and none after it.

@@ -25,6 +25,7 @@ mod port;
 #[path = "../common/vsock.rs"]
 mod vsock;
 
+mod async_disk;
 mod chipset;
 mod corpus;
 mod full_storage;

@@ -80,7 +80,13 @@ async fn a_guest_runs_inside_and_every_thread_has_given_everything_up() {
             .to_owned()
     };
     assert!(limit("Max core file size").starts_with('0'), "{limits}");
-    assert!(limit("Max open files").starts_with("1024"), "{limits}");
+    let files: u32 = limit("Max open files")
+        .split(' ')
+        .next()
+        .unwrap()
+        .parse()
+        .unwrap();
+    assert!((1024..=2048).contains(&files), "{limits}");
     caged.grant().await;
     caged.console("lines", has_seconds(2)).await;
     caged

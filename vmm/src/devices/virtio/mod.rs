@@ -11,7 +11,7 @@
 //! ```
 //!
 //! Each device has a worker thread that pops chains, lets the device serve them, and returns them; if requests are
-//! slow, further workers serve others at the same time. They work only while the VM may run (see [`super::gate`]). If
+//! slow, further threads serve others at the same time. They work only while the VM may run (see [`super::gate`]). If
 //! a driver violates the protocol, its device sets `DEVICE_NEEDS_RESET` and stops until it is reset; nothing else is
 //! affected.
 
@@ -19,12 +19,15 @@ pub mod active_queue;
 pub mod balloon;
 pub mod blk;
 pub mod buffers;
+mod busy_poll;
 pub mod cd;
 pub mod console;
 pub mod net;
 pub mod notify;
+mod offload;
 pub mod pci;
 mod pci_layout;
+pub mod pipeline;
 pub mod queue;
 pub mod rng;
 pub mod rx_event;
@@ -35,10 +38,12 @@ pub mod worker;
 
 use vmm_sys_util::epoll::Epoll;
 
+use self::pipeline::Pipeline;
 use self::queue::{Buffer, Chain, DriverError};
 use super::saved::SavedDevice;
+use super::throttle::Throttle;
 use crate::memory::Mapped;
-use crate::run::gate::IoPermit;
+use crate::run::gate::{IoGate, IoPermit};
 
 /// The device follows this standard, not the drafts before it (6).
 pub const F_VERSION_1: u64 = 1 << 32;
@@ -87,6 +92,14 @@ pub trait Device: Send + Sync + 'static {
     /// Number of threads that may serve chains of a queue group at the same time, if requests are slow.
     fn workers(&self) -> usize {
         1
+    }
+    /// The pipeline of a worker, if requests can complete later. Called once for each queue group.
+    fn pipeline<'a>(&'a self, _memory: &'a Mapped, _gate: &'a IoGate) -> Option<Box<dyn Pipeline + 'a>> {
+        None
+    }
+    /// The throttle that the chains of `queue` are charged to, if there is one.
+    fn throttle(&self, _queue: usize) -> Option<&Throttle> {
+        None
     }
     /// Most chains of `queue` served in a row and returned together before other queues are served: they share one
     /// permit and one interrupt, so they must be quick.

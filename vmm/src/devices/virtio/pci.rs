@@ -11,6 +11,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, TryLockError};
+use std::time::Duration;
 
 use drover_vmm_config::{DEVICE_MODEL, DEVICE_MODEL_GUESTS};
 use tracing::warn;
@@ -30,9 +31,11 @@ use crate::devices::pci::PciDevice;
 use crate::devices::pci::config::ConfigSpace;
 use crate::devices::pci::msix::Msix;
 use crate::devices::saved::{SavedRegisters, SavedVirtio};
+use crate::devices::throttle::Limits;
 use crate::memory::Memory;
 use crate::run::gate::{IoGate, IoPermit};
 use crate::run::guest_log::log_guest_error;
+use crate::sys::poll::await_event;
 
 /// In the capability that accesses the region through the configuration space: positions of bar, offset, length and
 /// data.
@@ -165,22 +168,43 @@ impl VirtioPci {
         )
     }
 
+    /// The event that wakes a queue group's worker.
+    pub(super) fn wake_event(&self, queue_group: usize) -> &EventFd {
+        &self.wake_events[queue_group]
+    }
+
     /// Waits for a queue group's wake event, and if chains are waiting for incoming data, for that too. Returns
     /// whether it was the wake event.
-    pub(super) fn wait(&self, queue_group: usize, left: Work) -> io::Result<bool> {
+    pub(super) fn wait(&self, queue_group: usize, left: Work, timeout: Option<Duration>) -> io::Result<bool> {
         let wake_event = &self.wake_events[queue_group];
         if left == Work::NoInput
             && let Some(rx_source) = self.device.rx_source(queue_group)
         {
             let mut ready = [EpollEvent::default(); 2];
-            match rx_source.source().wait(-1, &mut ready) {
+            let milliseconds = |time: Duration| i32::try_from(time.as_millis()).unwrap_or(i32::MAX);
+            match rx_source
+                .source()
+                .wait(timeout.map_or(-1, milliseconds), &mut ready)
+            {
                 Ok(count) if ready[..count].iter().any(|event| event.data() == WAKE_EVENT) => {}
                 Ok(_) => return Ok(false),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => return Ok(false),
                 Err(error) => return Err(error),
             }
         }
-        wake_event.read().map(|_| true)
+        await_event(wake_event, None, timeout)
+    }
+
+    /// Its limits, if it can have any.
+    pub fn limits(&self) -> Option<Limits> {
+        Some(self.device.throttle(0)?.limits())
+    }
+
+    /// Sets its limits, if it can have any.
+    pub fn set_limits(&self, limits: Limits) {
+        let throttles = (0..self.active_queues.len()).filter_map(|queue| self.device.throttle(queue));
+        throttles.for_each(|throttle| throttle.set_limits(limits));
+        self.wake_workers();
     }
 
     /// Decides when it may work.
@@ -204,7 +228,8 @@ impl VirtioPci {
         (0..self.wake_events.len()).for_each(|queue_group| self.wake_group(queue_group));
     }
 
-    fn wake_group(&self, queue_group: usize) {
+    /// Wakes a queue group's worker.
+    pub(super) fn wake_group(&self, queue_group: usize) {
         if let Err(error) = self.wake_events[queue_group].write(1) {
             warn!(%error, "a device's worker cannot be woken");
         }
@@ -255,30 +280,41 @@ impl VirtioPci {
         self.device.on_driver_error();
     }
 
-    /// Serves a chain popped from `queue`, and returns it, immediately or with the rest of its batch by
-    /// [`Self::publish_used`]. False: it went back to the queue.
+    /// Serves a chain popped from `queue`. `None`: it was postponed.
     pub(super) fn serve(
         &self,
         queue: usize,
         chain: &Chain,
         features: u64,
         permit: &IoPermit<'_>,
-    ) -> Result<bool, DriverError> {
-        let memory = self.memory.mapped();
-        let served = self.device.serve(queue, chain, memory, features, permit);
-        if permit.take_postponed() {
-            if self.active_queues[queue].put_back(memory, chain)? {
-                self.reset_if_idle();
-            }
-            // Its worker may wait to lead while the leader sleeps.
+    ) -> Option<Result<u32, DriverError>> {
+        let served = self
+            .device
+            .serve(queue, chain, self.memory.mapped(), features, permit);
+        (!permit.take_postponed()).then_some(served)
+    }
+
+    /// Returns a served chain to the driver, immediately or with the rest of its batch by [`Self::publish_used`]. One that was
+    /// not served goes back to `queue`.
+    pub(super) fn finish(
+        &self,
+        queue: usize,
+        chain: &Chain,
+        served: Option<Result<u32, DriverError>>,
+    ) -> Result<(), DriverError> {
+        let (active, memory) = (&self.active_queues[queue], self.memory.mapped());
+        let may_reset = if let Some(served) = served {
+            let on_returned = (self.device.batch(queue) == 1).then_some(|| self.device.on_completed(queue));
+            active.finish(memory, chain, served, on_returned)?
+        } else {
+            let may_reset = active.put_back(memory, chain)?;
             self.wake_group(self.device.queue_group(queue));
-            return Ok(false);
-        }
-        let on_returned = (self.device.batch(queue) == 1).then_some(|| self.device.on_completed(queue));
-        if self.active_queues[queue].finish(memory, chain, served, on_returned)? {
+            may_reset
+        };
+        if may_reset {
             self.reset_if_idle();
         }
-        Ok(true)
+        Ok(())
     }
 
     /// The emulated device.

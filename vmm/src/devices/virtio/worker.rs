@@ -1,71 +1,46 @@
-//! A device's workers: one leader polls the queues and serves requests; while a slow request blocks, another worker
-//! leads.
+//! A device's workers: one thread for each queue group pops its chains, and decides where each is served.
 //!
 //! ```text
-//!   waits to lead ──► asleep ──wake event, rx source──► permit from the gate ──► disables notifications ──► serves, queue after queue
-//!        ▲              ▲                                                         ▲                         │           │ a request
-//!        │              └── nothing more ◄── enables notifications, polls again ◄─┴── nothing for a while ──┘           │ that may block
-//!        └───────────────────────────── serves it ◄── lets the next one lead ◄── enables notifications ◄────────────────┘
+//!   asleep ──wake event, rx source, completion──► permit from the gate ──► disables notifications ──► pops, queue after queue
+//!     ▲                                                                     ▲                          │
+//!     └── nothing more ◄── enables notifications, polls again ◄─────────────┴── nothing for a while ───┘
 //! ```
 //!
-//! One worker at a time is the leader. As long as requests are quick, as from the host's page cache, it serves them
-//! itself: nothing is faster than one thread that never sleeps. Once they are slow on average, it passes the lead on
-//! before each request, so that the storage gets as many requests in parallel as the guest sends; further workers are
-//! started when none is left to lead.
+//! | request | is served |
+//! | --- | --- |
+//! | one that the device's [pipeline](super::pipeline) takes | there, with many others in flight |
+//! | a quick one of a device without a pipeline | by the worker: nothing is faster than one thread that never sleeps |
+//! | one that may wait | by another thread (`offload.rs`) |
+//! | one beyond the device's [limits](crate::devices::throttle) | later; it stays in its queue |
 //!
-//! Between waking and sleeping the leader has one [`IoPermit`] from the gate, which it checks before each chain. If
-//! it may not continue, it leaves the rest in the queues, and is woken when it may.
+//! Between waking and sleeping the worker has an [`IoPermit`] from the gate, which it checks before each chain. If it may not
+//! continue, it leaves the rest in the queues, and is woken when it may. **It keeps the permit while its pipeline has
+//! requests**, so a pause, a snapshot and the release of a disk's lock wait for them.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
-use std::thread::JoinHandle;
+use std::io;
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
 use tracing::error;
 
 use super::active_queue::PopResult;
+use super::busy_poll::BusyPoll;
+use super::offload::{Job, Offload};
 use super::pci::{VirtioPci, Work, queue_groups};
-use super::queue::{Chain, DriverError};
+use super::pipeline::{Completion, Pipeline, Request};
+use super::queue::{Chain, DriverError, total};
 use crate::run::gate::IoPermit;
 use crate::sandbox::{self, Thread};
 
-/// Requests that take longer on average are served in parallel: several times the duration of one from the page
-/// cache, and the cost of waking a thread.
-const SLOW_REQUEST_NS: u64 = 30_000;
-/// Number of requests in the moving average.
-const AVERAGE_WEIGHT: u64 = 8;
-/// Longest busy polling before a worker sleeps: about the cost of a notification and the wake-up.
-const BUSY_POLL_MAX: Duration = Duration::from_micros(50);
-const BUSY_POLL_MIN: Duration = Duration::from_micros(4);
-/// After more chains in a row with incoming data, the guest is probably not about to answer.
-const INPUT_STREAK_MAX: u32 = 8;
-/// `PAUSE` instructions between two polls, each of which takes some dozen nanoseconds.
-const PAUSES_PER_POLL: u32 = 16;
+/// Most requests that a pipeline starts together.
+const PIPELINE_BATCH: usize = 32;
+/// A throttled worker sleeps at least this long, and then serves several requests.
+const THROTTLED_SLEEP_MIN: Duration = Duration::from_millis(1);
 
-/// The workers of one queue group of a device.
-struct WorkerPool {
-    device: Arc<VirtioPci>,
-    slot: usize,
-    queue_group: usize,
-    /// Locked by the worker that leads.
-    leader: Mutex<LeaderState>,
-    /// Workers that wait to lead.
-    waiting: AtomicUsize,
-    /// Average duration of a request.
-    average_ns: AtomicU64,
-    extra_workers: Mutex<ExtraWorkers>,
-}
-
-/// Workers started by the first one, or by others for it, until it ends.
-#[derive(Default)]
-struct ExtraWorkers {
-    threads: Vec<JoinHandle<()>>,
-    finished: bool,
-}
-
-/// Starts the workers of `device`, which end with the gate or when the device is removed. Returns the first worker of
-/// each queue group, which ends last.
+/// Starts the workers of `device`, one for each queue group. They end with the gate or when the device is removed, after their
+/// last request.
 pub fn start(device: &Arc<VirtioPci>, slot: usize) -> Result<Vec<JoinHandle<()>>, ApiError> {
     let started =
         (0..queue_groups(device.model())).map(|queue_group| start_group(device.clone(), slot, queue_group));
@@ -80,212 +55,35 @@ pub fn start(device: &Arc<VirtioPci>, slot: usize) -> Result<Vec<JoinHandle<()>>
 fn start_group(device: Arc<VirtioPci>, slot: usize, queue_group: usize) -> Result<JoinHandle<()>, ApiError> {
     let queues = 0..device.model().queues().len();
     let queues = queues.filter(|queue| device.model().queue_group(*queue) == queue_group);
-    let leader = LeaderState::new(queues.collect());
-    let pool = Arc::new(WorkerPool {
-        device,
-        slot,
-        queue_group,
-        leader: Mutex::new(leader),
-        waiting: AtomicUsize::new(0),
-        average_ns: AtomicU64::new(0),
-        extra_workers: Mutex::default(),
-    });
+    let queues = queues.collect();
     let failed = |error| {
         ApiError::new(
             Code::VmmStartFailed,
             format!("cannot start a device's thread: {error}"),
         )
     };
-    pool.device.add_wake_event(queue_group).map_err(failed)?;
+    device.add_wake_event(queue_group).map_err(failed)?;
     let run = move || {
-        // Threads started by this one inherit its system call filter.
         sandbox::apply_seccomp(Thread::Device);
-        work(&pool);
-        let threads = {
-            let mut extra_workers = pool.extra_workers.lock().expect("no holder of this lock panics");
-            extra_workers.finished = true;
-            std::mem::take(&mut extra_workers.threads)
-        };
-        for thread in threads {
-            // A panic in it was logged by the panic hook; there is nothing to add here.
-            let _ = thread.join();
-        }
+        let (model, offload) = (device.model(), Offload::new(&device));
+        thread::scope(|scope| {
+            let push = |job| offload.push(scope, job);
+            let mut worker = Worker::new(&device, queues);
+            if model.workers() > 1 {
+                worker.threads = Some(Threads {
+                    offload: &offload,
+                    push: &push,
+                });
+                worker.pipeline = model.pipeline(device.memory().mapped(), device.gate());
+            }
+            worker.run(queue_group);
+            offload.close();
+        });
     };
-    thread(slot, run).map_err(failed)
-}
-
-fn thread(slot: usize, run: impl FnOnce() + Send + 'static) -> std::io::Result<JoinHandle<()>> {
-    std::thread::Builder::new()
+    thread::Builder::new()
         .name(format!("device{slot}"))
         .spawn(run)
-}
-
-fn work(pool: &Arc<WorkerPool>) {
-    while let Some((offloaded, permit)) = pool.run_as_leader() {
-        pool.serve_offloaded(offloaded, &permit);
-    }
-}
-
-impl WorkerPool {
-    /// Waits to lead, and serves until a request has to be offloaded. None: the device is closed.
-    fn run_as_leader(self: &Arc<Self>) -> Option<(OffloadedRequest, IoPermit<'_>)> {
-        let device = &*self.device;
-        self.waiting.fetch_add(1, Ordering::SeqCst);
-        let mut leader = self
-            .leader
-            .lock()
-            .expect("no leader of a device's workers panics");
-        self.waiting.fetch_sub(1, Ordering::SeqCst);
-        while !device.gate().quits() && !device.is_removed() {
-            let outcome = match device.gate().begin() {
-                None => Work::Nothing,
-                Some(permit) => {
-                    let shared = device.model().workers() > 1;
-                    let mut run = QueueRun {
-                        device,
-                        permit: &permit,
-                        average_ns: shared.then_some(&self.average_ns),
-                        leader: &mut leader,
-                        stopped: false,
-                    };
-                    let (_, outcome) = run.work(usize::MAX);
-                    if let Some(offloaded) = leader.offloaded.take() {
-                        drop(leader);
-                        self.ensure_leader();
-                        return Some((offloaded, permit));
-                    }
-                    outcome
-                }
-            };
-            if outcome == Work::Done {
-                continue;
-            }
-            let slept = Instant::now();
-            match device.wait(self.queue_group, outcome) {
-                Ok(notified) => leader.busy_poll.on_slept(slept.elapsed(), notified),
-                Err(error) => {
-                    error!(%error, "a device's worker cannot wait for events; the device stops");
-                    return None;
-                }
-            }
-        }
-        None
-    }
-
-    /// Ensures that another worker leads, if there may be one.
-    fn ensure_leader(self: &Arc<Self>) {
-        if self.waiting.load(Ordering::SeqCst) > 0 {
-            return;
-        }
-        let mut extra_workers = self.extra_workers.lock().expect("no holder of this lock panics");
-        if extra_workers.finished || extra_workers.threads.len() + 1 >= self.device.model().workers() {
-            return;
-        }
-        let pool = self.clone();
-        match thread(self.slot, move || work(&pool)) {
-            Ok(thread) => extra_workers.threads.push(thread),
-            // When a worker has completed its request, it leads again.
-            Err(error) => error!(%error, "cannot start an additional worker for a device"),
-        }
-    }
-
-    fn serve_offloaded(&self, offloaded: OffloadedRequest, permit: &IoPermit<'_>) {
-        let OffloadedRequest {
-            queue,
-            features,
-            chain,
-        } = offloaded;
-        let began = Instant::now();
-        if let Err(error) = self.device.serve(queue, &chain, features, permit) {
-            self.device.on_driver_error(&error);
-        }
-        average(&self.average_ns, began.elapsed());
-        self.device.publish_used(queue);
-    }
-}
-
-/// Updates the average. If two workers do so at the same time, one value may be lost.
-fn average(average_ns: &AtomicU64, took: Duration) {
-    let took = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-    let average = average_ns.load(Ordering::Relaxed);
-    average_ns.store(
-        average - average / AVERAGE_WEIGHT + took / AVERAGE_WEIGHT,
-        Ordering::Relaxed,
-    );
-}
-
-/// A popped request that is served while another worker leads.
-struct OffloadedRequest {
-    queue: usize,
-    features: u64,
-    chain: Chain,
-}
-
-/// Busy polling before a worker sleeps. It is used only if a notification recently arrived soon after the worker had
-/// gone to sleep: a guest that sends the next request immediately saves the notification, and an idle guest costs
-/// nothing. It is not used if all data is incoming, because the sender may need this very processor.
-#[derive(Default)]
-struct BusyPoll {
-    limit: Duration,
-    since: Option<Instant>,
-    /// Chains in a row with incoming data.
-    input_streak: u32,
-}
-
-impl BusyPoll {
-    /// No chain was found: whether to poll again.
-    fn keeps_polling(&mut self) -> bool {
-        if self.limit.is_zero() || self.input_streak > INPUT_STREAK_MAX {
-            return false;
-        }
-        // Not continuously: each poll takes the index's cache line from the processor that writes it.
-        (0..PAUSES_PER_POLL).for_each(|_| std::hint::spin_loop());
-        self.since.get_or_insert_with(Instant::now).elapsed() < self.limit
-    }
-
-    /// A chain was served.
-    fn on_served(&mut self, is_input: bool) {
-        self.input_streak = if is_input {
-            self.input_streak.saturating_add(1)
-        } else {
-            0
-        };
-    }
-
-    /// The worker slept for this long, until a notification or incoming data arrived.
-    fn on_slept(&mut self, time: Duration, notified: bool) {
-        self.limit = if notified && time < BUSY_POLL_MAX {
-            (self.limit * 2).clamp(BUSY_POLL_MIN, BUSY_POLL_MAX)
-        } else if self.limit > BUSY_POLL_MIN {
-            self.limit / 2
-        } else {
-            Duration::ZERO
-        };
-    }
-}
-
-/// The leader's state, kept across permits.
-struct LeaderState {
-    /// The queues that it polls.
-    queues: Vec<usize>,
-    /// The chain in progress, or the memory for the next one.
-    chain: Chain,
-    /// The queue that is polled first, so that none starves the others.
-    first: usize,
-    offloaded: Option<OffloadedRequest>,
-    busy_poll: BusyPoll,
-}
-
-impl LeaderState {
-    fn new(queues: Vec<usize>) -> Self {
-        Self {
-            queues,
-            chain: Chain::default(),
-            first: 0,
-            offloaded: None,
-            busy_poll: BusyPoll::default(),
-        }
-    }
+        .map_err(failed)
 }
 
 /// One step on the caller's thread, for a device without workers.
@@ -304,50 +102,134 @@ impl VirtioPci {
         let Some(permit) = self.gate().begin() else {
             return (0, Work::Nothing);
         };
-        let mut run = QueueRun {
-            device: self,
-            permit: &permit,
-            average_ns: None,
-            leader: &mut LeaderState::new((0..self.active_queues().len()).collect()),
-            stopped: false,
-        };
-        run.work(1)
+        Worker::new(self, (0..self.active_queues().len()).collect()).work(&permit, 1)
     }
 }
 
-/// The work of one permit, between waking and sleeping.
-struct QueueRun<'a> {
+/// The threads of a worker whose requests can be served in parallel.
+#[derive(Clone, Copy)]
+struct Threads<'a, 't> {
+    offload: &'t Offload<'a>,
+    push: &'t dyn Fn(Job<'a>),
+}
+
+struct Worker<'a, 't> {
     device: &'a VirtioPci,
-    permit: &'a IoPermit<'a>,
-    /// Average duration of a request, if others can be served in parallel.
-    average_ns: Option<&'a AtomicU64>,
-    leader: &'a mut LeaderState,
+    /// The queues that it polls.
+    queues: Vec<usize>,
+    threads: Option<Threads<'a, 't>>,
+    pipeline: Option<Box<dyn Pipeline + 'a>>,
+    /// The permit of the pipeline's requests, which is dropped after the pipeline.
+    pipeline_permit: Option<IoPermit<'a>>,
+    /// The chain in progress, or the memory for the next one.
+    chain: Chain,
+    /// The memory of chains that have left the pipeline.
+    spare_chains: Vec<Chain>,
+    busy_poll: BusyPoll,
+    /// The pipeline has taken requests since it last returned one, so the guest probably waits too.
+    awaits_storage: bool,
+    /// By queue: its turn at its throttle.
+    turns: Vec<Option<Instant>>,
+    /// When the first queue that was throttled in the last round may continue.
+    throttled_until: Option<Instant>,
     /// The permit did not allow to continue at some point. Chains may have been left, and it may allow it again by
     /// now, but only a new permit guarantees a wake-up.
     stopped: bool,
 }
 
-impl QueueRun<'_> {
-    /// Serves at most `limit` chains, as long as there are any and the permit allows it. Returns their number, and
+impl<'a> Worker<'a, '_> {
+    fn new(device: &'a VirtioPci, queues: Vec<usize>) -> Self {
+        Self {
+            device,
+            queues,
+            threads: None,
+            pipeline: None,
+            pipeline_permit: None,
+            chain: Chain::default(),
+            spare_chains: Vec::new(),
+            busy_poll: BusyPoll::default(),
+            awaits_storage: false,
+            turns: vec![None; device.active_queues().len()],
+            throttled_until: None,
+            stopped: false,
+        }
+    }
+
+    fn run(&mut self, queue_group: usize) {
+        let (device, gate) = (self.device, self.device.gate());
+        let mut throttled_disk = None;
+        loop {
+            self.throttled_until = None;
+            let (mut outcome, mut is_cancelled) = (Work::Nothing, false);
+            let permit = gate.begin().filter(|_| !device.is_removed());
+            let may_work = permit.is_some();
+            if let Some(permit) = permit.or(self.pipeline_permit.take()) {
+                if may_work {
+                    outcome = self.work(&permit, usize::MAX).1;
+                } else {
+                    if !permit.before_deadline() {
+                        self.pipeline.iter_mut().for_each(|pipeline| pipeline.cancel());
+                        is_cancelled = true;
+                    }
+                    self.complete(&permit);
+                }
+                let is_busy = self.pipeline.as_ref().is_some_and(|pipeline| !pipeline.is_idle());
+                self.pipeline_permit = is_busy.then_some(permit);
+            }
+            // The watchdog must not blame a guest that waits for its disk's limit.
+            if self.threads.is_some() && self.throttled_until.is_some() {
+                throttled_disk.get_or_insert_with(|| gate.storage_waits.begin());
+            } else {
+                throttled_disk = None;
+            }
+            if !may_work && self.pipeline_permit.is_none() && (gate.quits() || device.is_removed()) {
+                return;
+            }
+            let lease_left = (self.pipeline_permit.is_some() && !is_cancelled).then(|| gate.time_left());
+            if outcome != Work::Done
+                && let Err(error) = self.sleep(queue_group, outcome, lease_left)
+            {
+                return error!(%error, "a device's worker cannot wait for events; the device stops");
+            }
+        }
+    }
+
+    fn sleep(&mut self, queue_group: usize, left: Work, time_max: Option<Duration>) -> io::Result<()> {
+        let began = Instant::now();
+        let timeout = (self.throttled_until)
+            .map(|until| until.saturating_duration_since(began).max(THROTTLED_SLEEP_MIN));
+        let timeout = timeout.into_iter().chain(time_max).min();
+        let notified = match &mut self.pipeline {
+            Some(pipeline) => pipeline.wait(self.device.wake_event(queue_group), timeout)?,
+            None => self.device.wait(queue_group, left, timeout)?,
+        };
+        if !self.awaits_storage {
+            self.busy_poll.on_slept(began.elapsed(), notified);
+        }
+        Ok(())
+    }
+
+    /// Pops at most `limit` chains, as long as there are any and the permit allows it. Returns their number, and
     /// what to wait for; [`Work::Done`]: possibly nothing.
-    fn work(&mut self, limit: usize) -> (usize, Work) {
-        let device = self.device;
+    fn work(&mut self, permit: &IoPermit<'a>, limit: usize) -> (usize, Work) {
+        self.stopped = false;
         let mut served = 0;
         loop {
             let mut outcome = Work::Nothing;
-            while served < limit && self.leader.offloaded.is_none() {
-                let (now, found) = self.round(limit - served);
+            while served < limit {
+                let (now, found) = self.round(permit, limit - served);
                 served += now;
                 outcome = found;
-                if now > 0 {
-                    self.leader.busy_poll.since = None;
-                } else if !self.may_continue() || !self.leader.busy_poll.keeps_polling() {
+                if self.complete(permit) || now > 0 {
+                    self.busy_poll.restart();
+                } else if !self.may_continue(permit) || self.awaits_storage || !self.busy_poll.keeps_polling()
+                {
                     break;
                 }
             }
-            self.leader.busy_poll.since = None;
-            let more = device.enable_notifications(&self.leader.queues);
-            if served >= limit || self.leader.offloaded.is_some() || !self.may_continue() {
+            self.busy_poll.restart();
+            let more = self.device.enable_notifications(&self.queues);
+            if served >= limit || !self.may_continue(permit) {
                 return (served, Work::Done);
             }
             if !more {
@@ -356,48 +238,52 @@ impl QueueRun<'_> {
         }
     }
 
-    fn may_continue(&mut self) -> bool {
-        self.stopped |= !self.permit.may_continue() || self.device.is_removed();
+    fn may_continue(&mut self, permit: &IoPermit<'_>) -> bool {
+        self.stopped |= !permit.may_continue() || self.device.is_removed();
         !self.stopped
     }
 
     /// Serves each queue once.
-    fn round(&mut self, limit: usize) -> (usize, Work) {
-        let (first, count) = (self.leader.first, self.leader.queues.len());
+    fn round(&mut self, permit: &IoPermit<'a>, limit: usize) -> (usize, Work) {
         let (mut served, mut outcome) = (0, Work::Nothing);
-        for at in (0..count).map(|ahead| (first + ahead) % count) {
-            let queue = self.leader.queues[at];
-            let batch = self.device.model().batch(queue).min(limit - served);
-            let (now, found) = self.serve(queue, batch);
+        self.throttled_until = None;
+        for at in 0..self.queues.len() {
+            let queue = self.queues[at];
+            let batch = match self.pipeline {
+                Some(_) => PIPELINE_BATCH,
+                None => self.device.model().batch(queue),
+            };
+            let (now, found) = self.serve(permit, queue, batch.min(limit - served));
             served += now;
             if found == Work::NoInput {
                 outcome = found;
             }
-            if served == limit || self.leader.offloaded.is_some() {
-                self.leader.first = (at + 1) % count;
+            if served == limit {
                 break;
             }
         }
         (served, outcome)
     }
 
-    /// Serves at most `batch` chains of one queue, and then returns them.
-    fn serve(&mut self, queue: usize, batch: usize) -> (usize, Work) {
-        if !self.may_continue() {
+    /// Pops at most `batch` chains of one queue, and then starts or returns them.
+    fn serve(&mut self, permit: &IoPermit<'a>, queue: usize, batch: usize) -> (usize, Work) {
+        if !self.may_continue(permit) {
             return (0, Work::Nothing);
         }
         let mut served = 0;
         let outcome = loop {
-            self.stopped |= self.permit.is_closed();
+            self.stopped |= permit.is_closed();
             if served == batch || self.stopped {
                 break Ok(Work::Nothing);
             }
-            match self.serve_one(queue) {
+            match self.serve_one(permit, queue) {
                 Ok(Work::Done) => served += 1,
                 outcome => break outcome,
             }
         };
-        if served > 0 {
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.submit(permit);
+        } else if served > 0 {
             self.device.publish_used(queue);
         }
         let outcome = outcome.unwrap_or_else(|error| {
@@ -407,10 +293,20 @@ impl QueueRun<'_> {
         (served, outcome)
     }
 
-    fn serve_one(&mut self, queue: usize) -> Result<Work, DriverError> {
-        let Self { device, permit, .. } = *self;
+    fn has_room(&self) -> bool {
+        self.threads.is_none_or(|threads| threads.offload.has_room())
+            && self.pipeline.as_ref().is_none_or(|pipeline| pipeline.has_room())
+    }
+
+    fn serve_one(&mut self, permit: &IoPermit<'a>, queue: usize) -> Result<Work, DriverError> {
+        let device = self.device;
         let (model, memory) = (device.model(), device.memory());
-        if !model.is_served(queue) {
+        if !model.is_served(queue) || !self.has_room() {
+            return Ok(Work::Nothing);
+        }
+        let throttle = model.throttle(queue);
+        if let Some(until) = throttle.and_then(|throttle| throttle.blocked_until(&mut self.turns[queue])) {
+            self.throttled_until = Some(self.throttled_until.unwrap_or(until).min(until));
             return Ok(Work::Nothing);
         }
         let discarding = model.discards_memory(queue).then(|| memory.begin_discard());
@@ -419,38 +315,96 @@ impl QueueRun<'_> {
         }
         let rx_source = model.rx_source_of(queue);
         let is_input = rx_source.is_some();
-        let chain = &mut self.leader.chain;
-        chain.clear();
-        let features = match device.active_queues()[queue].pop(memory.mapped(), rx_source, chain)? {
-            PopResult::Chain(features) => {
-                self.leader.busy_poll.on_served(is_input);
-                features
-            }
+        self.chain.clear();
+        let features = match device.active_queues()[queue].pop(memory.mapped(), rx_source, &mut self.chain)? {
+            PopResult::Chain(features) => features,
             PopResult::Empty => return Ok(Work::Nothing),
             PopResult::NoInput => return Ok(Work::NoInput),
         };
-        let Some(average_ns) = self.average_ns else {
-            device.serve(queue, chain, features, permit)?;
-            return Ok(Work::Done);
-        };
-        if average_ns.load(Ordering::Relaxed) > SLOW_REQUEST_NS {
-            self.leader.offloaded = Some(OffloadedRequest {
-                queue,
-                features,
-                chain: std::mem::take(chain),
-            });
-            return Ok(Work::Nothing);
-        }
-        let began = Instant::now();
-        permit.set_leads(true);
-        let served = device.serve(queue, chain, features, permit);
-        permit.set_leads(false);
-        if served? {
-            average(average_ns, began.elapsed());
+        self.busy_poll.on_served(is_input);
+        let mut bytes = total(&self.chain.readable) + total(&self.chain.writable);
+        if let Some(threads) = self.threads {
+            self.dispatch(permit, threads, queue, features)?;
         } else {
-            // It has to wait: offload it.
-            average_ns.store(2 * SLOW_REQUEST_NS, Ordering::Relaxed);
+            let served = device.serve(queue, &self.chain, features, permit);
+            if is_input && let Some(Ok(written)) = served {
+                bytes = written.into();
+            }
+            device.finish(queue, &self.chain, served)?;
+        }
+        if let Some(throttle) = throttle {
+            throttle.charge(&mut self.turns[queue], bytes);
         }
         Ok(Work::Done)
+    }
+
+    /// Serves the popped chain, or passes it to the pipeline or a thread.
+    fn dispatch(
+        &mut self,
+        permit: &IoPermit<'a>,
+        threads: Threads<'a, '_>,
+        queue: usize,
+        features: u64,
+    ) -> Result<(), DriverError> {
+        let is_slow = threads.offload.is_slow();
+        if self.pipeline.is_none() && !is_slow {
+            let began = Instant::now();
+            permit.set_leads(true);
+            let served = self.device.serve(queue, &self.chain, features, permit);
+            permit.set_leads(false);
+            if served.is_some() {
+                threads.offload.note_duration(began.elapsed());
+                return self.device.finish(queue, &self.chain, served);
+            }
+        }
+        let chain = std::mem::replace(&mut self.chain, self.spare_chains.pop().unwrap_or_default());
+        let request = Request {
+            queue,
+            features,
+            chain,
+        };
+        let added = match &mut self.pipeline {
+            Some(pipeline) => pipeline.add(request),
+            None => Err(request),
+        };
+        self.awaits_storage = added.is_ok();
+        if let Err(request) = added {
+            (threads.push)(Job {
+                request,
+                permit: permit.share(),
+                is_typical: is_slow,
+            });
+        }
+        Ok(())
+    }
+
+    /// Returns the requests that have left the pipeline, with one interrupt. False: there are none.
+    fn complete(&mut self, permit: &IoPermit<'a>) -> bool {
+        let (Some(pipeline), Some(threads)) = (&mut self.pipeline, self.threads) else {
+            return false;
+        };
+        let mut any = false;
+        while let Some((request, completion)) = pipeline.next_completion() {
+            any = true;
+            let Completion::Served(served) = completion else {
+                (threads.push)(Job {
+                    request,
+                    permit: permit.share(),
+                    is_typical: false,
+                });
+                continue;
+            };
+            if let Err(error) = self.device.finish(request.queue, &request.chain, Some(served)) {
+                self.device.on_driver_error(&error);
+            }
+            self.spare_chains.push(request.chain);
+        }
+        if any {
+            self.awaits_storage = false;
+            self.queues
+                .iter()
+                .for_each(|queue| self.device.publish_used(*queue));
+        }
+        any
     }
 }

@@ -12,18 +12,38 @@ use std::os::fd::AsRawFd;
 use vm_memory::bitmap::Bitmap;
 
 use super::status::Failure;
-use crate::devices::virtio::buffers::{Cursor, Piece};
+use crate::block::submit::{Buffers, Direction};
+use crate::devices::virtio::buffers::Cursor;
+use crate::devices::virtio::queue::DriverError;
 
-/// Most ranges of memory in one system call.
-const PIECES: usize = 16;
+/// Most ranges of memory in one system call: `IOV_MAX`.
+const VECTORS_MAX: usize = 1024;
 
-/// Direction of the data.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Direction {
-    /// From the file to the guest.
-    Read,
-    /// From the guest to the file.
-    Write,
+/// The addresses of the next `bytes` bytes at `cursor`.
+///
+/// # Safety
+/// They must not be used after the cursor's memory is unmapped.
+pub unsafe fn buffers(mut cursor: Cursor<'_>, bytes: u64) -> Result<Buffers, DriverError> {
+    let mut buffers = Buffers::default();
+    while let Some(piece) = cursor.take_piece(bytes - buffers.bytes())? {
+        // SAFETY: the caller keeps the memory mapped. No Rust reference to guest memory exists.
+        unsafe { buffers.push(piece.ptr_guard_mut().as_ptr(), piece.len()) };
+    }
+    Ok(buffers)
+}
+
+/// Whether [`copy`] can be used for a file that needs this alignment.
+pub fn is_aligned(at: u64, cursor: &Cursor<'_>, bytes: u64, alignment: u64) -> Result<bool, DriverError> {
+    // SAFETY: the cursor borrows its memory for longer.
+    Ok(alignment == 1 || unsafe { buffers(cursor.clone(), bytes) }?.is_aligned(at, alignment))
+}
+
+/// Marks the pages of the next `bytes` bytes at `cursor`, which have been written.
+pub fn mark_dirty(mut cursor: Cursor<'_>, mut bytes: u64) {
+    while let Ok(Some(piece)) = cursor.take_piece(bytes) {
+        piece.bitmap().mark_dirty(0, piece.len());
+        bytes -= piece.len() as u64;
+    }
 }
 
 /// Copies `bytes` bytes between `file`, from offset `at` on, and the buffers at `cursor`, which advances.
@@ -36,34 +56,17 @@ pub fn copy(
 ) -> Result<(), Failure> {
     let mut left = bytes;
     while left > 0 {
-        let mut pieces: [Option<Piece<'_>>; PIECES] = [const { None }; PIECES];
-        let mut vectors = [libc::iovec {
-            iov_base: std::ptr::null_mut(),
-            iov_len: 0,
-        }; PIECES];
-        let (mut ahead, mut room, mut count) = (cursor.clone(), left, 0);
-        while count < PIECES
-            && let Some(piece) = ahead.take_piece(room)?
-        {
-            vectors[count] = libc::iovec {
-                iov_base: piece.ptr_guard_mut().as_ptr().cast(),
-                iov_len: piece.len(),
-            };
-            room -= piece.len() as u64;
-            pieces[count] = Some(piece);
-            count += 1;
+        // SAFETY: the cursor borrows its memory for longer.
+        let buffers = unsafe { buffers(cursor.clone(), left) }?;
+        let vectors = buffers.vectors();
+        let done = transfer(file, at, &vectors[..vectors.len().min(VECTORS_MAX)], direction);
+        if direction == Direction::Read {
+            // A read that has failed may have changed the memory too.
+            mark_dirty(cursor.clone(), left);
         }
-        let done = transfer(file, at, &vectors[..count], direction)?;
+        let done = done?;
         if done == 0 {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
-        }
-        if direction == Direction::Read {
-            let mut written = done;
-            for piece in pieces.iter().flatten() {
-                let here = piece.len().min(written);
-                piece.bitmap().mark_dirty(0, here);
-                written -= here;
-            }
         }
         cursor.skip(done as u64);
         at += done as u64;

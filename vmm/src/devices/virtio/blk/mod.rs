@@ -4,14 +4,16 @@
 //! | --- | --- |
 //! | `mod.rs` | the device: its features and configuration |
 //! | `request.rs` | one request: parsed, checked against the disk's size, executed, answered |
+//! | `pipeline.rs` | reads and writes that are in flight without a thread each |
 //! | `status.rs` | the answer to a request, and why the device rejects one |
 //! | `direct.rs` | copies data directly between file and guest memory |
 //!
-//! If requests are slow, several are executed in parallel and answered in any order; a flush covers all requests
-//! answered before it arrived. Completed writes are in the host's page cache; after a flush they are on the storage.
+//! Requests are executed in parallel and answered in any order; a flush covers all requests answered before it
+//! arrived. Completed writes may be in a cache; after a flush they are on the storage.
 //! For a driver without flushes each write is synced before it is answered.
 
 mod direct;
+mod pipeline;
 mod request;
 mod status;
 
@@ -20,12 +22,16 @@ use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
 use drover_vmm_config::DEVICE_MODEL_GUESTS;
 
+use self::pipeline::DiskPipeline;
+use super::pipeline::Pipeline;
 use super::queue::{Chain, DriverError, QUEUE_SIZE_MAX};
 use super::{Device, copy_config};
 use crate::block::disk::Disk;
 use crate::devices::saved::{SavedBlk, SavedDevice};
+use crate::devices::throttle::Throttle;
+use crate::devices::traffic;
 use crate::memory::Mapped;
-use crate::run::gate::IoPermit;
+use crate::run::gate::{IoGate, IoPermit};
 
 // Released paths: see `compat.rs`.
 #[doc(hidden)]
@@ -45,8 +51,10 @@ const F_MQ: u64 = 1 << 12;
 const F_DISCARD: u64 = 1 << 13;
 const F_WRITE_ZEROES: u64 = 1 << 14;
 
-/// Most requests of a queue executed in parallel; of all queues together, if there are several.
-const WORKERS_MAX: usize = 16;
+/// Most requests of a queue that threads execute in parallel.
+const WORKERS_MAX: usize = 64;
+/// The same for all queues together shortly before a pause, which has to wait for them.
+const WORKERS_BEFORE_PAUSE: usize = 16;
 /// Largest buffer of a request's data. FreeBSD refuses a disk whose limit is below its own, `maxphys`.
 const SEGMENT_BYTES_MAX: u32 = 1 << 20;
 /// The same before device model 12.
@@ -70,6 +78,7 @@ pub struct Blk {
     disk: Arc<Disk>,
     queues: AtomicUsize,
     segment_bytes_max: AtomicU32,
+    throttle: Throttle,
 }
 
 impl Blk {
@@ -79,6 +88,7 @@ impl Blk {
             disk,
             queues: AtomicUsize::new(queues.clamp(1, QUEUES_MAX)),
             segment_bytes_max: AtomicU32::new(SEGMENT_BYTES_MAX),
+            throttle: Throttle::new(request::HEADER_BYTES + 1, &traffic::DISK_THROTTLED_NS),
         }
     }
 
@@ -151,7 +161,19 @@ impl Device for Blk {
     }
 
     fn workers(&self) -> usize {
-        WORKERS_MAX / self.count()
+        if self.disk.is_pause_near() {
+            WORKERS_BEFORE_PAUSE / self.count()
+        } else {
+            WORKERS_MAX
+        }
+    }
+
+    fn pipeline<'a>(&'a self, memory: &'a Mapped, gate: &'a IoGate) -> Option<Box<dyn Pipeline + 'a>> {
+        Some(Box::new(DiskPipeline::new(&self.disk, memory, gate)?))
+    }
+
+    fn throttle(&self, _queue: usize) -> Option<&Throttle> {
+        Some(&self.throttle)
     }
 
     fn read_config(&self, offset: usize, data: &mut [u8]) {
@@ -168,7 +190,15 @@ impl Device for Blk {
     ) -> Result<u32, DriverError> {
         let _request = permit.begin_storage_request();
         let bytes_max = u64::from(self.segment_bytes_max()) * u64::from(SEGMENTS_MAX);
-        request::serve(&self.disk, chain, memory, features, bytes_max, permit)
+        request::serve(
+            &self.disk,
+            &self.throttle,
+            chain,
+            memory,
+            features,
+            bytes_max,
+            permit,
+        )
     }
 
     fn save(&self) -> SavedDevice {

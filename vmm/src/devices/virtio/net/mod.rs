@@ -49,6 +49,8 @@ use super::buffers::Cursor;
 use super::queue::{Chain, DriverError, QUEUE_SIZE_MAX};
 use super::{Device, RxSource, copy_config};
 use crate::devices::saved::{SavedDevice, SavedNet};
+use crate::devices::throttle::Throttle;
+use crate::devices::traffic;
 use crate::memory::Mapped;
 use crate::run::gate::IoPermit;
 use crate::run::guest_log::log_guest_error;
@@ -117,6 +119,8 @@ pub struct Net {
     offered: AtomicUsize,
     /// Number of pairs enabled by the driver.
     pairs_in_use: Arc<AtomicUsize>,
+    /// For received frames, and for sent ones.
+    throttles: [Throttle; 2],
     /// The driver was asked to announce itself.
     announce: AtomicBool,
     /// Its device model has [`F_CTRL_RX`] and the larger rings.
@@ -155,6 +159,7 @@ impl Net {
             mtu,
             offered: AtomicUsize::new(count),
             pairs_in_use,
+            throttles: [(); 2].map(|()| Throttle::new(HEADER_BYTES as u64, &traffic::NETWORK_THROTTLED_NS)),
             announce: AtomicBool::new(false),
             has_model_12: AtomicBool::new(true),
         }
@@ -300,6 +305,12 @@ impl Device for Net {
         // By the original number of pairs, which the workers were started for.
         let pair = queue / 2;
         if pair < self.pairs.len() { pair } else { 0 }
+    }
+
+    fn throttle(&self, queue: usize) -> Option<&Throttle> {
+        // The control queue has an even number beyond the pairs in use. A driver can send on any pair.
+        let carries_frames = queue % 2 == 1 || queue / 2 < self.pairs_in_use.load(Ordering::Relaxed);
+        carries_frames.then(|| &self.throttles[queue % 2])
     }
 
     fn limit_queues(&self, count: usize) {
