@@ -31,6 +31,8 @@ struct Content {
     /// Crashes so far: a connection ends with the one that it began under.
     crashes: u32,
     requests: u64,
+    /// Number of further requests whose replies are collected and then sent in reverse order.
+    reversed: usize,
     /// Connections that have ended.
     ended: u64,
     streams: Vec<TcpStream>,
@@ -132,6 +134,11 @@ impl Server {
         self.content.1.notify_all();
     }
 
+    /// Answers the next `requests` only when it has all of them, the last one first.
+    pub fn reverse_replies(&self, requests: usize) {
+        self.content().reversed = requests;
+    }
+
     /// Loses all connections, and what was not flushed.
     pub fn crash(&self) {
         Self::crash_now(&mut self.content());
@@ -146,6 +153,7 @@ impl Server {
     fn crash_now(content: &mut Content) {
         content.seen = content.medium.clone();
         content.crashes += 1;
+        content.reversed = 0;
         for stream in content.streams.drain(..) {
             let _ = stream.shutdown(Shutdown::Both);
         }
@@ -158,6 +166,8 @@ impl Server {
             content.crashes
         };
         self.shake_hands(&mut stream)?;
+        stream.set_nodelay(true)?;
+        let mut answers = Vec::new();
         loop {
             let mut head = [0; 28];
             stream.read_exact(&mut head)?;
@@ -193,8 +203,12 @@ impl Server {
                     return Ok(());
                 }
             }
-            drop(content);
-            stream.write_all(&answer)?;
+            answers.insert(0, answer);
+            content.reversed = content.reversed.saturating_sub(1);
+            if content.reversed == 0 {
+                drop(content);
+                stream.write_all(&std::mem::take(&mut answers).concat())?;
+            }
         }
     }
 
@@ -210,7 +224,8 @@ impl Server {
             let length = u32::try_from(data.len()).unwrap();
             [&head[..12], &kind.to_be_bytes(), &length.to_be_bytes(), data].concat()
         };
-        if option[4..8] != *b"data" {
+        // The empty name stands for the default export.
+        if option[..4] != [0; 4] && option[4..8] != *b"data" {
             return stream.write_all(&reply(1 << 31 | 6, b"ask for data"));
         }
         let (bytes, flags, most) = {

@@ -3,8 +3,11 @@
 //! | file | what |
 //! | --- | --- |
 //! | `mod.rs` | the disk: probed, acquired, read, changed |
+//! | `submitter.rs` | the reads and writes of a queue, many at a time |
+//! | `session.rs` | the state that those two share |
 //! | `write_ownership.rs` | who may write to it, and what is replayed on a new connection |
 //! | `reconnecting_client.rs` | a client that reconnects after an outage |
+//! | `connection.rs` | the requests in flight on one connection |
 //! | `stream.rs` | a socket |
 //! | [`handshake`], `pending.rs`, `ranges.rs`, `unflushed.rs` | the protocol and its state, without IO |
 //! | `wire.rs` | numbers and formats |
@@ -12,10 +15,15 @@
 //! Supported are the fixed newstyle, `NBD_OPT_GO` and simple replies, and those commands that the export offers. Not
 //! supported: TLS, structured replies, several connections to one export.
 
+mod connection;
 pub mod pending;
 mod ranges;
 mod reconnecting_client;
+mod session;
 mod stream;
+mod submitter;
+#[cfg(test)]
+mod submitter_tests;
 mod unflushed;
 mod wire;
 mod write_ownership;
@@ -38,13 +46,16 @@ use vmm_sys_util::eventfd::EventFd;
 
 use self::ranges::{parts, request_range};
 use self::reconnecting_client::{CONNECT_CHECK_TIMEOUT, ReconnectingClient};
+use self::session::Session;
 use self::stream::{Requester, Stream, SyncClient};
+use self::submitter::NbdSubmitter;
 use self::unflushed::Content;
 use self::wire::{CAN_FLUSH, CAN_MULTI_CONN, CAN_TRIM, Command};
 use self::write_ownership::{FenceArea, WriteOwnership, write_zeroes};
 use super::SECTOR;
 use super::backend::{Backend, ConnectionStatus, LostHandler};
 use super::fence::{FenceError, FenceStore, FencingToken, superseded};
+use super::submit::Submitter;
 use crate::sandbox;
 
 /// Time limit for the fencing token when the disk is acquired; after it the token is checked before the disk is first
@@ -60,8 +71,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(15);
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for each reply while probing.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Most bytes of one request: longer ones are split.
-const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// Largest range that is trimmed or zeroed in one request: whole sectors, far below the protocol's limit.
 const RANGE_BYTES_MAX: u32 = 1 << 30;
 
@@ -106,21 +115,13 @@ impl DiskOnExport {
     }
 }
 
-struct Session {
-    client: ReconnectingClient,
-    ownership: Arc<WriteOwnership>,
-    bytes: AtomicU64,
-    /// The size to which a served disk's storage was grown.
-    grown_bytes: AtomicU64,
-}
-
 /// A disk on an NBD export.
 pub struct NbdDisk {
     export: Endpoint,
     disk_on_export: DiskOnExport,
     /// The first connection.
     first: Mutex<Option<OwnedFd>>,
-    session: OnceLock<Session>,
+    session: OnceLock<Arc<Session>>,
 }
 
 impl fmt::Debug for NbdDisk {
@@ -193,7 +194,7 @@ impl NbdDisk {
         })
     }
 
-    fn session(&self) -> io::Result<&Session> {
+    fn session(&self) -> io::Result<&Arc<Session>> {
         let not_probed = || io::Error::other("the export has not been probed yet");
         self.session.get().ok_or_else(not_probed)
     }
@@ -223,7 +224,7 @@ impl NbdDisk {
             client,
             ownership,
             bytes: bytes.into(),
-            grown_bytes: AtomicU64::default(),
+            grown_bytes: AtomicU64::new(if self.export.is_served() { 0 } else { bytes }),
         })
     }
 
@@ -236,9 +237,8 @@ impl NbdDisk {
             self.flush_until(session, None)?;
             session.ownership.mark_synced();
         }
-        let bytes = session.bytes.load(Ordering::SeqCst);
-        if self.export.is_served() && session.grown_bytes.load(Ordering::SeqCst) < bytes {
-            session.client.call(Command::Grow { bytes }, &[], None)?;
+        if let Some(bytes) = session.needed_growth() {
+            session.client.call(Command::Grow { bytes }, None, None)?;
             session.grown_bytes.fetch_max(bytes, Ordering::SeqCst);
         }
         Ok(())
@@ -250,7 +250,7 @@ impl NbdDisk {
         let until = Instant::now() + MEASURE_TIMEOUT;
         let reply = session
             .client
-            .call(Command::Measure { figure, at }, &[], Some(until));
+            .call(Command::Measure { figure, at }, None, Some(until));
         reply.ok()?.try_into().ok().map(u64::from_be_bytes)
     }
 
@@ -262,7 +262,7 @@ impl NbdDisk {
             return Err(io::Error::other("the NBD server may have lost unflushed writes"));
         }
         let mark = session.ownership.unflushed().begin_flush();
-        session.client.call(Command::Flush, &[], until)?;
+        session.client.call(Command::Flush, None, until)?;
         session.ownership.unflushed().on_flushed(mark);
         Ok(())
     }
@@ -273,7 +273,7 @@ impl NbdDisk {
         session: &Session,
         at: u64,
         content: Content,
-        request: impl FnOnce(&dyn Requester) -> io::Result<()>,
+        request: impl FnOnce(&ReconnectingClient) -> io::Result<()>,
     ) -> io::Result<()> {
         if !session.ownership.export_info().can(CAN_FLUSH) {
             return request(&session.client);
@@ -293,7 +293,13 @@ impl Backend for NbdDisk {
     fn probe(&self) -> Result<(), ApiError> {
         let session = self.probe_export()?;
         let again = || unusable(&self.export, "was already probed");
-        self.session.set(session).map_err(|_| again())
+        self.session.set(Arc::new(session)).map_err(|_| again())
+    }
+
+    fn submitter(&self) -> Option<Box<dyn Submitter>> {
+        let submitter = self.session().cloned().and_then(NbdSubmitter::new);
+        let submitter = submitter.inspect_err(|error| warn!(%error, "{} is served by threads", self.export));
+        Some(Box::new(submitter.ok()?))
     }
 
     fn is_export(&self) -> bool {
@@ -360,17 +366,17 @@ impl Backend for NbdDisk {
         let until = Instant::now() + SNAPSHOT_TIMEOUT;
         session
             .client
-            .call(Command::Snapshot { number }, &[], Some(until))
+            .call(Command::Snapshot { number }, None, Some(until))
             .map(drop)
     }
 
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
         let session = self.session()?;
-        let most = session.ownership.export_info().payload_max.min(REQUEST_BYTES_MAX);
+        let most = session.request_bytes_max();
         for (index, out) in out.chunks_mut(most as usize).enumerate() {
             let len = u32::try_from(out.len()).expect("it is at most a u32");
             let at = at + index as u64 * u64::from(most);
-            out.copy_from_slice(&session.client.call(Command::Read { at, len }, &[], None)?);
+            out.copy_from_slice(&session.client.call(Command::Read { at, len }, None, None)?);
         }
         Ok(())
     }
@@ -378,12 +384,15 @@ impl Backend for NbdDisk {
     fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {
         let session = self.session()?;
         self.prepare_change(session)?;
-        let most = session.ownership.export_info().payload_max.min(REQUEST_BYTES_MAX);
+        let most = session.request_bytes_max();
         for (index, data) in data.chunks(most as usize).enumerate() {
             let len = u32::try_from(data.len()).expect("it is at most a u32");
             let at = at + index as u64 * u64::from(most);
-            self.change(session, at, Content::Data(data.to_vec()), |client| {
-                client.request(Command::Write { at, len }, data).map(drop)
+            let data = Arc::new(data.to_vec());
+            self.change(session, at, Content::Data(data.clone()), |client| {
+                client
+                    .call(Command::Write { at, len }, Some(data), None)
+                    .map(drop)
             })?;
         }
         Ok(())
@@ -482,7 +491,7 @@ impl Backend for NbdDisk {
             if was_owned && self.export.is_served() && session.client.generation().is_some() {
                 // If this fails, the next writer breaks the lock.
                 let until = Instant::now() + RELEASE_TIMEOUT;
-                let _ = session.client.call(Command::Release, &[], Some(until));
+                let _ = session.client.call(Command::Release, None, Some(until));
             }
         }
     }

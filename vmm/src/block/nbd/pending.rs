@@ -1,8 +1,8 @@
 //! The pending requests of a connection, and the parser for replies, without IO.
 //!
 //! The reader of the connection gets the buffer for the next bytes ([`Replies::buffer`]) and reports how many arrived
-//! ([`Replies::received`]). The data of a reply has the requested length and is received directly into its final
-//! buffer: nothing is copied, and a server cannot make the client store more than was requested.
+//! ([`Replies::received`]). The data of a reply has the requested length and its own buffer, so a server
+//! cannot make the client store more than was requested.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -44,6 +44,11 @@ impl PendingRequests {
             Some(PendingRequest::Waiting(_, is_awaited)) => *is_awaited = false,
             _ => drop(self.requests.remove(&cookie)),
         }
+    }
+
+    /// Removes a request that was never sent.
+    pub(super) fn remove(&mut self, cookie: u64) {
+        self.requests.remove(&cookie);
     }
 
     /// Returns the reply once, if it has arrived.

@@ -7,7 +7,9 @@
 //!                            one thread: reads replies; makes the next connection when this one is lost
 //! ```
 //!
-//! Each caller sends its own request on the current connection, and sleeps until the thread has received the reply.
+//! A caller sends its own request on the current [connection](super::connection), and sleeps until the reply has arrived.
+//! A queue submits a batch, and finds the replies in its inbox. The thread sends whatever the socket did not accept at once.
+//!
 //! When the connection is lost, callers without a reply send their requests again on the next one: reads and writes
 //! can be repeated. So an outage of the storage is a slow disk to the guest, however long it lasts; only callers with
 //! a deadline give up.
@@ -18,21 +20,25 @@
 
 use std::io::{self, ErrorKind};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
 use drover_vmm_config::served::Endpoint;
+use nix::poll::{PollFd, PollFlags};
 use tracing::{info, warn};
 use vmm_sys_util::eventfd::EventFd;
 
+use super::connection::{Connection, Inbox, Recipient};
 use super::handshake::ExportInfo;
-use super::pending::{PendingRequests, ProtocolError, Replies, Reply, failed};
-use super::stream::{Requester, Stream, SyncClient};
-use super::wire::Command;
+use super::pending::{Reply, failed};
+use super::stream::{Requester, Stream, SyncClient, wait_for};
+use super::wire::{Command, Payload};
 use crate::block::backend::ConnectionStatus;
 use crate::run::guest_log::log_guest_error;
 use crate::sandbox::{self, Thread};
+use crate::sys::fd;
 
 /// Time limit for the handshake and the check of a new connection.
 pub const CONNECT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -44,8 +50,8 @@ const SEND_DRAIN_INTERVAL: Duration = Duration::from_millis(10);
 const RECONNECT_BACKOFF: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(2));
 /// A served disk stays connected while its storage is away, so a request that takes this long is reported.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// More than the requests in flight, so that a reply usually wakes only its caller.
-const REPLY_SIGNALS: usize = 32;
+/// Interval at which the thread looks for stalled requests.
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Numbers the requests for a connection, for all clients, so that none that is passed late is taken for a later
 /// request.
@@ -62,17 +68,15 @@ pub trait ConnectCheck: Send + Sync {
 
 #[derive(Default)]
 struct State {
-    connection: Option<Arc<Stream>>,
+    /// Always `None` once the client is closed.
+    connection: Option<Connection>,
     /// Incremented whenever a connection is made or lost.
     generation: u64,
-    pending: PendingRequests,
-    /// The generation of the connection on which a request is being sent.
-    sending: Option<u64>,
+    /// The events of the socket for which the thread waits; `None`: it is awake.
+    thread_events: Option<PollFlags>,
     /// Counts the requests for a new check; see [`ReconnectingClient::require_check`].
     checks_required: u64,
     status: ConnectionStatus,
-    /// Number of requests on this connection that have waited for [`STALL_TIMEOUT`].
-    stalled: usize,
     closed: bool,
     /// The VM is paused: nothing is sent.
     paused: bool,
@@ -80,17 +84,9 @@ struct State {
 }
 
 impl State {
-    fn begin_stall(&mut self) {
-        self.stalled += 1;
-        let error = "is on storage that does not answer".to_owned();
-        self.set_status(ConnectionStatus { fd_request: 0, error });
-    }
-
-    fn end_stall(&mut self) {
-        self.stalled -= 1;
-        if self.stalled == 0 {
-            self.set_status(ConnectionStatus::default());
-        }
+    /// The connection, if requests may be sent.
+    fn usable_connection(&mut self) -> Option<&mut Connection> {
+        self.connection.as_mut().filter(|_| !self.paused)
     }
 
     fn set_status(&mut self, status: ConnectionStatus) {
@@ -114,8 +110,6 @@ struct Shared {
     connect_check: Arc<dyn ConnectCheck>,
     state: Mutex<State>,
     changed: Condvar,
-    /// Callers wait here for their replies, by cookie.
-    replied: [Condvar; REPLY_SIGNALS],
     /// Wakes the thread where it reads.
     wake_event: EventFd,
 }
@@ -129,6 +123,15 @@ fn closed_error() -> io::Error {
 
 fn timed_out() -> io::Error {
     io::Error::new(ErrorKind::TimedOut, "the NBD server has not answered in time")
+}
+
+fn readable(event: &EventFd) -> PollFd<'_> {
+    PollFd::new(fd::borrow(event), PollFlags::POLLIN)
+}
+
+fn is_ready(fd: &PollFd<'_>) -> bool {
+    // `None` stands for an event that nix has no name for, such as `POLLRDHUP`.
+    fd.any().unwrap_or(true)
 }
 
 impl ReconnectingClient {
@@ -148,9 +151,8 @@ impl ReconnectingClient {
             )
         };
         let wake_event = EventFd::new(libc::EFD_NONBLOCK | libc::EFD_CLOEXEC).map_err(failed)?;
-        let first = Arc::new(first);
         let state = State {
-            connection: Some(first.clone()),
+            connection: Some(Connection::new(first)),
             ..State::default()
         };
         let shared = Arc::new(Shared {
@@ -158,13 +160,12 @@ impl ReconnectingClient {
             connect_check,
             state: Mutex::new(state),
             changed: Condvar::new(),
-            replied: Default::default(),
             wake_event,
         });
         let shared_for_thread = shared.clone();
         std::thread::Builder::new()
             .name("export".to_owned())
-            .spawn(move || shared_for_thread.run(first))
+            .spawn(move || shared_for_thread.run())
             .map_err(failed)?;
         Ok(Self(shared))
     }
@@ -181,7 +182,18 @@ impl ReconnectingClient {
 
     /// Ends all waits.
     pub fn close(&self) {
-        self.0.state().closed = true;
+        let mut state = self.0.state();
+        state.closed = true;
+        // Within another request, the server would take it for data.
+        if let Some(connection) = &state.connection
+            && connection.partly_sent().is_none()
+        {
+            // A courtesy: closing the connection without it also works.
+            let _ = connection
+                .stream
+                .send(&Command::Disconnect.encode(0), &[], || Err(closed_error()));
+        }
+        self.0.on_disconnect(&mut state, &closed_error().to_string());
         self.0.wake();
     }
 
@@ -190,6 +202,10 @@ impl ReconnectingClient {
     pub fn set_paused(&self, paused: bool) {
         let mut state = self.0.state();
         if std::mem::replace(&mut state.paused, paused) != paused {
+            if paused && let Some(connection) = &mut state.connection {
+                connection.withdraw(|_| true);
+                connection.choose_reader(None);
+            }
             drop(state);
             self.0.wake();
         }
@@ -213,20 +229,73 @@ impl ReconnectingClient {
     pub fn reconnect(&self, why: &str) {
         let mut state = self.0.state();
         state.checks_required += 1;
-        let generation = state.generation;
-        self.0.on_disconnect(&mut state, generation, why);
+        self.0.on_disconnect(&mut state, why);
     }
 
     /// Sends a request and waits for its reply, without a time limit if `until` is `None`.
     ///
     /// # Errors
     /// The server's; `TimedOut`, after which the request may still be executed; the client was closed.
-    pub fn call(&self, command: Command, data: &[u8], until: Option<Instant>) -> io::Result<Vec<u8>> {
+    pub fn call(
+        &self,
+        command: Command,
+        data: Option<Payload>,
+        until: Option<Instant>,
+    ) -> io::Result<Vec<u8>> {
         loop {
-            if let Some(reply) = self.0.attempt(command, data, until)? {
+            if let Some(reply) = self.0.attempt(command, data.clone(), until)? {
                 return reply.map_err(failed);
             }
         }
+    }
+
+    /// Sends tagged requests once, without waiting. `inbox` gets one entry for each.
+    pub fn submit(&self, inbox: &Arc<Inbox>, batch: Vec<(usize, Command, Option<Payload>)>) {
+        let mut state = self.0.state();
+        let Some(connection) = state.usable_connection() else {
+            return inbox.replies().extend(batch.iter().map(|(tag, ..)| (*tag, None)));
+        };
+        let stalls_at = self.0.stalls_at();
+        connection.choose_reader(Some(inbox));
+        for (tag, command, data) in batch {
+            connection.push(command, data, Recipient::Inbox(inbox.clone(), tag), stalls_at);
+        }
+        self.0.advance(&mut state, Connection::send);
+    }
+
+    /// Waits for an entry in `inbox`, for `wake_event` or for the timeout; may return earlier. Returns whether it has read
+    /// the event.
+    pub fn await_replies(
+        &self,
+        inbox: &Arc<Inbox>,
+        wake_event: &EventFd,
+        timeout: Option<Duration>,
+    ) -> io::Result<bool> {
+        if !inbox.replies().is_empty() {
+            return Ok(false);
+        }
+        let stream = match &self.0.state().connection {
+            Some(connection) if connection.is_read_by(inbox) => Some(connection.stream.clone()),
+            _ => None,
+        };
+        let socket = stream.as_ref().map(|stream| stream.poll_fd(PollFlags::POLLIN));
+        let mut fds: Vec<_> = [wake_event, &inbox.event]
+            .map(readable)
+            .into_iter()
+            .chain(socket)
+            .collect();
+        wait_for(&mut fds, timeout)?;
+        if is_ready(&fds[1]) {
+            inbox.event.read()?;
+        }
+        if fds.get(2).is_some_and(is_ready) {
+            self.0
+                .advance(&mut self.0.state(), |connection| connection.receive(Some(inbox)));
+        }
+        if is_ready(&fds[0]) {
+            return wake_event.read().map(|_| true);
+        }
+        Ok(false)
     }
 
     /// A requester with the deadline `until`.
@@ -240,13 +309,13 @@ pub struct WithDeadline<'a>(&'a ReconnectingClient, Instant);
 
 impl Requester for ReconnectingClient {
     fn request(&self, command: Command, data: &[u8]) -> io::Result<Vec<u8>> {
-        self.call(command, data, None)
+        self.call(command, Some(data.to_vec().into()), None)
     }
 }
 
 impl Requester for WithDeadline<'_> {
     fn request(&self, command: Command, data: &[u8]) -> io::Result<Vec<u8>> {
-        self.0.call(command, data, Some(self.1))
+        self.0.call(command, Some(data.to_vec().into()), Some(self.1))
     }
 }
 
@@ -261,13 +330,13 @@ impl Shared {
         self.state.lock().expect("no holder of this lock panics")
     }
 
-    fn replied(&self, cookie: u64) -> &Condvar {
-        &self.replied[cookie as usize % REPLY_SIGNALS]
+    /// The time at which a request that begins now is reported as stalled.
+    fn stalls_at(&self) -> Option<Instant> {
+        self.export.is_served().then(|| Instant::now() + STALL_TIMEOUT)
     }
 
     /// Wakes all waiting threads.
     fn wake(&self) {
-        self.replied.iter().for_each(Condvar::notify_all);
         self.changed.notify_all();
         if let Err(error) = self.wake_event.write(1) {
             warn!(%error, "the NBD client's thread cannot be woken");
@@ -294,30 +363,35 @@ impl Shared {
         Ok(waited.expect("no holder of this lock panics").0)
     }
 
-    /// Checks that the connection of this generation may still be used.
-    fn check_usable(&self, generation: u64, until: Option<Instant>) -> io::Result<()> {
-        let state = self.state();
-        if state.closed {
-            return Err(closed_error());
+    /// Sends or receives on the connection, if there is one. Then updates the status and what the thread waits for.
+    fn advance(&self, state: &mut State, step: impl FnOnce(&mut Connection) -> io::Result<()>) {
+        let Some(connection) = &mut state.connection else {
+            return;
+        };
+        if let Err(error) = step(connection) {
+            return self.on_disconnect(state, &error.to_string());
         }
-        if state.generation != generation {
-            return Err(ErrorKind::ConnectionReset.into());
+        let events = connection.thread_events();
+        if state
+            .thread_events
+            .take_if(|awaited| *awaited != events)
+            .is_some()
+        {
+            self.wake();
         }
-        match until {
-            Some(until) if Instant::now() >= until => Err(timed_out()),
-            _ => Ok(()),
-        }
+        let error = match connection.is_stalled() {
+            true => "is on storage that does not answer".to_owned(),
+            false => String::new(),
+        };
+        state.set_status(ConnectionStatus { fd_request: 0, error });
     }
 
-    /// The connection of this generation is lost; callers waiting for it send their requests again on the next one.
-    fn on_disconnect(&self, state: &mut State, generation: u64, why: &str) {
-        if state.generation != generation || state.connection.take().is_none() {
+    /// The connection is lost; callers waiting for it send their requests again on the next one.
+    fn on_disconnect(&self, state: &mut State, why: &str) {
+        if state.connection.take().is_none() {
             return;
         }
         state.generation += 1;
-        state.pending.clear();
-        state.stalled = 0;
-        state.sending = None;
         if !state.closed {
             log_guest_error(|| format!("{}: the connection is lost: {why}", self.export));
         }
@@ -326,133 +400,104 @@ impl Shared {
         self.wake();
     }
 
-    /// Sends the request once. `None`: the connection was lost before the reply.
-    fn attempt(&self, command: Command, data: &[u8], until: Option<Instant>) -> io::Result<Option<Reply>> {
+    /// Sends the request once. `None`: the connection was lost before the reply, or the VM was paused before it was sent.
+    fn attempt(
+        &self,
+        command: Command,
+        data: Option<Payload>,
+        until: Option<Instant>,
+    ) -> io::Result<Option<Reply>> {
+        let (caller, reply) = sync_channel(1);
         let mut state = self.state();
-        let stream = loop {
-            match &state.connection {
-                Some(stream) if state.sending.is_none() && !state.closed && !state.paused => {
-                    break stream.clone();
-                }
-                _ => state = Self::wait(&self.changed, state, until)?,
+        let cookie = loop {
+            if let Some(connection) = state.usable_connection() {
+                let stalls_at = self.stalls_at().filter(|_| until.is_none());
+                connection.choose_reader(None);
+                break connection.push(command, data, Recipient::Caller(caller), stalls_at);
             }
+            state = Self::wait(&self.changed, state, until)?;
         };
         let generation = state.generation;
-        let cookie = state.pending.begin(command.reads());
-        state.sending = Some(generation);
+        self.advance(&mut state, Connection::send);
         drop(state);
-        let sent = stream.send(&command.encode(cookie), data, || {
-            self.check_usable(generation, until)
-        });
+        let Some(until) = until else {
+            return reply.recv().map_err(io::Error::other);
+        };
+        if let Ok(reply) = reply.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            return Ok(reply);
+        }
+        // Nothing more of it is sent, but its reply may still arrive.
         let mut state = self.state();
-        if state.sending == Some(generation) {
-            state.sending = None;
-            self.changed.notify_all();
+        if state.generation == generation
+            && let Some(connection) = &mut state.connection
+        {
+            connection.withdraw(|unsent| unsent == cookie);
+            if connection.partly_sent() == Some(cookie) {
+                self.on_disconnect(&mut state, &timed_out().to_string());
+            }
         }
-        if let Err(error) = sent {
-            // The server may have received a part of it.
-            self.on_disconnect(&mut state, generation, &error.to_string());
-        }
-        let stalls_at = (self.export.is_served() && until.is_none()).then(|| Instant::now() + STALL_TIMEOUT);
-        let mut is_stalled = false;
-        loop {
-            if state.generation != generation {
-                return Ok(None);
-            }
-            if let Some(reply) = state.pending.take(cookie) {
-                if is_stalled {
-                    state.end_stall();
-                }
-                return Ok(Some(reply));
-            }
-            if let Some(stalls_at) = stalls_at.filter(|_| !is_stalled && !state.closed) {
-                let left = stalls_at.saturating_duration_since(Instant::now());
-                if !left.is_zero() {
-                    let waited = self.replied(cookie).wait_timeout(state, left);
-                    state = waited.expect("no holder of this lock panics").0;
-                    continue;
-                }
-                is_stalled = true;
-                state.begin_stall();
-            }
-            // The caller gives up; the reply may still arrive.
-            if state.closed || until.is_some_and(|until| Instant::now() >= until) {
-                state.pending.abandon(cookie);
-            }
-            state = Self::wait(self.replied(cookie), state, until)?;
-        }
+        Err(timed_out())
     }
 
     /// The main loop of the thread.
-    fn run(&self, first: Arc<Stream>) {
+    fn run(&self) {
         sandbox::apply_seccomp(Thread::Export);
-        let (mut next, mut backoff) = (Some((first, 0)), RECONNECT_BACKOFF.0);
-        while let Some((stream, generation)) = next {
+        let mut backoff = RECONNECT_BACKOFF.0;
+        loop {
             let began = Instant::now();
-            let why = self.read_replies(&stream, generation);
-            self.on_disconnect(&mut self.state(), generation, &why);
-            if self.state().closed {
-                // A courtesy: closing the connection without it also works.
-                let _ = stream.send(&Command::Disconnect.encode(0), &[], || Err(closed_error()));
-                return;
+            if let Err(error) = self.serve_connection() {
+                self.on_disconnect(&mut self.state(), &error.to_string());
             }
-            drop(stream);
             if began.elapsed() > RECONNECT_BACKOFF.1 {
                 backoff = RECONNECT_BACKOFF.0;
             }
-            next = self.connect(&mut backoff);
-        }
-    }
-
-    /// Reads until the connection is unusable; returns the reason.
-    fn read_replies(&self, stream: &Stream, generation: u64) -> String {
-        let mut replies = Replies::default();
-        loop {
-            let bytes = match stream.receive(replies.buffer(), Some(&self.wake_event), || {
-                self.on_wake(stream, generation)
-            }) {
-                Ok(bytes) => bytes,
-                Err(error) => return error.to_string(),
-            };
-            let mut state = self.state();
-            if state.generation != generation {
-                return String::new();
-            }
-            let completed = replies.received(bytes, &mut state.pending);
-            drop(state);
-            match completed {
-                Ok(Some(cookie)) => self.replied(cookie).notify_all(),
-                Ok(None) => {}
-                Err(ProtocolError(what)) => return format!("its server {what}"),
+            if !self.connect(&mut backoff) {
+                return;
             }
         }
     }
 
-    /// The thread was woken, or has read all there is.
-    fn on_wake(&self, stream: &Stream, generation: u64) -> io::Result<()> {
-        // The reason is checked below, even if there was no event.
-        let _ = self.wake_event.read();
-        let until = Instant::now() + SEND_DRAIN_TIMEOUT;
-        loop {
-            self.check_usable(generation, None)?;
-            let state = self.state();
-            let on_its_way = || state.sending == Some(generation) || stream.unacknowledged() > 0;
-            if !state.paused || !on_its_way() {
-                return Ok(());
-            }
-            if Instant::now() >= until {
+    /// Sends and receives until the connection is lost. An error is the reason to close it.
+    fn serve_connection(&self) -> io::Result<()> {
+        let (mut state, mut draining_since) = (self.state(), None);
+        while let Some(connection) = &state.connection {
+            let (stream, events) = (connection.stream.clone(), connection.thread_events());
+            let drains = state.paused && (connection.partly_sent().is_some() || stream.unacknowledged() > 0);
+            draining_since = drains.then(|| draining_since.unwrap_or_else(Instant::now));
+            if draining_since.is_some_and(|since| since.elapsed() >= SEND_DRAIN_TIMEOUT) {
                 return Err(io::Error::other(
                     "the VM is paused, and the NBD server does not accept the pending requests",
                 ));
             }
-            let waited = self.changed.wait_timeout(state, SEND_DRAIN_INTERVAL);
-            drop(waited.expect("no holder of this lock panics"));
+            state.thread_events = Some(events);
+            drop(state);
+            let mut fds = [stream.poll_fd(events), readable(&self.wake_event)];
+            let timeout = if drains {
+                SEND_DRAIN_INTERVAL
+            } else {
+                STALL_CHECK_INTERVAL
+            };
+            let is_woken = wait_for(&mut fds, Some(timeout))?;
+            if is_ready(&fds[1]) {
+                self.wake_event.read()?;
+            }
+            state = self.state();
+            state.thread_events = None;
+            self.advance(&mut state, |connection| {
+                if !is_woken {
+                    // The queue that reads may be held up, and its unread replies would look like a stall.
+                    connection.choose_reader(None);
+                }
+                connection.receive(None)?;
+                connection.send()
+            });
         }
+        Ok(())
     }
 
-    /// Makes the next connection as soon as possible; `None` when the client is closed. If connections are lost
+    /// Makes the next connection as soon as possible; false when the client is closed. If connections are lost
     /// immediately, the interval grows.
-    fn connect(&self, backoff: &mut Duration) -> Option<(Arc<Stream>, u64)> {
+    fn connect(&self, backoff: &mut Duration) -> bool {
         loop {
             let state = self.state();
             let waited = self
@@ -460,7 +505,7 @@ impl Shared {
                 .wait_timeout_while(state, *backoff, |state| !state.closed);
             let mut state = waited.expect("no holder of this lock panics").0;
             if state.closed {
-                return None;
+                return false;
             }
             if state.paused {
                 let waited = self
@@ -477,9 +522,9 @@ impl Shared {
             state.set_status(ConnectionStatus { fd_request, error });
             drop(state);
             match self.open_checked() {
-                Ok(next) => {
+                Ok(()) => {
                     info!(export = %self.export, "reconnected to the NBD server");
-                    return Some(next);
+                    return true;
                 }
                 Err(error) => {
                     let mut state = self.state();
@@ -492,7 +537,7 @@ impl Shared {
         }
     }
 
-    fn open_checked(&self) -> Result<(Arc<Stream>, u64), String> {
+    fn open_checked(&self) -> Result<(), String> {
         let socket = sandbox::nbd_connection(&self.export, || !self.state().closed);
         let stream = socket
             .and_then(Stream::new)
@@ -504,12 +549,11 @@ impl Shared {
             self.connect_check.check(&export_info, &sync_client)?;
             let mut state = self.state();
             if state.checks_required == checks_required {
-                let stream = Arc::new(stream);
-                state.connection = Some(stream.clone());
+                state.connection = (!state.closed).then(|| Connection::new(stream));
                 state.generation += 1;
                 state.set_status(ConnectionStatus::default());
                 self.changed.notify_all();
-                return Ok((stream, state.generation));
+                return Ok(());
             }
         }
     }

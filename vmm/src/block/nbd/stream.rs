@@ -5,27 +5,25 @@
 
 use std::cell::{Cell, RefCell};
 use std::fs::File;
-use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read, Write};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use drover_migration::transport::unacknowledged;
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::poll::{PollFd, PollFlags, ppoll};
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{
     KeepAlive, Linger, TcpKeepCount, TcpKeepIdle, TcpKeepInterval, TcpNoDelay, TcpUserTimeout,
 };
 use rustix::fs::{OFlags, fcntl_setfl};
 use tracing::debug;
-use vmm_sys_util::eventfd::EventFd;
 
 use super::handshake::{ExportInfo, Handshake, Step};
 use super::pending::{PendingRequests, ProtocolError, Replies, failed};
 use super::wire::Command;
-use crate::sys::fd;
 
 /// Interval at which a waiting thread checks whether it should continue.
-const POLL_INTERVAL_MS: u16 = 100;
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Keepalive of a server's host: seconds until the first probe, between two probes, and the number of probes.
 const KEEPALIVE: (u32, u32, u32) = (5, 5, 3);
 /// Time limit for the acknowledgement of sent data, ms. It is shorter than a lease: data still in flight from a host
@@ -43,6 +41,26 @@ pub trait Requester {
     /// # Errors
     /// The server's, or `TimedOut`.
     fn request(&self, command: Command, data: &[u8]) -> io::Result<Vec<u8>>;
+}
+
+/// Waits for one of `fds`, a signal or the timeout. Returns whether one of `fds` is ready.
+pub fn wait_for(fds: &mut [PollFd<'_>], timeout: Option<Duration>) -> io::Result<bool> {
+    match ppoll(fds, timeout.map(Into::into), None) {
+        Err(nix::errno::Errno::EINTR) => Ok(false),
+        ready => Ok(ready? > 0),
+    }
+}
+
+/// The bytes that a read or write has moved; 0 if the socket was not ready.
+fn moved_bytes(result: io::Result<usize>) -> io::Result<usize> {
+    match result {
+        Ok(0) => Err(io::Error::new(
+            ErrorKind::UnexpectedEof,
+            "its server closed the connection",
+        )),
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => Ok(0),
+        result => result,
+    }
 }
 
 impl Stream {
@@ -77,23 +95,19 @@ impl Stream {
         unacknowledged(self.0.as_fd()).unwrap_or(0)
     }
 
-    /// Waits for the socket, and for `wake_event` if there is one; without it at most for the polling interval.
-    fn wait(&self, events: PollFlags, wake_event: Option<&EventFd>) -> io::Result<()> {
-        let (socket, timeout) = (
-            PollFd::new(self.0.as_fd(), events),
-            PollTimeout::from(POLL_INTERVAL_MS),
-        );
-        let woken = match wake_event {
-            None => poll(&mut [socket], timeout),
-            Some(wake_event) => {
-                let wake_event = PollFd::new(fd::borrow(wake_event), PollFlags::POLLIN);
-                poll(&mut [socket, wake_event], PollTimeout::NONE)
-            }
-        };
-        match woken {
-            Ok(_) | Err(nix::errno::Errno::EINTR) => Ok(()),
-            Err(error) => Err(error.into()),
-        }
+    /// The socket, for [`wait_for`].
+    pub fn poll_fd(&self, events: PollFlags) -> PollFd<'_> {
+        PollFd::new(self.0.as_fd(), events)
+    }
+
+    /// Sends what the socket accepts at once, and returns the number of bytes.
+    pub fn try_send(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
+        moved_bytes((&self.0).write_vectored(parts))
+    }
+
+    /// Reads what has arrived, and returns the number of bytes. `UnexpectedEof`: the server has closed the connection.
+    pub fn try_receive(&self, parts: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
+        moved_bytes((&self.0).read_vectored(parts))
     }
 
     /// Sends a whole request, as long as `check` succeeds.
@@ -106,47 +120,25 @@ impl Stream {
         let mut left = &mut parts[..];
         IoSlice::advance_slices(&mut left, 0);
         while !left.is_empty() {
-            match (&self.0).write_vectored(left) {
-                Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(sent) => IoSlice::advance_slices(&mut left, sent),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    check()?;
-                    self.wait(PollFlags::POLLOUT, None)?;
-                }
-                Err(error) => return Err(error),
+            let sent = self.try_send(left)?;
+            IoSlice::advance_slices(&mut left, sent);
+            if sent == 0 {
+                check()?;
+                wait_for(&mut [self.poll_fd(PollFlags::POLLOUT)], Some(POLL_INTERVAL))?;
             }
         }
         Ok(())
     }
 
-    /// Reads at least one byte, as long as `check` succeeds, which is called whenever `wake_event` is written;
-    /// without one, at every polling interval.
-    ///
-    /// # Errors
-    /// The kernel's, or that of `check`; `UnexpectedEof`: the server has closed the connection.
-    pub fn receive(
-        &self,
-        buffer: &mut [u8],
-        wake_event: Option<&EventFd>,
-        check: impl Fn() -> io::Result<()>,
-    ) -> io::Result<usize> {
+    /// Reads at least one byte, as long as `check` succeeds.
+    fn receive(&self, buffer: &mut [u8], check: impl Fn() -> io::Result<()>) -> io::Result<usize> {
         loop {
-            match (&self.0).read(buffer) {
-                Ok(0) => {
-                    return Err(io::Error::new(
-                        ErrorKind::UnexpectedEof,
-                        "its server closed the connection",
-                    ));
-                }
-                Ok(bytes) => return Ok(bytes),
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    check()?;
-                    self.wait(PollFlags::POLLIN, wake_event)?;
-                }
-                Err(error) => return Err(error),
+            let bytes = self.try_receive(&mut [IoSliceMut::new(buffer)])?;
+            if bytes > 0 {
+                return Ok(bytes);
             }
+            check()?;
+            wait_for(&mut [self.poll_fd(PollFlags::POLLIN)], Some(POLL_INTERVAL))?;
         }
     }
 }
@@ -196,9 +188,7 @@ impl<'a> SyncClient<'a> {
             let mut bytes = vec![0; handshake.needs()];
             let mut got = 0;
             while got < bytes.len() {
-                let more = self
-                    .stream
-                    .receive(&mut bytes[got..], None, || self.check_deadline());
+                let more = self.stream.receive(&mut bytes[got..], || self.check_deadline());
                 got += more.map_err(failed)?;
             }
             match handshake.advance(&bytes)? {
@@ -221,9 +211,7 @@ impl Requester for SyncClient<'_> {
         self.stream
             .send(&command.encode(cookie), data, || self.check_deadline())?;
         loop {
-            let bytes = self
-                .stream
-                .receive(replies.buffer(), None, || self.check_deadline())?;
+            let bytes = self.stream.receive(replies.buffer(), || self.check_deadline())?;
             let took = replies.received(bytes, pending);
             took.map_err(|ProtocolError(what)| io::Error::other(format!("its server {what}")))?;
             if let Some(answer) = pending.take(cookie) {

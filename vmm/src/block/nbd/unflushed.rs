@@ -9,6 +9,8 @@
 
 use std::collections::VecDeque;
 
+use super::wire::Payload;
+
 /// Above this, a writer flushes first, bytes.
 const KEPT_BYTES_MAX: usize = 8 << 20;
 /// Memory of a change besides its data, bytes.
@@ -18,7 +20,7 @@ const CHANGE_OVERHEAD_BYTES: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     /// Data.
-    Data(Vec<u8>),
+    Data(Payload),
     /// This number of zeroes.
     Zeroes(u32),
 }
@@ -121,7 +123,7 @@ mod tests {
     fn a_flush_covers_changes_answered_before_it_began() {
         let mut unflushed = UnflushedWrites::default();
         let [first, second, third, refused] =
-            [1, 2, 3, 4].map(|at| unflushed.begin(at, Content::Data(vec![0; 512])));
+            [1, 2, 3, 4].map(|at| unflushed.begin(at, Content::Data(vec![0; 512].into())));
         unflushed.on_reply(second, true);
         unflushed.on_reply(refused, false);
         let mark = unflushed.begin_flush();
@@ -138,7 +140,7 @@ mod tests {
     fn many_writes_require_a_flush() {
         let mut unflushed = UnflushedWrites::default();
         while !unflushed.is_full() {
-            let number = unflushed.begin(0, Content::Data(vec![0; 1 << 20]));
+            let number = unflushed.begin(0, Content::Data(vec![0; 1 << 20].into()));
             unflushed.on_reply(number, true);
         }
         assert_eq!(kept(&unflushed).len(), 8);

@@ -3,6 +3,8 @@
 //! Source: the protocol's document, `doc/proto.md` of the NetworkBlockDevice project; names are those of the document
 //! without `NBD_`.
 
+use std::sync::Arc;
+
 pub use drover_proto::nbd::handshake::{
     CAN_FLUSH, CAN_MULTI_CONN, CAN_READ_ONLY, CAN_TRIM, CAN_WRITE_ZEROES, take,
 };
@@ -22,6 +24,9 @@ const NO_HOLE: u16 = 1 << 1;
 
 /// Error of a reply: the server is shutting down, and the request was not executed.
 pub const SHUTTING_DOWN: u32 = 108;
+
+/// The data of a request, shared by the connection and the unflushed writes.
+pub type Payload = Arc<Vec<u8>>;
 
 /// A request. Offsets and lengths are bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -293,8 +293,14 @@ impl WriteOwnership {
     }
 
     fn replay_writes(&self, connection: &dyn Requester) -> io::Result<()> {
-        for (at, content) in self.unflushed().all() {
-            match content {
+        // A queue's thread takes the lock too, and must not wait for the server.
+        let changes: Vec<_> = self
+            .unflushed()
+            .all()
+            .map(|(at, content)| (at, content.clone()))
+            .collect();
+        for (at, content) in changes {
+            match &content {
                 Content::Data(data) => {
                     let len = u32::try_from(data.len()).expect("a request's data is bounded");
                     connection.request(Command::Write { at, len }, data)?;
