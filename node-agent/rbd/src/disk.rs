@@ -13,12 +13,34 @@ use crate::client::{Holes, Image, Transfer};
 use crate::fencing::{self, Token};
 
 const NOT_POISONED: &str = "a panic ends the process";
-/// Most transfers in flight, of up to 1 MiB each. A VMM sends at most 16 for its guest.
-const TRANSFERS_MAX: usize = 32;
+/// No transfer starts while this much is in flight.
+const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
+/// A shorter transfer counts as this long. That allows 512 in flight; librados blocks at 1024 requests.
+const TRANSFER_BYTES_MIN: usize = 64 << 10;
 /// Polling interval for the end of all transfers. A VMM normally has none in flight when the owner changes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(1);
 /// How much is written between two checks whether the pool is full, bytes.
 const SPACE_CHECK_BYTES: u64 = 64 << 20;
+
+/// Counts a transfer as in flight until it is dropped.
+struct InFlight {
+    total: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+impl InFlight {
+    fn new(total: Arc<AtomicUsize>, transfer: &Transfer) -> Self {
+        let bytes = transfer.data.len().max(TRANSFER_BYTES_MIN);
+        total.fetch_add(bytes, Ordering::SeqCst);
+        Self { total, bytes }
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::SeqCst);
+    }
+}
 
 /// An open image.
 pub struct Disk<'a> {
@@ -26,8 +48,7 @@ pub struct Disk<'a> {
     name: &'a str,
     /// Whether this process has the image's lock. Requests hold it for reading, so none runs while the owner changes.
     owned: RwLock<bool>,
-    /// Each transfer in flight holds a clone.
-    transfers: Arc<()>,
+    in_flight_bytes: Arc<AtomicUsize>,
     /// A size that the image has at least. Asking librbd may wait for Ceph.
     known_bytes: AtomicU64,
     /// How much may be written before the next check whether the pool is full.
@@ -45,7 +66,7 @@ impl<'a> Disk<'a> {
             image,
             name,
             owned: RwLock::default(),
-            transfers: Arc::default(),
+            in_flight_bytes: Arc::default(),
             known_bytes: AtomicU64::default(),
             allowed_bytes: SPACE_CHECK_BYTES.into(),
             holes: Holes::default(),
@@ -83,7 +104,7 @@ impl<'a> Disk<'a> {
     /// Waits until no request is in progress, and keeps further ones out.
     fn exclusive(&self) -> RwLockWriteGuard<'_, bool> {
         let owned = self.urgently(|| self.owned.write().expect(NOT_POISONED));
-        while Arc::strong_count(&self.transfers) > 1 {
+        while self.in_flight_bytes.load(Ordering::SeqCst) > 0 {
             sleep(DRAIN_INTERVAL);
         }
         owned
@@ -97,10 +118,10 @@ impl<'a> Disk<'a> {
     ) -> io::Result<Option<Transfer>> {
         let fits = transfer.at + transfer.data.len() as u64 <= self.known_bytes.load(Ordering::Relaxed)
             && !transfer.data.is_empty()
-            && Arc::strong_count(&self.transfers) <= TRANSFERS_MAX;
+            && self.in_flight_bytes.load(Ordering::SeqCst) < IN_FLIGHT_BYTES_MAX;
         match self.owned.try_read() {
             Ok(owned) if fits && (!transfer.is_write || *owned && self.allow(transfer.data.len())) => {
-                let in_flight = self.transfers.clone();
+                let in_flight = InFlight::new(self.in_flight_bytes.clone(), &transfer);
                 let done = move |result| {
                     done(result);
                     drop(in_flight);

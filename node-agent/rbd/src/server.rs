@@ -10,7 +10,7 @@
 //! The process ends with its connection, and at any doubt about its lock, without a reply. Then the VMM connects again, and its
 //! token decides whether the next process fences this one or the run ends.
 
-use std::io::{self, BufReader, Read, Write};
+use std::io::{self, BufReader, IoSlice, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -160,9 +160,17 @@ struct Replies {
 
 impl Replies {
     fn send(&self, cookie: [u8; 8], errno: i32, data: &[u8]) -> io::Result<()> {
-        let message = [&REPLY.to_be_bytes(), &errno.to_be_bytes(), &cookie[..], data].concat();
+        let head = [REPLY.to_be_bytes(), errno.to_be_bytes()];
+        let mut parts = [head.as_flattened(), &cookie, data].map(IoSlice::new);
+        let mut left = &mut parts[..];
         let _sending = self.sending.lock().expect("no holder of this lock panics");
-        (&self.stream).write_all(&message)
+        while !left.is_empty() {
+            match (&self.stream).write_vectored(left) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                sent => IoSlice::advance_slices(&mut left, sent?),
+            }
+        }
+        Ok(())
     }
 
     fn send_result(
@@ -229,6 +237,10 @@ impl Server<'_> {
     fn read_requests(&self, work: &SyncSender<Request>, control: &SyncSender<Request>) -> io::Result<()> {
         let mut from = BufReader::with_capacity(READ_BUFFER_BYTES, &self.replies.stream);
         loop {
+            if from.buffer().is_empty() {
+                // A thread that waits in `read` is also woken whenever the VMM takes a reply from the socket.
+                await_socket(&self.replies.stream, PollFlags::POLLIN);
+            }
             let mut request = match Request::read(&mut from) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 request => request?,
@@ -318,11 +330,16 @@ impl Server<'_> {
     }
 }
 
+/// Waits for one of `events`, or until the connection is closed.
+fn await_socket(stream: &UnixStream, events: PollFlags) {
+    let mut socket = [PollFd::new(stream.as_fd(), events)];
+    while poll(&mut socket, PollTimeout::NONE) == Err(Errno::EINTR) {}
+}
+
 /// Ends the process soon after the connection is closed, even if it waits for Ceph.
 #[allow(unsafe_code)]
 fn exit_after_hangup(stream: &UnixStream, removing: &Mutex<()>) {
-    let mut socket = [PollFd::new(stream.as_fd(), PollFlags::empty())];
-    while poll(&mut socket, PollTimeout::NONE) == Err(Errno::EINTR) {}
+    await_socket(stream, PollFlags::empty());
     thread::sleep(EXIT_TIMEOUT);
     // An interrupted removal would leave data behind. Its requests have a time limit.
     let _removing = removing.lock();
