@@ -23,6 +23,7 @@ pub mod rate_limiter;
 pub mod report;
 pub mod scatter;
 pub mod spare;
+pub mod timed;
 
 /// Bytes of a page.
 pub const PAGE_SIZE: u64 = 4096;

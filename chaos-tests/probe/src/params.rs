@@ -9,6 +9,7 @@ use crate::frames::{FRAME_MAX, FRAME_MIN};
 use crate::load::{DEPTH_MAX, DiskBench};
 use crate::page::Content;
 use crate::pattern::Pattern;
+use crate::timed::{MS_MAX, QUEUES_MAX, REQUEST_BLOCKS_MAX, Timed};
 use crate::{CPUS_MAX, PAGE_SIZE};
 
 /// Slowest and fastest timer: below, a console line could miss its second; above, KVM slows the timer down itself.
@@ -93,6 +94,8 @@ pub struct Params {
     pub vsock: bool,
     /// The load on a disk, instead of a journal.
     pub disk_bench: Option<DiskBench>,
+    /// The load that is measured on a disk before the guest is up.
+    pub disk_timed: Option<Timed>,
     /// The load on a NIC, instead of answering pings.
     pub net_bench: Option<NetBench>,
     /// How to end, and after how many seconds.
@@ -154,7 +157,7 @@ impl fmt::Display for BadParam<'_> {
         write!(f, "probe bad parameter \"{}\": ", self.word)?;
         match self.why {
             Why::Unknown => f.write_str(
-                "unknown name, known are own, hot, rate, pattern, content, cpus, hz, disk, depth, writes, net, ip, frame, balloon, vsock, spare, fault, fault_after",
+                "unknown name, known are own, hot, rate, pattern, content, cpus, hz, disk, depth, writes, queues, blocks, flush, ms, net, ip, frame, balloon, vsock, spare, fault, fault_after",
             ),
             Why::NotOneOf(words) => write!(f, "must be one of {words}"),
             Why::OutOfRange { low, high } => write!(f, "must be a number from {low} to {high}"),
@@ -199,6 +202,7 @@ impl Params {
             virtio_console: false,
             vsock: false,
             disk_bench: None,
+            disk_timed: None,
             net_bench: None,
             fault: None,
         };
@@ -225,11 +229,16 @@ impl Params {
                 "spare" => params.spare_written = spare(value).map_err(bad)?,
                 "disk" => {
                     bench.disk = value == "bench";
+                    bench.timed = value == "timed";
                     params.scatter = value == "scatter";
                     (params.disk, params.hot_plug) = journal(value).map_err(bad)?;
                 }
                 "depth" => bench.depth = Some((word, number32(value, 1, DEPTH_MAX).map_err(bad)?)),
                 "writes" => bench.writes = Some((word, number32(value, 0, 100).map_err(bad)?)),
+                "queues" => bench.queues = Some((word, number32(value, 1, QUEUES_MAX).map_err(bad)?)),
+                "blocks" => bench.blocks = Some((word, number32(value, 1, REQUEST_BLOCKS_MAX).map_err(bad)?)),
+                "flush" => bench.flush = Some((word, number32(value, 0, 1).map_err(bad)?)),
+                "ms" => bench.ms = Some((word, number32(value, 1, MS_MAX).map_err(bad)?)),
                 "net" => {
                     bench.sink = match value {
                         "flood" => Some(false),
@@ -285,7 +294,7 @@ impl Params {
             }
             (None, None) => None,
         };
-        (params.disk_bench, params.net_bench) = bench.finish()?;
+        bench.finish(&mut params)?;
         params.check_cpus(hot_word.map_or("hot", |(word, _)| word))?;
         Ok(params)
     }
@@ -307,12 +316,17 @@ struct Bench<'a> {
     disk: bool,
     depth: Option<(&'a str, u32)>,
     writes: Option<(&'a str, u32)>,
+    timed: bool,
+    queues: Option<(&'a str, u32)>,
+    blocks: Option<(&'a str, u32)>,
+    flush: Option<(&'a str, u32)>,
+    ms: Option<(&'a str, u32)>,
     sink: Option<bool>,
     frame: Option<(&'a str, u32)>,
 }
 
 impl<'a> Bench<'a> {
-    fn finish(self) -> Result<(Option<DiskBench>, Option<NetBench>), BadParam<'a>> {
+    fn finish(self, params: &mut Params) -> Result<(), BadParam<'a>> {
         let alone = |given: Option<(&'a str, u32)>, with| match given {
             Some((word, _)) => Err(BadParam {
                 word,
@@ -320,23 +334,36 @@ impl<'a> Bench<'a> {
             }),
             None => Ok(()),
         };
-        if !self.disk {
-            alone(self.depth, "disk=bench")?;
-            alone(self.writes, "disk=bench")?;
+        if !self.disk && !self.timed {
+            alone(self.depth.or(self.writes), "disk=bench or timed")?;
+        }
+        if !self.timed {
+            alone(
+                self.queues.or(self.blocks).or(self.flush).or(self.ms),
+                "disk=timed",
+            )?;
         }
         if self.sink != Some(false) {
             alone(self.frame, "net=flood")?;
         }
         let value = |given: Option<(&str, u32)>, otherwise| given.map_or(otherwise, |(_, value)| value);
-        let disk = self.disk.then(|| DiskBench {
+        params.disk_bench = self.disk.then(|| DiskBench {
             depth: value(self.depth, DEPTH_DEFAULT),
             writes_percent: value(self.writes, 0),
         });
-        let net = self.sink.map(|sink| NetBench {
+        params.disk_timed = self.timed.then(|| Timed {
+            queues: value(self.queues, 1),
+            depth: value(self.depth, DEPTH_DEFAULT),
+            blocks: value(self.blocks, 1),
+            writes_percent: value(self.writes, 0),
+            flush: value(self.flush, 0) == 1,
+            ms: value(self.ms, 1000),
+        });
+        params.net_bench = self.sink.map(|sink| NetBench {
             sink,
             frame_bytes: value(self.frame, FRAME_MAX as u32),
         });
-        Ok((disk, net))
+        Ok(())
     }
 }
 
@@ -400,10 +427,10 @@ fn content(text: &str) -> Result<Content, Why> {
 /// Whether the disk gets a journal or scattered writes, and whether it may come and go.
 fn journal(text: &str) -> Result<(bool, bool), Why> {
     match text {
-        "none" | "bench" => Ok((false, false)),
+        "none" | "bench" | "timed" => Ok((false, false)),
         "journal" | "scatter" => Ok((true, false)),
         "hot-plug" => Ok((true, true)),
-        _ => Err(Why::NotOneOf("none, journal, hot-plug, bench, scatter")),
+        _ => Err(Why::NotOneOf("none, journal, hot-plug, bench, scatter, timed")),
     }
 }
 
@@ -502,6 +529,7 @@ mod tests {
             virtio_console: false,
             vsock: true,
             disk_bench: None,
+            disk_timed: None,
             net_bench: None,
             fault: Some((Fault::Triple, 3)),
         };
@@ -542,6 +570,9 @@ mod tests {
             ("disk=bench writes=101", "writes=101", "from 0 to 100"),
             ("disk=journal depth=2", "depth=2", "goes with disk=bench"),
             ("writes=2", "writes=2", "goes with disk=bench"),
+            ("disk=timed queues=5", "queues=5", "from 1 to 4"),
+            ("disk=timed blocks=257", "blocks=257", "from 1 to 256"),
+            ("disk=bench flush=1", "flush=1", "goes with disk=timed"),
             ("net=sink frame=60", "frame=60", "goes with net=flood"),
             ("net=flood frame=59", "frame=59", "from 60 to 1514"),
             ("net=flood ip=10.0.0.2", "ip=10.0.0.2", "need each other"),
@@ -583,6 +614,12 @@ mod tests {
         assert_eq!(params.disk_bench.map(|bench| bench.writes_percent), Some(30));
         assert!(params.net_bench.is_some_and(|bench| bench.sink));
         assert_eq!(Params::parse("disk=bench disk=none").unwrap().disk_bench, None);
+    }
+
+    #[test]
+    fn a_timed_load_is_displayed_as_its_parameters() {
+        let line = "disk=timed queues=4 depth=8 blocks=256 writes=30 flush=1 ms=500";
+        assert_eq!(Params::parse(line).unwrap().disk_timed.unwrap().to_string(), line);
     }
 
     #[test]

@@ -431,7 +431,7 @@ fn value<'a>(fields: &'a str, name: &str) -> Option<&'a str> {
         .map(|(_, value)| value)
 }
 
-fn number(fields: &str, name: &str) -> Option<u64> {
+pub(crate) fn number(fields: &str, name: &str) -> Option<u64> {
     value(fields, name)?.parse().ok()
 }
 

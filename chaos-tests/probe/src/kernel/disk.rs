@@ -39,16 +39,17 @@ const ANSWERS_OFFSET: u64 = 2048;
 pub const IN: u32 = 0;
 /// A request that writes.
 pub const OUT: u32 = 1;
-const FLUSH: u32 = 4;
+/// A request that flushes.
+pub const FLUSH: u32 = 4;
 /// Sectors of a block.
 pub const SECTORS_A_BLOCK: u64 = PAGE / 512;
 /// What stands in the place of an answer that is not there yet.
 pub const NO_ANSWER: u8 = 0xff;
 
 /// Virtio's vendor, and a disk that follows the standard.
-pub const DISK_ID: u32 = 0x1042_1af4;
+const DISK_ID: u32 = 0x1042_1af4;
 /// It knows flushes, and what was not flushed need not be on the medium.
-pub const F_FLUSH: u32 = 1 << 9;
+const F_FLUSH: u32 = 1 << 9;
 
 /// Between two batches.
 const PAUSE_MS: u64 = 5;
@@ -60,7 +61,30 @@ const BOOT_PATIENCE_S: u64 = 30;
 const LOSSES_SAID_MAX: u64 = 16;
 
 /// Why there is no disk.
-pub const NO_DISK: &str = "no virtio disk on PCI's root bus";
+const NO_DISK: &str = "no virtio disk on PCI's root bus";
+
+/// Finds the first disk, and accepts flushes and `features`. Returns whether it has event indexes, too.
+pub fn negotiate(features: u32) -> Result<(Registers, bool), &'static str> {
+    negotiate_in(virtio::find(DISK_ID).ok_or(NO_DISK)?, features)
+}
+
+fn negotiate_in(slot: u32, features: u32) -> Result<(Registers, bool), &'static str> {
+    let registers = virtio::open(slot, machine::DISK_VECTOR)?;
+    let event_index = virtio::offers_event_index(&registers);
+    // A driver that does not know flushes has each write on the medium before it is answered.
+    if !virtio::agree(
+        &registers,
+        features | F_FLUSH | virtio::event_index_if(event_index),
+    ) {
+        return Err("it does not know flushes, or has too few queues");
+    }
+    Ok((registers, event_index))
+}
+
+/// The size of a disk.
+pub fn sectors(registers: &Registers) -> u64 {
+    u64::from(get::<u32>(registers.device)) | u64::from(get::<u32>(registers.device + 4)) << 32
+}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Doing {
@@ -144,12 +168,8 @@ impl Disk {
     /// Sets the disk in `slot` up, and reads the journal on it. `memory`: [`PAGES`] pages.
     #[inline(never)]
     fn open(memory: u64, clock_khz: u64, slot: u32) -> Result<Disk, &'static str> {
-        let registers = virtio::open(slot, machine::DISK_VECTOR)?;
+        let (registers, event_index) = negotiate_in(slot, 0)?;
         virtio::clear(memory, PAGES);
-        let event_index = virtio::offers_event_index(&registers);
-        if !virtio::agree(&registers, F_FLUSH | virtio::event_index_if(event_index)) {
-            return Err("it does not know flushes");
-        }
         let ring = Ring::new(0, memory, QUEUE_SIZE, event_index).interrupting(1);
         virtio::set_up(&registers, &ring.queue())?;
         virtio::start(&registers);
@@ -250,8 +270,7 @@ impl Disk {
     }
 
     fn recover(&mut self) -> Result<(), &'static str> {
-        let sectors: u64 = get::<u32>(self.registers.device).into();
-        let sectors = sectors | u64::from(get::<u32>(self.registers.device + 4)) << 32;
+        let sectors = sectors(&self.registers);
         let blocks = blocks_on(sectors.saturating_mul(512)).ok_or("it is too small for a journal")?;
         let mut found = [0; BLOCKS_MAX as usize];
         let found = &mut found[..blocks as usize];

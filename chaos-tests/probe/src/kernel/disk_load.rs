@@ -13,7 +13,7 @@ use drover_probe::page::{Content, Page};
 use drover_probe::report::DiskLoad;
 
 use super::console::say;
-use super::disk::{DISK_ID, F_FLUSH, HEADER_BYTES, IN, NO_ANSWER, NO_DISK, OUT, SECTORS_A_BLOCK};
+use super::disk::{self, HEADER_BYTES, IN, NO_ANSWER, OUT, SECTORS_A_BLOCK};
 use super::machine;
 use super::plan::Plan;
 use super::virtio::{self, NEXT, PAGE, Registers, Ring, WRITE, get, put};
@@ -49,20 +49,11 @@ pub struct LoadedDisk {
 impl LoadedDisk {
     /// Finds the disk, sets it up, and begins as many requests as are to be under way. `memory`: [`PAGES`] pages.
     pub fn open(plan: &'static Plan, memory: u64, bench: DiskBench) -> Result<LoadedDisk, &'static str> {
-        let slot = virtio::find(DISK_ID).ok_or(NO_DISK)?;
-        let registers = virtio::open(slot, machine::DISK_VECTOR)?;
+        let (registers, event_index) = disk::negotiate(0)?;
         virtio::clear(memory, DATA);
-        let event_index = virtio::offers_event_index(&registers);
-        // A driver that does not know flushes has each write on the medium before it is answered.
-        if !virtio::agree(&registers, F_FLUSH | virtio::event_index_if(event_index)) {
-            return Err("it does not know flushes");
-        }
         let ring = Ring::new(0, memory, SIZE, event_index);
-        virtio::set_up(&registers, &ring.queue())?;
-        ring.want_no_interrupts();
-        virtio::start(&registers);
-        let sectors = u64::from(get::<u32>(registers.device));
-        let sectors = sectors | u64::from(get::<u32>(registers.device + 4)) << 32;
+        virtio::start_polled(&registers, [&ring])?;
+        let sectors = disk::sectors(&registers);
         let blocks = blocks_on(sectors.saturating_mul(512), bench.depth)
             .ok_or("it is too small for so many requests at once")?;
         let expected = core::ptr::with_exposed_provenance_mut::<u32>((memory + EXPECTED * PAGE) as usize);

@@ -8,7 +8,7 @@ use drover_probe::rate_limiter::RateLimiter;
 use drover_probe::scatter::{DONE, Scatter};
 
 use super::console::say;
-use super::disk::{self, DISK_ID, F_FLUSH, HEADER_BYTES, NO_ANSWER, NO_DISK, OUT, SECTORS_A_BLOCK};
+use super::disk::{self, HEADER_BYTES, NO_ANSWER, OUT, SECTORS_A_BLOCK};
 use super::machine;
 use super::virtio::{self, NEXT, PAGE, Registers, Ring, WRITE, get, put};
 
@@ -45,19 +45,11 @@ pub struct ScatterDisk {
 impl ScatterDisk {
     /// Finds the disk and sets it up. `memory`: [`disk::PAGES`] pages.
     pub fn open(memory: u64, ticks_per_s: u64) -> Result<ScatterDisk, &'static str> {
-        let slot = virtio::find(DISK_ID).ok_or(NO_DISK)?;
-        let registers = virtio::open(slot, machine::DISK_VECTOR)?;
+        let (registers, event_index) = disk::negotiate(0)?;
         virtio::clear(memory, DATA);
-        let event_index = virtio::offers_event_index(&registers);
-        if !virtio::agree(&registers, F_FLUSH | virtio::event_index_if(event_index)) {
-            return Err("it does not know flushes");
-        }
         let ring = Ring::new(0, memory, QUEUE_SIZE, event_index);
-        virtio::set_up(&registers, &ring.queue())?;
-        ring.want_no_interrupts();
-        virtio::start(&registers);
-        let sectors = u64::from(get::<u32>(registers.device));
-        let sectors = sectors | u64::from(get::<u32>(registers.device + 4)) << 32;
+        virtio::start_polled(&registers, [&ring])?;
+        let sectors = disk::sectors(&registers);
         Ok(ScatterDisk {
             memory,
             registers,

@@ -6,7 +6,7 @@ use drover_probe::params::{BadParam, Params, Why};
 
 use super::plan::Plan;
 use super::time::Clock;
-use super::{balloon, disk, disk_load, machine, net, net_load, port, vsock};
+use super::{balloon, disk, disk_load, disk_timed, machine, net, net_load, port, vsock};
 
 const RECORD_BYTES: u64 = 8;
 
@@ -35,9 +35,10 @@ impl Draft {
         let mut layout = memory.clone();
         let room = layout.pages();
         let wanted = [
-            match params.disk_bench {
-                Some(_) => disk_load::PAGES,
-                None => u64::from(params.disk) * disk::PAGES,
+            match (params.disk_bench, params.disk_timed) {
+                (Some(_), _) => disk_load::PAGES,
+                (_, Some(load)) => disk_timed::pages(load),
+                _ => u64::from(params.disk) * disk::PAGES,
             },
             match params.net_bench {
                 Some(_) => net_load::PAGES,

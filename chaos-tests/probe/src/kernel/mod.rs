@@ -16,6 +16,7 @@ mod desk;
 mod disk;
 mod disk_load;
 mod disk_scatter;
+mod disk_timed;
 mod draft;
 mod machine;
 mod net;
@@ -154,18 +155,21 @@ impl Drivers {
         };
         let no_disk = |why| ("disk", why);
         let no_nic = |why| ("nic", why);
-        match (disk, params.disk_bench) {
-            (Some(memory), Some(bench)) => {
+        match (disk, params.disk_bench, params.disk_timed) {
+            (Some(memory), _, Some(load)) => {
+                disk_timed::measure(memory, load, &plan.clock).map_err(no_disk)?
+            }
+            (Some(memory), Some(bench), _) => {
                 drivers.disk_load = Some(LoadedDisk::open(plan, memory, bench).map_err(no_disk)?);
             }
-            (Some(memory), None) if params.scatter => {
+            (Some(memory), ..) if params.scatter => {
                 drivers.disk_scatter =
                     Some(ScatterDisk::open(memory, plan.clock.ticks_per_s()).map_err(no_disk)?);
             }
-            (Some(memory), None) => {
+            (Some(memory), ..) => {
                 drivers.bay = Some(Bay::open(memory, params.hot_plug, &plan.clock).map_err(no_disk)?);
             }
-            (None, _) => {}
+            (None, ..) => {}
         }
         match (net, params.net_bench, params.net) {
             (Some(memory), Some(bench), _) => {

@@ -233,7 +233,10 @@ pub fn start(registers: &Registers) {
 }
 
 /// Sets up the queues of a device, which are polled, and lets it work.
-pub fn start_polled(registers: &Registers, rings: [&Ring; 2]) -> Result<(), &'static str> {
+pub fn start_polled<'a>(
+    registers: &Registers,
+    rings: impl IntoIterator<Item = &'a Ring>,
+) -> Result<(), &'static str> {
     for ring in rings {
         set_up(registers, &ring.queue())?;
         ring.want_no_interrupts();
