@@ -56,8 +56,21 @@ const BENCHMARKS: [(&str, &[&str]); 11] = [
     ("scale", &["--json", "--hosts", "--seconds", "--only"]),
     ("storage", &["--json", "--runs", "--only", "--qemu", "--binaries"]),
     ("vmm", &["--json", "--runs", "--only", "--baseline"]),
-    ("disk", &["--json", "--runs", "--only"]),
-    ("net", &["--json", "--runs", "--only"]),
+    (
+        "disk",
+        &[
+            "--json",
+            "--runs",
+            "--only",
+            "--qemu",
+            "--binaries",
+            "--peer",
+            "--folder",
+            "--size-mib",
+            "--seconds",
+        ],
+    ),
+    ("net", &["--json", "--runs", "--only", "--qemu", "--binaries"]),
     ("firmware", &["--json", "--runs", "--only"]),
 ];
 
@@ -65,8 +78,8 @@ const USAGE: &str = "\
 usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|disk|net|firmware [options]
 
   migration        one guest moved by us and by QEMU in turns
-  storage          disks that move while the guest writes (rows move, move-1T, and move-busy if it is named), moves and clones
-                   of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
+  storage          disks that move while the guest writes (rows move, move-slow, move-1T, and move-busy if it is named), moves
+                   and clones of a stopped VM's disk (move-offline, clone-xfs, clone-ceph), requests on Ceph
                    (rbd-read-1, rbd-read-32, rbd-write-32), and a failover on Ceph (rbd-failover)
   backup           backups and restores beside restic and QEMU (parts full, increment, restore), a restore after many
                    increments (history), the worker's memory for 1 TiB (sparse), and the cost of tracking (iops, blackout)
@@ -77,7 +90,9 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
   scale            three controllers with simulated hosts of 20 VMs each, and five witnesses (rows idle, change, reads, steady,
                    witness_idle, failover, leader_killed, all_restarted, all_away); needs neither root nor KVM
   vmm              a VMM's start, and what it holds of memory beside its guest's
-  disk             requests a second of a virtio disk
+  disk             throughput, p99 latency and CPU time of a virtio disk without the page cache (rows read-1, read-32, read-4x32,
+                   write-32, write-4x1, read-1M-1, write-1M-32, write-flush-1, mixed-flush-32), and on storage with 1 ms of
+                   latency (slow-read-32, slow-mixed-4x8)
   net              frames through a virtio NIC on a tap
   firmware         the time to GRUB's menu (rows grub-bios, grub-uefi), in an emulated host if this machine has no hardware
                    virtualization; the blackout with firmware and a watched screen, beside direct boot (row blackout)
@@ -87,20 +102,22 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
   --pairs N        migration: moves of each side a workload; by default 5, or 3 for slow workloads;
                    backup: guests with tracking and without, 5 by default
   --pictures DIR   migration: draws a picture a workload and the chart ratios.svg into this folder
-  --qemu PROGRAM   migration, storage: the QEMU to compare with; by default 10 or newer, on Debian 12 unpacked from backports
-  --binaries DIR   storage, backup, failover: measures the daemons and ctl in this folder, instead of building a release
+  --qemu PROGRAM   migration, storage, disk, net: the QEMU to compare with; by default 10 or newer, on Debian 12 from backports
+  --binaries DIR   storage, backup, failover, disk, net: measures the daemons and ctl in this folder, instead of building a release
   --baseline DIR   failover: the daemons and ctl of the side without witnesses; by default the measured ones;
                    vmm: compares a default VM's start, memory and blackout with the drover-vmm there, instead of QEMU
-  --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover
+  --peer NAME      migration: QEMU's configuration, such as multifd; by default the fastest for each workload; none: only Drover;
+                   disk: io_uring, native or threads, followed by -4 for four iothreads; by default the fastest for each row
   --peer WORKLOAD=NAME,…
-                   migration: QEMU's configuration for these workloads, as an earlier run has printed it
+                   migration, disk: QEMU's configuration for these workloads or rows, as an earlier run has printed it
   --tail N         migration: adds N migrations in a row, for the percentiles of the blackout; with --only none nothing else
   --tail-workload NAME
                    migration: the workload of --tail, hot-64M by default
-  --size-mib N     backup: the size of the disk, 8192 by default
+  --size-mib N     backup: the size of the disk, 8192 by default; disk: 2048
+  --folder DIR     disk: a folder on the storage to measure, /var/tmp by default
   --increments N   backup: increments before the last restore, 100 by default
   --hosts N        scale: simulated hosts, 1000 by default
-  --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage
+  --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage; disk: of a run, 2
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firmware, storage: 3; backup: 1";
 
 /// Runs the benchmark with `words` behind `bench`; returns only if it cannot be started.
@@ -163,7 +180,7 @@ fn build_grub_iso() -> Outcome<String> {
 /// Whether a recent QEMU must be found for a benchmark with these options.
 fn needs_qemu(benchmark: &str, options: &[(&str, &str)]) -> bool {
     let needs_none = |option: &(&str, &str)| matches!(option, ("--qemu", _) | ("--peer" | "--only", "none"));
-    ["migration", "storage"].contains(&benchmark) && !options.iter().any(needs_none)
+    ["migration", "storage", "disk", "net"].contains(&benchmark) && !options.iter().any(needs_none)
 }
 
 /// Finds a mistyped word before minutes of building. Returns the options with their values.
@@ -206,7 +223,8 @@ mod tests {
             assert!(!needs_qemu("migration", &[option]), "{option:?}");
         }
         assert!(needs_qemu("storage", &[]));
-        assert!(!needs_qemu("disk", &[]));
+        assert!(needs_qemu("disk", &[]) && needs_qemu("net", &[]));
+        assert!(!needs_qemu("vmm", &[]));
     }
 
     #[test]

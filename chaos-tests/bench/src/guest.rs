@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, bail};
 use drover_probe::report::{Second, Up};
 use drover_probe::scatter;
+use drover_probe::timed::{self, Timing};
 
 use crate::work::{self, WorkLost};
 use crate::workload::Workload;
@@ -35,6 +36,10 @@ pub struct GuestLog {
     pub reports: Vec<Second>,
     /// The number of `scatter` commands that the guest has completed.
     pub scattered: u64,
+    /// Whether the measurement of `disk=timed` has begun.
+    pub is_timing: bool,
+    /// Its result.
+    pub timing: Option<Timing>,
     complaint: Option<String>,
 }
 
@@ -83,6 +88,8 @@ impl GuestLog {
         }
         self.up |= Up::parse(line).is_some();
         self.scattered += u64::from(line == scatter::DONE);
+        self.is_timing |= line == timed::BEGINS;
+        self.timing = self.timing.or(Timing::parse(line));
         self.reports.extend(Second::parse(line));
     }
 

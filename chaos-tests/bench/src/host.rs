@@ -4,6 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use anyhow::Result;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde::Serialize;
 
 use crate::qemu::PROGRAM;
@@ -91,6 +93,17 @@ pub fn available_memory_mib() -> u64 {
     memory_mib("MemAvailable")
 }
 
+/// Syncs a file, and removes it from the page cache.
+pub fn evict(file: &fs::File) -> Result<()> {
+    file.sync_all()?;
+    Ok(posix_fadvise(
+        file,
+        0,
+        0,
+        PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+    )?)
+}
+
 /// A field of `/proc/meminfo`; 0 if it is missing.
 fn memory_mib(name: &str) -> u64 {
     let value = field(&read("/proc/meminfo"), name);
@@ -110,7 +123,7 @@ fn field(text: &str, name: &str) -> String {
 }
 
 /// The first line that QEMU says of itself; empty if it cannot be started.
-pub fn qemu_version() -> String {
+fn qemu_version() -> String {
     let output = Command::new(PROGRAM).arg("--version").output();
     let text = output.map(|output| output.stdout).unwrap_or_default();
     let text = String::from_utf8_lossy(&text).into_owned();

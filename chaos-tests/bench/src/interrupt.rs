@@ -3,12 +3,16 @@
 //! A second one ends the process at once; the kernel then kills what it started, see `drover_chaos_cluster::process`.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// What a shell expects of a process that Ctrl-C ended.
 const INTERRUPTED: i32 = 130;
+
+/// The longest time for which [`sleep`] misses an interrupt.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 static ASKED: AtomicBool = AtomicBool::new(false);
 
@@ -36,6 +40,16 @@ pub fn listen() -> Result<()> {
             }
         });
     });
+    Ok(())
+}
+
+/// Sleeps for `length`, unless it is interrupted.
+pub fn sleep(length: Duration) -> Result<()> {
+    let end = Instant::now() + length;
+    while let Some(left) = end.checked_duration_since(Instant::now()) {
+        std::thread::sleep(left.min(CHECK_INTERVAL));
+        check()?;
+    }
     Ok(())
 }
 

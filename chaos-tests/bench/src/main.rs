@@ -25,6 +25,7 @@ mod chart;
 mod configuration;
 mod copy;
 mod disk;
+mod disk_load;
 mod drain;
 mod failover;
 mod firmware;
@@ -47,6 +48,7 @@ mod qemu;
 mod qmp;
 mod report;
 mod result;
+mod slow_storage;
 mod sparse;
 mod storage;
 mod summary;
@@ -59,7 +61,9 @@ mod vmm;
 mod watch;
 mod work;
 mod workload;
+mod xfs;
 
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -119,8 +123,8 @@ enum Benchmark {
     Api(api::Arguments),
     /// A VMM's start and what it holds of memory beside its guest's
     Vmm(beside::Arguments),
-    /// Requests a second of a virtio disk
-    Disk(beside::Arguments),
+    /// Throughput, latency and CPU time of a virtio disk
+    Disk(disk::Arguments),
     /// Frames through a virtio NIC on a tap
     Net(beside::Arguments),
     /// The time to GRUB's menu, and the blackout of a VM with firmware and a watched screen
@@ -128,6 +132,9 @@ enum Benchmark {
     /// The service of an emulated host
     #[command(name = SERVE, hide = true)]
     Serve,
+    /// The server of the storage with added latency
+    #[command(name = slow_storage::SERVE, hide = true)]
+    ServeSlowFile { file: PathBuf },
 }
 
 fn main() -> ExitCode {
@@ -143,6 +150,7 @@ fn main() -> ExitCode {
         Benchmark::Net(arguments) => net::bench(&arguments),
         Benchmark::Firmware(arguments) => firmware::bench(&arguments),
         Benchmark::Serve => serve().map_err(Into::into),
+        Benchmark::ServeSlowFile { file } => slow_storage::serve(&file),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -3,13 +3,14 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::path::Path;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use nix::time::ClockId;
-use nix::unistd::{Pid, SysconfVar, sysconf};
+use nix::unistd::Pid;
 
 /// Between two samples: what a process uses after its last sample is missed.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
@@ -37,7 +38,7 @@ pub struct Meter {
 #[derive(Clone, Copy, Debug, Default)]
 struct ProcessUsage {
     cpu_ns: u64,
-    vcpu_ticks: u64,
+    vcpu_ns: u64,
     anon_kib: u64,
 }
 
@@ -63,7 +64,7 @@ impl Meter {
                 for (&pid, last) in &mut now {
                     let current = read_usage(pid);
                     last.cpu_ns = last.cpu_ns.max(current.cpu_ns);
-                    last.vcpu_ticks = last.vcpu_ticks.max(current.vcpu_ticks);
+                    last.vcpu_ns = last.vcpu_ns.max(current.vcpu_ns);
                     peak_kib = peak_kib.max(current.anon_kib);
                 }
                 if finished {
@@ -88,7 +89,6 @@ fn usage(
     now: &HashMap<Pid, ProcessUsage>,
     [rest_kib, peak_kib]: [u64; 2],
 ) -> Usage {
-    let ticks_per_s = sysconf(SysconfVar::CLK_TCK).ok().flatten().unwrap_or(100) as f64;
     let used = |part: fn(&ProcessUsage) -> u64| -> f64 {
         let sum: u64 = now
             .iter()
@@ -99,30 +99,33 @@ fn usage(
     let cpu_s = used(|process| process.cpu_ns) / 1e9;
     Usage {
         cpu_s,
-        cpu_less_vcpus_s: (cpu_s - used(|process| process.vcpu_ticks) / ticks_per_s).max(0.0),
+        cpu_less_vcpus_s: (cpu_s - used(|process| process.vcpu_ns) / 1e9).max(0.0),
         extra_mib: (peak_kib - rest_kib) as f64 / 1024.0,
         peak_mib: peak_kib as f64 / 1024.0,
     }
 }
 
+/// The processor time of a process so far, without its vCPUs. It includes io_uring's workers and the threads that have ended.
+pub fn cpu_less_vcpus(pid: Pid) -> Duration {
+    let usage = read_usage(pid);
+    Duration::from_nanos(usage.cpu_ns.saturating_sub(usage.vcpu_ns))
+}
+
 /// Reads the usage of a process; zero if it has ended.
 fn read_usage(pid: Pid) -> ProcessUsage {
-    let read = |file: String| fs::read_to_string(file).unwrap_or_default();
-    let mut vcpu_ticks = 0;
-    for thread in fs::read_dir(format!("/proc/{pid}/task"))
-        .into_iter()
-        .flatten()
-        .flatten()
-    {
-        let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-        if is_vcpu(&stat) {
-            vcpu_ticks += ticks_in(&stat);
-        }
-    }
+    let read = |folder: &Path, file| fs::read_to_string(folder.join(file)).unwrap_or_default();
+    let process = Path::new("/proc").join(pid.to_string());
+    let threads = fs::read_dir(process.join("task")).into_iter().flatten().flatten();
+    // Listed first, so that both times are read at nearly the same moment.
+    let vcpus: Vec<_> = threads
+        .map(|thread| thread.path())
+        .filter(|thread| is_vcpu(&read(thread, "comm")))
+        .collect();
+    let run_ns = |thread: &Path| read(thread, "schedstat").split(' ').next()?.parse::<u64>().ok();
     ProcessUsage {
+        vcpu_ns: vcpus.iter().filter_map(|thread| run_ns(thread)).sum(),
         cpu_ns: cpu_ns(pid).unwrap_or_default(),
-        vcpu_ticks,
-        anon_kib: anon_kib_in(&read(format!("/proc/{pid}/status"))),
+        anon_kib: anon_kib_in(&read(&process, "status")),
     }
 }
 
@@ -132,17 +135,9 @@ fn cpu_ns(pid: Pid) -> Option<u64> {
     u64::try_from(Duration::from(used).as_nanos()).ok()
 }
 
-/// Fields 14 and 15: user and system time. The name in field 2 may hold anything, so counting begins after its last bracket.
-fn ticks_in(stat: &str) -> u64 {
-    let fields = stat.rsplit_once(") ").map_or("", |(_, fields)| fields);
-    let times = fields.split_whitespace().skip(11).take(2);
-    times.filter_map(|field| field.parse::<u64>().ok()).sum()
-}
-
 /// Ours are called `vcpu0`, QEMU's `CPU 0/KVM`.
-fn is_vcpu(stat: &str) -> bool {
-    stat.split_once('(')
-        .is_some_and(|(_, name)| name.starts_with("vcpu") || name.starts_with("CPU "))
+fn is_vcpu(name: &str) -> bool {
+    name.starts_with("vcpu") || name.starts_with("CPU ")
 }
 
 /// Private memory; the guest's, where it is shared, is counted elsewhere by the kernel.
@@ -159,11 +154,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_found_behind_any_name() {
-        let stat = "7 (a) b (c) S 5 7 7 0 -1 4194304 1 2 3 4 250 50 0 0 20 0 1";
-        assert_eq!(ticks_in(stat), 300);
-        assert_eq!(ticks_in("7 (a"), 0);
-        assert!(is_vcpu("8 (CPU 0/KVM) S 1") && is_vcpu("9 (vcpu1) R 1") && !is_vcpu("9 (outgoing) R"));
+    fn vcpus_and_private_memory_are_recognized() {
+        assert!(is_vcpu("CPU 0/KVM") && is_vcpu("vcpu1") && !is_vcpu("iou-wrk-7"));
         assert_eq!(anon_kib_in("Name: x\nRssAnon:\t    1234 kB\nRssFile: 1 kB"), 1234);
     }
 

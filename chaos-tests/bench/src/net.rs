@@ -22,7 +22,7 @@ use nix::sched::{CloneFlags, unshare};
 
 use crate::BOOT_TIMEOUT;
 use crate::beside::ours::Ours;
-use crate::beside::qemu::{Aio, Firmware, Machine, Qemu};
+use crate::beside::qemu::{Firmware, Machine, Qemu};
 use crate::beside::rows::{Figure, PROCESSORS, Values};
 use crate::beside::{Arguments, Bench, GuestSetup, Vm};
 use crate::guest::GuestLog;
@@ -128,7 +128,7 @@ fn measure(bench: &Bench<'_>, row: &Load, side: Side) -> Result<Values> {
     }
     watch(
         row,
-        &mut Qemu::start(bench, &setup, Machine::Q35, Firmware::Usual, Aio::Threads)?,
+        &mut Qemu::start(bench, &setup, Machine::Q35, Firmware::Usual, &[])?,
     )
 }
 

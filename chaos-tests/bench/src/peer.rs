@@ -1,4 +1,4 @@
-//! The QEMU program that migrations are compared with: its version and its firmware.
+//! The QEMU program that Drover is compared with: its version and its firmware.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -47,7 +47,7 @@ impl Peer {
         let ask = |arguments: &[&str]| -> Result<String> {
             let output = Command::new(program).args(arguments).output().with_context(|| {
                 format!(
-                    "cannot start {}: install QEMU (package qemu-system-x86), or use --qemu PROGRAM or --peer none",
+                    "cannot start {}: install QEMU (package qemu-system-x86), or use --qemu PROGRAM (for migrations also --peer none)",
                     program.display()
                 )
             })?;
@@ -67,7 +67,7 @@ impl Peer {
             version,
             has_small_firmware: directories
                 .lines()
-                .any(|directory| Path::new(directory).join(FIRMWARE.0).exists()),
+                .any(|directory| Path::new(directory).join(FIRMWARE).exists()),
         })
     }
 }

@@ -37,7 +37,7 @@ pub const PROGRAM: &str = "qemu-system-x86_64";
 
 /// QEMU's small firmware, which comes with the program: where ring 0 is emulated the usual one takes a quarter of a minute to
 /// find the kernel, before every turn. It is gone before the guest runs and has no part in a migration.
-pub const FIRMWARE: (&str, &str) = ("qboot.rom", "/usr/share/qemu/qboot.rom");
+pub const FIRMWARE: &str = "qboot.rom";
 
 /// The cipher that our migrations negotiate, as a GnuTLS priority string. QEMU's default is the more expensive AES-256-GCM.
 const TLS_PRIORITY: &str = "NORMAL:-CIPHER-ALL:+AES-128-GCM";
@@ -432,7 +432,7 @@ impl Machine<'_> {
         command.args(["-m", &workload.memory_mib.to_string()]);
         command.args(["-smp", &workload.vcpus.to_string()]);
         if peer.has_small_firmware {
-            command.args(["-bios", FIRMWARE.0]);
+            command.args(["-bios", FIRMWARE]);
         }
         command.arg("-kernel").arg(self.launcher.probe);
         command.args([

@@ -130,7 +130,7 @@ impl Report {
     }
 }
 
-fn geometric_mean(ratios: impl IntoIterator<Item = f64>) -> Option<f64> {
+pub fn geometric_mean(ratios: impl IntoIterator<Item = f64>) -> Option<f64> {
     let logarithms: Vec<f64> = ratios.into_iter().map(f64::ln).collect();
     (!logarithms.is_empty()).then(|| (logarithms.iter().sum::<f64>() / logarithms.len() as f64).exp())
 }

@@ -12,6 +12,8 @@ use drover_capabilities::{Capability, require};
 use serde_json::Value;
 use tempfile::TempDir;
 
+const SLOW_STORAGE: [Capability; 3] = [Capability::Fuse, Capability::LoopDevice, Capability::Xfs];
+
 /// What a benchmark said and wrote.
 struct Done {
     table: String,
@@ -178,9 +180,60 @@ fn a_default_vm_is_compared_with_another_version_of_the_vmm() {
 }
 
 #[test]
-fn a_disk_of_each_side_gives_requests_and_loses_none() {
-    if let Some(done) = bench(&["disk", "--only", "mixed-32-uring", "--runs", "1"]) {
-        assert_has(&done, "mixed-32-uring", &["iops"]);
+fn a_disk_of_each_side_gives_throughput_latency_and_cpu_time() {
+    let rows = "--only=read-1M-1,mixed-flush-32";
+    let Some(done) = bench(&[
+        "disk",
+        rows,
+        "--runs=1",
+        "--seconds=1",
+        "--size-mib=16",
+        "--peer=read-1M-1=threads",
+    ]) else {
+        return;
+    };
+    assert_has(&done, "read-1M-1", &["iops", "mib_per_s", "p99_us", "cpu_us"]);
+    for figure in ["iops", "p99_us", "cpu_us"] {
+        let [one, other] = [0, 1].map(|row| done.json["rows"][row]["ratio"][figure].as_f64().unwrap());
+        let mean = done.json["geometric_mean"][figure].as_f64().unwrap();
+        assert!((mean - (one * other).sqrt()).abs() < 1e-6, "{:#}", done.json);
+    }
+    let aio = done.json["peer"]["mixed-flush-32"]["aio"].as_str().unwrap();
+    let option = format!("--peer mixed-flush-32={aio},read-1M-1=threads");
+    assert!(done.table.contains(&option), "{}", done.table);
+}
+
+#[test]
+fn slow_storage_delays_requests_in_parallel() {
+    if !require(&SLOW_STORAGE) {
+        return;
+    }
+    let row = "slow-mixed-4x8";
+    if let Some(done) = bench(&[
+        "disk",
+        "--only",
+        row,
+        "--runs=1",
+        "--size-mib=16",
+        "--peer=native",
+    ]) {
+        assert_has(&done, row, &["iops"]);
+        let qemu = &done.json["rows"][0]["qemu"];
+        assert!(qemu["p50_us"].as_f64() > Some(1000.0), "{qemu:#}");
+        // One request at a time would give at most 1,000, and all 32 at most 32,000.
+        assert!(
+            (1000.0..32_000.0).contains(&qemu["iops"].as_f64().unwrap()),
+            "{qemu:#}"
+        );
+    }
+}
+
+#[test]
+fn a_busy_disk_of_each_side_moves_to_slow_storage() {
+    if require(&SLOW_STORAGE)
+        && let Some(done) = bench(&["storage", "--only=move-slow", "--runs=1"])
+    {
+        assert_has(&done, "move-slow", &["total_ms", "writes_per_s"]);
     }
 }
 

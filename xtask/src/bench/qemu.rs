@@ -1,5 +1,5 @@
-//! Finds the QEMU that migrations and storage are compared with: the system's if it is recent enough, else that of Debian 12's
-//! backports.
+//! Finds the QEMU that migrations, storage, disks and NICs are compared with: the system's if it is recent enough, else that of
+//! Debian 12's backports.
 //!
 //! The backport is unpacked into the target folder. apt works with its own sources, lists and cache there, so nothing on the
 //! system changes.

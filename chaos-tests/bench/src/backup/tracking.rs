@@ -13,8 +13,8 @@ use super::worker::{self, Worker};
 use super::{Arguments, SPARSE_BYTES, in_turns};
 use crate::beside::mover::{self, Mover};
 use crate::beside::ours::Ours;
-use crate::beside::{Bench, Vm};
-use crate::disk;
+use crate::beside::{Bench, GuestSetup, Vm};
+use crate::disk_load;
 use crate::guest::GuestLog;
 use crate::ours::blackout_ms;
 use crate::summary::median;
@@ -23,20 +23,26 @@ use crate::summary::median;
 const MIGRATIONS: u64 = 9;
 /// The guest's scattered writes during its migrations.
 const WRITES_PER_S: u64 = 1000;
+/// The disk of [`iops`]; all of it is in use.
+const IOPS_DISK_BYTES: u64 = 256 << 20;
 
-/// The load `write-32` of the disk benchmark, in which every request marks a block.
+/// Random writes of 4 KiB, 32 at a time. Each marks a block.
 pub fn iops(bench: &Bench<'_>, arguments: &Arguments, path: &Path, results: &mut Results<'_>) -> Result<()> {
+    let setup = GuestSetup {
+        parameters: "own=64K hot=4K rate=0 hz=10 disk=bench depth=32 writes=100".to_owned(),
+        ..image::guest(path)
+    };
     let measure = |is_tracked: bool| -> Result<f64> {
-        Image::create(path, disk::DISK_BYTES, 0)?;
-        let mut vm = worker::boot(bench, &disk::guest(path.to_owned(), 32, 100))?;
+        Image::create(path, IOPS_DISK_BYTES, 0)?;
+        let mut vm = worker::boot(bench, &setup)?;
         if is_tracked {
             track(bench, &mut vm)?;
         }
         let mut log = GuestLog::default();
-        disk::await_load(&mut log, vm.console())?;
+        disk_load::await_load(&mut log, vm.console())?;
         // These may cover the time of the backup.
         log.reports.clear();
-        let iops = disk::requests_per_s(&mut log, vm.console())?;
+        let iops = disk_load::requests_per_s(&mut log, vm.console())?;
         check_tracking(&mut vm, is_tracked)?;
         Ok(iops)
     };

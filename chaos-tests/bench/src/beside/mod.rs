@@ -20,7 +20,7 @@ use nix::unistd::Pid;
 
 use self::rows::{Figure, Report, Row, Run, table};
 use crate::guest::{Feed, GuestLog};
-use crate::host;
+use crate::peer::Peer;
 use crate::result::Side;
 use crate::{BOOT_TIMEOUT, interrupt};
 
@@ -42,6 +42,9 @@ pub struct Arguments {
     /// vmm: compares with the drover-vmm in this folder, instead of QEMU
     #[arg(long, value_name = "DIR")]
     pub baseline: Option<PathBuf>,
+    /// The QEMU to compare with
+    #[arg(long, value_name = "PROGRAM", default_value = crate::qemu::PROGRAM)]
+    pub qemu: PathBuf,
     /// The probe guest's kernel
     #[arg(long, value_name = "FILE")]
     pub probe: PathBuf,
@@ -88,6 +91,8 @@ pub struct Bench<'a> {
     pub spawner: Spawner,
     /// A folder that goes with this value.
     pub folder: tempfile::TempDir,
+    /// The QEMU of `--qemu`, if the benchmark starts one.
+    peer: Option<Peer>,
 }
 
 impl<'a> Bench<'a> {
@@ -99,12 +104,11 @@ impl<'a> Bench<'a> {
 
     /// Like [`Self::new`], for a benchmark that can use an emulated host.
     pub fn without_kvm(arguments: &'a Arguments) -> Result<Self> {
-        ensure!(
-            !host::qemu_version().is_empty(),
-            "no benchmark on this machine: {} cannot be started (package qemu-system-x86)",
-            crate::qemu::PROGRAM
-        );
-        Self::without_qemu(arguments)
+        let peer = Some(Peer::inspect(&arguments.qemu).context("no benchmark on this machine")?);
+        Ok(Self {
+            peer,
+            ..Self::without_qemu(arguments)?
+        })
     }
 
     /// Like [`Self::without_kvm`], for a benchmark that starts no VM of QEMU.
@@ -130,6 +134,7 @@ impl<'a> Bench<'a> {
             arguments,
             spawner: Spawner::new()?,
             folder: tempfile::tempdir().context("making a folder")?,
+            peer: None,
         })
     }
 
@@ -158,9 +163,10 @@ impl<'a> Bench<'a> {
         measure: impl FnMut(&Self, &T, Side) -> Result<rows::Values>,
     ) -> Result<()> {
         self.complete(Report::new(what), figures, rows, name, measure)
+            .map(drop)
     }
 
-    /// Like [`Self::run`], and adds the rows to `report`.
+    /// Like [`Self::run`], and adds the rows to `report`, which it returns.
     pub fn complete<T: Copy>(
         &self,
         mut report: Report,
@@ -168,7 +174,10 @@ impl<'a> Bench<'a> {
         rows: &[T],
         name: impl Fn(&T) -> &'static str,
         mut measure: impl FnMut(&Self, &T, Side) -> Result<rows::Values>,
-    ) -> Result<()> {
+    ) -> Result<Report> {
+        if let Some(peer) = &self.peer {
+            report.host.qemu.clone_from(&peer.version_line);
+        }
         for row in rows {
             let mut runs = Vec::new();
             for number in 1..=self.arguments.runs {
@@ -191,7 +200,7 @@ impl<'a> Bench<'a> {
         println!("{}", table(&report, figures));
         let failed = report.failures(Side::Ours);
         ensure!(failed == 0, "{failed} of our runs failed");
-        Ok(())
+        Ok(report)
     }
 
     /// Writes `report` to the file of `--json`, if there is one.

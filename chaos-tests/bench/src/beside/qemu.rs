@@ -15,7 +15,7 @@ use nix::unistd::{Pid, pipe2};
 use super::{Bench, GuestSetup, MAC, Vm};
 use crate::POLL_INTERVAL;
 use crate::guest::Feed;
-use crate::qemu::{FIRMWARE, PROGRAM};
+use crate::qemu::FIRMWARE;
 
 /// A kind of machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,15 +36,6 @@ impl Machine {
             Self::Pc => "pc,memory-backend=guest,smm=off,graphics=off",
         }
     }
-}
-
-/// How a disk's file is read and written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Aio {
-    /// By a pool of threads.
-    Threads,
-    /// By io_uring.
-    IoUring,
 }
 
 /// What QEMU does before a kernel.
@@ -106,32 +97,18 @@ fn beacon(folder: &Path) -> Result<PathBuf> {
     Ok(file)
 }
 
-fn command(setup: &GuestSetup, machine: Machine, aio: Aio) -> Command {
-    let mut command = Command::new(PROGRAM);
+fn command(bench: &Bench<'_>, setup: &GuestSetup, machine: Machine, options: &[String]) -> Command {
+    let mut command = Command::new(&bench.arguments.qemu);
     command.args(["-accel", "kvm", "-cpu", "qemu64", "-machine", machine.option()]);
     command.args(["-nodefaults", "-no-user-config", "-no-reboot", "-display", "none"]);
-    command.args(["-name", "probe,debug-threads=on", "-smp", "1"]);
+    command.args(["-name", "probe,debug-threads=on"]);
     let size = format!("{}M", setup.memory_mib);
     command.args(["-m", &size]);
     command.args([
         "-object",
         &format!("memory-backend-memfd,id=guest,size={size},share=on"),
     ]);
-    if let Some(disk) = &setup.disk {
-        let aio = match aio {
-            Aio::Threads => "threads",
-            Aio::IoUring => "io_uring",
-        };
-        let drive = format!(
-            "file={},if=none,id=disk,format=raw,cache=writeback,aio={aio}",
-            disk.display()
-        );
-        command.args(["-object", "iothread,id=io", "-drive", &drive]);
-        command.args([
-            "-device",
-            "virtio-blk-pci,drive=disk,iothread=io,num-queues=1,queue-size=256,disable-legacy=on",
-        ]);
-    }
+    command.args(options);
     if let Some(tap) = &setup.tap {
         let netdev = format!("tap,id=net,ifname={tap},script=no,downscript=no,vhost=off");
         let device = format!(
@@ -143,20 +120,20 @@ fn command(setup: &GuestSetup, machine: Machine, aio: Aio) -> Command {
 }
 
 impl Qemu {
-    /// Starts the process.
+    /// Starts the process with further `options`, which must describe the disk if there is one.
     pub fn start(
         bench: &Bench<'_>,
         setup: &GuestSetup,
         machine: Machine,
         firmware: Firmware,
-        aio: Aio,
+        options: &[String],
     ) -> Result<Self> {
         let folder = bench.subfolder("qemu")?;
-        let mut command = command(setup, machine, aio);
+        let mut command = command(bench, setup, machine, options);
         match firmware {
             Firmware::Usual => {
-                if Path::new(FIRMWARE.1).exists() {
-                    command.args(["-bios", FIRMWARE.0]);
+                if bench.peer.as_ref().is_some_and(|peer| peer.has_small_firmware) {
+                    command.args(["-bios", FIRMWARE]);
                 }
                 command.arg("-kernel").arg(&bench.arguments.probe);
                 command.args(["-append", &setup.parameters]);
@@ -170,8 +147,7 @@ impl Qemu {
 
     /// Starts a [`Machine::Pc`] whose firmware and boot device are given by `arguments`.
     pub fn start_pc(bench: &Bench<'_>, setup: &GuestSetup, arguments: &[String]) -> Result<Self> {
-        let mut command = command(setup, Machine::Pc, Aio::Threads);
-        command.args(arguments);
+        let command = command(bench, setup, Machine::Pc, arguments);
         Self::spawn(bench, &bench.subfolder("qemu")?, command)
     }
 

@@ -175,7 +175,9 @@ fn compare_grub(bench: &Bench<'_>, mut report: Report, rows: &[Firmware], iso: &
         };
         Ok(Values::from([(FIGURES[0].name, seconds?)]))
     };
-    bench.complete(report, &FIGURES, rows, |firmware| firmware.row(), measure)
+    bench
+        .complete(report, &FIGURES, rows, |firmware| firmware.row(), measure)
+        .map(drop)
 }
 
 /// Creates an empty volume for UEFI variables, in place of the previous one.

@@ -17,7 +17,7 @@ use crate::guest::Guest;
 use crate::many::to_error;
 use crate::qemu::{self, Launcher};
 use crate::result::millis;
-use crate::{disk, ours};
+use crate::{disk_load, ours};
 
 pub const REQUEST_FIGURES: [Figure; 1] = [Figure::new("iops", "requests/s", 0)];
 
@@ -77,7 +77,7 @@ pub fn requests_on_qemu(launcher: Launcher<'_>, ceph: &Ceph, parameters: &'stati
 
 fn requests(mut vm: impl Guest) -> Result<Values> {
     let (log, console) = vm.console();
-    Ok(Values::from([("iops", disk::requests_per_s(log, console)?)]))
+    Ok(Values::from([("iops", disk_load::requests_per_s(log, console)?)]))
 }
 
 /// Kills the host of a highly available VM, and waits until the guest reports a flushed write on another host. The guest reports

@@ -6,7 +6,7 @@
 mod ceph;
 mod moves;
 mod offline;
-mod xfs;
+mod pools;
 
 use std::mem::discriminant;
 use std::path::PathBuf;
@@ -19,7 +19,6 @@ use drover_proto::v1::{VmDisk, Volume};
 
 use self::moves::Move;
 use self::offline::Offline;
-use self::xfs::Xfs;
 use crate::beside::chosen;
 use crate::beside::rows::{Figure, Report, Row, Run, line, table};
 use crate::many::to_error;
@@ -27,8 +26,9 @@ use crate::options::ClusterOptions;
 use crate::peer::Peer;
 use crate::qemu::Launcher;
 use crate::result::Side;
+use crate::slow_storage::{self, SlowStorage};
 use crate::workload::{PLAIN, Workload};
-use crate::{interrupt, migration, qemu};
+use crate::{HOSTS, interrupt, migration, qemu, xfs};
 
 /// The name of the VM, and of its volume.
 const VM: &str = "storage";
@@ -70,10 +70,11 @@ enum Case {
 const OPTIONAL: [&str; 3] = ["smoke", "smoke-offline", "move-busy"];
 
 /// The rows on Ceph come last, so that Ceph's daemons do not run beside the others.
-const ROWS: [(&str, Case); 12] = [
+const ROWS: [(&str, Case); 13] = [
     ("smoke", Case::Move(moves::SMALL)),
     ("move", Case::Move(moves::USUAL)),
     ("move-busy", Case::Move(moves::BUSY)),
+    ("move-slow", Case::Move(moves::SLOW)),
     ("move-1T", Case::Move(moves::SPARSE)),
     ("smoke-offline", Case::OfflineMove(moves::SMALL)),
     ("move-offline", Case::OfflineMove(moves::USUAL)),
@@ -99,10 +100,14 @@ impl Case {
         matches!(self, Self::CloneOnCeph | Self::Requests(_) | Self::Failover)
     }
 
+    fn is_slow(self) -> bool {
+        matches!(self, Self::Move(disk) if disk.is_slow)
+    }
+
     /// Whether this machine has its tools. Prints what is missing.
     fn can_run(self) -> bool {
         match self {
-            Self::Move(_) => true,
+            Self::Move(disk) => !disk.is_slow || slow_storage::is_available(),
             Self::OfflineMove(_) => qemu::convert::is_installed(),
             Self::CloneOnXfs => require(&[Capability::LoopDevice, Capability::Xfs]),
             Self::CloneOnCeph | Self::Requests(_) | Self::Failover => fetch_or_skip(),
@@ -145,15 +150,19 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
     });
     ensure!(!rows.is_empty(), "none of these rows can run on this machine");
     let needs_xfs = rows.iter().any(|row| matches!(row.1, Case::CloneOnXfs));
-    if needs_xfs {
+    if needs_xfs || rows.iter().any(|row| row.1.is_slow()) {
         xfs::isolate_mounts()?;
     }
     interrupt::listen()?;
     let mut report = Report::new("storage");
     report.host.qemu.clone_from(&peer.version_line);
     let mut cluster = Cluster::start(&arguments.cluster.setup(migration::settings()))?;
-    moves::add_local_pools(&mut cluster)?;
-    let _xfs = needs_xfs.then(|| Xfs::add(&mut cluster)).transpose()?;
+    let folders = HOSTS.map(|host| pools::local_folder(&cluster, host));
+    for (host, folder) in HOSTS.into_iter().zip(&folders) {
+        pools::set_local(&mut cluster, host, folder)?;
+    }
+    let slow_folder = cluster.scratch().join("slow");
+    let _xfs = needs_xfs.then(|| pools::add_xfs(&mut cluster)).transpose()?;
     let mut ceph = None;
     for &(name, case) in &rows {
         if ceph.is_none() && case.needs_ceph() {
@@ -162,6 +171,17 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
         let mut runs = Vec::new();
         for number in 1..=arguments.runs {
             for &side in case.sides(number) {
+                // New for each run, so that no side finds memory that the other has allocated.
+                let slow = case
+                    .is_slow()
+                    .then(|| SlowStorage::mount(&slow_folder))
+                    .transpose()?;
+                let target = if slow.is_some() {
+                    pools::set_local(&mut cluster, HOSTS[1], &slow_folder)?;
+                    &slow_folder
+                } else {
+                    &folders[1]
+                };
                 let launcher = Launcher {
                     cluster: &cluster,
                     peer: &peer,
@@ -173,8 +193,8 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
                 };
                 let ceph = || ceph.as_ref().expect("it was started for this row");
                 let measured = match (case, side) {
-                    (Case::Move(disk), Side::Ours) => disk.by_drover(&cluster),
-                    (Case::Move(disk), _) => disk.by_qemu(launcher),
+                    (Case::Move(disk), Side::Ours) => disk.by_drover(&cluster, target),
+                    (Case::Move(disk), _) => disk.by_qemu(launcher, target),
                     (Case::OfflineMove(disk), Side::Ours) => offline.move_by_drover(disk),
                     (Case::OfflineMove(disk), _) => offline.move_by_qemu(disk),
                     (Case::CloneOnXfs, _) => offline.clone_on_xfs(),
@@ -188,6 +208,9 @@ pub fn bench(arguments: &Arguments) -> Result<()> {
                 eprintln!("{name:<14} {}", line(&run, case.figures()));
                 runs.push(run);
                 remove_vms(&cluster);
+                if slow.is_some() {
+                    pools::set_local(&mut cluster, HOSTS[1], &folders[1])?;
+                }
             }
         }
         report.rows.push(Row::new(name, runs));

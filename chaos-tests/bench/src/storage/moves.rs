@@ -1,6 +1,6 @@
 //! A thin disk moves between the local storage of two hosts while its guest writes.
 //!
-//! Both sides read through the page cache, send with TLS, and flush the copy. Drover's time runs from the request until the guest
+//! Both sides send with TLS, and flush the copy. Drover's time runs from the request until the guest
 //! runs on the target, so it includes the guest's memory and the commit; QEMU's is only that of [its mirror](qemu::Vm::mirror).
 //! `peak_anon_mib` is that of the larger of the two processes; only QEMU's includes the guest's few MiB.
 
@@ -11,22 +11,21 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use drover_chaos_cluster::Cluster;
-use drover_chaos_cluster::cluster::{CLUSTER_ID, host_name};
 use drover_chaos_cluster::process::find;
 use drover_probe::load::BLOCKS_MAX;
 use drover_probe::pattern::Random;
 use drover_probe::report::Second;
-use drover_proto::pool_mark::{MARK_FILE, Mark, local_pool_name};
 use tempfile::NamedTempFile;
 
-use super::{JOURNAL, VM, await_pool, create_disk, guest};
+use super::pools::{local_folder, local_pool};
+use super::{JOURNAL, VM, create_disk, guest};
 use crate::beside::rows::{Figure, Values};
 use crate::guest::Guest;
 use crate::meter::{Meter, Usage};
 use crate::qemu::{self, Launcher};
 use crate::result::millis;
 use crate::summary::median;
-use crate::{BOOT_TIMEOUT, HOSTS, ours, prefault};
+use crate::{BOOT_TIMEOUT, HOSTS, host, ours, prefault};
 
 pub const FIGURES: [Figure; 5] = [
     Figure::new("total_ms", "total ms", 0),
@@ -56,6 +55,8 @@ pub struct Move {
     parameters: &'static str,
     /// Whether QEMU moves it too.
     pub raced: bool,
+    /// Whether the target has [`crate::slow_storage`]. Then the source is not cached, and QEMU bypasses the page cache.
+    pub is_slow: bool,
 }
 
 pub const USUAL: Move = Move {
@@ -63,6 +64,7 @@ pub const USUAL: Move = Move {
     data_mib: 1 << 10,
     parameters: JOURNAL,
     raced: true,
+    is_slow: false,
 };
 
 /// The guest writes its 256 MiB at random, as fast as it can.
@@ -86,28 +88,12 @@ pub const SMALL: Move = Move {
     ..USUAL
 };
 
-pub fn local_pool(host: usize) -> String {
-    local_pool_name(&host_name(host))
-}
-
-/// Gives both hosts a pool of their own.
-pub fn add_local_pools(cluster: &mut Cluster) -> Result<()> {
-    for host in HOSTS {
-        let (cluster_id, pool) = (CLUSTER_ID.to_owned(), local_pool(host));
-        let folder = cluster.scratch().join(&pool);
-        fs::create_dir(&folder)?;
-        fs::write(folder.join(MARK_FILE), Mark { cluster_id, pool }.to_string())?;
-        cluster.configure_agent(host, "local_pool", serde_json::json!(folder));
-        await_pool(cluster, 1, &local_pool(host));
-    }
-    cluster.await_ready();
-    Ok(())
-}
-
-/// The volume's file in a host's pool.
-fn volume_file(cluster: &Cluster, host: usize) -> Result<PathBuf> {
-    disk_in(&cluster.scratch().join(local_pool(host)).join(VM))
-}
+/// Like [`BUSY`], with less data and more writes in flight.
+pub const SLOW: Move = Move {
+    parameters: "own=4M hot=1M rate=0 hz=100 disk=bench depth=16 writes=100",
+    is_slow: true,
+    ..SMALL
+};
 
 /// The file in a volume's folder.
 pub fn disk_in(folder: &Path) -> Result<PathBuf> {
@@ -136,8 +122,8 @@ impl Move {
     }
 
     /// A file of the disk's size without data.
-    pub fn empty_file(self, cluster: &Cluster) -> Result<NamedTempFile> {
-        let file = NamedTempFile::new_in(cluster.scratch())?;
+    pub fn empty_file(self, folder: &Path) -> Result<NamedTempFile> {
+        let file = NamedTempFile::new_in(folder)?;
         file.as_file().set_len(self.size_bytes())?;
         Ok(file)
     }
@@ -161,9 +147,9 @@ impl Move {
         })
     }
 
-    /// Migrates the guest without a disk, and then with it.
-    pub fn by_drover(self, cluster: &Cluster) -> Result<Values> {
-        let [from, to] = HOSTS;
+    /// Migrates the guest without a disk, and then with it. `pool` is the folder of the target's local pool.
+    pub fn by_drover(self, cluster: &Cluster, pool: &Path) -> Result<Values> {
+        let from = HOSTS[0];
         let mut vm = ours::Vm::boot(cluster, guest(DISKLESS), "diskless", from)?;
         let blackouts = (0..DISKLESS_MOVES).map(|_| Ok(ours::blackout_ms(&vm.move_at_once()?.1)));
         let blackouts: Result<Vec<f64>> = blackouts.collect();
@@ -173,7 +159,8 @@ impl Move {
         let disk = create_disk(cluster, &local_pool(from), self.size_mib * MIB)?;
         let mut vm = ours::Vm::boot_with(cluster, guest(self.parameters), VM, from, vec![disk])?;
         let mut details = Values::new();
-        let mut values = self.measure(&mut vm, &volume_file(cluster, from)?, |vm| {
+        let file = disk_in(&local_folder(cluster, from).join(VM))?;
+        let mut values = self.measure(&mut vm, &file, |vm| {
             let [source, target] = HOSTS.map(|host| cluster.vm_dir(host, VM));
             let meter = Meter::start(&find("drover-vmm", &source), move || find("drover-vmm", &target));
             let (total, receipt) = vm.move_at_once()?;
@@ -191,20 +178,27 @@ impl Move {
                 ("diskless_blackout_ms", diskless_ms),
                 ("added_blackout_ms", blackout_ms - diskless_ms),
             ]);
-            Ok((total, meter.stop()?, volume_file(cluster, to)?))
+            Ok((total, meter.stop()?, disk_in(&pool.join(VM))?))
         })?;
         values.extend(details);
         Ok(values)
     }
 
-    /// Mirrors the disk with QEMU.
-    pub fn by_qemu(self, launcher: Launcher<'_>) -> Result<Values> {
-        let empty = || self.empty_file(launcher.cluster);
-        let (source, copy) = (empty()?, empty()?);
-        let drive = format!("cache=writeback,file={}", source.path().display());
+    /// Mirrors the disk into `folder` with QEMU.
+    pub fn by_qemu(self, launcher: Launcher<'_>, folder: &Path) -> Result<Values> {
+        let (source, copy) = (
+            self.empty_file(launcher.cluster.scratch())?,
+            self.empty_file(folder)?,
+        );
+        let cache = if self.is_slow {
+            "none,aio=native"
+        } else {
+            "writeback"
+        };
+        let drive = format!("cache={cache},file={}", source.path().display());
         let mut vm = qemu::Vm::boot_with(launcher, guest(self.parameters), HOSTS[0], Some(drive))?;
         self.measure(&mut vm, source.path(), |vm| {
-            let (total, usage) = vm.mirror(copy.path())?;
+            let (total, usage) = vm.mirror(copy.path(), self.is_slow)?;
             Ok((total, usage, copy.path().to_owned()))
         })
     }
@@ -223,6 +217,9 @@ impl Move {
         log.await_some(console, "the guest to write", BOOT_TIMEOUT, |log| {
             log.reports.last().is_some_and(|report| writes(report) > 0)
         })?;
+        if self.is_slow {
+            host::evict(&File::open(source)?)?;
+        }
         let before = vm.next_report()?;
         let source_blocks = fs::metadata(source)?.blocks();
         drop(memory);

@@ -13,8 +13,9 @@ use drover_chaos_cluster::client::{probe_spec, request_id};
 use drover_chaos_cluster::{Cluster, await_some};
 use drover_proto::v1::{VmDisk, VmSpec, VmState};
 
-use super::moves::{DISKLESS, Move, disk_in, local_pool};
-use super::{CLONE, VM, ceph, create_disk, guest, remove_vms, xfs};
+use super::moves::{DISKLESS, Move, disk_in};
+use super::pools::{XFS, local_pool};
+use super::{CLONE, VM, ceph, create_disk, guest, remove_vms};
 use crate::beside::rows::{Figure, Values};
 use crate::many::to_error;
 use crate::qemu::convert;
@@ -61,7 +62,10 @@ impl Offline<'_> {
         for pool in HOSTS.map(local_pool) {
             self.await_no_disk(&pool, VM);
         }
-        let (source, copy) = (disk.empty_file(self.cluster)?, disk.empty_file(self.cluster)?);
+        let (source, copy) = (
+            disk.empty_file(self.cluster.scratch())?,
+            disk.empty_file(self.cluster.scratch())?,
+        );
         disk.fill(source.path())?;
         measure_move(disk, source.path(), || {
             let total = convert::copy(self.cluster, source.path(), copy.path())?;
@@ -73,10 +77,10 @@ impl Offline<'_> {
     pub fn clone_on_xfs(self) -> Result<Values> {
         let volume = format!("{CLONE}-{VM}");
         self.measure_clones(XFS_DATA_MIB, |disk| {
-            self.await_no_disk(xfs::POOL, &volume);
-            self.create_stopped(xfs::POOL, disk)?;
+            self.await_no_disk(XFS, &volume);
+            self.create_stopped(XFS, disk)?;
             let total = self.timed(&format!("vm clone {VM} {CLONE}"))?;
-            disk.check(&disk_in(&self.folder(xfs::POOL, &volume))?)?;
+            disk.check(&disk_in(&self.folder(XFS, &volume))?)?;
             Ok(total)
         })
     }
@@ -89,7 +93,7 @@ impl Offline<'_> {
                 let images = images();
                 (!images.contains(&format!("{VM}."))).then_some(()).ok_or(images)
             });
-            let (file, source) = (disk.empty_file(self.cluster)?, request_id());
+            let (file, source) = (disk.empty_file(self.cluster.scratch())?, request_id());
             disk.fill(file.path())?;
             daemons.run(&format!(
                 "rbd import {} {RBD_POOL}/{source}",

@@ -12,7 +12,7 @@ use anyhow::Result;
 
 use crate::beside::footprint::Footprint;
 use crate::beside::ours::Ours;
-use crate::beside::qemu::{Aio, Firmware, Machine, Qemu};
+use crate::beside::qemu::{Firmware, Machine, Qemu};
 use crate::beside::rows::{Figure, Values};
 use crate::beside::{Arguments, Bench, GuestSetup, Vm, await_reports};
 use crate::guest::GuestLog;
@@ -83,7 +83,7 @@ fn measure(bench: &Bench<'_>, row: &(&'static str, Machine), side: Side) -> Resu
         ]);
         return Ok(values);
     }
-    let start = |firmware| Qemu::start(bench, &setup, row.1, firmware, Aio::Threads);
+    let start = |firmware| Qemu::start(bench, &setup, row.1, firmware, &[]);
     let began: Duration = start(Firmware::Beacon)?.first_byte(BOOT_TIMEOUT)?;
     let mut vm = start(Firmware::Usual)?;
     let kernel = vm.first_byte(BOOT_TIMEOUT)?;
