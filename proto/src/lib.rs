@@ -14,6 +14,7 @@ pub mod download;
 pub mod fd_passing;
 pub mod feature_hold;
 pub mod identity;
+mod io_limits;
 mod jobs;
 pub mod lineage;
 pub mod load;

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use drover_proto::v1::Load;
 use drover_state::State;
+use drover_views::LoadView;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 
@@ -13,7 +14,7 @@ use super::gauges::{Figure, gauges};
 use crate::api::LeaderMemory;
 use crate::consensus::Consensus;
 
-const FIGURES: [Figure<Load>; 7] = [
+const FIGURES: [Figure<Load>; 11] = [
     ("cpu_ratio", "Time for which the CPUs ran, per CPU", |load| {
         per_cpu(load, load.cpu_millicores)
     }),
@@ -40,6 +41,24 @@ const FIGURES: [Figure<Load>; 7] = [
         "network_sent_bytes_per_second",
         "Network traffic from guests",
         |load| Some(load.per_second?.network_sent as f64),
+    ),
+    ("disk_requests_per_second", "Disk requests of guests", |load| {
+        LoadView::from(*load).disk_requests_per_s
+    }),
+    (
+        "disk_latency_seconds",
+        "Mean time of a disk request, without throttling",
+        |load| Some(LoadView::from(*load).disk_latency_us? as f64 / 1e6),
+    ),
+    (
+        "disk_throttled_ratio",
+        "Time for which limits held disk requests back",
+        |load| Some(LoadView::from(*load).disk_throttled_percent? / 100.0),
+    ),
+    (
+        "network_throttled_ratio",
+        "Time for which limits held frames back",
+        |load| Some(LoadView::from(*load).network_throttled_percent? / 100.0),
     ),
 ];
 

@@ -252,6 +252,9 @@ pub const GUEST_AGENT: u32 = 3;
 /// Backup stores and policies, and the operations that take and restore backups of VMs.
 pub const BACKUPS: u32 = 3;
 
+/// Disks and NICs have rate limits, and agents report the I/O path of each disk.
+pub const IO_LIMITS: u32 = 3;
+
 /// The labels of a host change in one command with its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
@@ -263,7 +266,21 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::AdoptHost(report) => report.spec.as_ref().map_or(0, level_of_host),
         _ => 0,
     };
-    host.max(level_of_other_fields(kind))
+    let limits = if has_io_fields(kind) { IO_LIMITS } else { 0 };
+    host.max(limits).max(level_of_other_fields(kind))
+}
+
+fn has_io_fields(kind: &Kind) -> bool {
+    match kind {
+        Kind::CreateVm(create) => create.spec.as_ref().is_some_and(VmSpec::uses_io_limits),
+        Kind::UpdateVm(update) => !update.io_limits.is_empty(),
+        Kind::AttachDisk(attach) => attach.disk.as_ref().is_some_and(|disk| disk.limits.is_some()),
+        Kind::AttachNic(attach) => attach.nic.as_ref().is_some_and(|nic| nic.limits.is_some()),
+        Kind::ReportVm(report) => report.devices.as_ref().is_some_and(|all| {
+            all.enforces_io_limits || all.devices.iter().any(|device| !device.io_path.is_empty())
+        }),
+        _ => false,
+    }
 }
 
 /// The level of a host's fields in every command that has them. The fields of levels 1 and 2 count only in `RegisterHost`.

@@ -171,6 +171,8 @@ pub const HOST_NETWORKS_MAX: usize = 64;
 pub const VNI_MAX: u32 = (1 << 24) - 1;
 /// Addresses that are kept for each NIC of a guest.
 pub const NIC_ADDRESSES_MAX: usize = 8;
+/// Longest description of a disk's I/O path, bytes.
+pub(crate) const IO_PATH_BYTES_MAX: usize = 100;
 /// The UDP port of VXLAN (RFC 7348, 8).
 pub const VXLAN_PORT: u32 = drover_proto::VXLAN_PORT as u32;
 /// The largest VLAN id (IEEE 802.1Q, 9.6).

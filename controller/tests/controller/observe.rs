@@ -357,6 +357,7 @@ async fn report_every_figure(cluster: &Cluster) {
     let load = Some(v1::Load {
         cpus: 1,
         per_second: Some(v1::Traffic::default()),
+        io_per_hour: Some([1; 4].into()),
         ..Default::default()
     });
     let runs = vec![v1::RunLoad {

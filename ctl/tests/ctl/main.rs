@@ -22,6 +22,7 @@ mod fake;
 mod follow;
 mod host;
 mod image;
+mod io_limits;
 mod keep_running;
 mod local;
 mod maintenance;

@@ -149,8 +149,8 @@ fn a_vm_is_created_with_its_nics_and_shows_them() {
     assert_eq!(
         json["spec"]["nics"],
         json!([
-            {"network": "lan", "mac": "52:54:00:00:00:01", "ip": "10.1.0.7", "seen": [], "unplugged": false},
-            {"network": "wide", "mac": null, "ip": null, "seen": [], "unplugged": false},
+            {"network": "lan", "mac": "52:54:00:00:00:01", "ip": "10.1.0.7", "seen": [], "unplugged": false, "limits": null},
+            {"network": "wide", "mac": null, "ip": null, "seen": [], "unplugged": false, "limits": null},
         ])
     );
 }

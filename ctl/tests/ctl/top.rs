@@ -18,6 +18,7 @@ fn top_lists_the_highest_load_first() {
             cpu_wait_millicores: 50,
             memory_bytes: 64 << 20,
             per_second,
+            io_per_hour: None,
         }),
     };
     fake.state().loads.loads = vec![

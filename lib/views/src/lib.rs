@@ -18,6 +18,7 @@ mod guest;
 mod host;
 mod host_check;
 mod image;
+mod io_limits;
 mod link;
 mod load;
 mod migration;
@@ -72,6 +73,7 @@ pub use guest::{
 pub use host::{HostImageView, HostState, HostView};
 pub use host_check::{CheckResult, HostCheckView, HostChecksView};
 pub use image::{ImageChangeView, ImageOnHostView, ImageView};
+pub use io_limits::IoLimitsView;
 pub use link::lost_link_name;
 pub use load::{HostLoadView, LoadHistoryView, LoadMinuteView, LoadView, VmLoadView};
 pub use migration::{

@@ -23,11 +23,23 @@ pub struct LoadView {
     pub network_received_bytes_per_s: Option<u64>,
     /// Sent network traffic, in bytes per second; null if the VMM is too old to count it.
     pub network_sent_bytes_per_s: Option<u64>,
+    /// Disk requests per second; null if the VMM is too old to count them.
+    pub disk_requests_per_s: Option<f64>,
+    /// Mean time of a disk request without throttling, in microseconds; null if no request was counted.
+    pub disk_latency_us: Option<u64>,
+    /// Time for which limits held disk requests back, in percent; null if the VMM is too old. Can exceed 100.
+    pub disk_throttled_percent: Option<f64>,
+    /// Time for which limits held frames back, in percent; null if the VMM is too old. Can exceed 100.
+    pub network_throttled_percent: Option<f64>,
 }
 
 impl From<v1::Load> for LoadView {
     fn from(load: v1::Load) -> Self {
         let percent = |millicores: u32| f64::from(millicores / load.cpus.max(1)) / 10.0;
+        let io = load.io_per_hour;
+        let tenths_per_s =
+            |per_hour: u64| f64::from(u32::try_from(per_hour.saturating_add(180) / 360).unwrap_or(u32::MAX));
+        let percent_of_hour = |ns: u64| tenths_per_s(ns / 10_000_000) / 10.0;
         Self {
             cpus: load.cpus,
             cpu_percent: percent(load.cpu_millicores),
@@ -37,6 +49,12 @@ impl From<v1::Load> for LoadView {
             disk_written_bytes_per_s: load.per_second.map(|traffic| traffic.disk_written),
             network_received_bytes_per_s: load.per_second.map(|traffic| traffic.network_received),
             network_sent_bytes_per_s: load.per_second.map(|traffic| traffic.network_sent),
+            disk_requests_per_s: io.map(|io| tenths_per_s(io.disk_requests) / 10.0),
+            disk_latency_us: io
+                .and_then(|io| io.disk_latency_ns.checked_div(io.disk_requests))
+                .map(|ns| ns.saturating_add(500) / 1_000),
+            disk_throttled_percent: io.map(|io| percent_of_hour(io.disk_throttled_ns)),
+            network_throttled_percent: io.map(|io| percent_of_hour(io.network_throttled_ns)),
         }
     }
 }

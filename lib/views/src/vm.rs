@@ -1,5 +1,7 @@
 //! A VM.
 
+use std::iter::once;
+
 use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -8,6 +10,7 @@ use crate::boot::{BootDevice, BootMode};
 use crate::crash::CrashView;
 use crate::enums::view_enum;
 use crate::guest::GuestView;
+use crate::io_limits::IoLimitsView;
 use crate::migration_policy::MigrationPolicyView;
 use crate::placement::PlacementRuleView;
 use crate::reason::ReasonView;
@@ -38,6 +41,8 @@ pub struct VmView {
     pub memory: Option<MemoryView>,
     /// Reason why the drive of a running VM has not taken the CD in `spec.cdrom`; null if there is no problem.
     pub cdrom_problem: Option<ReasonView>,
+    /// Whether the VM has I/O limits that its VMM, or the agent of its host, is too old to enforce.
+    pub io_limits_ignored: bool,
     /// ID of the migration in progress; null if there is none.
     pub migration: Option<String>,
     /// ID of the snapshot that is being taken; null if there is none.
@@ -196,6 +201,10 @@ pub struct SpecView {
     pub disks: Vec<DiskView>,
     /// NICs of the VM, in the order of their slots.
     pub nics: Vec<NicView>,
+    /// Limits that apply to each disk; null if there are none.
+    pub disk_limits: Option<IoLimitsView>,
+    /// Limits that apply to each NIC; null if there are none.
+    pub nic_limits: Option<IoLimitsView>,
     /// Whether the VM has a memory balloon, through which the guest can be asked to release memory.
     pub balloon: bool,
     /// Memory that the guest should keep, in MiB. It equals `memory_mib` unless a lower balloon target is set.
@@ -246,6 +255,8 @@ impl From<v1::VmSpec> for SpecView {
             labels,
             disks: _,
             nics,
+            disk_limits,
+            nic_limits,
             devices_revision: _,
             balloon: _,
             memory_target_mib,
@@ -294,6 +305,8 @@ impl From<v1::VmSpec> for SpecView {
             labels,
             disks,
             nics: nics.into_iter().map(NicView::from).collect(),
+            disk_limits: IoLimitsView::from_proto(disk_limits),
+            nic_limits: IoLimitsView::from_proto(nic_limits),
             balloon: balloon == v1::Balloon::On,
             memory_target_mib: some(memory_target_mib).unwrap_or(memory_mib),
             virtio_console,
@@ -397,6 +410,8 @@ pub struct NicView {
     /// Whether the NIC is disconnected. A clone keeps the NICs of its original in this state until the guest releases
     /// them.
     pub unplugged: bool,
+    /// Limits of this NIC, which apply in addition to the VM's `nic_limits`; null if there are none.
+    pub limits: Option<IoLimitsView>,
 }
 
 impl From<v1::VmNic> for NicView {
@@ -407,6 +422,7 @@ impl From<v1::VmNic> for NicView {
             ip: some(nic.ip),
             seen: Vec::new(),
             unplugged: nic.unplugged,
+            limits: IoLimitsView::from_proto(nic.limits),
         }
     }
 }
@@ -442,6 +458,10 @@ pub struct DiskView {
     pub error: Option<String>,
     /// Old name of `error`, with the same value.
     pub trouble: Option<String>,
+    /// Limits of this disk, which apply in addition to the VM's `disk_limits`; null if there are none.
+    pub limits: Option<IoLimitsView>,
+    /// How requests reach the storage: `io_uring`, `nbd`, or `threads` with the reason; null if no VMM reports it.
+    pub io_path: Option<String>,
 }
 
 impl From<v1::VmDisk> for DiskView {
@@ -452,6 +472,8 @@ impl From<v1::VmDisk> for DiskView {
             serial: some(disk.serial),
             error: None,
             trouble: None,
+            limits: IoLimitsView::from_proto(disk.limits),
+            io_path: None,
         }
     }
 }
@@ -479,14 +501,19 @@ impl From<v1::Vm> for VmView {
     fn from(vm: v1::Vm) -> Self {
         let state = VmState::from(vm.state());
         let runs = matches!(state, VmState::Running | VmState::Paused);
-        let devices = vm.devices.filter(|_| runs).unwrap_or_default();
-        let spec = vm.spec.unwrap_or_default();
+        let (spec, devices) = (vm.spec.unwrap_or_default(), vm.devices.filter(|_| runs));
+        let io_limits_ignored = devices
+            .as_ref()
+            .is_some_and(|devices| !devices.enforces_io_limits)
+            && spec.io_limits().any(|limits| limits.is_limited());
+        let devices = devices.unwrap_or_default();
         let (name, uuid) = (spec.name.clone(), some(spec.uuid.clone()));
         let mut spec = SpecView::from(spec);
         for device in devices.devices {
             if let Some(disk) = spec.disks.iter_mut().find(|disk| disk.volume == device.volume) {
                 disk.error = device.reason.map(|reason| reason.message);
                 disk.trouble.clone_from(&disk.error);
+                disk.io_path = some(device.io_path);
             }
             let mac = Some(device.mac);
             if let Some(nic) = spec.nics.iter_mut().find(|nic| nic.mac == mac) {
@@ -508,6 +535,7 @@ impl From<v1::Vm> for VmView {
             upgrade_due: None,
             memory: devices.memory.map(MemoryView::from),
             cdrom_problem: ReasonView::from_proto(devices.cdrom_problem),
+            io_limits_ignored,
             migration: some(vm.migration),
             snapshot: some(vm.snapshot),
             restoring: vm.restore.and_then(|restore| some(restore.snapshot)),
@@ -604,6 +632,29 @@ impl VmView {
         }
     }
 
+    /// Its I/O limits in a line: `each disk: 500 IOPS; data: 20 MiB/s`; `None` if it has none.
+    pub fn io_limits_line(&self) -> Option<String> {
+        let spec = &self.spec;
+        let disks = spec.disks.iter().map(|disk| (disk.volume.as_str(), disk.limits));
+        let disks = once(("each disk", spec.disk_limits)).chain(disks);
+        let nics = spec
+            .nics
+            .iter()
+            .map(|nic| (nic.mac.as_deref().unwrap_or_default(), nic.limits));
+        let nics = once(("each NIC", spec.nic_limits)).chain(nics);
+        let mut parts: Vec<_> = disks
+            .filter_map(|(name, limits)| Some(limits?.line(name, "IOPS")))
+            .collect();
+        parts.extend(nics.filter_map(|(name, limits)| Some(limits?.line(name, "frames/s"))));
+        if self.io_limits_ignored {
+            parts.push(format!(
+                "NOT ENFORCED: upgrade the host, then run `ctl vm upgrade {}`",
+                self.name
+            ));
+        }
+        some(parts.join("; "))
+    }
+
     /// The rows of `ctl vm show` for the configuration: label and value, which is `-` for none.
     pub fn spec_rows(&self) -> Vec<(&'static str, String)> {
         let spec = &self.spec;
@@ -655,6 +706,10 @@ impl VmView {
         }
         rows.extend((self.no_failover.as_ref()).map(|why| ("no failover", why.message.clone())));
         rows.extend((self.last_crash.as_ref()).map(|crash| ("last crash", crash.line())));
+        let path_of = |disk: &DiskView| Some(format!("{}: {}", disk.volume, disk.io_path.as_ref()?));
+        let paths: Vec<_> = spec.disks.iter().filter_map(path_of).collect();
+        rows.extend(some(paths.join("; ")).map(|paths| ("i/o paths", paths)));
+        rows.extend(self.io_limits_line().map(|limits| ("i/o limits", limits)));
         rows.extend(spec.migration_policy.row());
         rows.extend(some(spec.labels.join(", ")).map(|labels| ("labels", labels)));
         rows

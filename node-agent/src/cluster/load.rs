@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
-use drover_proto::v1::{Load, LoadReport, RunLoad, Traffic, VmmState, WatchInfoRequest};
+use drover_proto::v1::{IoTimes, Load, LoadReport, RunLoad, Traffic, VmmState, WatchInfoRequest};
 use futures_util::{StreamExt, stream};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -28,6 +28,7 @@ struct VmmSample {
     pid: u32,
     counters: VmmCounters,
     traffic: Option<Traffic>,
+    io_times: Option<IoTimes>,
 }
 
 #[derive(Default)]
@@ -97,6 +98,7 @@ async fn sample_vmm(vmm: Arc<VmmHandle>, meter: Meter, pid: Option<u32>) -> Opti
         pid,
         counters,
         traffic: info.traffic,
+        io_times: info.io_times,
     };
     Some((vmm.id.clone(), sample))
 }
@@ -119,22 +121,28 @@ fn report_of(before: &Samples, now: &Samples) -> Option<LoadReport> {
 fn vm_load(before: &VmmSample, now: &VmmSample) -> Option<Load> {
     let rate = |old: u64, new: u64| per_second(new.checked_sub(old)?, now.at - before.at);
     let millicores = |before_ns, now_ns| u32::try_from(rate(before_ns, now_ns)? / 1_000_000).ok();
-    let traffic = || {
-        let (before, now) = (before.traffic?, now.traffic?);
-        Some(Traffic {
-            disk_read: rate(before.disk_read, now.disk_read)?,
-            disk_written: rate(before.disk_written, now.disk_written)?,
-            network_received: rate(before.network_received, now.network_received)?,
-            network_sent: rate(before.network_sent, now.network_sent)?,
-        })
-    };
     Some(Load {
         cpus: now.counters.vcpus,
         cpu_millicores: millicores(before.counters.run_ns, now.counters.run_ns)?,
         cpu_wait_millicores: millicores(before.counters.wait_ns, now.counters.wait_ns)?,
         memory_bytes: now.counters.memory_bytes,
-        per_second: traffic(),
+        per_second: rates(before.traffic, now.traffic, now.at - before.at),
+        io_per_hour: rates(before.io_times, now.io_times, (now.at - before.at) / 3_600),
     })
+}
+
+/// The increase of each counter, divided by the seconds of `time`.
+fn rates<T: From<[u64; 4]> + Into<[u64; 4]>>(before: Option<T>, now: Option<T>, time: Duration) -> Option<T> {
+    let (before, mut values): ([u64; 4], [u64; 4]) = (before?.into(), now?.into());
+    for (value, before) in values.iter_mut().zip(before) {
+        *value = per_second(value.checked_sub(before)?, time)?;
+    }
+    Some(values.into())
+}
+
+fn sums<T: From<[u64; 4]> + Into<[u64; 4]>>(all: impl Iterator<Item = T>) -> T {
+    let add = |sums: [u64; 4], one: [u64; 4]| std::array::from_fn(|at| sums[at].saturating_add(one[at]));
+    all.map(Into::into).fold([0; 4], add).into()
 }
 
 fn per_second(amount: u64, time: Duration) -> Option<u64> {
@@ -149,11 +157,6 @@ fn host_load(before: HostCounters, now: HostCounters, runs: &[RunLoad]) -> Optio
     // The kernel's iowait can decrease.
     let idle = u128::from(now.idle_ticks.saturating_sub(before.idle_ticks));
     let loads = || runs.iter().filter_map(|run| run.load);
-    let traffic = std::array::from_fn(|index| {
-        loads()
-            .filter_map(|load| Some(<[u64; 4]>::from(load.per_second?)[index]))
-            .fold(0, u64::saturating_add)
-    });
     Some(Load {
         cpus: now.cpus,
         cpu_millicores: (busy * u128::from(now.cpus) * 1_000)
@@ -164,7 +167,8 @@ fn host_load(before: HostCounters, now: HostCounters, runs: &[RunLoad]) -> Optio
             .map(|load| load.cpu_wait_millicores)
             .fold(0, u32::saturating_add),
         memory_bytes: now.memory_bytes,
-        per_second: Some(Traffic::from(traffic)),
+        per_second: Some(sums(loads().filter_map(|load| load.per_second))),
+        io_per_hour: Some(sums(loads().filter_map(|load| load.io_per_hour))),
     })
 }
 
@@ -184,6 +188,7 @@ mod tests {
                 memory_bytes: 64,
             },
             traffic: Some([1, 2, 3, 4].map(|rate| rate * seconds).into()),
+            io_times: Some([seconds / 10, seconds, 0, 0].into()),
         };
         Samples {
             host: Some(HostCounters {
@@ -209,6 +214,7 @@ mod tests {
         };
         assert_eq!(report.runs[0].load.map(rates), Some((1_500, 250, [1, 2, 3, 4])));
         assert_eq!(report.host.map(rates), Some((3_200, 500, [2, 4, 6, 8])));
+        assert_eq!(report.host.unwrap().io_per_hour, Some([720, 7_200, 0, 0].into()));
     }
 
     #[test]

@@ -182,6 +182,7 @@ fn report(
             }
             .into(),
             size_bytes: device.size_bytes,
+            io_path: device.io_path.clone(),
             reason: device_error(vmm, device, name_of(device, volumes)),
             addresses: vmm.addresses.get(&device.mac).cloned().unwrap_or_default(),
         })
@@ -202,6 +203,7 @@ fn report(
                 mac: absent.mac,
                 state: VmDeviceState::Failed.into(),
                 size_bytes: 0,
+                io_path: String::new(),
                 reason: Some(reason),
                 addresses: Vec::new(),
             });
@@ -220,6 +222,7 @@ fn report(
         cdrom_revision: current.cd_revision.unwrap_or_default(),
         cdrom_problem: None,
         vcpus: current.vcpus,
+        enforces_io_limits: current.io_limits.is_some(),
     }
 }
 

@@ -166,6 +166,7 @@ impl Supervisor {
     pub async fn run(mut self) {
         let context = self.context.clone();
         let mut grants = context.grants.subscribe();
+        let mut known_level = u32::MAX;
         loop {
             tokio::select! {
                 event = self.inbox.recv() => match event {
@@ -180,6 +181,13 @@ impl Supervisor {
                     }
                     continue;
                 }
+            }
+            let level = context.registered_level.load(Ordering::Relaxed);
+            if level > std::mem::replace(&mut known_level, level) {
+                // The controllers have dropped the fields that the former level lacked.
+                self.vmms
+                    .values_mut()
+                    .for_each(|record| record.hotplug.reported = None);
             }
             self.reconcile();
         }
@@ -208,6 +216,7 @@ impl Supervisor {
                     record.vmm.shown_unresponsive.send_replace(shown);
                     let bandwidth = task::desired_bandwidth(&desired.vms, &record.vmm);
                     record.vmm.desired_bandwidth.send_replace(bandwidth);
+                    task::note_io_limits(&desired.vms, &record.vmm);
                 }
                 let jobs = desired.jobs.iter().map(|job| job.id.clone());
                 self.context.desired_jobs.send_replace(jobs.collect());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use drover_pki::Link;
 use drover_proto::v1::vmm_client::VmmClient;
-use drover_proto::v1::{CommitParts, SetBandwidthRequest, VmmInfo, Volume};
+use drover_proto::v1::{CommitParts, SetBandwidthRequest, SlotLimits, VmmInfo, Volume};
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio::time::timeout;
@@ -65,6 +65,8 @@ pub struct VmmHandle {
     pub(crate) shown_unresponsive: watch::Sender<Option<bool>>,
     /// The bandwidth limit of its outgoing migration in the desired state.
     pub(crate) desired_bandwidth: watch::Sender<Option<SetBandwidthRequest>>,
+    /// The limits of its disks and NICs in the desired state; `None` while they are unknown.
+    pub(crate) desired_io_limits: watch::Sender<Option<SlotLimits>>,
     /// The volumes of its run when that was last desired. They get its changed blocks.
     pub(crate) volumes: watch::Sender<Vec<Volume>>,
 }
@@ -98,6 +100,7 @@ impl VmmHandle {
             liveness: watch::Sender::new(Liveness::Unknown),
             shown_unresponsive: watch::Sender::new(None),
             desired_bandwidth: watch::Sender::new(None),
+            desired_io_limits: watch::Sender::new(None),
             volumes: watch::Sender::default(),
             id,
             folder,

@@ -522,6 +522,12 @@ impl Vmm for Fake {
         })))
     }
 
+    async fn set_io_limits(&self, request: Request<SlotLimits>) -> Result<Response<VmmInfo>, Status> {
+        Ok(Response::new(self.change(|info| {
+            info.devices.get_or_insert_default().io_limits = Some(request.into_inner());
+        })))
+    }
+
     async fn add_vcpus(&self, request: Request<AddVcpusRequest>) -> Result<Response<VmmInfo>, Status> {
         let vcpus = request.into_inner().vcpus;
         self.note(format!("vcpus {vcpus}"));

@@ -9,6 +9,7 @@
 
 mod devices;
 mod firmware;
+mod io_limits;
 pub mod served;
 
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use drover_pki::TlsFiles;
+use drover_proto::v1::SlotLimits;
 use drover_proto::vcpus::VCPUS_MAX_OLDER;
 use drover_proto::{ApiError, Code, slots};
 use serde::{Deserialize, Serialize};
@@ -25,6 +27,7 @@ pub use self::devices::{
     SlotConfig, balloon_pages, mac_text, parse_mac,
 };
 pub use self::firmware::{CdConfig, FirmwareConfig, FirmwareFiles};
+pub use self::io_limits::LimitsConfig;
 
 /// The device model of this version: what its devices offer to guests, and the saved state that it writes.
 ///
@@ -125,6 +128,9 @@ pub struct Config {
     /// Its NICs. Those without a slot are placed in this order, after the disks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<NicConfig>,
+    /// The initial rate limits of its disks and NICs. A VMM below device model 12 refuses this key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub io_limits: Vec<LimitsConfig>,
     /// Its balloon, if it has one. Without a slot it is placed after all others.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balloon: Option<BalloonConfig>,
@@ -257,6 +263,13 @@ fn invalid(field: &str, message: String) -> ApiError {
 }
 
 impl Config {
+    /// The initial rate limits, as the VMM reports them.
+    pub fn slot_limits(&self) -> SlotLimits {
+        SlotLimits {
+            slots: self.io_limits.iter().copied().map(Into::into).collect(),
+        }
+    }
+
     /// Parses and checks the file's text; paths are kept as written.
     pub fn parse(text: &str) -> Result<Self, ApiError> {
         let config: Self =

@@ -19,7 +19,7 @@ use drover_proto::v1::{
     CancelSnapshotRequest, ConnectPortRequest, DestroyRequest, DetachDiskRequest, DetachNicRequest, Forecast,
     ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestAgentState, GuestInfo, InjectNmiRequest,
     OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, ReadScreenRequest,
-    ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest, SetMemoryRequest,
+    ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest, SetMemoryRequest, SlotLimits,
     StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo, WatchInfoRequest,
     WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
 };
@@ -108,6 +108,7 @@ impl Vmm for Service {
         let _ = tokio::time::timeout(wait_of(wait_ms), wait).await.is_ok();
         Ok(Response::new(VmmInfo {
             traffic: Some(traffic::totals()),
+            io_times: Some(traffic::times()),
             memory_bytes: self.0.vm().map(|vm| forecast::populated(vm.memory())),
             ..self.0.info()
         }))
@@ -302,6 +303,12 @@ impl Vmm for Service {
             tokio::time::sleep(GUEST_INFO_POLL_INTERVAL).await;
         }
         Ok(Response::new(port.with_agent(|agent| agent.info())))
+    }
+
+    async fn set_io_limits(&self, request: Request<SlotLimits>) -> Result<Response<VmmInfo>, Status> {
+        let limits = request.into_inner();
+        self.blocking(move |machine| Ok(machine.set_io_limits(limits)))
+            .await
     }
 
     async fn add_vcpus(&self, request: Request<AddVcpusRequest>) -> Result<Response<VmmInfo>, Status> {

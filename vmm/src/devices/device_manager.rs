@@ -130,6 +130,7 @@ impl Kind {
             Self::Disk(disk) => {
                 device.path = disk.path().to_string_lossy().into_owned();
                 device.read_only = disk.is_read_only();
+                disk.io_path().clone_into(&mut device.io_path);
                 device.size_bytes = disk.sectors() * SECTOR;
                 let connection = disk.connection_status();
                 device.connection_request = connection.fd_request;

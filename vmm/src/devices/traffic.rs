@@ -4,7 +4,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use drover_proto::v1::Traffic;
+use drover_proto::v1::{IoTimes, Traffic};
 
 pub(super) static DISK_READ: Counter = Counter(AtomicU64::new(0));
 pub(super) static DISK_WRITTEN: Counter = Counter(AtomicU64::new(0));
@@ -32,3 +32,14 @@ pub fn totals() -> Traffic {
         .into()
 }
 
+/// The requests and waiting times since this process started.
+pub fn times() -> IoTimes {
+    [
+        &DISK_REQUESTS,
+        &DISK_LATENCY_NS,
+        &DISK_THROTTLED_NS,
+        &NETWORK_THROTTLED_NS,
+    ]
+    .map(|counter| counter.0.load(Ordering::Relaxed))
+    .into()
+}

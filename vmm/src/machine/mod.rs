@@ -20,6 +20,7 @@ mod guest_agent;
 mod hotplug;
 mod incoming;
 mod input;
+mod io_limits;
 mod migration;
 mod moving_disks;
 pub mod opened;
@@ -39,7 +40,7 @@ use std::time::Instant;
 use drover_migration::reboot::Reboots;
 use drover_migration::run_permission::RunPermission;
 use drover_migration::target::Received;
-use drover_proto::v1::{GrantRequest, OutcomeRequest, Reason, VmmInfo, VmmMigration, VmmState};
+use drover_proto::v1::{GrantRequest, OutcomeRequest, Reason, SlotLimits, VmmInfo, VmmMigration, VmmState};
 use drover_proto::{ApiError, Code};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::time::TimeSpec;
@@ -83,6 +84,7 @@ struct Core {
     /// For a received VM: the times of its grant, and of the start of its vCPUs.
     running_since: Option<(Instant, Instant)>,
     hotplug: hotplug::HotplugState,
+    io_limits: SlotLimits,
     snapshots: snapshots::SnapshotState,
     backups: backups::BackupState,
     balloon_report: balloon::BalloonReport,
@@ -220,6 +222,7 @@ impl Machine {
                 received: None,
                 running_since: None,
                 hotplug: hotplug::HotplugState::default(),
+                io_limits: config.slot_limits(),
                 snapshots: snapshots::SnapshotState::default(),
                 backups: backups::BackupState::default(),
                 balloon_report: balloon::BalloonReport::default(),
@@ -357,10 +360,11 @@ impl Machine {
         self.config.incoming.is_some() || self.config.restore.is_some()
     }
 
-    /// Prepares a VM to run: makes adopted memory writable, and locks the disks.
+    /// Prepares a VM to run: makes adopted memory writable, limits the devices, and locks the disks.
     fn open(core: &Core, vm: &Vm) -> Result<(), ApiError> {
         if !core.has_run {
             vm.open_memory()?;
+            io_limits::apply(&core.io_limits, vm);
         }
         vm.open_devices(core.permission.deadline_ns())
     }
@@ -405,6 +409,7 @@ impl Machine {
             snapshot_files_handed: sandbox::entered(),
             snapshot: core.snapshots.newest.report(),
             traffic: None,
+            io_times: None,
             memory_bytes: None,
             crash: core.crashes.report.clone(),
             rebooting: core.reboots.is_active(),

@@ -298,6 +298,7 @@ pub const SUITES: &[Suite] = &[
             cluster!("load::"),
             cluster!("full_pool::"),
             cluster!("hotplug::"),
+            cluster!("io_limits::"),
             cluster!("networks::"),
             cluster!("operations::"),
             cluster!("resize::"),
@@ -331,7 +332,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "storage",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 10,
         paths: &[
             "node-agent/",
             "migration/src/disks/",

@@ -123,6 +123,7 @@ pub fn load_report(vms: &[VmRef]) -> LoadReport {
             cpu_wait_millicores: cpus * 13,
             memory_bytes: VM_MEMORY_MIB << 20,
             per_second: Some([3_456_789; 4].into()),
+            io_per_hour: Some([3_456_789_000; 4].into()),
         })
     };
     let runs = vms.iter().map(|run| RunLoad {

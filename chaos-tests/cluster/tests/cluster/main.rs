@@ -27,6 +27,7 @@ mod host_bandwidth;
 mod host_replacement;
 mod hotplug;
 mod installed;
+mod io_limits;
 mod kills;
 mod lab;
 mod leaving;

@@ -247,6 +247,17 @@ pub const ADD_VCPU: &Command = &command!("UpdateVm", 1, |of|
 pub const SET_GUEST_AGENT: &Command = &command!("UpdateVm", 1, |of|
     UpdateVmRequest { vm: of.vm(|vm| !occupies(vm))?, guest_agent: Some(chance(60)) });
 
+/// Changes the I/O limits of a VM or of its first disk or NIC, sometimes to an invalid rate.
+#[rustfmt::skip]
+pub const LIMIT_IO: &Command = &command!("UpdateVm", 1, |of|
+    let spec = of.spec(|_| true)?;
+    let nic = chance(40);
+    let first = if nic { spec.nics.first().map(|nic| &nic.mac) } else { spec.disks.first().map(|disk| &disk.volume) };
+    UpdateVmRequest { vm: spec.name.clone(), io_limits: vec![v1::IoLimitsChange {
+        nic, device: sometimes(50, first.cloned().unwrap_or_default()), operations_per_s: Some(one_of([0, 1, 100, 5_000])),
+        bandwidth_mib_s: one_of([None, Some(0), Some(50)]), burst_s: one_of([None, Some(10)]),
+    }] });
+
 /// Takes a snapshot of only disks with any freeze policy.
 #[rustfmt::skip]
 pub const FREEZE: &Command = &command!("CreateSnapshot", 1, |of|

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::choices::Choices;
-use self::commands::{ADD_VCPU, COMMANDS, Command, FREEZE, SET_GUEST_AGENT, command_for};
+use self::commands::{ADD_VCPU, COMMANDS, Command, FREEZE, LIMIT_IO, SET_GUEST_AGENT, command_for};
 pub use self::hold::hold_level;
 pub use self::operations::list_operations;
 pub use self::retirement::retire_host;
@@ -150,6 +150,7 @@ pub async fn work(end: Duration) {
     if has_guest_features() {
         users.spawn(keep_sending(vec![(1, ADD_VCPU)], 3_000, end));
         users.spawn(keep_sending(vec![(1, SET_GUEST_AGENT), (2, FREEZE)], 5_000, end));
+        users.spawn(keep_sending(vec![(1, LIMIT_IO)], 5_000, end));
     }
     if has_backups() {
         let commands: Vec<_> = backups::COMMANDS

@@ -337,6 +337,7 @@ impl Core {
     fn build_vm(&mut self) -> Result<(), ApiError> {
         self.config.check()?;
         self.devices = Devices::open(&self.config, self.number)?;
+        self.devices.io_limits = self.config.slot_limits();
         if let Some(restore) = self.config.restore.clone() {
             self.restore_snapshot(&restore.folder)?;
         } else if let Some(incoming) = &self.config.incoming {

@@ -12,8 +12,9 @@ use drover_proto::v1::{
     DetachNicRequest, Forecast, ForecastRequest, GetGuestInfoRequest, GrantRequest, GuestInfo,
     InjectNmiRequest, OutcomeRequest, PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse,
     ReadScreenRequest, ReadScreenResponse, ResizeDiskRequest, SetBandwidthRequest, SetCdRequest,
-    SetMemoryRequest, StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest, VmmInfo,
-    WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest, WriteScreenResponse,
+    SetMemoryRequest, SlotLimits, StartOutgoingRequest, SwitchToPostCopyRequest, TakeSnapshotRequest,
+    VmmInfo, WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse, WriteScreenRequest,
+    WriteScreenResponse,
 };
 use drover_proto::{ApiError, Code};
 use tokio::time::timeout;
@@ -214,6 +215,14 @@ impl Vmm for Service {
     async fn inject_nmi(&self, request: Request<InjectNmiRequest>) -> Answer<VmmInfo> {
         self.change(|core| core.inject_nmi(request.get_ref().request))
             .await
+    }
+
+    async fn set_io_limits(&self, request: Request<SlotLimits>) -> Answer<VmmInfo> {
+        self.change(|core| {
+            core.devices.io_limits = request.into_inner();
+            Ok(())
+        })
+        .await
     }
 
     async fn add_vcpus(&self, request: Request<AddVcpusRequest>) -> Answer<VmmInfo> {

@@ -17,11 +17,11 @@ use drover_proto::v1::{
     ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportJobRequest,
     ReportJobResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
     ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse,
-    SnapshotUpdate, VmState, WatchDesiredRequest,
+    SnapshotUpdate, VmDevices, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::levels::{
-    DEPARTURES, FAILOVER, FIRMWARE, GUEST_CRASHES, NETWORKS, TAKEOVER_CHECKS, receipt_for_level,
+    DEPARTURES, FAILOVER, FIRMWARE, GUEST_CRASHES, IO_LIMITS, NETWORKS, TAKEOVER_CHECKS, receipt_for_level,
 };
 use drover_state::terms::has_keeper;
 use drover_state::{HostView, State};
@@ -327,17 +327,8 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     known_host(&call, &request.host)?;
     sanitize::sanitize(request.reason.as_mut());
     sanitize::sanitize_devices(request.devices.as_mut());
-    let of_nics = request
-        .devices
-        .iter_mut()
-        .flat_map(|devices| &mut devices.devices);
-    if call.api.consensus.read(State::feature_level) < NETWORKS {
-        of_nics.for_each(|device| device.addresses.clear());
-    }
-    if let Some(devices) = &mut request.devices
-        && call.api.consensus.read(State::feature_level) < FIRMWARE
-    {
-        (devices.cdrom_revision, devices.cdrom_problem) = (0, None);
+    if let Some(devices) = &mut request.devices {
+        clear_newer_device_fields(devices, call.api.consensus.read(State::feature_level));
     }
     if let Some(why) = request.reason.as_mut()
         && why.code == Code::DiskLocked.as_str()
@@ -426,6 +417,26 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     Ok(ReportVmResponse {
         current: response.current,
     })
+}
+
+/// Removes the fields that controllers of this feature level do not know.
+fn clear_newer_device_fields(devices: &mut VmDevices, level: u32) {
+    if level < NETWORKS {
+        devices
+            .devices
+            .iter_mut()
+            .for_each(|device| device.addresses.clear());
+    }
+    if level < FIRMWARE {
+        (devices.cdrom_revision, devices.cdrom_problem) = (0, None);
+    }
+    if level < IO_LIMITS {
+        devices.enforces_io_limits = false;
+        devices
+            .devices
+            .iter_mut()
+            .for_each(|device| device.io_path.clear());
+    }
 }
 
 async fn report_migration(

@@ -325,6 +325,9 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
         if level < drover_state::levels::LARGE_VMS {
             spec.max_vcpus = 0;
         }
+        if level < drover_state::levels::IO_LIMITS {
+            spec.clear_io_limits();
+        }
         spec.migration_policy.take_if(|_| level < MIGRATION_POLICIES);
         if level < IDENTITIES {
             crate::api::guests::vms::clear_newer_fields(spec);

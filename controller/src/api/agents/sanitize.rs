@@ -18,6 +18,7 @@ pub fn sanitize_devices(devices: Option<&mut VmDevices>) {
     sanitize(devices.cdrom_problem.as_mut());
     for device in &mut devices.devices {
         sanitize(device.reason.as_mut());
+        device.io_path.retain(|character| !character.is_control());
     }
 }
 

@@ -12,8 +12,8 @@ use drover_proto::v1::{
 use drover_state::State;
 use drover_views::requests::{
     check_autostart_supported, check_boot_disk_supported, check_guest_agent_supported,
-    check_migration_policy_supported, check_network_boot_supported, check_team_supported,
-    check_vcpus_supported,
+    check_io_limits_supported, check_migration_policy_supported, check_network_boot_supported,
+    check_team_supported, check_vcpus_supported,
 };
 use tonic::{Request, Streaming};
 
@@ -199,6 +199,9 @@ impl Handled for rpc::CreateVm {
         if (request.get_ref().spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) {
             check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
         }
+        if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::uses_io_limits) {
+            check_io_limits_supported(api.shared.consensus.read(State::feature_level))?;
+        }
         if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::has_network_entry) {
             check_network_boot_supported(api.shared.consensus.read(State::feature_level))?;
         }
@@ -220,6 +223,9 @@ impl Handled for rpc::UpdateVm {
         }
         if request.get_ref().migration_policy.is_some() {
             check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
+        }
+        if !request.get_ref().io_limits.is_empty() {
+            check_io_limits_supported(api.shared.consensus.read(State::feature_level))?;
         }
         if request.get_ref().has_network_entry() {
             check_network_boot_supported(api.shared.consensus.read(State::feature_level))?;

@@ -10,11 +10,11 @@ const MINUTES: usize = 60;
 /// How long a report counts as current: two may be lost.
 const CURRENT_FOR: Duration = REPORT_INTERVAL_MAX.saturating_mul(4);
 
-/// The sums of a minute's reports. Floats halve its size; unknown traffic is NaN.
+/// The sums of a minute's reports. Floats halve its size; unknown figures are NaN.
 #[derive(Clone, Copy, Debug, Default)]
 struct Minute {
     reports: f32,
-    sums: [f32; 8],
+    sums: [[f32; 4]; 3],
 }
 
 impl Minute {
@@ -25,11 +25,14 @@ impl Minute {
             load.cpu_wait_millicores.into(),
             load.memory_bytes,
         ];
-        let floats = |values: [u64; 4]| values.map(|value| value as f32);
-        let traffic = load
-            .per_second
-            .map_or([f32::NAN; 4], |traffic| floats(traffic.into()));
-        for (sum, value) in self.sums.iter_mut().zip(floats(own).into_iter().chain(traffic)) {
+        let groups: [Option<[u64; 4]>; 3] = [
+            Some(own),
+            load.per_second.map(Into::into),
+            load.io_per_hour.map(Into::into),
+        ];
+        let floats =
+            groups.map(|group| group.map_or([f32::NAN; 4], |values| values.map(|value| value as f32)));
+        for (sum, value) in self.sums.as_flattened_mut().iter_mut().zip(floats.as_flattened()) {
             *sum += value;
         }
         self.reports += 1.0;
@@ -37,13 +40,17 @@ impl Minute {
 
     #[allow(clippy::cast_sign_loss, reason = "these are averages of unsigned numbers")]
     fn average(&self) -> Option<Load> {
-        let [cpus, cpu, wait, memory, traffic @ ..] = self.sums.map(|sum| (sum / self.reports).round());
+        let [[cpus, cpu, wait, memory], traffic, times] = self
+            .sums
+            .map(|group| group.map(|sum| (sum / self.reports).round()));
+        let known = |group: [f32; 4]| (!group[0].is_nan()).then(|| group.map(|rate| rate as u64));
         (self.reports > 0.0).then(|| Load {
             cpus: cpus as u32,
             cpu_millicores: cpu as u32,
             cpu_wait_millicores: wait as u32,
             memory_bytes: memory as u64,
-            per_second: (!traffic[0].is_nan()).then(|| traffic.map(|rate| rate as u64).into()),
+            per_second: known(traffic).map(Into::into),
+            io_per_hour: known(times).map(Into::into),
         })
     }
 }
@@ -57,7 +64,7 @@ pub(crate) struct LoadSeries {
     ring: [Minute; MINUTES],
 }
 
-const _: () = assert!(size_of::<LoadSeries>() * drover_state::limits::VMS_MAX < 48 << 20);
+const _: () = assert!(size_of::<LoadSeries>() * drover_state::limits::VMS_MAX < 64 << 20);
 
 impl LoadSeries {
     pub(super) fn new(load: Load, now: Instant) -> Self {

@@ -165,6 +165,7 @@ fn bounded(vm: &Vm, load: Load) -> Load {
         cpu_wait_millicores: load.cpu_wait_millicores.min(cpus * 1_000 - cpu_millicores),
         memory_bytes: load.memory_bytes.min(memory_mib << 20),
         per_second: load.per_second,
+        io_per_hour: load.io_per_hour,
     }
 }
 

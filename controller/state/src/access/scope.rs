@@ -108,6 +108,12 @@ impl Scoped for rpc::UpdateVm {
         );
         targets.extend(initrd(state, "initrd", request.initrd()));
         targets.extend(cd(state, "cdrom", request.cdrom()));
+        if request.io_limits.iter().any(|change| change.device.is_empty()) {
+            targets.push(beyond_teams(
+                "io_limits",
+                "changing the limits for all disks or NICs of a VM",
+            ));
+        }
         Scope::Vms(targets)
     }
 

@@ -25,6 +25,7 @@ use crate::limits::{
 };
 use crate::requests::validate;
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
+use crate::vms::io_limits::with_limits_of;
 use crate::vms::uuid::uuid_of;
 use crate::vms::{cpu, run_cpu};
 
@@ -342,6 +343,11 @@ impl Tx<'_> {
         let Some(spec) = desired.spec.as_ref() else {
             return;
         };
+        // An older agent drops all limits.
+        let spec = &match spec.uses_io_limits() {
+            true => spec.clone(),
+            false => with_limits_of(spec_of(self.vm_mut(name)), spec.clone()),
+        };
         let host_wins = self.state.restored_backup.is_some();
         // The agent may know the VM's profile under another name.
         let profile = spec_of(self.vm_mut(name)).cpu_profile.clone();
@@ -417,6 +423,7 @@ impl Tx<'_> {
             // An older agent drops the field.
             known.autostart |= spec.autostart;
             known.migration_policy = migration_policy;
+            *known = with_limits_of(spec, std::mem::take(known));
         }
         vm.left_alone = left_alone;
         vm.seed = desired.seed.clone().or(vm.seed.take());

@@ -9,6 +9,7 @@ use drover_proto::{ApiError, Code, text};
 
 use super::availability::check_availability;
 use super::boot::{add_variables, check_cd_change, check_drive_slots, check_feasible};
+use super::devices::change_io_limits;
 use super::memory::{check_memory_target, stored_memory_target};
 use super::{Applied, Tx};
 use crate::fields::{self, quoted};
@@ -22,6 +23,7 @@ use crate::scheduling::placement::check_added_vcpus;
 use crate::state::{host_of, occupies, spec_of};
 use crate::storage::images;
 use crate::storage::snapshots::start_purpose;
+use crate::vms::io_limits::with_limits_of;
 use crate::vms::{boot, cloud, disk_order, vcpus};
 
 /// The name of that setting in refusals and events.
@@ -102,6 +104,9 @@ impl Tx<'_> {
         spec.autostart = asked.autostart.unwrap_or(now.autostart);
         spec.guest_agent = asked.guest_agent.unwrap_or(now.guest_agent);
         spec.migration_policy = changed_policy(now.migration_policy, asked.migration_policy)?;
+        for change in &asked.io_limits {
+            change_io_limits(&mut spec, change)?;
+        }
         if asked.vcpus != 0 {
             vcpus::check_count(self.state.feature_level(), "vcpus", asked.vcpus)?;
             spec.vcpus = asked.vcpus;
@@ -222,8 +227,8 @@ impl Tx<'_> {
         self.vm_event("vm.changed", name, message);
     }
 
-    /// Whether any host could run the VM with `spec`. Labels, autostart, the migration policy, the CD and the boot order
-    /// may change even if none could, except by the addition of the network.
+    /// Whether any host could run the VM with `spec`. Labels, autostart, the migration policy, I/O limits, the CD and the
+    /// boot order may change even if none could, except by the addition of the network.
     fn check_still_feasible(
         &self,
         vm: &Vm,
@@ -243,7 +248,7 @@ impl Tx<'_> {
             cdrom: now.cdrom.clone(),
             cdrom_revision: now.cdrom_revision,
             cdrom_url: now.cdrom_url.clone(),
-            ..spec.clone()
+            ..with_limits_of(now, spec.clone())
         };
         let adds_network_boot = spec.boots_from_network() && !now.boots_from_network();
         if without_those == *now && !adds_network_boot {
@@ -266,6 +271,7 @@ impl Tx<'_> {
             ("pinned host", now.host != spec.host),
             ("placement rules", now.rules != spec.rules),
             ("labels", now.labels != spec.labels),
+            ("I/O limits", !now.io_limits().eq(spec.io_limits())),
             ("autostart", now.autostart != spec.autostart),
             ("migration policy", now.migration_policy != spec.migration_policy),
             (

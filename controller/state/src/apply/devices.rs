@@ -14,17 +14,19 @@
 use std::net::IpAddr;
 
 use drover_proto::v1::{
-    AttachDisk, AttachNic, DetachDisk, DetachNic, ForceOffVm, Reason, ShutdownVm, Vm, VmDevice,
-    VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmState,
+    AttachDisk, AttachNic, DetachDisk, DetachNic, ForceOffVm, IoLimitsChange, Reason, ShutdownVm, Vm,
+    VmDevice, VmDeviceState, VmDevices, VmDisk, VmNic, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
 use super::{Applied, Tx, bounded, reason};
-use crate::fields::quoted;
+use crate::fields::{quoted, truncate};
 use crate::levels::{FAILOVER, HOST_DATA, LOST_SHUTDOWNS};
-use crate::limits::{MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots};
+use crate::limits::{
+    IO_PATH_BYTES_MAX, MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots,
+};
 use crate::networks::{self, addresses};
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::stored;
@@ -34,7 +36,7 @@ use crate::scheduling::purpose::Purpose;
 use crate::state::{epoch_of, host_of, is_committed, occupies, spec_of};
 use crate::storage::volumes;
 use crate::vms::slots::assign_slots;
-use crate::vms::{disk_order, serials};
+use crate::vms::{disk_order, io_limits, serials};
 
 /// The revision and the slot for a new device.
 fn next_revision_and_slot(spec: &mut VmSpec) -> Result<(u64, u32), ApiError> {
@@ -60,8 +62,7 @@ fn detach_pending(detach_revision: u64) -> &'static str {
 }
 
 /// Finds a NIC by its MAC, or by its network if the VM has only one there.
-fn find_nic<'a>(vm: &'a Vm, asked: &str) -> Result<&'a VmNic, ApiError> {
-    let spec = spec_of(vm);
+fn find_nic<'a>(spec: &'a VmSpec, asked: &str) -> Result<&'a VmNic, ApiError> {
     let lacks = |what: String| {
         let message = format!("NIC {} not found: {} has none {what}", quoted(asked), spec.name);
         ApiError::new(Code::NicNotFound, message).field("nic")
@@ -83,6 +84,40 @@ fn find_nic<'a>(vm: &'a Vm, asked: &str) -> Result<&'a VmNic, ApiError> {
             Err(ApiError::new(Code::InvalidArgument, message).field("nic"))
         }
     }
+}
+
+/// Changes the limits of the VM, or of the device that the change names.
+pub(super) fn change_io_limits(spec: &mut VmSpec, change: &IoLimitsChange) -> Result<(), ApiError> {
+    const FIELD: &str = "io_limits.device";
+    let limits = match (change.nic, change.device.as_str()) {
+        (false, "") => &mut spec.disk_limits,
+        (true, "") => &mut spec.nic_limits,
+        (false, volume) => {
+            let is_named = |disk: &&mut VmDisk| disk.volume == volume && !disk.uefi_variables;
+            let Some(disk) = spec.disks.iter_mut().find(is_named) else {
+                let message = format!(
+                    "{0} has no disk {1}; see `ctl vm show {0}`",
+                    spec.name,
+                    quoted(volume)
+                );
+                return Err(ApiError::new(Code::VolumeNotFound, message).field(FIELD));
+            };
+            &mut disk.limits
+        }
+        (true, nic) => {
+            let mac = find_nic(spec, nic)
+                .map_err(|fault| fault.field(FIELD))?
+                .mac
+                .clone();
+            let nic = spec.nics.iter_mut().find(|nic| nic.mac == mac);
+            &mut nic.expect("it was just found").limits
+        }
+    };
+    let changed = io_limits::changed("io_limits", *limits, change)?;
+    if changed != limits.unwrap_or_default() {
+        *limits = Some(changed);
+    }
+    Ok(())
 }
 
 impl Tx<'_> {
@@ -110,6 +145,7 @@ impl Tx<'_> {
             volume: asked.volume,
             read_only: asked.read_only,
             serial: asked.serial,
+            limits: asked.limits,
             slot,
             attach_revision: revision,
             ..VmDisk::default()
@@ -117,6 +153,7 @@ impl Tx<'_> {
         let newest = spec.disks.len() - 1;
         serials::make_distinct(self.state.feature_level(), &mut spec, newest);
         validate::disks(&spec)?;
+        io_limits::check(&spec)?;
         let only = VmSpec {
             name: name.clone(),
             disks: spec.disks.last().cloned().into_iter().collect(),
@@ -167,6 +204,7 @@ impl Tx<'_> {
                 network: asked.network,
                 mac: asked.mac,
                 ip: asked.ip,
+                limits: asked.limits,
                 slot,
                 attach_revision: revision,
                 ..VmNic::default()
@@ -174,6 +212,7 @@ impl Tx<'_> {
             ..VmSpec::default()
         };
         addresses::check_nics(&mut only)?;
+        io_limits::check(&only)?;
         spec.nics.append(&mut only.nics);
         // With all NICs, so that the VM's own addresses count as taken.
         addresses::assign_addresses(self.state, &mut spec)?;
@@ -205,7 +244,7 @@ impl Tx<'_> {
         let name = &detach.vm;
         let vm = self.known_vm("vm", name)?;
         check_free(Intent::ChangeDevices, "vm", vm)?;
-        let VmNic { mac, network, .. } = find_nic(vm, &detach.nic)?.clone();
+        let VmNic { mac, network, .. } = find_nic(spec_of(vm), &detach.nic)?.clone();
         self.request_detach(name, &format!("the NIC {mac} in {network}"), |spec, revision| {
             let nic = spec.nics.iter_mut().find(|nic| nic.mac == mac);
             nic.expect("it was just found").detach_revision = revision;
@@ -446,6 +485,7 @@ fn bounded_devices(feature_level: u32, reported: &VmDevices) -> VmDevices {
             device.mac.clear();
         }
         device.reason = device.reason.as_ref().map(kept);
+        truncate(&mut device.io_path, IO_PATH_BYTES_MAX);
         device.addresses.retain(|ip| ip.parse::<IpAddr>().is_ok());
         device.addresses.truncate(NIC_ADDRESSES_MAX);
     }

@@ -20,6 +20,7 @@ use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::cloud;
+use crate::vms::io_limits::with_limits_of;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::slots::assign_slots;
 
@@ -126,7 +127,7 @@ impl Tx<'_> {
             host: String::new(),
             memory_revision: saved.memory_revision + 1,
             boot_once: 0,
-            ..saved.clone()
+            ..with_limits_of(source, saved.clone())
         };
         let (mut pools, mut taken) = (Vec::new(), Vec::new());
         for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
@@ -228,7 +229,7 @@ pub(super) fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
         boot_order: now.boot_order.clone(),
         boot_once: now.boot_once,
         cdrom_revision: spec.cdrom_revision.max(now.cdrom_revision),
-        ..spec
+        ..with_limits_of(now, spec)
     }
 }
 
@@ -284,6 +285,7 @@ fn replace_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     let revision = spec.devices_revision;
     let fresh = |nic: &VmNic| VmNic {
         network: nic.network.clone(),
+        limits: nic.limits,
         attach_revision: revision,
         ..VmNic::default()
     };

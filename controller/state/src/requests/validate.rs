@@ -24,7 +24,7 @@ use crate::networks::{self, addresses};
 use crate::requests::labels;
 use crate::scheduling::affinity;
 use crate::state::default_settings;
-use crate::vms::{boot, cloud, vcpus};
+use crate::vms::{boot, cloud, io_limits, vcpus};
 
 /// CPU profiles by name; the first that a cluster knows is its default.
 const CPU_PROFILES: [&str; 5] = [CLUSTER_PROFILE, "baseline", "x86-64-v2", "x86-64-v3", "host"];
@@ -83,6 +83,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     }
     priority("spec.priority", spec.priority)?;
     check_policy("spec.migration_policy", spec.migration_policy)?;
+    io_limits::check(&spec)?;
     if Balloon::try_from(spec.balloon).is_err() {
         let message = format!("spec.balloon must be 1 (off) or 2 (on), got {}", spec.balloon);
         return Err(invalid("spec.balloon", message));

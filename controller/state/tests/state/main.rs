@@ -36,6 +36,7 @@ mod host_bandwidth;
 mod identity;
 mod images;
 mod indexes;
+mod io_limits;
 mod join_tokens;
 mod leases;
 mod lifecycle;

@@ -42,6 +42,7 @@ async fn send(cluster: &Cluster, at: usize, host: &str, runs: &[(&str, u64)], cp
         cpu_wait_millicores: 100,
         memory_bytes: 1 << 20,
         per_second: Some([1, 2, 3, 4].into()),
+        io_per_hour: Some([100, 200_000_000, 500_000_000, 0].map(|rate| rate * 3_600).into()),
     });
     let runs = runs.iter().map(|&(vm, epoch)| v1::RunLoad {
         vm: vm.into(),
@@ -104,6 +105,8 @@ async fn reports_count_for_the_hosts_own_runs_and_stay_out_of_the_log() {
     for line in [
         r#"drover_vm_cpu_ratio{vm="web"} 0.5"#,
         r#"drover_vm_disk_written_bytes_per_second{vm="web"} 2.0"#,
+        r#"drover_vm_disk_latency_seconds{vm="web"} 0.002"#,
+        r#"drover_vm_disk_throttled_ratio{vm="web"} 0.5"#,
         r#"drover_host_cpu_wait_ratio{host="host1"} 0.05"#,
     ] {
         assert!(text.contains(line), "{line}: {text}");

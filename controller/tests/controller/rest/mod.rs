@@ -15,6 +15,7 @@ mod guest;
 mod guest_agent;
 mod image_urls;
 mod images;
+mod io_limits;
 mod load;
 mod log;
 mod migration_policy;

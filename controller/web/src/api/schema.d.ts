@@ -3120,6 +3120,11 @@ export interface components {
             /** @description Properties of the token. */
             token: components["schemas"]["TokenView"];
         };
+        /**
+         * @description Kind of device that can have limits.
+         * @enum {string}
+         */
+        DeviceKind: "disk" | "nic";
         /** @description What the copy of a migration's disks took. */
         DiskReceiptView: {
             /**
@@ -3140,6 +3145,9 @@ export interface components {
              *     problem.
              */
             error: string | null;
+            /** @description How requests reach the storage: `io_uring`, `nbd`, or `threads` with the reason; null if no VMM reports it. */
+            io_path: string | null;
+            limits: components["schemas"]["IoLimitsView"] | null;
             /** @description Whether the disk is read-only for the guest. */
             read_only: boolean;
             /** @description Serial number that the guest sees; null if it is the beginning of the volume's name. */
@@ -3829,6 +3837,49 @@ export interface components {
             /** @description Names of the hosts that have the file. */
             hosts: string[];
         };
+        /** @description Changes to rate limits. Absent values stay unchanged; null or 0 removes one. */
+        IoLimitsChange: {
+            /**
+             * Format: int64
+             * @description Bandwidth in MiB/s, 1 to 1048576.
+             */
+            bandwidth_mib_s?: number | null;
+            /**
+             * Format: int64
+             * @description Seconds of unused allowance that a device may save up for a burst, 1 to 3600.
+             */
+            burst_s?: number | null;
+            /**
+             * @description Volume of a disk, or MAC address or network of a NIC. If absent, the change is to the VM's limits, which apply to
+             *     each device of the kind and need an operator of the whole cluster.
+             */
+            device?: string | null;
+            /** @description Kind of device. */
+            kind: components["schemas"]["DeviceKind"];
+            /**
+             * Format: int64
+             * @description Disk requests or frames per second, 10 to 10000000.
+             */
+            operations_per_s?: number | null;
+        };
+        /** @description Rate limits of a disk, or of each direction of a NIC. */
+        IoLimitsView: {
+            /**
+             * Format: int32
+             * @description Bandwidth, in MiB/s; null if it is unlimited.
+             */
+            bandwidth_mib_s: number | null;
+            /**
+             * Format: int32
+             * @description Seconds of unused allowance that the device may save up for a burst.
+             */
+            burst_s: number;
+            /**
+             * Format: int32
+             * @description Disk requests or frames per second; null if they are unlimited.
+             */
+            operations_per_s: number | null;
+        };
         /** @description A token with which new machines join the cluster, without its secret. */
         JoinTokenView: {
             /**
@@ -3941,9 +3992,24 @@ export interface components {
             cpus: number;
             /**
              * Format: int64
+             * @description Mean time of a disk request without throttling, in microseconds; null if no request was counted.
+             */
+            disk_latency_us: number | null;
+            /**
+             * Format: int64
              * @description Disk reads, in bytes per second; null if the VMM is too old to count them.
              */
             disk_read_bytes_per_s: number | null;
+            /**
+             * Format: double
+             * @description Disk requests per second; null if the VMM is too old to count them.
+             */
+            disk_requests_per_s: number | null;
+            /**
+             * Format: double
+             * @description Time for which limits held disk requests back, in percent; null if the VMM is too old. Can exceed 100.
+             */
+            disk_throttled_percent: number | null;
             /**
              * Format: int64
              * @description Disk writes, in bytes per second; null if the VMM is too old to count them.
@@ -3964,6 +4030,11 @@ export interface components {
              * @description Sent network traffic, in bytes per second; null if the VMM is too old to count it.
              */
             network_sent_bytes_per_s: number | null;
+            /**
+             * Format: double
+             * @description Time for which limits held frames back, in percent; null if the VMM is too old. Can exceed 100.
+             */
+            network_throttled_percent: number | null;
         };
         /**
          * @description The credentials of a user.
@@ -4858,6 +4929,7 @@ export interface components {
         NicView: {
             /** @description IPv4 address assigned to the NIC; null if the network has no subnet. */
             ip: string | null;
+            limits: components["schemas"]["IoLimitsView"] | null;
             /** @description MAC address; null only if none has been assigned. */
             mac: string | null;
             /** @description Name of the network. */
@@ -5832,6 +5904,7 @@ export interface components {
              *     or `host`.
              */
             cpu_profile: string;
+            disk_limits: components["schemas"]["IoLimitsView"] | null;
             /** @description Disks of the VM, in boot order. */
             disks: components["schemas"]["DiskView"][];
             /** @description Whether the VM has a port for qemu-guest-agent. */
@@ -5861,6 +5934,7 @@ export interface components {
             memory_target_mib: number;
             /** @description Migration policy of the VM, without the fields that it inherits from the cluster. */
             migration_policy: components["schemas"]["MigrationPolicyView"];
+            nic_limits: components["schemas"]["IoLimitsView"] | null;
             /** @description NICs of the VM, in the order of their slots. */
             nics: components["schemas"]["NicView"][];
             /** @description Placement rules of the VM. */
@@ -6133,6 +6207,8 @@ export interface components {
             host?: string | null;
             /** @description Name of the initrd image; null removes it. Requires a kernel. Can be changed only while the VM is stopped. */
             initrd?: string | null;
+            /** @description Changes to the rate limits of disks and NICs, which also apply to a running VM. */
+            io_limits?: components["schemas"]["IoLimitsChange"][];
             /** @description Name of the kernel image; null boots the VM from its first disk. Can be changed only while the VM is stopped. */
             kernel?: string | null;
             /** @description Labels to set or remove. Other labels stay unchanged. */
@@ -6229,6 +6305,8 @@ export interface components {
             /** @description Whether the VM is being deleted. */
             deleting: boolean;
             guest: components["schemas"]["GuestView"] | null;
+            /** @description Whether the VM has I/O limits that its VMM, or the agent of its host, is too old to enforce. */
+            io_limits_ignored: boolean;
             last_crash: components["schemas"]["CrashView"] | null;
             /** @description ID of the latest migration, in progress or ended; null if there was none. */
             last_migration: string | null;

@@ -37,6 +37,7 @@ export type BootDevice = Schemas["BootDevice"];
 export type KeyboardLayout = Schemas["KeyboardLayout"];
 export type PlacementRule = Schemas["PlacementRuleView"];
 export type Disk = Schemas["DiskView"];
+export type IoLimits = Schemas["IoLimitsView"];
 export type Nic = Schemas["NicView"];
 export type Placement = Schemas["ExplanationView"];
 export type HostFit = Schemas["HostFitView"];

@@ -4,7 +4,7 @@ import "./load.css";
 
 import { type Source, useLive } from "../api/live";
 import type { Load, LoadHistory } from "../api/load";
-import { bytes, rate } from "../lib/format";
+import { bytes, micros, rate } from "../lib/format";
 import { Chart, type Line } from "./chart";
 import { Loaded } from "./loaded";
 import { Panel } from "./panel";
@@ -29,6 +29,12 @@ const CHARTS = [
   figures(bytes, ["Resident memory", "memory_bytes"]),
   figures(rate, ["Guest disk reads", "disk_read_bytes_per_s"], ["Writes", "disk_written_bytes_per_s"]),
   figures(rate, ["Guest network in", "network_received_bytes_per_s"], ["Out", "network_sent_bytes_per_s"]),
+  figures(micros, ["Disk latency", "disk_latency_us"]),
+  figures(
+    (value) => `${value} %`,
+    ["Disks throttled", "disk_throttled_percent"],
+    ["NICs throttled", "network_throttled_percent"],
+  ),
 ];
 
 export function LoadCharts({ source }: { source: Source<LoadHistory> }) {

@@ -31,12 +31,27 @@ test("disks and NICs are attached to a running VM, and detached", async ({ page 
   await serve(page, undefined, { "/vms/web": web });
   await onChange(page, "POST /vms/web/disks", (body) => {
     expect(body).toEqual({ volume: "data", read_only: true });
-    disks.push({ volume: "data", read_only: true, serial: null, error: null, trouble: null });
+    disks.push({
+      volume: "data",
+      read_only: true,
+      serial: null,
+      error: null,
+      trouble: null,
+      limits: null,
+      io_path: null,
+    });
     return web;
   });
   await onChange(page, "POST /vms/web/nics", (body) => {
     expect(body).toEqual({ network: "dmz", ip: null });
-    nics.push({ network: "dmz", mac: "52:54:00:00:00:02", ip: "10.9.0.2", seen: [], unplugged: false });
+    nics.push({
+      network: "dmz",
+      mac: "52:54:00:00:00:02",
+      ip: "10.9.0.2",
+      seen: [],
+      unplugged: false,
+      limits: null,
+    });
     return web;
   });
   await onChange(page, "DELETE /vms/web/disks/data", () => disks.pop() && web);

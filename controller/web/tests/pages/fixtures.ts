@@ -162,6 +162,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
     upgrade_due: false,
     memory: { target_mib: 4096, actual_mib: 4096, driver: true },
     cdrom_problem: null,
+    io_limits_ignored: false,
     migration: null,
     snapshot: null,
     restoring: null,
@@ -170,6 +171,8 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
     spec: {
       vcpus: 4,
       max_vcpus: null,
+      disk_limits: null,
+      nic_limits: null,
       memory_mib: 4096,
       boot: "direct",
       boot_order: ["disk", "cdrom"],
@@ -199,8 +202,24 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
       ],
       labels: ["team=web", "tier=1"],
       disks: [
-        { volume: `${name}-root`, read_only: false, serial: null, error: null, trouble: null },
-        { volume: "shared-tools", read_only: true, serial: null, error: null, trouble: null },
+        {
+          volume: `${name}-root`,
+          read_only: false,
+          serial: null,
+          error: null,
+          trouble: null,
+          limits: null,
+          io_path: null,
+        },
+        {
+          volume: "shared-tools",
+          read_only: true,
+          serial: null,
+          error: null,
+          trouble: null,
+          limits: null,
+          io_path: null,
+        },
       ],
       nics: [
         {
@@ -209,6 +228,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
           ip: "10.20.0.17",
           seen: ["10.20.0.17"],
           unplugged: false,
+          limits: null,
         },
       ],
       balloon: true,

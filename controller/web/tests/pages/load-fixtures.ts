@@ -15,6 +15,10 @@ function loadAt(minute: number): Load {
     disk_written_bytes_per_s: 4 * MIB,
     network_received_bytes_per_s: 2 * MIB,
     network_sent_bytes_per_s: (30 + wave) * MIB,
+    disk_requests_per_s: 500,
+    disk_latency_us: 800 + 10 * wave,
+    disk_throttled_percent: 20 - wave,
+    network_throttled_percent: 0,
   };
 }
 

@@ -20,7 +20,7 @@ test("VMs and hosts have charts of the last hour", async ({ page }) => {
   for (const path of ["/vms/web-00000", "/hosts/host1"]) {
     await page.goto(path);
     await expect(page.getByRole("img", { name: "CPU 42 %, CPU wait 3 %" })).toBeVisible();
-    await expect(page.getByRole("region", { name: "Last hour" }).locator("canvas")).toHaveCount(4);
+    await expect(page.getByRole("region", { name: "Last hour" }).locator("canvas")).toHaveCount(6);
   }
 });
 

@@ -10,6 +10,7 @@ mod connect;
 pub mod console;
 mod devices;
 mod import;
+mod io_limits;
 mod screen;
 pub mod snapshot;
 mod spec;
@@ -54,6 +55,8 @@ pub const VM_GROUPS: &[Group] = &[
             "detach-disk",
             "attach-nic",
             "detach-nic",
+            "limit-disk",
+            "limit-nic",
             "insert",
             "eject",
         ],
@@ -143,6 +146,12 @@ pub enum VmCommand {
         #[command(flatten)]
         wait: WaitArgs,
     },
+    /// Limit the IOPS and bandwidth of each disk of a VM, or of one disk
+    #[command(after_help = io_limits::HELP)]
+    LimitDisk(io_limits::DiskArgs),
+    /// Limit the frames and bandwidth of each NIC of a VM, or of one NIC, in each direction
+    #[command(after_help = io_limits::HELP)]
+    LimitNic(io_limits::NicArgs),
     /// Insert an ISO image as a CD and wait until the drive has it
     Insert {
         /// Name of the VM
@@ -300,6 +309,8 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
         VmCommand::DetachDisk { vm, volume, wait } => devices::detach_disk(session, &vm, volume, &wait).await,
         VmCommand::AttachNic { vm, nic, wait } => devices::attach_nic(session, &vm, nic, &wait).await,
         VmCommand::DetachNic { vm, nic, wait } => devices::detach_nic(session, &vm, &nic, &wait).await,
+        VmCommand::LimitDisk(args) => io_limits::limit_disk(session, args).await,
+        VmCommand::LimitNic(args) => io_limits::limit_nic(session, args).await,
         VmCommand::Insert { vm, image, wait } => boot::change_cd(session, &vm, Some(image), &wait).await,
         VmCommand::Eject { vm, wait } => boot::change_cd(session, &vm, None, &wait).await,
         VmCommand::Set(args) => spec::set(session, args).await,

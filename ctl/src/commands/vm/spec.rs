@@ -411,6 +411,7 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         restart,
         autostart: (autostart || no_autostart).then_some(autostart),
         guest_agent: guest_agent.map(|word| word == "on"),
+        io_limits: Vec::new(),
         migration_policy: migration.change()?,
         priority,
         host: host.or(any_host.then(String::new)),

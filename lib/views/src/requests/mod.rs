@@ -7,6 +7,7 @@
 mod access;
 mod backup;
 mod drain;
+mod io_limits;
 mod keys;
 mod labels;
 mod migration;
@@ -28,6 +29,7 @@ use serde::{Deserialize, Deserializer};
 pub use self::access::{NewJoinToken, NewRole, NewToken, NewUser, UserChange};
 pub use self::backup::{BackupPolicySettings, BackupRetention, BackupStoreCredentials, BackupStoreSettings};
 pub use self::drain::Drain;
+pub use self::io_limits::{DeviceKind, IoLimitsChange};
 pub use self::keys::{KeyboardLayout, Keys};
 pub use self::labels::LabelChange;
 pub use self::migration::MigrationRequest;
@@ -36,8 +38,9 @@ pub use self::network::{NetworkChange, NewNetwork};
 pub use self::new_migration::NewMigration;
 pub use self::newer_fields::{
     check_autostart_supported, check_boot_disk_supported, check_clone_pool_supported,
-    check_disks_only_supported, check_guest_agent_supported, check_migration_policy_supported,
-    check_network_boot_supported, check_team_images_applied, check_team_supported, check_vcpus_supported,
+    check_disks_only_supported, check_guest_agent_supported, check_io_limits_supported,
+    check_migration_policy_supported, check_network_boot_supported, check_team_images_applied,
+    check_team_supported, check_vcpus_supported,
 };
 pub use self::operation::{NewClone, NewOperation, OperationFailure, OperationOutcome};
 pub use self::pool::NewPool;
@@ -54,6 +57,15 @@ where
     T: Deserialize<'de>,
 {
     Option::deserialize(input).map(Some)
+}
+
+/// Reads `null` as the empty value, which removes a setting. Only a missing field is `None`.
+fn null_as_empty<'de, D, T>(input: D) -> Result<Option<T>, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(Some(Option::<T>::deserialize(input)?.unwrap_or_default()))
 }
 
 fn invalid(field: &str, message: impl Into<String>) -> ApiError {

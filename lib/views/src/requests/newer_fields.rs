@@ -45,6 +45,11 @@ pub fn check_guest_agent_supported(feature_level: u32) -> Result<(), ApiError> {
     check_supported("guest_agent", feature_level)
 }
 
+/// Refuses limits of disks and NICs in a cluster whose feature level does not have them.
+pub fn check_io_limits_supported(feature_level: u32) -> Result<(), ApiError> {
+    check_supported("io_limits", feature_level)
+}
+
 /// Refuses a pool for a clone in a cluster whose feature level does not have it.
 pub fn check_clone_pool_supported(feature_level: u32) -> Result<(), ApiError> {
     check_supported("pool", feature_level)

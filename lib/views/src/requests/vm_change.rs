@@ -6,7 +6,9 @@ use serde::{Deserialize, Deserializer};
 use utoipa::ToSchema;
 
 use super::rules::placement_rules;
-use super::{LabelChange, MigrationPolicyChange, NewPlacementRule, invalid, present};
+use super::{
+    IoLimitsChange, LabelChange, MigrationPolicyChange, NewPlacementRule, invalid, null_as_empty, present,
+};
 use crate::{BootDevice, BootMode, Priority, RestartPolicy};
 
 /// Changes to a VM. Absent fields stay unchanged.
@@ -68,6 +70,9 @@ pub struct VmChange {
     /// Changes to the migration policy, which apply from the next migration on; null resets all its fields.
     #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
     pub migration_policy: Option<MigrationPolicyChange>,
+    /// Changes to the rate limits of disks and NICs, which also apply to a running VM.
+    #[serde(default)]
+    pub io_limits: Vec<IoLimitsChange>,
     /// Name of the only host on which the VM starts, effective from the next start; null lets placement choose.
     #[serde(default, deserialize_with = "null_as_empty")]
     pub host: Option<String>,
@@ -108,6 +113,7 @@ impl VmChange {
             autostart,
             guest_agent,
             migration_policy,
+            io_limits,
             host,
             rules,
             placement_rules: rule_objects,
@@ -163,6 +169,7 @@ impl VmChange {
             autostart,
             guest_agent,
             migration_policy: migration_policy.map(v1::MigrationPolicyChange::from),
+            io_limits: io_limits.into_iter().map(v1::IoLimitsChange::from).collect(),
             priority: priority.map(v1::VmPriority::from).unwrap_or_default().into(),
             host,
             clear_rules: rules.is_some() && !keep_rules,
@@ -226,15 +233,6 @@ impl From<CloudInitChange> for v1::CloudInitChange {
     }
 }
 
-/// Reads `null` as the empty value, which removes a setting. Only a missing field is `None`.
-fn null_as_empty<'de, D, T>(input: D) -> Result<Option<T>, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de> + Default,
-{
-    Ok(Some(Option::<T>::deserialize(input)?.unwrap_or_default()))
-}
-
 fn text_as_bytes<'de, D: Deserializer<'de>>(input: D) -> Result<Option<Vec<u8>>, D::Error> {
     let text: Option<String> = null_as_empty(input)?;
     Ok(text.map(String::into_bytes))
@@ -272,6 +270,7 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
         autostart: None,
         guest_agent: None,
         migration_policy: None,
+        io_limits,
         kernel: None,
         initrd: None,
         cmdline: None,
@@ -289,7 +288,12 @@ pub fn fallback_steps(update: v1::UpdateVmRequest) -> Vec<FallbackStep> {
     else {
         return Vec::new();
     };
-    if vcpus > VCPUS_MAX_OLDER || !cpu_profile.is_empty() || !boot_order.is_empty() || !boot_disk.is_empty() {
+    if vcpus > VCPUS_MAX_OLDER
+        || !cpu_profile.is_empty()
+        || !boot_order.is_empty()
+        || !boot_disk.is_empty()
+        || !io_limits.is_empty()
+    {
         return Vec::new();
     }
     let mut steps = Vec::new();
@@ -387,6 +391,7 @@ mod tests {
             json!({"cloud_init": null}),
             json!({"cloud_init": {}}),
             json!({"migration_policy": null}),
+            json!({"io_limits": [{"kind": "disk"}]}),
         ] {
             body["priority"] = json!("high");
             assert!(fallback_steps(request(body.clone())).is_empty(), "{body}");

@@ -14,6 +14,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::boot::cd_path;
+use super::io_limits;
 use crate::context::Context;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
@@ -63,6 +64,7 @@ pub async fn attach_disk(
     disk: VmDisk,
     volume: Volume,
 ) -> Result<(), ApiError> {
+    io_limits::correct(vmm).await?;
     let mut request = AttachDiskRequest {
         revision,
         slot: disk.slot,
@@ -128,6 +130,7 @@ pub async fn attach_nic(
     nic: &VmNic,
     network: &Network,
 ) -> Result<(), ApiError> {
+    io_limits::correct(vmm).await?;
     let queues = vmm.info.borrow().as_ref().map_or(1, nic_queues);
     let created = context
         .networks

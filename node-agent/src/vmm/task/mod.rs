@@ -9,7 +9,7 @@
 //!        ├── watchdog: reports or kills it if it hangs
 //!        ├── READY → CommitHandover → Grant
 //!        ├── reports: address, state, receipt, failure
-//!        ├── keeps a migration's bandwidth limit current
+//!        ├── keeps a migration's bandwidth limit and the I/O limits current
 //!        └── progress, at most 4 times a second
 //! ```
 //!
@@ -22,6 +22,7 @@ mod bandwidth;
 mod boot;
 mod crashes;
 mod devices;
+mod io_limits;
 mod lifetime;
 mod moving_disks;
 mod setup;
@@ -47,6 +48,7 @@ use self::bandwidth::follow_bandwidth;
 pub(crate) use self::crashes::report_crash;
 pub use self::devices::{attach_disk, attach_nic, resize, set_cd};
 use self::devices::{reconnect_nbd, refill_tun_fds};
+pub(crate) use self::io_limits::note_io_limits;
 use self::moving_disks::{discard_copies, received_volumes, store_copies};
 use self::setup::no_longer_desired;
 pub(crate) use self::tracking::{flush_timeout, note_destroyed, store_tracking};
@@ -140,6 +142,7 @@ pub async fn supervise(
             crashes::watch_for_crash(&context, &vmm),
             refill_tun_fds(&context, &vmm),
             follow_bandwidth(&vmm),
+            io_limits::follow(&vmm),
             reconnect_nbd(&context, &vmm),
             snapshots::report_progress(&context, &vmm),
         )

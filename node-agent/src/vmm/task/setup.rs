@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use super::boot;
 use super::devices::serial_of;
+use super::io_limits;
 use super::moving_disks::received_volumes;
 use super::tracking;
 use crate::context::Context;
@@ -72,10 +73,11 @@ pub(super) async fn start(
     config.guest_agent = spec.guest_agent
         && installed.device_model >= DEVICE_MODEL_GUESTS
         && (!boots(desired) || config.offered_device_model() >= DEVICE_MODEL_GUESTS);
-    if let Some(firmware) = &mut config.firmware
-        && installed.device_model >= DEVICE_MODEL_GUESTS
-    {
-        firmware.reboot_slots = boot::reboot_slots(spec);
+    if installed.device_model >= DEVICE_MODEL_GUESTS {
+        config.io_limits = io_limits::of_slots(spec).into_iter().map(Into::into).collect();
+        if let Some(firmware) = &mut config.firmware {
+            firmware.reboot_slots = boot::reboot_slots(spec);
+        }
     }
     config.optional_cpu_features = shown_cpu_features(desired, &installed.cpu_features);
     check_desired(vmm)?;
@@ -268,6 +270,7 @@ fn vmm_config(
         rng: device(spec.rng, slots::RNG),
         disks: Vec::new(),
         nics: Vec::new(),
+        io_limits: Vec::new(),
         balloon: balloon(spec),
         console: device(spec.virtio_console, slots::CONSOLE),
         guest_agent: false,

@@ -27,6 +27,7 @@ use crate::storage::images::{check_images_exist, is_download};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};
 use crate::storage::stored_names::rename_disk;
 use crate::vms::checks::wrong_vm_state;
+use crate::vms::io_limits::with_limits_of;
 use crate::vms::{boot, cloud, uuid};
 
 fn keeps_identity(asked: &RestoreVmBackupRequest) -> bool {
@@ -271,10 +272,11 @@ impl Tx<'_> {
         // Users who have lost access to the VM must not regain it through an old backup.
         let owner = self.state.backup_owner(uuid);
         let of_source = owner.map_or(saved.spec.labels.as_slice(), |(_, labels)| labels);
+        let source = self.state.vm_with_uuid(uuid).map_or(&saved.spec, spec_of);
         let mut spec = VmSpec {
             name: name.to_owned(),
             labels: of_source.to_vec(),
-            ..saved.spec.clone()
+            ..with_limits_of(source, saved.spec.clone())
         };
         if let Some(principal) = &self.principal {
             let is_free_to_give = !self.is_called_by_team();

@@ -42,6 +42,7 @@ export function DisksPanel({ vm }: { vm: Vm }) {
               <th class="wrap">
                 {disk.volume}
                 <DiskPool vm={vm} disk={disk} />
+                {disk.io_path && <div class="muted small">I/O path: {disk.io_path}</div>}
                 {disk.error && <div class="text-warn small">{disk.error}</div>}
               </th>
               <td class="muted">{disk.read_only ? "read-only" : ""}</td>

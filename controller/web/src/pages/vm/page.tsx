@@ -22,6 +22,7 @@ import { CloneButton } from "./clone";
 import { CrashNotice, NmiButton } from "./crash";
 import { DisksPanel } from "./disks";
 import { GuestPanel } from "./guest";
+import { IoLimitsPanel } from "./io-limits";
 import { MigrationsPanel } from "./migrations";
 import { NicsPanel } from "./nics";
 import { NowPanel } from "./now";
@@ -59,6 +60,7 @@ export function VmPage({ name }: { name: string }) {
               <DisksPanel vm={found} />
               <NicsPanel vm={found} />
             </div>
+            <IoLimitsPanel vm={found} />
             <GuestPanel vm={found} />
             <BootPanel vm={found} />
             <SnapshotsPanel vm={found} />
