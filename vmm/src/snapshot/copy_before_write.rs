@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use drover_proto::{ApiError, Code};
 
 use super::block_set::BlockSet;
-use super::format::{BLOCK_BYTES, is_zero};
+use super::format::{BLOCK, BLOCK_BYTES, is_zero};
+use super::read_buffer::{READ_BYTES, ReadBuffer};
 use super::write_queue::{WriteQueue, blocks};
 use crate::block::SECTOR;
 use crate::block::disk::{ChangeObserver, Disk};
@@ -30,7 +31,7 @@ pub struct CopyBeforeWrite {
     file_index: usize,
     queue: Arc<WriteQueue>,
     gate: Arc<IoGate>,
-    /// Locked while a block is read, so that the block cannot change in the meantime.
+    /// Locked while a block is read for a write, so that the block cannot change in the meantime.
     copied: Mutex<BlockSet>,
 }
 
@@ -66,15 +67,14 @@ impl CopyBeforeWrite {
         BLOCK_BYTES.min(self.bytes - block * BLOCK_BYTES)
     }
 
-    fn copy(&self, copied: &mut BlockSet, block: u64, mut buffer: Vec<u8>) -> Result<(), ApiError> {
-        let length = usize::try_from(self.length(block)).expect("a block fits");
-        buffer.resize(length, 0);
-        self.disk
-            .read_at(&mut buffer, block * BLOCK_BYTES)
-            .map_err(|error| {
-                let message = format!("disk {}: {error}", self.disk.path().display());
-                ApiError::new(Code::SnapshotFailed, message)
-            })?;
+    fn read(&self, out: &mut [u8], block: u64) -> Result<(), ApiError> {
+        self.disk.read_at(out, block * BLOCK_BYTES).map_err(|error| {
+            let message = format!("disk {}: {error}", self.disk.path().display());
+            ApiError::new(Code::SnapshotFailed, message)
+        })
+    }
+
+    fn store(&self, copied: &mut BlockSet, block: u64, buffer: Vec<u8>) {
         copied.insert(block..block + 1);
         if is_zero(&buffer) {
             self.queue.add_zero_bytes(buffer.len() as u64);
@@ -82,7 +82,6 @@ impl CopyBeforeWrite {
         } else {
             self.queue.push(self.file_index, block, buffer);
         }
-        Ok(())
     }
 
     /// Skips a hole at the start of `gap`, of which no block was copied; its blocks count as copied. False: there is none.
@@ -103,22 +102,38 @@ impl CopyBeforeWrite {
     /// Copies all blocks that have not changed, in order, until everything is copied.
     pub fn copy_all(&self, mut report: impl FnMut()) -> Result<(), ApiError> {
         let end = blocks(self.bytes);
+        let mut buffer = ReadBuffer::new();
         loop {
             report();
-            let buffer = self.queue.await_spare_buffer()?;
+            self.queue.check()?;
             let mut copied = self.copied();
             let gap = copied.first_gap(0..end).unwrap_or(end..end);
             self.queue.advance_to(self.file_index, gap.start);
             if gap.is_empty() {
-                self.queue.return_buffer(buffer);
                 return Ok(());
             }
-            if self.skip_hole(&mut copied, &gap) {
-                self.queue.return_buffer(buffer);
-            } else {
-                self.copy(&mut copied, gap.start, buffer)?;
+            if !self.skip_hole(&mut copied, &gap) {
+                drop(copied);
+                let data = buffer.first(READ_BYTES.min(self.bytes - gap.start * BLOCK_BYTES));
+                self.read(data, gap.start)?;
+                self.store_unchanged(gap.start, data)?;
             }
         }
+    }
+
+    /// Stores blocks that were read without the lock. A write copies its block first, so one that is still not copied has not
+    /// changed.
+    fn store_unchanged(&self, first: u64, data: &[u8]) -> Result<(), ApiError> {
+        for (block, content) in (first..).zip(data.chunks(BLOCK)) {
+            let mut buffer = self.queue.await_spare_buffer()?;
+            content.clone_into(&mut buffer);
+            let mut copied = self.copied();
+            match copied.first_gap(block..block + 1) {
+                Some(_) => self.store(&mut copied, block, buffer),
+                None => self.queue.return_buffer(buffer),
+            }
+        }
+        Ok(())
     }
 
     fn copy_before(&self, at: u64, len: u64) -> Result<(), ApiError> {
@@ -133,8 +148,10 @@ impl CopyBeforeWrite {
                 return Err(ApiError::new(Code::SnapshotFailed, message));
             }
             if !self.skip_hole(&mut copied, &gap) {
-                let buffer = self.queue.buffer_until(until)?;
-                self.copy(&mut copied, gap.start, buffer)?;
+                let mut buffer = self.queue.buffer_until(until)?;
+                buffer.resize(usize::try_from(self.length(gap.start)).expect("a block fits"), 0);
+                self.read(&mut buffer, gap.start)?;
+                self.store(&mut copied, gap.start, buffer);
             }
         }
         Ok(())

@@ -21,6 +21,7 @@ use super::format::{
     self, BLOCK, BLOCK_BYTES, Digest, FileEntry, MANIFEST, MANIFEST_BYTES_MAX, MEMORY, Manifest, STATE,
     damaged, digest, fold,
 };
+use super::read_buffer::{READ_BYTES, ReadBuffer};
 use crate::block::SECTOR;
 use crate::block::disk::Disk;
 use crate::config::Config;
@@ -35,6 +36,10 @@ trait Content {
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
     /// Length of the hole at `at`, bytes.
     fn hole_length(&self, at: u64) -> u64;
+    /// The size of one read, a multiple of a block.
+    fn read_bytes(&self) -> u64 {
+        READ_BYTES
+    }
 }
 
 impl Content for File {
@@ -49,6 +54,11 @@ impl Content for File {
             Err(Errno::ENXIO) => u64::MAX - at,
             Err(_) => 0,
         }
+    }
+
+    /// The kernel reads ahead, and longer reads would fill the page cache with holes.
+    fn read_bytes(&self) -> u64 {
+        BLOCK_BYTES
     }
 }
 
@@ -72,7 +82,7 @@ fn verify(
     listed: &FileEntry,
     mut take: impl FnMut(u64, &[u8]) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
-    let mut buffer = vec![0; BLOCK];
+    let mut buffer = ReadBuffer::new();
     let (mut hole_end, mut is_in_data) = (0_u64, false);
     for (start, expected) in (0_u64..)
         .step_by(usize::try_from(listed.chunk_bytes).expect("a chunk's size was checked"))
@@ -82,8 +92,6 @@ fn verify(
         let mut blocks: Vec<Digest> = Vec::new();
         let mut at = start;
         while at < end {
-            let length = usize::try_from((end - at).min(BLOCK_BYTES)).expect("a block fits");
-            let block = &mut buffer[..length];
             if !is_in_data && hole_end <= at {
                 hole_end = at.saturating_add(content.hole_length(at));
             }
@@ -91,20 +99,24 @@ fn verify(
                 // The digest of a chunk of zeroes does not depend on its length.
                 break;
             }
-            if hole_end >= at + length as u64 {
+            if hole_end >= end.min(at + BLOCK_BYTES) {
                 blocks.push(Digest::default());
-            } else {
-                content
-                    .read_at(block, at)
-                    .map_err(|error| damaged(format!("{what}: bytes {at}..{end} cannot be read: {error}")))?;
+                at += BLOCK_BYTES;
+                continue;
+            }
+            let data = buffer.first(content.read_bytes().min(end - at));
+            content
+                .read_at(data, at)
+                .map_err(|error| damaged(format!("{what}: bytes {at}..{end} cannot be read: {error}")))?;
+            for block in data.chunks(BLOCK) {
                 let found = digest(block);
                 is_in_data = found != Digest::default();
                 if is_in_data {
                     take(at, block)?;
                 }
                 blocks.push(found);
+                at += BLOCK_BYTES;
             }
-            at += length as u64;
         }
         if fold(&blocks) != *expected {
             return Err(damaged(format!(
