@@ -70,6 +70,11 @@ pub trait SourceVm: Sync {
     fn flush_disks(&self) -> Option<Duration> {
         Some(Duration::ZERO)
     }
+    /// Whether the copy of its moving disks is stalled or still catches up. The switchover then waits for another
+    /// [`SourceVm::flush_disks`], which may wait several seconds for the copy.
+    fn disks_are_behind(&self) -> bool {
+        false
+    }
     /// Stops all vCPUs for the switchover; on return none executes, and what the guest wrote to its disks is on their medium.
     fn pause(&self) -> Result<(), ApiError>;
     /// How much of the pause was spent on the disks.

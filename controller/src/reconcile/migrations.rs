@@ -13,6 +13,7 @@
 //! | the same, the target discards pages | `stall_timeout_ms` without progress | abort `stalled` |
 //! | Planned, Preparing | `prepare_timeout_ms` | abort `target_not_ready` |
 //! | PreCopy | `stall_timeout_ms` without progress on either side | abort `stalled` |
+//! | PreCopy with disks | the same, but at least `DISK_STALL_TIMEOUT_MS` | abort `stalled` |
 //! | PreCopy, source paused | `switchover_timeout_ms` | abort `switchover_timeout` |
 //! | Committed | `RECEIPT_TIMEOUT` | finish without a receipt |
 //! | PostCopy | – | none: ends with the target's receipt or with the run |
@@ -41,6 +42,8 @@ use crate::api::memory::progress::PhaseTimes;
 
 /// How long a committed migration waits for its receipt: the target's agent may be restarting.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a migration with disks may make no progress. Ceph needs 20 to 30 s to replace an OSD that does not answer.
+const DISK_STALL_TIMEOUT_MS: u64 = 60_000;
 
 pub(super) struct Migrations {
     memory: Arc<LeaderMemory>,
@@ -146,6 +149,13 @@ fn next(
     {
         return Some(next);
     }
+    let (stall_timeout_ms, advice) = match migration.disks.is_empty() {
+        true => (settings.stall_timeout_ms, ""),
+        false => (
+            settings.stall_timeout_ms.max(DISK_STALL_TIMEOUT_MS),
+            "; check the network and the storage of both pools",
+        ),
+    };
     match (phase, times.paused) {
         (MigrationPhase::Planned, _) => Some(Next::Prepare),
         (MigrationPhase::Preparing, _) if beyond(times.in_phase, settings.prepare_timeout_ms) => {
@@ -162,12 +172,10 @@ fn next(
             );
             abort(Code::SwitchoverTimeout, message)
         }
-        (MigrationPhase::PreCopy, None) if beyond(times.without_progress, settings.stall_timeout_ms) => {
-            abort(
-                Code::Stalled,
-                format!("no progress for {} ms", settings.stall_timeout_ms),
-            )
-        }
+        (MigrationPhase::PreCopy, None) if beyond(times.without_progress, stall_timeout_ms) => abort(
+            Code::Stalled,
+            format!("no progress for {stall_timeout_ms} ms{advice}"),
+        ),
         _ => None,
     }
 }
@@ -307,6 +315,16 @@ mod tests {
             Some(Code::SwitchoverTimeout)
         );
         assert_eq!(code(&copying, times(0, 0, None), false), Some(Code::TargetDown));
+    }
+
+    #[test]
+    fn moving_disks_may_stall_for_a_minute_unless_the_guest_is_paused() {
+        let mut copying = migration(MigrationPhase::PreCopy);
+        copying.disks.push(Default::default());
+        let after = |stalled_ms, paused_ms| code(&copying, times(99_000, stalled_ms, paused_ms), true);
+        assert_eq!(after(60_000, None), None);
+        assert_eq!(after(60_001, None), Some(Code::Stalled));
+        assert_eq!(after(10_001, Some(10_001)), Some(Code::SwitchoverTimeout));
     }
 
     #[test]

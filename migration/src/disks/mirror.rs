@@ -1,4 +1,12 @@
 //! What the guest's writes, the flushes and the sending thread share: the ranges that the target lacks.
+//!
+//! A write is noted in one of two places:
+//!
+//! - It is **deferred**, which marks it in a bitmap, during the pass and while the sender is stalled. The guest does not wait.
+//! - Otherwise it joins the **backlog**, a short list. The guest waits while that is full.
+//!
+//! **Why the copy converges.** After the pass, the bitmap gets half of the sender's work, and only stalls add to it. A slow
+//! target looks like a series of stalls, so each one doubles the time for which the guest waits before its writes are deferred.
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -6,21 +14,35 @@ use std::time::{Duration, Instant};
 
 use drover_proto::{ApiError, Code};
 
-use super::BLOCK;
+use super::bitmap::Bitmap;
+use super::{BLOCK, Range};
+use crate::codec::OfferedDisk;
 use crate::transport::POLL_INTERVAL;
 
 /// A write waits while more than this has not been sent, bytes. Since a range has at least a block, it also bounds their number.
 pub(super) const BACKLOG_MAX: u64 = 8 << 20;
-/// The mirror fails if one step of the sender keeps the guest or a flush waiting for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A range of a disk, bytes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Range {
-    pub slot: u32,
-    pub at: u64,
-    pub end: u64,
+/// Limits for the duration of one step of the sender.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Timeouts {
+    /// The guest's writes stop waiting and are deferred. Doubles each time.
+    pub defer: Duration,
+    /// The switchover is postponed.
+    pub postpone: Duration,
+    /// The mirror fails if the guest is paused or still waits.
+    pub guest: Duration,
+    /// The mirror fails.
+    pub stall: Duration,
 }
+
+pub(super) const TIMEOUTS: Timeouts = Timeouts {
+    defer: Duration::from_millis(500),
+    // As long as a migration waits for one flush.
+    postpone: Duration::from_secs(1),
+    guest: Duration::from_secs(10),
+    // Ceph needs 20 to 30 s to replace an OSD that does not answer.
+    stall: Duration::from_secs(60),
+};
 
 /// The work that the sender has taken.
 pub(super) struct Work {
@@ -29,21 +51,37 @@ pub(super) struct Work {
     /// The number of a flush that must follow them.
     pub flush: Option<u64>,
     pub last: bool,
+    /// Deferred writes remain, so no flush is due yet.
+    pub has_deferred: bool,
+}
+
+#[derive(Debug)]
+struct DiskState {
+    /// The pass reads what lies at or after this offset later, so writes there need not be noted.
+    cursor: u64,
+    deferred: Bitmap,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// By slot: the pass reads what lies at or after this offset later, so writes there need not be noted.
-    cursors: BTreeMap<u32, u64>,
+    /// By slot.
+    disks: BTreeMap<u32, DiskState>,
+    /// A bitmap has marks, or the sender is still busy with the last range that it took from one.
+    has_deferred: bool,
+    in_pass: bool,
+    /// The guest has stopped waiting for the current step.
+    stalled: bool,
+    /// How often that has happened.
+    stalls: u32,
     changed: Vec<Range>,
     /// The size of `changed`, and of what the sender has taken and not read yet.
     backlog: u64,
     flushes_wanted: u64,
     flushes_done: u64,
-    /// The pass is complete.
+    /// The target has answered the first flush.
     copied: bool,
     last: bool,
-    uncapped: bool,
+    paused: bool,
     uncapped_until: Option<Instant>,
     /// When the sender's current step began; `None` while it has no work or keeps to the bandwidth limit.
     step_began: Option<Instant>,
@@ -52,7 +90,19 @@ struct State {
 
 impl State {
     fn is_uncapped(&self) -> bool {
-        self.uncapped || self.uncapped_until.is_some_and(|until| Instant::now() < until)
+        self.paused || self.uncapped_until.is_some_and(|until| Instant::now() < until)
+    }
+
+    fn begin_step(&mut self) {
+        (self.step_began, self.stalled) = (Some(Instant::now()), false);
+    }
+
+    fn end_step(&mut self) {
+        (self.step_began, self.stalled) = (None, false);
+    }
+
+    fn step_time(&self) -> Duration {
+        self.step_began.map_or(Duration::ZERO, |began| began.elapsed())
     }
 }
 
@@ -64,22 +114,22 @@ pub struct Mirror {
     work: Condvar,
     /// For those who wait for the sender.
     progress: Condvar,
-    stall_timeout: Duration,
+    timeouts: Timeouts,
 }
 
 impl Default for Mirror {
     fn default() -> Self {
-        Self::with_stall_timeout(STALL_TIMEOUT)
+        Self::with_timeouts(TIMEOUTS)
     }
 }
 
 impl Mirror {
-    pub(super) fn with_stall_timeout(stall_timeout: Duration) -> Self {
+    pub(super) fn with_timeouts(timeouts: Timeouts) -> Self {
         Self {
             state: Mutex::default(),
             work: Condvar::new(),
             progress: Condvar::new(),
-            stall_timeout,
+            timeouts,
         }
     }
 
@@ -88,12 +138,23 @@ impl Mirror {
     }
 
     /// `len` bytes at offset `at` of the disk in `slot` may have changed; called after the change, also a failed one. Waits
-    /// while the target is too far behind.
+    /// while the backlog is full, which it never is during the pass.
     pub fn changed(&self, slot: u32, at: u64, len: u64) {
         let mut state = self.state();
-        let cursor = state.cursors.get(&slot).copied().unwrap_or(0);
-        let (at, end) = (at / BLOCK * BLOCK, (at + len).next_multiple_of(BLOCK).min(cursor));
-        if at >= end || state.end.is_some() || drover_failpoints::seeded_bug("mirror-misses-writes") {
+        let (defers, has_ended) = (state.in_pass || state.stalled, state.end.is_some());
+        let Some(disk) = state.disks.get_mut(&slot) else {
+            return;
+        };
+        let (at, end) = (
+            at / BLOCK * BLOCK,
+            (at + len).next_multiple_of(BLOCK).min(disk.cursor),
+        );
+        if at >= end || has_ended || drover_failpoints::seeded_bug("mirror-misses-writes") {
+            return;
+        }
+        if defers || disk.deferred.covers(at..end) {
+            disk.deferred.mark(at..end);
+            state.has_deferred = true;
             return;
         }
         if state.changed.is_empty() {
@@ -101,11 +162,38 @@ impl Mirror {
         }
         state.changed.push(Range { slot, at, end });
         state.backlog += end - at;
-        drop(self.wait_while(state, |state| state.backlog > BACKLOG_MAX));
+        let must_wait = |state: &mut State| state.backlog > BACKLOG_MAX && !self.detect_stall(state);
+        drop(self.wait_while(state, self.timeouts.guest, must_wait));
+    }
+
+    /// Whether the guest has waited long enough for the sender's current step.
+    fn detect_stall(&self, state: &mut State) -> bool {
+        let patience = self.timeouts.defer * 2_u32.saturating_pow(state.stalls);
+        if !state.stalled && patience < self.timeouts.guest && state.step_time() > patience {
+            state.stalled = true;
+            state.stalls += 1;
+        }
+        state.stalled
+    }
+
+    /// Whether the copy is stalled or still catches up after a stall, so that the VM should not be paused.
+    pub fn is_behind(&self) -> bool {
+        self.lags(&self.state())
+    }
+
+    /// Waits while the copy [is behind](Self::is_behind), at most for `time`. Returns whether it has caught up.
+    pub fn await_caught_up(&self, time: Duration) -> bool {
+        let until = Instant::now() + time;
+        let must_wait = |state: &mut State| self.lags(state) && Instant::now() < until;
+        !self.lags(&self.wait_while(self.state(), self.timeouts.stall, must_wait))
+    }
+
+    fn lags(&self, state: &State) -> bool {
+        state.has_deferred || state.step_time() > self.timeouts.postpone
     }
 
     /// Calls `meanwhile` while the target receives and flushes all changes so far, and waits for both. A failure of the target
-    /// ends the mirror. During the pass it only calls `meanwhile`.
+    /// ends the mirror. During [`DiskSender::copy`](super::DiskSender::copy) it only calls `meanwhile`.
     pub fn flush_with<T>(&self, meanwhile: impl FnOnce() -> T) -> T {
         let number = {
             let mut state = self.state();
@@ -114,17 +202,20 @@ impl Mirror {
         };
         self.work.notify_one();
         let result = meanwhile();
-        drop(self.wait_while(self.state(), |state| state.flushes_done < number));
+        drop(self.wait_while(self.state(), self.timeouts.stall, |state| {
+            state.flushes_done < number
+        }));
         result
     }
 
-    /// The VM is being paused: from now on the bandwidth limit does not delay the guest's writes.
+    /// The VM is being paused: from now on the bandwidth limit does not delay the guest's writes, and a stall ends the
+    /// mirror sooner.
     pub fn uncap(&self) {
-        self.state().uncapped = true;
+        self.state().paused = true;
         self.work.notify_one();
     }
 
-    /// The switchover may be near: as [`Mirror::uncap`], but only for `time`.
+    /// The switchover may be near: lifts the bandwidth limit for `time`.
     pub fn uncap_for(&self, time: Duration) {
         self.state().uncapped_until = Some(Instant::now() + time);
         self.work.notify_one();
@@ -137,10 +228,10 @@ impl Mirror {
     /// The disks change no more. On success the target has flushed the same content.
     pub fn finish(&self) -> Result<(), ApiError> {
         let mut state = self.state();
-        (state.last, state.uncapped) = (true, true);
+        (state.last, state.paused) = (true, true);
         state.flushes_wanted += 1;
         self.work.notify_one();
-        let state = self.wait_while(state, |_| true);
+        let state = self.wait_while(state, self.timeouts.guest, |_| true);
         state.end.clone().expect("that wait lasts until the end")
     }
 
@@ -159,17 +250,23 @@ impl Mirror {
         self.state().end.clone()?.err()
     }
 
-    /// Waits for the sender while `waits`, or until the mirror ends.
+    /// Waits for the sender while `waits`, or until the mirror ends. A step that exceeds `timeout` ends it.
     fn wait_while<'a>(
         &self,
         mut state: MutexGuard<'a, State>,
-        waits: impl Fn(&State) -> bool,
+        timeout: Duration,
+        waits: impl Fn(&mut State) -> bool,
     ) -> MutexGuard<'a, State> {
-        while state.end.is_none() && waits(&state) {
-            if (state.step_began).is_some_and(|began| began.elapsed() > self.stall_timeout) {
+        while state.end.is_none() && waits(&mut state) {
+            let timeout = if state.paused {
+                self.timeouts.guest
+            } else {
+                timeout
+            };
+            if state.step_time() > timeout {
                 let message = format!(
                     "the copy of the disks has made no progress for {} ms; check the network and the storage of both pools",
-                    self.stall_timeout.as_millis()
+                    timeout.as_millis()
                 );
                 state.end = Some(Err(ApiError::new(Code::Stalled, message)));
                 self.progress.notify_all();
@@ -181,23 +278,56 @@ impl Mirror {
         state
     }
 
+    pub(super) fn begin_pass(&self, disks: &[OfferedDisk]) {
+        let total_bytes = disks.iter().map(|disk| disk.bytes).sum();
+        let mut state = self.state();
+        state.in_pass = true;
+        for disk in disks {
+            let deferred = Bitmap::new(disk.bytes, total_bytes);
+            state.disks.insert(disk.slot, DiskState { cursor: 0, deferred });
+        }
+    }
+
     /// The pass is about to read the disk up to `end`.
     pub(super) fn advance(&self, slot: u32, end: u64) {
         let mut state = self.state();
-        state.cursors.insert(slot, end);
-        state.step_began = Some(Instant::now());
+        state.disks.entry(slot).and_modify(|disk| disk.cursor = end);
+        state.begin_step();
+    }
+
+    pub(super) fn end_pass(&self) {
+        self.state().in_pass = false;
+    }
+
+    /// Takes a range of deferred writes. The sender must have started all reads of the previous one.
+    pub(super) fn take_deferred(&self) -> Option<Range> {
+        let mut state = self.state();
+        let range = state.disks.iter_mut().find_map(|(&slot, disk)| {
+            let std::ops::Range { start: at, end } = disk.deferred.take_first()?;
+            Some(Range { slot, at, end })
+        });
+        state.has_deferred = range.is_some();
+        range
+    }
+
+    pub(super) fn deferred_bytes(&self) -> u64 {
+        self.state()
+            .disks
+            .values()
+            .map(|disk| disk.deferred.marked_bytes())
+            .sum()
     }
 
     /// Waits for work, at most for [`POLL_INTERVAL`].
     pub(super) fn await_work(&self) {
         let mut state = self.state();
-        state.step_began = None;
-        if state.changed.is_empty() && state.flushes_wanted == state.flushes_done {
+        state.end_step();
+        if state.changed.is_empty() && !state.has_deferred && state.flushes_wanted == state.flushes_done {
             drop(self.work.wait_timeout(state, POLL_INTERVAL));
         }
     }
 
-    /// Takes all changes so far.
+    /// Takes the backlog.
     pub(super) fn take(&self) -> Work {
         let mut state = self.state();
         let mut ranges = std::mem::take(&mut state.changed);
@@ -210,25 +340,28 @@ impl Mirror {
             joins
         });
         state.backlog = ranges.iter().map(|range| range.end - range.at).sum();
-        state.step_began = Some(Instant::now());
+        state.begin_step();
         Work {
             ranges,
-            flush: Some(state.flushes_wanted).filter(|wanted| *wanted > state.flushes_done),
+            flush: Some(state.flushes_wanted)
+                .filter(|wanted| *wanted > state.flushes_done && !state.has_deferred),
             last: state.last,
+            has_deferred: state.has_deferred,
         }
     }
 
-    /// The sender has read this much of what it has taken.
+    /// The sender has started to read this much of the backlog.
     pub(super) fn read(&self, bytes: u64) {
         let mut state = self.state();
         let was_full = state.backlog > BACKLOG_MAX;
         state.backlog -= bytes;
+        state.begin_step();
         if was_full && state.backlog <= BACKLOG_MAX {
             self.progress.notify_all();
         }
     }
 
-    /// The target has flushed; number 0 ends the pass.
+    /// The target has flushed; number 0 is the first flush.
     pub(super) fn flushed(&self, number: u64) {
         let mut state = self.state();
         (state.copied, state.flushes_done) = (true, number);
@@ -240,10 +373,10 @@ impl Mirror {
         let mut state = self.state();
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() || state.is_uncapped() {
-            state.step_began = Some(Instant::now());
+            state.begin_step();
             return false;
         }
-        state.step_began = None;
+        state.end_step();
         drop(self.work.wait_timeout(state, left.min(POLL_INTERVAL)));
         true
     }

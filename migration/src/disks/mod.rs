@@ -3,27 +3,34 @@
 //! ```text
 //!  source                                             target
 //!  Offer ────────────────────────────────────────────▶ checks slots, sizes and free space
-//!  Extents*: one pass, and the guest's writes behind it ▶ writes them into empty disks
-//!  Flush ────────────────────────────────────────────▶ the first one ends the pass
+//!  Extents*: one pass ───────────────────────────────▶ writes them into empty disks
+//!  Extents*: what the guest has written behind it ───▶
+//!  Flush ────────────────────────────────────────────▶ the first one ends the copy
 //!  (the memory is sent, on other connections)
 //!  Extents*, Flush: the guest's writes ──────────────▶
 //!  (the VM is paused)
 //!  Extents*, Flush{last} ────────────────────────────▶ only now may it become ready
 //! ```
 //!
-//! A write is noted in the [`Mirror`] *after* it has completed, as a range. One thread reads such ranges from the disk again and
-//! sends them. A read that overlaps a later write may be torn, but that write is noted too; so no range is locked, and both
-//! sides get the same bytes whatever the guest does with its buffers. A guest whose writes are too far ahead waits, so the
-//! copy always converges.
+//! A write is noted in the [`Mirror`] *after* it has completed, as a range. The sender reads such ranges from the disk again.
+//! A read that overlaps a later write may be torn, but that write is noted too; so no range is locked, and both sides get the
+//! same bytes whatever the guest does with its buffers.
+//!
+//! Both sides keep many requests in flight. The newest data of a block still wins: reads are sent in the order in which they
+//! were started, and the receiver starts no write that overlaps one in flight.
 //!
 //! The connection is encrypted or stays on the host, so data has no checksum of its own. Nothing here decides which copy
 //! counts: the log's hand-over does.
 
+mod bitmap;
+mod buffer;
 mod mirror;
+mod piece;
 mod receiver;
 mod sender;
 #[cfg(test)]
 mod tests;
+mod window;
 
 use std::io;
 
@@ -43,6 +50,14 @@ const BLOCK: u64 = 4 << 10;
 const BATCH_BYTES: usize = 1 << 20;
 /// Most extents in one message.
 const EXTENTS_MAX: usize = 256;
+
+/// A range of a disk, bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Range {
+    slot: u32,
+    at: u64,
+    end: u64,
+}
 
 /// A disk that is sent. It may be written at any time.
 pub trait SourceDisk: Sync {

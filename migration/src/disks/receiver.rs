@@ -10,13 +10,17 @@ use drover_failpoints::pause_point;
 use drover_proto::space::Guard;
 use drover_proto::{ApiError, Code};
 
-use super::{BATCH_BYTES, TargetDisk, body_of, fault_of, message};
+use super::buffer::{Buffer, Buffers};
+use super::window::{Window, with_window};
+use super::{BATCH_BYTES, Range, TargetDisk, body_of, fault_of, message};
 use crate::codec::{DiskBody, DiskOffer, Extent, Message, bad_frame, truncated};
 use crate::control::Control;
 use crate::transport::{FramedStream, Stream, StreamError};
 
 /// The subject of messages about space.
 const POOL: &str = "the new pool";
+
+type Writes<'scope, 'a> = Window<'scope, 'a, Result<Buffer, ApiError>>;
 
 /// Receives disks and their changes.
 pub struct DiskReceiver<'a, S> {
@@ -25,7 +29,7 @@ pub struct DiskReceiver<'a, S> {
     /// The slots of the disks that have changed since their last flush.
     unflushed: BTreeSet<u32>,
     frame: Vec<u8>,
-    data: Vec<u8>,
+    buffers: Buffers,
     received_bytes: u64,
     guard: Guard,
 }
@@ -69,37 +73,41 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
             disks,
             unflushed: BTreeSet::new(),
             frame: Vec::new(),
-            data: vec![0; BATCH_BYTES],
+            buffers: Buffers::default(),
             received_bytes: 0,
             guard: Guard::for_copy(),
         };
-        match receiver.first_pass(migration) {
-            Ok(()) => Ok(receiver),
-            Err(error) => Err(receiver.refuse(error)),
-        }
+        with_window(|writes| {
+            let copied = receiver.first_pass(writes, migration);
+            copied.map_err(|error| receiver.refuse(error))
+        })?;
+        receiver.buffers = Buffers::default();
+        Ok(receiver)
     }
 
     /// Receives changes until the last flush. `on_complete` gets the amount of data received, before the source learns that the
     /// disks are complete.
     pub fn follow(mut self, on_complete: impl FnOnce(u64)) -> Result<(), ApiError> {
-        let receive = || {
-            while !self.receive_until_flush()? {
-                self.answer()?;
-            }
-            pause_point("target.disks_flushed");
-            on_complete(self.received_bytes);
-            self.answer()
-        };
-        receive().map_err(|error| self.refuse(error))
+        with_window(|writes| {
+            let receive = || {
+                while !self.receive_until_flush(writes)? {
+                    self.answer()?;
+                }
+                pause_point("target.disks_flushed");
+                on_complete(self.received_bytes);
+                self.answer()
+            };
+            receive().map_err(|error| self.refuse(error))
+        })
     }
 
-    fn first_pass(&mut self, migration: &str) -> Result<(), StreamError> {
+    fn first_pass(&mut self, writes: &mut Writes<'_, 'a>, migration: &str) -> Result<(), StreamError> {
         match body_of(self.stream.receive(&mut self.frame)?.0)? {
             DiskBody::Offer(offer) => self.check(&offer, migration)?,
             _ => return Err(bad_frame("the disk connection does not begin with an offer").into()),
         }
         self.answer()?;
-        if self.receive_until_flush()? {
+        if self.receive_until_flush(writes)? {
             return Err(bad_frame("the source marked its first flush of the disks as the final one").into());
         }
         self.answer()
@@ -135,12 +143,18 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
     }
 
     /// Writes extents, and flushes them when the source asks for it. Returns whether that was the last flush.
-    fn receive_until_flush(&mut self) -> Result<bool, StreamError> {
+    fn receive_until_flush(&mut self, writes: &mut Writes<'_, 'a>) -> Result<bool, StreamError> {
         loop {
             // The source is silent while it reads zeros; the controllers end a migration without progress.
             match body_of(self.stream.receive_without_idle_timeout(&mut self.frame)?.0)? {
-                DiskBody::Extents(batch) => batch.extents.iter().try_for_each(|extent| self.write(extent))?,
+                DiskBody::Extents(batch) => batch
+                    .extents
+                    .iter()
+                    .try_for_each(|extent| self.write(writes, extent))?,
                 DiskBody::Flush(flush) => {
+                    while let Some(written) = writes.take_oldest(true) {
+                        self.buffers.put_back(written?);
+                    }
                     let slots = std::mem::take(&mut self.unflushed);
                     let unflushed = self.disks.iter().filter(|(slot, _)| slots.contains(slot));
                     flush_all(&unflushed.copied().collect::<Vec<_>>())?;
@@ -151,22 +165,37 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
         }
     }
 
-    fn write(&mut self, &Extent { slot, at, len, zero }: &Extent) -> Result<(), StreamError> {
-        let disk = self.disk(slot, at.saturating_add(len))?;
+    /// Starts to write an extent, once the writes that it overlaps have completed.
+    fn write(
+        &mut self,
+        writes: &mut Writes<'_, 'a>,
+        &Extent { slot, at, len, zero }: &Extent,
+    ) -> Result<(), StreamError> {
+        let end = at.saturating_add(len);
+        let (disk, range) = (self.disk(slot, end)?, Range { slot, at, end });
+        let data = if zero { 0 } else { len };
+        if data > BATCH_BYTES as u64 {
+            return Err(bad_frame(format!("a disk extent has an invalid length of {len} bytes")).into());
+        }
+        while let Some(written) =
+            writes.take_oldest(!writes.has_room(data as usize) || writes.overlaps(range))
+        {
+            self.buffers.put_back(written?);
+        }
+        let mut buffer = self.buffers.take(data as usize);
+        self.stream.receive_content(&mut buffer)?;
+        self.received_bytes += data;
+        let admitted = self.guard.admit(data, || disk.space());
+        admitted.map_err(|shortage| shortage.to_error(POOL))?;
         self.unflushed.insert(slot);
-        let written = if zero {
-            disk.zero(at, len)
-        } else {
-            let data = usize::try_from(len).ok().and_then(|len| self.data.get_mut(..len));
-            let data =
-                data.ok_or_else(|| bad_frame(format!("a disk extent has an invalid length of {len} bytes")))?;
-            self.stream.receive_content(data)?;
-            self.received_bytes += len;
-            let admitted = self.guard.admit(len, || disk.space());
-            admitted.map_err(|shortage| shortage.to_error(POOL))?;
-            disk.write_at(data, at)
-        };
-        Ok(written.map_err(|error| unusable(slot, &error))?)
+        Ok(writes.start(range, buffer.len(), move || {
+            let written = if zero {
+                disk.zero(at, len)
+            } else {
+                disk.write_at(&buffer, at)
+            };
+            written.map(|()| buffer).map_err(|error| unusable(slot, &error))
+        })?)
     }
 
     fn answer(&mut self) -> Result<(), StreamError> {

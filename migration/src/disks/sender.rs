@@ -1,27 +1,47 @@
 //! The source's end of the disk connection.
 
+use std::io::IoSlice;
 use std::time::{Duration, Instant};
 
 use drover_failpoints::pause_point;
 use drover_proto::v1::{MigrationPhase, Progress, SnapshotProgress};
 use drover_proto::{ApiError, Code};
 
-use super::mirror::{Mirror, Range};
-use super::{BATCH_BYTES, BLOCK, EXTENTS_MAX, SourceDisk, body_of, fault_of, message};
+use super::buffer::Buffers;
+use super::mirror::{Mirror, Work};
+use super::piece::{Origin, Piece};
+use super::window::{Window, with_window};
+use super::{BATCH_BYTES, BLOCK, EXTENTS_MAX, Range, SourceDisk, body_of, fault_of, message};
 use crate::bandwidth;
-use crate::codec::{DiskBody, DiskFlush, DiskOffer, Extent, Extents, Message, OfferedDisk, bad_frame};
+use crate::codec::{self, DiskBody, DiskFlush, DiskOffer, Extent, Extents, Message, OfferedDisk, bad_frame};
 use crate::control::Control;
 use crate::convergence::Intent;
 use crate::meter;
 use crate::rate_limiter::RateLimiter;
 use crate::source::Params;
 use crate::transport::{FramedStream, Stream, StreamError};
-use crate::zero::is_zero;
 
 /// Time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the source listens for the reason when the target has closed the connection.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// A request counts as this many more bytes when the backlog and the deferred writes share the sender. By bytes alone, small
+/// writes would take nearly all of the target's time.
+const REQUEST_COST: u64 = 32 << 10;
+
+type Reads<'scope, 'a> = Window<'scope, 'a, Result<Piece, ApiError>>;
+
+/// The progress of the copy until its first flush.
+struct Meter {
+    began: Instant,
+    next_report: Instant,
+    memory_bytes: u64,
+    /// The data of all disks at the beginning, bytes.
+    data_bytes: u64,
+    /// Bytes read by the pass, and for deferred writes.
+    copied: u64,
+    copied_again: u64,
+}
 
 /// Sends disks and their changes.
 pub struct DiskSender<'a, S> {
@@ -30,16 +50,22 @@ pub struct DiskSender<'a, S> {
     mirror: &'a Mirror,
     control: &'a Control,
     rate_limiter: &'a RateLimiter,
-    /// The batch that is being filled, and its data in the first `filled` bytes.
+    buffers: Buffers,
+    /// The batch that is being filled: its extents, their data, and the size of its buffers.
     extents: Vec<Extent>,
-    data: Vec<u8>,
-    filled: usize,
+    pieces: Vec<Piece>,
+    batch_bytes: usize,
+    /// The rest of a range that was taken from the bitmap.
+    deferred: Option<Range>,
+    /// The cost that deferred writes may have before it is the backlog's turn again.
+    credit: i64,
+    meter: Option<Meter>,
     sent_bytes: u64,
 }
 
 impl<'a, S: Stream> DiskSender<'a, S> {
-    /// Copies `disks`, which come with their slots, once. `mirror` must be told of all their changes that complete from now on.
-    /// `memory_bytes` is for the estimate of the remaining time.
+    /// Copies `disks`, which come with their slots, and then what was written meanwhile. `mirror` must be told of all their
+    /// changes that complete from now on. `memory_bytes` is for the estimate of the remaining time.
     pub fn copy(
         stream: S,
         disks: &'a [(u32, &'a dyn SourceDisk)],
@@ -53,64 +79,113 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             mirror,
             control,
             rate_limiter: control.rate_limiter(Intent::from_options(&params.options).bandwidth),
+            buffers: Buffers::default(),
             extents: Vec::new(),
-            data: vec![0; BATCH_BYTES],
-            filled: 0,
+            pieces: Vec::new(),
+            batch_bytes: 0,
+            deferred: None,
+            credit: 0,
+            meter: None,
             sent_bytes: 0,
         };
-        match sender.first_pass(&params.migration, memory_bytes) {
-            Ok(()) => Ok(sender),
-            Err(error) => Err(sender.fail(error)),
-        }
+        with_window(|reads| {
+            let copied = sender.send_until_first(reads, &params.migration, memory_bytes);
+            copied.map_err(|error| sender.fail(error))
+        })?;
+        sender.buffers = Buffers::default();
+        Ok(sender)
     }
 
     /// Sends changes until the mirror is finished or fails.
     pub fn follow(mut self) -> Result<(), ApiError> {
-        self.send_until_last().map_err(|error| self.fail(error))?;
-        self.mirror.end(Ok(()));
-        Ok(())
+        with_window(|reads| {
+            self.send_until_last(reads).map_err(|error| self.fail(error))?;
+            self.mirror.end(Ok(()));
+            Ok(())
+        })
     }
 
-    fn first_pass(&mut self, migration: &str, memory_bytes: u64) -> Result<(), StreamError> {
+    fn send_until_first(
+        &mut self,
+        reads: &mut Reads<'_, 'a>,
+        migration: &str,
+        memory_bytes: u64,
+    ) -> Result<(), StreamError> {
         let offered = |(slot, disk): &(u32, &dyn SourceDisk)| OfferedDisk {
             slot: *slot,
             bytes: disk.bytes(),
             data_bytes: disk.data_bytes(),
         };
         let offered: Vec<OfferedDisk> = self.disks.iter().map(offered).collect();
-        let total = offered.iter().map(|disk| disk.data_bytes).sum();
         self.ask(DiskBody::Offer(DiskOffer {
             migration: migration.to_owned(),
             disks: offered.clone(),
         }))?;
-        let (began, mut done) = (Instant::now(), 0);
-        let mut next_report = began;
-        for (&(slot, disk), OfferedDisk { bytes, .. }) in self.disks.iter().zip(offered) {
-            let mut at = 0;
-            while at < bytes {
-                let hole = disk.hole_length(at).min(bytes - at) / BLOCK * BLOCK;
-                let end = (at + hole + BATCH_BYTES as u64).min(bytes);
-                // Writes into the hole are noted only from here on, so it is looked up again when it is copied.
-                self.mirror.advance(slot, end);
-                done += self.send_range(Range { slot, at, end }, true)?;
-                at = end;
-                self.send_changes()?;
-                if Instant::now() >= next_report {
-                    self.report((done, total), began.elapsed(), memory_bytes);
-                    next_report = Instant::now() + REPORT_INTERVAL;
-                    pause_point("source.copying_disks");
-                }
-            }
-        }
+        self.meter = Some(Meter {
+            began: Instant::now(),
+            next_report: Instant::now(),
+            memory_bytes,
+            data_bytes: offered.iter().map(|disk| disk.data_bytes).sum(),
+            copied: 0,
+            copied_again: 0,
+        });
+        self.mirror.begin_pass(&offered);
+        offered.iter().try_for_each(|disk| self.pass(reads, disk))?;
+        self.mirror.end_pass();
+        while self.send_changes(reads)?.has_deferred {}
         self.flush(false)?;
         self.mirror.flushed(0);
-        self.report((done.max(total), total), began.elapsed(), memory_bytes);
+        if let Some(mut meter) = self.meter.take() {
+            meter.copied = meter.copied.max(meter.data_bytes);
+            self.report(&meter, 0);
+        }
         pause_point("source.disks_copied");
         Ok(())
     }
 
-    fn report(&self, (done, total): (u64, u64), took: Duration, memory_bytes: u64) {
-        let left = total.saturating_sub(done) + memory_bytes;
+    fn pass(
+        &mut self,
+        reads: &mut Reads<'_, 'a>,
+        &OfferedDisk { slot, bytes, .. }: &OfferedDisk,
+    ) -> Result<(), StreamError> {
+        let mut at = 0;
+        while at < bytes {
+            let hole = self.disk(slot).hole_length(at).min(bytes - at) / BLOCK * BLOCK;
+            let end = (at + hole + BATCH_BYTES as u64).min(bytes);
+            self.mirror.advance(slot, end);
+            while at < end {
+                // Writes into the hole are noted only from here on, so it is looked up again.
+                (at, _) = self.start_read(reads, Range { slot, at, end }, Origin::Pass)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a piece to the progress, and reports that if it is due.
+    fn count(&mut self, piece: &Piece) {
+        let Some(mut meter) = self.meter.take() else {
+            return;
+        };
+        match piece.origin {
+            Origin::Pass => meter.copied += piece.buffer.len() as u64,
+            Origin::Deferred => meter.copied_again += piece.buffer.len() as u64,
+            Origin::Backlog => {}
+        }
+        if Instant::now() >= meter.next_report {
+            let taken = self.deferred.map_or(0, |range| range.end - range.at);
+            // Discards mark far more than there is to read.
+            self.report(&meter, meter.data_bytes.min(self.mirror.deferred_bytes() + taken));
+            meter.next_report = Instant::now() + REPORT_INTERVAL;
+            pause_point("source.copying_disks");
+        }
+        self.meter = Some(meter);
+    }
+
+    fn report(&self, meter: &Meter, deferred_bytes: u64) {
+        let (took, memory_bytes) = (meter.began.elapsed(), meter.memory_bytes);
+        let done = meter.copied + meter.copied_again;
+        let total = done + meter.data_bytes.saturating_sub(meter.copied) + deferred_bytes;
+        let left = total - done + memory_bytes;
         let eta = (done > 0).then(|| bandwidth::time(left, bandwidth::rate(done, took)));
         self.control.report(Progress {
             phase: MigrationPhase::PreCopy.into(),
@@ -120,114 +195,139 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             eta_ms: eta.map_or(0, |eta| u64::try_from(eta.as_millis()).unwrap_or(u64::MAX)),
             disks: Some(SnapshotProgress {
                 bytes_done: done,
-                bytes_total: total.max(done),
+                bytes_total: total,
             }),
             ..Progress::default()
         });
     }
 
-    fn send_until_last(&mut self) -> Result<(), StreamError> {
+    fn send_until_last(&mut self, reads: &mut Reads<'_, 'a>) -> Result<(), StreamError> {
         loop {
             self.mirror.await_work();
-            if let Some((number, last)) = self.send_changes()? {
-                self.flush(last)?;
+            let work = self.send_changes(reads)?;
+            if let Some(number) = work.flush {
+                self.flush(work.last)?;
                 self.mirror.flushed(number);
-                if last {
+                if work.last {
                     return Ok(());
                 }
             }
         }
     }
 
-    /// Sends the changes so far. Returns the flush that is due after them, and whether it is the last.
-    fn send_changes(&mut self) -> Result<Option<(u64, bool)>, StreamError> {
+    /// Sends the backlog, in turns with deferred writes. Reads stay in flight only if the returned work has deferred writes.
+    fn send_changes(&mut self, reads: &mut Reads<'_, 'a>) -> Result<Work, StreamError> {
         self.check_wanted()?;
         let work = self.mirror.take();
-        for range in work.ranges {
-            self.send_range(range, false)?;
-        }
-        self.send_batch()?;
-        Ok(work.flush.map(|number| (number, work.last)))
-    }
-
-    /// Adds a range to the batch, and returns how much of it was no hole. `is_first`: the target has only zeros there.
-    fn send_range(&mut self, Range { slot, mut at, end }: Range, is_first: bool) -> Result<u64, StreamError> {
-        let disk = self.disks.iter().find(|(has, _)| *has == slot);
-        let (_, disk) = disk.expect("only the pass sets cursors, for these slots");
-        let mut data_bytes = 0;
-        while at < end {
-            if self.extents.len() == EXTENTS_MAX || self.filled as u64 + BLOCK > BATCH_BYTES as u64 {
-                self.send_batch()?;
-            }
-            // NFS writes a file back before it looks for holes.
-            let is_long = is_first || end - at > BATCH_BYTES as u64;
-            let hole = if is_long { disk.hole_length(at) } else { 0 };
-            let mut len = hole.min(end - at) / BLOCK * BLOCK;
-            if len == 0 {
-                len = self.read(*disk, Range { slot, at, end }, is_first)?;
-                data_bytes += len;
-            } else if !is_first {
-                self.push(slot, at, len, true);
-            }
-            if !is_first {
-                self.mirror.read(len);
-            }
-            at += len;
-        }
-        Ok(data_bytes)
-    }
-
-    /// Reads as much of the range as fits into the batch, without its zero blocks; returns how much that was.
-    fn read(&mut self, disk: &dyn SourceDisk, range: Range, is_first: bool) -> Result<u64, ApiError> {
-        let (block, Range { slot, at, end }) = (BLOCK as usize, range);
-        let blocks = ((BATCH_BYTES - self.filled) / block).min(EXTENTS_MAX - self.extents.len());
-        let len = usize::try_from(end - at).map_or(blocks * block, |left| left.min(blocks * block));
-        let start = self.filled;
-        disk.read_at(&mut self.data[start..start + len], at)
-            .map_err(|error| {
-                let message = format!("the disk in slot {slot} cannot be read at byte {at}: {error}");
-                ApiError::new(Code::DiskUnusable, message)
-            })?;
-        for offset in (0..len).step_by(block) {
-            let part = start + offset..start + len.min(offset + block);
-            let zero = is_zero(&self.data[part.clone()]);
-            if !(zero && is_first) {
-                self.push(slot, at + offset as u64, part.len() as u64, zero);
-            }
-            if !zero {
-                if part.start != self.filled {
-                    self.data.copy_within(part.clone(), self.filled);
+        for &Range { slot, mut at, end } in &work.ranges {
+            while at < end {
+                let (next, cost) = self.start_read(reads, Range { slot, at, end }, Origin::Backlog)?;
+                self.mirror.read(next - at);
+                at = next;
+                if work.has_deferred {
+                    self.catch_up(reads, cost)?;
                 }
-                self.filled += part.len();
             }
         }
-        Ok(len as u64)
+        if work.has_deferred {
+            self.catch_up(reads, BATCH_BYTES as u64)?;
+        } else {
+            while let Some(piece) = reads.take_oldest(true) {
+                self.add_to_batch(piece?)?;
+            }
+            self.send_batch()?;
+        }
+        Ok(work)
     }
 
-    fn push(&mut self, slot: u32, at: u64, len: u64, zero: bool) {
-        match self.extents.last_mut() {
-            Some(last) if (last.slot, last.at + last.len, last.zero) == (slot, at, zero) => last.len += len,
-            _ => self.extents.push(Extent { slot, at, len, zero }),
+    /// Starts reads of deferred writes, which cost `share` on average.
+    fn catch_up(&mut self, reads: &mut Reads<'_, 'a>, share: u64) -> Result<(), StreamError> {
+        self.credit = self.credit.min(0).saturating_add_unsigned(share);
+        while self.credit > 0
+            && let Some(range) = self.deferred.or_else(|| self.mirror.take_deferred())
+        {
+            let (at, cost) = self.start_read(reads, range, Origin::Deferred)?;
+            self.deferred = (at < range.end).then_some(Range { at, ..range });
+            self.credit = self.credit.saturating_sub_unsigned(cost);
         }
+        Ok(())
+    }
+
+    fn disk(&self, slot: u32) -> &'a dyn SourceDisk {
+        let disk = self.disks.iter().find(|(has, _)| *has == slot);
+        disk.expect("the mirror notes only writes to these slots").1
+    }
+
+    /// Starts to read the first piece of a range, and sends earlier ones. Returns the piece's end and its cost.
+    fn start_read(
+        &mut self,
+        reads: &mut Reads<'_, 'a>,
+        mut range: Range,
+        origin: Origin,
+    ) -> Result<(u64, u64), StreamError> {
+        self.check_wanted()?;
+        let (disk, len) = (self.disk(range.slot), range.end - range.at);
+        // NFS writes a file back before it looks for holes.
+        let is_long = len > BATCH_BYTES as u64;
+        let hole = if is_long { disk.hole_length(range.at) } else { 0 };
+        let hole = hole.min(len) / BLOCK * BLOCK;
+        let data = if hole > 0 { 0 } else { len.min(BATCH_BYTES as u64) };
+        range.end = range.at + hole + data;
+        while let Some(piece) = reads.take_oldest(!reads.has_room(data as usize)) {
+            self.add_to_batch(piece?)?;
+            // The disk would be idle while all finished pieces are sent.
+            if reads.has_room(data as usize) {
+                break;
+            }
+        }
+        let buffer = self.buffers.take(data as usize);
+        reads.start(range, buffer.len(), move || {
+            Piece::read(disk, range, origin, buffer)
+        })?;
+        Ok((range.end, data + REQUEST_COST))
+    }
+
+    fn add_to_batch(&mut self, mut piece: Piece) -> Result<(), StreamError> {
+        if self.extents.len() + piece.extents.len() > EXTENTS_MAX
+            || self.batch_bytes + piece.buffer.len() > BATCH_BYTES
+        {
+            self.send_batch()?;
+        }
+        self.count(&piece);
+        self.extents.append(&mut piece.extents);
+        if piece.filled == 0 {
+            self.buffers.put_back(piece.buffer);
+        } else {
+            self.batch_bytes += piece.buffer.len();
+            self.pieces.push(piece);
+        }
+        Ok(())
     }
 
     fn send_batch(&mut self) -> Result<(), StreamError> {
         if self.extents.is_empty() {
             return Ok(());
         }
+        let filled: usize = self.pieces.iter().map(|piece| piece.filled).sum();
         let mut until = Instant::now();
         // Bytes that are charged without waiting would be a debt that holds up the pages, and later the guest's writes.
         if !self.mirror.is_uncapped() {
-            until += self.rate_limiter.charge(self.filled);
+            until += self.rate_limiter.charge(filled);
         }
         while self.mirror.delay(until) {
             self.check_wanted()?;
         }
         let extents = std::mem::take(&mut self.extents);
-        self.stream
-            .send(&message(DiskBody::Extents(Extents { extents })))?;
-        self.stream.send_content(&self.data[..self.filled])?;
-        self.sent_bytes += std::mem::take(&mut self.filled) as u64;
+        let (batch, mut frame) = (message(DiskBody::Extents(Extents { extents })), Vec::new());
+        codec::encode(&batch, self.stream.next_sequence(), &mut frame)?;
+        let data = self.pieces.iter().map(|piece| &piece.buffer[..piece.filled]);
+        let mut parts: Vec<_> = [&frame[..]].into_iter().chain(data).map(IoSlice::new).collect();
+        self.stream.send_frame_parts(&mut parts)?;
+        for piece in self.pieces.drain(..) {
+            self.buffers.put_back(piece.buffer);
+        }
+        self.batch_bytes = 0;
+        self.sent_bytes += filled as u64;
         Ok(())
     }
 

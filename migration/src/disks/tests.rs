@@ -1,15 +1,16 @@
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Condvar, Mutex};
+use std::sync::{Arc, Barrier, Condvar, Mutex, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::MigrationOptions;
 use proptest::prelude::*;
 
-use super::mirror::BACKLOG_MAX;
+use super::mirror::{BACKLOG_MAX, TIMEOUTS, Timeouts};
+use super::window::THREADS_MAX;
 use super::*;
-use crate::codec::{DiskOffer, Extent, Extents, OfferedDisk};
+use crate::codec::{DiskFlush, DiskOffer, Extent, Extents, OfferedDisk};
 use crate::control::Control;
 use crate::source::Params;
 use crate::transport::{FramedStream, IDLE_TIMEOUT};
@@ -17,6 +18,10 @@ use crate::zero::is_zero;
 
 const SLOT: u32 = 3;
 const MIB: usize = 1 << 20;
+const SOON: Duration = Duration::from_millis(50);
+
+/// Gets the data after a read or before a write, and may delay it.
+type Hook = Box<dyn Fn(&[u8]) -> io::Result<()> + Sync>;
 
 /// A disk in memory, whose zero blocks are holes.
 struct Memory {
@@ -27,6 +32,7 @@ struct Memory {
     is_full: AtomicBool,
     /// Held while the storage hangs.
     hangs: Mutex<()>,
+    hook: Hook,
 }
 
 impl Memory {
@@ -38,6 +44,7 @@ impl Memory {
             free: u64::MAX,
             is_full: AtomicBool::new(false),
             hangs: Mutex::new(()),
+            hook: Box::new(|_| Ok(())),
         }
     }
 
@@ -50,6 +57,48 @@ impl Memory {
         self.content.lock().expect("no panic")[at..at + len].fill(byte);
         mirror.changed(SLOT, at as u64, len as u64);
     }
+
+    /// Writes of the guest that exceed the backlog and all buffers.
+    fn flood(&self, mirror: &Mirror) {
+        (0..10 * BACKLOG_MAX / BYTES as u64).for_each(|count| self.fill(mirror, 0, BYTES, count as u8 + 1));
+    }
+}
+
+/// Lets requests complete only when `count` of them have begun.
+fn await_requests(count: usize) -> Hook {
+    let (begun, changed) = (Mutex::new(0), Condvar::new());
+    Box::new(move |_| {
+        let mut begun = begun.lock().expect("no panic");
+        *begun += 1;
+        changed.notify_all();
+        let waited = changed.wait_timeout_while(begun, Duration::from_secs(60), |begun| *begun < count);
+        match waited.expect("no panic").1.timed_out() {
+            true => Err(io::ErrorKind::TimedOut.into()),
+            false => Ok(()),
+        }
+    })
+}
+
+/// Holds all requests from the first one on, until the returned barrier has been passed twice.
+fn hold_requests(disk: &mut Memory) -> Arc<Barrier> {
+    let (barrier, first) = (Arc::new(Barrier::new(2)), Once::new());
+    let held = barrier.clone();
+    disk.hook = Box::new(move |_| {
+        first.call_once(|| {
+            held.wait();
+            held.wait();
+        });
+        Ok(())
+    });
+    barrier
+}
+
+/// The latency of storage that takes longer for data beginning with 1 than for any later request.
+fn delay_ones(data: &[u8]) -> io::Result<()> {
+    if data[0] == 1 {
+        thread::sleep(SOON);
+    }
+    Ok(())
 }
 
 fn index(at: u64) -> usize {
@@ -80,7 +129,7 @@ impl SourceDisk for Memory {
 
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()> {
         out.copy_from_slice(&self.content.lock().expect("no panic")[index(at)..][..out.len()]);
-        Ok(())
+        (self.hook)(out)
     }
 }
 
@@ -95,6 +144,7 @@ impl TargetDisk for Memory {
 
     fn write_at(&self, data: &[u8], at: u64) -> io::Result<()> {
         drop(self.hangs.lock());
+        (self.hook)(data)?;
         if self.is_full.load(Ordering::SeqCst) {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -299,7 +349,7 @@ fn a_target_that_becomes_full_ends_the_mirror_and_lets_the_guest_write() {
     let (from, to, mirror) = (Memory::new(BYTES), Memory::new(BYTES), Mirror::default());
     let after_pass = || {
         to.is_full.store(true, Ordering::SeqCst);
-        (0..10 * BACKLOG_MAX / BYTES as u64).for_each(|_| from.fill(&mirror, 0, BYTES, 1));
+        from.flood(&mirror);
     };
     let ended = mirror_with((&from, &to, &mirror), || (), after_pass);
     assert_eq!(
@@ -309,23 +359,268 @@ fn a_target_that_becomes_full_ends_the_mirror_and_lets_the_guest_write() {
 }
 
 #[test]
-fn a_guest_waits_for_a_target_that_hangs_only_until_the_mirror_has_stalled() {
-    let mirror = Mirror::with_stall_timeout(Duration::from_millis(50));
+fn a_stall_of_the_target_neither_holds_the_guest_nor_ends_the_mirror() {
+    let guest = 4 * SOON;
+    let mirror = Mirror::with_timeouts(Timeouts {
+        defer: Duration::ZERO,
+        guest,
+        ..TIMEOUTS
+    });
     let (from, to) = (Memory::new(BYTES), Memory::new(BYTES));
+    let (mut was_behind, mut is_covered) = (false, false);
     let after_pass = || {
-        let _hangs = to.hangs.lock().unwrap();
-        (0..10 * BACKLOG_MAX / BYTES as u64).for_each(|_| from.fill(&mirror, 0, BYTES, 1));
+        let hangs = to.hangs.lock().unwrap();
+        from.flood(&mirror);
+        // The stall outlasts the limit for a guest that waits.
+        while mirror.await_caught_up(3 * guest) {
+            from.flood(&mirror);
+        }
+        from.flood(&mirror);
+        (0..BYTES)
+            .step_by(8192)
+            .for_each(|at| from.fill(&mirror, at, 512, 0));
+        was_behind = mirror.is_behind();
+        mirror.flush_with(|| drop(hangs));
+        is_covered = *to.flushed.lock().unwrap() == from.content();
+        // The short limit would apply to the last flush.
+        mirror.fail(ApiError::new(Code::Cancelled, "the test is over"));
+    };
+    let [sent, _] = mirror_with((&from, &to, &mirror), || (), after_pass);
+    assert_eq!(sent.unwrap_err().code, Code::Cancelled);
+    assert!(was_behind);
+    assert!(is_covered, "the copy lacks a write");
+}
+
+/// The target hangs while `wait` runs, which must end by the timeout [`SOON`].
+fn assert_stalls(timeouts: Timeouts, wait: impl FnOnce(&Memory, &Mirror)) {
+    let (from, to, mirror) = (
+        Memory::new(BYTES),
+        Memory::new(BYTES),
+        Mirror::with_timeouts(timeouts),
+    );
+    let after_pass = || {
+        let _hangs = to.hangs.lock().expect("no panic");
+        from.fill(&mirror, 0, 512, 1);
+        wait(&from, &mirror);
     };
     let [sent, received] = mirror_with((&from, &to, &mirror), || (), after_pass);
-    assert_eq!(sent.unwrap_err().code, Code::Stalled);
-    received.unwrap_err();
+    let fault = sent.expect_err("the mirror fails");
+    assert_eq!(fault.code, Code::Stalled);
+    assert!(fault.message.contains("for 50 ms"), "{fault}");
+    received.expect_err("the copy is incomplete");
+}
+
+#[test]
+fn a_guest_waits_for_a_target_that_hangs_only_until_the_mirror_has_stalled() {
+    assert_stalls(
+        Timeouts {
+            guest: SOON,
+            ..TIMEOUTS
+        },
+        Memory::flood,
+    );
+}
+
+#[test]
+fn a_stall_that_does_not_end_fails_the_mirror() {
+    assert_stalls(
+        Timeouts {
+            stall: SOON,
+            ..TIMEOUTS
+        },
+        |_, mirror| mirror.flush_with(|| ()),
+    );
+}
+
+#[test]
+fn a_stall_during_the_blackout_has_the_short_limit() {
+    assert_stalls(
+        Timeouts {
+            guest: SOON,
+            ..TIMEOUTS
+        },
+        |_, mirror| {
+            mirror.uncap();
+            mirror.flush_with(|| ());
+        },
+    );
+}
+
+#[test]
+fn a_target_that_keeps_stalling_finally_holds_the_guest_back() {
+    let mirror = Mirror::with_timeouts(Timeouts {
+        defer: SOON / 4,
+        guest: SOON,
+        ..TIMEOUTS
+    });
+    let bytes = 2 * BACKLOG_MAX;
+    mirror.begin_pass(&[OfferedDisk {
+        slot: SLOT,
+        bytes,
+        data_bytes: 0,
+    }]);
+    mirror.advance(SLOT, bytes);
+    mirror.end_pass();
+    let failures = [(); 3].map(|()| {
+        mirror.take();
+        mirror.changed(SLOT, 0, bytes);
+        mirror.failure().map(|fault| fault.code)
+    });
+    assert_eq!(failures, [None, None, Some(Code::Stalled)]);
+}
+
+#[test]
+fn no_flush_is_due_until_all_deferred_writes_are_being_read() {
+    let mirror = Mirror::default();
+    mirror.begin_pass(&[OfferedDisk {
+        slot: SLOT,
+        bytes: BLOCK,
+        data_bytes: 0,
+    }]);
+    mirror.advance(SLOT, BLOCK);
+    mirror.changed(SLOT, 0, 512);
+    mirror.flushed(0);
+    let steps = mirror.flush_with(|| {
+        let steps = [(); 3].map(|()| (mirror.take().flush, mirror.take_deferred().is_some()));
+        mirror.flushed(1);
+        steps
+    });
+    assert_eq!(steps, [(None, true), (None, false), (Some(1), false)]);
+}
+
+#[test]
+fn the_guest_does_not_wait_for_the_pass() {
+    let mirror = Mirror::with_timeouts(Timeouts {
+        defer: TIMEOUTS.guest,
+        ..TIMEOUTS
+    });
+    // The pass cannot end, because the disk exceeds both windows.
+    let (from, mut to) = (Memory::new(24 * MIB), Memory::new(24 * MIB));
+    from.fill(&mirror, 0, 24 * MIB, 1);
+    let barrier = hold_requests(&mut to);
+    let during_pass = || {
+        barrier.wait();
+        from.flood(&mirror);
+        barrier.wait();
+    };
+    assert_eq!(
+        mirror_with((&from, &to, &mirror), during_pass, || ()),
+        [Ok(()), Ok(())]
+    );
+    assert!(to.content() == from.content());
+    assert!(
+        to.written.into_inner() <= 28 << 20,
+        "rewritten blocks are sent only once more"
+    );
+}
+
+#[test]
+fn the_copy_converges_while_the_guest_outruns_the_target() {
+    const BLOCKS: usize = 8192;
+    let mirror = Mirror::default();
+    let (from, mut to) = (Memory::new(BLOCKS << 12), Memory::new(BLOCKS << 12));
+    from.fill(&mirror, 0, BLOCKS << 12, 1);
+    to.hook = Box::new(|_| {
+        thread::sleep(Duration::from_millis(5));
+        Ok(())
+    });
+    // There are at most five stalls, and none costs much more than one pass.
+    let is_endless = || to.written.load(Ordering::SeqCst) > 16 * BLOCKS as u64 * BLOCK;
+    let is_flushed = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let guest = scope.spawn(|| {
+            let mut count = 0;
+            while !is_flushed.load(Ordering::SeqCst) && !is_endless() {
+                from.fill(&mirror, (count * 2654 % BLOCKS) << 12, 4096, (count % 251) as u8);
+                count += 1;
+            }
+        });
+        let after_pass = || {
+            mirror.flush_with(|| ());
+            is_flushed.store(true, Ordering::SeqCst);
+            guest.join().unwrap();
+        };
+        assert_eq!(
+            mirror_with((&from, &to, &mirror), || (), after_pass),
+            [Ok(()), Ok(())]
+        );
+    });
+    assert!(!is_endless(), "the copy ended only after the guest");
+    assert!(*to.flushed.lock().unwrap() == from.content());
+}
+
+#[test]
+fn reads_and_writes_are_in_flight_together() {
+    let (mut from, mut to, mirror) = (Memory::new(8 * MIB), Memory::new(8 * MIB), Mirror::default());
+    (0..8 * MIB)
+        .step_by(8 * MIB / THREADS_MAX)
+        .for_each(|at| from.fill(&mirror, at, 512, 1));
+    (from.hook, to.hook) = (await_requests(8), await_requests(THREADS_MAX));
+    assert_eq!(mirror_with((&from, &to, &mirror), || (), || ()), [Ok(()), Ok(())]);
+    assert!(to.content() == from.content());
+}
+
+#[test]
+fn results_keep_the_order_of_their_requests() {
+    let range = Range {
+        slot: SLOT,
+        at: 0,
+        end: BLOCK,
+    };
+    let results = window::with_window(|reads| {
+        for byte in [1, 2] {
+            reads
+                .start(range, 0, move || delay_ones(&[byte]).map(|()| byte).unwrap())
+                .unwrap();
+        }
+        [(); 3].map(|()| reads.take_oldest(true))
+    });
+    assert_eq!(results, [Some(1), Some(2), None]);
+}
+
+#[test]
+fn overlapping_extents_are_written_in_order_and_before_the_flush() {
+    let (mut to, control, mut expected) = (Memory::new(MIB), Control::new(drop), vec![0; MIB]);
+    to.hook = Box::new(delay_ones);
+    let (one, other) = UnixStream::pair().unwrap();
+    let mut source = FramedStream::new(one, IDLE_TIMEOUT, &control).unwrap();
+    let disks = vec![OfferedDisk {
+        slot: SLOT,
+        bytes: MIB as u64,
+        data_bytes: 0,
+    }];
+    let migration = "m1".into();
+    source
+        .send(&message(DiskBody::Offer(DiskOffer { migration, disks })))
+        .unwrap();
+    for (at, byte) in [(0, 1), (512, 2), (8192, 1), (7680, 0), (16384, 1)] {
+        let extents = vec![Extent {
+            slot: SLOT,
+            at,
+            len: 1024,
+            zero: byte == 0,
+        }];
+        source
+            .send(&message(DiskBody::Extents(Extents { extents })))
+            .unwrap();
+        if byte != 0 {
+            source.send_content(&[byte; 1024]).unwrap();
+        }
+        expected[index(at)..][..1024].fill(byte);
+    }
+    for last in [false, true] {
+        source
+            .send(&message(DiskBody::Flush(DiskFlush { last })))
+            .unwrap();
+    }
+    receive(other, &to).unwrap();
+    assert!(*to.flushed.lock().unwrap() == expected);
 }
 
 #[test]
 fn the_copies_are_flushed_in_parallel() {
     /// Stands for three disks, whose flushes finish only when all have begun.
-    #[derive(Default)]
-    struct Waiting(Mutex<u32>, Condvar);
+    struct Waiting(Hook);
     impl TargetDisk for Waiting {
         fn bytes(&self) -> u64 {
             0
@@ -340,20 +635,10 @@ fn the_copies_are_flushed_in_parallel() {
             Ok(())
         }
         fn flush(&self) -> io::Result<()> {
-            let mut begun = self.0.lock().unwrap();
-            *begun += 1;
-            self.1.notify_all();
-            let waited = self
-                .1
-                .wait_timeout_while(begun, Duration::from_secs(60), |begun| *begun < 3);
-            match waited.unwrap().1.timed_out() {
-                true => Err(io::ErrorKind::TimedOut.into()),
-                false => Ok(()),
-            }
+            self.0(&[])
         }
     }
-    let waiting = Waiting::default();
+    let waiting = Waiting(await_requests(3));
     let disks = [1, 2, 3].map(|slot| (slot, &waiting as &dyn TargetDisk));
     assert_eq!(receiver::flush_all(&disks), Ok(()));
-    assert_eq!(*waiting.0.lock().unwrap(), 3);
 }

@@ -281,6 +281,9 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
                 if self.control.post_copy_requested() {
                     protocol.request_post_copy();
                 }
+                if matches!(event, Event::DirtyFetched(_)) && self.vm.disks_are_behind() {
+                    protocol.forget_flush();
+                }
                 protocol.set_bandwidth(self.control.bandwidth());
                 actions = protocol.handle(self.origin.elapsed(), event).into();
             }

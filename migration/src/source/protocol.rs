@@ -639,6 +639,11 @@ impl SourceProtocol {
         }
     }
 
+    /// The last flush no longer predicts the one at the pause, so the switchover needs another.
+    pub(super) fn forget_flush(&mut self) {
+        self.config.costs.flush = Flush::Unknown;
+    }
+
     /// Has the disks flushed while the guest runs.
     fn flush_disks(&mut self, now: Duration) -> Vec<Action> {
         self.flushes += 1;

@@ -33,8 +33,9 @@ pub(super) fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
 /// the kernel does not report it (`TCP_INFO`, tcp(7)).
 pub(super) fn unanswered_for(socket: BorrowedFd<'_>) -> Option<Duration> {
     let info = tcp_info(socket)?;
-    // Between two probes of a full window, which become less and less frequent, no answer is outstanding.
-    let owes = info.tcpi_probes > 0 || info.tcpi_retransmits > 0;
+    // Between two probes of a full window, which become less and less frequent, no answer is outstanding. A single probe may
+    // have just left, long after the last answer.
+    let owes = info.tcpi_probes > 1 || info.tcpi_retransmits > 0;
     let since = if owes { info.tcpi_last_ack_recv } else { 0 };
     Some(Duration::from_millis(since.into()))
 }

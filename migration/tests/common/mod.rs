@@ -53,6 +53,8 @@ pub struct Inner {
     pub pokes_at_fetch: std::ops::Range<usize>,
     /// Whether the VM has a disk. Its flush adds a round before the switchover, whatever the measured rates are.
     pub has_disk: bool,
+    /// Number of further flushes that it takes until the copy of its disk is no longer behind.
+    pub flushes_behind: u32,
     /// Whether pages are held back from the moment that the VM may run until its guest misses one.
     pub holds_pages: bool,
     pub flaw: Option<Flaw>,
@@ -124,6 +126,7 @@ impl FakeVm {
             writes_at_pause: 0..0,
             pokes_at_fetch: 0..0,
             has_disk: false,
+            flushes_behind: 0,
             holds_pages: false,
             flaw: None,
             look: Look::Nothing,
@@ -270,6 +273,16 @@ impl SourceVm for FakeVm {
             state_bytes: self.lock().state_bytes,
             ..Costs::default()
         }
+    }
+
+    fn flush_disks(&self) -> Option<Duration> {
+        let mut inner = self.lock();
+        inner.flushes_behind = inner.flushes_behind.saturating_sub(1);
+        Some(Duration::ZERO)
+    }
+
+    fn disks_are_behind(&self) -> bool {
+        self.lock().flushes_behind > 0
     }
 
     fn pause(&self) -> Result<(), ApiError> {

@@ -158,6 +158,15 @@ fn a_busy_guest_is_migrated_byte_for_byte_with_a_receipt() {
 }
 
 #[test]
+fn the_switchover_waits_for_disks_that_fall_behind_after_their_flush() {
+    let (vm, target_vm) = (FakeVm::new(PAGES), FakeVm::new(PAGES));
+    vm.lock().has_disk = true;
+    vm.lock().flushes_behind = 3;
+    let (outcome, _) = migrate(&vm, &target_vm, &source_params(), &quiet());
+    assert_eq!((outcome, vm.lock().flushes_behind), (Outcome::AwaitOutcome, 0));
+}
+
+#[test]
 fn after_a_failed_attempt_the_guest_runs_on_and_a_second_target_gets_everything() {
     let guest = Guest::start();
     let broken = FakeVm::new(PAGES);

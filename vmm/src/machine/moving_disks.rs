@@ -14,6 +14,7 @@ use drover_migration::target::Received;
 use drover_migration::transport::{IDLE_TIMEOUT, Stream};
 use drover_proto::v1::DiskReceipt;
 use drover_proto::{ApiError, Code};
+use rustix::fs::fstatfs;
 
 use super::Machine;
 use super::flusher::Flusher;
@@ -120,6 +121,12 @@ impl DisksReceived {
     }
 }
 
+/// ext4 executes blocking direct writes into holes one at a time, whereas it writes the page cache back in parallel.
+fn gains_by_direct_io(target: &Disk) -> bool {
+    let file = target.file_to_read().ok().flatten();
+    file.is_some_and(|file| fstatfs(file).is_ok_and(|stat| stat.f_type != libc::EXT4_SUPER_MAGIC))
+}
+
 /// Receives `disks`, if there are any, over the connection that `accept` returns, and keeps them current while `migrate` runs.
 pub(super) fn receive<S: Stream, T>(
     (machine, id, control): (&Machine, &str, &Control),
@@ -141,6 +148,9 @@ pub(super) fn receive<S: Stream, T>(
         // A file is new, and the VM's own disk checks its lock.
         disk.probe()?;
         disk.acquire()?;
+    }
+    for (_, disk) in disks.iter().filter(|(_, disk)| gains_by_direct_io(disk)) {
+        disk.use_direct_io();
     }
     let began = Instant::now();
     let receiver = {

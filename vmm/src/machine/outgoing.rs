@@ -36,6 +36,9 @@ const ARMED_STEP_PAGES: u64 = 1 << 16;
 /// How long moving disks are exempt from the bandwidth limit once a flush begins: a second for the flush, which must be as
 /// fast as the one at the pause, and a second for the round that usually leads to the pause.
 const UNCAPPED_TIME: Duration = Duration::from_secs(2);
+/// How long one flush waits for moving disks that are behind. The round after it shows the target and the controllers that the
+/// migration is alive.
+const CATCH_UP_TIME: Duration = Duration::from_secs(15);
 
 /// Closes the descriptors passed for a migration with its engine: a key of the host, and sockets.
 struct PassedFdsGuard<'a>(&'a str);
@@ -60,6 +63,22 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
+    /// Lets the guest write at full speed until the next flush for the switchover.
+    fn lift_unflushed_limit(&self) {
+        let gate = self.machine.built().io_gate();
+        gate.limit_unflushed(LimitHolder::Migration, false);
+    }
+
+    /// Prepares a migration without rounds of memory, whose engine pauses the VM at once.
+    fn flush_before_local_pause(&self) {
+        let is_slow = self.flush_disks().is_none() || self.disks_are_behind();
+        if let Some(mirror) = self.mirror.filter(|_| is_slow) {
+            self.lift_unflushed_limit();
+            mirror.flush_with(|| ());
+            self.flush_disks();
+        }
+    }
+
     /// Called before pages below `end` are looked at, so that any later write to them is found.
     fn arm(&self, end: u64) {
         let wanted = (end + ARMED_AHEAD_PAGES).next_multiple_of(ARMED_STEP_PAGES);
@@ -127,7 +146,17 @@ impl SourceVm for Source<'_> {
         self.machine.throttle(self.migration, percent);
     }
 
+    fn disks_are_behind(&self) -> bool {
+        self.mirror.is_some_and(Mirror::is_behind)
+    }
+
     fn flush_disks(&self) -> Option<Duration> {
+        if let Some(mirror) = self.mirror.filter(|mirror| mirror.is_behind()) {
+            self.lift_unflushed_limit();
+            if !mirror.await_caught_up(CATCH_UP_TIME) {
+                return None;
+            }
+        }
         self.mirror.inspect(|mirror| mirror.uncap_for(UNCAPPED_TIME));
         self.flusher
             .as_ref()
@@ -278,8 +307,7 @@ fn send<S: Stream>(
             flush_time: Mutex::default(),
         };
         if params.local {
-            // Without rounds of memory the engine pauses the VM at once.
-            source.flush_disks();
+            source.flush_before_local_pause();
         }
         source::run_with_parallel_dial(&source, &dial, &params, control)
     };

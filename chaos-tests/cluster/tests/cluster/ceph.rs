@@ -1,7 +1,7 @@
 //! Volumes on a real Ceph, with the journaling guest.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use drover_chaos_cluster::ceph::{Ceph, RBD_POOL, USER, fetch_or_skip};
 use drover_chaos_cluster::process::{find, kill_all};
@@ -197,6 +197,49 @@ fn the_volume_of_a_running_vm_moves_out_and_in() {
     assert_eq!(ceph.run(&format!("rbd ls {RBD_POOL}")).lines().count(), 1);
     assert_eq!(ceph.run("ceph osd blocklist ls").trim(), "");
     let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    stop(&cluster);
+    cluster.client.start_vm(VM).unwrap();
+    await_new_run(&cluster, epoch, durable);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn a_move_and_its_guest_continue_when_ceph_stalls_for_30_s() {
+    let Some(mut cluster) = fetch_or_skip().then(cluster).flatten() else {
+        return;
+    };
+    let ceph = with_pool(&mut cluster);
+    let mut console = boot_on(&cluster, "data");
+    // To another host during the pass and during the rounds of memory, and within the host.
+    for (point, changes_host) in [
+        ("source.copying_disks", true),
+        ("source.disks_copied", true),
+        ("source.disks_copied", false),
+    ] {
+        await_pool(&cluster, POOL, "");
+        ctl(&cluster, "volume move data --pool default").unwrap();
+        let (source, _) = cluster.await_runs_exactly_once(VM);
+        let words = match changes_host {
+            true => format!("migrate {VM} {} --pool {POOL}", host_name(1 - source)),
+            false => format!("volume move data --pool {POOL}"),
+        };
+        cluster.hold(point);
+        let mut moving = cluster.ctl().args(words.split(' ')).spawn().unwrap();
+        cluster.await_reached(point);
+        ceph.pause(true);
+        await_writes(&cluster, &mut console);
+        cluster.release(point);
+        let until = Instant::now() + Duration::from_secs(30);
+        while Instant::now() < until {
+            await_writes(&cluster, &mut console);
+        }
+        assert_eq!(moving.try_wait().unwrap(), None, "{words} at {point}");
+        ceph.pause(false);
+        assert!(moving.wait().unwrap().success(), "{words} at {point}");
+    }
+    let durable = await_writes(&cluster, &mut console);
+    let (_, epoch) = cluster.await_runs_exactly_once(VM);
+    await_pool(&cluster, POOL, "");
     stop(&cluster);
     cluster.client.start_vm(VM).unwrap();
     await_new_run(&cluster, epoch, durable);

@@ -114,7 +114,7 @@ impl CephPool {
     ) -> Result<(), ApiError> {
         let key = bases::key(&volume.image, &volume.image_blake3);
         let _turn = Turn::wait(&self.name, &key, may_continue).ok_or_else(not_desired)?;
-        let pool = self.connect().map_err(self.unusable(&volume.name))?;
+        let pool = self.connect_for_copy().map_err(self.unusable(&volume.name))?;
         let import = Import {
             pool: &pool,
             host: &config.name,

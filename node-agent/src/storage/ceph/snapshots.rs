@@ -88,7 +88,7 @@ impl CephPool {
     /// Copies the staged files to Ceph.
     pub(super) fn upload(&self, config: &Config, id: &str) -> io::Result<()> {
         let folder = snapshots::folder(&config.data_dir, &config.cluster_id, id)?;
-        let (pool, index) = (self.connect()?, self.index(id));
+        let (pool, index) = (self.connect_for_copy()?, self.index(id));
         let upload = || {
             for entry in fs::read_dir(&folder)? {
                 let entry = entry?;
@@ -136,7 +136,7 @@ impl CephPool {
         bytes: u64,
         fill: impl FnOnce(Sink<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
-        let (pool, index) = (self.connect()?, self.index(id));
+        let (pool, index) = (self.connect_for_copy()?, self.index(id));
         images::create_once(&pool, &index, &config.name, |part| {
             images::write(&pool, part, 1, |sink| sink(b"\n", 0))
         })?;
@@ -157,8 +157,8 @@ impl CephPool {
         let check = |at| may_continue(at).then_some(()).ok_or_else(copy::stopped);
         for name in [SNAPSHOT_MANIFEST, SNAPSHOT_STATE, SNAPSHOT_MEMORY] {
             let image = format!("{}.{name}", self.index(&snapshot.id));
-            let mut content =
-                ImageContent::open(self.connect()?, &[(&image, None)])?.ok_or_else(|| missing(&image))?;
+            let mut content = ImageContent::open(self.connect_for_copy()?, &[(&image, None)])?
+                .ok_or_else(|| missing(&image))?;
             check(0)?;
             let file = replace_file(&folder.join(name))?;
             file.set_len(content.bytes()?)?;
@@ -175,7 +175,8 @@ impl CephPool {
         let copy = format!("{}.{}", self.index(id), snapshots::disk_name(slot));
         let [image, removed] = names_of(&self.image(&then.name, then.content_id));
         let places = [(&*copy, None), (&*image, Some(id)), (&*removed, Some(id))];
-        ImageContent::open(self.connect()?, &places)?.ok_or_else(|| missing(&format!("{image}@{id}")))
+        ImageContent::open(self.connect_for_copy()?, &places)?
+            .ok_or_else(|| missing(&format!("{image}@{id}")))
     }
 
     /// Creates the volume's content as a clone of `then` in the snapshot `id`, unless it exists.

@@ -34,6 +34,8 @@ use crate::vmm::id::VmmId;
 
 /// Time limit for each request of the agent to Ceph.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a copy, which would have to start over. Ceph needs 20 to 30 s to replace an OSD that does not answer.
+const COPY_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a move waits for Ceph to give up a lost writer, which takes 30 s by default.
 const LOST_WRITER_TIMEOUT: Duration = Duration::from_secs(45);
 /// Threads that read the sizes and tokens of images for a listing.
@@ -81,6 +83,10 @@ impl CephPool {
 
     pub(super) fn connect(&self) -> io::Result<Pool> {
         Pool::connect_in(&self.settings, &self.layout, Some(REQUEST_TIMEOUT))
+    }
+
+    pub(super) fn connect_for_copy(&self) -> io::Result<Pool> {
+        Pool::connect_in(&self.settings, &self.layout, Some(COPY_REQUEST_TIMEOUT))
     }
 
     /// Size and free space, once an OSD has answered; both 0 if they are unknown.
@@ -139,7 +145,7 @@ impl CephPool {
             self.image(&volume.name, volume.content_id),
             self.unusable(&volume.name),
         );
-        let pool = self.connect().map_err(&failed)?;
+        let pool = self.connect_for_copy().map_err(&failed)?;
         let until = Instant::now() + patience;
         // Each attempt waits a second for the lock.
         while let Some(holder) =
@@ -431,7 +437,7 @@ impl Backend for CephPool {
             self.image(&volume.name, volume.content_id),
             self.unusable(&volume.name),
         );
-        let (pool, mut fault) = (self.connect().map_err(&failed)?, None);
+        let (pool, mut fault) = (self.connect_for_copy().map_err(&failed)?, None);
         let created = images::create_once(&pool, &name, &config.name, |part| {
             images::write(&pool, part, volume.size_bytes, |sink| {
                 fill(sink).map_err(|error| {
