@@ -71,7 +71,11 @@ impl Tabular for BackupPolicyView {
             joined(&self.times, ","),
             or_all(&self.days),
             self.time_zone.clone(),
-            joined(&keep, ","),
+            if keep.is_empty() {
+                "all".to_owned()
+            } else {
+                keep.join(",")
+            },
             match self.paused {
                 true => "paused".to_owned(),
                 false => time(self.next_run_ms),

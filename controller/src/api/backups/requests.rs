@@ -2,12 +2,12 @@
 //!
 //! A repeated request gets its first answer without a look at the stores, in which "latest" may mean another backup by now.
 
-use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AttachVmBackup, AttachVmBackupRequest, BackupSource, DeleteVmBackup, DeleteVmBackupRequest,
     OperationRecord, RestoreVmBackup, RestoreVmBackupRequest, VerifyVmBackups, VerifyVmBackupsRequest,
 };
+use drover_proto::{ApiError, Code};
 
 use super::catalog::{Catalog, no_backup};
 use super::stores::name_of;
@@ -74,6 +74,10 @@ pub(crate) async fn attach(call: Call, mut asked: AttachVmBackupRequest) -> Begu
 }
 
 pub(crate) async fn delete(call: Call, mut asked: DeleteVmBackupRequest) -> Begun {
+    if asked.backup == "latest" {
+        let message = "backup is \"latest\", but a deletion needs an ID; see `ctl backup list VM`";
+        return Err(ApiError::new(Code::InvalidArgument, message).field("backup"));
+    }
     let request_id = std::mem::take(&mut asked.request_id);
     let command = |backup, remaining| {
         Kind::DeleteVmBackup(DeleteVmBackup {

@@ -69,6 +69,23 @@ fn a_restore_in_place_switches_to_the_contents_of_its_last_attempt() {
 }
 
 #[test]
+fn a_restore_in_place_spares_a_newer_volume_with_the_name_of_a_saved_one() {
+    let mut c = with_vm();
+    let source = backed_up(&mut c, "vm1");
+    halt(&mut c, "vm1");
+    let old = c.state.volume("data").unwrap().content_id;
+    c.ok(detach_disk("vm1", "data"));
+    c.ok(delete_volume("data"));
+    c.ok(create_volume("data", "fast", 100 * MIB));
+    c.ok(attach_disk("vm1", "data"));
+    let newer = c.state.volume("data").unwrap().content_id;
+    assert_ne!(newer, old);
+    complete(&mut c, restore_as(&source, ""));
+    assert_eq!(c.state.volume("data").unwrap().content_id, newer);
+    assert_ne!(spec(&c, "vm1").disks[0].volume, "data");
+}
+
+#[test]
 fn a_restore_in_place_leaves_a_pool_that_is_gone() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");

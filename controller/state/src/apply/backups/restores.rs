@@ -43,10 +43,11 @@ fn counterpart<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> 
     let by_uuid = volumes
         .iter()
         .find(|now| !then.uuid.is_empty() && now.uuid == then.uuid);
+    // Volumes of earlier releases have no UUID. A newer volume with the same name has data that is in no backup.
     let by_name = || {
         volumes
             .iter()
-            .find(|now| saved.uefi_variables || now.name == then.name)
+            .find(|now| saved.uefi_variables || (now.name == then.name && now.uuid == then.uuid))
     };
     by_uuid.or_else(by_name).copied()
 }

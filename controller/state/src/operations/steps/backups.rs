@@ -209,7 +209,7 @@ impl Action for Attach {
             return Work::default();
         };
         let message = format!(
-            "{} has not confirmed the hot-plug; {} keeps the copies until you detach them",
+            "the hot-plug on {} is pending; {} keeps the copies until you detach them",
             host_of(vm),
             step.name
         );
