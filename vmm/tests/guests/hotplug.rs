@@ -109,6 +109,13 @@ fn outcome(source: &Machine, migration: &str, committed: bool) {
     source.outcome(&OutcomeRequest { migration, committed }).unwrap();
 }
 
+/// The I/O path that this machine gives a disk in this file.
+fn io_path_of(path: &std::path::Path) -> String {
+    let disk = drover_vmm::block::disk::Disk::open(path, true, "").unwrap();
+    disk.choose_io_path(drover_vmm::block::direct_io::IoMode::configured(), 1);
+    disk.io_path().to_owned()
+}
+
 #[test]
 fn a_disk_comes_moves_grows_and_goes_and_another_takes_its_slot() {
     needs_kvm!();
@@ -125,6 +132,7 @@ fn a_disk_comes_moves_grows_and_goes_and_another_takes_its_slot() {
         path: first.to_str().unwrap().into(),
         size_bytes: 4 * MIB,
         state: VmmDeviceState::Attached.into(),
+        io_path: io_path_of(&second),
         ..VmmDevice::default()
     };
     assert_eq!(devices(&told).devices, [expected]);

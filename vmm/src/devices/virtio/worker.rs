@@ -126,7 +126,9 @@ struct Worker<'a, 't> {
     /// The memory of chains that have left the pipeline.
     spare_chains: Vec<Chain>,
     busy_poll: BusyPoll,
-    /// The pipeline has taken requests since it last returned one, so the guest probably waits too.
+    /// The number of requests that the pipeline has returned last, and that the guest has not replaced yet.
+    unreplaced: usize,
+    /// The guest has replaced them all, so it probably waits for the storage too.
     awaits_storage: bool,
     /// By queue: its turn at its throttle.
     turns: Vec<Option<Instant>>,
@@ -148,6 +150,7 @@ impl<'a> Worker<'a, '_> {
             chain: Chain::default(),
             spare_chains: Vec::new(),
             busy_poll: BusyPoll::default(),
+            unreplaced: 0,
             awaits_storage: false,
             turns: vec![None; device.active_queues().len()],
             throttled_until: None,
@@ -250,7 +253,7 @@ impl<'a> Worker<'a, '_> {
         for at in 0..self.queues.len() {
             let queue = self.queues[at];
             let batch = match self.pipeline {
-                Some(_) => PIPELINE_BATCH,
+                Some(_) => PIPELINE_BATCH - served,
                 None => self.device.model().batch(queue),
             };
             let (now, found) = self.serve(permit, queue, batch.min(limit - served));
@@ -262,10 +265,17 @@ impl<'a> Worker<'a, '_> {
                 break;
             }
         }
+        if let Some(pipeline) = &mut self.pipeline {
+            pipeline.submit(permit);
+        }
+        // Otherwise the first queue would get all room in a full pipeline.
+        if served > 0 && self.threads.is_some() {
+            self.queues.rotate_left(1);
+        }
         (served, outcome)
     }
 
-    /// Pops at most `batch` chains of one queue, and then starts or returns them.
+    /// Pops at most `batch` chains of one queue, and returns those that it has served itself.
     fn serve(&mut self, permit: &IoPermit<'a>, queue: usize, batch: usize) -> (usize, Work) {
         if !self.may_continue(permit) {
             return (0, Work::Nothing);
@@ -281,9 +291,7 @@ impl<'a> Worker<'a, '_> {
                 outcome => break outcome,
             }
         };
-        if let Some(pipeline) = &mut self.pipeline {
-            pipeline.submit(permit);
-        } else if served > 0 {
+        if self.pipeline.is_none() && served > 0 {
             self.device.publish_used(queue);
         }
         let outcome = outcome.unwrap_or_else(|error| {
@@ -367,7 +375,8 @@ impl<'a> Worker<'a, '_> {
             Some(pipeline) => pipeline.add(request),
             None => Err(request),
         };
-        self.awaits_storage = added.is_ok();
+        self.unreplaced = self.unreplaced.saturating_sub(1);
+        self.awaits_storage = added.is_ok() && self.unreplaced == 0;
         if let Err(request) = added {
             (threads.push)(Job {
                 request,
@@ -383,9 +392,9 @@ impl<'a> Worker<'a, '_> {
         let (Some(pipeline), Some(threads)) = (&mut self.pipeline, self.threads) else {
             return false;
         };
-        let mut any = false;
+        let mut count = 0;
         while let Some((request, completion)) = pipeline.next_completion() {
-            any = true;
+            count += 1;
             let Completion::Served(served) = completion else {
                 (threads.push)(Job {
                     request,
@@ -399,12 +408,12 @@ impl<'a> Worker<'a, '_> {
             }
             self.spare_chains.push(request.chain);
         }
-        if any {
-            self.awaits_storage = false;
+        if count > 0 {
+            (self.unreplaced, self.awaits_storage) = (count, false);
             self.queues
                 .iter()
                 .for_each(|queue| self.device.publish_used(*queue));
         }
-        any
+        count > 0
     }
 }

@@ -73,10 +73,17 @@ const RANGES_MAX: u32 = 1;
 const DISCARD_ALIGNMENT: u32 = 8;
 const CONFIG_BYTES: usize = 60;
 
+/// Each busy worker serves a busy vCPU. Workers that have to share a processor are slower than one that batches their requests.
+fn queue_groups_max() -> usize {
+    std::thread::available_parallelism().map_or(QUEUES_MAX, |processors| processors.get().div_ceil(2))
+}
+
 /// The device.
 pub struct Blk {
     disk: Arc<Disk>,
     queues: AtomicUsize,
+    /// The number of workers that share the queues.
+    queue_groups: usize,
     segment_bytes_max: AtomicU32,
     throttle: Throttle,
 }
@@ -87,6 +94,7 @@ impl Blk {
         Self {
             disk,
             queues: AtomicUsize::new(queues.clamp(1, QUEUES_MAX)),
+            queue_groups: queue_groups_max(),
             segment_bytes_max: AtomicU32::new(SEGMENT_BYTES_MAX),
             throttle: Throttle::new(request::HEADER_BYTES + 1, &traffic::DISK_THROTTLED_NS),
         }
@@ -153,7 +161,7 @@ impl Device for Blk {
     }
 
     fn queue_group(&self, queue: usize) -> usize {
-        queue
+        queue % self.queue_groups
     }
 
     fn limit_queues(&self, count: usize) {
