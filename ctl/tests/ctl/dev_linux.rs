@@ -91,8 +91,24 @@ touch pool/first; rm pool/first
 echo 80 > /proc/sys/vm/dirty_ratio; echo 70 > /proc/sys/vm/dirty_background_ratio
 "#;
 
+/// The emulated agents do not inherit this machine's environment.
+const USE_THREADS: &str = r#"
+mv /bin/drover-vmm /bin/real-vmm
+printf '#!/bin/sh\nexport DROVER_DISK_IO=threads\nexec /bin/real-vmm "$@"\n' > /bin/drover-vmm
+chmod 755 /bin/drover-vmm
+"#;
+
 #[test]
 fn a_guest_that_outruns_its_nfs_server_waits_for_it_and_stays_within_its_memory() {
+    outrun_nfs_server(true);
+}
+
+#[test]
+fn a_guest_that_outruns_its_nfs_server_by_io_uring_leaves_nothing_in_the_page_cache() {
+    outrun_nfs_server(false);
+}
+
+fn outrun_nfs_server(uses_threads: bool) {
     const WRITTEN_MIB: u64 = 160;
     if !require(&[Capability::EmulatedHost, Capability::Mke2fs, Capability::Tc]) {
         return;
@@ -104,6 +120,9 @@ fn a_guest_that_outruns_its_nfs_server_waits_for_it_and_stays_within_its_memory(
         &kernel.modules(&["nfsd", "nfsv4", "sch_tbf"]).unwrap(),
     );
     let dev = up(tools, "tc", "");
+    if uses_threads {
+        on_hosts(&dev, USE_THREADS);
+    }
     on_hosts(&dev, SERVE_POOL);
     // A check of the pool that began in the server's grace period may not have ended yet.
     await_some("the check of the NFS pool", || {
@@ -139,7 +158,12 @@ fn a_guest_that_outruns_its_nfs_server_waits_for_it_and_stays_within_its_memory(
     console.kill().unwrap();
     console.wait().unwrap();
     println!("at most {most} MiB were not on the server");
-    assert!(most >= 32, "the guest has not outrun the server");
+    if uses_threads {
+        assert!(most >= 32, "the guest has not outrun the server");
+    } else {
+        assert_eq!(most, 0);
+        assert_eq!(dev.done("vm show lin")["spec"]["disks"][0]["io_path"], "io_uring");
+    }
     assert_eq!(group("memory.swap.max").trim(), "0");
     let stored = on_hosts(&dev, "du -m /srv/data/data*.raw | cut -f1");
     assert!(stored.trim().parse::<u64>().unwrap() >= WRITTEN_MIB, "{stored}");
