@@ -114,10 +114,16 @@ impl Backups {
                 .max()
                 .unwrap_or(0)
         });
-        let begun: Vec<_> = (*last + 1..)
-            .map_while(|number| operation(state, &format!("o{number}")))
-            .collect();
-        *last += begun.len() as u64;
+        // The numbers have gaps, for example after a restore of the cluster.
+        let (known, mut begun) = (*last, Vec::new());
+        for one in state.operations(false) {
+            let record = one.record(state, &|_| None);
+            let number = record.id.strip_prefix('o').and_then(|id| id.parse::<u64>().ok());
+            if let Some(number) = number.filter(|number| *number > known) {
+                *last = number.max(*last);
+                begun.push(record);
+            }
+        }
         self.schedules.follow(state, &begun);
         let own = begun.into_iter().filter(|one| one.kind.starts_with("backup"));
         self.active.extend(own.map(|one| one.id));
