@@ -8,9 +8,8 @@ use std::path::Path;
 use drover_proto::pool_mark::MARK_FILE;
 use drover_proto::v1::{PoolLimit, PoolStatus, Volume};
 use drover_proto::{ApiError, Code};
+use nix::errno::Errno;
 use nix::fcntl::OFlag;
-
-use super::volumes::allocate_last_block;
 
 const MIB: u64 = 1 << 20;
 /// The size of the largest volume, MiB. A higher limit makes no difference.
@@ -49,6 +48,19 @@ pub fn limits(pools: Vec<PoolStatus>) -> Vec<PoolLimit> {
             file_bytes_max: pool.file_bytes_max,
         })
         .collect()
+}
+
+/// Allocates the block that ends at `bytes`. Returns false if the file system cannot allocate.
+pub(super) fn allocate_last_block(file: &File, bytes: u64) -> io::Result<bool> {
+    const BLOCK: u64 = 4096;
+    let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
+    let (at, len) = (signed(bytes.saturating_sub(BLOCK))?, signed(BLOCK.min(bytes))?);
+    match nix::fcntl::fallocate(file, nix::fcntl::FallocateFlags::empty(), at, len) {
+        // NFS before 4.2 and CephFS do not support it.
+        Err(Errno::EOPNOTSUPP) => Ok(false),
+        Err(errno) => Err(errno.into()),
+        Ok(()) => Ok(true),
+    }
 }
 
 /// Grows a scratch file in the pool's folder to `bytes`, as a volume's file would be grown.

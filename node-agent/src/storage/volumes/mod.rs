@@ -35,10 +35,10 @@ use std::path::{Path, PathBuf};
 
 use drover_proto::v1::{PoolFile, PoolVolume, Volume};
 use drover_proto::{ApiError, Code};
-use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
 use super::pools::explained;
+use super::sizes::allocate_last_block;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
 use crate::vmm::id::{VmmId, is_name};
@@ -463,19 +463,6 @@ fn grow(path: &Path, bytes: u64) -> io::Result<()> {
         grow_locked(path, &file, bytes)?;
     }
     file.sync_all()
-}
-
-/// Allocates the block that ends at `bytes`. Returns false if the file system cannot allocate.
-pub(super) fn allocate_last_block(file: &File, bytes: u64) -> io::Result<bool> {
-    const BLOCK: u64 = 4096;
-    let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
-    let (at, len) = (signed(bytes.saturating_sub(BLOCK))?, signed(BLOCK.min(bytes))?);
-    match nix::fcntl::fallocate(file, nix::fcntl::FallocateFlags::empty(), at, len) {
-        // NFS before 4.2 and CephFS do not support it.
-        Err(Errno::EOPNOTSUPP) => Ok(false),
-        Err(errno) => Err(errno.into()),
-        Ok(()) => Ok(true),
-    }
 }
 
 /// Grows the file by setting its length. That could also shrink it, so the length is checked first, under a lock. The lock

@@ -14,6 +14,9 @@ use super::ImportArgs;
 use crate::failure::{CliError, Result};
 use crate::output::Detailed;
 
+/// The pool of volumes for which none is named.
+pub const DEFAULT_POOL: &str = "default";
+
 /// Longest name of a VM or a volume.
 const NAME_BYTES_MAX: usize = 63;
 /// Endings by which hosts know that an image must have the signature of this format.
@@ -201,7 +204,7 @@ impl Plan {
             boot,
             boot_order,
             boot_devices,
-            pool: args.pool.as_deref().unwrap_or(super::pool::DEFAULT).to_owned(),
+            pool: args.pool.as_deref().unwrap_or(DEFAULT_POOL).to_owned(),
             disks,
             cdrom,
             nics: nics(args, &machine.nics),

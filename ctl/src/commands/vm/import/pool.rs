@@ -4,13 +4,10 @@ use std::cmp::Reverse;
 
 use drover_proto::v1;
 
-use super::plan::Plan;
+use super::plan::{DEFAULT_POOL, Plan};
 use crate::client::RetryPolicy;
 use crate::commands::Session;
 use crate::failure::Result;
-
-/// The pool of volumes for which none is named.
-pub const DEFAULT: &str = "default";
 
 /// A local pool, if no host has the default pool.
 pub async fn instead_of_default(session: &Session, plan: &Plan) -> Result<Option<String>> {
@@ -25,7 +22,7 @@ fn local_pool<'a>(vm: &v1::VmSpec, hosts: &'a [v1::Host]) -> Option<&'a str> {
     for host in hosts {
         let Some(spec) = &host.spec else { continue };
         let offers = |pool: &str| spec.pools.iter().any(|has| has == pool);
-        if offers(DEFAULT) {
+        if offers(DEFAULT_POOL) {
             return None;
         }
         if !host.is_reachable() {
@@ -80,7 +77,12 @@ mod tests {
         ];
         let vm = v1::VmSpec::default();
         assert_eq!(local_pool(&vm, &hosts), Some("local-b"));
-        hosts[2].spec.as_mut().unwrap().pools.push(DEFAULT.to_owned());
+        hosts[2]
+            .spec
+            .as_mut()
+            .unwrap()
+            .pools
+            .push(DEFAULT_POOL.to_owned());
         assert_eq!(local_pool(&vm, &hosts), None);
     }
 }
