@@ -114,7 +114,9 @@ pub fn await_console(console: &Console, what: &str, done: impl Fn(&str) -> bool)
 
 /// The values of `field` in the probe's lines of each second.
 pub fn seconds(text: &str, field: &str) -> Vec<u64> {
-    text.lines()
+    // The guest may be in the middle of a number.
+    text.trim_end_matches(|last: char| last.is_ascii_digit())
+        .lines()
         .filter(|line| line.starts_with("probe t="))
         .filter_map(|line| {
             let value = line

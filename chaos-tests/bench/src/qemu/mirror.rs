@@ -11,7 +11,11 @@ use serde_json::json;
 
 use super::{FIRST_PORT, PROGRESS_INTERVAL, Vm};
 use crate::meter::{Meter, Usage};
+use crate::peer::Version;
 use crate::{MOVE_TIMEOUT, interrupt, other_host};
+
+/// Earlier versions crash if the guest writes before a write-blocking mirror has allocated its bitmap.
+const MIRRORS_BUSY_DISKS: Version = Version(8, 0, 0);
 
 impl Vm<'_> {
     /// Mirrors the disk into the file `copy`, which has its size and no data, while the guest's writes wait for both sides. The
@@ -49,7 +53,14 @@ impl Vm<'_> {
         });
         let qmp = &mut self.process.qmp;
         qmp.execute("blockdev-add", client)?;
-        qmp.execute("blockdev-mirror", job)?;
+        if self.machine.launcher.peer.version < MIRRORS_BUSY_DISKS {
+            // A stopped guest's disk belongs to the main thread, which sets the job up before it answers.
+            qmp.execute("stop", json!({}))?;
+            qmp.execute("blockdev-mirror", job)?;
+            qmp.execute("cont", json!({}))?;
+        } else {
+            qmp.execute("blockdev-mirror", job)?;
+        }
         while qmp.await_event("BLOCK_JOB_READY", PROGRESS_INTERVAL)?.is_none() {
             interrupt::check()?;
             let job = &qmp.execute("query-jobs", json!({}))?[0];

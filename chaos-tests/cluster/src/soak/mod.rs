@@ -28,7 +28,7 @@ use drover_probe::report::Second;
 use drover_proto::Code;
 use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase, VmState, VmmState};
 
-use crate::allowed_outcomes::{FaultTarget, VmOutcome};
+use crate::allowed_outcomes::{FaultTarget, UNDECIDED, VmOutcome};
 use crate::cluster::{HOSTS, host_name};
 use crate::points::{Stage, stage};
 use crate::soak::guest::OWN_PAGES;
@@ -232,7 +232,8 @@ impl Soak {
         let may_be_gone = match plan.trigger {
             Trigger::After(_) => true,
             Trigger::At(point) => {
-                plan.fault == FaultKind::Kill(FaultTarget::SourceVmm) && stage(point) == Stage::Committed
+                let may_be_committed = stage(point) == Stage::Committed || UNDECIDED.contains(&point);
+                plan.fault == FaultKind::Kill(FaultTarget::SourceVmm) && may_be_committed
             }
         };
         assert!(
@@ -306,7 +307,7 @@ impl Soak {
     fn check(&self, plan: &FaultPlan, hit: bool, outcome: VmOutcome, ended: &Migration) {
         let allowed = match plan.fault {
             _ if hit => plan.allowed(),
-            // The cancel was refused because the migration had ended: by the commit, as nothing else aborts it here.
+            // The fault hit nothing because the migration had ended: by the commit, as nothing else aborts it here.
             _ => &[VmOutcome::Moved],
         };
         assert!(

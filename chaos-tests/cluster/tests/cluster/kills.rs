@@ -40,8 +40,9 @@ impl KillTest {
         let (source, epoch) = self.cluster.await_runs_exactly_once(VM);
         let target = if self.upgrades { source } else { next(source) };
         self.cluster.hold(point);
-        // A heartbeat can grant the target its run while the commit's answer is held. The source would then end by itself.
-        let keeps_source = process == FaultTarget::SourceVmm && point.ends_with(".after_commit");
+        // The others can complete the hand-over while one process is held. The source would then end by itself.
+        let keeps_source =
+            process == FaultTarget::SourceVmm && is_hand_over(point) && point != BEFORE_OUTCOME;
         if keeps_source {
             self.cluster.hold(BEFORE_OUTCOME);
         }
