@@ -65,8 +65,10 @@ struct Failures {
 impl Failures {
     /// How long to wait before the next attempt. One that has just begun may still succeed, which ends its pause.
     fn remaining(self, now: Instant) -> Duration {
-        let remaining = (self.last + self.pause()).saturating_duration_since(now);
-        let is_pending = self.last > self.last_failed && now < self.last + PAUSE_MIN;
+        // `now` is before `last` if another attempt has taken the lock first.
+        let elapsed = now.saturating_duration_since(self.last);
+        let remaining = self.pause().saturating_sub(elapsed);
+        let is_pending = self.last > self.last_failed && elapsed < PAUSE_MIN;
         if is_pending {
             remaining.min(PAUSE_MIN)
         } else {
@@ -128,7 +130,7 @@ impl Attempts {
         let counted = sources.iter().filter(|source| !is_known || *source == address);
         let remaining = counted.filter_map(remaining).max().unwrap_or_default();
         if !remaining.is_zero() {
-            let seconds = remaining.as_millis().div_ceil(1000);
+            let seconds = remaining.as_nanos().div_ceil(1_000_000_000);
             let message = format!("too many failed attempts to log in; retry after {seconds} s");
             return Err(ApiError {
                 retry_after_s: u16::try_from(seconds).unwrap_or(u16::MAX),
@@ -215,6 +217,24 @@ mod tests {
         }
         now += FORGOTTEN_AFTER + PAUSE_MAX;
         assert_eq!(exhaust(&attempts, "ada", address(1), now).0, FREE_FAILURES);
+    }
+
+    #[test]
+    fn the_announced_pause_is_rounded_up_to_whole_seconds() {
+        let (attempts, begun) = (Attempts::default(), Instant::now());
+        exhaust(&attempts, "ada", address(1), begun);
+        let now = begun + PAUSE_MIN - Duration::from_nanos(1);
+        let refused = attempts.begin("ada", address(1), now).unwrap_err();
+        assert_eq!(refused.retry_after_s, 1);
+        assert!(refused.message.ends_with("retry after 1 s"), "{refused:?}");
+    }
+
+    #[test]
+    fn an_attempt_that_another_has_overtaken_is_not_paused() {
+        let (attempts, now) = (Attempts::default(), Instant::now());
+        let later = now + Duration::from_micros(1);
+        attempts.begin("ada", address(1), later).unwrap();
+        assert_eq!(attempts.begin("bob", address(1), now), Ok(()));
     }
 
     #[test]
