@@ -100,6 +100,9 @@ impl Controller {
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
+            // A forwarding controller passes on the cancellations of all its agents. By default, 20 of them that a busy leader
+            // reads together with their calls close the connection, and fail every heartbeat on it.
+            .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
             .add_routes(services.routes());
         let incoming = incoming.secured(credentials);
         let serving = tokio::spawn(router.serve_with_incoming_shutdown(incoming, async {

@@ -7,7 +7,7 @@ use drover_proto::Code;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::v1::{self, Role};
 use drover_state::levels::ACCESS;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -298,6 +298,49 @@ async fn one_address_does_not_take_all_places_of_the_open_port() {
     let elsewhere = Http::anonymous(&cluster, leader);
     assert_eq!(elsewhere.get("/session").await.status, 401);
     drop(open);
+}
+
+/// Frames of RFC 9113, 6. No client can be made to write calls and their cancellations in one piece.
+#[tokio::test(flavor = "multi_thread")]
+async fn many_cancelled_calls_do_not_close_a_connection() {
+    const HEADERS: u8 = 1;
+    const RESET: u8 = 3;
+    const SETTINGS: u8 = 4;
+    const PING: u8 = 6;
+    const GO_AWAY: u8 = 7;
+    let frame = |kind: u8, flags: u8, stream: u32, body: &[u8]| {
+        [
+            &[0, 0, body.len() as u8, kind, flags][..],
+            &stream.to_be_bytes(),
+            body,
+        ]
+        .concat()
+    };
+    let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    sent.extend(frame(SETTINGS, 0, 0, &[]));
+    for stream in (1..2000).step_by(2) {
+        // POST https /
+        sent.extend(frame(HEADERS, 4, stream, &[0x83, 0x87, 0x84]));
+        sent.extend(frame(RESET, 0, stream, &[0, 0, 0, 8]));
+    }
+    sent.extend(frame(PING, 0, 0, &[0; 8]));
+
+    let (cluster, leader) = start(1).await;
+    let tls = tokio_rustls::TlsConnector::from(
+        credentials(&cluster, IdentityKind::Controller, "c2").rustls_client(),
+    );
+    let stream = TcpStream::connect(cluster.files.addrs[leader]).await.unwrap();
+    let server = drover_pki::controller_dns(None).try_into().unwrap();
+    let mut stream = tls.connect(server, stream).await.unwrap();
+    stream.write_all(&sent).await.unwrap();
+    stream.flush().await.unwrap();
+    let mut head = [0; 9];
+    while head[3] != PING {
+        soon("a frame", stream.read_exact(&mut head)).await.unwrap();
+        assert_ne!(head[3], GO_AWAY);
+        let mut body = vec![0; u16::from_be_bytes([head[1], head[2]]).into()];
+        stream.read_exact(&mut body).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
