@@ -81,6 +81,7 @@ struct Case {
 impl Inquiry {
     /// Opens a case for each new suspect, and closes those of all other hosts.
     pub(super) fn update(&mut self, suspects: &[Suspect<'_>], now: Instant) {
+        self.excuse_own_delay(now);
         let mut earlier = std::mem::take(&mut self.cases);
         for suspect in suspects {
             let same = earlier.remove(suspect.name).filter(|case| {
@@ -103,6 +104,18 @@ impl Inquiry {
         }
         if self.cases.values().all(|case| case.is_lost) {
             self.next_query = None;
+        }
+    }
+
+    /// Time in which a stalled leader has asked nothing does not count against the witnesses. A host whose witnesses are
+    /// missing loses its NAT gateways, and with them the guests' connections.
+    fn excuse_own_delay(&mut self, now: Instant) {
+        let Some(due) = self.next_query.filter(|due| *due < now) else {
+            return;
+        };
+        self.next_query = Some(now);
+        for case in self.cases.values_mut() {
+            case.expected += (now - due).min(now.saturating_duration_since(case.expected));
         }
     }
 
@@ -408,6 +421,17 @@ mod tests {
         leader.answer(&queries[0], RUNNING_MS, SUSPECTED_MS);
         assert_eq!(leader.obstacle(8_600), None);
         assert_eq!(leader.obstacle(8_601), Some(Obstacle::WitnessesMissing));
+    }
+
+    #[test]
+    fn a_stalled_leader_asks_again_before_it_misses_the_witnesses() {
+        let terms = [terms(1, "abc")];
+        let (mut leader, _) = Leader::suspecting(&terms);
+        for ms in (20_000..=22_500).step_by(500) {
+            assert_eq!(leader.run(&terms, false, ms).len(), 3);
+            assert_eq!(leader.obstacle(ms), None);
+        }
+        assert_eq!(leader.obstacle(22_501), Some(Obstacle::WitnessesMissing));
     }
 
     #[test]

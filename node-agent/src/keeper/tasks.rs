@@ -11,7 +11,7 @@ use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{ConfigureKeeperRequest, WatchInfoRequest};
 use drover_witness::WitnessLinks;
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
@@ -136,6 +136,10 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
 
 /// Probes the witnesses and the survey's candidates, which also keeps the connections to them open.
 pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
+    // New witnesses reach all hosts at once. Their first pauses differ, so that they do not probe in bursts from then on.
+    let phase = blake3::hash(shared.credentials.identity().name.as_bytes()).as_bytes()[0];
+    let first_pause = PROBE_INTERVAL * u32::from(phase) / u32::from(u8::MAX);
+    let mut pause = PROBE_INTERVAL;
     loop {
         let (survey, witnesses) = shared.rules().to_probe();
         shared.links.keep_only(&witnesses);
@@ -146,8 +150,21 @@ pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
         let unreached = join_all(probes).await;
         shared
             .rules()
-            .probed(survey, unreached.into_iter().flatten().collect());
-        let _ = timeout(PROBE_INTERVAL, shared.probe_now.notified()).await;
+            .probed(survey, unreached.iter().flatten().cloned().collect());
+        // A handshake advances only while a call waits for it. A busy witness would give it up before the next probe.
+        let mut handshakes = Vec::new();
+        for (witness, _) in witnesses
+            .iter()
+            .zip(unreached)
+            .filter(|(_, addrs)| !addrs.is_empty())
+        {
+            handshakes.push(shared.links.unreached_addrs(witness, PROBE_INTERVAL));
+        }
+        pause = tokio::select! {
+            biased;
+            () = shared.probe_now.notified() => first_pause,
+            _ = join(join_all(handshakes), sleep(pause)) => PROBE_INTERVAL,
+        };
     }
 }
 

@@ -27,6 +27,11 @@ const OUTAGE_MAX: Duration = Duration::from_secs(15);
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
+/// A survey makes all hosts connect at once. A candidate gets a second for the TLS handshakes of this many. Passing it over
+/// sooner would only send them all to the next one.
+const HOSTS_PER_SECOND: usize = 8;
+const HANDSHAKES_TIME_MAX: Duration = Duration::from_secs(30);
+
 /// What a selection depends on.
 pub(super) struct Situation<'a> {
     pub(super) state: &'a State,
@@ -98,11 +103,7 @@ impl Selection {
             .filter(|(id, _)| *id == survey.id)
             .map_or(now, |(_, began)| began);
         self.survey = Some((survey.id, began));
-        if !self.evaluate(
-            situation,
-            &survey,
-            now.saturating_duration_since(began) > OUTAGE_MAX,
-        ) {
+        if !self.evaluate(situation, &survey, now.saturating_duration_since(began)) {
             return Step::Survey(survey);
         }
         for witness in &survey.candidates {
@@ -151,11 +152,14 @@ impl Selection {
     }
 
     /// Whether the leader and most hosts have reached every candidate. Rejects the candidates that they cannot reach.
-    fn evaluate(&mut self, situation: &Situation<'_>, survey: &WitnessSurvey, is_overdue: bool) -> bool {
+    fn evaluate(&mut self, situation: &Situation<'_>, survey: &WitnessSurvey, age: Duration) -> bool {
         let (state, observed) = (situation.state, situation.observed);
         let hosts = up_with_keepers(state).count();
         let reports = up_with_keepers(state).filter_map(|(name, _)| observed.report(name));
         let reports: Vec<_> = reports.filter(|report| report.survey_id == survey.id).collect();
+        let is_overdue = age > OUTAGE_MAX;
+        let handshakes = Duration::from_secs((hosts / HOSTS_PER_SECOND) as u64).min(HANDSHAKES_TIME_MAX);
+        let may_be_busy = !reports.is_empty() && age < handshakes;
         let mut has_passed = true;
         for witness in &survey.candidates {
             let reached = reports
@@ -168,7 +172,7 @@ impl Selection {
             }
             has_passed = false;
             // A current witness may be restarting.
-            if !is_overdue && state.witnesses().contains(witness) {
+            if may_be_busy || (!is_overdue && state.witnesses().contains(witness)) {
                 continue;
             }
             let who = if by_leader == Some(false) {
@@ -400,6 +404,18 @@ mod tests {
         leader.observed = Observations::default();
         leader.survey(3, 3, &[]);
         assert_eq!(leader.activate(3).len(), 3);
+    }
+
+    #[test]
+    fn a_candidate_of_a_large_cluster_gets_time_for_all_handshakes() {
+        let hosts = 96;
+        for (slow_s, is_chosen) in [(11, true), (12, false)] {
+            let mut leader = Leader::new(hosts);
+            leader.survey(0, hosts, &["10.0.0.1:7102"]);
+            leader.step(slow_s);
+            leader.survey(slow_s, hosts, &[]);
+            assert_eq!(leader.activate(slow_s).contains(&"host1".to_owned()), is_chosen);
+        }
     }
 
     #[test]
