@@ -28,6 +28,8 @@ pub const LABEL_BYTES_MAX: usize = 63;
 pub const NIC_LIST_MAX: usize = 16;
 /// Tracked connections of one NIC.
 pub const NIC_CONNECTIONS_MAX: u32 = 65_536;
+/// In place of a selector in `NetworkPeers`: the single addresses that the network's NICs have declared.
+pub const DECLARED: &str = "declared";
 
 fn invalid(what: &str, text: &str, remedy: impl fmt::Display) -> ApiError {
     let shown: String = text.chars().take(80).collect();
@@ -84,6 +86,11 @@ impl Cidr {
     /// The prefix length, in bits.
     pub fn prefix(&self) -> u8 {
         self.prefix
+    }
+
+    /// Whether it has only one address.
+    pub fn is_single(&self) -> bool {
+        *self == Self::from(self.address())
     }
 
     /// Whether the addresses are IPv4.

@@ -33,13 +33,16 @@ pub(crate) async fn set(call: Call, mut asked: SetNetworkRequest) -> Result<Netw
     call.change(&id, Kind::SetNetwork(asked)).await
 }
 
-/// The state knows only the controllers' default ports.
+/// The state knows only the controllers' default ports. The leader does not know the `api_listen` of the others, but a gateway
+/// forwards no port on which its host listens.
 fn check_controller_ports(call: &Call, forwards: &[PortForward], field: &str) -> Result<(), ApiError> {
     let members = call.api.consensus.status().members;
+    let api_port = call.api.api_addr.get().map(|addr| u32::from(addr.port()));
     let is_taken = |port: u32| {
-        members
-            .iter()
-            .any(|member| member.addr.ends_with(&format!(":{port}")))
+        api_port == Some(port)
+            || members
+                .iter()
+                .any(|member| member.addr.ends_with(&format!(":{port}")))
     };
     match forwards
         .iter()

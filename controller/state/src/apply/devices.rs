@@ -231,7 +231,7 @@ impl Tx<'_> {
         io_limits::check(&only)?;
         spec.nics.append(&mut only.nics);
         // With all NICs, so that the VM's own addresses count as taken.
-        addresses::assign_addresses(self.state, &mut spec)?;
+        addresses::assign_addresses(self.state, &mut spec, self.is_called_by_team())?;
         addresses::check_nics(&mut spec)?;
         only.nics.extend(spec.nics.last().cloned());
         self.check_host_has(vm, &only, &spec, "nic.network")?;

@@ -137,7 +137,7 @@ impl Tx<'_> {
             .firewall_policies
             .values()
             .map(|policy| policy.vms.as_str());
-        for selector in of_members.chain(self.state.peer_selectors()) {
+        for selector in of_members.chain(self.state.firewall_policies.peer_selectors()) {
             let enters = selects(selector, new);
             if enters != selects(selector, old) && !selector.split(',').all(|label| team.owns_label(label)) {
                 let verb = if enters { "join" } else { "leave" };

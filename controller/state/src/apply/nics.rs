@@ -78,7 +78,7 @@ impl Tx<'_> {
             .expect("it was just found");
         change(&mut spec.nics[at], asked);
         addresses::check_nics(&mut spec).map_err(in_request)?;
-        addresses::assign_addresses(self.state, &mut spec).map_err(in_request)?;
+        addresses::assign_addresses(self.state, &mut spec, self.is_called_by_team()).map_err(in_request)?;
         let new = spec.nics[at].clone();
         if new == old {
             return Ok(self.vm_response(name, true));
@@ -108,8 +108,10 @@ impl Tx<'_> {
         }
         let link = if new.link_down { "down" } else { "up" };
         let message = format!(
-            "{} changed the NIC {} of {name}: it is in {}, and its link is {link}",
-            self.caller, new.mac, new.network
+            "{} changed the NIC {} of {name}: {}, link {link}",
+            self.caller,
+            new.mac,
+            addresses::place_of(&new)
         );
         self.vm_event("vm.changed", name, message);
         Ok(self.vm_response(name, true))

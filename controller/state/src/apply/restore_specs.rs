@@ -6,7 +6,7 @@ use drover_proto::{ApiError, Code, text};
 use super::Tx;
 use super::boot::new_variables_name;
 use crate::hosts::check_pool;
-use crate::levels::{SAFE_RESTORES, TRANSFERS};
+use crate::levels::{NETWORK_OPTIONS, SAFE_RESTORES, TRANSFERS};
 use crate::limits::{SERIAL_BYTES_MAX, VOLUMES_MAX};
 use crate::networks::{addresses, nic_options};
 use crate::operations::conflicts::{Intent, check_free};
@@ -115,6 +115,23 @@ impl Tx<'_> {
         nic_options::keep_current(now, saved, self.is_called_by_team());
     }
 
+    /// Reports each NIC of a restored VM whose MAC, network or address differs from `before`.
+    pub(super) fn note_moved_nics(&mut self, name: &str, before: &VmSpec) {
+        if self.state.feature_level < NETWORK_OPTIONS {
+            return;
+        }
+        for nic in self.spec_mut(name).nics.clone() {
+            let (mac, to) = (&nic.mac, addresses::place_of(&nic));
+            let old = before.nics.iter().find(|old| old.mac == *mac);
+            let message = match old.map(addresses::place_of) {
+                Some(from) if from == to => continue,
+                Some(from) => format!("the restore moved the NIC {mac} of {name} from {from} to {to}"),
+                None => format!("the restore gave {name} another NIC, {mac}: {to}"),
+            };
+            self.vm_event("vm.changed", name, message);
+        }
+    }
+
     /// The specification of a clone.
     pub(super) fn spec_for_clone(
         &self,
@@ -202,13 +219,15 @@ impl Tx<'_> {
             ..VmSpec::default()
         };
         volumes::check_disks(self.state, &there).map_err(field)?;
-        addresses::assign_addresses_from(self.state, spec, true).map_err(|fault| {
-            let message = match fault.code {
-                Code::AddressInUse => text![&fault, "; a restored guest keeps its addresses"],
-                _ => text![&fault],
-            };
-            ApiError::typed(fault.code, message).field("snapshot")
-        })?;
+        addresses::assign_addresses_from(self.state, spec, self.is_called_by_team(), true).map_err(
+            |fault| {
+                let message = match fault.code {
+                    Code::AddressInUse => text![&fault, "; a restored guest keeps its addresses"],
+                    _ => text![&fault],
+                };
+                ApiError::typed(fault.code, message).field("snapshot")
+            },
+        )?;
         let purpose = match snapshot.disks_only {
             true => Purpose::Start,
             false => snapshots::restore_purpose(snapshot),

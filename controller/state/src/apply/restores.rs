@@ -184,6 +184,7 @@ impl Tx<'_> {
         }
         if let Some(before) = &run.spec_before_restore {
             self.delete_variables(before);
+            self.note_moved_nics(name, before);
         }
     }
 

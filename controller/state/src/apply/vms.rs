@@ -38,12 +38,12 @@ use crate::requests::validate;
 use crate::scheduling::cordons::is_sent_away;
 use crate::scheduling::placement;
 use crate::scheduling::purpose::Purpose;
-use crate::state::dependents::{left_behind, outliving_snapshots};
 use crate::state::{epoch_of, host_of, is_committed, occupies, snapshot_number, spec_of};
 use crate::storage::disk_snapshots::disk_restore_of;
 use crate::storage::snapshots::start_purpose;
 use crate::storage::{images, volumes};
 use crate::vms::checks::{stale_epoch, wrong_vm_state};
+use crate::vms::left_behind::{left_behind, outliving_snapshots};
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::{boot, cloud, cpu, serials};
 
@@ -64,7 +64,7 @@ impl Tx<'_> {
             boot::check_insertable(self.state, "spec.cdrom", &spec.cdrom, None)?;
         }
         volumes::check_disks(self.state, &spec)?;
-        addresses::assign_addresses(self.state, &mut spec)?;
+        addresses::assign_addresses(self.state, &mut spec, self.is_called_by_team())?;
         cloud::check_total_bytes(self.state, &spec, "spec.cloud_init")?;
         serials::make_distinct(level, &mut spec, 0);
         let variables = add_variables(self.state, &mut spec)?;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use drover_proto::v1::{MigrationPhase, Snapshot, Vm, VmState, Volume};
 
-use crate::firewall::groups::{NAMES, changed_by};
+use crate::firewall::groups::{NAMES, changed_by, has_declarations};
 use crate::migrations::host_bandwidth::sources_sharing;
 use crate::networks::forwards::address_in;
 use crate::networks::isolation::cluster_addresses;
@@ -90,7 +90,9 @@ pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
     {
         return [Topic::Everything].into();
     }
-    if has_new_policies(before, after) && before.peer_selectors() != after.peer_selectors() {
+    if has_new_policies(before, after)
+        && before.firewall_policies.peer_selectors() != after.firewall_policies.peer_selectors()
+    {
         after.forget_groups();
     }
     let mut topics = tasks(before, after, &changes);
@@ -204,6 +206,7 @@ impl Dependents<'_> {
             .filter_map(|name| state.vms.get_key_value(name))
         {
             self.changed_vm(vm, other.vm(name));
+            self.first_declarations(vm, other);
         }
         for (number, migration) in changes
             .migrations
@@ -301,6 +304,15 @@ impl Dependents<'_> {
         if other.is_none_or(|other| networks_of(other) != networks) {
             let networks = networks.into_iter().filter_map(|name| state.network(name));
             self.hosts(networks.map(|network| &*network.gateway_host));
+        }
+    }
+
+    /// Hosts get the declared addresses of a network only while it has any.
+    fn first_declarations(&mut self, vm: &Vm, other: &State) {
+        for nic in specs_of(vm).flat_map(|spec| &spec.nics) {
+            if !nic.addresses.is_empty() && !has_declarations(other, &nic.network) {
+                self.hosts_of(self.state.vms_in_network(&nic.network));
+            }
         }
     }
 

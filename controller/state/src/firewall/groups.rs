@@ -1,4 +1,4 @@
-//! The addresses for which a selector stands in a network, and the names of a network's VMs.
+//! The addresses for which a selector stands in a network, its declared addresses, and the names of its VMs.
 //!
 //! Stopped VMs count too, so that starts, migrations and failovers change no group. Addresses that hosts learn from a
 //! guest's packets never count.
@@ -6,10 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use drover_proto::firewall::selects;
+use drover_proto::firewall::{Cidr, DECLARED, Peer, selects};
 use drover_proto::v1::{HostDesired, NetworkPeers, Vm, VmNic};
 
-use super::selectors_in;
+use crate::state::firewall_policies::peers_in;
+use crate::state::index::VmBy;
 use crate::state::{State, spec_of};
 
 /// In place of a selector: the list of names for a gateway host.
@@ -37,6 +38,11 @@ pub(super) fn addresses_of(nic: &VmNic) -> impl Iterator<Item = &String> {
         .filter(|address| !address.is_empty())
 }
 
+/// Whether a NIC in the network has declared addresses.
+pub(crate) fn has_declarations(state: &State, network: &str) -> bool {
+    !state.vms.tagged(VmBy::Declares, network).is_empty()
+}
+
 /// The content of one group.
 pub(crate) fn members(state: &State, network: &str, selector: &str) -> NetworkPeers {
     let mut group = NetworkPeers {
@@ -51,6 +57,14 @@ pub(crate) fn members(state: &State, network: &str, selector: &str) -> NetworkPe
                 group.addresses.push(nic.ip.clone());
             }
         }
+    } else if selector == DECLARED {
+        let nics = state.vms.find(VmBy::Declares, network).flat_map(plugged_nics);
+        let declared = nics
+            .filter(|nic| nic.network == network)
+            .flat_map(|nic| &nic.addresses);
+        let is_single = |text: &&String| text.parse::<Cidr>().is_ok_and(|block| block.is_single());
+        let addresses: BTreeSet<&String> = declared.filter(is_single).collect();
+        group.addresses = addresses.into_iter().cloned().collect();
     } else {
         let nics = state
             .selected_vms(selector, Some(network))
@@ -72,13 +86,13 @@ pub(crate) fn needed_by(state: &State, host: &str, desired: &HostDesired) -> BTr
     };
     let mut groups = BTreeSet::new();
     for vm in desired.vms.iter().filter(|_| !agent.firewall.is_empty()) {
-        let Some(firewall) = &vm.firewall else { continue };
-        for selector in selectors_in([&firewall.inbound, &firewall.outbound]) {
-            groups.extend(
-                vm.networks
-                    .iter()
-                    .map(|network| (network.name.clone(), selector.to_owned())),
-            );
+        let peers =
+            (vm.firewall.iter()).flat_map(|firewall| peers_in([&firewall.inbound, &firewall.outbound]));
+        let selectors: BTreeSet<&str> = peers.filter(|peer| Peer::is_selector(peer)).collect();
+        for network in &vm.networks {
+            let declared = has_declarations(state, &network.name).then_some(DECLARED);
+            let needed = selectors.iter().copied().chain(declared);
+            groups.extend(needed.map(|selector| (network.name.clone(), selector.to_owned())));
         }
     }
     let resolving = desired
@@ -102,10 +116,11 @@ pub(crate) fn changed_by<'a>(state: &'a State, vm: &'a Vm, other: Option<&Vm>) -
     if same.is_some_and(|same| same.labels == *labels) {
         return Vec::new();
     }
-    let mut selectors = state.peer_selectors();
-    selectors.retain(|selector| {
-        selects(selector, labels) && same.is_none_or(|same| !selects(selector, &same.labels))
-    });
+    let mut selectors = state.firewall_policies.peer_selectors_of(labels);
+    selectors.retain(|selector| same.is_none_or(|same| !selects(selector, &same.labels)));
+    if same.is_none() && plugged_nics(vm).any(|nic| !nic.addresses.is_empty()) {
+        selectors.insert(DECLARED);
+    }
     let mut groups = Vec::new();
     for network in plugged_nics(vm).map(|nic| nic.network.as_str()) {
         groups.extend(selectors.iter().map(|selector| (network, *selector)));

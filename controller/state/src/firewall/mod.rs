@@ -7,10 +7,8 @@ pub(crate) mod groups;
 pub(crate) mod lists;
 pub(crate) mod validate;
 
-use std::collections::BTreeSet;
-
 use drover_proto::ApiError;
-use drover_proto::firewall::{Peer, selects};
+use drover_proto::firewall::selects;
 use drover_proto::v1::{FirewallPolicy, FirewallRules, Host, Obstacle, Vm, VmFirewall, VmSpec};
 use prost::Message;
 
@@ -27,10 +25,7 @@ const OUTBOUND: Direction = |policy| policy.outbound.as_ref();
 impl State {
     /// The policies that select a VM, by name.
     pub(crate) fn firewall_policies_of(&self, spec: &VmSpec) -> Vec<&FirewallPolicy> {
-        let policies = self.firewall_policies.values();
-        policies
-            .filter(|policy| selects(&policy.vms, &spec.labels))
-            .collect()
+        self.firewall_policies.selecting(&spec.labels)
     }
 
     /// Whether the VM's host has anything to filter.
@@ -60,14 +55,6 @@ impl State {
         Some(firewall)
     }
 
-    /// The selectors among the peers of all policies.
-    pub(crate) fn peer_selectors(&self) -> BTreeSet<&str> {
-        let policies = self.firewall_policies.values();
-        policies
-            .flat_map(|policy| selectors_in([&policy.inbound, &policy.outbound]))
-            .collect()
-    }
-
     /// The VMs with all labels of `selector`, by name. Those outside `network` may be left out.
     pub(crate) fn selected_vms(&self, selector: &str, network: Option<&str>) -> Vec<&Vm> {
         let labels = selector.split(',').map(|label| (VmBy::Label, label));
@@ -76,13 +63,6 @@ impl State {
         let vms = rarest.into_iter().flat_map(|(by, name)| self.vms.find(by, name));
         vms.filter(|vm| selects(selector, &spec_of(vm).labels)).collect()
     }
-}
-
-/// The selectors among the peers of both directions.
-pub(crate) fn selectors_in(directions: [&Option<FirewallRules>; 2]) -> impl Iterator<Item = &str> {
-    let rules = directions.into_iter().flatten().flat_map(|list| &list.rules);
-    let peers = rules.flat_map(|rule| &rule.peers).map(String::as_str);
-    peers.filter(|peer| Peer::is_selector(peer))
 }
 
 /// Why the host cannot enforce policies; `None` if it can.

@@ -107,6 +107,10 @@ impl Range {
         (self.first..=self.last).contains(&address)
     }
 
+    fn covers(self, other: Self) -> bool {
+        self.contains(other.first) && self.contains(other.last)
+    }
+
     /// The usable host addresses in the range, or `None` if part of it is outside the subnet.
     pub(crate) fn within(self, subnet: Subnet) -> Option<Self> {
         let all = Self::from_subnet(subnet);
@@ -222,11 +226,7 @@ fn reserved_by(nic: &VmNic, network: &Network) -> Vec<Range> {
         return Vec::new();
     }
     let all = Subnet::parse(&network.subnet).map(Range::from_subnet);
-    let is_route = |range: &Range| {
-        all.map_or(range.first != range.last, |all| {
-            range.contains(all.first) && range.contains(all.last)
-        })
-    };
+    let is_route = |range: &Range| all.map_or(range.first != range.last, |all| range.covers(all));
     nic.addresses
         .iter()
         .filter_map(|text| Range::parse(text))
@@ -239,6 +239,15 @@ fn reserved_by_others(state: &State, network: &Network, vm: &str) -> Vec<Range> 
     let specs = state.vms.find(VmBy::Declares, &network.name).flat_map(specs_of);
     let nics = specs.filter(|spec| spec.name != vm).flat_map(|spec| &spec.nics);
     nics.flat_map(|nic| reserved_by(nic, network)).collect()
+}
+
+/// The addresses that firewall rules treat differently from others in the pool. A team's VM would get their rights with one.
+fn named_by_rules(state: &State, pool: &AddressPool) -> Vec<Range> {
+    let blocks = state.firewall_policies.peer_blocks().iter();
+    blocks
+        .filter_map(|block| Range::parse(&block.to_string())?.within(pool.subnet))
+        .filter(|range| !range.covers(pool.range))
+        .collect()
 }
 
 /// Whether the address is assigned to a NIC in the network, or reserved by one.
@@ -302,6 +311,14 @@ fn check_declared(
         }
     }
     Ok(())
+}
+
+/// The NIC's network and its address there, for events.
+pub(crate) fn place_of(nic: &VmNic) -> String {
+    match nic.ip.as_str() {
+        "" => nic.network.clone(),
+        ip => format!("{ip} in {}", nic.network),
+    }
 }
 
 /// The prefix length of a network's subnet, if it has one.
@@ -380,13 +397,13 @@ fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// Assigns the missing MACs and IP addresses of a VM's NICs.
+/// Assigns the missing MACs and IP addresses of a VM's NICs. A team gets no address that a firewall rule names.
 ///
 /// # Errors
 /// `network_not_found`; `invalid_argument` for an address outside the network; `address_in_use` for one that another
 /// NIC has, or if none is free.
-pub(crate) fn assign_addresses(state: &State, spec: &mut VmSpec) -> Result<(), ApiError> {
-    assign_addresses_from(state, spec, false)
+pub(crate) fn assign_addresses(state: &State, spec: &mut VmSpec, is_team: bool) -> Result<(), ApiError> {
+    assign_addresses_from(state, spec, is_team, false)
 }
 
 /// Like [`assign_addresses`]. With `of_snapshot` the addresses come from a snapshot: its guest keeps using them, even
@@ -394,6 +411,7 @@ pub(crate) fn assign_addresses(state: &State, spec: &mut VmSpec) -> Result<(), A
 pub(crate) fn assign_addresses_from(
     state: &State,
     spec: &mut VmSpec,
+    is_team: bool,
     of_snapshot: bool,
 ) -> Result<(), ApiError> {
     if spec.nics.is_empty() {
@@ -432,13 +450,12 @@ pub(crate) fn assign_addresses_from(
     {
         let other = user_of(&nic.mac).map(|other| Text::vm(&other.name, &other.uuid));
         if let Some(other) = other.or((!given.insert(nic.mac.clone())).then(|| Text::from(&vm))) {
-            let message = text![
-                "MAC ",
-                &nic.mac,
-                " is used by VM ",
-                other,
+            let remedy = if of_snapshot && state.feature_level >= NETWORK_OPTIONS {
+                "; restore a clone with `--new-addresses`, which adds new NICs"
+            } else {
                 "; omit it to get a free one"
-            ];
+            };
+            let message = text!["MAC ", &nic.mac, " is used by VM ", other, remedy];
             return Err(ApiError::typed(Code::AddressInUse, message).field("spec.nics.mac"));
         }
     }
@@ -458,6 +475,8 @@ pub(crate) fn assign_addresses_from(
         check_declared(state, &vm, nic, network, &taken[&nic.network])?;
         let reserved = reserved_by_others(state, network, &vm);
         let mut pool = AddressPool::new(network);
+        let named =
+            (pool.as_ref().filter(|_| is_team)).map_or_else(Vec::new, |pool| named_by_rules(state, pool));
         let gateway = network.gateway.parse().ok();
         if let Ok(ip) = nic.ip.parse::<Ipv4Addr>() {
             let within = pool.as_ref().is_some_and(|pool| pool.subnet.contains(ip));
@@ -480,14 +499,13 @@ pub(crate) fn assign_addresses_from(
             let machine = machine_at(state, ip).map(|name| format!("it is the address of {name}"));
             // Hosts and controllers are not in a VXLAN network.
             let machine = machine.filter(|_| network.kind() != NetworkKind::Vxlan);
-            let is_new =
-                !of_snapshot && !nic.unplugged && !had.contains(&(nic.network.as_str(), nic.ip.as_str()));
+            let is_kept = had.contains(&(nic.network.as_str(), nic.ip.as_str()));
+            let is_new = !of_snapshot && !nic.unplugged && !is_kept;
             if let Some(whose) = whose.or(machine).filter(|_| is_new) {
                 let message = format!("spec.nics.ip is {ip}, but {whose}; omit it to get a free address");
                 return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.ip"));
             }
-            let is_reserved = reserved.iter().any(|range| range.contains(ip.to_bits()))
-                && !had.contains(&(nic.network.as_str(), nic.ip.as_str()));
+            let is_reserved = !is_kept && reserved.iter().any(|range| range.contains(ip.to_bits()));
             if is_reserved || is_taken(&network.name, ip) || !ips.insert((&network.name, ip)) {
                 let users = state.vms.tagged(VmBy::Address, &network.name);
                 let user = users
@@ -510,15 +528,26 @@ pub(crate) fn assign_addresses_from(
                 );
                 return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.ip"));
             }
+            if !is_kept && named.iter().any(|range| range.contains(ip.to_bits())) {
+                let remedy = if of_snapshot {
+                    "restore a clone with `--new-addresses`"
+                } else {
+                    "use another one"
+                };
+                let message = format!(
+                    "a firewall rule names the address {ip}; {remedy}, or ask an operator of the whole cluster"
+                );
+                return Err(ApiError::new(Code::Denied, message).field("spec.nics.ip"));
+            }
         }
         ips.extend(gateway.map(|gateway| (network.name.as_str(), gateway)));
         if let Some(pool) = &mut pool {
             let own = spec.nics.iter().flat_map(|nic| reserved_by(nic, network));
             pool.excluded.extend(own.chain(reserved));
         }
-        pools.push(pool);
+        pools.push((pool, named));
     }
-    for (at, (nic, pool)) in spec.nics.iter_mut().zip(pools).enumerate() {
+    for (at, (nic, (pool, named))) in spec.nics.iter_mut().zip(pools).enumerate() {
         if nic.unplugged {
             continue;
         }
@@ -528,7 +557,7 @@ pub(crate) fn assign_addresses_from(
             });
             given.insert(nic.mac.clone());
         }
-        let Some(pool) = pool.filter(|_| nic.ip.is_empty()) else {
+        let Some(mut pool) = pool.filter(|_| nic.ip.is_empty()) else {
             continue;
         };
         let network = state.network(&nic.network).map_or("", |network| &network.name);
@@ -536,8 +565,16 @@ pub(crate) fn assign_addresses_from(
             .network(network)
             .is_some_and(|network| network.kind() != NetworkKind::Vxlan);
         let is_machine = |ip| is_bridged && machine_at(state, ip).is_some();
+        let is_restricted = !named.is_empty();
+        pool.excluded.extend(named);
         let free =
             pool.first_free(|ip| is_taken(network, ip) || ips.contains(&(network, ip)) || is_machine(ip));
+        if free.is_none() && is_restricted {
+            let message = format!(
+                "network {network} has no free address outside those that firewall rules name; ask an operator of the whole cluster to assign one"
+            );
+            return Err(ApiError::new(Code::Denied, message).field("spec.nics.network"));
+        }
         let Some(ip) = free else {
             let message = format!(
                 "network {network} has no free address: delete a VM, extend the range (`ctl network set`), or use another network"

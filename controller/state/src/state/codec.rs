@@ -278,7 +278,8 @@ impl State {
                 POLICIES_MAX,
                 "firewall policies",
                 |policy| Some(policy.name.clone()),
-            )?
+            )
+            .map(super::firewall_policies::FirewallPolicies::from)?
             .into(),
             quotas: keyed(snapshot.quotas, QUOTAS_MAX, "quotas", |quota| {
                 Some(quota.label.clone())

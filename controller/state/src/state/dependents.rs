@@ -1,14 +1,11 @@
-//! What depends on an object that is to be deleted, and what a deleted VM leaves behind. `references` has the rules.
-
-use std::collections::BTreeSet;
+//! What depends on an object that is to be deleted. `references` has the rules.
 
 use drover_proto::text::Text;
-use drover_proto::v1::{LeftBehind, Snapshot, SnapshotPhase, Vm, VmSpec, Volume};
+use drover_proto::v1::{Snapshot, Vm, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::fields::{listed, listed_texts};
 use crate::levels::{HOST_DATA, IDENTITIES, TEAM_VOLUMES};
-use crate::operations::kinds::CLONE;
 use crate::reasons::{snapshot_name, vm_name};
 use crate::state::index::VmBy;
 use crate::state::{State, host_of, is_importing, occupies, spec_of, specs_of};
@@ -221,39 +218,4 @@ pub(crate) fn check_snapshot_unused(state: &State, snapshot: &Snapshot) -> Resul
         &found,
         remedy,
     )
-}
-
-/// The snapshots that become those of a deleted VM; none below [`IDENTITIES`].
-pub(crate) fn outliving_snapshots<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = &'a Snapshot> {
-    let snapshots = state.snapshots_of(&spec_of(vm).name);
-    snapshots.filter(move |snapshot| {
-        state.feature_level >= IDENTITIES && snapshot.phase() != SnapshotPhase::Deleting
-    })
-}
-
-/// Whether a clone has taken the snapshot, and is going to delete it.
-fn is_temporary(state: &State, snapshot: &Snapshot) -> bool {
-    let mut operations = state.operations_on(&format!("snapshot/{}", snapshot.id));
-    operations.any(|operation| operation.kind == CLONE.name)
-}
-
-/// The volumes and snapshots that remain when the VM is deleted; `None` below [`IDENTITIES`].
-pub(crate) fn left_behind(state: &State, vm: &Vm) -> Option<LeftBehind> {
-    if state.feature_level < IDENTITIES {
-        return None;
-    }
-    // A clone that never ran takes its own volumes along.
-    let stays = |volume: &&Volume| {
-        vm.restore
-            .as_ref()
-            .is_none_or(|restore| restore.number != volume.content_id)
-    };
-    let disks = specs_of(vm).flat_map(VmSpec::guest_disks);
-    let volumes = disks.filter_map(|disk| state.volume(&disk.volume)).filter(stays);
-    let volumes: BTreeSet<String> = volumes.map(|volume| volume.name.clone()).collect();
-    let snapshots = outliving_snapshots(state, vm).filter(|snapshot| !is_temporary(state, snapshot));
-    Some(LeftBehind {
-        volumes: volumes.into_iter().collect(),
-        snapshots: snapshots.map(|snapshot| snapshot.id.clone()).collect(),
-    })
 }

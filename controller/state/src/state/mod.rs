@@ -6,6 +6,7 @@ pub(crate) mod collections;
 pub(crate) mod dependents;
 pub(crate) mod digest;
 mod essentials;
+pub(crate) mod firewall_policies;
 pub(crate) mod index;
 mod queries;
 pub(crate) mod references;
@@ -25,9 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
-    FirewallPolicy, Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase,
-    Network, Policy, Quota, Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings,
-    Snapshot, StoredOperation, Token, User, Vm, Volume, WitnessRef,
+    Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
+    Quota, Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot,
+    StoredOperation, Token, User, Vm, Volume, WitnessRef,
 };
 use rpds::QueueSync;
 
@@ -50,7 +51,7 @@ pub struct State {
     pub(crate) ceph_pools: CopyOnWrite<BTreeMap<String, CephPool>>,
     pub(crate) networks: Table<String, Network>,
     /// By name, without their members.
-    pub(crate) firewall_policies: CopyOnWrite<BTreeMap<String, FirewallPolicy>>,
+    pub(crate) firewall_policies: CopyOnWrite<firewall_policies::FirewallPolicies>,
     pub(crate) snapshots: Table<u64, Snapshot>,
     pub(crate) removals: Removals,
     pub(crate) migrations: Table<u64, Migration>,

@@ -1,7 +1,7 @@
 //! Firewall policies: validation, desired states, placement and verdicts.
 
 use drover_proto::Code;
-use drover_proto::firewall::{PEERS_MAX, RULES_MAX};
+use drover_proto::firewall::{DECLARED, PEERS_MAX, RULES_MAX};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AttachNic, CreateFirewallPolicyRequest, DeleteFirewallPolicyRequest, ExplainFirewallRequest,
@@ -14,6 +14,7 @@ use drover_state::{FirewallReader, desired};
 
 use crate::common::*;
 use crate::nic_options::{list, set_nic};
+use crate::operations::{by_ada, with_team};
 use crate::recovery::{confirm_restore, formed, pieces, says};
 
 /// A policy for `tier=NAME`. Each inbound rule is a service and its peers, separated by spaces.
@@ -160,6 +161,66 @@ fn groups_follow_labels_within_one_network() {
     c.ok(set_tier("web", "old"));
     c.ok(create_policy(db_policy()));
     assert_eq!(group(&c), ["10.9.0.13"]);
+}
+
+#[test]
+fn all_hosts_of_a_network_get_its_declared_single_addresses() {
+    let mut c = cluster();
+    c.ok(Kind::RegisterHost(HostSpec {
+        supports_network_options: true,
+        ..host_spec("host2")
+    }));
+    for (addresses, expected) in [
+        (
+            &["fd00::7", "fd01::/64", "10.9.0.50"][..],
+            Some("10.9.0.50 fd00::7"),
+        ),
+        (&["fd00::8"], Some("fd00::8")),
+        (&[], None),
+        (&["fd00::9"], Some("fd00::9")),
+    ] {
+        c.ok(set_nic("web", |asked| asked.addresses = list(addresses)));
+        let mut groups = desired(&c.state, "host3").peers.into_iter();
+        let declared = groups.find(|group| group.selector == DECLARED);
+        assert_eq!(
+            declared.map(|group| group.addresses.join(" ")).as_deref(),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_team_gets_no_address_that_a_rule_names() {
+    let (mut c, token) = with_team();
+    c.ok(create_network("lan", 0, "10.9.0.0/24"));
+    c.ok(create_with_nics("web", &["lan,ip=10.9.0.50"]));
+    c.ok(stop("web"));
+    c.ok(update("web", |change| {
+        change.set_labels = vec!["team=web".into()]
+    }));
+    c.ok(create_policy(tier_policy(
+        "db",
+        &["tcp/22 10.9.0.0/29 10.9.0.50", "icmp 10.9.0.0/24 10.0.0.0/8"],
+    )));
+    let assign = |ip: &str| set_nic("web", |asked| asked.ip = Some(ip.into()));
+    for (asked, expected) in [
+        ("10.9.0.50", Ok("10.9.0.50")),
+        ("10.9.0.7", Err(Code::Denied)),
+        ("", Ok("10.9.0.8")),
+        ("10.9.0.51", Ok("10.9.0.51")),
+        ("10.9.0.50", Err(Code::Denied)),
+    ] {
+        let outcome = by_ada(&mut c, &token, assign(asked)).map_err(|fault| fault.code);
+        let ip = &c.state.vm("web").unwrap().spec.as_ref().unwrap().nics[0].ip;
+        assert_eq!(outcome.map(|_| ip.as_str()), expected, "{asked}");
+    }
+    c.ok(set_policy(tier_policy(
+        "db",
+        &["tcp/22 10.9.0.0/25", "icmp 10.9.0.128/25"],
+    )));
+    let fault = by_ada(&mut c, &token, assign("")).unwrap_err();
+    assert!(fault.message.contains("ask an operator"), "{fault}");
+    c.ok(assign("10.9.0.7"));
 }
 
 #[test]

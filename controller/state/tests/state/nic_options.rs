@@ -180,6 +180,56 @@ fn restores_keep_the_current_options_and_copies_get_no_addresses() {
     }
 }
 
+#[test]
+fn a_restore_that_moves_a_nic_back_says_so() {
+    let mut c = cluster();
+    c.ok(take("vm1", ""));
+    c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
+    let source = backed_up(&mut c, "vm1");
+    c.ok(set_nic("vm1", |asked| asked.ip = Some("10.1.0.78".into())));
+    halt(&mut c, "vm1");
+    let mut of_backup = c.clone();
+    of_backup.ok(restore_backup(&source, |_| ()));
+    end_job(&mut of_backup, None);
+    c.ok(restore("vm1", "s1", ""));
+    c.ok(place("vm1", "host1", 1));
+    let number = c.state.vm("vm1").unwrap().restore.as_ref().unwrap().number;
+    c.ok(begin("host1", "vm1", 2, number));
+    for c in [c, of_backup] {
+        let mut events = c.state.events_after(0, 1_000);
+        assert!(events.any(|event| {
+            event
+                .message
+                .ends_with("from 10.1.0.78 in net to 10.1.0.77 in net")
+        }));
+    }
+}
+
+#[test]
+fn events_name_the_new_address_of_a_changed_nic_and_of_a_deleted_vm_that_returns() {
+    let mut c = cluster();
+    let source = backed_up(&mut c, "vm1");
+    c.ok(set_nic("vm1", |asked| asked.ip = Some("10.1.0.78".into())));
+    let has_event = |c: &Cluster, text: &str| {
+        let mut events = c.state.events_after(0, 1_000);
+        events.any(|event| event.message.contains(text))
+    };
+    assert!(has_event(&c, "of vm1: 10.1.0.78 in net, link up"));
+    let same_mac = format!("net,mac={}", nic(&c, "vm1").mac);
+    halt(&mut c, "vm1");
+    c.ok(delete("vm1"));
+    for (successor, event) in [
+        ("net,ip=10.1.0.77", "of vm1 from 10.1.0.77 in net to 10.1.0."),
+        (&same_mac, "gave vm1 another NIC"),
+    ] {
+        let mut c = c.clone();
+        c.ok(create_with_nics("vm2", &[successor]));
+        c.ok(restore_backup(&source, |_| ()));
+        end_job(&mut c, None);
+        assert!(has_event(&c, event), "{event}");
+    }
+}
+
 /// An empty interface removes the bridge.
 fn bridge(host: &str, network: &str, interface: &str) -> Kind {
     let mut asked = SetHostBridgesRequest {
@@ -226,6 +276,13 @@ fn a_restore_names_the_vm_that_has_taken_its_address() {
     let mut c = cluster();
     c.ok(take("vm1", ""));
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
+    let fault = c.fault(restore("vm1", "s1", "copy"));
+    assert!(
+        fault
+            .message
+            .contains("VM vm1; restore a clone with `--new-addresses`"),
+        "{fault}"
+    );
     let assign = |vm, ip: &str| set_nic(vm, |asked| asked.ip = Some(ip.into()));
     c.ok(assign("vm1", "10.1.0.78"));
     c.ok(create_with_nics("vm2", &["net,ip=10.1.0.77"]));

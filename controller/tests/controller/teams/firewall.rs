@@ -126,3 +126,27 @@ async fn a_team_sees_only_its_policies_and_their_reports() {
     let dropped = r#"drover_vm_firewall_dropped_packets_total{vm="web",reason="inbound"} 7"#;
     assert!(text.contains(dropped), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forward_cannot_take_a_port_of_the_controllers() {
+    let t = Teams::start().await;
+    let network = message!(Network {
+        name: "nat0",
+        nat: true
+    });
+    t.admin::<rpc::CreateNetwork>(message!(CreateNetworkRequest { network }))
+        .await;
+    let forward = message!(PortForward {
+        port: t.cluster.api_addr(0).port(),
+        vm: "web",
+        vm_port: 443u32
+    });
+    let request = message!(AddPortForwardRequest {
+        network: "nat0",
+        forward
+    });
+    let fault = super::call::<rpc::AddPortForward>(&t.admin, None, request)
+        .await
+        .unwrap_err();
+    assert!(fault.message.contains("used by the controllers"), "{fault}");
+}

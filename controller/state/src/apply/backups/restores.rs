@@ -83,7 +83,7 @@ fn follow_renamed_limits(state: &State, saved: &Saved, spec: &mut VmSpec) {
 }
 
 /// Keeps each MAC and IP address that is still free and valid, and assigns the others anew.
-fn reassign_addresses(state: &State, spec: &mut VmSpec) -> Result<(), ApiError> {
+fn reassign_addresses(state: &State, spec: &mut VmSpec, is_team: bool) -> Result<(), ApiError> {
     let mut kept = VmSpec {
         name: spec.name.clone(),
         ..VmSpec::default()
@@ -92,7 +92,7 @@ fn reassign_addresses(state: &State, spec: &mut VmSpec) -> Result<(), ApiError> 
         let fits = |nic: VmNic| {
             let mut trial = kept.clone();
             trial.nics.push(nic);
-            assign_addresses(state, &mut trial).is_ok()
+            assign_addresses(state, &mut trial, is_team).is_ok()
         };
         if nic.has_allowances()
             && !fits(VmNic {
@@ -116,7 +116,7 @@ fn reassign_addresses(state: &State, spec: &mut VmSpec) -> Result<(), ApiError> 
         kept.nics.push(nic);
     }
     spec.nics = kept.nics;
-    assign_addresses(state, spec).map_err(|fault| fault.field("networks"))
+    assign_addresses(state, spec, is_team).map_err(|fault| fault.field("networks"))
 }
 
 impl Tx<'_> {
@@ -252,6 +252,7 @@ impl Tx<'_> {
             let vm = self.vm_mut(name);
             (vm.generation, vm.instance_ms) = (generation, saved.vm.instance_ms);
             vm.instance_name.clone_from(&saved.vm.instance_name);
+            self.note_moved_nics(name, now.as_ref().map_or(&saved.spec, spec_of));
         }
         self.keep_volumes(name, |_| true);
         let message = format!(
@@ -376,7 +377,7 @@ impl Tx<'_> {
                 ApiError::typed(fault.code, message).field("networks")
             })?;
         }
-        reassign_addresses(self.state, spec)
+        reassign_addresses(self.state, spec, self.is_called_by_team())
     }
 
     /// Gives each disk its filled volume, or else the unchanged one. The guest keeps seeing the same serial numbers.
