@@ -155,5 +155,10 @@ def test_flows_continue_and_a_forbidden_port_stays_closed() -> None:
         # The host deletes the connections of a run that has ended. Only the firewall uses zones.
         entries = f"nsenter -n{vm.host()}/net cat /proc/net/nf_conntrack | grep 'zone=[1-9]' || true"
         assert vm.on_hosts(entries)
+        # Clients keep trying while the host removes the rules. Their entries would expire after 120 s.
+        vm.on_hosts(detached(f"while sleep 0.2; do nc -w 2 {gateway} {FORBIDDEN} & done"))
         vm.ctl("vm", "stop", vm.name)
-        until("the end of the connections", lambda: not vm.on_hosts(entries), interval_s=INTERVAL_S)
+        try:
+            until("the end of the connections", lambda: not vm.on_hosts(entries), 60, INTERVAL_S)
+        finally:
+            print(vm.on_hosts(entries))

@@ -60,16 +60,20 @@ pub fn create_bridge(folder: &Folder) {
 /// Deletes the bridge, and what agents that were killed have left of its ports and rules.
 pub fn delete_bridge(folder: &Folder) {
     let name = bridge(folder);
-    let ports = fs::read_dir(format!("/sys/class/net/{name}/brif"));
-    for port in ports.into_iter().flatten().flatten() {
-        let port = port.file_name().to_string_lossy().into_owned();
-        ip(&["link", "del", &port]);
+    // /sys may show the devices of another network namespace.
+    let list = |ip| command::text(Command::new(ip).args(["-brief", "link", "show", "master", name])).ok();
+    let ports = command::find("ip").and_then(list).unwrap_or_default();
+    let ports = ports.lines().filter_map(|line| line.split([' ', '@']).next());
+    for port in ports.filter(|port| port.starts_with("dv")) {
+        ip(&["link", "del", port]);
         // Agents name devices and tables by the same six characters.
         if let Some(agent) = port.get(..6) {
             for table in [
                 ["bridge", &format!("drover_{agent}")],
                 ["inet", &format!("drover_{agent}")],
                 ["ip", &format!("drover_{agent}_nat")],
+                ["ip", &format!("drover_{agent}_nat_limits")],
+                ["netdev", &format!("drover_{agent}_nat")],
             ] {
                 run(NFT, &["delete", "table", table[0], table[1]]);
             }

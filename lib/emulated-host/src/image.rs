@@ -13,7 +13,7 @@ use crate::packages::entries;
 use crate::{Error, Kernel, Module, Token, Tools, cr8};
 
 /// What `/dev/kvm` of an SVM host needs, the way outside, disks, and all that hosts' networks are made of.
-const MODULES: [&str; 26] = [
+const MODULES: [&str; 27] = [
     "kvm-amd",
     "virtio_pci",
     "virtio_net",
@@ -35,6 +35,7 @@ const MODULES: [&str; 26] = [
     "nft_masq",
     "nft_nat",
     "nft_socket",
+    "nft_fwd_netdev",
     "nft_connlimit",
     "nft_numgen",
     "nf_conntrack_bridge",
@@ -158,6 +159,10 @@ pub(crate) fn build(
         .err()
         .map(|why| format!("cannot change the module kvm-amd ({why}): {NO_UEFI}"));
     add_modules(&mut archive, &modules);
+    // It changes the path of every bridged packet, so only the tests that need it load it.
+    if let Some(module) = kernel.modules(&["br_netfilter"]).unwrap_or_default().pop() {
+        archive.file("modules/br_netfilter.ko", &module.content);
+    }
     let mut all = vec![
         Copied::new(&tools.busybox, "/bin/busybox"),
         Copied::new(server, "/bin/emulated-host-server"),

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!              target                              source
+//!   preparing  pulls                               offers
 //!   pre-copy   pulls every few seconds             offers
 //!   resume     pulls once more, or else warns      offers for a minute, then deletes its entries
 //!   abort      deletes its entries
@@ -9,8 +10,8 @@
 //!
 //! A host also deletes the entries of a run that has ended: the VM's next run gets a new limit of connections.
 //!
-//! The migration waits for none of this. Connections that began after the last pull of the pre-copy may lose packets until
-//! the pull after the commit.
+//! The migration waits only for the first pull. Connections that began after the last pull of the pre-copy may lose packets
+//! until the pull after the commit.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -45,6 +46,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Time limit for receiving the entries, and for beginning another attempt after the commit.
 const PULL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a migration waits for the first pull.
+const FIRST_PULL_WAIT: Duration = Duration::from_secs(2);
 /// How long the last pull waits for the guest to resume.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the source keeps its entries after the commit.
@@ -61,6 +64,24 @@ pub(crate) fn set_desired(context: &Context, vms: &[VmDesired]) {
             .handovers
             .send_modify(|known| handovers::update(known, vms, |vmm| context.networks.nics_of(vmm)));
     }
+}
+
+/// Call this before a target reports its address. A short pre-copy could otherwise end before the first pull, which would then
+/// compete with the blackout for the processors, and leave all connections without entries when the guest resumes.
+pub(crate) async fn await_first_pull(context: &Context, migration: &str) {
+    // The VMM may have got its NICs after the last desired state.
+    change(context, migration, |handover| {
+        handover.nics = context.networks.nics_of(&handover.vmm)
+    });
+    let mut changes = context.handovers.subscribe();
+    let pulled = changes.wait_for(|known| !known.get(migration).is_some_and(Handover::awaits_first_pull));
+    let _ = timeout(FIRST_PULL_WAIT, pulled).await;
+}
+
+fn change(context: &Context, id: &str, change: impl FnOnce(&mut Handover)) {
+    context
+        .handovers
+        .send_if_modified(|known| known.get_mut(id).map(change).is_some());
 }
 
 /// Runs a task for each hand-over, forever.
@@ -80,15 +101,12 @@ pub(crate) async fn run(context: Arc<Context>) {
 }
 
 /// The source's answer to a pull.
-pub(super) async fn read(
-    context: &Context,
-    handover: &Handover,
-) -> Result<Vec<TrackedConnections>, ApiError> {
-    let nics = context.networks.with_zones(&handover.nics);
+pub(super) async fn read(handover: &Handover) -> Result<Vec<TrackedConnections>, ApiError> {
+    let nics = handover.nics.clone();
     in_kernel(move || {
         let mut messages = Vec::new();
-        for (zone, nic) in &nics {
-            let entries = table::read(*zone, |entry| may_belong_to(nic, entry))?;
+        for nic in &nics {
+            let entries = table::read(nic.zone, |entry| may_belong_to(nic, entry))?;
             messages.extend(entries.chunks(MESSAGE_ENTRIES).map(|entries| TrackedConnections {
                 mac: nic.mac_text(),
                 connections: entries.to_vec(),
@@ -135,6 +153,7 @@ async fn keep_pulling(context: &Context, id: &str, copies: &SharedCopies) {
         if let Err(error) = pull_with_retries(context, &current(context, id), copies).await {
             tracing::info!(migration = id, "cannot copy connections yet: {error}");
         }
+        change(context, id, |handover| handover.has_pulled = true);
         sleep(REFRESH_INTERVAL).await;
     }
 }
@@ -184,7 +203,7 @@ async fn pull_with_retries(
 async fn pull(context: &Context, handover: &Handover, copies: &SharedCopies) -> Result<usize, ApiError> {
     let received = timeout(PULL_TIMEOUT, receive(context, handover)).await;
     let received = received.map_err(|_| ApiError::new(Code::HostUnreachable, "no answer"))??;
-    let (nics, copies) = (context.networks.with_zones(&handover.nics), copies.clone());
+    let (nics, copies) = (handover.nics.clone(), copies.clone());
     let is_last = handover.stage != Stage::PreCopy;
     in_kernel(move || {
         let mut copies = copies.lock().unwrap_or_else(PoisonError::into_inner);
@@ -234,7 +253,7 @@ async fn clean_up(context: &Context, handover: Handover) {
 
 /// Call this when a VMM has ended, before its NICs are detached. The result deletes its entries, unless a target may still
 /// pull them.
-pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output = ()> + use<> {
+pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output = ()> {
     let is_offered = |handover: &Handover| handover.vmm == *vmm && handover.source_addr.is_none();
     // The hosts of a development cluster have one table.
     let owns_entries = context.networks.tracks_connections()
@@ -243,9 +262,12 @@ pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output
     let mut nics = context.networks.nics_of(vmm);
     nics.retain(|nic| owns_entries && nic.policy.is_some());
     let deletion = (!nics.is_empty()).then(|| forget(context, vmm, &nics));
-    async {
+    async move {
         if let Some(deletion) = deletion {
             deletion.await;
+            // Clients' packets add entries until the rules are gone. The VM's next run may exist by then, and keeps them.
+            context.networks.next_pass().await;
+            forget(context, vmm, &nics).await;
         }
     }
 }
@@ -269,8 +291,7 @@ fn forget(context: &Context, vmm: &VmmId, nics: &[Nic]) -> impl Future<Output = 
         }
     }
     others.retain(|nic| nic.policy.is_some());
-    let [nics, others] = [nics, &others].map(|nics| context.networks.with_zones(nics));
-    let vmm = vmm.clone();
+    let (nics, vmm) = (nics.to_vec(), vmm.clone());
     async move {
         if let Err(error) = in_kernel(move || copies::forget(&nics, &others)).await {
             tracing::warn!(%vmm, "its connections stay until they expire: {error}");
@@ -284,4 +305,47 @@ async fn in_kernel<T: Send + 'static>(
     let failed =
         |error: io::Error| ApiError::new(Code::NetworkUnavailable, format!("connection tracking: {error}"));
     blocking(move || work().map_err(failed)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{Migration, VmFirewall, VmRole};
+
+    use super::*;
+    use crate::network::NICS_FILE;
+    use crate::tests_support::idle_agent;
+
+    const NICS: &str =
+        r#"[{"tap":"dvt","mac":[82,84,0,0,0,1],"network":"lan","mtu":1500,"allow_spoofing":false}]"#;
+
+    #[tokio::test]
+    async fn a_target_waits_for_its_first_pull_but_not_for_long() {
+        let (context, _files) = idle_agent().await;
+        let incoming = VmDesired {
+            vm: "web".into(),
+            role: VmRole::Incoming.into(),
+            firewall: Some(VmFirewall::default()),
+            migration: Some(Migration {
+                id: "m1".into(),
+                from: "host2".into(),
+                ..Migration::default()
+            }),
+            ..VmDesired::default()
+        };
+        context
+            .handovers
+            .send_modify(|known| handovers::update(known, &[incoming], |_| Vec::new()));
+        let folder = &context.config.data_dir;
+        std::fs::write(folder.join(NICS_FILE), NICS).unwrap();
+        context.networks.add_vmm(&current(&context, "m1").vmm, folder);
+        tokio::time::pause();
+        let waited_s = async |migration| {
+            let began = Instant::now();
+            await_first_pull(&context, migration).await;
+            began.elapsed().as_secs()
+        };
+        assert_eq!([waited_s("m1").await, waited_s("without-policy").await], [2, 0]);
+        change(&context, "m1", |handover| handover.has_pulled = true);
+        assert_eq!(waited_s("m1").await, 0);
+    }
 }

@@ -42,7 +42,7 @@ pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Resu
         running.iter().any(|id| id.vm == old.vm) && desired.vms.iter().all(|new| new.vm != old.vm)
     });
     desired.vms.extend(leaving);
-    (desired.revision, desired.peer_revisions) = Default::default();
+    (desired.revision, desired.peer_revisions) = (context.networks.revision(), Vec::new());
     // These contain passwords, which must not reach the disk.
     desired
         .jobs

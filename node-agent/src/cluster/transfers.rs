@@ -71,7 +71,7 @@ impl Transfers for Offers {
         let handover = handover
             .filter(|handover| caller.kind == IdentityKind::Host && handover.is_offered(&vm, &caller.name))
             .ok_or_else(|| not_offered(&self.0))?;
-        let messages = connections::read(&self.0, &handover).await?;
+        let messages = connections::read(&handover).await?;
         Ok(Response::new(Box::pin(
             tokio_stream::iter(messages).map(Ok::<_, Status>),
         )))

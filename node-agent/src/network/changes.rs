@@ -35,6 +35,11 @@ pub(super) fn update(
                 *known = Nic {
                     tap: known.tap.clone(),
                     policy: known.policy.take(),
+                    zone: if new[0].network == known.network {
+                        known.zone
+                    } else {
+                        0
+                    },
                     ..new.remove(0)
                 };
             }

@@ -18,6 +18,7 @@ mod host_ports;
 mod options;
 mod pass;
 mod scripts;
+mod stand_in;
 mod zone;
 
 use std::io;

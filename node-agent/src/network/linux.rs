@@ -10,7 +10,6 @@ use tokio::sync::watch;
 
 use super::config::NetworksConfig;
 use super::conntrack::copies;
-use super::conntrack::zones::zone;
 use super::filter::{Filter, Port, Ruleset};
 use super::firewall::{Firewall, Traffic};
 use super::gateway::{DesiredGateways, Gateways};
@@ -367,13 +366,13 @@ impl LinuxDevices {
                 vmm: vmm.clone(),
                 nic: nic.clone(),
                 bridge: wanted.ports.get(&nic.tap).cloned(),
-                zone: zone(&self.config, &vmms.bridges, nic),
             }));
         }
         let tunnels = wanted.vxlans.values();
         Ruleset {
             ports,
             groups: vmms.groups.clone(),
+            revision: vmms.revision,
             gateways: wanted.gateways.values().map(|gateway| gateway.mac).collect(),
             isolates: vmms.gateways.iter().any(|network| network.isolate),
             isolated_ports: wanted.isolated_ports(&self.names),
@@ -399,20 +398,36 @@ impl LinuxDevices {
         }
     }
 
+    /// Answers the guests' DHCP requests, and learns their addresses.
+    fn listen(&self, vmms: &DesiredNetworks, links: &[Link]) {
+        let nics = vmms.nics.iter();
+        let nics = nics.flat_map(|(key, nics)| nics.iter().map(move |nic| (key, nic)));
+        self.listeners.reconcile(&self.names, nics, links);
+        self.listeners.report_due();
+    }
+
     async fn try_reconcile(
         &self,
         access: &mut KernelAccess,
         vmms: &DesiredNetworks,
     ) -> io::Result<BTreeMap<String, String>> {
+        if vmms.is_stored && self.filter.is_newer_than(vmms.revision).await {
+            self.listen(vmms, &access.kernel()?.links().await?);
+            return Err(io::Error::other(
+                "the stored desired state is outdated, so the networks stay as they are until a controller answers",
+            ));
+        }
         // The guard holds the gateways' frames back until the filter's rules are restored.
         if self.filter.detect_damage().await {
             access.nat_rules.restore().await;
         }
+        let has_nat_rules = access.nat_rules.0.is_some() && !access.nat_rules.are_gone();
         let kernel = access.kernel()?;
         let mut links = kernel.links().await?;
         let mut wanted = self.desired_devices(kernel, &links, vmms).await?;
         let no_nics = vmms.nics.values().all(Vec::is_empty) && wanted.gateways.is_empty();
-        let nothing_to_do = no_nics && !links.iter().any(|link| self.names.owns(&link.name));
+        let nothing_to_do =
+            no_nics && !has_nat_rules && !links.iter().any(|link| self.names.owns(&link.name));
         if nothing_to_do && (self.offers_nothing() || self.filter.is_removed().await) {
             return Ok(BTreeMap::new());
         }
@@ -452,10 +467,7 @@ impl LinuxDevices {
             }
         }
         problems.extend(refused);
-        let nics = vmms.nics.iter();
-        let nics = nics.flat_map(|(key, nics)| nics.iter().map(move |nic| (key, nic)));
-        self.listeners.reconcile(&self.names, nics, &links);
-        self.listeners.report_due();
+        self.listen(vmms, &links);
         if let Some(peers) = &vmms.peers {
             for (name, tunnel) in &wanted.vxlans {
                 let Some(link) = links.iter().find(|link| link.name == *name) else {

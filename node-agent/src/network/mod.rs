@@ -47,7 +47,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use crate::config::Config;
 use crate::host::background::in_place;
@@ -55,6 +55,7 @@ use crate::host::store::replace_private;
 use crate::vmm::id::VmmId;
 pub(crate) use changes::desired_for;
 use config::NetworksConfig;
+use conntrack::zones::Zones;
 use linux::LinuxDevices;
 use plan::{Names, Nic};
 use support::NetworkSupport;
@@ -80,6 +81,8 @@ pub struct Networks {
     desired: Mutex<DesiredNetworks>,
     support: watch::Sender<NetworkSupport>,
     again: Notify,
+    /// The callers of [`Networks::next_pass`], which go on when their sender is dropped.
+    waiting: Mutex<Vec<oneshot::Sender<()>>>,
     /// Locked during a pass, so that none applies an older desired state after a newer one.
     pass: tokio::sync::Mutex<()>,
     devices: Box<dyn NetworkDevices>,
@@ -108,6 +111,10 @@ pub struct DesiredNetworks {
     vms: Arc<Vec<VmDesired>>,
     /// Why a VMM has not received its connections.
     connections_problems: BTreeMap<VmmId, String>,
+    /// See [`Networks::revision`].
+    revision: u64,
+    /// Whether the desired state is the one that an earlier agent has stored.
+    is_stored: bool,
 }
 
 impl DesiredNetworks {
@@ -119,13 +126,31 @@ impl DesiredNetworks {
     }
 
     /// Records the VMM's NICs, updated to the newest desired state. Returns whether they have changed.
-    fn set_nics(&mut self, names: &Names, key: &VmmId, mut nics: Vec<Nic>) -> bool {
+    fn set_nics(&mut self, host: &Networks, key: &VmmId, mut nics: Vec<Nic>) -> bool {
         if let Some(desired) = desired_for(&self.vms, key)
-            && let Err(error) = changes::update(names, key, &mut nics, desired)
+            && let Err(error) = changes::update(&host.names, key, &mut nics, desired)
         {
             tracing::warn!(vmm = %key, "a NIC keeps its former settings: {error}");
         }
+        // Every desired state comes here for every VMM, and most change nothing.
+        if self.nics.get(key) != Some(&nics) {
+            self.assign_zones(&host.config, &mut nics);
+        }
         replace(self.nics.entry(key.clone()).or_default(), nics)
+    }
+
+    /// Returns whether they have changed. That can join the segments of NICs, or part them.
+    fn set_bridges(&mut self, config: &NetworksConfig, bridges: &[HostBridge]) -> bool {
+        let has_changed = replace(&mut self.bridges, bridges.to_vec());
+        if has_changed {
+            let mut zones = Zones::new(config, bridges, std::iter::empty());
+            self.nics.values_mut().for_each(|nics| zones.assign(nics));
+        }
+        has_changed
+    }
+
+    fn assign_zones(&self, config: &NetworksConfig, nics: &mut [Nic]) {
+        Zones::new(config, &self.bridges, self.nics.values().flatten()).assign(nics);
     }
 
     /// Sorts the entries into tunnel ends, groups and names. Returns whether any has changed.
@@ -205,6 +230,7 @@ impl Networks {
             desired: Mutex::default(),
             support: watch::Sender::default(),
             again: Notify::new(),
+            waiting: Mutex::default(),
             pass: tokio::sync::Mutex::default(),
             devices,
         };
@@ -240,7 +266,7 @@ impl Networks {
             vmms.unreadable.insert(key.clone());
             Vec::new()
         });
-        vmms.set_nics(&self.names, key, nics);
+        vmms.set_nics(self, key, nics);
     }
 
     /// The NICs that the VMM has, or may have.
@@ -261,7 +287,8 @@ impl Networks {
         let requested = initial_nics(desired);
         let mut nics = plan::nics(&self.names, key, &requested, &desired.networks, several)?;
         changes::update(&self.names, key, &mut nics, desired)?;
-        self.desired().set_nics(&self.names, key, nics.clone());
+        self.desired().assign_zones(&self.config, &mut nics);
+        self.desired().set_nics(self, key, nics.clone());
         if nics.is_empty() {
             return Ok(nics);
         }
@@ -319,6 +346,7 @@ impl Networks {
         } else {
             new[0].policy = self.nics_of(key).into_iter().find_map(|nic| nic.policy);
         }
+        self.desired().assign_zones(&self.config, &mut new);
         let new = new.remove(0);
         let is_same = |nic: &&Nic| nic.mac == new.mac && nic.revision == new.revision;
         let known = self.nics_of(key).iter().find(is_same).cloned();
@@ -373,7 +401,7 @@ impl Networks {
         written.map_err(|error| ApiError::new(Code::Internal, format!("{NICS_FILE} of {key}: {error}")))?;
         let mut vmms = self.desired();
         if vmms.nics.contains_key(key) {
-            vmms.set_nics(&self.names, key, changed);
+            vmms.set_nics(self, key, changed);
         }
         Ok(())
     }
@@ -394,21 +422,30 @@ impl Networks {
         known.vms = Arc::new(desired.vms.clone());
         let mut has_changed = known.set_peers(&desired.peers);
         has_changed |= replace(&mut known.gateways, desired.gateways.clone());
-        has_changed |= replace(&mut known.bridges, desired.bridges.clone());
+        has_changed |= known.set_bridges(&self.config, &desired.bridges);
         for (key, nics) in known.nics.clone() {
-            has_changed |= known.set_nics(&self.names, &key, nics);
+            has_changed |= known.set_nics(self, &key, nics);
         }
-        if has_changed {
+        known.revision += u64::from(has_changed);
+        if std::mem::take(&mut known.is_stored) || has_changed {
             self.again.notify_one();
         }
     }
 
-    /// Begins with the desired state that an earlier agent has stored.
+    /// Counts the desired states that have changed the networks. Both the stored state and the kernel's rules have this number,
+    /// so the next agent notices if this one could not store its last state.
+    pub fn revision(&self) -> u64 {
+        self.desired().revision
+    }
+
+    /// Begins with the desired state that an earlier agent has stored, with its [`Networks::revision`].
     pub fn restore(&self, stored: &HostDesired) {
         self.set_desired(stored);
+        let mut known = self.desired();
+        (known.revision, known.is_stored) = (stored.revision, true);
         if stored.peers.is_empty() {
             // Older agents stored none, so the tunnels keep theirs.
-            self.desired().peers = None;
+            known.peers = None;
         }
     }
 
@@ -435,13 +472,6 @@ impl Networks {
     /// See [`NetworkDevices::tracks_connections`].
     pub(crate) fn tracks_connections(&self) -> bool {
         self.devices.tracks_connections()
-    }
-
-    /// The NICs with their connection tracking zones.
-    pub fn with_zones(&self, nics: &[Nic]) -> Vec<conntrack::copies::Zoned> {
-        let added = &self.desired().bridges;
-        let zoned = |nic: &Nic| (conntrack::zones::zone(&self.config, added, nic), nic.clone());
-        nics.iter().map(zoned).collect()
     }
 
     /// Adds a warning to the VMM's firewall reports, or removes it.
@@ -508,7 +538,9 @@ impl Networks {
         let mut before = BTreeMap::new();
         loop {
             self.update_support(false).await;
+            let waiting = std::mem::take(&mut *self.waiting.lock().expect("no task panics with the lock"));
             let problems = self.reconcile().await;
+            drop(waiting);
             if problems != before {
                 for (device, problem) in &problems {
                     tracing::warn!(device, "cannot be set up: {problem}; trying again");
@@ -522,6 +554,18 @@ impl Networks {
                 () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             }
         }
+    }
+
+    /// Waits for the end of a pass that begins after this call. It leaves the pass to [`Networks::run`], so that callers
+    /// share it, and so that it cannot remove the devices of VMMs that are still to be added.
+    pub async fn next_pass(&self) {
+        let (sender, ended) = oneshot::channel();
+        self.waiting
+            .lock()
+            .expect("no task panics with the lock")
+            .push(sender);
+        self.again.notify_one();
+        let _ = ended.await;
     }
 
     fn desired(&self) -> std::sync::MutexGuard<'_, DesiredNetworks> {

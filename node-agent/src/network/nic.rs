@@ -78,6 +78,9 @@ pub struct Nic {
     /// The rules of its VM's firewall policies; absent: it has none.
     #[serde(default)]
     pub policy: Option<Policy>,
+    /// The connection tracking zone of its network on this host; 0: none has been chosen yet.
+    #[serde(default)]
+    pub zone: u16,
 }
 
 impl Nic {
@@ -106,6 +109,7 @@ impl Nic {
             vlans: Vec::new(),
             name_server: None,
             policy: None,
+            zone: 0,
         }
     }
 
@@ -272,6 +276,7 @@ pub fn nics(
             vlans: nic.vlans.iter().map(range).collect::<Result<_, _>>()?,
             name_server: network.gateway.parse().ok().filter(|_| network.resolves_names),
             policy: None,
+            zone: 0,
         })
     };
     nics.iter().map(one).collect()

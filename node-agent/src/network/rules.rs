@@ -102,7 +102,20 @@ pub fn script<'a>(
     isolated_ports: &BTreeSet<String>,
     tunnels: &[Tunnel],
 ) -> String {
-    removal(names, "bridge") + &removal(names, "inet") + &tables(names, nics, isolated_ports, tunnels)
+    let removals = removal(names, "bridge") + &removal(names, "inet");
+    if nics.clone().next().is_none() && tunnels.is_empty() {
+        return removals;
+    }
+    removals + &tables(names, nics, isolated_ports, tunnels)
+}
+
+/// Refuses the name of a device that a rule cannot contain.
+pub(super) fn check_device(name: &str) -> io::Result<()> {
+    if name.contains(['"', '\\', '*']) {
+        let message = format!("nftables cannot match the device {name}: rename it without \", \\ and *");
+        return Err(io::Error::other(message));
+    }
+    Ok(())
 }
 
 /// The name of the agent's tables.
@@ -131,7 +144,7 @@ pub(super) fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// [`script`] without the removal of earlier tables.
+/// The tables of [`script`], also if there are no NICs and tunnels.
 pub(super) fn tables<'a>(
     names: &Names,
     nics: impl Iterator<Item = &'a Nic> + Clone,
@@ -140,9 +153,6 @@ pub(super) fn tables<'a>(
 ) -> String {
     let table = table(names);
     let chains: String = nics.clone().map(chain).collect();
-    if chains.is_empty() && tunnels.is_empty() {
-        return String::new();
-    }
     // By the ports' names, and not the bridges': for those a kernel may have no word.
     let isolated: Vec<String> = isolated_ports.iter().map(|port| format!("\"{port}\"")).collect();
     let to_host = if isolated.is_empty() {
@@ -250,19 +260,27 @@ fn drop_other_ipv6(nic: &Nic) -> String {
         .into_iter()
         .filter_map(|text| text.parse::<Cidr>().ok());
     let allowed = Cidr::disjoint(own.into_iter().chain(always));
-    // `nft` has a name for the target address only from version 1.0.9 on.
-    let mut other_target = String::new();
-    for block in &allowed {
-        if let IpAddr::V6(address) = block.address() {
-            let mask = !u128::MAX.checked_shr(block.prefix().into()).unwrap_or(0);
-            other_target += &format!("@th,64,128 & {mask:#x} != {:#x} ", address.to_bits());
-        }
-    }
+    let other_target = other_target(&allowed);
     format!(
         "\t\tether type ip6 ip6 saddr != {} drop\n\
          \t\tether type ip6 icmpv6 type nd-neighbor-advert {other_target}drop\n",
         set(&allowed)
     )
+}
+
+/// The target address of a neighbour advertisement. `nft` has a name for it only from version 1.0.9 on.
+pub(super) const TARGET: &str = "@th,64,128";
+
+/// The conditions that a [`TARGET`] is in none of the blocks.
+pub(super) fn other_target(blocks: &[Cidr]) -> String {
+    let mut conditions = String::new();
+    for block in blocks {
+        if let IpAddr::V6(address) = block.address() {
+            let mask = !u128::MAX.checked_shr(block.prefix().into()).unwrap_or(0);
+            conditions += &format!("{TARGET} & {mask:#x} != {:#x} ", address.to_bits());
+        }
+    }
+    conditions
 }
 
 /// The set of the NIC's further IPv4 addresses and `others`.

@@ -1,11 +1,15 @@
 //! Changes of NICs and bridges while VMs run.
 
 use std::io::Write;
+use std::pin::pin;
 
 use drover_node_agent::network::{NICS_FILE, Networks};
-use drover_proto::v1::{HostBridge, HostDesired, VmDesired, VmRole};
+use drover_proto::v1::{HostBridge, HostDesired, NetworkPeers, VmDesired, VmRole};
+use futures_util::FutureExt;
+use nix::net::if_::if_nametoindex;
 use serde_json::json;
 
+use crate::pair::{add_stored, agent};
 use crate::support::*;
 
 /// The desired state with vm1 in `network`.
@@ -56,14 +60,130 @@ fn a_nic_changes_its_link_and_network_also_after_an_agent_restart() {
         settled(&networks, || !is_up(tap)).await;
         one.tap.write_all(&[0; VNET_HEADER + 60]).unwrap_err();
 
+        let stored = HostDesired {
+            revision: networks.revision() + 1,
+            ..host_with("dmz", false)
+        };
         drop(networks);
         let next = Networks::new(&config).await;
-        next.restore(&host_with("dmz", false));
+        next.restore(&stored);
         next.add_vmm(&key(1), folders[0].path());
         next.add_vmm(&key(2), folders[1].path());
         settled(&next, || is_up(tap)).await;
         assert_eq!(master(tap), dmz);
         one.meet(&mut two, [10, 1, 0, 1]);
+    });
+}
+
+#[test]
+fn an_outdated_stored_state_undoes_no_change_unless_the_rules_are_gone() {
+    for is_flushed in [false, true] {
+        in_namespace(async move || {
+            let (networks, vm) = (agent().await, desired(1, &["lan"], true));
+            let nic = networks.attach(&key(1), &vm, false).await.unwrap().remove(0);
+            let mut stored = host_with("lan", false);
+            networks.set_desired(&stored);
+            stored.revision = networks.revision();
+            networks.set_desired(&host_with("lan", true));
+            settled(&networks, || !is_up(&nic.tap)).await;
+            drop(networks);
+
+            let next = agent().await;
+            next.restore(&stored);
+            add_stored(&next, 1, &nic);
+            // Attaching a NIC waits for a whole pass.
+            let pass = next.attach(&key(2), &desired(2, &["lan"], true), false).await;
+            assert!(!is_up(&nic.tap));
+            assert!(pass.unwrap_err().message.contains("outdated"));
+            match is_flushed {
+                true => drop(tool("nft", "flush ruleset")),
+                false => next.set_desired(&stored),
+            }
+            settled(&next, || is_up(&nic.tap)).await;
+        });
+    }
+}
+
+#[test]
+fn a_vmm_that_ends_during_adoption_takes_no_device_from_the_others() {
+    in_namespace(async || {
+        let (networks, mut nics) = (agent().await, Vec::new());
+        for number in [1, 2] {
+            let vm = desired(number, &["lan"], true);
+            nics.extend(networks.attach(&key(number), &vm, false).await.unwrap());
+        }
+        let index = || if_nametoindex(nics[1].tap.as_str()).unwrap();
+        let before = index();
+        drop(networks);
+
+        let next = agent().await;
+        add_stored(&next, 1, &nics[0]);
+        next.detach(&key(1));
+        let mut pass = pin!(next.next_pass());
+        assert!(pass.as_mut().now_or_never().is_none());
+        add_stored(&next, 2, &nics[1]);
+        tokio::select! {
+            () = next.run() => unreachable!("it never ends"),
+            () = pass => {}
+        }
+        assert_eq!(index(), before);
+        let rules = tool("nft", "list ruleset bridge");
+        assert!(
+            !rules.contains(&nics[0].tap) && rules.contains(&nics[1].tap),
+            "{rules}"
+        );
+    });
+}
+
+#[test]
+fn a_change_of_names_gives_the_table_a_new_revision_and_replaces_no_rule() {
+    in_namespace(async || {
+        let (networks, mut host) = (agent().await, host_with("lan", false));
+        let mut listings = Vec::new();
+        for name in ["web1", "web2", "web3"] {
+            host.peers = vec![NetworkPeers {
+                network: "nat0".into(),
+                names: vec![name.into()],
+                addresses: vec!["10.70.0.5".into()],
+                ..NetworkPeers::default()
+            }];
+            networks.set_desired(&host);
+            networks.attach(&key(1), &host.vms[0], false).await.unwrap();
+            let listing = tool("nft", "--handle list ruleset bridge");
+            let revision = format!("revision_{} ", networks.revision());
+            assert!(listing.contains(&revision), "{listing}");
+            listings.push(listing.replace(&revision, ""));
+        }
+        listings.dedup();
+        assert_eq!(listings.len(), 1, "{listings:#?}");
+    });
+}
+
+#[test]
+fn networks_get_one_zone_when_they_come_to_share_a_bridge() {
+    in_namespace(async || {
+        ip("link add br0 up type bridge");
+        ip("link add br1 up type bridge");
+        let networks = Networks::new(&config("host1", &json!({"bridges": {"a": {"bridge": "br0"}}}))).await;
+        let offer = |interface: &str| {
+            networks.set_desired(&HostDesired {
+                bridges: vec![HostBridge {
+                    network: "b".into(),
+                    interface: interface.into(),
+                }],
+                ..HostDesired::default()
+            });
+        };
+        offer("br1");
+        networks
+            .attach(&key(1), &desired(1, &["a", "b"], false), false)
+            .await
+            .unwrap();
+        for (interface, is_shared) in [("br0", true), ("br1", false)] {
+            offer(interface);
+            let nics = networks.nics_of(&key(1));
+            assert_eq!(nics[0].zone == nics[1].zone, is_shared);
+        }
     });
 }
 

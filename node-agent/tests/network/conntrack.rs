@@ -3,8 +3,9 @@
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 
-use drover_node_agent::network::conntrack::copies::{self, Copies, Zoned};
+use drover_node_agent::network::conntrack::copies::{self, Copies};
 use drover_node_agent::network::conntrack::table;
+use drover_node_agent::network::plan::Nic;
 use drover_proto::v1::TrackedConnection;
 
 use crate::pair::agent;
@@ -125,13 +126,13 @@ fn a_copy_replaces_a_reversed_entry_and_carries_the_servers_data() {
 }
 
 /// The NICs of VMs in one network, with the addresses 10.1.0.1, 10.1.0.2 and none.
-async fn three_nics() -> [Zoned; 3] {
+async fn three_nics() -> [Nic; 3] {
     let (networks, mut nics) = (agent().await, Vec::new());
     for number in 1..=3 {
         let vm = desired(number, &["lan"], number < 3);
         nics.extend(networks.attach(&key(number), &vm, false).await.unwrap());
     }
-    networks.with_zones(&nics).try_into().unwrap()
+    nics.try_into().unwrap()
 }
 
 /// A connection for five days between two addresses of 10.1.0.0/24.
@@ -153,7 +154,7 @@ fn sources_of(zone: u16) -> Vec<u8> {
 fn each_copy_removes_the_connections_that_have_ended_since_the_previous_one() {
     in_namespace(async || {
         let ([nic, ..], mut copies) = (three_nics().await, Copies::default());
-        table::merge(nic.0, &[between(9, 2)]).unwrap();
+        table::merge(nic.zone, &[between(9, 2)]).unwrap();
         for (clients, is_last, expected) in [
             ([5, 6], false, [5, 6, 9]),
             ([6, 7], false, [6, 7, 9]),
@@ -162,7 +163,7 @@ fn each_copy_removes_the_connections_that_have_ended_since_the_previous_one() {
         ] {
             let entries = clients.map(|client| between(client, 1));
             copies.replace(&nic, entries.into(), is_last).unwrap();
-            assert_eq!(sources_of(nic.0), expected);
+            assert_eq!(sources_of(nic.zone), expected);
         }
     });
 }
@@ -174,7 +175,7 @@ fn a_copy_that_may_be_of_another_vm_expires_after_hours() {
         for (nic, entry) in [(&assigned, between(5, 1)), (&unknown, between(6, 7))] {
             Copies::default().replace(nic, vec![entry], true).unwrap();
         }
-        let timeouts: Vec<_> = entries_of(assigned.0)
+        let timeouts: Vec<_> = entries_of(assigned.zone)
             .iter()
             .map(|entry| entry.timeout_s)
             .collect();
@@ -186,7 +187,7 @@ fn a_copy_that_may_be_of_another_vm_expires_after_hours() {
 fn the_connections_of_a_vm_are_deleted_unless_a_neighbour_has_them_too() {
     in_namespace(async || {
         let [nic, neighbour, _] = three_nics().await;
-        let zone = nic.0;
+        let zone = nic.zone;
         table::merge(
             zone,
             &[between(1, 9), between(2, 1), between(8, 1), between(9, 7)],

@@ -1,9 +1,11 @@
 //! The rules that need no connection tracking.
 
-use std::net::Ipv6Addr;
+use std::net::IpAddr;
 
 use drover_capabilities::Capability;
 use drover_proto::Code;
+use drover_proto::firewall::DECLARED;
+use drover_proto::v1::NetworkPeers;
 
 use super::pair::*;
 use super::support::*;
@@ -38,14 +40,7 @@ fn a_nic_uses_only_its_declared_addresses_macs_and_vlans() {
             ("fe80::1", true),
             ("fd00::3", false),
         ] {
-            assert_eq!(
-                pair.sends(packet(UDP, (source, 1), ("fd00::2", 2))),
-                allowed,
-                "{source}"
-            );
-            let mut advertisement = packet(58, ("fe80::1", 0), ("fd00::2", 136));
-            advertisement.target = source.parse::<Ipv6Addr>().unwrap().to_bits();
-            assert_eq!(pair.sends(advertisement), allowed, "{source}");
+            assert_eq!(may_claim(&mut pair, source), [allowed; 2], "{source}");
         }
         for (vlan, allowed) in [(0, false), (10, true), (11, false), (35, true), (36, false)] {
             let tagged = packet(UDP, (VM, 1), (PEER, 2)).tagged(vlan);
@@ -60,6 +55,65 @@ fn a_nic_uses_only_its_declared_addresses_macs_and_vlans() {
                 .send_from(source, EVERYBODY, ARP, &arp(1, source, [10, 1, 0, 50]));
             assert_eq!(arrived(&mut pair.vm, &mut pair.peer), frames);
         }
+    });
+}
+
+/// Whether the VM can send from the address, and whether it can tell its neighbours that it has it.
+fn may_claim(pair: &mut Pair, source: &str) -> [bool; 2] {
+    match source.parse().unwrap() {
+        IpAddr::V4(address) => {
+            pair.vm
+                .send(EVERYBODY, ARP, &arp(1, pair.vm.mac, address.octets()));
+            let announces = arrived(&mut pair.vm, &mut pair.peer) > 0;
+            [pair.sends(packet(UDP, (source, 1), (PEER, 2))), announces]
+        }
+        IpAddr::V6(address) => {
+            let mut advertisement = packet(58, ("fe80::1", 0), ("fd00::2", 136));
+            advertisement.target = address.to_bits();
+            [packet(UDP, (source, 1), ("fd00::2", 2)), advertisement].map(|packet| pair.sends(packet))
+        }
+    }
+}
+
+#[test]
+fn a_nic_cannot_use_an_address_that_only_others_have_declared() {
+    in_namespace(async || {
+        let networks = agent().await;
+        let mut pair = Pair::new(&networks, 1, "lan").await;
+        let declared = |network: &str, addresses: &str| NetworkPeers {
+            network: network.into(),
+            selector: DECLARED.into(),
+            addresses: addresses.split(' ').map(String::from).collect(),
+            ..NetworkPeers::default()
+        };
+        networks.set_peers(&[
+            declared("lan", "0.0.0.0 10.1.0.7 10.1.0.8 fd00::7 fd00::8 fe80::7"),
+            declared("dmz", "10.1.0.9 fd00::9"),
+        ]);
+        for (own, allowed, refused) in [
+            (
+                "",
+                "10.1.0.9 fd00::9 fe80::9",
+                "10.1.0.7 10.1.0.8 fd00::7 fd00::8 fe80::7",
+            ),
+            (
+                "10.1.0.7 fd00::7",
+                "10.1.0.7 10.1.0.9 fd00::7",
+                "10.1.0.8 fd00::8 fe80::7",
+            ),
+            ("0.0.0.0/0 fd00::/64", "10.1.0.8 fd00::8", "fe80::7"),
+        ] {
+            let nic = &mut pair.desired.spec.as_mut().unwrap().nics[0];
+            (nic.ip, nic.addresses) = (String::new(), own.split_whitespace().map(String::from).collect());
+            pair.update(&networks).await;
+            for (sources, passes) in [(allowed, true), (refused, false)] {
+                for source in sources.split(' ') {
+                    assert_eq!(may_claim(&mut pair, source), [passes; 2], "{source} with {own:?}");
+                }
+            }
+        }
+        // The peer may spoof.
+        assert!(pair.receives(packet(UDP, ("10.1.0.8", 1), (VM, 2))));
     });
 }
 

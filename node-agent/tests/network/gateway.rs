@@ -13,11 +13,11 @@ use std::time::{Duration, Instant};
 use drover_capabilities::{Capability, require};
 use drover_node_agent::network::{Networks, gateway, tap};
 use drover_proto::Code;
-use drover_proto::v1::{ConnectPortRequest, Network, NetworkPeers, PortForward};
+use drover_proto::v1::{ConnectPortRequest, Network, NetworkKind, NetworkPeers, PortForward};
 use serde_json::json;
 
 use super::nat::{nat, relay};
-use super::pair::inbound;
+use super::pair::{add_stored, inbound};
 use super::support::*;
 
 /// How long a packet that must not arrive is awaited.
@@ -181,6 +181,21 @@ fn a_forward_serves_the_outside_the_host_and_guests_until_it_is_removed() {
 
 #[test]
 fn a_policy_applies_to_the_forwards_of_its_vm_and_breaks_no_others() {
+    check_policies_and_forwards();
+}
+
+/// Docker and Kubernetes show bridged packets to the rules for IP.
+#[test]
+fn a_policy_applies_to_forwards_beside_br_netfilter() {
+    if std::env::var_os("DROVER_EMULATED_HOST").is_some() {
+        tool("insmod", "/modules/br_netfilter.ko");
+    }
+    if require(&[Capability::BridgeNetfilter]) {
+        check_policies_and_forwards();
+    }
+}
+
+fn check_policies_and_forwards() {
     if !require(&[Capability::BridgeConntrack]) {
         return;
     }
@@ -338,13 +353,55 @@ fn isolation_holds_while_the_rules_are_flushed() {
 }
 
 #[test]
-fn a_guest_at_its_limit_of_connections_leaves_room_for_others() {
+fn a_bridged_gateway_without_local_nics_shields_its_host_also_during_a_flush() {
     in_namespace(async || {
-        let site = Site::new(Network {
+        // Otherwise the kernel itself may drop what arrives on a bridge without an address.
+        for devices in ["all", "default"] {
+            std::fs::write(format!("/proc/sys/net/ipv4/conf/{devices}/rp_filter"), "0").unwrap();
+        }
+        let guest = Namespace::new();
+        ip(&format!(
+            "link add eth1 up type veth peer name eth0 netns {}",
+            guest.pid()
+        ));
+        within(&guest, || {
+            ip("addr add 10.70.0.5/24 dev eth0");
+            ip("link set eth0 up");
+        });
+        let networks = Networks::new(&config(
+            "host1",
+            &json!({"bridges": {"nat0": {"uplink": "eth1"}}}),
+        ))
+        .await;
+        networks.set_gateways(&[Network {
+            kind: NetworkKind::Bridge.into(),
             isolate: true,
             ..nat()
-        })
-        .await;
+        }]);
+        // The agent switches forwarding on when all devices and rules are ready.
+        let forwarding = "/proc/sys/net/ipv4/ip_forward";
+        std::fs::write(forwarding, "0").unwrap();
+        settled(&networks, || std::fs::read(forwarding).unwrap() == b"1\n").await;
+        let _server = listen(&guest, "10.70.0.5:22");
+        dial("10.70.0.5:22");
+
+        let (client, server) = (
+            udp_socket(&guest, "10.70.0.5:0"),
+            UdpSocket::bind("0.0.0.0:7").unwrap(),
+        );
+        client.set_broadcast(true).unwrap();
+        client.send_to(b"x", "255.255.255.255:7").unwrap();
+        assert!(receives_nothing(&server), "through the bridge");
+        tool("nft", "flush ruleset");
+        client.send_to(b"x", "10.70.0.1:7").unwrap();
+        assert!(receives_nothing(&server), "through the gateway");
+    });
+}
+
+#[test]
+fn a_guest_at_its_limit_of_connections_leaves_room_for_others() {
+    in_namespace(async || {
+        let site = Site::new(nat()).await;
         let server = udp_socket(&site.outside, "203.0.113.1:80");
         // The same rules with a limit that is quickly reached.
         let table = format!("table ip drover_{}_nat_limits", site.networks.names.prefix());
@@ -499,7 +556,10 @@ async fn problems(site: &Site) -> String {
 fn a_floating_address_that_the_host_cannot_hold_is_reported() {
     in_namespace(async || {
         let site = Site::new(nat()).await;
+        ip("link add odd* up type bridge");
+        ip("addr add 10.0.2.1/24 dev odd*");
         for (address, problem) in [
+            ("10.0.2.50", "nat0: nftables cannot match the device odd*"),
             (
                 "10.0.1.50",
                 "nat0: floating address \"10.0.1.50\" is in no subnet",
@@ -523,6 +583,25 @@ fn a_floating_address_that_the_host_cannot_hold_is_reported() {
 
 fn holds_floating() -> bool {
     ip("-4 address").contains(FLOATING)
+}
+
+/// Runs an agent on the machine outside, which takes the network's floating address and releases it again.
+fn succeed(outside: &Namespace, network: Network) -> std::thread::JoinHandle<()> {
+    let outside = outside.pid();
+    std::thread::spawn(move || {
+        enter(outside);
+        ip("route del 10.70.0.0/24");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        runtime.unwrap().block_on(async {
+            let networks =
+                Networks::new(&config("host2", &json!({"vxlan": {"address": "10.0.0.100"}}))).await;
+            networks.renew_lease(2 * PATIENCE);
+            networks.set_gateways(&[network]);
+            settled(&networks, holds_floating).await;
+            networks.set_gateways(&[]);
+            settled(&networks, || !holds_floating()).await;
+        });
+    })
 }
 
 /// Waits for the task of the floating address, which needs no pass.
@@ -562,21 +641,7 @@ fn a_floating_address_outlives_the_lease_until_another_host_claims_it() {
             .await;
         }
 
-        let outside = site.outside.pid();
-        let successor = std::thread::spawn(move || {
-            enter(outside);
-            ip("route del 10.70.0.0/24");
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.unwrap().block_on(async {
-                let networks =
-                    Networks::new(&config("host2", &json!({"vxlan": {"address": "10.0.0.100"}}))).await;
-                networks.renew_lease(2 * PATIENCE);
-                networks.set_gateways(&[network]);
-                settled(&networks, holds_floating).await;
-                networks.set_gateways(&[]);
-                settled(&networks, || !holds_floating()).await;
-            });
-        });
+        let successor = succeed(&site.outside, network);
         until("the successor takes and releases it", || {
             assert!(
                 !(within(&site.outside, holds_floating) && holds_floating()),
@@ -587,6 +652,59 @@ fn a_floating_address_outlives_the_lease_until_another_host_claims_it() {
         .await;
         successor.join().unwrap();
         assert!(!holds_floating());
+    });
+}
+
+#[test]
+fn a_floating_address_outlives_the_agent_until_another_host_claims_it() {
+    in_namespace(async || {
+        let network = Network {
+            floating_address: FLOATING.into(),
+            ..forwarding(false, "10.70.0.5")
+        };
+        let site = Site::new(network.clone()).await;
+        let has_stand_in = || tool("nft", "list tables").contains("netdev");
+        assert!(!has_stand_in(), "the host does not hold the address yet");
+        site.networks.renew_lease(2 * PATIENCE);
+        until("the address is taken", holds_floating).await;
+        site.set(network.clone()).await;
+        let nics = [5, 6].map(|number| (number, site.networks.nics_of(&key(number)).remove(0)));
+        // An agent without a lease, after its first pass.
+        let restarted = async |gateways: &[Network]| {
+            let next = Networks::new(&config("host1", &json!({"vxlan": {"address": "10.0.0.1"}}))).await;
+            next.set_gateways(gateways);
+            for (number, nic) in &nics {
+                add_stored(&next, *number, nic);
+            }
+            next.attach(&key(9), &desired(9, &["wide"], false), false)
+                .await
+                .unwrap();
+            next
+        };
+        // Both expire when the agent has been away for half a minute.
+        let leave = |agent: Networks| {
+            tool(
+                "nft",
+                &format!("flush set netdev drover_{}_nat answering", agent.names.prefix()),
+            );
+            ip("address delete 10.0.0.50/32 dev eth0");
+        };
+        leave(site.networks);
+        let next = restarted(std::slice::from_ref(&network)).await;
+        assert!(holds_floating());
+        leave(next);
+        let server = listen(&site.guests[0], "10.70.0.5:443");
+        within(&site.outside, || ip("neighbour flush all"));
+        for from in [&site.outside, &site.guests[1]] {
+            let client = within(from, || dial("10.0.0.50:8443"));
+            assert!(carries(&server.accept().unwrap().0, &client, PATIENCE));
+        }
+
+        succeed(&site.outside, network.clone()).join().unwrap();
+        within(&site.outside, || ip("neighbour flush all"));
+        assert!(is_closed(&site.outside, "10.0.0.50:8443"));
+        restarted(&[network]).await;
+        assert!(!holds_floating() && !has_stand_in());
     });
 }
 

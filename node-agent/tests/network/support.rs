@@ -16,6 +16,7 @@ use drover_node_agent::vmm_id::VmmId;
 use drover_proto::v1::{Network, NetworkKind, VmDesired, VmNic, VmSpec};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::{SigSet, Signal};
 use serde_json::json;
 
 /// How long a test waits for what is to come.
@@ -39,6 +40,8 @@ pub fn in_namespace<T: Send + 'static>(test: impl AsyncFnOnce() -> T + Send + 's
         return None;
     }
     let thread = std::thread::spawn(|| {
+        // The end of a cancelled `nft` would interrupt the test's polls and reads. The calling thread gets the signal instead.
+        SigSet::from(Signal::SIGCHLD).thread_block().unwrap();
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         ip("link set lo up");
         let runtime = tokio::runtime::Builder::new_current_thread()

@@ -12,9 +12,6 @@ use crate::network::nic::Nic;
 /// Lifetime of a copy that may be another VM's entry, whose end this host would never see. TCP's keep-alive comes sooner.
 const UNCERTAIN_TIMEOUT_S: u32 = 3 * 3600;
 
-/// A NIC with its zone on this host.
-pub type Zoned = (u16, Nic);
-
 /// The copies of one migration.
 #[derive(Default)]
 pub struct Copies {
@@ -28,7 +25,7 @@ impl Copies {
     /// `is_last`: the guest has left the source, and later calls for the pre-copy do nothing.
     pub fn replace(
         &mut self,
-        (zone, nic): &Zoned,
+        nic: &Nic,
         mut entries: Vec<TrackedConnection>,
         is_last: bool,
     ) -> io::Result<usize> {
@@ -45,7 +42,7 @@ impl Copies {
             ended.remove(&tuple(entry));
         }
         if !ended.is_empty() {
-            table::delete(*zone, |entry| ended.contains(&tuple(entry)))?;
+            table::delete(nic.zone, |entry| ended.contains(&tuple(entry)))?;
         }
         for entry in entries.iter_mut().filter(|entry| !is_declared(nic, entry)) {
             entry.timeout_s = entry.timeout_s.min(UNCERTAIN_TIMEOUT_S);
@@ -54,16 +51,16 @@ impl Copies {
             entries = entries.into_iter().filter_map(provisional).collect();
         }
         *previous = entries;
-        table::merge(*zone, previous).map(|()| previous.len())
+        table::merge(nic.zone, previous).map(|()| previous.len())
     }
 }
 
 /// Deletes the entries of `nics`, except those that one of `others` may need.
-pub fn forget(nics: &[Zoned], others: &[Zoned]) -> io::Result<()> {
-    nics.iter().try_for_each(|(zone, nic)| {
-        let neighbours: Vec<_> = others.iter().filter(|(other, _)| other == zone).collect();
-        table::delete(*zone, |entry| {
-            may_belong_to(nic, entry) && !neighbours.iter().any(|(_, other)| may_belong_to(other, entry))
+pub fn forget(nics: &[Nic], others: &[Nic]) -> io::Result<()> {
+    nics.iter().try_for_each(|nic| {
+        let neighbours: Vec<_> = others.iter().filter(|other| other.zone == nic.zone).collect();
+        table::delete(nic.zone, |entry| {
+            may_belong_to(nic, entry) && !neighbours.iter().any(|other| may_belong_to(other, entry))
         })
     })
 }

@@ -33,6 +33,8 @@ pub(crate) struct Handover {
     pub(crate) vmm: VmmId,
     pub(crate) nics: Vec<Nic>,
     pub(crate) stage: Stage,
+    /// Whether the target's first pull has ended, with any result.
+    pub(crate) has_pulled: bool,
 }
 
 impl Handover {
@@ -42,6 +44,11 @@ impl Handover {
             && self.stage != Stage::Aborted
             && self.vmm.vm == vm
             && self.migration.to == host
+    }
+
+    /// Whether the target has yet to pull anything.
+    pub(crate) fn awaits_first_pull(&self) -> bool {
+        self.stage == Stage::PreCopy && !self.has_pulled && !self.nics.is_empty()
     }
 
     /// Whether both hosts may have the same table, as in a development cluster.
@@ -75,6 +82,7 @@ pub(crate) fn update(handovers: &mut Handovers, vms: &[VmDesired], nics_of: impl
             vmm: vmm_of(vm),
             nics: Vec::new(),
             stage: Stage::PreCopy,
+            has_pulled: false,
         });
         handover.migration.clone_from(migration);
     }

@@ -1,26 +1,65 @@
 //! The connection tracking zone of each network. Zones are local to a host. Pure.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use drover_proto::v1::HostBridge;
 
 use crate::network::config::NetworksConfig;
 use crate::network::nic::Nic;
 
-/// The zone of the NIC's network. It is never 0, the host's own zone.
-///
-/// Networks on the same existing bridge are one segment, and so have one zone.
-pub(in crate::network) fn zone(config: &NetworksConfig, added: &[HostBridge], nic: &Nic) -> u16 {
-    // The cluster assigns consecutive VNIs, which never share a zone.
-    if let Some((vni, _)) = nic.vxlan {
-        return 0x8000 | vni as u16;
+/// The zones that are in use, by segment. Networks on the same existing bridge are one segment.
+pub(in crate::network) struct Zones<'a> {
+    config: &'a NetworksConfig,
+    added: &'a [HostBridge],
+    used: BTreeMap<String, u16>,
+}
+
+impl<'a> Zones<'a> {
+    /// The zones of these NICs.
+    pub fn new<'n>(
+        config: &'a NetworksConfig,
+        added: &'a [HostBridge],
+        nics: impl Iterator<Item = &'n Nic>,
+    ) -> Self {
+        let used = BTreeMap::new();
+        let mut zones = Self { config, added, used };
+        zones.used = nics.map(|nic| (zones.segment(nic), nic.zone)).collect();
+        zones
     }
-    let interface = match config.bridges.get(&nic.network) {
-        Some(configured) => configured.bridge.as_ref(),
-        None => (added.iter().find(|bridge| bridge.network == nic.network)).map(|bridge| &bridge.interface),
-    };
-    // No network has a slash in its name.
-    let name = interface.map_or_else(|| nic.network.clone(), |interface| format!("/{interface}"));
-    let [high, low, ..] = *blake3::hash(name.as_bytes()).as_bytes();
-    (u16::from_be_bytes([high, low]) >> 1).max(1)
+
+    /// Gives each NIC the zone of its segment, or else a free one. It is never 0, the host's own zone.
+    ///
+    /// A restarted agent must find the connections again. So a NIC keeps the zone that was stored with it, and a network to
+    /// which it has moved since gets the same zone each time, unless that is taken.
+    pub fn assign(&mut self, nics: &mut [Nic]) {
+        for nic in nics {
+            let segment = self.segment(nic);
+            nic.zone = self.used.get(&segment).copied().unwrap_or_else(|| {
+                let taken: BTreeSet<u16> = self.used.values().copied().chain([0]).collect();
+                let [high, low, ..] = *blake3::hash(segment.as_bytes()).as_bytes();
+                // The lower half is left to other programs, which count from 1.
+                let others =
+                    (0..=u16::MAX).map(|step| 0x8000 | u16::from_be_bytes([high, low]).wrapping_add(step));
+                let free = [nic.zone]
+                    .into_iter()
+                    .chain(others)
+                    .find(|zone| !taken.contains(zone));
+                free.unwrap_or(u16::MAX)
+            });
+            self.used.insert(segment, nic.zone);
+        }
+    }
+
+    fn segment(&self, nic: &Nic) -> String {
+        let interface = match self.config.bridges.get(&nic.network) {
+            _ if nic.vxlan.is_some() || nic.vlan.is_some() => None,
+            Some(configured) => configured.bridge.as_ref(),
+            None => (self.added.iter().find(|bridge| bridge.network == nic.network))
+                .map(|bridge| &bridge.interface),
+        };
+        // No network has a slash in its name.
+        interface.map_or_else(|| nic.network.clone(), |interface| format!("/{interface}"))
+    }
 }
 
 #[cfg(test)]
@@ -35,8 +74,29 @@ mod tests {
             network: "added".into(),
             interface: "br0".into(),
         }];
-        let [lan, others @ ..] = ["lan", "office", "added", "br0", "vlan7"]
-            .map(|network| zone(&config, &added, &Nic::placeholder(network, None, 1500)));
+        let mut nics =
+            ["lan", "office", "added", "br0", "vlan7"].map(|network| Nic::placeholder(network, None, 1500));
+        Zones::new(&config, &added, [].iter()).assign(&mut nics);
+        let [lan, others @ ..] = nics.map(|nic| nic.zone);
         assert_eq!(others.map(|zone| zone == lan), [true, true, false, false]);
+    }
+
+    /// Among a thousand names, about fifteen pairs prefer the same zone.
+    #[test]
+    fn many_networks_get_different_zones_and_keep_them_in_any_order() {
+        let config = NetworksConfig::default();
+        let nic = |number| Nic::placeholder(&format!("net{number}"), None, 1500);
+        let mut nics: Vec<Nic> = (0..1000).map(nic).collect();
+        let (first, second) = nics.split_at_mut(500);
+        Zones::new(&config, &[], [].iter()).assign(first);
+        Zones::new(&config, &[], first.iter()).assign(second);
+        assert_eq!(
+            nics.iter().map(|nic| nic.zone).collect::<BTreeSet<_>>().len(),
+            1000
+        );
+        nics.reverse();
+        let stored = nics.clone();
+        Zones::new(&config, &[], [].iter()).assign(&mut nics);
+        assert_eq!(nics, stored);
     }
 }

@@ -3,6 +3,7 @@
 //! A NIC whose new rules are refused keeps its previous ones, and the others are updated. Tables that another program has
 //! changed are written again at once. `docs/internals/firewall.md` explains the rules.
 
+mod claims;
 mod events;
 mod guard;
 mod port_maps;
@@ -80,6 +81,7 @@ impl Filter {
         let nic = Nic {
             tap: format!("{}0", self.names.tap_prefix()),
             policy: Some(Policy::default()),
+            zone: 1,
             ..Nic::placeholder("", None, 1500)
         };
         let bridge = Some(self.names.bridge(&nic));
@@ -88,7 +90,6 @@ impl Filter {
                 vmm: VmmId::start("sample", 1),
                 nic,
                 bridge,
-                zone: 1,
             }],
             ..Ruleset::default()
         };
@@ -105,6 +106,12 @@ impl Filter {
     pub async fn is_removed(&self) -> bool {
         let written = self.written.lock().await;
         written.time.is_some() && written.wanted.is_empty()
+    }
+
+    /// Whether the kernel has an earlier agent's rules of a later [`Ruleset::revision`].
+    pub async fn is_newer_than(&self, revision: u64) -> bool {
+        let has_written = self.written.lock().await.time.is_some();
+        !has_written && ruleset::revision_of(&self.list("bridge").await) > Some(revision)
     }
 
     /// Waits until a program may have changed the tables.
@@ -144,7 +151,12 @@ impl Filter {
         let unfiltered = written.ports.iter().filter(|port| port.nic.policy.is_none());
         let unfiltered: BTreeSet<&String> = unfiltered.map(|port| &port.nic.tap).collect();
         let is_new = |port: &&Port| port.nic.policy.is_some() && unfiltered.contains(&port.nic.tap);
-        wanted.ports.iter().filter(is_new).map(|port| port.zone).collect()
+        wanted
+            .ports
+            .iter()
+            .filter(is_new)
+            .map(|port| port.nic.zone)
+            .collect()
     }
 
     /// Writes the rules, unless they are in force.
@@ -159,7 +171,10 @@ impl Filter {
         } else {
             RETRY_INTERVAL
         };
-        if written.wanted == wanted && written.time.is_some_and(|time| time.elapsed() < interval) {
+        if written.time.is_some_and(|time| time.elapsed() < interval)
+            && written.wanted.has_rules_of(&wanted)
+            && self.write_revision(&mut written, &wanted).await.is_ok()
+        {
             return Ok(written.refused.clone());
         }
         (written.time, written.listing) = (None, None);
@@ -185,6 +200,20 @@ impl Filter {
             reports.count(&listing);
         }
         reports.all()
+    }
+
+    /// Changes only the table's revision, because replacing its rules can lose a packet.
+    async fn write_revision(&self, written: &mut Written, wanted: &Ruleset) -> io::Result<()> {
+        let (old, new) = (written.wanted.revision_chain(), wanted.revision_chain());
+        if old != new && !wanted.is_empty() {
+            let table = rules::table(&self.names);
+            rules::apply(&format!("rename chain bridge {table} {old} {new}\n"), false).await?;
+            if let Some(listing) = &mut written.listing {
+                *listing = listing.replace(&format!("chain {old} "), &format!("chain {new} "));
+            }
+        }
+        written.wanted.revision = wanted.revision;
+        Ok(())
     }
 
     /// Starts from the ports in force, and adds each change that the kernel accepts.

@@ -11,7 +11,7 @@ use drover_proto::firewall::{Cidr, Peer, Service};
 use super::port_maps::PortMaps;
 use crate::network::nic::{Names, Nic};
 use crate::network::policy::{Groups, Policy, Rule, Text};
-use crate::network::rules::{macs, set};
+use crate::network::rules::{check_device, macs, set};
 use crate::vmm::id::VmmId;
 
 /// The bit in the mark of a TCP connection whose opening the host has not seen. Its entry may have the wrong direction.
@@ -30,8 +30,6 @@ pub struct Port {
     pub nic: Nic,
     /// Absent: the NIC is connected to no bridge.
     pub bridge: Option<String>,
-    /// The connection tracking zone of its network.
-    pub zone: u16,
 }
 
 /// The names of a VMM's counters of dropped packets: inbound, outbound, and over the limit.
@@ -44,7 +42,7 @@ pub(super) fn policy_chain(nic: &Nic) -> String {
     format!("{}_{}", nic.tap, SENT.name)
 }
 
-fn name_of(kind: &str, content: &str) -> String {
+pub(super) fn name_of(kind: &str, content: &str) -> String {
     format!(
         "{kind}_{}",
         &blake3::hash(content.as_bytes()).to_hex().as_str()[..20]
@@ -88,7 +86,7 @@ pub(super) fn objects(names: &Names, ports: &[Port], groups: &Groups, limit: u32
         let Some(policy) = &port.nic.policy else { continue };
         table.add_policy(port, policy);
         taps.push(&port.nic.tap);
-        zones.insert(port.zone);
+        zones.insert(port.nic.zone);
     }
     if taps.is_empty() {
         return Ok(Objects::new());
@@ -98,8 +96,8 @@ pub(super) fn objects(names: &Names, ports: &[Port], groups: &Groups, limit: u32
     let spoofing = ports
         .iter()
         .filter(|port| port.nic.policy.is_some() && port.nic.allow_spoofing);
-    let spoofing: BTreeSet<u16> = spoofing.map(|port| port.zone).collect();
-    let is_tracked = |port: &&Port| port.nic.policy.is_some() || spoofing.contains(&port.zone);
+    let spoofing: BTreeSet<u16> = spoofing.map(|port| port.nic.zone).collect();
+    let is_tracked = |port: &&Port| port.nic.policy.is_some() || spoofing.contains(&port.nic.zone);
     let (mut limited, mut limits) = (Vec::new(), Vec::new());
     for port in ports.iter().filter(is_tracked) {
         let [.., counter] = counters(&port.vmm);
@@ -108,13 +106,7 @@ pub(super) fn objects(names: &Names, ports: &[Port], groups: &Groups, limit: u32
         limited.push(tap);
     }
     let zones = set(zones);
-    // A TAP's chain always ends with a verdict. But during a rewrite, the kernel empties the old rule's map while packets
-    // still use that rule.
-    let dispatch = |Side { name, device, .. }: Side| {
-        let jumps = set(taps.iter().map(|tap| format!("\"{tap}\" : jump {tap}_{name}")));
-        let filtered = set(taps.iter().map(|tap| format!("\"{tap}\"")));
-        format!("{device} vmap {jumps}\n{device} {filtered} drop")
-    };
+    let dispatch = |side: Side| dispatch(side.device, &taps, side.name);
     // Two base chains, so that an `accept` of the sender's policy does not skip the receiver's.
     let senders = format!("ct zone {zones} {}\n{}", mark_picked_up(), dispatch(SENT));
     table.add_chain("senders", hook("prerouting", -150) + &senders);
@@ -131,6 +123,14 @@ pub(super) fn objects(names: &Names, ports: &[Port], groups: &Groups, limit: u32
     Ok(table.objects)
 }
 
+/// The rules that send the frames of each TAP to its chain `TAP_SUFFIX`, which must end with a verdict.
+pub(super) fn dispatch(device: &str, taps: &[&String], suffix: &str) -> String {
+    let jumps = set(taps.iter().map(|tap| format!("\"{tap}\" : jump {tap}_{suffix}")));
+    // During a rewrite, the kernel empties the old rule's map while packets still use that rule.
+    let missed = set(taps.iter().map(|tap| format!("\"{tap}\"")));
+    format!("{device} vmap {jumps}\n{device} {missed} drop")
+}
+
 /// The first line of a base chain.
 pub(super) fn hook(name: &str, priority: i32) -> String {
     format!("type filter hook {name} priority {priority}; policy accept;\n")
@@ -141,7 +141,7 @@ fn mark_picked_up() -> String {
 }
 
 /// The blocks of each family that has any, with the family's keyword and type.
-fn by_family(blocks: Vec<Cidr>) -> impl Iterator<Item = (&'static str, &'static str, Vec<Cidr>)> {
+pub(super) fn by_family(blocks: Vec<Cidr>) -> impl Iterator<Item = (&'static str, &'static str, Vec<Cidr>)> {
     let (v4, v6): (Vec<Cidr>, Vec<Cidr>) = blocks.into_iter().partition(Cidr::is_ipv4);
     let both = [("ip", "ipv4_addr", v4), ("ip6", "ipv6_addr", v6)];
     both.into_iter().filter(|(_, _, blocks)| !blocks.is_empty())
@@ -210,7 +210,7 @@ impl<'a> Renderer<'a> {
         for port in ports {
             match (&port.bridge, &port.nic.policy) {
                 (Some(bridge), Some(_)) => {
-                    let (_, nics) = filtered.entry(bridge).or_insert((port.zone, Vec::new()));
+                    let (_, nics) = filtered.entry(bridge).or_insert((port.nic.zone, Vec::new()));
                     nics.push(&port.nic);
                 }
                 _ => unfiltered.extend(macs(&port.nic)),
@@ -218,11 +218,7 @@ impl<'a> Renderer<'a> {
         }
         let mut jumps = Vec::new();
         for (bridge, (zone, nics)) in filtered {
-            if bridge.contains(['"', '\\', '*']) {
-                let message =
-                    format!("nftables cannot match the bridge {bridge}: rename it without \", \\ and *");
-                return Err(io::Error::other(message));
-            }
+            check_device(bridge)?;
             let track = format!("ct zone set {zone} accept");
             let body = if nics.iter().any(|nic| nic.allow_spoofing) {
                 track
@@ -366,9 +362,7 @@ impl<'a> Renderer<'a> {
         let mut sets = GroupSets::new();
         for (ip, kind, members) in by_family(self.groups.members(network, selector)) {
             // A set without intervals is a hash table.
-            let has_blocks = members
-                .iter()
-                .any(|member| *member != Cidr::from(member.address()));
+            let has_blocks = !members.iter().all(Cidr::is_single);
             let flags = if has_blocks { "flags interval; " } else { "" };
             let body = format!("type {kind}; {flags}elements = {}", set(members));
             let name = name_of("group", &body);

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use super::guard;
 use super::render::{self, Port};
+use super::{claims, guard};
 use crate::network::nic::Names;
 use crate::network::policy::Groups;
 use crate::network::rules::{self, Tunnel};
 
+const REVISION: &str = "revision_";
+
 /// Everything that the rules depend on.
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, Default)]
 pub struct Ruleset {
     /// The NICs of all VMMs.
     pub ports: Vec<Port>,
@@ -24,16 +26,41 @@ pub struct Ruleset {
     pub gateways: BTreeSet<[u8; 6]>,
     /// Whether the host is the gateway of an isolated network, which needs the guard.
     pub isolates: bool,
+    /// See `Networks::revision`. The table has it in the name of an empty chain.
+    pub revision: u64,
 }
 
 impl Ruleset {
     /// Whether it needs no table.
     pub(super) fn is_empty(&self) -> bool {
-        self.ports.is_empty() && self.tunnels.is_empty()
+        self.ports.is_empty() && self.tunnels.is_empty() && self.gateways.is_empty()
     }
 
     pub(super) fn has_policies(&self) -> bool {
         self.ports.iter().any(|port| port.nic.policy.is_some())
+    }
+
+    /// Whether at most the revision differs.
+    pub(super) fn has_rules_of(&self, other: &Self) -> bool {
+        let Self {
+            ports,
+            groups,
+            isolated_ports,
+            tunnels,
+            gateways,
+            isolates,
+            revision: _,
+        } = other;
+        self.ports == *ports
+            && self.groups == *groups
+            && self.isolated_ports == *isolated_ports
+            && self.tunnels == *tunnels
+            && self.gateways == *gateways
+            && self.isolates == *isolates
+    }
+
+    pub(super) fn revision_chain(&self) -> String {
+        format!("{REVISION}{}", self.revision)
     }
 
     /// Replaces all rules. Of the objects in `listing`, the bridge table as `nft` lists it, those that are still needed keep
@@ -45,16 +72,21 @@ impl Ruleset {
         limit: u32,
         guarded: bool,
     ) -> io::Result<String> {
+        let mut script = rules::removal(names, "inet");
+        if self.is_empty() {
+            return Ok(script + &rules::removal(names, "bridge"));
+        }
         let table = format!("bridge {}", rules::table(names));
         let nics = self.ports.iter().map(|port| &port.nic);
         let mut tables = rules::tables(names, nics.clone(), &self.isolated_ports, &self.tunnels);
         if guarded {
             tables += &format!("table {table} {{\n{}}}\n", guard::marking_chains(names));
         }
-        if !self.is_empty() && !self.gateways.is_empty() {
+        if !self.gateways.is_empty() {
             tables += &format!("table {table} {{\n{}}}\n", self.gateways_chain());
         }
-        let mut script = rules::removal(names, "inet");
+        let (checks, revision) = (claims::chains(&self.ports, &self.groups), self.revision_chain());
+        tables += &format!("table {table} {{\n{checks}chain {revision} {{\n}}\n}}\n");
         if !self.has_policies() {
             return Ok(script + &rules::removal(names, "bridge") + &tables);
         }
@@ -89,6 +121,12 @@ impl Ruleset {
             render::hook("prerouting", -240)
         )
     }
+}
+
+/// The [`Ruleset::revision`] of a listed table.
+pub(super) fn revision_of(listing: &str) -> Option<u64> {
+    let mut names = declared(listing).into_iter().map(|(_, name)| name);
+    names.find_map(|name| name.strip_prefix(REVISION)?.parse().ok())
 }
 
 /// The kind and name of each object in a script or listing.

@@ -35,6 +35,11 @@ impl Address {
             && [0, host_bits].contains(&(other.to_bits() & host_bits))
     }
 
+    /// Whether it is the floating address `ip` on `device`.
+    pub fn floats_at(&self, device: u32, ip: Ipv4Addr) -> bool {
+        self.is_floating && self.device == device && self.ip == ip
+    }
+
     fn parse(message: &AddressMessage) -> Option<Self> {
         let ip = message.attributes.iter().find_map(|attribute| match attribute {
             AddressAttribute::Local(IpAddr::V4(ip)) if !ip.is_loopback() => Some(*ip),
@@ -81,9 +86,7 @@ impl Addresses {
 
     pub async fn holds(&self, device: u32, ip: Ipv4Addr) -> io::Result<bool> {
         let all = self.list().await?;
-        Ok(all
-            .iter()
-            .any(|own| own.is_floating && own.device == device && own.ip == ip))
+        Ok(all.iter().any(|own| own.floats_at(device, ip)))
     }
 
     /// Adds or renews a floating address. As a /32 it is never the source of the host's own connections.

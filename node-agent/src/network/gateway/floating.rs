@@ -8,6 +8,8 @@
 //! | --- | --- | --- |
 //! | lacks the address | takes it when nobody else answers for it | waits |
 //! | holds it | renews and announces it | renews it, until it hears a claim or another holder, or loses its carrier |
+//!
+//! The rules of `stand_in` take over while no agent runs.
 
 use std::io;
 use std::net::Ipv4Addr;
@@ -21,13 +23,14 @@ use super::addresses::{Address, Addresses};
 use super::arp::Arp;
 use crate::network::packet::{FRAME_MAX, PacketSocket};
 use crate::network::plan::{Link, Names};
+use crate::network::rules::check_device;
 
 /// How long answers to a probe are awaited.
 const ROUND: Duration = Duration::from_secs(1);
 /// Unanswered probes before the address is taken. One could be lost.
 const SILENT_ROUNDS: u32 = 2;
 /// The target MAC of a claim. Other machines ignore this field of a request.
-const CLAIM: [u8; 6] = *b"drover";
+pub const CLAIM: [u8; 6] = *b"drover";
 
 /// Until when the controllers count this host as up.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +53,9 @@ impl HostLease {
 pub struct Place {
     pub ip: Ipv4Addr,
     device: u32,
-    mac: [u8; 6],
+    /// The name of `device`, which rules can contain.
+    pub device_name: String,
+    pub mac: [u8; 6],
     has_carrier: bool,
     /// The host's other devices in the same LAN answer probes too.
     own_macs: Vec<[u8; 6]>,
@@ -82,13 +87,20 @@ impl Place {
             .filter(is_in_lan)
             .find_map(|link| Some((link, link.mac?)));
         let (link, mac) = found.ok_or_else(|| refuse("is in no subnet of this host"))?;
+        check_device(&link.name)?;
         Ok(Self {
             ip,
             device: link.index,
+            device_name: link.name.clone(),
             mac,
             has_carrier: link.has_carrier,
             own_macs: links.filter_map(|link| link.mac).collect(),
         })
+    }
+
+    /// Adds the address without a probe.
+    pub async fn take_back(&self) -> io::Result<()> {
+        Addresses::connect()?.hold(self.device, self.ip).await
     }
 
     async fn keep(&self, lease: &HostLease) -> io::Result<()> {
@@ -153,6 +165,17 @@ pub struct FloatingAddress {
 }
 
 impl FloatingAddress {
+    /// Whether it keeps an address, or waits for one.
+    pub fn is_set(&self) -> bool {
+        self.place.is_some()
+    }
+
+    /// The address, if it is among the host's.
+    pub fn held(&self, own: &[Address]) -> Option<&Place> {
+        let is_held = |place: &&Place| own.iter().any(|own| own.floats_at(place.device, place.ip));
+        self.place.as_ref().filter(is_held)
+    }
+
     /// Starts to keep this address, and releases another one.
     pub async fn set(&mut self, place: Option<Place>, lease: &HostLease) -> io::Result<()> {
         if self.place == place {

@@ -41,8 +41,6 @@ pub struct Options {
     pub reachable: Vec<Cidr>,
     pub forwards: Vec<Forward>,
     pub name_servers: Vec<IpAddr>,
-    /// Whether the connections of each guest are limited: in networks with any of the options.
-    pub is_limited: bool,
 }
 
 impl Options {
@@ -67,7 +65,6 @@ impl Options {
             reachable: Cidr::disjoint(network.reachable.iter().map(String::as_str).filter_map(parse)),
             forwards: network.forwards.iter().filter_map(forward).collect(),
             name_servers: servers.filter_map(|ip| ip.parse().ok()).take(DNS_MAX).collect(),
-            is_limited: network.isolate || network.resolves_names || !network.forwards.is_empty(),
         }
     }
 }

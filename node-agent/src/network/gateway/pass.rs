@@ -13,6 +13,7 @@ use super::floating::{FloatingAddress, HostLease, Place};
 use super::host_ports::HostPorts;
 use super::options::{self, Forward, Options};
 use super::scripts::{self, HAS_SOCKET, LIMIT_SAMPLE, Plan};
+use super::stand_in;
 use super::zone::Zone;
 use crate::network::conntrack::table;
 use crate::network::firewall::{Firewall, Traffic};
@@ -59,6 +60,14 @@ struct Services {
     floating: FloatingAddress,
 }
 
+/// The rules that not all kernels support.
+#[derive(Clone, Copy, Default)]
+struct Features {
+    sees_sockets: bool,
+    counts_connections: bool,
+    answers_arp: bool,
+}
+
 /// The state of the host's gateways between passes.
 #[derive(Default)]
 pub struct Gateways {
@@ -66,8 +75,8 @@ pub struct Gateways {
     services: BTreeMap<String, Services>,
     /// The options that did not work in the last pass, by device. Each begins with the name of its network.
     pub problems: BTreeMap<String, String>,
-    /// Whether the kernel supports [`HAS_SOCKET`], and counts connections. `None`: not needed yet.
-    features: Option<(bool, bool)>,
+    /// `None`: not needed yet.
+    features: Option<Features>,
     /// The UDP forwards of the last script, and of the last one that was applied.
     planned: BTreeSet<(Ipv4Addr, Forward)>,
     applied: Option<BTreeSet<(Ipv4Addr, Forward)>>,
@@ -133,21 +142,36 @@ impl Gateways {
             .copied()
             .filter(|(_, forward)| forward.udp)
             .collect();
-        Ok(self.script(desired, &plans).await)
+        self.script(desired, &plans).await
     }
 
-    async fn script(&mut self, desired: &DesiredGateways<'_>, plans: &[Plan<'_>]) -> String {
+    async fn script(&mut self, desired: &DesiredGateways<'_>, plans: &[Plan<'_>]) -> io::Result<String> {
         let names = desired.names;
-        if self.features.is_none() && plans.iter().any(|plan| plan.options.is_limited) {
-            self.features = Some((supports(("", HAS_SOCKET)).await, supports(LIMIT_SAMPLE).await));
+        if self.features.is_none() && !plans.is_empty() {
+            self.features = Some(Features {
+                sees_sockets: supports("ip", ("", HAS_SOCKET)).await,
+                counts_connections: supports("ip", LIMIT_SAMPLE).await,
+                answers_arp: supports("netdev", ("", stand_in::SAMPLE)).await,
+            });
         }
-        let (sees_sockets, counts) = self.features.unwrap_or_default();
-        [
-            scripts::script(names, desired.devices.iter()),
-            scripts::options(names, plans, sees_sockets),
-            scripts::limits(names, if counts { plans } else { &[] }, connections_max()),
-        ]
-        .concat()
+        let features = self.features.unwrap_or_default();
+        let limited = if features.counts_connections { plans } else { &[] };
+        let mut script = scripts::script(names, desired.devices.iter())
+            + &scripts::options(names, plans, features.sees_sockets)
+            + &scripts::limits(names, limited, connections_max());
+        if features.answers_arp {
+            let mut held = Vec::new();
+            let floating = self.services.values().map(|services| &services.floating);
+            if floating.clone().any(FloatingAddress::is_set) {
+                let own = Addresses::connect()?.list().await?;
+                held.extend(floating.filter_map(|address| address.held(&own)));
+            }
+            script += &stand_in::script(names, &held);
+        } else if self.applied.is_none() {
+            // An earlier agent may have left the table. A kernel without its family refuses even the removal.
+            let _ = rules::apply(&stand_in::script(names, &[]), false).await;
+        }
+        Ok(script)
     }
 
     /// Call this when the script is in force. The kernel translates only a flow's first packet, and a UDP flow can last
@@ -218,6 +242,12 @@ impl Services {
             return self.floating.set(None, desired.lease).await;
         }
         let place = Place::find(&network.floating_address, desired.names, desired.links, own);
+        if let Ok(place) = &place
+            && !self.floating.is_set()
+            && stand_in::has_kept(desired.names, place.ip).await
+        {
+            place.take_back().await?;
+        }
         self.floating
             .set(place.as_ref().ok().cloned(), desired.lease)
             .await?;
@@ -279,8 +309,8 @@ pub async fn firewall_problems(names: &Names, networks: &[Network]) -> Vec<Strin
 }
 
 /// Whether `nft` and the kernel accept a rule, with the declarations that it needs.
-async fn supports((declarations, rule): (&str, &str)) -> bool {
-    let script = format!("table ip drover_probe {{ {declarations} chain probe {{ {rule}; }}; }}\n");
+async fn supports(family: &str, (declarations, rule): (&str, &str)) -> bool {
+    let script = format!("table {family} drover_probe {{ {declarations} chain probe {{ {rule}; }}; }}\n");
     let checked = rules::apply(&script, true).await;
     checked
         .inspect_err(|error| tracing::warn!("gateways work without the rule {rule:?}: {error}"))

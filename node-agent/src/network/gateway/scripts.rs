@@ -32,8 +32,8 @@ pub const LIMIT_SAMPLE: (&str, &str) = (
     "add @lists { ip saddr . numgen random mod 2 ct count over 1 }",
 );
 
-/// How long queries go to the agent after it has written the rules, which it does at least every 15 s.
-const ANSWERING_S: u32 = 25;
+/// How long the agent counts as running after it has written the rules, which it does at least every 15 s.
+pub const ANSWERING_S: u32 = 25;
 
 /// The kernel walks a limit's whole list for each new connection, so a guest's limit is split into this many lists.
 const LIMIT_LISTS: u32 = 128;
@@ -157,7 +157,7 @@ pub fn options(names: &Names, plans: &[Plan<'_>], sees_sockets: bool) -> String 
 pub fn limits(names: &Names, plans: &[Plan<'_>], connections_max: u32) -> String {
     let mut script = Script::new(names, "nat_limits");
     script.command("add table", "");
-    if !plans.iter().any(|plan| plan.options.is_limited) {
+    if plans.is_empty() {
         script.command("delete table", "");
         return script.text;
     }
@@ -175,7 +175,7 @@ pub fn limits(names: &Names, plans: &[Plan<'_>], connections_max: u32) -> String
             &format!("{lists} {{ typeof {list}; size {LIMIT_LISTS_MAX}; flags dynamic; }}"),
         );
         script.hook(name, "filter", hook, 0);
-        for plan in plans.iter().filter(|plan| plan.options.is_limited) {
+        for plan in plans {
             // Every packet of an unanswered flow is `new`, and the kernel may count each of them.
             let new = format!(
                 "{by} \"{}\" ip {guest} {} ct state new ct status & confirmed == 0",

@@ -172,14 +172,16 @@ pub async fn supervise(
     let forget_connections = connections::forget_ended(&context, &vmm.id);
     context.networks.detach(&vmm.id);
     notify(VmmEvent::Exited(exit)).await;
-    forget_connections.await;
-    if is_abandoned {
-        tokio::select! {
-            _ = process => context.networks.detach(&vmm.id),
-            () = lifetime::kill_abandoned(&context, &vmm, &exists) => {}
+    let clean_up = async {
+        if is_abandoned {
+            tokio::select! {
+                _ = process => context.networks.detach(&vmm.id),
+                () = lifetime::kill_abandoned(&context, &vmm, &exists) => {}
+            }
         }
-    }
-    discard_copies(&context, &received).await;
+        discard_copies(&context, &received).await;
+    };
+    tokio::join!(forget_connections, clean_up);
 }
 
 /// Whether all controllers know the reports and the error code for hung VMMs.
@@ -545,6 +547,7 @@ async fn send(context: &Context, vmm: &VmmHandle, report: &Report) -> Result<(),
             abort(context, migration, reason, phase as i32).await
         }
         Report::Target { migration, addr } => {
+            connections::await_first_pull(context, &migration).await;
             let request = ReportMigrationRequest {
                 migration,
                 epoch: vmm.id.epoch,

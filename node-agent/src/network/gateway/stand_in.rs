@@ -1,0 +1,61 @@
+//! The rules that answer ARP for a floating address while the agent is away.
+//!
+//! A host without an agent stays the gateway as long as its witnesses hear it, but the kernel soon removes the address. Forwards
+//! need only that clients find the host's MAC. An address with a long lifetime would do that too, but a flush of the ruleset
+//! would then expose the host's own services, and nothing would give the address up to a successor.
+
+use std::net::Ipv4Addr;
+
+use super::floating::{CLAIM, Place};
+use super::scripts::ANSWERING_S;
+use crate::network::plan::Names;
+use crate::network::rules::{mac_text, nft};
+
+/// A chain like those of [`script`]. Not all kernels support it.
+pub const SAMPLE: &str = "type filter hook ingress device \"lo\" priority 0; fwd to \"lo\"";
+
+fn table(names: &Names) -> String {
+    format!("netdev drover_{}_nat", names.prefix())
+}
+
+/// Whether the rules of an earlier agent still stand in for the address.
+pub async fn has_kept(names: &Names, ip: Ipv4Addr) -> bool {
+    let exists = async |command: String| nft(&[command.as_str()], "").await.is_ok();
+    let table = table(names);
+    exists(format!("list chain {table} address_{}", ip.to_bits())).await
+        && !exists(format!("get element {table} claimed {{ {ip} }}")).await
+}
+
+/// Replaces the table. Its rules stop for good at a claim or at another holder. They answer no probe, because a successor without
+/// a lease would then give the address up.
+pub fn script(names: &Names, held: &[&Place]) -> String {
+    let table = table(names);
+    let mut script = format!("table {table}\ndelete table {table}\n");
+    for place in held {
+        let (ip, device) = (place.ip, &place.device_name);
+        let (number, mac, claim) = (ip.to_bits(), mac_text(place.mac), mac_text(CLAIM));
+        script += &format!(
+            "table {table} {{
+                set answering {{ type ipv4_addr; timeout {ANSWERING_S}s; }}
+                set claimed {{ type ipv4_addr; flags dynamic; }}
+                chain address_{number} {{
+                    type filter hook ingress device \"{device}\" priority 0;
+                    ether type != arp accept
+                    arp saddr ip {ip} arp saddr ip != @answering add @claimed {{ arp saddr ip }}
+                    arp daddr ip != {ip} accept
+                    arp daddr ip @answering accept
+                    arp saddr ip 0.0.0.0 arp daddr ether {claim} add @claimed {{ arp daddr ip }}
+                    arp saddr ip 0.0.0.0 accept
+                    arp daddr ip @claimed accept
+                    meta pkttype other accept
+                    arp operation request arp operation set reply \
+                        arp daddr ether set arp saddr ether arp daddr ip set arp saddr ip \
+                        arp saddr ether set {mac} arp saddr ip set {ip} \
+                        ether daddr set ether saddr ether saddr set {mac} fwd to \"{device}\"
+                }}
+            }}
+            add element {table} answering {{ {ip} }}\n"
+        );
+    }
+    script
+}
