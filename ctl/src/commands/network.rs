@@ -5,7 +5,8 @@ use drover_proto::{ApiError, Code, rpc, v1};
 use drover_views::requests::{NetworkChange, NewNetwork, NewerField};
 use drover_views::{NetworkKind, NetworkView};
 
-use super::{Session, network_forward, replacement};
+use super::network_forward::{self, changed};
+use super::{Session, replacement};
 use crate::client::RetryPolicy;
 use crate::failure::{CliError, Result};
 
@@ -157,7 +158,7 @@ pub async fn run(session: &Session, command: NetworkCommand) -> Result<()> {
         NetworkCommand::Forward(command) => network_forward::run(session, command).await,
         NetworkCommand::Delete { network: name } => {
             let request = v1::DeleteNetworkRequest { request_id, name };
-            let view = NetworkView::from(client.ask::<rpc::DeleteNetwork>(request).await?);
+            let view = changed(session, client.ask::<rpc::DeleteNetwork>(request).await?).await;
             session.out.done(&view, &format!("{} deleted", view.name))
         }
     }
@@ -234,7 +235,7 @@ async fn set(session: &Session, args: SetNetworkArgs) -> Result<()> {
     let request = change.request(network);
     let nat_option = request.nat_option();
     check_newer(session, nat_option).await?;
-    let view = NetworkView::from(session.client.ask::<rpc::SetNetwork>(request).await?);
+    let view = changed(session, session.client.ask::<rpc::SetNetwork>(request).await?).await;
     let mut sentence = format!("{} assigns {}", view.name, view.gives_out());
     if nat_option.is_some() {
         let floating = view.floating_address.as_deref().unwrap_or("none");

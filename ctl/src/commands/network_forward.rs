@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use super::Session;
 use crate::failure::Result;
-use crate::output::Tabular;
+use crate::output::{Output, Tabular};
 
 /// `ctl network forward …`
 #[derive(Debug, Subcommand)]
@@ -75,7 +75,11 @@ pub async fn run(session: &Session, command: ForwardCommand) -> Result<()> {
                 vm,
                 vm_port,
             };
-            let view = NetworkView::from(client.ask::<rpc::AddPortForward>(new.request(network)).await?);
+            let view = changed(
+                session,
+                client.ask::<rpc::AddPortForward>(new.request(network)).await?,
+            )
+            .await;
             let at = entrance(&view).unwrap_or("the gateway host");
             session.out.done(
                 &view,
@@ -92,7 +96,7 @@ pub async fn run(session: &Session, command: ForwardCommand) -> Result<()> {
                 udp: protocol == PortProtocol::Udp,
                 port,
             };
-            let view = NetworkView::from(client.ask::<rpc::RemovePortForward>(request).await?);
+            let view = changed(session, client.ask::<rpc::RemovePortForward>(request).await?).await;
             session.out.done(
                 &view,
                 &format!("{} no longer forwards {protocol}/{port}", view.name),
@@ -100,6 +104,18 @@ pub async fn run(session: &Session, command: ForwardCommand) -> Result<()> {
         }
         ForwardCommand::List { network } => list(session, network).await,
     }
+}
+
+/// The view of a network that a command has changed. Warns if its gateway does not learn of the change.
+pub(super) async fn changed(session: &Session, network: v1::Network) -> NetworkView {
+    let view = NetworkView::from(network);
+    if let Some(name) = &view.gateway_host
+        && let Ok(host) = session.client.host(name).await
+        && let Some(problem) = view.gateway_problem(&[host])
+    {
+        Output::warn(&problem);
+    }
+    view
 }
 
 async fn list(session: &Session, name: Option<String>) -> Result<()> {

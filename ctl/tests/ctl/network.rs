@@ -221,6 +221,37 @@ fn forwards_are_added_listed_and_removed_by_protocol_and_port() {
 }
 
 #[test]
+fn a_change_that_cannot_reach_the_gateway_has_a_warning() {
+    let fake = Fake::start();
+    fake.state().networks = vec![v1::Network {
+        gateway_host: "host2".into(),
+        ..network("nat0", &[])
+    }];
+    let warning = "the gateway host host2 is unreachable";
+    for is_unreachable in [false, true] {
+        fake.state().hosts = vec![v1::Host {
+            spec: Some(v1::HostSpec {
+                name: "host2".into(),
+                ..Default::default()
+            }),
+            unreachable: is_unreachable.then(Default::default),
+            ..Default::default()
+        }];
+        for line in ["add nat0 8443 web1:443", "remove nat0 8443"] {
+            let ended = fake.run(&format!("network forward {line}"));
+            assert_eq!(
+                (ended.code, ended.stderr.contains(warning)),
+                (Some(0), is_unreachable)
+            );
+        }
+        assert_eq!(
+            fake.run("network show nat0").stdout.contains(warning),
+            is_unreachable
+        );
+    }
+}
+
+#[test]
 fn a_change_of_a_nic_has_only_the_given_options() {
     let fake = Fake::start();
     assert_eq!(fake.run("vm create vm1 --image probe --nic lan").code, Some(0));

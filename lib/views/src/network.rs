@@ -132,9 +132,22 @@ impl NetworkView {
                 view.note(&spec.name, &spec.networking, &known);
                 view.note_nat(&spec.name, &spec.nat);
             }
+            view.problems.extend(view.gateway_problem(&hosts));
             view.note_forwards();
             view
         }
+    }
+
+    /// Why changes do not reach the gateway, if its host is among `hosts`.
+    pub fn gateway_problem(&self, hosts: &[v1::Host]) -> Option<String> {
+        let name = self.gateway_host.as_ref()?;
+        let mut unreachable = hosts
+            .iter()
+            .filter(|host| host.unreachable.is_some())
+            .flat_map(|host| &host.spec);
+        unreachable.any(|spec| spec.name == *name).then(|| {
+            format!("the gateway host {name} is unreachable, and keeps its former forwards, floating address and isolation; start its agent, or fence it")
+        })
     }
 
     /// Adds the forwards that lead nowhere.
