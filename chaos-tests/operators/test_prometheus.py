@@ -11,7 +11,7 @@ import pytest
 import requests
 import yaml
 
-from cluster import Cluster, issue
+from cluster import PROBE, Cluster, issue
 from machine import PATIENCE_S, PORTS, ROOT, daemon, run, skip, until
 
 FILES = ROOT / "deploy/prometheus"
@@ -55,6 +55,15 @@ def prometheus(programs: Path, cluster: Cluster) -> Iterator[str]:
         until("Prometheus", lambda: requests.get(f"{url}/-/ready", timeout=PATIENCE_S).ok)
         until("all controllers", partial(series, url, f"sum(up) == {2 * len(cluster.controllers)}"))
         yield url
+
+
+@pytest.fixture
+def vm(kvm: None, cluster: Cluster) -> str:
+    """A VM that writes to a disk, because there is no latency without requests."""
+    until("the pool", lambda: cluster.ctl("volume", "create", "data", "--size", "1M"))
+    writing = {"cmdline": f"{PROBE['cmdline']} disk=journal", "disks": [{"volume": "data"}]}
+    cluster.call("POST", "/vms", {"name": "web", "start": True, **PROBE, **writing})
+    return "web"
 
 
 def ask(prometheus: str, path: str, **parameters: str) -> Any:

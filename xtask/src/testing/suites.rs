@@ -429,7 +429,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "packages",
         tier: Tier::Rotating,
-        minutes: 2,
+        minutes: 5,
         paths: &[
             "deploy/",
             "ctl/src/setup/",
@@ -467,7 +467,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "operators",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 7,
         paths: &[
             "controller/web/",
             "controller/src/",
@@ -502,7 +502,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "qemu",
         tier: Tier::Rotating,
-        minutes: 2,
+        minutes: 6,
         paths: &["chaos-tests/bench/", "chaos-tests/probe/"],
         content: Content::Tests(&[
             Entry::new("drover-probe::qemu ", Load::Guest),
@@ -519,7 +519,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "demo",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 8,
         paths: &["ctl/src/dev/", "lib/emulated-host/", "xtask/src/demo"],
         content: Content::Jobs(checks::demo),
     },
@@ -606,7 +606,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "backup-stores",
         tier: Tier::Rotating,
-        minutes: 3,
+        minutes: 6,
         paths: &["node-agent/backup/", "lib/backup-protocol/", "lib/http/"],
         content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
     },
@@ -663,7 +663,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "firewall-kernel",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 9,
         paths: &["node-agent/src/network/", "proto/src/firewall"],
         content: Content::Emulated(&[
             "drover-node-agent::network conntrack::a_copy",
