@@ -53,7 +53,10 @@ const BENCHMARKS: [(&str, &[&str]); 13] = [
             "--tail-workload",
         ],
     ),
-    ("scale", &["--json", "--hosts", "--seconds", "--only"]),
+    (
+        "scale",
+        &["--json", "--hosts", "--policies", "--seconds", "--only"],
+    ),
     ("storage", &["--json", "--runs", "--only", "--qemu", "--binaries"]),
     ("vmm", &["--json", "--runs", "--only", "--baseline"]),
     (
@@ -125,6 +128,7 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
   --folder DIR     disk: a folder on the storage to measure, /var/tmp by default
   --increments N   backup: increments before the last restore, 100 by default
   --hosts N        scale: simulated hosts, 1000 by default
+  --policies N     scale: networks whose VMs get a firewall policy, all by default
   --seconds N      scale: length of the steady load, 600 by default; failover: length of every outage; disk: of a run, 2
   --runs N         the others: runs of each side a row, or hosts that die, 5 by default; firewall, firmware, storage: 3;
                    backup, limits: 1";

@@ -46,6 +46,9 @@ struct Options {
     /// Length of the steady load
     #[arg(long, value_name = "N", default_value_t = 600, value_parser = value_parser!(u32).range(1..=86_400))]
     seconds: u32,
+    /// Number of networks whose VMs get a firewall policy; by default all
+    #[arg(long, value_name = "N")]
+    policies: Option<usize>,
     /// Only these phases, after the cluster has been filled
     #[arg(long, value_name = "NAME,…", value_delimiter = ',', value_parser = phases::SELECTABLE)]
     only: Vec<String>,

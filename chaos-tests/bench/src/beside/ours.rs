@@ -187,6 +187,14 @@ impl Ours {
         Ok(())
     }
 
+    /// Skips the console's output so far, including what came with a migration.
+    pub fn skip_console(&mut self) -> Result<()> {
+        let first = self.call(async |vmm| vmm.read_console(ReadConsoleRequest::default()).await)?;
+        self.console.offset = first.next_offset;
+        while !self.console.read(0)?.is_empty() {}
+        Ok(())
+    }
+
     /// Makes one call over its control socket.
     pub fn call<T>(
         &mut self,

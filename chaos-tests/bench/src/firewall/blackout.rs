@@ -1,22 +1,19 @@
 //! The blackout of [migrations](mover) while 50,000 tracked connections are copied between two namespaces.
 //!
-//! The agent's code copies them, at the same two times as an agent: when the target starts, and when the guest has resumed. Their
+//! The agent's code copies them, at the same two times as an agent: before the pre-copy, and when the guest has resumed. Their
 //! transfer between two agents is left out.
 
-use std::sync::{Mutex, PoisonError};
-use std::thread;
-
 use anyhow::{Result, ensure};
-use drover_node_agent::network::conntrack::copies::{Copies, Zoned};
+use drover_node_agent::network::conntrack::copies::Copies;
 use drover_node_agent::network::conntrack::table;
+use drover_node_agent::network::plan::Nic;
 use drover_proto::v1::TrackedConnection;
 use serde_json::json;
 
 use super::Samples;
-use super::namespace::{Namespace, join};
+use super::namespace::Namespace;
 use crate::REPORTS_AFTER;
 use crate::beside::mover::{self, Mover};
-use crate::beside::ours::Ours;
 use crate::beside::{Bench, GuestSetup, await_reports, check_kvm};
 use crate::guest::GuestLog;
 use crate::ours::blackout_ms;
@@ -34,7 +31,7 @@ pub const ROWS: [Row; 2] = [
         memory_mib: 576,
         parameters: "own=512M hot=64M rate=max",
     },
-    // Its pre-copy is short, so the first copy can still run during the blackout.
+    // Its pre-copy is short, so the blackout follows the first copy closely.
     Row {
         name: "blackout-small",
         memory_mib: 64,
@@ -66,11 +63,12 @@ fn read(host: &Namespace) -> Result<Vec<TrackedConnection>> {
     host.run(|| Ok(table::read(ZONE, |_| true)?))
 }
 
-fn nic() -> Result<Zoned> {
+fn nic() -> Result<Nic> {
     let nic = json!({
         "tap": "tap0", "mac": [82, 84, 0, 0, 0, 1], "ip": "10.1.0.1", "network": "lan", "mtu": 1500, "allow_spoofing": false,
+        "zone": ZONE,
     });
-    Ok((ZONE, serde_json::from_value(nic)?))
+    Ok(serde_json::from_value(nic)?)
 }
 
 /// Migrates one VM again and again, in turns with connections and without.
@@ -91,23 +89,25 @@ pub fn measure(bench: &Bench<'_>, row: &Row) -> Result<Samples> {
     let (nic, connections) = (nic()?, (0..CONNECTIONS).map(connection).collect::<Vec<_>>());
     source.run(|| Ok(table::merge(ZONE, &connections)?))?;
     let mut vm = mover.boot()?;
-    await_reports(&mut vm, &mut GuestLog::default(), |reports| {
-        reports.len() >= REPORTS_AFTER
-    })?;
     let mut epoch = 0;
     Samples::collect(bench.arguments.runs * PAIRS_PER_RUN, |is_filtered| {
         epoch += 1;
+        // A guest writes slowly just after a migration, which would favour the side that has nothing to copy first.
+        vm.skip_console()?;
+        await_reports(&mut vm, &mut GuestLog::default(), |reports| {
+            reports.len() >= REPORTS_AFTER
+        })?;
         if !is_filtered {
             return Ok(blackout_ms(&mover.migrate(&mut vm, epoch, || Ok(()))?));
         }
-        let copies = Mutex::<Copies>::default();
-        let copy = |is_last| {
+        let mut copies = Copies::default();
+        let mut copy = |is_last| {
             let entries = read(&source)?;
-            let mut copies = copies.lock().unwrap_or_else(PoisonError::into_inner);
-            let copies = &mut *copies;
             target.run(|| Ok(copies.replace(&nic, entries, is_last)?))
         };
-        let blackout_ms = migrate_copying(&mover, &mut vm, epoch, &copy)?;
+        copy(false)?;
+        let blackout_ms = blackout_ms(&mover.migrate(&mut vm, epoch, || Ok(()))?);
+        copy(true)?;
         let copied = read(&target)?.len();
         ensure!(
             copied == CONNECTIONS as usize,
@@ -115,21 +115,5 @@ pub fn measure(bench: &Bench<'_>, row: &Row) -> Result<Samples> {
         );
         target.run(|| Ok(table::delete(ZONE, |_| true)?))?;
         Ok(blackout_ms)
-    })
-}
-
-/// Returns the blackout in milliseconds, after both copies have ended.
-fn migrate_copying(
-    mover: &Mover<'_>,
-    vm: &mut Ours,
-    epoch: u64,
-    copy: &(dyn Fn(bool) -> Result<usize> + Sync),
-) -> Result<f64> {
-    thread::scope(|scope| {
-        let first = scope.spawn(|| copy(false));
-        let receipt = mover.migrate(vm, epoch, || Ok(()))?;
-        copy(true)?;
-        join(first)?;
-        Ok(blackout_ms(&receipt))
     })
 }

@@ -61,10 +61,6 @@ impl Host {
     }
 }
 
-/// Between the starts of two hosts. If all connected to the witnesses at once, their handshakes could outlast the probes on
-/// two cores. It does not divide a second, so it also spreads the heartbeats over their period.
-const JOIN_INTERVAL: Duration = Duration::from_millis(31);
-
 /// The hosts that are alive.
 pub struct Hosts {
     live: Vec<(Arc<Host>, JoinHandle<()>)>,
@@ -125,7 +121,8 @@ impl Hosts {
                 peers: peers.clone(),
                 spec,
             });
-            let delay = JOIN_INTERVAL.mul_f64(number as f64);
+            // Spreads the heartbeats over their period.
+            let delay = Duration::from_secs_f64(number as f64 / count as f64);
             hosts.live.push((
                 host.clone(),
                 tokio::spawn(live(host, queue, delay, keepers.clone())),

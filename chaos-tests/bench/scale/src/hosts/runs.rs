@@ -38,6 +38,8 @@ pub struct Runs {
     pub sent_ns: u64,
     /// Durations of the hand-over commits, with their retries.
     pub commits: Vec<Duration>,
+    /// The longest time that a heartbeat has taken since this was last reset.
+    pub slowest_heartbeat: Duration,
     /// The error of the last call that failed.
     pub last_fault: Option<ApiError>,
 }
@@ -52,6 +54,7 @@ impl Runs {
             grants: Vec::new(),
             sent_ns: 0,
             commits: Vec::new(),
+            slowest_heartbeat: Duration::ZERO,
             last_fault: None,
         }
     }
@@ -111,6 +114,8 @@ impl Runs {
 
     pub(super) fn grant(&mut self, sent_ns: u64, answer: HeartbeatResponse) {
         self.expire();
+        let took = Duration::from_nanos(boottime_ns().saturating_sub(sent_ns));
+        self.slowest_heartbeat = self.slowest_heartbeat.max(took);
         // A source that is no longer granted has handed its guest over, which is not a freeze.
         for run in self.by_vm.values_mut().filter(|run| run.outgoing.is_some()) {
             run.deadline_ns = None;

@@ -79,8 +79,10 @@ pub async fn create(bench: &mut Bench) -> Result<()> {
         };
         users.call(request, Client::create_vm)
     };
-    create_all("networks", bench.vms.div_ceil(specs::VMS_PER_NETWORK), network).await?;
-    create_all("policies", bench.vms.div_ceil(specs::VMS_PER_NETWORK), firewall).await?;
+    let networks = bench.vms.div_ceil(specs::VMS_PER_NETWORK);
+    let policies = networks.min(bench.options.policies.unwrap_or(networks));
+    create_all("networks", networks, network).await?;
+    create_all("policies", policies, firewall).await?;
     create_all("volumes", bench.vms * specs::VOLUMES_PER_VM, volume).await?;
     bench
         .report

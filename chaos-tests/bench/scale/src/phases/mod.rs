@@ -191,13 +191,17 @@ impl Bench {
 
     fn report_hosts(&mut self, phase: &str) {
         let (mut running, mut freezes, mut fault) = (0, 0, None);
+        let mut slowest = Duration::ZERO;
         for mut runs in self.hosts.runs() {
             running += runs.running();
+            slowest = slowest.max(std::mem::take(&mut runs.slowest_heartbeat));
             freezes += runs.take_freezes();
             fault = runs.last_fault.take().or(fault);
         }
         self.report.set_of_phase(phase, "running", running);
         self.report.set_of_phase(phase, "freezes", freezes);
+        self.report
+            .set_of_phase(phase, "slowest_heartbeat_s", slowest.as_secs_f64());
         if let Some(fault) = fault {
             self.report
                 .set_of_phase(phase, "sample_host_error", fault.to_string());
