@@ -66,10 +66,10 @@ pub enum AgentError {
     },
     /// The data folder belongs to another host.
     #[error("data_dir: {0}")]
-    Owner(#[from] OwnerError),
+    Owner(OwnerError),
     /// The data folder cannot be used.
     #[error("data_dir: {0}")]
-    Store(#[from] StoreError),
+    Store(StoreError),
     /// The address is in use or does not belong to this machine.
     #[error("listen: {addr}")]
     Listen {
@@ -96,6 +96,19 @@ pub enum AgentError {
     /// The connections to the controllers cannot be prepared.
     #[error(transparent)]
     Controllers(#[from] ConnectError),
+}
+
+// `#[from]` would make these two errors sources, and the log would show their text twice.
+impl From<OwnerError> for AgentError {
+    fn from(error: OwnerError) -> Self {
+        Self::Owner(error)
+    }
+}
+
+impl From<StoreError> for AgentError {
+    fn from(error: StoreError) -> Self {
+        Self::Store(error)
+    }
 }
 
 impl From<MachineError> for AgentError {

@@ -23,6 +23,7 @@ mod memory_tests;
 mod migration_tests;
 mod nic_tests;
 mod snapshot_tests;
+mod start_tests;
 mod systemd_tests;
 mod transfer_tests;
 mod two_link_tests;
@@ -132,6 +133,9 @@ tests! {
     snapshot_tests::an_agent_that_dies_before_the_beginning_leaves_it_to_the_next,
     snapshot_tests::a_restored_run_that_ends_before_its_beginning_is_reported_and_nothing_was_written_over,
     snapshot_tests::what_a_restore_has_replaced_is_removed_when_the_controllers_order_it,
+    start_tests::an_agent_starts_when_its_folder_and_its_port_are_released,
+    start_tests::a_second_agent_for_a_folder_gives_up_and_says_why,
+    start_tests::a_port_of_another_program_is_reported_without_a_wait,
     systemd_tests::the_agent_notifies_the_watchdog_and_its_vmms_cannot,
     job_tests::each_job_is_reported_as_done_or_as_failed_with_its_reason,
     job_tests::a_job_is_reported_again_to_a_restored_cluster_with_the_same_desired_state,

@@ -2,9 +2,7 @@
 
 use drover_capabilities::{Capability, require};
 use drover_proto::v1::VmmState;
-use serde_json::json;
 use tokio::net::UnixDatagram;
-use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::PATIENCE;
@@ -16,24 +14,13 @@ pub async fn the_agent_notifies_the_watchdog_and_its_vmms_cannot() {
         return;
     }
     let world = World::new().await;
-    let (config, file) = (&world.config, world.dir.path().join("agent.json"));
-    let text = json!({
-        "cluster_id": config.cluster_id, "name": config.name, "data_dir": config.data_dir,
-        "listen": config.listen, "advertise": config.advertise, "migration_ip": config.migration_ip,
-        "controllers": config.controllers, "images_dir": config.images_dir, "vmm": config.vmm,
-        "tls": {"ca": config.tls.ca, "cert": config.tls.cert, "key": config.tls.key}, "sandbox": "off",
-    });
-    std::fs::write(&file, text.to_string()).unwrap();
     let socket = world.dir.path().join("notify");
     let systemd = UnixDatagram::bind(&socket).unwrap();
-    let _agent = Command::new(env!("CARGO_BIN_EXE_drover-agent"))
-        .arg("--config")
-        .arg(&file)
-        .env("DROVER_WITHOUT_KVM", "1")
+    let _agent = world
+        .agent_program()
         .env("NOTIFY_SOCKET", &socket)
         .env("WATCHDOG_USEC", "600000")
         .env_remove("WATCHDOG_PID")
-        .kill_on_drop(true)
         .spawn()
         .unwrap();
     world.fleet.say(started);

@@ -14,8 +14,10 @@ use drover_proto::v1::*;
 use hyper_util::rt::TokioIo;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde_json::json;
 use tempfile::TempDir;
 use tokio::net::UnixStream;
+use tokio::process::Command;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::PATIENCE;
@@ -121,6 +123,26 @@ impl World {
         tokio::time::timeout(PATIENCE, start)
             .await
             .expect("the agent before holds its folder")
+    }
+
+    /// The agent as a process of its own. It needs KVM, unless it was built with the feature `chaos`.
+    pub fn agent_program(&self) -> Command {
+        let (config, file) = (&self.config, self.dir.path().join("agent.json"));
+        let text = json!({
+            "cluster_id": config.cluster_id, "name": config.name, "data_dir": config.data_dir,
+            "listen": config.listen, "advertise": config.advertise, "migration_ip": config.migration_ip,
+            "controllers": config.controllers, "images_dir": config.images_dir, "vmm": config.vmm,
+            "tls": {"ca": config.tls.ca, "cert": config.tls.cert, "key": config.tls.key}, "sandbox": "off",
+            "witness_port": 0,
+        });
+        std::fs::write(&file, text.to_string()).unwrap();
+        let mut command = Command::new(env!("CARGO_BIN_EXE_drover-agent"));
+        command
+            .arg("--config")
+            .arg(&file)
+            .env_remove(drover_telemetry::FILTER);
+        command.env("DROVER_WITHOUT_KVM", "1").kill_on_drop(true);
+        command
     }
 
     pub fn folder(&self, name: &str) -> PathBuf {
