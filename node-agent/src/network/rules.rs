@@ -15,13 +15,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::unix::fs::FileExt;
 use std::process::Stdio;
 use std::time::Duration;
 
 use drover_proto::firewall::Cidr;
-use tokio::io::AsyncWriteExt;
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use tokio::process::Command;
 use tokio::time::timeout;
 
@@ -353,9 +355,12 @@ pub async fn apply(script: &str, check: bool) -> io::Result<()> {
 
 /// Runs `nft` with `script` as its input, and returns its output. Errors are those of [`apply`].
 pub(super) async fn nft(arguments: &[&str], script: &str) -> io::Result<String> {
-    let mut nft = Command::new("nft")
+    // A pipe would end early if the agent is killed, and `nft` would apply the statements that it has got by then.
+    let input = File::from(memfd_create("nft", MFdFlags::MFD_CLOEXEC)?);
+    input.write_all_at(script.as_bytes(), 0)?;
+    let nft = Command::new("nft")
         .args(arguments)
-        .stdin(Stdio::piped())
+        .stdin(input)
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true)
@@ -366,14 +371,7 @@ pub(super) async fn nft(arguments: &[&str], script: &str) -> io::Result<String> 
                 format!("the program nft (package nftables): {error}"),
             )
         })?;
-    let mut stdin = nft.stdin.take().ok_or(io::ErrorKind::BrokenPipe)?;
-    let run = async {
-        // If `nft` ends before it has read all, its own error says why.
-        let _ = stdin.write_all(script.as_bytes()).await;
-        drop(stdin);
-        nft.wait_with_output().await
-    };
-    let ended = timeout(NFT_TIMEOUT, run)
+    let ended = timeout(NFT_TIMEOUT, nft.wait_with_output())
         .await
         .map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "nft does not end"))??;
     if ended.status.success() {

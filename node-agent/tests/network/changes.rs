@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::pin::pin;
 
-use drover_node_agent::network::{NICS_FILE, Networks};
+use drover_node_agent::network::{NICS_FILE, Networks, rules};
 use drover_proto::v1::{HostBridge, HostDesired, NetworkPeers, VmDesired, VmRole};
 use futures_util::FutureExt;
 use nix::net::if_::if_nametoindex;
@@ -241,5 +241,18 @@ fn bridges_from_the_cluster_never_take_an_interface_with_an_address() {
             .await
             .unwrap_err();
         assert_eq!(master("used0"), None);
+    });
+}
+
+#[test]
+fn a_long_script_is_applied_whole_if_the_agent_stops_after_starting_nft() {
+    in_namespace(async || {
+        let padding = "# Longer than a pipe holds.\n".repeat(5000);
+        let script = format!("add table ip first\n{padding}add table ip second\n");
+        let mut applying = pin!(rules::apply(&script, false));
+        applying.as_mut().now_or_never().transpose().unwrap();
+        let tables = || tool("nft", "list tables");
+        until("nft has not got its script", || !tables().is_empty()).await;
+        assert_eq!(tables(), "table ip first\ntable ip second\n");
     });
 }

@@ -8,7 +8,7 @@
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use drover_capabilities::{Capability, require};
 use drover_node_agent::network::{Networks, gateway, tap};
@@ -602,15 +602,6 @@ fn succeed(outside: &Namespace, network: Network) -> std::thread::JoinHandle<()>
             settled(&networks, || !holds_floating()).await;
         });
     })
-}
-
-/// Waits for the task of the floating address, which needs no pass.
-async fn until(what: &str, done: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !done() {
-        assert!(Instant::now() < deadline, "{what}");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
 }
 
 #[test]

@@ -256,6 +256,15 @@ pub fn udp_to(source: [u8; 4], destination: Ipv4Addr, from: u16, to: u16) -> Vec
     packet
 }
 
+/// Waits for something that needs no pass.
+pub async fn until(what: &str, done: impl Fn() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !done() {
+        assert!(Instant::now() < deadline, "{what}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 /// Until it is so, while the agent keeps its networks.
 pub async fn settled(networks: &Networks, done: impl Fn() -> bool) {
     let wait = async {
