@@ -850,6 +850,20 @@ impl Cluster {
         self.root.path()
     }
 
+    /// A daemon that has ended by itself usually explains a failure, and its error would be far down in the logs.
+    fn show_ended_daemons(&mut self) {
+        for process in self.controllers.iter_mut().chain(&mut self.hosts) {
+            if let Some(how) = process.daemon.as_mut().and_then(Daemon::ended) {
+                let log = fs::read_to_string(process.dir.join("log")).unwrap_or_default();
+                let error = log
+                    .lines()
+                    .rfind(|line| line.contains("ERROR"))
+                    .unwrap_or_default();
+                eprintln!("{} has ended ({how}): {error}", process.dir.display());
+            }
+        }
+    }
+
     fn show_logs(&self) {
         let mut logs: Vec<PathBuf> = self
             .controllers
@@ -876,6 +890,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if std::thread::panicking() {
+            self.show_ended_daemons();
             self.show_logs();
         }
         if std::env::var_os("DROVER_KEEP").is_some() {
