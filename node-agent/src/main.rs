@@ -153,7 +153,8 @@ fn run(args: Args, watchdog: [Option<OsString>; 3]) -> anyhow::Result<()> {
         }
         Ok(())
     });
-    // Do not wait for tasks at a pause point or in hung storage.
-    runtime.shutdown_background();
+    // Do not wait for tasks at a pause point or in hung storage. A shutdown in the background would cancel the file
+    // operations of tasks that still run, which would log that as a failure of the disk.
+    std::mem::forget(runtime);
     outcome
 }

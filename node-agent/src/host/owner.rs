@@ -10,6 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use drover_proto::data_folder::VMS;
+use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
 /// The record's file.
@@ -72,6 +73,7 @@ pub fn claim(data_dir: &Path, owner: &Owner) -> Result<String, OwnerError> {
         path: path.clone(),
         source,
     };
+    let _lock = lock(data_dir).map_err(failed)?;
     let recorded: Option<Record> = match fs::read(&path) {
         Ok(record) => Some(serde_json::from_slice(&record).map_err(|error| failed(error.into()))?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
@@ -99,6 +101,11 @@ pub fn claim(data_dir: &Path, owner: &Owner) -> Result<String, OwnerError> {
     };
     write(data_dir, &path, &record).map_err(failed)?;
     Ok(record.installation)
+}
+
+/// Agents that start together in a new folder must not each write a record.
+fn lock(data_dir: &Path) -> io::Result<Flock<File>> {
+    Flock::lock(File::open(data_dir)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
 }
 
 /// Writes the record durably and atomically.
@@ -141,6 +148,21 @@ mod tests {
             cluster_id: "prod".to_owned(),
             host: host.to_owned(),
         }
+    }
+
+    #[test]
+    fn simultaneous_claims_of_a_new_folder_get_the_same_installation() {
+        let (dir, start) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(8));
+        let claim_together = || {
+            start.wait();
+            claim(dir.path(), &owner("host1")).unwrap()
+        };
+        let ids = std::thread::scope(|scope| {
+            let agents = [(); 8].map(|()| scope.spawn(claim_together));
+            agents.map(|agent| agent.join().unwrap())
+        });
+        let stored = claim(dir.path(), &owner("host1")).unwrap();
+        assert_eq!(ids, [stored.as_str(); 8]);
     }
 
     #[test]
