@@ -14,7 +14,7 @@ from typing import Any
 
 import requests
 
-from machine import PATIENCE_S, PORTS, TARGET, daemon, run, until
+from machine import CONTAINED, PATIENCE_S, PORTS, TARGET, daemon, require_pid_namespaces, run, until
 
 CTL = Path(os.environ.get("DROVER_CTL", TARGET / "chaos-bin/ctl")).absolute()
 USER = "ada"
@@ -172,6 +172,7 @@ def agent_config(cluster: Cluster, name: str, **settings: Any) -> Path:
 @contextmanager
 def hosts_without_kvm(cluster: Cluster, count: int = 3, **settings: Any) -> Iterator[None]:
     """Adds hosts with the probe and a pool to the cluster of `single_controller`. They run no guest."""
+    require_pid_namespaces()
     images, pools = cluster.folder / "images", create_pools(cluster, "default")
     images.mkdir()
     shutil.copy(TARGET / "guest/probe", images)
@@ -180,7 +181,7 @@ def hosts_without_kvm(cluster: Cluster, count: int = 3, **settings: Any) -> Iter
         for name in names:
             file = agent_config(cluster, name, images_dir=str(images), pools=pools, **settings)
             agent = ("env", "DROVER_WITHOUT_KVM=1", CTL.with_name("drover-agent"), "--config", file)
-            agents.enter_context(daemon(*agent))
+            agents.enter_context(daemon(*CONTAINED, *agent))
 
         def offering() -> list[str]:
             hosts = cluster.ctl("host", "list")

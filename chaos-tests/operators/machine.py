@@ -27,6 +27,8 @@ PATIENCE_S = 120
 PORTS = itertools.count(7000)
 # Before a command: the kernel ends it when the tests are killed.
 TIED = ("setpriv", "--pdeathsig", "KILL")
+# Before an agent: its VMMs and its keeper outlive it, but not its PID namespace.
+CONTAINED = ("unshare", "--pid", "--kill-child", "--mount-proc")
 
 # unshare(2), netdevice(7)
 CLONE_NEWUSER = 0x1000_0000
@@ -78,6 +80,14 @@ def run(*words: str | Path, stdin: str = "", cwd: Path | None = None, patience_s
     if ended.returncode:
         raise ChildProcessError(f"{' '.join(map(str, words))}: {ended.stdout}{ended.stderr}".strip())
     return ended.stdout
+
+
+def require_pid_namespaces() -> None:
+    """Skips the test where CONTAINED does not work."""
+    try:
+        run(*CONTAINED, "true")
+    except ChildProcessError as error:
+        skip("namespaces", str(error))
 
 
 @contextmanager

@@ -11,13 +11,11 @@ import pytest
 
 from browser import playwright, require_browser
 from cluster import CTL, PROBE, Cluster, agent_config, create_pools, single_controller
-from machine import PORTS, TARGET, daemon, run, skip, until
+from machine import CONTAINED, PORTS, TARGET, daemon, require_pid_namespaces, run, skip, until
 from proxies import nginx
 
 HOSTS = ("host1", "host2", "host3")
 BRIDGE = "first-vm"
-# VMMs outlive their agent, but not its PID namespace.
-CONTAINED = ("unshare", "--pid", "--kill-child", "--mount-proc")
 
 
 def require_host_tools() -> None:
@@ -26,10 +24,7 @@ def require_host_tools() -> None:
             skip(program, f"{program} is not installed")
     if not os.access("/dev/net/tun", os.R_OK | os.W_OK):
         skip("tun", "cannot open /dev/net/tun")
-    try:
-        run(*CONTAINED, "true")
-    except ChildProcessError as error:
-        skip("namespaces", str(error))
+    require_pid_namespaces()
 
 
 def disk_image(folder: Path) -> Path:

@@ -25,6 +25,8 @@ pub struct Server {
     child: Child,
     pub addr: SocketAddr,
     folder: TempDir,
+    /// Sockets that it creates outside of its folder.
+    sockets: Vec<String>,
 }
 
 impl Server {
@@ -33,10 +35,16 @@ impl Server {
         command
             .env_clear()
             .env("HOME", folder.path())
+            .env("TMPDIR", folder.path())
             .current_dir(folder.path());
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         let child = command.spawn().expect("the server starts");
-        let mut server = Self { child, addr, folder };
+        let mut server = Self {
+            child,
+            addr,
+            folder,
+            sockets: Vec::new(),
+        };
         server.wait_until(|| TcpStream::connect(addr).is_ok());
         server
     }
@@ -98,6 +106,9 @@ impl Server {
             "-filer.localSocket=filer.sock",
         ]);
         command.arg(format!("-s3.port={}", addr.port()));
+        // SeaweedFS has no option for these paths.
+        let socket = |service: &str, port: u16| format!("/tmp/seaweedfs-{service}-grpc-{port}.sock");
+        let mut sockets = vec![socket("s3", addr.port())];
         for option in [
             "master.port",
             "master.port.grpc",
@@ -107,9 +118,12 @@ impl Server {
             "filer.port.grpc",
             "s3.port.grpc",
         ] {
-            command.arg(format!("-{option}={}", reserved_addr().port()));
+            let port = reserved_addr().port();
+            command.arg(format!("-{option}={port}"));
+            sockets.extend(option.split_once('.').map(|(service, _)| socket(service, port)));
         }
         let mut server = Self::start(&mut command, addr, folder);
+        server.sockets = sockets;
         server.wait_until(|| create_bucket(addr, object_lock_days > 0));
         let mut store = access(&format!("s3:http://{addr}/vms/site"));
         store.store.get_or_insert_default().object_lock_days = object_lock_days;
@@ -121,6 +135,9 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+        for socket in &self.sockets {
+            let _ = fs::remove_file(socket);
+        }
     }
 }
 
