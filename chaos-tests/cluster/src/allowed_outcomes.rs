@@ -35,6 +35,13 @@ pub const UNDECIDED: [&str; 5] = [
     "controller.before_commit_propose",
 ];
 
+/// Points of [`UNDECIDED`] for which the commit does not wait: the migration can be done before a slow process gets there.
+pub const OVERTAKABLE: [&str; 3] = [
+    "source.after_state",
+    "source.ready_received",
+    "target.after_ready",
+];
+
 /// Points at which the target has all it needs but has not reported it yet.
 pub const COMPLETE: [&str; 3] = [
     "target.after_last_pages",

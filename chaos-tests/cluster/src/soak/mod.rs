@@ -28,7 +28,7 @@ use drover_probe::report::Second;
 use drover_proto::Code;
 use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase, VmState, VmmState};
 
-use crate::allowed_outcomes::{FaultTarget, UNDECIDED, VmOutcome};
+use crate::allowed_outcomes::{FaultTarget, OVERTAKABLE, UNDECIDED, VmOutcome};
 use crate::cluster::{HOSTS, host_name};
 use crate::points::{Stage, stage};
 use crate::soak::guest::OWN_PAGES;
@@ -172,6 +172,9 @@ impl Soak {
                 return Ok(());
             }
             let now = self.migration(migration)?;
+            if OVERTAKABLE.contains(&point) && now.phase() == MigrationPhase::Done {
+                return Ok(());
+            }
             // The source's agent learns of the commit together with the end, or later.
             let behind = stage(point) == Stage::Committed && now.phase() == MigrationPhase::Done;
             assert!(

@@ -1,16 +1,11 @@
 //! A person changes their mind, at each step.
 
+use drover_chaos_cluster::allowed_outcomes::OVERTAKABLE;
 use drover_chaos_cluster::points::{self, Stage, stage};
 use drover_proto::Code;
 
+use super::kills::run_to;
 use super::*;
-
-/// Points at which the others can have committed while the one who reached the point waits.
-const UNDECIDED: [&str; 3] = [
-    "source.after_state",
-    "source.ready_received",
-    "target.after_ready",
-];
 
 #[test]
 fn a_migration_can_be_cancelled_at_any_step_until_the_commit() {
@@ -19,14 +14,12 @@ fn a_migration_can_be_cancelled_at_any_step_until_the_commit() {
     for point in points::all() {
         eprintln!("cancel at {point}");
         let (source, epoch) = cluster.await_runs_exactly_once(VM);
-        cluster.hold(point);
-        let planned = migrate_on(&cluster, source);
-        cluster.await_reached(point);
+        let planned = run_to(&cluster, point, false, || migrate_on(&cluster, source));
         let answer = cluster.client.cancel(&planned.id);
         cluster.release(point);
         let ended = cluster.client.await_end(&planned.id);
         let cancelled = ended.phase() == MigrationPhase::Aborted;
-        if !UNDECIDED.contains(&point) {
+        if !OVERTAKABLE.contains(&point) {
             assert_eq!(
                 cancelled,
                 stage(point) != Stage::Committed,

@@ -2,7 +2,7 @@
 //!
 //! Killed daemons are started again, as systemd would do it; VMMs are not.
 
-use drover_chaos_cluster::allowed_outcomes::{FaultTarget, VmOutcome, after_kill, exists_at};
+use drover_chaos_cluster::allowed_outcomes::{FaultTarget, OVERTAKABLE, VmOutcome, after_kill, exists_at};
 use drover_chaos_cluster::points::{self, Stage, stage};
 use drover_proto::v1::VmState;
 
@@ -39,19 +39,14 @@ impl KillTest {
         eprintln!("kill {process:?} at {point}");
         let (source, epoch) = self.cluster.await_runs_exactly_once(VM);
         let target = if self.upgrades { source } else { next(source) };
-        self.cluster.hold(point);
         // The others can complete the hand-over while one process is held. The source would then end by itself.
         let keeps_source =
             process == FaultTarget::SourceVmm && is_hand_over(point) && point != BEFORE_OUTCOME;
-        if keeps_source {
-            self.cluster.hold(BEFORE_OUTCOME);
-        }
-        let planned = if self.upgrades {
-            self.cluster.client.upgrade(VM).expect("the upgrade is planned")
-        } else {
-            migrate_on(&self.cluster, source)
+        let start = || match self.upgrades {
+            true => self.cluster.client.upgrade(VM).expect("the upgrade is planned"),
+            false => migrate_on(&self.cluster, source),
         };
-        self.cluster.await_reached(point);
+        let planned = run_to(&self.cluster, point, keeps_source, start);
         self.kill((source, epoch), target, point);
         if keeps_source {
             self.cluster.release(BEFORE_OUTCOME);
@@ -183,6 +178,27 @@ fn kill_at_points_of(upgrades: bool, process: FaultTarget, wanted: impl Fn(&str)
         }
     }
     assert_sound_at_the_end(&test.cluster, &mut test.console);
+}
+
+/// Starts a migration, and returns it when a process waits at `point`. The source does not end before that, and with
+/// `keeps_source` not before [`BEFORE_OUTCOME`] is released.
+pub fn run_to(
+    cluster: &Cluster,
+    point: &str,
+    keeps_source: bool,
+    start: impl FnOnce() -> Migration,
+) -> Migration {
+    let holds_outcome = keeps_source || OVERTAKABLE.contains(&point);
+    cluster.hold(point);
+    if holds_outcome {
+        cluster.hold(BEFORE_OUTCOME);
+    }
+    let planned = start();
+    cluster.await_reached(point);
+    if holds_outcome && !keeps_source {
+        cluster.release(BEFORE_OUTCOME);
+    }
+    planned
 }
 
 #[test]
