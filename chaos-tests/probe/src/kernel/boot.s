@@ -138,12 +138,15 @@ timer_entry:
     pushq %rax
     pushq %rcx
     pushq %rdx
+    movq %rsp, %rcx
+    andq $-CPU_AREA, %rcx
+    // The previous tick is read before the counter. QEMU's emulation of AMD-V can deliver an interrupt a second time
+    // inside its handler, and that later tick would look like time going back.
+    pushq 8(%rcx)
     rdtsc
     shlq $32, %rdx
     orq %rdx, %rax
-    movq %rsp, %rcx
-    andq $-CPU_AREA, %rcx
-    movq 8(%rcx), %rdx      // the tick before
+    popq %rdx
     movq %rax, 8(%rcx)
     subq %rdx, %rax
     jb 3f
