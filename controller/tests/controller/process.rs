@@ -1,5 +1,6 @@
 //! The program itself: three processes that are killed, started again, and told to stop.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -29,6 +30,7 @@ const READS: usize = 200;
 struct Process {
     child: Child,
     says: Receiver<String>,
+    has_started: Cell<bool>,
 }
 
 impl Process {
@@ -55,12 +57,32 @@ impl Process {
         let (sender, says) = channel();
         let lines = BufReader::new(child.stderr.take().unwrap()).lines();
         thread::spawn(move || lines.map_while(Result::ok).all(|line| sender.send(line).is_ok()));
-        Self { child, says }
+        Self {
+            child,
+            says,
+            has_started: Cell::new(false),
+        }
     }
 
     /// Whether it has said, since the last time, that it leads.
     fn leads(&self) -> bool {
-        self.says.try_iter().any(|line| says_leading(&line))
+        self.says.try_iter().any(|line| {
+            self.note(&line);
+            says_leading(&line)
+        })
+    }
+
+    /// Waits until it handles signals.
+    fn await_start(&self) {
+        while !self.has_started.get() {
+            self.note(&self.says.recv_timeout(PATIENCE).unwrap());
+        }
+    }
+
+    fn note(&self, line: &str) {
+        if line.contains("controller started") {
+            self.has_started.set(true);
+        }
     }
 
     fn end(mut self) -> (ExitStatus, String) {
@@ -126,6 +148,7 @@ async fn three_processes_survive_kill_9_of_their_leader_and_end_on_sigterm() {
     next_leader(&processes);
     assert!(!leaders.is_empty());
     for process in processes.into_iter().flatten() {
+        process.await_start();
         process.signal(Signal::SIGTERM);
         let (status, said) = process.end();
         assert!(status.success(), "{status}: {said}");
