@@ -26,6 +26,7 @@ usage: cargo xtask <command>
     --linux            the guest is the distribution's Linux kernel, with a disk
     --emulate          emulates the hosts even where /dev/kvm can be used
   test                 formatting, unit and component tests, and the core of the cluster tests
+  test --due           the suites that failed or have waited longest, for --minutes N; `test --status` has their last results
   test --all           all tests; `test --help` has the other selections
   sim                  real controllers and agents under simulated faults, 1,000 seeds; `sim --help` has the options
   chaos                random kill points during migrations, a thousand of them; `chaos --help` has the options

@@ -6,6 +6,7 @@ use std::time::Duration;
 use drover_capabilities::Capability;
 
 use super::process::Slot;
+use super::schedule::Booking;
 use super::summary::TestResult;
 use crate::Outcome;
 
@@ -14,13 +15,15 @@ use crate::Outcome;
 pub enum Load {
     /// A compiler or linter. It runs at the lowest priority, also beside [`Load::Alone`].
     Background,
+    /// A [`Load::Cluster`] whose recorded times show that it mostly waits.
+    Waiting,
     /// A unit or component test.
     Light,
-    /// A cluster or VMM with guests. It mostly waits.
+    /// A cluster or VMM with guests.
     Cluster,
     /// A guest or browser that keeps a processor busy.
     Guest,
-    /// An emulated host. It is pinned to a processor that no other emulated host uses.
+    /// An emulated host. It pins itself to a processor that no other emulated host uses.
     Processor,
     /// A test that needs all processors.
     Alone,
@@ -69,6 +72,14 @@ impl<'a> Job<'a> {
             let output = prepare().and_then(|command| slot.run(&command, timeout)?.success());
             output.map(drop).into()
         })
+    }
+
+    pub fn booking(&self, duration: Duration) -> Booking {
+        Booking {
+            load: self.load,
+            lock: self.lock,
+            duration,
+        }
     }
 
     pub fn locking(mut self, lock: &'static str) -> Self {

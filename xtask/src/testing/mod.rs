@@ -1,55 +1,58 @@
 //! `cargo xtask test`: sets the machine up, builds once, and runs the selected suites.
 //!
 //! ```text
-//!   selection ──> suites ──> jobs ──> pool ──> summary
-//!                 (plan)              one process a test,   └─> record, for `--all` to resume
-//!                                     with a timeout
+//!   selection ──> suites ──> jobs ──> schedule ──> pool ──> progress ──> summary
+//!                   ↑ order    ↑ bookings                      │
+//!                   └──────────┴──── history <──── record <────┘
 //! ```
 //!
 //! All jobs run even if one fails, and the last line counts the tests. The runner is our own because compiling
 //! cargo-nextest takes longer than the default tier's tests, and because its jobs include emulated hosts and linters.
 
 mod binaries;
+mod booking;
 mod checks;
 mod emulated;
+mod family;
+mod history;
 mod job;
+mod machine;
 mod model;
 mod plan;
 mod pool;
 mod process;
+mod progress;
 mod python;
 mod record;
 mod released;
+mod schedule;
 mod seeded;
 mod selection;
 mod simulated;
+mod status;
 mod suites;
 mod summary;
 
-use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
-
-use drover_capabilities::Capability;
+use std::time::{Instant, UNIX_EPOCH};
 
 use self::binaries::Test;
 pub use self::emulated::print_missing;
+use self::history::{Histories, Run};
 use self::job::Job;
-use self::pool::Ended;
-use self::record::{Passed, Record};
+use self::progress::{Progress, Tally, clock};
+use self::record::Record;
+use self::schedule::Request;
 use self::selection::Selection;
 use self::suites::{Content, SUITES, Suite, Tier, UPGRADE, minutes};
 use self::summary::{TestResult, TestSummary};
 use crate::setup::{Need, prepare};
+use crate::tool::{ask, git};
 use crate::{Outcome, artifacts, web};
 
-/// CI starts no rotating suite that would end later. Its budget is 50 minutes; the rest is for wrong estimates.
-const CI_LIMIT: Duration = minutes(45);
 /// The id of the check that each run makes of the table of suites.
 const PLANNED: &str = "every test is in a suite";
-/// Lines of a failed job's log that are printed.
-const LOG_LINES_MAX: usize = 400;
 
 /// What has been built.
 pub struct Context {
@@ -58,7 +61,7 @@ pub struct Context {
     tests: Vec<Test>,
 }
 
-/// Runs the tests that `words` select, and prints the count as the last line. Returns whether they all ran and none failed.
+/// Runs the tests that `words` select, and prints the count as the last line. Returns whether none failed.
 pub fn run(words: &[&str]) -> Outcome<bool> {
     if words == ["--help"] {
         println!("{}", selection::USAGE);
@@ -67,36 +70,37 @@ pub fn run(words: &[&str]) -> Outcome<bool> {
     if words == ["--list"] {
         for suite in SUITES {
             let tier = format!("{:?}", suite.tier).to_lowercase();
-            println!("{:<18} {tier:<9} {:>2} min", suite.name, suite.minutes);
+            println!("{:<21} {tier:<9} {:>2} min", suite.name, suite.minutes);
         }
+        return Ok(true);
+    }
+    if words == ["--status"] {
+        status::print(&Record::of_user());
         return Ok(true);
     }
     let selection = Selection::parse(words)?;
     let mut summary = TestSummary::default();
-    let is_complete = execute(&selection, &mut summary).unwrap_or_else(|why| {
+    if let Err(why) = execute(&selection, &mut summary) {
         eprintln!("{why}");
         summary
             .tests
             .insert("preparing the run".to_owned(), TestResult::Failed(why));
-        false
-    });
+    }
     println!("{}", summary.report());
-    Ok(is_complete && summary.is_green())
+    Ok(summary.is_green())
 }
 
-/// Returns whether the selection is complete, which `--all` with a time limit may not be.
-fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<bool> {
+fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<()> {
     let began = Instant::now();
     prepare(match selection {
         Selection::Default | Selection::Only(_) | Selection::Emulated(_) => Need::Tests,
-        Selection::Ci | Selection::All { .. } | Selection::Suites(_) => Need::AllTests,
+        Selection::Ci(_) | Selection::Due(_) | Selection::All | Selection::Suites(_) => Need::AllTests,
     })?;
-    // Before the build: a file that is saved meanwhile must not get the credit for these results.
-    let sources = record::sources();
+    // Before the build: a commit that is made meanwhile must not get the credit for these results.
+    let run = new_run();
     let context = build()?;
     let logs = context.target.join("xtask/logs");
     std::fs::create_dir_all(&logs).map_err(|error| format!("{}: {error}", logs.display()))?;
-    let (mut record, passed) = open_record(&context, selection, sources.as_deref())?;
     let ids: Vec<&str> = context.tests.iter().map(|test| test.id.as_str()).collect();
     let is_planned = plan::check_complete(SUITES, &ids).inspect_err(|why| eprintln!("{why}"));
     if is_planned.is_ok() {
@@ -105,86 +109,109 @@ fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<bool
     summary.tests.insert(PLANNED.to_owned(), is_planned.into());
     eprintln!("=== built after {} ===", clock(began));
 
-    let summary = RefCell::new(summary);
-    let mut ended = |job: Ended| {
-        print_end(&job);
-        record.add(&job.id, &job.results);
-        summary.borrow_mut().tests.extend(job.results);
+    let record = Record::of_user();
+    let (suites, batches) = match selection {
+        Selection::Only(words) | Selection::Emulated(Some(words)) => {
+            let jobs = named_jobs(&context, words, matches!(selection, Selection::Emulated(_)))?;
+            (
+                vec![Tally::new(None, true, jobs.len(), run)],
+                vec![pool::unlimited(jobs)],
+            )
+        }
+        _ => batches_of(&context, selection, &record.read_all(), &run),
     };
-    if let Selection::Only(words) | Selection::Emulated(Some(words)) = selection {
-        let jobs = named_jobs(&context, words, matches!(selection, Selection::Emulated(_)))?;
-        pool::run([jobs].into_iter(), &logs, &mut ended);
-    }
-    let mut deferred = Vec::new();
-    let mut is_first = *selection != Selection::Ci;
-    for phase in phases_of(selection) {
-        let mut schedule = plan::Schedule::default();
-        let started = phase.into_iter().filter_map(|suite| {
-            let mut jobs = jobs_of(&context, suite, *selection == Selection::Emulated(None));
-            jobs.retain(|job| !resume(job, &passed, &mut summary.borrow_mut()));
-            if jobs.is_empty() {
-                return None;
-            }
-            // Each part of `--all` makes progress, even if its first suite is longer than the limit.
-            let limit = limit_of(selection, suite).filter(|_| !std::mem::take(&mut is_first));
-            if !schedule.admit(began.elapsed(), estimate_of(suite), limit) {
-                deferred.push(suite.name);
-                return None;
-            }
-            eprintln!("=== {}, after {} ===", suite.name, clock(began));
-            Some(jobs)
-        });
-        pool::run(started, &logs, &mut ended);
-        eprintln!("=== ended after {} ===", clock(began));
-    }
-    if !deferred.is_empty() {
-        eprintln!("Left for a later run, for lack of time: {}", deferred.join(" "));
-    }
-    Ok(deferred.is_empty() || *selection == Selection::Ci)
+    let mut progress = Progress {
+        began,
+        record: &record,
+        summary,
+        suites,
+    };
+    let deadline = selection.limit().map(selection::deadline);
+    pool::run(batches, &logs, began, deadline, |suite, event| {
+        progress.observe(suite, event)
+    });
+    progress.finish();
+    Ok(())
 }
 
-/// The suites to run. A phase begins when the one before it has ended.
-fn phases_of(selection: &Selection<'_>) -> Vec<Vec<&'static Suite>> {
-    let those =
-        |wanted: &dyn Fn(&Suite) -> bool| SUITES.iter().filter(|suite| wanted(suite)).collect::<Vec<_>>();
-    let tier = |tier| those(&|suite| suite.tier_here() == tier);
-    match selection {
-        Selection::Default => vec![tier(Tier::Default)],
-        Selection::Ci => vec![
-            tier(Tier::Default),
-            [tier(Tier::Ci), plan::rotation_of_repository(SUITES)].concat(),
-        ],
-        Selection::All { .. } => {
+/// A run of the working tree that begins now.
+fn new_run() -> Run {
+    let commit = ask(&mut git(&["rev-parse", "--short=8", "HEAD"])).unwrap_or_else(|_| "unknown".to_owned());
+    let changes = ask(&mut git(&["--no-optional-locks", "status", "--porcelain"])).unwrap_or_default();
+    Run {
+        began_s: UNIX_EPOCH.elapsed().unwrap_or_default().as_secs(),
+        commit: commit.trim().to_owned() + if changes.is_empty() { "" } else { "-dirty" },
+        ..Run::default()
+    }
+}
+
+/// The suites that must run, and those that run as far as the time allows, each in their order.
+fn suites_of(selection: &Selection<'_>, histories: &Histories) -> [Vec<&'static Suite>; 2] {
+    let those = |wanted: &dyn Fn(&Suite) -> bool| {
+        let needed = SUITES
+            .iter()
+            .filter(|suite| *selection == Selection::Emulated(None) || suite.is_needed_here());
+        needed.filter(|suite| wanted(suite)).collect::<Vec<_>>()
+    };
+    let due = |wanted: &dyn Fn(&Suite) -> bool| {
+        let commits = ask(&mut git(&["rev-list", "--count", "HEAD"])).unwrap_or_default();
+        history::due(
+            &those(wanted),
+            histories,
+            commits.trim().parse().unwrap_or(0),
+            |need| need.missing().is_none(),
+        )
+    };
+    let required = match selection {
+        Selection::Default => those(&|suite| suite.tier_here() == Tier::Default),
+        Selection::Ci(_) => those(&|suite| suite.tier_here() <= Tier::Ci),
+        Selection::All => {
             let mut suites = those(&|_| true);
             // After the default tier the longest come first, so that none of them runs alone at the end.
             suites.sort_by_key(|suite| (suite.tier_here() > Tier::Default).then_some(Reverse(suite.minutes)));
-            vec![suites]
+            suites
         }
-        Selection::Suites(words) => vec![those(&|suite| words.iter().any(|word| suite.is_named(word)))],
-        Selection::Emulated(None) => vec![those(&|suite| suite.is_named("emulated"))],
-        Selection::Only(_) | Selection::Emulated(Some(_)) => Vec::new(),
-    }
+        Selection::Suites(words) => those(&|suite| words.iter().any(|word| suite.is_named(word))),
+        Selection::Emulated(None) => those(&|suite| suite.is_named("emulated")),
+        Selection::Due(_) | Selection::Only(_) | Selection::Emulated(Some(_)) => Vec::new(),
+    };
+    let optional = match selection {
+        Selection::Ci(_) => due(&|suite| suite.tier_here() == Tier::Rotating),
+        Selection::Due(_) => due(&|suite| suite.tier < Tier::Search),
+        _ => Vec::new(),
+    };
+    [required, optional]
 }
 
-/// The time after the start of the run by which `suite` must end, if any.
-fn limit_of(selection: &Selection<'_>, suite: &Suite) -> Option<Duration> {
-    match selection {
-        Selection::Ci if suite.tier_here() == Tier::Rotating => Some(CI_LIMIT),
-        Selection::All { limit, .. } => *limit,
-        _ => None,
-    }
-}
-
-fn estimate_of(suite: &Suite) -> Duration {
-    let builds_releases = suite.name == "upgrade" && !released::are_at_hand();
-    minutes(
-        suite.minutes
-            + if builds_releases {
-                released::BUILD_MINUTES
-            } else {
-                0
-            },
-    )
+fn batches_of<'a>(
+    context: &'a Context,
+    selection: &Selection<'_>,
+    histories: &Histories,
+    run: &Run,
+) -> (Vec<Tally>, Vec<pool::Batch<'a>>) {
+    let [required, optional] = suites_of(selection, histories);
+    // CI starts the most urgent suite whatever its estimate, or one slow run could exclude a suite forever.
+    let mut exempts_next = matches!(selection, Selection::Ci(_));
+    let suites = required.iter().chain(&optional).enumerate();
+    let batches = suites.map(|(index, suite)| {
+        let is_required = index < required.len();
+        let jobs = jobs_of(context, suite);
+        let mut limit = selection.limit().filter(|_| !is_required);
+        if suite.name == "upgrade" && !released::are_at_hand() {
+            limit = limit.map(|limit| limit.saturating_sub(minutes(released::BUILD_MINUTES)));
+        } else if !is_required && std::mem::take(&mut exempts_next) {
+            limit = None;
+        }
+        let request = Request {
+            jobs: booking::of_suite(suite, &jobs, &histories[suite.name]),
+            limit,
+        };
+        (
+            Tally::new(Some(suite.name), is_required, jobs.len(), run.clone()),
+            (jobs, request),
+        )
+    });
+    batches.unzip()
 }
 
 fn build() -> Outcome<Context> {
@@ -195,39 +222,7 @@ fn build() -> Outcome<Context> {
     Ok(Context { target, tests })
 }
 
-/// The record, and the jobs that this selection need not repeat.
-fn open_record(
-    context: &Context,
-    selection: &Selection<'_>,
-    sources: Option<&str>,
-) -> Outcome<(Record, Passed)> {
-    let path = context.target.join("xtask/passed.jsonl");
-    if matches!(selection, Selection::All { anew: true, .. }) {
-        Record::open(&path, None)?;
-    }
-    let (record, mut passed) = Record::open(&path, sources)?;
-    if !matches!(selection, Selection::All { .. }) {
-        passed.clear();
-    } else if !passed.is_empty() {
-        let count: usize = passed.values().map(Vec::len).sum();
-        eprintln!("{count} tests have passed with these sources and are not repeated; --anew repeats them.");
-    }
-    Ok((record, passed))
-}
-
-/// Counts the tests of a job that has passed earlier; returns whether it has.
-fn resume(job: &Job<'_>, passed: &Passed, summary: &mut TestSummary) -> bool {
-    let Some(tests) = passed.get(&job.id) else {
-        return false;
-    };
-    summary
-        .tests
-        .extend(tests.iter().map(|id| (id.clone(), TestResult::Passed)));
-    true
-}
-
-/// The jobs of a suite. With `emulate` they are those of a machine without KVM.
-fn jobs_of<'a>(context: &'a Context, suite: &Suite, emulate: bool) -> Vec<Job<'a>> {
+fn jobs_of<'a>(context: &'a Context, suite: &Suite) -> Vec<Job<'a>> {
     let in_host = |test| emulated::job(&context.target, test);
     let own = context
         .tests
@@ -235,7 +230,6 @@ fn jobs_of<'a>(context: &'a Context, suite: &Suite, emulate: bool) -> Vec<Job<'a
         .filter(|test| plan::place_of(SUITES, &test.id).is_some_and(|(owner, _)| owner.name == suite.name));
     match suite.content {
         Content::Tests(_) => native_jobs(own),
-        Content::WithoutKvm(_) if !emulate && Capability::Kvm.missing().is_none() => Vec::new(),
         Content::WithoutKvm(prefixes) | Content::Emulated(prefixes) => {
             let is_listed = |test: &&Test| prefixes.iter().any(|prefix| test.id.starts_with(prefix));
             context.tests.iter().filter(is_listed).map(in_host).collect()
@@ -270,40 +264,4 @@ fn native_jobs<'a>(tests: impl Iterator<Item = &'a Test>) -> Vec<Job<'a>> {
     }
     jobs.sort_by_key(|job| Reverse(job.load));
     jobs
-}
-
-fn print_end(job: &Ended) {
-    let mut has_failed = false;
-    for (id, result) in &job.results {
-        let (word, detail) = match result {
-            TestResult::Passed => ("PASS", String::new()),
-            TestResult::Skipped(capability) => ("SKIP", format!(": needs {}", capability.name())),
-            TestResult::Failed(why) => {
-                has_failed = true;
-                ("FAIL", format!(": {why}"))
-            }
-        };
-        eprintln!("{word} [{:>7.2}s] {id}{detail}", job.took.as_secs_f64());
-    }
-    let output = job.slot.output();
-    if has_failed && !output.is_empty() {
-        let lines: Vec<&str> = output.lines().collect();
-        // The failed assertion is often at the start, before the daemons' logs.
-        let (start, end) = match lines.len() > LOG_LINES_MAX {
-            true => (
-                &lines[..LOG_LINES_MAX / 2],
-                &lines[lines.len() - LOG_LINES_MAX / 2..],
-            ),
-            false => (&lines[..], &[][..]),
-        };
-        let cut = if end.is_empty() { &[][..] } else { &["…"] };
-        eprintln!("    {}", [start, cut, end].concat().join("\n    "));
-        eprintln!("    log: {}", job.slot.log.display());
-    }
-}
-
-/// The time since `began`, in minutes and seconds.
-fn clock(began: Instant) -> String {
-    let seconds = began.elapsed().as_secs();
-    format!("{} min {} s", seconds / 60, seconds % 60)
 }

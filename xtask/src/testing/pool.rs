@@ -1,17 +1,17 @@
-//! Runs jobs side by side, as many as the machine has room for.
+//! Runs jobs side by side as the scheduler decides, and cuts them off at the deadline.
 
-use std::collections::{BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::mpsc::channel;
 use std::time::{Duration, Instant};
 
-use super::job::{Job, Load, Results};
-use super::process::Slot;
+use super::family;
+use super::history::Times;
+use super::job::{Job, Results};
+use super::process::{CLEANUP_GRACE, Slot};
+use super::schedule::{Request, Scheduler};
 use super::summary::TestResult;
 
-/// The units of load that one processor carries.
-const UNITS_PER_PROCESSOR: usize = 6;
 /// The memory that the jobs of one processor may need; an emulated host has as much.
 const MEMORY_PER_PROCESSOR_KIB: usize = 3 << 20;
 
@@ -19,107 +19,84 @@ const MEMORY_PER_PROCESSOR_KIB: usize = 3 << 20;
 pub struct Ended {
     pub id: String,
     pub results: Results,
-    pub took: Duration,
+    pub times: Times,
+    /// Whether the deadline ended it. It then has no results.
+    pub is_cut_off: bool,
     pub slot: Slot,
 }
 
-/// The part of the machine that a running job holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Claim {
-    load: Load,
-    lock: Option<&'static str>,
-    processor: Option<usize>,
+/// News of a job.
+pub enum Event {
+    Started,
+    Ended(Ended),
 }
 
-/// The machine's processors and their running jobs.
-struct Machine {
-    processors: Vec<usize>,
-    running: Vec<Claim>,
+/// The jobs of a suite, and their bookings in the same order.
+pub type Batch<'a> = (Vec<Job<'a>>, Request);
+
+/// A batch without estimates or a limit.
+pub fn unlimited(jobs: Vec<Job<'_>>) -> Batch<'_> {
+    let bookings = jobs.iter().map(|job| job.booking(Duration::ZERO)).collect();
+    (
+        jobs,
+        Request {
+            jobs: bookings,
+            limit: None,
+        },
+    )
 }
 
-impl Machine {
-    fn units(&self, load: Load) -> usize {
-        match load {
-            Load::Background | Load::Light => 3,
-            Load::Cluster => 4,
-            Load::Guest | Load::Processor => UNITS_PER_PROCESSOR,
-            Load::Alone => UNITS_PER_PROCESSOR * self.processors.len(),
-        }
-    }
-
-    /// Whether a job would wait for minutes: for its lock, or for an emulated host to leave it the whole machine.
-    fn is_blocked(&self, load: Load, lock: Option<&str>) -> bool {
-        self.running.iter().any(|claim| {
-            (lock.is_some() && claim.lock == lock) || (load == Load::Alone && claim.load == Load::Processor)
-        })
-    }
-
-    /// Claims room for a job; `None` if there is none now.
-    fn claim(&mut self, load: Load, lock: Option<&'static str>) -> Option<Claim> {
-        let counts = |other: Load| load != Load::Alone || other != Load::Background;
-        let others = self.running.iter().filter(|claim| counts(claim.load));
-        let used: usize = others.map(|claim| self.units(claim.load)).sum();
-        if used + self.units(load) > self.units(Load::Alone) {
-            return None;
-        }
-        let taken: BTreeSet<usize> = self.running.iter().filter_map(|claim| claim.processor).collect();
-        let free = self
-            .processors
-            .iter()
-            .find(|processor| !taken.contains(processor));
-        let claim = Claim {
-            load,
-            lock,
-            processor: free.copied().filter(|_| load == Load::Processor),
-        };
-        self.running.push(claim);
-        Some(claim)
-    }
-
-    fn release(&mut self, claim: Claim) {
-        let index = self.running.iter().position(|other| *other == claim);
-        self.running.swap_remove(index.expect("only a running job ends"));
-    }
-}
-
-/// Starts the jobs of `suites` in their order, and passes each to `ended`. The next suite is requested only when no
-/// earlier job is waiting for room, so that the iterator can decide by the time that is left. Logs go to the folder `logs`.
-pub fn run<'a>(mut suites: impl Iterator<Item = Vec<Job<'a>>>, logs: &Path, mut ended: impl FnMut(Ended)) {
-    let mut machine = Machine {
-        processors: processors(),
-        running: Vec::new(),
-    };
-    let mut waiting: VecDeque<Job<'a>> = VecDeque::new();
+/// Runs `batches`, and passes each event with its batch's index to `observe`. Limits and `deadline` count from `began`.
+/// Logs go to the folder `logs`.
+pub fn run(
+    batches: Vec<Batch<'_>>,
+    logs: &Path,
+    began: Instant,
+    deadline: Option<Duration>,
+    mut observe: impl FnMut(usize, Event),
+) {
+    let (mut jobs, requests): (Vec<Vec<_>>, _) = batches
+        .into_iter()
+        .map(|(jobs, request)| (jobs.into_iter().map(Some).collect(), request))
+        .unzip();
+    let mut scheduler = Scheduler::new(processors(), requests);
+    let deadline = deadline.map(|deadline| began + deadline);
     let (sender, ends) = channel();
     std::thread::scope(|scope| {
         loop {
-            // A blocked job lets others pass. One that waits for room does not, or large jobs would starve.
-            let next = waiting
-                .iter()
-                .position(|job| !machine.is_blocked(job.load, job.lock));
-            if next.is_none()
-                && let Some(jobs) = suites.next()
+            while !has_passed(deadline)
+                && let Some(started) = scheduler.start(began.elapsed())
             {
-                waiting.extend(jobs);
-            } else if let Some(index) = next
-                && let Some(claim) = machine.claim(waiting[index].load, waiting[index].lock)
-            {
-                let job = waiting.remove(index).expect("the index was just found");
-                let slot = Slot::new(logs, &job.id, job.load, claim.processor);
+                let ticket = started.ticket;
+                let job = jobs[ticket.suite][ticket.job].take().expect("a job starts once");
+                let slot = Slot::new(logs, &job.id, job.load, deadline);
                 let sender = sender.clone();
-                scope.spawn(move || sender.send((claim, execute(job, slot))));
-            } else if machine.running.is_empty() {
+                observe(ticket.suite, Event::Started);
+                scope.spawn(move || sender.send((ticket, execute(job, slot, deadline))));
+            }
+            if scheduler.running().is_empty() {
                 return;
-            } else {
-                let (claim, job) = ends.recv().expect("a sender is held here");
-                machine.release(claim);
-                ended(job);
+            }
+            let patience = deadline.map_or(Duration::MAX, |deadline| {
+                deadline.saturating_duration_since(Instant::now()) + 2 * CLEANUP_GRACE
+            });
+            match ends.recv_timeout(patience) {
+                Ok((ticket, job)) => {
+                    scheduler.end(ticket);
+                    observe(ticket.suite, Event::Ended(job));
+                }
+                // A job hangs in a preparation that no slot watches, such as a download.
+                Err(_) => family::kill(std::process::id(), Duration::ZERO),
             }
         }
     });
 }
 
-fn execute(job: Job<'_>, slot: Slot) -> Ended {
+fn has_passed(deadline: Option<Instant>) -> bool {
+    deadline.is_some_and(|deadline| Instant::now() >= deadline)
+}
+
+fn execute(job: Job<'_>, slot: Slot, deadline: Option<Instant>) -> Ended {
     let Job { id, needs, run, .. } = job;
     let began = Instant::now();
     let results = match needs.iter().find(|need| need.missing().is_some()) {
@@ -127,22 +104,25 @@ fn execute(job: Job<'_>, slot: Slot) -> Ended {
         None => catch_unwind(AssertUnwindSafe(|| run(&slot)))
             .unwrap_or_else(|_| vec![(id.clone(), TestResult::Failed("the runner panicked".to_owned()))]),
     };
+    let is_complete = !results
+        .iter()
+        .any(|(_, result)| matches!(result, TestResult::Failed(_)));
+    let is_cut_off = !is_complete && has_passed(deadline);
     Ended {
         id,
-        results,
-        took: began.elapsed(),
+        results: if is_cut_off { Vec::new() } else { results },
+        times: Times {
+            wall: began.elapsed(),
+            cpu: slot.cpu(),
+            is_complete,
+        },
+        is_cut_off,
         slot,
     }
 }
 
-/// The processors that this process may use, as far as the memory suffices for them.
-fn processors() -> Vec<usize> {
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let list = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
-    let mut found = list.map(processors_in).unwrap_or_default();
-    // A control group may allow less time than these processors have.
+/// The number of processors that this process may use, as far as the memory suffices for them.
+fn processors() -> usize {
     let usable = std::thread::available_parallelism().map_or(1, usize::from);
     let memory = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let free_kib = memory.lines().find_map(|line| {
@@ -152,73 +132,17 @@ fn processors() -> Vec<usize> {
             .parse()
             .ok()
     });
-    found.truncate(
-        usable
-            .min(free_kib.unwrap_or(usize::MAX) / MEMORY_PER_PROCESSOR_KIB)
-            .max(1),
-    );
-    if found.is_empty() { vec![0] } else { found }
-}
-
-/// The numbers of a list such as `0-2,7`.
-fn processors_in(list: &str) -> Vec<usize> {
-    let number = |text: &str| text.trim().parse::<usize>().ok();
-    let ranges = list.split(',').filter_map(|range| match range.split_once('-') {
-        Some((first, last)) => Some(number(first)?..=number(last)?),
-        None => number(range).map(|only| only..=only),
-    });
-    ranges.flatten().collect()
+    usable
+        .min(free_kib.unwrap_or(usize::MAX) / MEMORY_PER_PROCESSOR_KIB)
+        .max(1)
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
+    use super::super::job::Load;
     use super::*;
-
-    fn two_processors() -> Machine {
-        Machine {
-            processors: vec![4, 5],
-            running: Vec::new(),
-        }
-    }
-
-    #[test]
-    fn two_processors_carry_three_clusters() {
-        let mut machine = two_processors();
-        let started = std::iter::from_fn(|| machine.claim(Load::Cluster, None));
-        assert_eq!(started.count(), 3);
-    }
-
-    #[test]
-    fn emulated_hosts_never_share_a_processor() {
-        let mut machine = two_processors();
-        let claims = [(); 3].map(|()| machine.claim(Load::Processor, None));
-        assert_eq!(claims.map(|claim| claim?.processor), [Some(4), Some(5), None]);
-        machine.release(claims[0].unwrap());
-        assert_eq!(machine.claim(Load::Processor, None).unwrap().processor, Some(4));
-    }
-
-    #[test]
-    fn an_exclusive_job_runs_only_beside_background_jobs() {
-        let mut machine = two_processors();
-        machine.claim(Load::Background, None).unwrap();
-        let light = machine.claim(Load::Light, None).unwrap();
-        assert_eq!(machine.claim(Load::Alone, None), None);
-        machine.release(light);
-        machine.claim(Load::Alone, None).unwrap();
-        assert_eq!(machine.claim(Load::Light, None), None);
-    }
-
-    #[test]
-    fn an_exclusive_job_lets_others_pass_only_while_an_emulated_host_runs() {
-        let mut machine = two_processors();
-        machine.claim(Load::Light, None).unwrap();
-        assert!(!machine.is_blocked(Load::Alone, None));
-        machine.claim(Load::Processor, None).unwrap();
-        assert!(machine.is_blocked(Load::Alone, None));
-        assert!(!machine.is_blocked(Load::Light, None));
-    }
 
     #[test]
     fn every_job_ends_once_and_jobs_with_one_lock_never_overlap() {
@@ -236,15 +160,20 @@ mod tests {
         let panics = Job::new("panics", Load::Alone, |_| panic!("a bug of the runner"));
         let suites = [(0..20).map(locked).collect(), Vec::new(), vec![panics]];
         let mut results = Vec::new();
-        run(suites.into_iter(), logs.path(), |job| results.extend(job.results));
+        run(
+            suites.map(unlimited).into(),
+            logs.path(),
+            Instant::now(),
+            None,
+            |_, event| {
+                if let Event::Ended(job) = event {
+                    results.extend(job.results);
+                }
+            },
+        );
         assert_eq!(results.len(), 21);
         results.retain(|(_, result)| *result != TestResult::Passed);
         let failed = TestResult::Failed("the runner panicked".to_owned());
         assert_eq!(results, [("panics".to_owned(), failed)]);
-    }
-
-    #[test]
-    fn processor_lists_have_ranges() {
-        assert_eq!(processors_in("\t0-2,7"), [0, 1, 2, 7]);
     }
 }

@@ -1,24 +1,32 @@
 //! Runs a job's programs with a timeout, and keeps their output in a log.
 
+use std::cell::Cell;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::sync::mpsc::{RecvTimeoutError, channel};
-use std::time::Duration;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
 
+use super::family::{self, Samples};
 use super::job::Load;
 use crate::Outcome;
 use crate::tool::typed;
 
 /// Characters of a job's id in the name of its log; file names have at most 255 bytes.
 const NAME_CHARS_MAX: usize = 240;
+/// The time that a killed job's guards get to clean up.
+pub const CLEANUP_GRACE: Duration = Duration::from_secs(20);
+/// Each sample of CPU times reads all of `/proc`, which takes milliseconds.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The place where a job runs.
 pub struct Slot {
     /// The output of the job's last program.
     pub log: PathBuf,
     load: Load,
-    processor: Option<usize>,
+    /// The end of the whole run, which shortens every timeout.
+    deadline: Option<Instant>,
+    cpu: Cell<Duration>,
 }
 
 /// A program that ended within its timeout.
@@ -41,7 +49,7 @@ impl Exited {
 
 impl Slot {
     /// The slot of the job `id`, with its log in the folder `logs`.
-    pub fn new(logs: &Path, id: &str, load: Load, processor: Option<usize>) -> Self {
+    pub fn new(logs: &Path, id: &str, load: Load, deadline: Option<Instant>) -> Self {
         let plain = |c: char| {
             if c.is_ascii_alphanumeric() || c == '_' {
                 c
@@ -58,15 +66,27 @@ impl Slot {
         let log = logs.join(name + ".log");
         // The log of an earlier run must not be shown for this one.
         let _ = fs::remove_file(&log);
-        Self { log, load, processor }
+        Self {
+            log,
+            load,
+            deadline,
+            cpu: Cell::default(),
+        }
     }
 
     /// Runs `command`. At the timeout it is killed with all its descendants, which is an error.
     pub fn run(&self, command: &Command, timeout: Duration) -> Outcome<Exited> {
         let failed = |error: std::io::Error| format!("`{}`: {error}", typed(command));
+        let left = self
+            .deadline
+            .map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let timeout = timeout.min(left.unwrap_or(timeout));
+        if timeout.is_zero() {
+            return Err("the run's deadline has passed".to_owned());
+        }
         // A file and not a pipe, which a leaked descendant would keep open.
         let log = File::create(&self.log).map_err(failed)?;
-        let mut child = self
+        let child = self
             .wrapped(command)
             .stdin(Stdio::null())
             .stdout(log.try_clone().map_err(failed)?)
@@ -75,16 +95,13 @@ impl Slot {
             .map_err(failed)?;
         let root = child.id();
         let (ended, end) = channel::<()>();
-        let watch = std::thread::spawn(move || {
-            let late = end.recv_timeout(timeout) == Err(RecvTimeoutError::Timeout);
-            if late {
-                kill_with_descendants(root);
-            }
-            late
-        });
-        let status = child.wait().map_err(failed)?;
+        let watcher = std::thread::spawn(move || watch(root, timeout, &end));
+        let (status, reaped) = family::wait(child).map_err(failed)?;
         drop(ended);
-        if watch.join().is_ok_and(|late| late) {
+        let (is_late, sampled) = watcher.join().expect("the watcher does not panic");
+        // Both are lower bounds: samples miss short processes, and not every process is reaped.
+        self.cpu.set(self.cpu.get() + reaped.max(sampled));
+        if is_late {
             return Err(format!("killed at its timeout of {} s", timeout.as_secs()));
         }
         Ok(Exited {
@@ -93,20 +110,21 @@ impl Slot {
         })
     }
 
+    /// The CPU time of all programs so far, with their descendants.
+    pub fn cpu(&self) -> Duration {
+        self.cpu.get()
+    }
+
     /// The content of the log; empty if no program has run.
     pub fn output(&self) -> String {
         String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
     }
 
-    /// `command` with the slot's priority and processor. The kernel kills it if the runner is killed.
+    /// `command` with the slot's priority. The kernel kills it if the runner is killed.
     fn wrapped(&self, command: &Command) -> Command {
-        let mut wrapped = Command::new("setpriv");
-        wrapped.args(["--pdeathsig", "KILL"]);
+        let mut wrapped = family::reaper();
         if self.load == Load::Background {
             wrapped.args(["nice", "-n", "19"]);
-        }
-        if let Some(processor) = self.processor {
-            wrapped.args(["taskset", "-c", &processor.to_string()]);
         }
         wrapped.arg(command.get_program()).args(command.get_args());
         for (name, value) in command.get_envs() {
@@ -122,55 +140,21 @@ impl Slot {
     }
 }
 
-/// Kills a process that we started, and all its descendants.
-fn kill_with_descendants(root: u32) {
-    let mut found = vec![root];
-    let parents = parents();
-    let mut next = 0;
-    while let Some(&parent) = found.get(next) {
-        found.extend(
-            parents
-                .iter()
-                .filter(|(_, of)| *of == parent)
-                .map(|(pid, _)| *pid),
-        );
-        next += 1;
+/// Samples the family of `root` until `end` is closed, or kills it at `timeout`. Returns whether it did, and the CPU time.
+fn watch(root: u32, timeout: Duration, end: &Receiver<()>) -> (bool, Duration) {
+    let (began, mut samples) = (Instant::now(), Samples::default());
+    while let Some(left) = timeout.checked_sub(began.elapsed()) {
+        if end.recv_timeout(left.min(SAMPLE_INTERVAL)) != Err(RecvTimeoutError::Timeout) {
+            return (false, samples.total());
+        }
+        samples.take(root);
     }
-    let mut kill = Command::new("sh");
-    kill.args(["-c", r#"kill -KILL "$@""#, "kill"]);
-    kill.args(found.iter().map(u32::to_string));
-    // Those that ended meanwhile make it fail, and that is no harm.
-    let _ = kill.stderr(Stdio::null()).status();
-}
-
-/// Every process and its parent.
-fn parents() -> Vec<(u32, u32)> {
-    let Ok(entries) = std::fs::read_dir("/proc") else {
-        return Vec::new();
-    };
-    entries
-        .flatten()
-        .filter_map(|entry| {
-            let pid = entry.file_name().to_str()?.parse().ok()?;
-            let stat = std::fs::read_to_string(entry.path().join("stat")).ok()?;
-            Some((pid, parent_in(&stat)?))
-        })
-        .collect()
-}
-
-/// Field 4 of proc(5)'s `stat`. The name in field 2 may hold anything, so counting begins after its last bracket.
-fn parent_in(stat: &str) -> Option<u32> {
-    stat[stat.rfind(')')? + 1..]
-        .split_whitespace()
-        .nth(1)?
-        .parse()
-        .ok()
+    family::kill(root, CLEANUP_GRACE);
+    (true, samples.total())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
-
     use super::*;
     use crate::tool::command;
 
@@ -184,29 +168,5 @@ mod tests {
         assert_eq!((exited.status.code(), &*exited.output), (Some(3), "word\n/\n"));
         let hung = slot.run(&command("sleep", &["1000"]), Duration::from_secs(1));
         assert_eq!(hung.err().as_deref(), Some("killed at its timeout of 1 s"));
-    }
-
-    #[test]
-    fn the_parent_is_found_behind_any_name() {
-        assert_eq!(parent_in("7 (a) b) S 5 7 7 0"), Some(5));
-        assert_eq!(parent_in("7 a"), None);
-    }
-
-    #[test]
-    fn a_killed_runner_takes_its_children_with_it() {
-        // The child of the shell holds the pipe as well: the output ends only when both are gone.
-        let mut shell = Command::new("sh")
-            .args(["-c", "sleep 1000 & echo up; wait"])
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("sh starts");
-        let mut output = shell.stdout.take().expect("a pipe");
-        let mut up = [0; 3];
-        output.read_exact(&mut up).expect("its first line");
-        kill_with_descendants(shell.id());
-        let mut rest = Vec::new();
-        output.read_to_end(&mut rest).expect("the pipe's end");
-        assert!(!shell.wait().expect("its end").success());
-        assert!(rest.is_empty());
     }
 }

@@ -9,21 +9,31 @@ pub const USAGE: &str = "\
 usage: cargo xtask test [selection]
 
   (none)               the default tier: formatting, unit and component tests, and the core of the cluster tests
-  --ci                 also all linters, and other suites for up to 45 minutes: first those that recent commits touch
-  --all                all suites; resumes where a run with the same sources ended
-  --all --minutes N    starts no suite that would end after N minutes
-  --all --anew         also repeats the tests that have passed
+  --due [--minutes N]  all suites except the long searches: failed ones first, then those that have waited longest;
+                       starts what fits into N minutes with the build, and cuts off what runs a fifteenth longer
+  --ci [--minutes N]   the default tier, all linters, and the rotating suites that are due; N is 75 by default
+  --all                all suites
   SUITE...             these suites; `cluster` stands for all whose names begin with `cluster-`
   --only WORDS         the Rust tests that have WORDS in their ids
   --emulated [WORDS]   the same in emulated hosts, which need no /dev/kvm; without WORDS, the suites `emulated-*`
-  --list               prints the suites";
+  --list               prints the suites
+  --status             prints each suite's last pass and last result; builds nothing";
+
+/// The time that CI plans to use.
+pub const CI_LIMIT: Duration = minutes(75);
+
+/// When a run that plans to end at `limit` cuts its jobs off. The margin is for wrong estimates.
+pub fn deadline(limit: Duration) -> Duration {
+    limit + limit / 15
+}
 
 /// The tests to run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Selection<'a> {
     Default,
-    Ci,
-    All { anew: bool, limit: Option<Duration> },
+    Ci(Duration),
+    Due(Option<Duration>),
+    All,
     Suites(&'a [&'a str]),
     Only(&'a str),
     Emulated(Option<&'a str>),
@@ -34,8 +44,11 @@ impl<'a> Selection<'a> {
     pub fn parse(words: &'a [&'a str]) -> Outcome<Self> {
         match *words {
             [] => Ok(Self::Default),
-            ["--ci"] => Ok(Self::Ci),
-            ["--all", ..] => Self::parse_all(&words[1..]),
+            ["--ci"] => Ok(Self::Ci(CI_LIMIT)),
+            ["--ci", "--minutes", count] => Ok(Self::Ci(parse_minutes(count)?)),
+            ["--due"] => Ok(Self::Due(None)),
+            ["--due", "--minutes", count] => Ok(Self::Due(Some(parse_minutes(count)?))),
+            ["--all"] => Ok(Self::All),
             ["--only", words] => Ok(Self::Only(words)),
             ["--emulated"] => Ok(Self::Emulated(None)),
             ["--emulated", words] => Ok(Self::Emulated(Some(words))),
@@ -44,7 +57,9 @@ impl<'a> Selection<'a> {
                 .find(|word| !SUITES.iter().any(|suite| suite.is_named(word)))
             {
                 None => Ok(Self::Suites(words)),
-                Some(word) if word.starts_with('-') => Err(USAGE.to_owned()),
+                Some(word) if word.starts_with('-') => {
+                    Err(format!("invalid selection {:?}\n{USAGE}", words.join(" ")))
+                }
                 Some(word) => Err(format!(
                     "suite {word:?} not found; `--list` prints the suites, and `--only {word}` selects tests by name"
                 )),
@@ -52,25 +67,21 @@ impl<'a> Selection<'a> {
         }
     }
 
-    fn parse_all(mut words: &[&str]) -> Outcome<Self> {
-        let (mut anew, mut limit) = (false, None);
-        loop {
-            words = match words {
-                [] => return Ok(Self::All { anew, limit }),
-                ["--anew", rest @ ..] => {
-                    anew = true;
-                    rest
-                }
-                ["--minutes", count, rest @ ..] => {
-                    let count: u16 = count
-                        .parse()
-                        .map_err(|_| format!("--minutes {count:?}: expected a whole number, such as 30"))?;
-                    limit = Some(minutes(count.into()));
-                    rest
-                }
-                _ => return Err(USAGE.to_owned()),
-            };
+    /// The time after which the run should have ended, if any.
+    pub fn limit(&self) -> Option<Duration> {
+        match *self {
+            Self::Ci(limit) | Self::Due(Some(limit)) => Some(limit),
+            _ => None,
         }
+    }
+}
+
+fn parse_minutes(count: &str) -> Outcome<Duration> {
+    match count.parse::<u16>() {
+        Ok(count @ 1..) => Ok(minutes(count.into())),
+        _ => Err(format!(
+            "--minutes {count:?}: expected a whole number from 1 to 65535, such as 30"
+        )),
     }
 }
 
@@ -80,16 +91,14 @@ mod tests {
 
     #[test]
     fn options_are_parsed_and_mistakes_are_named() {
-        let all = Selection::All {
-            anew: true,
-            limit: Some(minutes(5)),
-        };
-        assert_eq!(Selection::parse(&["--all", "--minutes", "5", "--anew"]), Ok(all));
+        let due = Selection::Due(Some(minutes(5)));
+        assert_eq!(Selection::parse(&["--due", "--minutes", "5"]), Ok(due));
         let suites = ["cluster", "lint"];
         assert_eq!(Selection::parse(&suites), Ok(Selection::Suites(&suites)));
         for (words, named) in [
             (&["unit", "clustre"][..], "\"clustre\" not found"),
-            (&["--all", "--minutes", "x"], "--minutes \"x\""),
+            (&["--ci", "--minutes", "0"], "from 1"),
+            (&["--due", "--minutes", "x"], "--minutes \"x\""),
             (&["--all", "--minutes"], "usage"),
             (&["--only"], "usage"),
             (&["--ci", "unit"], "usage"),

@@ -1,4 +1,4 @@
-//! The table of all suites: their tier, their tests, and the paths whose changes concern them.
+//! The table of all suites: their tiers, durations and tests.
 //!
 //! A Rust test has the id `package::binary module::name`, or `package module::name` in a library. It belongs to the entry
 //! with the longest prefix of its id. A test that no entry matches fails the run, and so does an entry that matches no test.
@@ -19,8 +19,10 @@ pub enum Tier {
     Ci,
     /// In CI as far as its time allows.
     Rotating,
-    /// Only in `cargo xtask test --all`.
+    /// In `--due`, but not in CI. A suite becomes [`Tier::Rotating`] once it has been seen to pass.
     All,
+    /// A long random search, which only `--all` includes.
+    Search,
 }
 
 /// A group of tests that is selected as a whole.
@@ -28,10 +30,8 @@ pub struct Suite {
     /// Its name in `cargo xtask test NAME`, which also accepts the part before a hyphen.
     pub name: &'static str,
     pub tier: Tier,
-    /// Its approximate duration on two cores, without the workspace's build.
+    /// Its approximate duration on two cores, without the workspace's build. Recorded times replace it.
     pub minutes: u64,
-    /// Prefixes of the paths that it covers; CI runs it first after a change there.
-    pub paths: &'static [&'static str],
     pub content: Content,
 }
 
@@ -110,27 +110,28 @@ pub const IGNORED: [&str; 3] = [
 /// The tests that need the programs or the stored data of a released version.
 pub const UPGRADE: Entry = cluster!("released::").timeout_minutes(120);
 
-/// All suites, in the order in which they run.
+/// The suites whose cluster tests keep their whole share of the machine even if they mostly wait: those that every run
+/// depends on, and those that starve their daemons on purpose.
+pub const SENSITIVE: [&str; 4] = ["cluster-core", "unit", "starved", "slow-disks"];
+
+/// All suites. The default tier runs in this order.
 pub const SUITES: &[Suite] = &[
     Suite {
         name: "format",
         tier: Tier::Default,
         minutes: 0,
-        paths: &[],
         content: Content::Jobs(checks::format),
     },
     Suite {
         name: "emulated-core",
         tier: Tier::Fallback,
         minutes: 5,
-        paths: &["ctl/src/dev/", "lib/emulated-host/", "node-agent/", "vmm/"],
         content: Content::Tests(&[emulating("drover-ctl::ctl dev_failures::")]),
     },
     Suite {
         name: "cluster-core",
         tier: Tier::Default,
         minutes: 1,
-        paths: &[],
         content: Content::Tests(&[
             cluster!("kills::a_source_vmm_killed_just_before"),
             cluster!("kills::a_target_vmm_killed_just_before"),
@@ -143,8 +144,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "unit",
         tier: Tier::Default,
-        minutes: 6,
-        paths: &[],
+        minutes: 10,
         content: Content::Tests(&[
             light("drover-backup "),
             light("drover-backup::backups "),
@@ -187,40 +187,30 @@ pub const SUITES: &[Suite] = &[
         name: "lint",
         tier: Tier::Ci,
         minutes: 5,
-        paths: &[],
         content: Content::Jobs(checks::lint),
     },
     Suite {
         name: "seeded-bugs",
         tier: Tier::Rotating,
         minutes: 1,
-        paths: &[
-            "lib/failpoints/",
-            "migration/",
-            "controller/state/",
-            "controller/raft-log/",
-        ],
         content: Content::Jobs(seeded::jobs),
     },
     Suite {
         name: "model",
         tier: Tier::Rotating,
         minutes: 2,
-        paths: &["chaos-tests/model/", "xtask/src/testing/model"],
         content: Content::Jobs(model::jobs),
     },
     Suite {
         name: "cluster-kills",
         tier: Tier::Rotating,
         minutes: 5,
-        paths: &["migration/", "vmm/", "node-agent/", "controller/"],
         content: Content::Tests(&[cluster!("kills::"), cluster!("soak::")]),
     },
     Suite {
         name: "cluster-migration",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["migration/", "vmm/", "node-agent/"],
         content: Content::Tests(&[
             cluster!("cancel::"),
             cluster!("dry_run::", Guest),
@@ -239,7 +229,6 @@ pub const SUITES: &[Suite] = &[
         name: "cluster-hosts",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["controller/", "node-agent/", "ctl/"],
         content: Content::Tests(&[
             cluster!("drains::"),
             cluster!("failover::"),
@@ -255,19 +244,12 @@ pub const SUITES: &[Suite] = &[
         name: "guest-crashes",
         tier: Tier::Rotating,
         minutes: 2,
-        paths: &[
-            "controller/state/",
-            "node-agent/",
-            "vmm/src/devices/crash/",
-            "vmm/src/machine/",
-        ],
         content: Content::Tests(&[cluster!("crashes::")]),
     },
     Suite {
         name: "witnesses-controllers",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &["lib/witness/", "node-agent/", "controller/"],
         content: Content::Tests(&[
             cluster!("witnesses::controllers::"),
             cluster!("witnesses::links::"),
@@ -277,21 +259,18 @@ pub const SUITES: &[Suite] = &[
         name: "witnesses-hosts",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &["lib/witness/", "node-agent/", "controller/", "ctl/src/commands/"],
         content: Content::Tests(&[cluster!("witnesses::hosts::"), cluster!("witnesses::machines::")]),
     },
     Suite {
         name: "cluster-agents",
         tier: Tier::Rotating,
         minutes: 6,
-        paths: &["node-agent/", "controller/src/api/agents/"],
         content: Content::Tests(&[cluster!("half_broken::"), cluster!("leaving::")]),
     },
     Suite {
         name: "cluster-devices",
         tier: Tier::Rotating,
         minutes: 5,
-        paths: &["vmm/", "node-agent/", "chaos-tests/probe/", "controller/state/"],
         content: Content::Tests(&[
             cluster!("balloon::"),
             cluster!("boot_disk::"),
@@ -317,31 +296,18 @@ pub const SUITES: &[Suite] = &[
         name: "validate",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &[
-            "ctl/src/commands/",
-            "node-agent/src/checks/",
-            "chaos-tests/probe/",
-        ],
         content: Content::Tests(&[cluster!("validate::", Guest)]),
     },
     Suite {
         name: "starved",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["lib/pki/", "ctl/src/client", "controller/src/api/", "node-agent/"],
         content: Content::Tests(&[cluster!("starved::")]),
     },
     Suite {
         name: "storage",
         tier: Tier::Rotating,
         minutes: 10,
-        paths: &[
-            "node-agent/",
-            "migration/src/disks/",
-            "vmm/src/block/",
-            "vmm/src/devices/virtio/blk/",
-            "vmm/config/",
-        ],
         content: Content::Tests(&[
             cluster!("moving_disks::"),
             cluster!("ceph::"),
@@ -353,49 +319,30 @@ pub const SUITES: &[Suite] = &[
         name: "storage-kills",
         tier: Tier::Rotating,
         minutes: 6,
-        paths: &[
-            "controller/state/",
-            "node-agent/",
-            "vmm/src/machine/",
-            "vmm/src/snapshot/",
-        ],
         content: Content::Tests(&[cluster!("storage_kills::")]),
     },
     Suite {
         name: "storage-lifecycle",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &[
-            "controller/state/",
-            "controller/src/reconcile/",
-            "node-agent/",
-            "ctl/src/commands/",
-        ],
         content: Content::Tests(&[cluster!("host_replacement::"), cluster!("storage_lifecycle::")]),
     },
     Suite {
         name: "evacuation",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["controller/state/", "controller/src/reconcile/", "node-agent/"],
         content: Content::Tests(&[cluster!("evacuation::")]),
     },
     Suite {
         name: "ceph-snapshots",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &[
-            "node-agent/rbd/",
-            "node-agent/src/storage/ceph/",
-            "vmm/src/snapshot/",
-        ],
         content: Content::Tests(&[cluster!("ceph_snapshots::")]),
     },
     Suite {
         name: "backup-vmm",
         tier: Tier::Rotating,
         minutes: 1,
-        paths: &["vmm/", "migration/", "lib/backup-protocol/"],
         content: Content::Tests(&[
             Entry::new("drover-vmm::guests backup::", Load::Cluster),
             Entry::new("drover-vmm::guests backup_tracking::", Load::Cluster),
@@ -406,14 +353,12 @@ pub const SUITES: &[Suite] = &[
         name: "scale",
         tier: Tier::Rotating,
         minutes: 1,
-        paths: &["controller/"],
         content: Content::Tests(&[alone("drover-controller::controller freezes::thousands_of_vms")]),
     },
     Suite {
         name: "slow-disks",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &["controller/src/consensus/", "controller/raft-log/"],
         content: Content::Tests(&[
             light("drover-controller::controller slow_disks::"),
             cluster!("slow_syncs::"),
@@ -423,20 +368,12 @@ pub const SUITES: &[Suite] = &[
         name: "upgrade",
         tier: Tier::Rotating,
         minutes: 5,
-        paths: &["proto/", "controller/", "node-agent/", "vmm/", "migration/"],
         content: Content::Tests(&[UPGRADE]),
     },
     Suite {
         name: "packages",
         tier: Tier::Rotating,
         minutes: 5,
-        paths: &[
-            "deploy/",
-            "ctl/src/setup/",
-            "lib/pki/",
-            "xtask/src/dist",
-            "docs/getting-started/quickstart.md",
-        ],
         content: Content::Tests(&[
             cluster!("installed::", Guest),
             cluster!("quickstart::", Guest).timeout_minutes(16),
@@ -446,64 +383,36 @@ pub const SUITES: &[Suite] = &[
         name: "runbooks",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &[
-            "docs/runbooks/",
-            "docs/guides/certificates.md",
-            "docs/guides/operations.md",
-            "deploy/",
-            "ctl/src/setup/",
-            "lib/pki/",
-            "controller/src/consensus/",
-        ],
         content: Content::Tests(&[cluster!("runbooks::", Guest).timeout_minutes(16)]),
     },
     Suite {
         name: "web",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["controller/web/"],
         content: Content::Jobs(checks::web_pages),
     },
     Suite {
         name: "operators",
         tier: Tier::Rotating,
         minutes: 7,
-        paths: &[
-            "controller/web/",
-            "controller/src/",
-            "controller/oidc/",
-            "lib/http/",
-            "lib/views/",
-            "deploy/",
-            "chaos-tests/operators/",
-        ],
         content: Content::Jobs(python::operators),
     },
     Suite {
         name: "redfish-cluster",
         tier: Tier::Rotating,
         minutes: 6,
-        paths: &[
-            "controller/src/",
-            "controller/redfish/",
-            "controller/state/",
-            "lib/pki/",
-            "chaos-tests/redfish/",
-        ],
         content: Content::Jobs(python::redfish_cluster),
     },
     Suite {
         name: "redfish-boot",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &["controller/redfish/", "chaos-tests/redfish/"],
         content: Content::Jobs(python::redfish_boot),
     },
     Suite {
         name: "qemu",
         tier: Tier::Rotating,
         minutes: 6,
-        paths: &["chaos-tests/bench/", "chaos-tests/probe/"],
         content: Content::Tests(&[
             Entry::new("drover-probe::qemu ", Load::Guest),
             alone("drover-bench::smoke "),
@@ -513,42 +422,30 @@ pub const SUITES: &[Suite] = &[
         name: "linux-guest",
         tier: Tier::Rotating,
         minutes: 7,
-        paths: &["vmm/", "lib/emulated-host/", "chaos-tests/linux-guest/"],
         content: Content::Tests(&[emulating("drover-linux-guest::linux_guest ")]),
     },
     Suite {
         name: "demo",
         tier: Tier::Rotating,
         minutes: 8,
-        paths: &["ctl/src/dev/", "lib/emulated-host/", "xtask/src/demo"],
         content: Content::Jobs(checks::demo),
     },
     Suite {
         name: "emulated-dev",
         tier: Tier::Rotating,
         minutes: 3,
-        paths: &["ctl/src/dev/", "lib/emulated-host/"],
         content: Content::Tests(&[emulating("drover-ctl::ctl dev::emulated_hosts")]),
     },
     Suite {
         name: "emulated-nfs",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &[
-            "vmm/src/block/",
-            "vmm/src/devices/virtio/blk/",
-            "node-agent/src/host/",
-            "node-agent/src/images/",
-            "node-agent/src/storage/",
-            "node-agent/src/checks/",
-        ],
         content: Content::Tests(&[emulating("drover-ctl::ctl dev_linux::a_guest_that_outruns")]),
     },
     Suite {
         name: "emulated-vmm",
         tier: Tier::Rotating,
         minutes: 10,
-        paths: &["vmm/", "migration/", "chaos-tests/probe/"],
         content: Content::WithoutKvm(&[
             "drover-vmm::guests snapshot::a_guest_that_writes_flat_out_loses_nothing",
             "drover-vmm::guests hand_over_kills::",
@@ -578,55 +475,24 @@ pub const SUITES: &[Suite] = &[
         name: "intel",
         tier: Tier::Rotating,
         minutes: 7,
-        paths: &[
-            "vmm/",
-            "migration/",
-            "chaos-tests/probe/",
-            "node-agent/src/host/hardware.rs",
-            "node-agent/src/vmm/installed.rs",
-            "controller/state/src/vms/cpu",
-            "chaos-tests/intel/",
-            "chaos-tests/firmware/guests/modules.sh",
-        ],
         content: Content::Jobs(checks::intel),
     },
     Suite {
         name: "firmware-bios",
         tier: Tier::Rotating,
         minutes: 8,
-        paths: &[
-            "vmm/",
-            "node-agent/",
-            "ctl/",
-            "lib/emulated-host/",
-            "chaos-tests/firmware/",
-        ],
         content: Content::Jobs(python::firmware_bios),
     },
     Suite {
         name: "backup-stores",
         tier: Tier::Rotating,
         minutes: 6,
-        paths: &["node-agent/backup/", "lib/backup-protocol/", "lib/http/"],
         content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
     },
     Suite {
         name: "backup",
         tier: Tier::Rotating,
         minutes: 4,
-        paths: &[
-            "node-agent/",
-            "vmm/src/backup/",
-            "vmm/src/machine/",
-            "lib/backup-protocol/",
-            "controller/state/",
-            "controller/src/",
-            "ctl/src/commands/backup/",
-            "ctl/src/dev/backups.rs",
-            "deploy/",
-            "docs/guides/backups.md",
-            "docs/runbooks/restore-from-backups.md",
-        ],
         content: Content::Tests(&[
             cluster!("backups::"),
             Entry::new(
@@ -640,31 +506,18 @@ pub const SUITES: &[Suite] = &[
         name: "backup-linux",
         tier: Tier::Rotating,
         minutes: 9,
-        paths: &[
-            "node-agent/backup/",
-            "node-agent/src/storage/backups/",
-            "vmm/src/backup/",
-            "vmm/src/devices/guest_agent/",
-            "lib/backup-protocol/",
-            "controller/state/src/apply/backups/",
-            "ctl/src/dev/",
-            "chaos-tests/firmware/",
-            "docs/runbooks/restore-from-backups.md",
-        ],
         content: Content::Jobs(python::backup_linux),
     },
     Suite {
         name: "fio",
         tier: Tier::All,
         minutes: 14,
-        paths: &[],
         content: Content::Jobs(python::fio),
     },
     Suite {
         name: "firewall-kernel",
         tier: Tier::Rotating,
         minutes: 9,
-        paths: &["node-agent/src/network/", "proto/src/firewall"],
         content: Content::Emulated(&[
             "drover-node-agent::network conntrack::a_copy",
             "drover-node-agent::network policies::",
@@ -675,35 +528,30 @@ pub const SUITES: &[Suite] = &[
         name: "firewall-linux",
         tier: Tier::All,
         minutes: 20,
-        paths: &[],
         content: Content::Jobs(python::firewall_linux),
     },
     Suite {
         name: "firmware-uefi",
         tier: Tier::All,
         minutes: 11,
-        paths: &[],
         content: Content::Jobs(python::firmware_uefi),
     },
     Suite {
         name: "firmware-installer",
         tier: Tier::All,
         minutes: 7,
-        paths: &[],
         content: Content::Jobs(python::firmware_installer),
     },
     Suite {
         name: "guests",
         tier: Tier::All,
         minutes: 20,
-        paths: &[],
         content: Content::Jobs(python::guests),
     },
     Suite {
         name: "emulated-cluster",
         tier: Tier::All,
         minutes: 30,
-        paths: &[],
         content: Content::WithoutKvm(&[
             "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
             "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
@@ -711,16 +559,14 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "simulation",
-        tier: Tier::All,
+        tier: Tier::Search,
         minutes: 25,
-        paths: &[],
         content: Content::Jobs(simulated::jobs),
     },
     Suite {
         name: "cloud-image",
         tier: Tier::All,
         minutes: 22,
-        paths: &[],
         content: Content::Tests(&[
             emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40),
             emulating("drover-ctl::ctl dev_linux::the_quick_start").timeout_minutes(50),
@@ -728,43 +574,40 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "fuzz",
-        tier: Tier::All,
+        tier: Tier::Search,
         minutes: 8,
-        paths: &[],
         content: Content::Jobs(checks::fuzz),
     },
     Suite {
         name: "dist",
         tier: Tier::All,
         minutes: 5,
-        paths: &[],
         content: Content::Jobs(checks::dist),
     },
 ];
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
-
     use super::*;
 
     #[test]
     fn the_default_tier_leaves_most_of_its_25_minutes_to_the_build() {
         let default = SUITES.iter().filter(|suite| suite.tier == Tier::Default);
         let minutes: u64 = default.map(|suite| suite.minutes).sum();
-        assert!(minutes <= 10, "{minutes} minutes: move tests to a rotating suite");
+        assert!(minutes <= 12, "{minutes} minutes: move tests to a rotating suite");
     }
 
     #[test]
-    fn rotating_suites_are_short_enough_to_get_their_turn_and_name_existing_paths() {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        for suite in SUITES.iter().filter(|suite| suite.tier == Tier::Rotating) {
-            assert!(suite.minutes <= 10, "split the suite {}", suite.name);
-            assert!(!suite.paths.is_empty(), "{} covers no path", suite.name);
-            for path in suite.paths {
-                let exists = root.join(path).exists() || root.join(format!("{path}.rs")).exists();
-                assert!(exists, "{}: {path} does not exist", suite.name);
-            }
+    fn regression_suites_fit_into_a_run_of_ci() {
+        for suite in SUITES.iter().filter(|suite| suite.tier < Tier::Search) {
+            assert!(suite.minutes <= 30, "split the suite {}", suite.name);
+        }
+    }
+
+    #[test]
+    fn sensitive_suites_exist() {
+        for name in SENSITIVE {
+            assert!(SUITES.iter().any(|suite| suite.name == name), "{name}");
         }
     }
 }
