@@ -41,6 +41,21 @@ def check_restart(shell: Shell, command: str, kind: str, event: str) -> None:
     assert [found["kind"] for found in events if found["subject"] == f"vm/{vm.name}"].count(event) == 1
 
 
+def check_restore_changes_generation(shell: Shell) -> None:
+    """Debian's cloud kernel has no driver for the ID, so the test reads it and counts ACPI's events."""
+    vm, boot = shell.vm, shell.boot()
+    generation = shell.run(GENERATION_ID)
+    vm.ctl("vm", "snapshot", "create", vm.name, "before")
+    assert shell.run(GENERATION_ID) == generation
+    assert shell.run(GENERATION_EVENTS) == "0"
+
+    vm.ctl("vm", "stop", vm.name)
+    vm.ctl("vm", "snapshot", "restore", vm.name, "before")
+    assert shell.boot() == boot
+    assert shell.run(GENERATION_ID) != generation
+    assert shell.run(GENERATION_EVENTS) == "1"
+
+
 def test_a_panic_and_a_hang_restart_a_vm_but_a_migration_does_not(cluster: Cluster) -> None:
     with booted(cluster, "crash", "--boot=direct", "--restart=on-failure") as shell:
         vm = shell.vm
@@ -56,6 +71,9 @@ def test_a_panic_and_a_hang_restart_a_vm_but_a_migration_does_not(cluster: Clust
         # Without its driver, a panic is only a kernel that hangs. The watchdog was started on the source.
         check_restart(shell, f"rmmod pvpanic_mmio && {PANIC}", "hang", "vm.hung")
         check_restart(shell, PANIC, "panic", "vm.panicked")
+
+        # This check needs a guest that has just booted, and another boot would take minutes.
+        check_restore_changes_generation(shell)
 
 
 def test_kdump_writes_a_dump_after_an_nmi_and_is_not_interrupted(cluster: Cluster) -> None:
@@ -82,19 +100,3 @@ def test_kdump_writes_a_dump_after_an_nmi_and_is_not_interrupted(cluster: Cluste
         view = vm.show()
         assert (view["state"], view["placement"]) == ("running", placement)
         assert (view["last_crash"]["kind"], view["last_crash"]["current"]) == ("panic", True)
-
-
-def test_a_restored_guest_gets_a_new_generation_id_and_an_event(cluster: Cluster) -> None:
-    """Debian's cloud kernel has no driver for the ID, so the test reads it and counts ACPI's events."""
-    with booted(cluster, "generation", "--boot=direct") as shell:
-        vm, boot = shell.vm, shell.boot()
-        generation = shell.run(GENERATION_ID)
-        vm.ctl("vm", "snapshot", "create", vm.name, "before")
-        assert shell.run(GENERATION_ID) == generation
-        assert shell.run(GENERATION_EVENTS) == "0"
-
-        vm.ctl("vm", "stop", vm.name)
-        vm.ctl("vm", "snapshot", "restore", vm.name, "before")
-        assert shell.boot() == boot
-        assert shell.run(GENERATION_ID) != generation
-        assert shell.run(GENERATION_EVENTS) == "1"

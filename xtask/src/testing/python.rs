@@ -115,19 +115,9 @@ pub fn firmware_bios(context: &Context) -> Vec<Job<'_>> {
     firmware(context, "firmware-bios", FIRMWARE, "test_bios.py", minutes(30))
 }
 
-pub fn firmware_installer(context: &Context) -> Vec<Job<'_>> {
-    firmware(
-        context,
-        "firmware-installer",
-        FIRMWARE,
-        "test_installer.py",
-        minutes(120),
-    )
-}
-
-/// It takes all other files, so that no test is left out.
+/// It takes all other files, so that no test is left out. The installer's test thus shares its cluster.
 pub fn firmware_uefi(context: &Context) -> Vec<Job<'_>> {
-    let others = "not (test_bios.py or test_installer.py or test_guests_ or test_backup_linux.py or test_fio.py or test_firewall.py)";
+    let others = "not (test_bios.py or test_guests_ or test_backup_linux.py or test_fio.py or test_firewall.py)";
     firmware(context, "firmware-uefi", FIRMWARE, others, minutes(120))
 }
 

@@ -533,14 +533,8 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "firmware-uefi",
         tier: Tier::All,
-        minutes: 11,
+        minutes: 16,
         content: Content::Jobs(python::firmware_uefi),
-    },
-    Suite {
-        name: "firmware-installer",
-        tier: Tier::All,
-        minutes: 7,
-        content: Content::Jobs(python::firmware_installer),
     },
     Suite {
         name: "guests",
