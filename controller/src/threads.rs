@@ -84,10 +84,13 @@ fn yield_to_all() {
 
 /// Runs a long computation while another thread takes over this one's other tasks.
 pub(crate) fn compute<T>(work: impl FnOnce() -> T) -> T {
-    match RUNTIMES.get() {
-        Some(_) => block_in_place(work),
-        None => work(),
+    if RUNTIMES.get().is_none() {
+        return work();
     }
+    // With a trait object, tokio's code is compiled once and not for each caller.
+    let mut result = None;
+    block_in_place(Box::new(|| result = Some(work())) as Box<dyn FnOnce()>);
+    result.expect("block_in_place calls its argument")
 }
 
 impl Threads {

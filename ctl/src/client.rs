@@ -33,8 +33,10 @@ use std::time::{Duration, Instant};
 use drover_pki::{tls_fault, transfer_time};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::rpc::{self, Method, Rpc};
+use drover_proto::unary::{Encoded, Payload, decode};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code, OPERATION_KEY, v1};
-use prost::Message;
+use futures_util::FutureExt;
+use prost::bytes::Bytes;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -42,7 +44,6 @@ use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code as GrpcCode, Request, Response, Status, Streaming};
-use tonic_prost::ProstCodec;
 
 use self::channels::{channels, endpoint_port};
 use crate::context::{Context, Identity};
@@ -239,9 +240,8 @@ impl Client {
     }
 
     /// Calls a method. The `request_id` of a change is filled in here.
-    pub async fn ask<R: Rpc>(&self, request: R::Request) -> Result<R::Response> {
+    pub fn ask<R: Rpc>(&self, request: R::Request) -> impl Future<Output = Result<R::Response>> {
         self.ask_with::<R>(request, RetryPolicy::default(), CALL_TIMEOUT)
-            .await
     }
 
     /// [`Client::ask`] with a retry policy and a time limit for each attempt. A long poll gets its wait on top.
@@ -255,8 +255,20 @@ impl Client {
             *id = request_id()?;
         }
         let timeout = timeout + Duration::from_millis(u64::from(R::wait_ms(&request)));
-        let timeout = timeout + transfer_time(request.encoded_len());
-        let ask = |service: Service| unary::<R>(service, request.clone());
+        let answer = self.ask_encoded(R::METHOD, request.to_wire(), policy, timeout);
+        decode(answer.boxed_local().await?).map_err(|status| streams::broken(&status))
+    }
+
+    /// The part of [`Client::ask_with`] that is compiled once for all methods.
+    async fn ask_encoded(
+        &self,
+        method: Method,
+        request: Vec<u8>,
+        policy: RetryPolicy,
+        timeout: Duration,
+    ) -> Result<Bytes> {
+        let timeout = timeout + transfer_time(request.len());
+        let ask = |service: Service| unary(service, method, request.clone());
         let mut repetitions = if policy.repeats_unanswered {
             self.peers.len()
         } else {
@@ -366,14 +378,19 @@ impl Client {
             epoch: 0,
             write_id,
         };
-        let ask = |service: Service| unary::<rpc::WriteConsole>(service, request.clone());
+        let ask = |service: Service| unary(service, rpc::WriteConsole::METHOD, request.to_wire());
         let mut last = ApiError::new(Code::NoLeader, "no controller answers");
         for turn in 0..self.peers.len() {
             match self
                 .attempt(turn, CALL_TIMEOUT, &ask, &mut Pending(Vec::new()))
                 .await
             {
-                Ok(answer) => return Ok(read_answer(answer).await.ok().map(|answer| answer.accepted)),
+                Ok(answer) => {
+                    let answer = read_answer(answer)
+                        .await
+                        .and_then(decode::<v1::WriteConsoleResponse>);
+                    return Ok(answer.ok().map(|answer| answer.accepted));
+                }
                 Err((_, CallError::Refused(fault))) => return Err(fault.into()),
                 Err((_, CallError::NoLeader(fault))) => last = fault,
                 Err((_, CallError::NotReached(why))) => last.message = why,
@@ -385,17 +402,16 @@ impl Client {
 }
 
 /// Makes a call, up to the beginning of its answer.
-fn unary<R: Rpc>(service: Service, request: R::Request) -> Attempt<Streaming<R::Response>> {
+fn unary(service: Service, method: Method, request: Vec<u8>) -> Attempt<Streaming<Bytes>> {
     Box::pin(async move {
-        let mut grpc = ready(service, R::METHOD).await?;
-        let path = PathAndQuery::from_static(R::METHOD.path);
-        let codec = ProstCodec::<R::Request, R::Response>::new();
-        grpc.server_streaming(Request::new(request), path, codec).await
+        let mut grpc = ready(service, method).await?;
+        let path = PathAndQuery::from_static(method.path);
+        grpc.server_streaming(Request::new(request), path, Encoded).await
     })
 }
 
 /// Reads the rest of an answer.
-async fn read_answer<T>(mut body: Streaming<T>) -> std::result::Result<T, Status> {
+async fn read_answer(mut body: Streaming<Bytes>) -> std::result::Result<Bytes, Status> {
     let answer = body.message().await?;
     body.trailers().await?;
     answer.ok_or_else(|| Status::unknown("the answer is empty"))

@@ -4,6 +4,7 @@ mod commands;
 mod messages;
 mod methods;
 mod options;
+mod unary;
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -71,5 +72,10 @@ fn main() -> Result<()> {
             "drover.v1.User",
         ])
         .compile_fds(compiler.file_descriptor_set())?;
+    let generated = out.join("drover.v1.rs");
+    fs::write(
+        &generated,
+        unary::rewrite(&pool, fs::read_to_string(&generated)?)?,
+    )?;
     Ok(())
 }

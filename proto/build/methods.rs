@@ -70,7 +70,7 @@ fn methods(pool: &DescriptorPool, service: &str) -> Result<Vec<MethodDescriptor>
     Ok(found.ok_or(format!("no service {service}"))?.methods().collect())
 }
 
-fn path(method: &MethodDescriptor) -> String {
+pub fn path(method: &MethodDescriptor) -> String {
     format!("/{}/{}", method.parent_service().full_name(), method.name())
 }
 

@@ -30,6 +30,7 @@ mod secrets;
 pub mod slots;
 pub mod space;
 pub mod text;
+pub mod unary;
 mod unreachable;
 pub mod vcpus;
 pub mod version;

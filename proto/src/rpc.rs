@@ -2,6 +2,7 @@
 
 use prost::Message;
 
+use crate::unary::Payload;
 use crate::v1;
 
 /// The callers that may use a method.
@@ -33,9 +34,9 @@ pub trait Rpc: Send + Sync + 'static {
     /// Its properties.
     const METHOD: Method;
     /// Its request, or one message of a stream.
-    type Request: Message + Clone + 'static;
+    type Request: Message + Payload + Clone;
     /// Its response, or one message of a stream.
-    type Response: Message + Default + 'static;
+    type Response: Message + Payload + Default;
 
     /// The id of a change, by which a repeated request is recognized.
     fn request_id(_: &mut Self::Request) -> Option<&mut String> {

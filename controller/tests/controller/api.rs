@@ -879,6 +879,26 @@ async fn who_may_not_call_is_refused_before_the_message_has_come() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn malformed_and_oversized_requests_are_rejected() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let admin = credentials(&cluster, IdentityKind::User, "admin");
+    let mut client = tonic::client::Grpc::new(channel(&cluster, 0, &admin));
+    for (message, code, words) in [
+        (vec![0xff], tonic::Code::Internal, "failed to decode"),
+        (vec![0; 257 << 10], tonic::Code::OutOfRange, "too large"),
+    ] {
+        client.ready().await.unwrap();
+        let path = "/drover.v1.Controller/ListVms".parse().unwrap();
+        let call = client.unary(Request::new(message), path, drover_proto::unary::Encoded);
+        let status = soon("a refusal", call).await.unwrap_err();
+        assert!(
+            status.code() == code && status.message().contains(words),
+            "{status}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_is_removed_is_believed_of_the_host_that_was_to_remove_it() {
     let cluster = Cluster::start(1, &patient()).await;
     let mut client = user(&cluster, 0);

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::rpc::fleet as paths;
 use drover_proto::text::Messages;
+use drover_proto::unary::Payload;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::fleet_server::Fleet;
 use drover_proto::v1::{
@@ -25,7 +26,6 @@ use drover_state::levels::{
 };
 use drover_state::terms::has_keeper;
 use drover_state::{HostView, State};
-use prost::Message;
 use tonic::{Request, Response, Status};
 
 use super::identity::{is_known_as, known_host, lacks_installation, refuse_removed};
@@ -55,8 +55,8 @@ impl Api {
         local: Local,
     ) -> Answer<Resp>
     where
-        Req: Message + Clone + 'static,
-        Resp: Message + Default + 'static,
+        Req: Payload + Clone,
+        Resp: Payload,
         Local: Fn(Call, Req) -> Fut,
         Fut: Future<Output = Result<Resp, ApiError>>,
     {

@@ -18,7 +18,7 @@ use drover_views::requests::{
 };
 use tonic::{Request, Streaming};
 
-use super::requests::{Answer, Incoming};
+use super::requests::{Answer, Incoming, Reply};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
 use crate::api::auth::{join_tokens, log_in, passwords, quotas, secrets, tokens, users};
@@ -44,8 +44,8 @@ trait Handled: Rpc {
 macro_rules! handlers {
     ($($method:ident => $($step:ident($($argument:expr),* $(,)?)).+;)*) => {
         $(impl Handled for rpc::$method {
-            async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-                Incoming::<Self>::new(api, request)$(.$step($($argument),*))+.await
+            fn handle(api: &Api, request: Request<Self::Request>) -> impl Future<Output = Answer<Self::Response>> {
+                Incoming::<Self>::new(api, request)$(.$step($($argument),*))+
             }
         })*
     };
@@ -353,11 +353,12 @@ macro_rules! service {
             type ConnectPortStream = connect::ResponseStream;
             type ConnectScreenStream = screen::session::ResponseStream;
 
-            $(async fn $name(
-                &self,
+            // The signature that `async_trait` gives an `async fn`, without compiling another future for each method.
+            $(fn $name<'api: 'reply, 'reply>(
+                &'api self,
                 request: Request<<rpc::$method as Rpc>::Request>,
-            ) -> Answer<<rpc::$method as Rpc>::Response> {
-                rpc::$method::handle(self, request).await
+            ) -> Reply<'reply, rpc::$method> {
+                Box::pin(rpc::$method::handle(self, request))
             })*
 
             async fn connect_port(

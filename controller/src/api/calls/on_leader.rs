@@ -20,17 +20,18 @@ use std::time::Duration;
 use drover_pki::{controller_dns, transfer_time};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::lineage::LINEAGE_KEY;
+use drover_proto::unary::{Encoded, Payload};
 use drover_proto::v1::{Command, CommandResponse, Role, command::Kind};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code};
 use drover_state::State;
 use drover_state::levels::{ACCESS, OPERATIONS, REVISION_LISTS, REVOCATIONS};
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use prost::bytes::{Buf, BufMut, Bytes};
-use prost::{DecodeError, Message};
+use prost::DecodeError;
+use prost::bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::client::Grpc;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::{Code as GrpcCode, Extensions, Request, Response, Status};
@@ -138,8 +139,8 @@ impl Call {
     }
 
     /// Ensures that later reads see everything that was committed before.
-    pub(crate) async fn linearize(&self) -> Result<(), ApiError> {
-        self.api.consensus.linearize().await
+    pub(crate) fn linearize(&self) -> BoxFuture<'_, Result<(), ApiError>> {
+        self.api.consensus.linearize().boxed()
     }
 
     /// Whether an agent's report has to be written to the log, as `is_needed` says. An agent sends it only until it gets
@@ -165,6 +166,7 @@ impl Call {
 }
 
 /// The attempts to get one request to the leader. It has no type parameters, so it is compiled once and not for each method.
+/// Its futures are boxed, because the compiler would otherwise prove again for each method that their content is `Send`.
 struct Attempts<'a> {
     api: &'a Arc<Shared>,
     service: Service,
@@ -214,51 +216,56 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    async fn make(&mut self, encode: &(dyn Fn() -> Vec<u8> + Sync)) -> Attempt {
-        let api = self.api;
-        self.leader_id.mark_unchanged();
-        let term = *self.leadership.borrow_and_update();
-        let leader = api.consensus.leader();
-        match (term, leader.filter(|leader| leader.id != api.consensus.me().id)) {
-            (Some(term), _) => Attempt::Here(Call {
-                api: api.clone(),
-                caller: self.caller.clone(),
-                term,
-                needs: None,
-            }),
-            (None, Some(leader)) if !self.caller.forwarded => {
-                let metadata = match api.metadata(&self.caller, self.lineage.clone()) {
-                    Ok(metadata) => metadata,
-                    Err(fault) => return Attempt::Failed(fault),
-                };
-                let forwarded = api.forward(self.service, &leader, self.path, encode(), metadata, self.wait);
-                match Box::pin(forwarded).await {
-                    Ok(answer) => Attempt::Answered(leader, answer),
-                    Err(fault) => Attempt::Failed(fault),
+    fn make<'b>(&'b mut self, encode: &'b (dyn Fn() -> Vec<u8> + Sync)) -> BoxFuture<'b, Attempt> {
+        Box::pin(async move {
+            let api = self.api;
+            self.leader_id.mark_unchanged();
+            let term = *self.leadership.borrow_and_update();
+            let leader = api.consensus.leader();
+            match (term, leader.filter(|leader| leader.id != api.consensus.me().id)) {
+                (Some(term), _) => Attempt::Here(Call {
+                    api: api.clone(),
+                    caller: self.caller.clone(),
+                    term,
+                    needs: None,
+                }),
+                (None, Some(leader)) if !self.caller.forwarded => {
+                    let metadata = match api.metadata(&self.caller, self.lineage.clone()) {
+                        Ok(metadata) => metadata,
+                        Err(fault) => return Attempt::Failed(fault),
+                    };
+                    let forwarded =
+                        api.forward(self.service, &leader, self.path, encode(), metadata, self.wait);
+                    match forwarded.boxed().await {
+                        Ok(answer) => Attempt::Answered(leader, answer),
+                        Err(fault) => Attempt::Failed(fault),
+                    }
                 }
+                (None, leader) => Attempt::Failed(no_leader(leader.as_ref())),
             }
-            (None, leader) => Attempt::Failed(no_leader(leader.as_ref())),
-        }
+        })
     }
 
     /// Waits until another attempt is due. Returns `fault` if none is.
-    async fn pause_after(&mut self, fault: ApiError) -> Result<(), ApiError> {
-        if fault.code != Code::NoLeader || self.caller.forwarded || Instant::now() >= self.give_up {
-            return Err(fault);
-        }
-        let interval = Duration::from_millis(self.api.consensus.read(State::host_count) as u64);
-        tokio::select! {
-            () = sleep(interval.clamp(RETRY_INTERVAL, self.pause_max)) => {
-                self.pause_max = ELECTION_WAIT.min(self.pause_max * 2);
+    fn pause_after(&mut self, fault: ApiError) -> BoxFuture<'_, Result<(), ApiError>> {
+        Box::pin(async move {
+            if fault.code != Code::NoLeader || self.caller.forwarded || Instant::now() >= self.give_up {
+                return Err(fault);
             }
-            Ok(()) = self.leadership.changed() => {}
-            // The new leader first commits an entry.
-            Ok(()) = self.leader_id.changed() => {
-                self.pause_max = RETRY_INTERVAL * 2;
-                sleep(RETRY_INTERVAL).await;
+            let interval = Duration::from_millis(self.api.consensus.read(State::host_count) as u64);
+            tokio::select! {
+                () = sleep(interval.clamp(RETRY_INTERVAL, self.pause_max)) => {
+                    self.pause_max = ELECTION_WAIT.min(self.pause_max * 2);
+                }
+                Ok(()) = self.leadership.changed() => {}
+                // The new leader first commits an entry.
+                Ok(()) = self.leader_id.changed() => {
+                    self.pause_max = RETRY_INTERVAL * 2;
+                    sleep(RETRY_INTERVAL).await;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 }
 
@@ -274,8 +281,8 @@ impl Shared {
         local: Local,
     ) -> Result<Response<Resp>, Status>
     where
-        Req: Message + Clone + 'static,
-        Resp: Message + Default + 'static,
+        Req: Payload + Clone,
+        Resp: Payload,
         Local: Fn(Call, Req) -> Answer,
         Answer: Future<Output = Result<Resp, ApiError>>,
     {
@@ -283,12 +290,12 @@ impl Shared {
         let head = Request::from_parts(metadata, extensions, ());
         let mut attempts = Attempts::new(self, service, path, head, wait)?;
         loop {
-            let fault = match attempts.make(&|| message.encode_to_vec()).await {
+            let fault = match attempts.make(&|| message.to_wire()).await {
                 Attempt::Here(call) => match local(call, message.clone()).await {
                     Ok(answer) => return Ok(Response::new(answer)),
                     Err(fault) => fault,
                 },
-                Attempt::Answered(leader, answer) => match Resp::decode(answer) {
+                Attempt::Answered(leader, answer) => match Resp::from_wire(&answer) {
                     Ok(answer) => return Ok(Response::new(answer)),
                     Err(error) => unreadable(&leader, &error),
                 },
@@ -386,43 +393,6 @@ impl Shared {
             result = work => Some(result),
             Ok(_) = moved => None,
         }
-    }
-}
-
-/// The gRPC codec of messages that are already encoded.
-struct Encoded;
-
-impl Codec for Encoded {
-    type Encode = Vec<u8>;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Encoded {
-    type Item = Vec<u8>;
-    type Error = Status;
-
-    fn encode(&mut self, message: Vec<u8>, frame: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        frame.put_slice(&message);
-        Ok(())
-    }
-}
-
-impl Decoder for Encoded {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, frame: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(frame.copy_to_bytes(frame.remaining())))
     }
 }
 

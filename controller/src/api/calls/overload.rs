@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use drover_proto::rpc::{self, Method, Rpc};
 use drover_proto::{ApiError, Code};
+use futures_util::future::BoxFuture;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
 use super::turns::Turns;
@@ -73,10 +75,13 @@ impl Overload {
         caller: &str,
         look: impl FnOnce() -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
-        let _turn = timeout(READ_WAIT, self.processors.take(caller))
-            .await
-            .map_err(|_| overloaded("reads", caller))?;
+        let _turn = self.processor(caller).await?;
         compute(look)
+    }
+
+    fn processor<'a>(&'a self, caller: &'a str) -> BoxFuture<'a, Result<OwnedSemaphorePermit, ApiError>> {
+        let turn = timeout(READ_WAIT, self.processors.take(caller));
+        Box::pin(async move { turn.await.map_err(|_| overloaded("reads", caller)) })
     }
 }
 

@@ -3,7 +3,6 @@
 //! Reads are linearizable: the leader confirms its leadership before it answers. With `allow_stale` any controller
 //! answers immediately from its applied state; to callers with a token only while that is recent.
 
-use std::future::ready;
 use std::time::Duration;
 
 use drover_proto::rpc::Rpc;
@@ -15,8 +14,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::access::Scoped;
-use futures_util::FutureExt;
-use futures_util::future::Either;
+use futures_util::future::BoxFuture;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
@@ -28,6 +26,8 @@ use crate::api::cluster::admission::{AdmissionCheck, Demand, Turn};
 use crate::api::{Api, Shared, wait_of};
 
 pub(crate) type Answer<T> = Result<Response<T>, Status>;
+/// The future answer of a method. Boxing it keeps the handler's type out of its callers, which then compile faster.
+pub(crate) type Reply<'a, R> = BoxFuture<'a, Answer<<R as Rpc>::Response>>;
 type Look<R> = fn(&Shared, &<R as Rpc>::Request) -> Result<<R as Rpc>::Response, ApiError>;
 
 /// The object that a change returns.
@@ -141,27 +141,25 @@ impl<'a, R: Scoped> Incoming<'a, R> {
 
     /// A read: from this member's state if it may be stale, otherwise from the leader's after it has confirmed its
     /// leadership.
-    pub(crate) async fn read(self, look: Look<R>) -> Answer<R::Response> {
-        self.read_by(move |api, message, _| look(api, message)).await
+    pub(crate) fn read(self, look: Look<R>) -> Reply<'a, R> {
+        self.read_by(move |api, message, _| look(api, message))
     }
 
     /// A read whose answer depends on the reader.
-    pub(crate) async fn read_by(
+    pub(crate) fn read_by(
         self,
-        look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Copy,
-    ) -> Answer<R::Response> {
-        let (shared, message) = (&self.api.shared, self.request.get_ref());
-        if R::allows_stale(message) {
-            let caller = Caller::from_request(&self.request, &shared.cluster, Service::Controller)?;
-            let reader = shared.admit::<R>(&caller, message)?;
-            return Ok(Response::new(
-                shared
-                    .overload
-                    .read(&caller.audit_name(), move || {
-                        shared.redact(&reader, look(shared, message, &reader))
-                    })
-                    .await?,
-            ));
+        look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Copy + Send + Sync + 'a,
+    ) -> Reply<'a, R> {
+        if R::allows_stale(self.request.get_ref()) {
+            return Box::pin(async move {
+                let (shared, message) = (&self.api.shared, self.request.get_ref());
+                let caller = Caller::from_request(&self.request, &shared.cluster, Service::Controller)?;
+                let reader = shared.admit::<R>(&caller, message)?;
+                let redacted = move || shared.redact(&reader, look(shared, message, &reader));
+                Ok(Response::new(
+                    shared.overload.read(&caller.audit_name(), redacted).await?,
+                ))
+            });
         }
         self.call(move |call, message| async move {
             call.linearize().await?;
@@ -170,23 +168,22 @@ impl<'a, R: Scoped> Incoming<'a, R> {
                 .read(&call.caller.audit_name(), move || look(api, &message, &reader))
                 .await
         })
-        .await
     }
 
     /// A change by one command, which is made from the request without its id.
-    pub(crate) async fn change(self, command: fn(R::Request) -> Kind) -> Answer<R::Response>
+    pub(crate) fn change(self, command: fn(R::Request) -> Kind) -> Reply<'a, R>
     where
         R::Response: Changed,
     {
-        self.change_if(None, command).await
+        self.change_if(None, command)
     }
 
     /// A change that the policy may refuse.
-    pub(crate) async fn change_if(
+    pub(crate) fn change_if(
         self,
         admission: AdmissionCheck<R::Request>,
         command: fn(R::Request) -> Kind,
-    ) -> Answer<R::Response>
+    ) -> Reply<'a, R>
     where
         R::Response: Changed,
     {
@@ -204,48 +201,52 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             let (id, kind) = split(message);
             call.first_answer(&id, kind)
         };
-        self.call_again(repeated, propose).await
+        self.call_again(repeated, propose)
     }
 
     /// Any other call.
-    pub(crate) async fn call<Fut>(self, local: impl Fn(Call, R::Request) -> Fut) -> Answer<R::Response>
+    pub(crate) fn call<Fut>(self, local: impl Fn(Call, R::Request) -> Fut + Send + Sync + 'a) -> Reply<'a, R>
     where
-        Fut: Future<Output = Result<R::Response, ApiError>>,
+        Fut: Future<Output = Result<R::Response, ApiError>> + Send + 'a,
     {
-        self.call_again(|_, _| None, local).await
+        self.call_again(|_, _| None, local)
     }
 
     /// All calls that the leader answers go through here: it checks who may make them. `repeated` has the answer for somebody
     /// who may not make the call any more, but has made it before.
-    async fn call_again<Fut>(
+    fn call_again<Fut>(
         self,
-        repeated: impl Fn(&Call, R::Request) -> Option<Result<R::Response, ApiError>>,
-        local: impl Fn(Call, R::Request) -> Fut,
-    ) -> Answer<R::Response>
+        repeated: impl Fn(&Call, R::Request) -> Option<Result<R::Response, ApiError>> + Send + Sync + 'a,
+        local: impl Fn(Call, R::Request) -> Fut + Send + Sync + 'a,
+    ) -> Reply<'a, R>
     where
-        Fut: Future<Output = Result<R::Response, ApiError>>,
+        Fut: Future<Output = Result<R::Response, ApiError>> + Send + 'a,
     {
-        let shared = &self.api.shared;
-        let admitted =
-            move |mut call: Call, message: R::Request| match call.api.admit::<R>(&call.caller, &message) {
-                Ok(reader) => {
-                    call.needs = role_for::<R>(&message).map(|role| (R::METHOD.name, role));
-                    // Each caller up the stack would hold a copy of the handler's future, which can exceed 100 KiB.
-                    let handler = Box::pin(local(call, message));
-                    Either::Left(handler.map(move |answer| shared.redact(&reader, answer)))
-                }
-                Err(fault) if fault.code == Code::Unauthenticated => Either::Right(ready(Err(fault))),
-                Err(fault) => Either::Right(ready(match repeated(&call, message) {
-                    Some(first) => call.reader().and_then(|reader| shared.redact(&reader, first)),
-                    None => Err(fault),
-                })),
-            };
         let Self { api, request, wait } = self;
-        let caller = Caller::from_request(&request, &shared.cluster, Service::Controller)?.audit_name();
-        let _counted = shared.overload.begin(&R::METHOD, &caller)?;
-        api.shared
-            .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
-            .await
+        let shared = &api.shared;
+        Box::pin(async move {
+            let (repeated, local) = (&repeated, &local);
+            let admitted = move |mut call: Call, message: R::Request| async move {
+                match shared.admit::<R>(&call.caller, &message) {
+                    Ok(reader) => {
+                        call.needs = role_for::<R>(&message).map(|role| (R::METHOD.name, role));
+                        // Each caller up the stack would hold a copy of the handler's future, which can exceed 100 KiB.
+                        let handler: BoxFuture<_> = Box::pin(local(call, message));
+                        shared.redact(&reader, handler.await)
+                    }
+                    Err(fault) if fault.code == Code::Unauthenticated => Err(fault),
+                    Err(fault) => match repeated(&call, message) {
+                        Some(first) => shared.redact(&call.reader()?, first),
+                        None => Err(fault),
+                    },
+                }
+            };
+            let caller = Caller::from_request(&request, &shared.cluster, Service::Controller)?.audit_name();
+            let _counted = shared.overload.begin(&R::METHOD, &caller)?;
+            shared
+                .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
+                .await
+        })
     }
 }
 
@@ -263,10 +264,12 @@ pub(crate) async fn check_admission<Req>(
     }
 }
 
-async fn admit(call: &Call, demand: Demand) -> Result<Turn, ApiError> {
+fn admit(call: &Call, demand: Demand) -> BoxFuture<'_, Result<Turn, ApiError>> {
     let state = || call.api.consensus.read(State::clone);
-    call.api
-        .admission
-        .admit(&call.caller.audit_name(), demand, state)
-        .await
+    Box::pin(async move {
+        call.api
+            .admission
+            .admit(&call.caller.audit_name(), demand, state)
+            .await
+    })
 }

@@ -22,11 +22,13 @@ mod volumes;
 use std::fmt::Debug;
 
 use drover_pki::{IdentityKind, KnownServers};
-use drover_proto::rpc::{self, Rpc};
+use drover_proto::rpc::{self, Method, Rpc};
+use drover_proto::unary::{Encoded, Payload};
 use drover_proto::v1::{self, PlacementRuleKind, Role, SnapshotPhase, VmState};
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::FEATURE_LEVEL;
+use prost::bytes::Bytes;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
@@ -96,6 +98,16 @@ async fn call<R: Rpc>(
     token: Option<&str>,
     message: R::Request,
 ) -> Result<R::Response, ApiError> {
+    let answer = call_encoded(channel, token, R::METHOD, message.to_wire()).await?;
+    Ok(R::Response::from_wire(&answer).unwrap())
+}
+
+async fn call_encoded(
+    channel: &Channel,
+    token: Option<&str>,
+    method: Method,
+    message: Vec<u8>,
+) -> Result<Bytes, ApiError> {
     let mut request = Request::new(message);
     if let Some(token) = token {
         request
@@ -105,13 +117,12 @@ async fn call<R: Rpc>(
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.unwrap();
     let first = async {
-        let codec = tonic_prost::ProstCodec::<R::Request, R::Response>::default();
         let answers = client
-            .server_streaming(request, R::METHOD.path.parse().unwrap(), codec)
+            .server_streaming(request, method.path.parse().unwrap(), Encoded)
             .await?;
         Ok::<_, Status>(answers.into_inner().message().await?.unwrap_or_default())
     };
-    soon(R::METHOD.name, first)
+    soon(method.name, first)
         .await
         .map_err(|status| ApiError::from(&status))
 }
