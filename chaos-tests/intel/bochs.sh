@@ -51,7 +51,7 @@ error: action=ignore
 END
   say "booting a host: ${*:2}"
   # In the background, so that a signal ends this shell at once. The kernel then kills Bochs.
-  TERM=vt100 LTDL_LIBRARY_PATH=$libraries/bochs/plugins setpriv --pdeathsig KILL \
+  TERM=vt100 LTDL_LIBRARY_PATH=$libraries/bochs/plugins setpriv --pdeathsig KILL "$target/debug/drover-emulated-host" pin -- \
     "$libraries/ld-linux-x86-64.so.2" --library-path "$libraries" "$tools/usr/bin/bochs-bin" -q -unlock -f bochsrc \
     3>&1 </dev/null >bochs.out 2>&1 | show_console &
   wait

@@ -10,13 +10,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
 use crate::image::{Copied, Image, build};
 use crate::inside::READY;
-use crate::{Address, Error, Kernel, Token, Tools};
+use crate::{Address, Error, Kernel, Token, Tools, pin_to_free_processor};
 
 /// A host with small programs is up in three seconds on an idle machine.
 const START_TIMEOUT: Duration = Duration::from_secs(120);
@@ -194,23 +193,14 @@ fn free_port() -> Result<u16, Error> {
         .map_err(Error::io("a port of 127.0.0.1"))
 }
 
-/// Starts QEMU on the last processor that this thread may use.
+/// Starts QEMU on a processor of its own.
 fn spawn(mut command: Command, lifetime: Lifetime) -> io::Result<Child> {
-    let this_thread = Pid::from_raw(0);
-    let allowed = sched_getaffinity(this_thread)?;
-    let mut one = CpuSet::new();
-    if let Some(last) = (0..CpuSet::count())
-        .rev()
-        .find(|cpu| allowed.is_set(*cpu).unwrap_or(false))
-    {
-        one.set(last)?;
-    }
+    pin_to_free_processor(&mut command)?;
     let starter = Pid::this();
-    // SAFETY: between fork and exec only async-signal-safe functions may be called. sched_setaffinity(2), prctl(2), getppid(2)
+    // SAFETY: between fork and exec only async-signal-safe functions may be called. prctl(2), getppid(2)
     // and setsid(2) are plain system calls; the closure neither allocates nor takes a lock.
     unsafe {
         command.pre_exec(move || {
-            sched_setaffinity(this_thread, &one)?;
             match lifetime {
                 Lifetime::Detached => drop(nix::unistd::setsid()?),
                 Lifetime::Starter => {

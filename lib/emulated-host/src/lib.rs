@@ -26,6 +26,7 @@ mod image;
 pub mod inside;
 mod kernel;
 mod packages;
+mod processor;
 mod qemu;
 mod wire;
 
@@ -37,6 +38,7 @@ pub use host::{Host, HostSpec, Lifetime, tail, wait_ready};
 pub use image::{Copied, add_modules, add_programs};
 pub use kernel::{Kernel, Module};
 pub use packages::{missing_for, unpacked};
+pub use processor::pin_to_free_processor;
 pub use qemu::{Tools, busybox};
 pub use wire::Token;
 

@@ -1,14 +1,18 @@
 //! Runs a program in an emulated host with KVM, on a machine that may have none.
 
+use std::ffi::OsString;
 use std::io::Write;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
+use std::process::{Command, ExitCode};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
 use clap::Parser;
 use drover_emulated_host::inside::{SERVE, serve};
-use drover_emulated_host::{Copied, Error, Host, HostSpec, Kernel, Lifetime, Tools, cache_dir};
+use drover_emulated_host::{
+    Copied, Error, Host, HostSpec, Kernel, Lifetime, Tools, cache_dir, pin_to_free_processor,
+};
 
 /// An emulated host with KVM on a machine that has none.
 #[derive(Parser)]
@@ -18,6 +22,12 @@ enum Arguments {
     Run(RunArguments),
     /// Download what a host needs, so that it can later boot without a network.
     Prepare,
+    /// Run another emulator on a processor that no emulated host uses.
+    Pin {
+        /// The emulator and its arguments.
+        #[arg(required = true, last = true)]
+        program: Vec<OsString>,
+    },
     /// What the host itself starts.
     #[command(name = SERVE, hide = true)]
     Serve,
@@ -65,6 +75,7 @@ fn main() -> ExitCode {
     let ended = match Arguments::parse() {
         Arguments::Run(arguments) => run(arguments),
         Arguments::Prepare => prepare(),
+        Arguments::Pin { program } => Err(exec_pinned(&program)),
         Arguments::Serve => serve().map(|()| ExitCode::SUCCESS).map_err(|source| Error::Io {
             what: "serving an emulated host".to_owned(),
             source,
@@ -81,6 +92,17 @@ fn prepare() -> Result<ExitCode, Error> {
     Kernel::get(&cache)?;
     Tools::get(&cache)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Replaces this process, and returns only if that fails.
+fn exec_pinned(program: &[OsString]) -> Error {
+    let mut command = Command::new(&program[0]);
+    let source = match pin_to_free_processor(command.args(&program[1..])) {
+        Ok(()) => command.exec(),
+        Err(error) => error,
+    };
+    let what = program[0].display().to_string();
+    Error::Io { what, source }
 }
 
 /// As shells say of a program that wrote to a closed pipe.
