@@ -17,12 +17,13 @@ use drover_proto::v1::{
     CreateVolumeRequest, DeleteNetworkRequest, DeleteSnapshotRequest, DeleteVmRequest, DeleteVolumeRequest,
     DetachDiskFromVmRequest, DetachNicFromVmRequest, DrainHostRequest, Event, GetBackupRequest,
     GetClusterRequest, GetMigrationRequest, GetSnapshotRequest, GetVmRequest, Host, ListEventsRequest,
-    ListHostsRequest, ListMigrationsRequest, ListVolumesRequest, MigrateVmRequest, Migration,
-    MigrationForecast, MigrationOptions, MigrationPhase, Network, OnStuck, PostcopyMigrationRequest,
-    ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest, ResizeVolumeRequest, RestartPolicy,
-    RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest, SetHostBandwidthRequest,
-    SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest, Snapshot, SnapshotPhase, StartVmRequest,
-    StopVmRequest, Vm, VmDisk, VmNic, VmSpec, VmState, Volume, WatchMigrationRequest, WriteConsoleRequest,
+    ListHostsRequest, ListMigrationsRequest, ListOperationsRequest, ListVolumesRequest, MigrateVmRequest,
+    Migration, MigrationForecast, MigrationOptions, MigrationPhase, Network, OnStuck, OperationRecord,
+    PostcopyMigrationRequest, ReadConsoleRequest, ReadConsoleResponse, ReleaseHostRequest,
+    ResizeVolumeRequest, RestartPolicy, RestoreClusterRequest, RestoreHostRequest, RestoreVmRequest,
+    SetHostBandwidthRequest, SetVmAvailabilityRequest, SetVmMemoryRequest, ShutdownVmRequest, Snapshot,
+    SnapshotPhase, StartVmRequest, StopVmRequest, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
+    WatchMigrationRequest, WriteConsoleRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::runtime::Runtime;
@@ -41,6 +42,8 @@ const BACKUP_PIECE_BYTES: usize = 200 << 10;
 const WATCH_WAIT_MS: u32 = 2_000;
 /// The longest that one controller may take to answer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a query that must not delay a test, although the controller may wait at a pause point.
+const QUICK_CALL_TIMEOUT: Duration = Duration::from_millis(200);
 
 static REQUESTS: AtomicU64 = AtomicU64::new(0);
 
@@ -65,6 +68,11 @@ pub fn probe_spec(name: &str, host: &str, memory_mib: u64, vcpus: u32, parameter
         host: host.to_owned(),
         ..VmSpec::default()
     }
+}
+
+/// Whether the migration is done or aborted.
+pub fn has_ended(migration: &Migration) -> bool {
+    matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
 /// A connection to all controllers, with one identity.
@@ -143,6 +151,21 @@ impl Client {
             request,
             &|mut client: ControllerClient<Channel>, request| async move { client.get_cluster(request).await },
         )
+    }
+
+    /// The operations and migrations according to one controller, if it answers promptly.
+    pub(crate) fn operations_at(&self, controller: usize) -> Result<Vec<OperationRecord>, ApiError> {
+        let request = ListOperationsRequest {
+            allow_stale: true,
+            ..ListOperationsRequest::default()
+        };
+        let list = |mut client: ControllerClient<Channel>, request| async move {
+            let answer = tokio::time::timeout(slowed(QUICK_CALL_TIMEOUT), client.list_operations(request));
+            answer
+                .await
+                .unwrap_or_else(|_| Err(Status::deadline_exceeded("no prompt answer")))
+        };
+        Ok(self.call_at(controller, request, &list)?.operations)
     }
 
     /// The cluster's members and leader.
@@ -802,12 +825,19 @@ impl Client {
 
     /// Waits until the migration has ended, either way.
     pub fn await_end(&self, id: &str) -> Migration {
-        await_some(&format!("the end of migration {id}"), || {
+        self.await_migration(id, "end", has_ended)
+    }
+
+    /// Waits until the migration satisfies `fits`. `what` is a verb, such as "copy".
+    ///
+    /// # Panics
+    /// At once if the migration has ended without that.
+    pub fn await_migration(&self, id: &str, what: &str, fits: impl Fn(&Migration) -> bool) -> Migration {
+        await_some(&format!("migration {id} to {what}"), || {
             match self.migration(id) {
-                Ok(migration)
-                    if matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted) =>
-                {
-                    Ok(migration)
+                Ok(migration) if fits(&migration) => Ok(migration),
+                Ok(ended) if has_ended(&ended) => {
+                    panic!("migration {id} was to {what}, but has ended: {ended:?}")
                 }
                 Ok(migration) => Err(format!("{migration:?}")),
                 Err(fault) => Err(fault.to_string()),

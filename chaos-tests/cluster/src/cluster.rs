@@ -1,6 +1,7 @@
 //! Starting a cluster, breaking its parts, and taking it down.
 
 mod keepers;
+mod pauses;
 mod replacement;
 mod setup;
 
@@ -692,48 +693,6 @@ impl Cluster {
                 .find(|&index| self.controllers[index].config()["name"] == cluster.leader.as_str())
                 .ok_or_else(|| format!("leader {:?}", cluster.leader))
         })
-    }
-
-    // --- pause points ---
-
-    /// The processes that can reach `point`: the hosts for a VMM's or agent's point, the controllers for a leader's.
-    fn processes_of(&self, point: &str) -> &[ClusterProcess] {
-        if point.starts_with("controller.") {
-            &self.controllers
-        } else {
-            &self.hosts
-        }
-    }
-
-    /// From now on every process that reaches `point` waits there.
-    pub fn hold(&self, point: &str) {
-        self.processes_of(point)
-            .iter()
-            .for_each(|process| process.points.hold(point));
-    }
-
-    /// Waits until a process has reached `point`.
-    pub fn await_reached(&self, point: &str) {
-        await_some(&format!("a process to reach {point}"), || {
-            match self.reached(point) {
-                true => Ok(()),
-                false => Err("not reached".to_owned()),
-            }
-        });
-    }
-
-    /// Whether a process has reached `point` since it was held.
-    pub fn reached(&self, point: &str) -> bool {
-        self.processes_of(point)
-            .iter()
-            .any(|process| process.points.reached(point))
-    }
-
-    /// Lets the processes at `point` continue.
-    pub fn release(&self, point: &str) {
-        self.processes_of(point)
-            .iter()
-            .for_each(|process| process.points.release(point));
     }
 
     // --- what is true ---

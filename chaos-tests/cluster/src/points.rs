@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
 
 /// The points folder of one process.
 pub struct Points {
@@ -184,6 +185,13 @@ impl Points {
     pub fn hold(&self, point: &str) {
         let _ = fs::remove_file(self.reached_file(point));
         fs::write(self.dir.join(point), "").expect("the points folder can be written");
+    }
+
+    /// When `point` was held, in Unix milliseconds.
+    pub(crate) fn held_since_ms(&self, point: &str) -> u64 {
+        let held = fs::metadata(self.dir.join(point)).and_then(|file| file.modified());
+        let since = held.expect("the point is held").duration_since(UNIX_EPOCH);
+        u64::try_from(since.unwrap_or_default().as_millis()).unwrap_or(u64::MAX)
     }
 
     /// Whether the process has come to `point` since it was held.

@@ -86,17 +86,25 @@ fn migrate_and_kill_target(dev: &Dev, point: &Path, target: &str) -> Value {
     fs::write(point, "").unwrap();
     let planned = dev.done(&format!("migrate vm1 {target} --detach"));
     let reached = format!("{}.reached", point.display());
+    let show = || dev.done(&format!("migration show {}", planned["id"].as_str().unwrap()));
+    let has_ended = |migration: &Value| matches!(migration["phase"].as_str(), Some("done" | "aborted"));
     await_some(&reached, || {
-        fs::metadata(&reached).map_err(|error| error.to_string())
+        let migration = show();
+        if Path::new(&reached).exists() {
+            return Ok(());
+        }
+        assert!(
+            !has_ended(&migration),
+            "the migration ended before {}: {migration}",
+            point.display()
+        );
+        Err(migration.to_string())
     });
     kill(dev, &[&format!("vm1 on {target}")]);
     fs::remove_file(point).unwrap();
-    await_some("the migration's end", || {
-        let migration = dev.done(&format!("migration show {}", planned["id"].as_str().unwrap()));
-        match migration["phase"].as_str() {
-            Some("done" | "aborted") => Ok(migration),
-            _ => Err(migration.to_string()),
-        }
+    await_some("the migration's end", || match show() {
+        migration if has_ended(&migration) => Ok(migration),
+        migration => Err(migration.to_string()),
     })
 }
 

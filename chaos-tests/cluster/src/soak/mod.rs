@@ -29,6 +29,7 @@ use drover_proto::Code;
 use drover_proto::v1::{Migration, MigrationOptions, MigrationPhase, VmState, VmmState};
 
 use crate::allowed_outcomes::{FaultTarget, OVERTAKABLE, UNDECIDED, VmOutcome};
+use crate::client::has_ended;
 use crate::cluster::{HOSTS, host_name};
 use crate::points::{Stage, stage};
 use crate::soak::guest::OWN_PAGES;
@@ -440,10 +441,6 @@ fn options(plan: &FaultPlan) -> MigrationOptions {
         bandwidth_mib_s: plan.bandwidth_mib_s,
         ..MigrationOptions::default()
     }
-}
-
-fn has_ended(migration: &Migration) -> bool {
-    matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
 /// Polls the VMMs while a migration is in progress and checks two rules: after an epoch has executed, only higher ones do;

@@ -6,19 +6,25 @@ use super::*;
 
 const VMS: [&str; 3] = ["vm1", "vm2", "vm3"];
 
-fn phase(cluster: &Cluster, host: &str) -> DrainPhase {
+fn drain_of(cluster: &Cluster, host: &str) -> Drain {
     let hosts = cluster.client.hosts().expect("a controller answers");
     let host = hosts
         .iter()
         .find(|known| known.spec.as_ref().is_some_and(|spec| spec.name == host));
     let host = host.expect("it is registered");
-    host.drain.as_ref().map_or(DrainPhase::Unspecified, Drain::phase)
+    host.drain.clone().unwrap_or_default()
 }
 
 pub fn await_phase(cluster: &Cluster, host: &str, wanted: DrainPhase) {
-    drover_chaos_cluster::await_some("the drain's next phase", || match phase(cluster, host) {
-        phase if phase == wanted => Ok(()),
-        phase => Err(format!("{phase:?}")),
+    drover_chaos_cluster::await_some("the drain's next phase", || {
+        let drain = drain_of(cluster, host);
+        match drain.phase() {
+            phase if phase == wanted => Ok(()),
+            DrainPhase::Empty | DrainPhase::Failed | DrainPhase::Aborted => {
+                panic!("the drain of {host} has ended, but not as {wanted:?}: {drain:?}")
+            }
+            _ => Err(format!("{drain:?}")),
+        }
     });
 }
 

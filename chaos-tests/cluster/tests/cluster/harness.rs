@@ -1,15 +1,21 @@
-//! The harness itself: links that can be cut, and processes that cannot outlive their test.
+//! The harness itself: links that can be cut, processes that cannot outlive their test, and waits that fail early.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use drover_capabilities::{Capability, require};
+use drover_chaos_cluster::failed::panic_message;
 use drover_chaos_cluster::machine::CLUSTER_NEEDS;
 use drover_chaos_cluster::network::{Link, Network, second_ip};
+use drover_chaos_cluster::points::{BEFORE_IMPORT, BEFORE_SNAPSHOT};
 use drover_chaos_cluster::process::{Daemon, Spawner, find};
+use drover_chaos_cluster::{Cluster, Settings};
+
+use super::scratch::ctl;
 
 const ONE: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 11);
 const OTHER: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 12);
@@ -128,4 +134,27 @@ fn a_detached_grandchild_dies_with_the_spawner() {
     assert_eq!(count(), 1, "the detached one lives on");
     drop(spawner);
     assert_eq!(count(), 0, "nothing outlives the spawner");
+}
+
+#[test]
+fn a_wait_for_a_pause_point_fails_with_the_reason_of_an_operation_that_has_ended() {
+    let Some(cluster) = Cluster::without_guests_or_skip(&Settings::default()) else {
+        return;
+    };
+    cluster.add_image("disk.raw", &[1; 4096]);
+    super::await_image(&cluster, "disk.raw", |_| true);
+    cluster.hold(BEFORE_IMPORT);
+    cluster.hold(BEFORE_SNAPSHOT);
+    cluster
+        .client
+        .create_volume_from("data", "disk.raw")
+        .expect("it fits");
+    cluster.await_reached(BEFORE_IMPORT);
+    ctl(&cluster, "operation cancel o1 --no-wait");
+    cluster.release(BEFORE_IMPORT);
+
+    let failure = catch_unwind(AssertUnwindSafe(|| cluster.await_reached(BEFORE_SNAPSHOT)));
+    let message = panic_message(&*failure.expect_err("no snapshot is taken"));
+    let expected = format!("ended before a process reached {BEFORE_SNAPSHOT}: Cancelled, Some(Reason");
+    assert!(message.contains(&expected), "{message}");
 }

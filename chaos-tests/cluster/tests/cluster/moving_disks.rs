@@ -149,12 +149,7 @@ fn a_drain_takes_a_local_disk_along() {
         return;
     };
     cluster.client.drain_host(&host_name(0), OnStuck::Fail).unwrap();
-    await_some("the host to be empty", || {
-        let drain = cluster.client.hosts().unwrap().remove(0).drain.unwrap();
-        (drain.phase() == DrainPhase::Empty)
-            .then_some(())
-            .ok_or(format!("{drain:?}"))
-    });
+    drains::await_phase(&cluster, &host_name(0), DrainPhase::Empty);
     assert_ne!(await_one_file(&cluster).0, local_pool(0));
     reboot(&cluster, acknowledged(&cluster, &mut console, 2));
 }

@@ -1,6 +1,7 @@
 //! Post-copy: a guest that no pause is short enough for, and a source or a link that is lost while pages are missing.
 
 use drover_chaos_cluster::VmmSample;
+use drover_chaos_cluster::client::has_ended;
 use drover_chaos_cluster::cluster::host_ip;
 use drover_proto::Code;
 use drover_proto::v1::{Compression, MigrationOptions, RestartPolicy, VmmState};
@@ -38,10 +39,6 @@ fn follow(
             return (phases, migration);
         }
     }
-}
-
-fn has_ended(migration: &Migration) -> bool {
-    matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
 /// A cluster on a machine that supports post-copy.

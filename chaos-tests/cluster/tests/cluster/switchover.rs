@@ -15,17 +15,13 @@ fn a_target_that_is_ready_does_not_run_before_the_commit() {
     cluster.hold("controller.before_commit_propose");
     let planned = migrate_on(&cluster, source);
     // Looked at all the way: a target that runs too early is seen before it is asked for the commit.
-    drover_chaos_cluster::await_some("the commit to be asked for", || {
+    cluster.await_reached_checking("controller.before_commit_propose", || {
         let seen = cluster.vmms(VM);
         let early = seen.iter().find(|vmm| vmm.runs() && vmm.info.epoch > epoch);
         assert!(
             early.is_none(),
             "the target executes before the commit: {early:?}"
         );
-        match cluster.reached("controller.before_commit_propose") {
-            true => Ok(()),
-            false => Err(format!("{seen:?}")),
-        }
     });
     for _ in 0..LOOKS {
         cluster.assert_nobody_runs(VM);
