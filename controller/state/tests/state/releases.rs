@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Command, StateSnapshot};
+use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{State, apply};
 use prost::Message;
 
@@ -92,13 +94,28 @@ fn the_logs_contain_the_situations_whose_rules_have_changed_since() {
         "vm.adopted",
         "vm.failover",
     ];
-    let expected = of_all
-        .iter()
-        .flat_map(|kind| [(0, *kind), (1, *kind), (2, *kind)]);
+    let expected = of_all.iter().flat_map(|kind| (0..=3).map(|level| (level, *kind)));
     for (level, kind) in expected.chain(of_level_1.map(|kind| (1, kind))) {
         assert!(
             seen.contains(&(level, kind.to_owned())),
             "no {kind} at level {level}"
         );
     }
+}
+
+/// A released controller would stop at a command that was added to its level later.
+#[test]
+fn each_feature_level_keeps_its_released_commands_and_gets_no_more() {
+    macro_rules! all_kinds {
+        ($($variant:ident $field:ident,)*) => { [$(Kind::$variant(Default::default())),*] };
+    }
+    let kinds = drover_proto::command_kinds!(all_kinds);
+    let levels = kinds
+        .iter()
+        .map(|kind| format!("level {}: {}", kind.first_level(), kind.name()));
+    let counts = (0..=FEATURE_LEVEL).map(|level| {
+        let count = kinds.iter().filter(|kind| kind.first_level() == level).count();
+        format!("level {level} has {count} commands; a new one needs a level that is not released")
+    });
+    drover_interfaces::assert_nothing_removed("levels", levels.chain(counts));
 }

@@ -127,6 +127,10 @@ async fn record_a_release() {
     scenarios::lost_hosts(&mut release).await;
     release.save(&to.join("lost-hosts"));
 
+    let mut release = Release::start(&program).await;
+    scenarios::operations(&mut release).await;
+    release.save(&to.join("operations"));
+
     let mut lost = Release::start(&program).await;
     if let Some(backup) = scenarios::outdated_backup(&mut lost).await {
         let mut release = Release::start(&program).await;

@@ -82,6 +82,16 @@ impl Release {
         }
     }
 
+    /// The hosts complete their jobs, and those that follow from them.
+    async fn finish_jobs(&mut self) {
+        for _ in 0..3 {
+            for host in &mut self.hosts {
+                host.finish_jobs().await;
+            }
+            self.run(500).await;
+        }
+    }
+
     fn set_completing(&mut self, completes: bool) {
         for host in &mut self.hosts {
             host.completes = completes;
@@ -350,8 +360,220 @@ pub async fn restore(r: &mut Release, backup: Vec<u8>) {
     }));
     r.hosts[..3].iter_mut().for_each(|host| host.is_silent = false);
     ask!(r.start_vm(StartVmRequest { name: "kept" }));
-    ask!(r.end_recovery(EndRecoveryRequest {}));
+    ask!(r.end_recovery(EndRecoveryRequest { machines_off: true }));
     r.recover().await;
     r.run(2_500).await;
     ask!(r.stop_vm(StopVmRequest { name: "two" }));
+}
+
+/// The commands of feature level 3, on hosts that support them.
+pub async fn operations(r: &mut Release) {
+    r.run(2_000).await;
+    for host in &mut r.hosts {
+        host.spec = v1::HostSpec {
+            pools: vec!["default".into(), "fast".into()],
+            device_model: 12,
+            nat: "ok".into(),
+            firewall: "ok".into(),
+            supports_volume_moves: true,
+            supports_transfers: true,
+            supports_disk_snapshots: true,
+            supports_guest_options: true,
+            supports_backups: true,
+            supports_network_options: true,
+            ..host.spec.clone()
+        };
+        host.register().await;
+    }
+    r.create_volume("data").await;
+    r.create(v1::VmSpec {
+        labels: vec!["team=web".into()],
+        ..vm("web", &["data"])
+    })
+    .await;
+    limits(r).await;
+    clones_and_moves(r).await;
+    firewall(r).await;
+    vm_backups(r).await;
+    ask!(r.start_vm(StartVmRequest { name: "web" }));
+    ask!(r.fence_host(FenceHostRequest { name: "host4" }));
+    ask!(r.shutdown_cluster(ShutdownClusterRequest {
+        force_after_ms: 1_000_u64
+    }));
+    r.run(2_000).await;
+    ask!(r.start_cluster(StartClusterRequest {}));
+    r.run(2_000).await;
+}
+
+async fn limits(r: &mut Release) {
+    let limit = v1::IoLimitsChange {
+        operations_per_s: Some(5_000),
+        ..Default::default()
+    };
+    ask!(r.update_vm(UpdateVmRequest {
+        vm: "web",
+        autostart: true,
+        io_limits: [limit]
+    }));
+    ask!(r.update_settings(UpdateSettingsRequest {
+        lease_ms: 4_000_u64,
+        team_images: true
+    }));
+    ask!(r.set_host_bandwidth(SetHostBandwidthRequest {
+        name: "host1",
+        bandwidth_mib_s: 100_u64
+    }));
+    ask!(r.set_quota(SetQuotaRequest {
+        label: "team=web",
+        vcpus: 1_u64
+    }));
+    ask!(r.clone_vm(CloneVmRequest {
+        vm: "web",
+        clone: "beyond-quota"
+    }));
+    ask!(r.delete_quota(DeleteQuotaRequest { label: "team=web" }));
+    ask!(r.send_nmi(SendNmiRequest { name: "web" }));
+}
+
+async fn clones_and_moves(r: &mut Release) {
+    ask!(r.clone_vm(CloneVmRequest {
+        vm: "web",
+        clone: "copy"
+    }));
+    r.finish_jobs().await;
+    ask!(r.stop_vm(StopVmRequest { name: "copy" }));
+    ask!(r.rename_vm(RenameVmRequest {
+        name: "copy",
+        new_name: "shop"
+    }));
+    ask!(r.rename_volume(RenameVolumeRequest {
+        name: "copy-data",
+        new_name: "shop-data"
+    }));
+    ask!(r.move_vm(MoveVmRequest {
+        vm: "shop",
+        to: "host3",
+        pool: "fast"
+    }));
+    r.finish_jobs().await;
+    ask!(r.stop_vm(StopVmRequest { name: "web" }));
+    ask!(r.create_snapshot(CreateSnapshotRequest {
+        vm: "web",
+        name: "cold",
+        disks_only: true
+    }));
+    r.finish_jobs().await;
+    ask!(r.move_snapshot(MoveSnapshotRequest {
+        vm: "web",
+        name: "cold",
+        pool: "fast"
+    }));
+    r.finish_jobs().await;
+    for cancels in [false, true] {
+        ask!(r.begin_operation(BeginOperationRequest {
+            kind: "vm-import",
+            vm: "imported",
+            idle_timeout_ms: 60_000_u32
+        }));
+        let listed = r.user.list_operations(v1::ListOperationsRequest::default()).await;
+        let id = listed.unwrap().into_inner().operations.remove(0).id;
+        match cancels {
+            true => ask!(r.cancel_operation(CancelOperationRequest { id })),
+            false => ask!(r.end_operation(EndOperationRequest { id })),
+        }
+    }
+}
+
+async fn firewall(r: &mut Release) {
+    let network = v1::Network {
+        name: "nat".into(),
+        kind: NetworkKind::Vxlan.into(),
+        vni: 8,
+        subnet: "10.8.0.0/24".into(),
+        gateway: "10.8.0.1".into(),
+        nat: true,
+        ..Default::default()
+    };
+    let nic = v1::VmNic {
+        network: "nat".into(),
+        ..Default::default()
+    };
+    let forward = v1::PortForward {
+        port: 8_080,
+        vm: "web".into(),
+        vm_port: 80,
+        ..Default::default()
+    };
+    let allowing = |service: &str| v1::FirewallPolicy {
+        name: "web".into(),
+        vms: "team=web".into(),
+        inbound: Some(v1::FirewallRules {
+            rules: vec![v1::FirewallRule {
+                service: service.into(),
+                peers: vec!["192.0.2.0/24".into()],
+            }],
+        }),
+        ..Default::default()
+    };
+    let bridge = v1::HostBridge {
+        network: "lan".into(),
+        interface: "br0".into(),
+    };
+    ask!(r.create_network(CreateNetworkRequest { network }));
+    ask!(r.attach_nic(AttachNicToVmRequest { vm: "web", nic }));
+    ask!(r.set_nic(SetNicRequest {
+        vm: "web",
+        nic: "nat",
+        link_down: true
+    }));
+    ask!(r.add_port_forward(AddPortForwardRequest {
+        network: "nat",
+        forward
+    }));
+    ask!(r.remove_port_forward(RemovePortForwardRequest {
+        network: "nat",
+        port: 8_080_u32
+    }));
+    ask!(r.create_firewall_policy(CreateFirewallPolicyRequest {
+        policy: allowing("tcp/80")
+    }));
+    ask!(r.set_firewall_policy(SetFirewallPolicyRequest {
+        policy: allowing("tcp/443")
+    }));
+    ask!(r.delete_firewall_policy(DeleteFirewallPolicyRequest { name: "web" }));
+    let network = v1::Network {
+        name: "lan".into(),
+        kind: NetworkKind::Bridge.into(),
+        ..Default::default()
+    };
+    ask!(r.create_network(CreateNetworkRequest { network }));
+    ask!(r.set_host_bridges(SetHostBridgesRequest {
+        name: "host1",
+        set: [bridge]
+    }));
+}
+
+/// The controller opens the store with the `drover-backup` in its own folder.
+async fn vm_backups(r: &mut Release) {
+    let folder = tempfile::tempdir().unwrap();
+    let store = v1::BackupStore {
+        name: "far".into(),
+        url: folder.path().display().to_string(),
+        cluster_backup_minutes: 60,
+        ..Default::default()
+    };
+    let policy = v1::BackupPolicy {
+        name: "nightly".into(),
+        times: vec!["02:00".into()],
+        ..Default::default()
+    };
+    ask!(r.add_backup_store(AddBackupStoreRequest {
+        store,
+        recovery_key: "7".repeat(64)
+    }));
+    ask!(r.set_backup_policy(SetBackupPolicyRequest { policy }));
+    ask!(r.create_vm_backup(CreateVmBackupRequest { vm: "web" }));
+    r.finish_jobs().await;
+    ask!(r.delete_backup_policy(DeleteBackupPolicyRequest { name: "nightly" }));
+    ask!(r.remove_backup_store(RemoveBackupStoreRequest { name: "far" }));
 }

@@ -88,6 +88,7 @@ impl Host {
         }
         let watch = v1::WatchDesiredRequest {
             host: host.clone(),
+            knows_jobs: self.spec.supports_transfers,
             ..Default::default()
         };
         let Ok(desired) = self.fleet.watch_desired(watch).await else {
@@ -172,6 +173,28 @@ impl Host {
             _ => return,
         }
         let _ = self.fleet.report_migration(report).await;
+    }
+
+    /// Reports that all its jobs are done.
+    pub async fn finish_jobs(&mut self) {
+        for job in &self.desired.jobs {
+            let backup = v1::BackupJobResult {
+                backup: Some(v1::VmBackup {
+                    id: "b".repeat(64),
+                    generation: 1,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let done = v1::ReportJobRequest {
+                host: self.spec.name.clone(),
+                id: job.id.clone(),
+                update: v1::JobUpdate::Done.into(),
+                backup: matches!(job.work, Some(v1::job::Work::Backup(_))).then_some(backup),
+                ..Default::default()
+            };
+            let _ = self.fleet.report_job(done).await;
+        }
     }
 
     /// Reports that the VM has failed, if it runs here.

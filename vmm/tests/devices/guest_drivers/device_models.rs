@@ -1,4 +1,4 @@
-//! Device models 10 and 11 offer what the releases offered, and model 12 serves the larger requests that it allows.
+//! Each device model offers what its release offered, and model 12 serves the larger requests that it allows.
 
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
@@ -8,14 +8,41 @@ use drover_vmm::devices::pci::PciDevice;
 use drover_vmm::devices::virtio::Device;
 use drover_vmm::devices::virtio::blk::Blk;
 use drover_vmm::devices::virtio::queue::{Buffer, Chain};
+use drover_vmm_config::{DEVICE_MODEL, DEVICE_MODEL_FIRST};
 
-use super::probing::{BUFFERS, DEVICE, Driver, IN, OUT, all_devices, cd_drive, disk, image, is_image};
+use super::probing::{
+    BUFFERS, COMMON, DEVICE, Driver, IN, OUT, all_devices, cd_drive, disk, image, is_image,
+};
 use crate::driver::{DATA, Rig};
 use crate::nic::Nic;
 
 const MIB: u32 = 1 << 20;
 /// `VERSION_1`, `EVENT_IDX` and `INDIRECT_DESC`.
 const TRANSPORT_FEATURES: u64 = 0x1_3000_0000;
+
+/// A guest reads these values once, and relies on them after a migration to another release.
+#[test]
+fn each_device_model_keeps_its_released_features_queues_and_registers() {
+    let mut items = Vec::new();
+    for device_model in DEVICE_MODEL_FIRST..=DEVICE_MODEL {
+        for rig in all_devices() {
+            let mut driver = Driver::probe_model(rig, device_model);
+            let name = format!("model {device_model}, device {:04x}", driver.pci(0) >> 16);
+            let mut add = |what: &str, value: String| items.push(format!("{name}, {what}: {value}"));
+            let pci: Vec<u32> = (0..64).map(|word| driver.pci(4 * word)).collect();
+            add("PCI configuration", format!("{pci:x?}"));
+            add("features", format!("{:x}", driver.negotiate(u64::MAX)));
+            let config: Vec<u32> = (0..16).map(|word| driver.get(DEVICE, 4 * word, 4)).collect();
+            add("configuration", format!("{config:x?}"));
+            let sizes = (0..driver.get(COMMON, 18, 2)).map(|queue| {
+                driver.set(COMMON, 22, 2, queue);
+                driver.get(COMMON, 24, 2)
+            });
+            add("queues", format!("{:?}", Vec::from_iter(sizes)));
+        }
+    }
+    drover_interfaces::assert_nothing_removed("devices", items);
+}
 
 #[test]
 fn earlier_models_have_their_features_one_region_and_no_pin() {
