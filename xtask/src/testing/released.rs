@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use drover_capabilities::Capability;
 
@@ -13,9 +14,12 @@ use crate::Outcome;
 use crate::artifacts::target_dir;
 use crate::tool::{cargo, command, git, show};
 
-const COMMITS: [&str; 3] = ["3565a7c", "b52a7ac", "2d92bb1"];
+/// The commit and the feature level of each release.
+const RELEASES: [(&str, u32); 4] = [("3565a7c", 0), ("b52a7ac", 1), ("2d92bb1", 2), ("f381987", 3)];
+/// The feature level that introduced backups of VMs.
+const VM_BACKUPS: u32 = 3;
 /// The time that two cores need to build all of them.
-pub const BUILD_MINUTES: u64 = 60;
+pub const BUILD_MINUTES: u64 = 80;
 /// In the release's target folder. The last one says that all are there.
 const PROGRAMS: [&str; 4] = [
     "debug/drover-controller",
@@ -26,17 +30,29 @@ const PROGRAMS: [&str; 4] = [
 
 /// The jobs that run `test` with the programs of each release, or with each archive of stored data.
 pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
-    COMMITS.into_iter().filter_map(move |commit| {
+    RELEASES.into_iter().filter_map(move |(commit, level)| {
+        if test.id.contains("::vm_backups::") && level < VM_BACKUPS {
+            return None;
+        }
         let id = format!("{} from {commit}", test.id);
         let run = move |slot: &_, variable, path: Outcome<PathBuf>| match path {
-            Ok(path) => judge(slot, test.command().env(variable, path), UPGRADE.timeout),
+            Ok(path) => judge(
+                slot,
+                test.command()
+                    .env(variable, path)
+                    .env("DROVER_RELEASED_LEVEL", level.to_string()),
+                UPGRADE.timeout,
+            ),
             Err(why) => TestResult::Failed(why),
         };
         if !test.id.contains("::stored_data::") {
             let job = Job::new(&id, UPGRADE.load, move |slot| {
                 run(slot, "DROVER_RELEASED", provide(commit))
             });
-            return Some(job.needing(&[Capability::Namespaces, Capability::Kvm]));
+            return Some(match test.id.contains("_without_hosts_") {
+                true => job.needing(&[Capability::Namespaces]),
+                false => job.needing(&[Capability::Namespaces, Capability::Kvm]),
+            });
         }
         // Unlike the programs, the data cannot be built from the commit.
         let Some(archive) = std::env::var_os(format!("DROVER_DATA_{commit}")) else {
@@ -54,9 +70,9 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
 /// Whether no release has to be built.
 pub fn are_at_hand() -> bool {
     let is_there = |commit| folder_of(commit).is_ok_and(|folder| folder.join("bin/probe").exists());
-    COMMITS
+    RELEASES
         .into_iter()
-        .all(|commit| archive_of(commit).is_some() || is_there(commit))
+        .all(|(commit, _)| archive_of(commit).is_some() || is_there(commit))
 }
 
 /// A tar archive with the release's programs in `bin/`, if the environment names one.
@@ -74,14 +90,21 @@ fn extract(archive: &Path, folder: &Path) -> Outcome<()> {
 
 /// The folder of the release's programs, which are unpacked or else built from the commit, once.
 fn provide(commit: &str) -> Outcome<PathBuf> {
+    // Tests run side by side, and must not replace each other's programs.
+    static PROVIDED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut provided = PROVIDED.lock().unwrap_or_else(PoisonError::into_inner);
     let folder = folder_of(commit)?;
     let programs = folder.join("bin");
+    if provided.iter().any(|other| other == commit) {
+        return Ok(programs);
+    }
     fs::create_dir_all(&programs).map_err(|error| format!("{}: {error}", programs.display()))?;
     match archive_of(commit) {
         Some(archive) => extract(&archive, &folder)?,
         None if programs.join("probe").exists() => {}
         None => build(commit, &folder)?,
     }
+    provided.push(commit.to_owned());
     Ok(programs)
 }
 

@@ -179,7 +179,7 @@ fn audit(cluster: &StorageCluster) -> Backup {
 }
 
 /// The file with the password of a VM's or a cluster's repositories, which the manual's command derives.
-fn password_file(cluster: &Cluster, id: &str) -> PathBuf {
+pub(super) fn password_file(cluster: &Cluster, id: &str) -> PathBuf {
     let file = cluster.scratch().join(format!("password-{id}"));
     if !file.exists() {
         let guide = fs::read_to_string(repository().join("docs/guides/backups.md")).expect("the page");

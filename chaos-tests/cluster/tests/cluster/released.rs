@@ -46,12 +46,38 @@ fn programs() -> (PathBuf, PathBuf) {
     (released, own)
 }
 
-fn start(released: &Path) -> Cluster {
+/// The feature level of the released programs.
+fn released_level() -> u32 {
+    let level = std::env::var("DROVER_RELEASED_LEVEL").expect("`cargo xtask test upgrade` sets it");
+    level.parse().expect("a feature level")
+}
+
+/// A new cluster begins at level 0. Releases report their level only from level 2 on.
+fn await_released_level(client: &Client) {
+    await_some("the released feature level", || {
+        let has_it = match released_level() {
+            0 => Ok(true),
+            1 => client
+                .events_after(0)
+                .map(|events| events.iter().any(|event| event.kind == "cluster.feature_level")),
+            level => client
+                .call(&WhoAmIRequest::default(), |mut client, request| async move {
+                    client.who_am_i(request).await
+                })
+                .map(|caller| caller.feature_level == level),
+        };
+        matches!(has_it, Ok(true))
+            .then_some(())
+            .ok_or(format!("{has_it:?}"))
+    });
+}
+
+fn start(released: &Path, hosts: usize) -> Cluster {
     let setup = Setup {
         settings: Settings::default(),
         binaries: released.to_owned(),
         probe: released.join("probe"),
-        hosts: HOSTS,
+        hosts,
         machines: Machines::default(),
         host_memory_mib: 2048,
         watched: true,
@@ -60,6 +86,7 @@ fn start(released: &Path) -> Cluster {
         raises_priority: false,
     };
     let mut cluster = Cluster::start(&setup).expect("the released version's cluster starts");
+    await_released_level(&cluster.client);
     for controller in 0..CONTROLLERS {
         cluster.configure_controller(controller, |config| {
             config["raft"]["snapshot_every"] = SNAPSHOT_EVERY.into();
@@ -121,9 +148,8 @@ fn step(
     let (source, _) = cluster.await_runs_exactly_once(VM);
     cluster.shape_host(source, SLOW_MBIT_S);
     let id = migrate_on(cluster, source).id;
-    await_some("the copy to begin", || match cluster.client.migration(&id) {
-        Ok(migration) if migration.phase() == MigrationPhase::PreCopy => Ok(()),
-        other => Err(format!("{other:?}")),
+    cluster.client.await_migration(&id, "copy", |migration| {
+        migration.phase() == MigrationPhase::PreCopy
     });
     upgrade(cluster);
     cluster.await_ready();
@@ -150,6 +176,10 @@ fn await_newest_level(client: &Client) {
 
 /// While a released controller remains, the commands that it lacks change nothing, whichever controller leads.
 fn assert_newer_commands_are_refused(cluster: &Cluster) {
+    // That level has `ShutdownCluster`.
+    if released_level() >= 3 {
+        return;
+    }
     // The client passes over the controllers that do not know the method.
     let answer = cluster.client.call(
         &ShutdownClusterRequest::default(),
@@ -157,13 +187,8 @@ fn assert_newer_commands_are_refused(cluster: &Cluster) {
     );
     assert_eq!(answer.expect_err("a refusal").code, Code::ProtocolVersion);
 
-    let caller = cluster
-        .client
-        .call(&WhoAmIRequest::default(), |mut client, request| async move {
-            client.who_am_i(request).await
-        });
     // That level has `UpdateVm`.
-    if caller.is_ok_and(|caller| caller.feature_level >= 2) {
+    if released_level() >= 2 {
         return;
     }
     let request = UpdateVmRequest {
@@ -187,7 +212,7 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
         return;
     }
     let (released, own) = programs();
-    let mut cluster = start(&released);
+    let mut cluster = start(&released, HOSTS);
     let mut consoles = vec![boot(&cluster, 1, STEADY), Console::new(OTHER)];
     let spec = VmSpec {
         restart: RestartPolicy::OnFailure.into(),
@@ -240,7 +265,7 @@ fn a_released_cluster_is_upgraded_part_by_part_while_its_guests_write_and_move()
         assert_done(&cluster.client.await_end(&upgraded.id));
         console.await_more(&cluster.client, 1);
     }
-    // What only this version has.
+    // The first release has no drains.
     let (host, _) = cluster.await_runs_exactly_once(VM);
     let drained = await_some("all controllers to know drains", || {
         let drained = cluster.client.drain_host(&host_name(host), OnStuck::Fail);

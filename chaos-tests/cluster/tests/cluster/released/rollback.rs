@@ -1,6 +1,7 @@
 //! While the feature level is held, upgraded controllers can return to the released program.
 
-use drover_proto::v1::ListUsersRequest;
+use drover_chaos_cluster::machine::CLUSTER_NEEDS;
+use drover_proto::v1::{Network, NetworkKind};
 
 use super::*;
 
@@ -13,8 +14,8 @@ fn set_feature_level(cluster: &Cluster, value: &str) {
     assert!(output.status.success(), "{output:?}");
 }
 
-/// Replaces each controller's program, with enough entries in between for snapshots.
-fn install(cluster: &mut Cluster, console: &mut Console, programs: &Path) {
+/// Replaces each controller's program. After each, `work` writes enough entries for snapshots.
+fn install(cluster: &mut Cluster, programs: &Path, mut work: impl FnMut(&Cluster)) {
     cluster.use_programs(programs);
     for controller in 0..CONTROLLERS {
         cluster.kill_controller(controller);
@@ -26,11 +27,11 @@ fn install(cluster: &mut Cluster, console: &mut Console, programs: &Path) {
                 .map_err(|fault| fault.to_string())
         });
         cluster.await_ready();
-        move_on(cluster, std::slice::from_mut(console));
+        work(cluster);
     }
 }
 
-/// Fails unless all controllers support the newest level, and the cluster stays below it.
+/// Fails unless all controllers support the newest level, and the cluster stays at the released one.
 fn assert_held(cluster: &Cluster) {
     let status = await_some("all controllers to report their level", || {
         match cluster.client.cluster() {
@@ -39,10 +40,59 @@ fn assert_held(cluster: &Cluster) {
         }
     });
     assert!(
-        status.feature_level_held && status.feature_level < FEATURE_LEVEL,
+        status.feature_level_held && status.feature_level == released_level(),
         "{status:?}"
     );
-    assert_newer_commands_are_refused(cluster);
+}
+
+/// Holds the feature level, and returns whether the release can do that.
+fn hold_level(cluster: &Cluster) -> bool {
+    if released_level() == 0 {
+        // The first release cannot store a hold, and `ctl` must not pretend otherwise.
+        let held = cluster
+            .ctl()
+            .args(["cluster", "set", "--feature-level", "hold"])
+            .output();
+        assert!(!held.expect("ctl starts").status.success());
+        return false;
+    }
+    set_feature_level(cluster, "hold");
+    true
+}
+
+#[test]
+fn controllers_without_hosts_keep_their_state_through_a_rollback() {
+    if !require(&CLUSTER_NEEDS) {
+        return;
+    }
+    let (released, own) = programs();
+    let mut cluster = start(&released, 0);
+    if !hold_level(&cluster) {
+        return;
+    }
+    let mut names = Vec::new();
+    let mut create_networks = |cluster: &Cluster| {
+        for _ in 0..SNAPSHOT_EVERY / 2 {
+            let network = Network {
+                name: format!("net{:02}", names.len()),
+                kind: NetworkKind::Bridge.into(),
+                ..Network::default()
+            };
+            names.push(cluster.client.create_network(&network).expect("it is new").name);
+        }
+        assert_eq!(
+            Vec::from_iter(scratch::ctl(cluster, "network list -q").lines()),
+            names
+        );
+    };
+    create_networks(&cluster);
+    for programs in [&own, &released, &own] {
+        install(&mut cluster, programs, &mut create_networks);
+    }
+    assert_held(&cluster);
+    set_feature_level(&cluster, "auto");
+    await_newest_level(&cluster.client);
+    cluster.await_controllers();
 }
 
 #[test]
@@ -51,24 +101,14 @@ fn controllers_are_rolled_back_while_the_feature_level_is_held() {
         return;
     }
     let (released, own) = programs();
-    let mut cluster = start(&released);
-    let users = cluster
-        .client
-        .call(&ListUsersRequest::default(), |mut client, request| async move {
-            client.list_users(request).await
-        });
-    if users.is_err() {
-        // The first release cannot store a hold, and `ctl` must not pretend otherwise.
-        let held = cluster
-            .ctl()
-            .args(["cluster", "set", "--feature-level", "hold"])
-            .output();
-        return assert!(!held.expect("ctl starts").status.success());
-    }
+    let mut cluster = start(&released, HOSTS);
     let mut console = boot(&cluster, 1, STEADY);
-    set_feature_level(&cluster, "hold");
+    if !hold_level(&cluster) {
+        return;
+    }
+    let mut migrate = |cluster: &Cluster| move_on(cluster, std::slice::from_mut(&mut console));
 
-    install(&mut cluster, &mut console, &own);
+    install(&mut cluster, &own, &mut migrate);
     for host in 0..HOSTS {
         cluster.kill_agent(host);
         cluster.start_agent(host);
@@ -78,12 +118,14 @@ fn controllers_are_rolled_back_while_the_feature_level_is_held() {
     cluster.client.create_vm(&spec, true).expect("the VM is created");
     cluster.client.await_running(OTHER);
     assert_held(&cluster);
+    assert_newer_commands_are_refused(&cluster);
 
-    install(&mut cluster, &mut console, &released);
+    install(&mut cluster, &released, &mut migrate);
     cluster.await_runs_exactly_once(OTHER);
 
-    install(&mut cluster, &mut console, &own);
+    install(&mut cluster, &own, &mut migrate);
     assert_held(&cluster);
+    assert_newer_commands_are_refused(&cluster);
     set_feature_level(&cluster, "auto");
     await_newest_level(&cluster.client);
     assert_sound_at_the_end(&cluster, &mut console);

@@ -3,15 +3,17 @@
 //! The archive has that folder, and in `expected/` the JSON that the release's `ctl` printed about it. The daemons run in a
 //! network namespace of their own, where the stored ports are free. Hosts that were emulated run on this machine.
 
+mod vm_backups;
+
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::machine::{FOLDER, can_run_guests, target_dir};
 use drover_chaos_cluster::process::{Daemon, Spawner};
-use drover_chaos_cluster::{Client, Console, await_some};
+use drover_chaos_cluster::{Client, Console, await_some, await_within, wait_timeout};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::v1::{Host, HostState};
 use nix::sched::{CloneFlags, unshare};
@@ -22,6 +24,10 @@ const CONTROLLERS: [&str; 3] = ["c1", "c2", "c3"];
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 /// The VM with a volume and a snapshot.
 const VM: &str = "keep";
+/// The longest lease of the stored clusters: that of emulated hosts.
+const LEASE_MAX: Duration = Duration::from_secs(30);
+/// For the hosts of releases without keepers. The stored ports are all higher.
+const WITNESS_PORTS: [u16; 3] = [7102, 7103, 7104];
 
 /// Keys that describe running daemons and not stored data, by command.
 const LIVE_KEYS: [(&str, &[&str]); 6] = [
@@ -93,6 +99,11 @@ fn files_in(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .map(|entry| entry.path())
 }
 
+fn extract_into(folder: &Path) {
+    let archive = std::env::var_os("DROVER_RELEASED_DATA").expect("`cargo xtask test upgrade` sets it");
+    run(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(folder)).expect("it is unpacked");
+}
+
 fn program(name: &str) -> PathBuf {
     target_dir()
         .expect("tests run from a target folder")
@@ -139,14 +150,8 @@ struct Stored {
 
 impl Stored {
     fn unpack() -> Self {
-        let archive = std::env::var_os("DROVER_RELEASED_DATA").expect("`cargo xtask test upgrade` sets it");
         let unpacked = TempDir::with_prefix(format!("{FOLDER}{}-", std::process::id())).expect("a folder");
-        run(Command::new("tar")
-            .arg("-xf")
-            .arg(archive)
-            .arg("-C")
-            .arg(unpacked.path()))
-        .expect("it is unpacked");
+        extract_into(unpacked.path());
         let root = files_in(unpacked.path()).find(|path| path.join("dev.json").exists());
         let root = root.expect("the archive has a development cluster");
         // Emulated hosts have their folders and the pool in a disk image.
@@ -186,6 +191,9 @@ impl Stored {
             .arg("--config")
             .arg(folder.join("config.json"))
             .stderr(log);
+        if Capability::Kvm.missing().is_some() {
+            command.env("DROVER_WITHOUT_KVM", "1");
+        }
         self.daemons
             .push(Daemon::start(&self.spawner, command).expect("it starts"));
     }
@@ -206,14 +214,46 @@ impl Stored {
     }
 
     fn start_hosts(&mut self) {
-        for name in HOSTS {
+        for (name, witness_port) in HOSTS.into_iter().zip(WITNESS_PORTS) {
             let path = self.root.join(name).join("config.json");
             let mut config = read_json(&path);
             config["controllers"] = json!(self.controller_addrs());
             config["vmm"] = json!(program("drover-vmm"));
+            // An upgrade step: by default a keeper takes the port after its agent's, which here is the next agent's.
+            if config["witness_port"].is_null() {
+                config["witness_port"] = json!(witness_port);
+            }
             fs::write(path, config.to_string()).expect("it can be written");
             self.start("drover-agent", IdentityKind::Host, name);
         }
+    }
+
+    /// Starts all daemons, and waits until the hosts are up.
+    fn start_cluster(&mut self) -> Client {
+        let client = self.start_controllers();
+        let await_hosts = |what: &str, fits: &dyn Fn(&Host) -> bool| {
+            await_within(LEASE_MAX + wait_timeout(), what, || {
+                let hosts = client.hosts().expect("the hosts");
+                let states: Vec<_> = hosts
+                    .iter()
+                    .map(|host| (host.state(), &host.unreachable))
+                    .collect();
+                let fitting = hosts.iter().filter(|host| fits(host));
+                (fitting.count() == HOSTS.len())
+                    .then_some(())
+                    .ok_or(format!("{states:?}"))
+            });
+        };
+        // The hosts return with another boot, which the cluster accepts once their stored leases have expired. Hosts with
+        // witnesses stay unreachable until those answer.
+        await_hosts("the hosts to be lost", &|host| {
+            host.state() == HostState::Down || host.unreachable.is_some()
+        });
+        self.start_hosts();
+        await_hosts("the hosts to be up", &|host| {
+            host.state() == HostState::Up && host.unreachable.is_none()
+        });
+        client
     }
 
     fn ctl(&self, words: &str) -> Result<String, String> {
@@ -326,31 +366,39 @@ fn controllers_open_the_log_the_credentials_and_the_backup() {
 }
 
 #[test]
-fn hosts_open_their_folders_and_run_the_stored_vm() {
+fn hosts_open_their_folders_and_export_the_stored_disks() {
+    if !require(&[
+        Capability::Ip,
+        Capability::Nft,
+        Capability::Mke2fs,
+        Capability::QemuUtils,
+    ]) {
+        return;
+    }
+    let mut stored = Stored::unpack();
+    let root = stored.root.clone();
+    let shell = |script: &str| run(Command::new("sh").args(["-ec", script]).current_dir(&root));
+    shell("cp pool/data/data-*.raw volume.raw; cp pool/.snapshots/*/s1/disk-1.raw snapshot.raw")
+        .expect("the pool has the disks");
+    stored.start_cluster();
+    for (name, option) in [("volume", ""), ("snapshot", " --snapshot s1")] {
+        stored
+            .ctl(&format!("volume export data {name}.qcow2{option}"))
+            .expect("the disk is read");
+        shell(&format!(
+            "qemu-img compare -f raw -F qcow2 {name}.raw {name}.qcow2 >&2"
+        ))
+        .expect("they are equal");
+    }
+}
+
+#[test]
+fn hosts_run_the_stored_vm() {
     if !can_run_guests() || !require(&[Capability::Mke2fs]) {
         return;
     }
     let mut stored = Stored::unpack();
-    let client = stored.start_controllers();
-    let await_hosts = |wanted: HostState| {
-        await_some(wanted.as_str_name(), || {
-            let states: Vec<_> = client
-                .hosts()
-                .expect("the hosts")
-                .iter()
-                .map(Host::state)
-                .collect();
-            (states == [wanted; 3]).then_some(()).ok_or(format!("{states:?}"))
-        });
-    };
-    // The hosts return with another boot, which the cluster accepts once their stored leases have expired.
-    await_hosts(HostState::Down);
-    stored.start_hosts();
-    await_hosts(HostState::Up);
-
-    stored
-        .ctl("volume export data snapshot.qcow2 --snapshot s1")
-        .expect("the snapshot's disk is read");
+    let client = stored.start_cluster();
     stored.ctl(&format!("vm start {VM}")).expect("the VM starts");
     let mut console = Console::new(VM);
     if console.await_more(&client, 2).disk.is_some() {

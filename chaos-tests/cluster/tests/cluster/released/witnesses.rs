@@ -1,6 +1,7 @@
-//! Witnesses become active under guests that were started by the released version.
+//! Witnesses become or stay active under guests that were started by the released version.
 
 use drover_proto::v1::HostState;
+use drover_state::levels::WITNESSES;
 
 use super::*;
 use crate::witnesses::{Undisturbed, assert_run_on, boot_pinned, kill_controllers, start_controllers};
@@ -8,13 +9,47 @@ use crate::witnesses::{Undisturbed, assert_run_on, boot_pinned, kill_controllers
 /// The host whose agent is upgraded last.
 const LAST: usize = HOSTS - 1;
 
+/// Starts a host's agent of this version, and waits until it has replaced the released keeper, if there is one.
+fn start_upgraded(cluster: &mut Cluster, host: usize, vmm: &[u8]) {
+    let released = cluster.keepers(host);
+    cluster.install_vmm(host, vmm);
+    cluster.start_agent(host);
+    await_some("a keeper of this version", || {
+        match cluster.keepers(host).as_slice() {
+            [keeper] if !released.contains(keeper) => Ok(()),
+            others => Err(format!("{others:?}")),
+        }
+    });
+    cluster.await_ready();
+}
+
+/// The host's lease ends with its agent.
+fn kill_agent_without_keeper(cluster: &mut Cluster) {
+    assert!(cluster.keepers(LAST).is_empty());
+    cluster.kill_agent(LAST);
+    let host = cluster.await_host(LAST, "down", |host| host.state() == HostState::Down);
+    assert!(
+        host.terms.iter().all(|terms| terms.witnesses.is_empty()),
+        "{host:?}"
+    );
+    cluster.await_frozen(LAST, OTHER);
+}
+
+/// The released keeper extends the lease through witnesses of this version.
+fn kill_agent_with_keeper(cluster: &mut Cluster) {
+    let guest = Undisturbed::from_now_on(cluster, OTHER);
+    cluster.kill_agent(LAST);
+    cluster.await_host(LAST, "unreachable", |host| host.unreachable.is_some());
+    assert_run_on(cluster, &[&guest]);
+}
+
 #[test]
 fn guests_in_released_vmms_run_on_without_controllers_after_the_upgrade() {
     if !can_run_guests() {
         return;
     }
     let (released, own) = programs();
-    let mut cluster = start(&released);
+    let mut cluster = start(&released, HOSTS);
     let mut consoles = [(VM, 0), (OTHER, LAST)].map(|(vm, host)| boot_pinned(&cluster, vm, host, STEADY));
     let vmms = |cluster: &Cluster| find("drover-vmm", cluster.scratch());
     let released_vmms = vmms(&cluster);
@@ -34,24 +69,17 @@ fn guests_in_released_vmms_run_on_without_controllers_after_the_upgrade() {
     await_newest_level(&cluster.client);
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..LAST {
-        cluster.install_vmm(host, &vmm);
         cluster.kill_agent(host);
-        cluster.start_agent(host);
+        start_upgraded(&mut cluster, host, &vmm);
     }
-    cluster.await_witnesses_of(&[0, 1]);
+    let has_keepers = released_level() >= WITNESSES;
+    cluster.await_witnesses_of(if has_keepers { &[0, 1, LAST] } else { &[0, 1] });
     let first = Undisturbed::from_now_on(&cluster, VM);
-
-    // Without a keeper, the host's lease ends with its agent.
-    assert!(cluster.keepers(LAST).is_empty());
-    cluster.kill_agent(LAST);
-    let host = cluster.await_host(LAST, "down", |host| host.state() == HostState::Down);
-    assert!(
-        host.terms.iter().all(|terms| terms.witnesses.is_empty()),
-        "{host:?}"
-    );
-    cluster.await_frozen(LAST, OTHER);
-    cluster.install_vmm(LAST, &vmm);
-    cluster.start_agent(LAST);
+    match has_keepers {
+        true => kill_agent_with_keeper(&mut cluster),
+        false => kill_agent_without_keeper(&mut cluster),
+    }
+    start_upgraded(&mut cluster, LAST, &vmm);
     assert_eq!(cluster.await_runs_exactly_once(OTHER), (LAST, 1));
     cluster.await_witnesses();
 
