@@ -13,6 +13,7 @@ use drover_proto::v1::transfers_server::TransfersServer;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
 use tonic::codegen::http::Request;
 use tonic::service::Routes;
 use tonic::transport::Server;
@@ -49,6 +50,10 @@ const CONNECTIONS: Room = Room {
 const STREAMS_MAX: u32 = 1024;
 /// Streams that a peer may reset by errors before its connection is closed.
 const RESETS_MAX: usize = 1024;
+/// How long the agent waits for its data folder and its port.
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Pause between two attempts to get them.
+const IN_USE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why the agent could not start.
 #[derive(Debug, thiserror::Error)]
@@ -179,6 +184,31 @@ impl Agent {
         Self::start_on_linux(config, kvm_caps, Some(keepers)).await
     }
 
+    /// Repeats `start` for up to 10 s while an earlier agent holds the data folder or the port.
+    ///
+    /// A child has copies of all descriptors between fork and exec. If its agent is killed then, it still holds both. On a busy
+    /// host, that can last longer than the start of the next agent.
+    pub async fn when_free<F>(start: impl Fn() -> F) -> Result<Self, AgentError>
+    where
+        F: Future<Output = Result<Self, AgentError>>,
+    {
+        let deadline = Instant::now() + IN_USE_TIMEOUT;
+        let mut logged = String::new();
+        loop {
+            let problem = match start().await {
+                Err(error) if is_worth_waiting(&error, !logged.is_empty()) && Instant::now() < deadline => {
+                    format!("{:#}", anyhow::Error::new(error))
+                }
+                outcome => return outcome,
+            };
+            if problem != logged {
+                tracing::warn!("{problem}; retrying");
+                logged = problem;
+            }
+            sleep(IN_USE_RETRY_INTERVAL).await;
+        }
+    }
+
     async fn start_on_linux(
         mut config: Config,
         kvm_caps: KvmQuery,
@@ -285,7 +315,7 @@ impl Agent {
             tokio::select! {
                 () = registered => {}
                 // Adopted VMMs prove that the devices are its own. Their guests need rules, DHCP and DNS without controllers too.
-                () = tokio::time::sleep(CONTROLLERS_WAIT), if context.networks.has_nics() => {}
+                () = sleep(CONTROLLERS_WAIT), if context.networks.has_nics() => {}
             }
             context.networks.run().await;
         });
@@ -303,6 +333,15 @@ impl Agent {
             Some(Err(error)) => format!("a task of the agent failed: {error}"),
             _ => "a task of the agent ended".to_owned(),
         }
+    }
+}
+
+/// A port that is taken although the folder was free belongs to another program, which the user must learn at once.
+fn is_worth_waiting(error: &AgentError, was_folder_in_use: bool) -> bool {
+    match error {
+        AgentError::Store(StoreError::InUse(_)) => true,
+        AgentError::Listen { source, .. } => was_folder_in_use && source.kind() == io::ErrorKind::AddrInUse,
+        _ => false,
     }
 }
 

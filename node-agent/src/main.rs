@@ -1,29 +1,22 @@
 //! `drover-agent --config FILE`: the host daemon. See the library for what it does.
 
 use std::ffi::OsString;
-use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, anyhow, bail};
+use anyhow::{Context, bail};
 use clap::Parser;
 use drover_node_agent::host::hardware::{self, KvmQuery};
-use drover_node_agent::host::store::StoreError;
 use drover_node_agent::host::systemd_watchdog::{self, Watchdog};
 use drover_node_agent::storage::ceph;
 use drover_node_agent::{Agent, AgentError, Config, keeper, leave};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep};
 
 /// On a small host, one slow system call must not hold up half of all tasks.
 const WORKER_THREADS_MIN: usize = 4;
 /// Every start and copy can leave a thread in hung storage, and the leases must still find one.
 const BLOCKING_THREADS_MAX: usize = 16_384;
-/// How long the agent waits for its data folder and its port.
-const IN_USE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts to get them.
-const IN_USE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Host agent of a Drover cluster: renews the host's lease, and starts and supervises its VMMs
 #[derive(Parser)]
@@ -94,35 +87,6 @@ async fn start(config: Config) -> Result<Agent, AgentError> {
     Agent::start_with_keeper(config, kvm_caps, drover_proto::program_version!()).await
 }
 
-/// A child has copies of all descriptors between fork and exec. If its agent is killed then, it still holds the data folder's
-/// lock and the port. On a busy host, that can last longer than the start of the next agent.
-async fn start_when_free(config: &Config) -> anyhow::Result<Agent> {
-    let deadline = Instant::now() + IN_USE_TIMEOUT;
-    let mut logged = String::new();
-    loop {
-        let problem = match start(config.clone()).await {
-            Err(error) if is_worth_waiting(&error, !logged.is_empty()) && Instant::now() < deadline => {
-                format!("{:#}", anyhow!(error))
-            }
-            outcome => return Ok(outcome?),
-        };
-        if problem != logged {
-            tracing::warn!("{problem}; retrying");
-            logged = problem;
-        }
-        sleep(IN_USE_RETRY_INTERVAL).await;
-    }
-}
-
-/// A port that is taken although the folder was free belongs to another program, which the user must learn at once.
-fn is_worth_waiting(error: &AgentError, was_folder_in_use: bool) -> bool {
-    match error {
-        AgentError::Store(StoreError::InUse(_)) => true,
-        AgentError::Listen { source, .. } => was_folder_in_use && source.kind() == ErrorKind::AddrInUse,
-        _ => false,
-    }
-}
-
 fn run(args: Args, watchdog: [Option<OsString>; 3]) -> anyhow::Result<()> {
     let config = Config::read(&args.config)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -145,7 +109,7 @@ fn run(args: Args, watchdog: [Option<OsString>; 3]) -> anyhow::Result<()> {
         }
         let mut stop = signal(SignalKind::terminate()).context("SIGTERM")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT")?;
-        let serve = async { anyhow::Ok(start_when_free(&config).await?.broken().await) };
+        let serve = async { anyhow::Ok(Agent::when_free(|| start(config.clone())).await?.broken().await) };
         tokio::select! {
             _ = stop.recv() => tracing::info!("shutting down; the VMMs continue to run"),
             _ = interrupt.recv() => tracing::info!("interrupted; the VMMs continue to run"),

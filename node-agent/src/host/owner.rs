@@ -73,7 +73,11 @@ pub fn claim(data_dir: &Path, owner: &Owner) -> Result<String, OwnerError> {
         path: path.clone(),
         source,
     };
-    let _lock = lock(data_dir).map_err(failed)?;
+    // A record appears atomically, and never changes.
+    let _lock = (!path.exists())
+        .then(|| lock(data_dir))
+        .transpose()
+        .map_err(failed)?;
     let recorded: Option<Record> = match fs::read(&path) {
         Ok(record) => Some(serde_json::from_slice(&record).map_err(|error| failed(error.into()))?),
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_node_agent::clock::boottime_ns;
-use drover_node_agent::host::store::StoreError;
-use drover_node_agent::{Agent, AgentError, keeper};
+use drover_node_agent::{Agent, keeper};
 use drover_pki::{Credentials, IdentityKind, Incoming, Link, Room};
 use drover_proto::v1::keeper_client::KeeperClient;
 use drover_proto::v1::*;
@@ -39,17 +38,8 @@ pub async fn world() -> World {
 }
 
 pub async fn start_agent(world: &World, version: &str) -> Agent {
-    let start = async {
-        loop {
-            match Agent::start_with_keeper(world.config.clone(), || Ok(Vec::new()), version).await {
-                Err(AgentError::Store(StoreError::InUse(_))) => sleep(POLL_INTERVAL).await,
-                started => return started.unwrap(),
-            }
-        }
-    };
-    timeout(PATIENCE, start)
-        .await
-        .expect("the agent before holds its folder")
+    let start = || Agent::start_with_keeper(world.config.clone(), || Ok(Vec::new()), version);
+    Agent::when_free(start).await.unwrap()
 }
 
 fn client(world: &World) -> KeeperClient<Link> {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use drover_node_agent::network::config::NetworksConfig;
 use drover_node_agent::sandbox::SandboxMode;
-use drover_node_agent::{Agent, AgentError, Config};
+use drover_node_agent::{Agent, Config};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_proto::v1::vmm_client::VmmClient;
@@ -108,21 +108,8 @@ impl World {
 
     /// Starts the agent, after a previous one has released its folder.
     pub async fn agent(&self) -> Agent {
-        let start = async {
-            loop {
-                match Agent::start_with(self.config.clone(), || Ok(KVM_CAPS.map(str::to_owned).to_vec()))
-                    .await
-                {
-                    Err(AgentError::Store(drover_node_agent::host::store::StoreError::InUse(_))) => {
-                        tokio::task::yield_now().await;
-                    }
-                    started => return started.unwrap(),
-                }
-            }
-        };
-        tokio::time::timeout(PATIENCE, start)
-            .await
-            .expect("the agent before holds its folder")
+        let start = || Agent::start_with(self.config.clone(), || Ok(KVM_CAPS.map(str::to_owned).to_vec()));
+        Agent::when_free(start).await.unwrap()
     }
 
     /// The agent as a process of its own. It needs KVM, unless it was built with the feature `chaos`.
