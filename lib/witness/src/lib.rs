@@ -11,7 +11,7 @@ mod links;
 mod service;
 mod table;
 
-pub use links::{Silences, WitnessLinks};
+pub use links::{Silences, WitnessLinks, probe_timeout};
 pub use service::WitnessService;
 pub use table::FENCE_MAX;
 

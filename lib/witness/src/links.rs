@@ -24,6 +24,12 @@ const LINK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest response, in bytes.
 const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
+/// Time limit of a probe, which may include a TLS handshake: a quarter of the lease, from 2 to 5 s. Long leases are for slow
+/// machines, where a failed survey would only cause more handshakes.
+pub fn probe_timeout(lease: Duration) -> Duration {
+    (lease / 4).clamp(Duration::from_secs(2), Duration::from_secs(5))
+}
+
 type Client = WitnessClient<Link>;
 
 /// A witness's answer to a query.

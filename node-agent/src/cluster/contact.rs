@@ -12,7 +12,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::controllers::Controllers;
 use super::grants::Grants;
@@ -190,10 +190,10 @@ impl Contact<'_> {
                         .max(retry_interval(&fault))
                 }
             };
-            sleep(HEARTBEAT_INTERVAL_MIN.min(wait)).await;
+            let earliest = Instant::now() + HEARTBEAT_INTERVAL_MIN.min(wait);
             tokio::select! {
-                () = sleep(wait) => {}
-                () = self.heartbeat_now.notified() => {}
+                () = sleep_until(earliest + wait) => {}
+                () = self.heartbeat_now.notified() => sleep_until(earliest).await,
             }
         }
     }

@@ -5,6 +5,7 @@ pub(crate) mod background;
 pub mod capabilities;
 pub mod cgroup;
 pub mod copy;
+pub(crate) mod file_watch;
 pub mod firmware;
 pub mod hardware;
 pub mod machine;

@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::Image;
 
+use super::convert::PROGRAM_FOLDERS;
 use super::convert::confined::Confinement;
 use super::digests::{self, Digests, Stamp};
 use super::disk::Opener;
@@ -122,6 +123,12 @@ impl Images {
     /// The result of the last scan, in alphabetical order.
     pub fn list(&self) -> Vec<Image> {
         self.listed.clone()
+    }
+
+    /// Whether the next scan can have another result only if the folder changes.
+    pub(crate) fn is_settled(&self) -> bool {
+        let may_retry = |file: &Known| file.unmeasured.is_some();
+        self.hashing.is_none() && self.measuring.is_none() && !self.known.values().any(may_retry)
     }
 
     fn current(&self) -> Vec<Image> {
@@ -310,6 +317,16 @@ impl Known {
         }
         None
     }
+}
+
+/// The paths on which a scan of `dir` depends: the folder, the links in it, and the folders of the converters.
+pub(crate) fn scanned_paths(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+    let links = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_symlink()));
+    let mut paths = vec![dir.to_owned()];
+    paths.extend(links.take(IMAGES_MAX).map(|link| link.path()));
+    paths.extend(PROGRAM_FOLDERS.iter().map(PathBuf::from));
+    paths
 }
 
 /// Whether a file of this name can be used in commands and specifications.

@@ -146,9 +146,12 @@ impl KeeperHandle {
             known.enter(lineage, level >= WITNESSES_LEVEL, are_known)
         };
         if self.change(enter) {
+            self.configure_now.notify_one();
             return Ok(());
         }
         let _turn = self.turn.lock().await;
+        // The configuration waits for its turn.
+        self.configure_now.notify_one();
         if self.change(enter) {
             return Ok(());
         }
@@ -160,7 +163,6 @@ impl KeeperHandle {
             tracing::warn!("{fault}");
         }
         self.change(|known| known.forget(lineage));
-        self.configure_now.notify_one();
         Ok(())
     }
 }

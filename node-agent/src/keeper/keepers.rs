@@ -1,8 +1,12 @@
 //! How the agent starts, reaches and kills its keeper.
 
 use std::io;
+use std::time::Duration;
 
 use drover_pki::Link;
+
+/// Time between two calls to a keeper that must be followed closely.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The keeper's program and its process, which outlives the agent.
 #[tonic::async_trait]
@@ -16,6 +20,11 @@ pub trait Keepers: Send + Sync {
 
     /// A link to the service `Keeper`. It connects on the first call, and again after the keeper was replaced.
     fn link(&self) -> Link;
+
+    /// Waits until the running keeper may have exited. The agent then calls it.
+    async fn wait_for_exit(&self) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 
     /// Kills the keeper, if one is running. After a success it sends nothing more.
     async fn kill(&self) -> io::Result<()>;

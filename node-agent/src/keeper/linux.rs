@@ -18,11 +18,11 @@ use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET};
 use hyper_util::rt::TokioIo;
 use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::transport::Endpoint;
 use tower::service_fn;
 
-use super::keepers::Keepers;
+use super::keepers::{Keepers, POLL_INTERVAL};
 use super::port::WitnessPort;
 use super::program::Order;
 use crate::config::Config;
@@ -164,6 +164,16 @@ impl Keepers for LinuxKeepers {
 
     fn link(&self) -> Link {
         link_to(&self.order.data_dir)
+    }
+
+    async fn wait_for_exit(&self) {
+        // Without a connection, this polls.
+        let earliest = Instant::now() + POLL_INTERVAL;
+        // The keeper never closes a silent connection, but the kernel does when it exits.
+        if let Ok(mut stream) = connect_to(&self.order.data_dir.join(KEEPER), KEEPER_SOCKET).await {
+            let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+        }
+        sleep_until(earliest).await;
     }
 
     async fn kill(&self) -> io::Result<()> {

@@ -22,8 +22,7 @@ use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET, short_socket_path};
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::sync::oneshot;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
@@ -32,13 +31,12 @@ use super::port::WitnessPort;
 use super::service::{Keeper, KeeperSetup};
 use crate::cluster::certificate::RENEWED_FOLDER;
 use crate::cluster::revocations;
+use crate::host::file_watch::FileWatch;
 use crate::host::process::try_lock;
 use crate::vmm::processes::linux::link_to;
 
 const LOCK: &str = "lock";
 const PORT: &str = "port";
-/// How often the keeper checks that its files still exist.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Concurrent calls on one connection.
 const STREAMS_MAX: u32 = 256;
 /// How often a silent peer is pinged, so that the connections of lost machines end.
@@ -125,11 +123,10 @@ async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
     servers.spawn(server);
     let callers = UnixListenerStream::new(socket).filter(is_allowed);
     servers.spawn(Server::builder().add_routes(control).serve_with_incoming(callers));
-    let deleted = watch_files(folder, lock_inode)?;
     tracing::info!(port, "keeper listening");
     tokio::select! {
         _ = stop.recv() => tracing::info!("the keeper is shutting down"),
-        _ = deleted => tracing::info!("the keeper's files were deleted; shutting down"),
+        () = watch_files(folder, lock_inode) => tracing::info!("the keeper's files were deleted; shutting down"),
         why = keeper.broken() => bail!(why),
         ended = servers.join_next() => bail!("a service of the keeper ended: {ended:?}"),
     }
@@ -150,19 +147,18 @@ fn bind_socket(folder: &Path) -> io::Result<UnixListener> {
 }
 
 /// Resolves when the lock or the socket is deleted: another keeper could start then, or no agent could find this one.
-fn watch_files(folder: PathBuf, lock_inode: u64) -> io::Result<oneshot::Receiver<()>> {
-    let (deleted, receiver) = oneshot::channel();
+async fn watch_files(folder: PathBuf, lock_inode: u64) {
+    let watched = folder.clone();
+    let files = FileWatch::start(move || vec![watched.clone()]);
     let is_gone = move |name: &str| match fs::metadata(folder.join(name)) {
         Ok(file) => name == LOCK && file.ino() != lock_inode,
         Err(error) => error.kind() == ErrorKind::NotFound,
     };
-    std::thread::Builder::new()
-        .name("files".to_owned())
-        .spawn(move || {
-            while !is_gone(LOCK) && !is_gone(KEEPER_SOCKET) {
-                std::thread::sleep(FILE_CHECK_INTERVAL);
-            }
-            let _ = deleted.send(());
-        })?;
-    Ok(receiver)
+    loop {
+        let (change, is_gone) = (files.next_change(), is_gone.clone());
+        if let Ok(true) = spawn_blocking(move || is_gone(LOCK) || is_gone(KEEPER_SOCKET)).await {
+            return;
+        }
+        change.await;
+    }
 }

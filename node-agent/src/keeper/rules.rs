@@ -28,13 +28,28 @@ const LOW_PERCENT: u64 = 70;
 const LEASE_DEFAULT_NS: u64 = 5_000_000_000;
 /// Pause after a failed round while a lease can still be saved.
 const RETRY_NS: u64 = 100_000_000;
-/// Time between two readings of a VMM while all is well.
+/// Shortest time between two readings of a VMM while all is well.
 const POLL_NS: u64 = 1_000_000_000;
+/// Readings of a VMM within a long lease.
+const READINGS_PER_LEASE: u64 = 5;
+/// Bounds of the time between two probes of a witness.
+pub(super) const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// Bounds of the time limit of a call to a witness, which is a quarter of the lease.
 const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// The witnesses that a round calls at once: all of three, or a majority of five. This spares large clusters two fifths of the calls.
 const FIRST_CALLS: usize = 3;
+
+/// When a lease with this deadline and length runs low.
+pub(super) fn low_at_ns(deadline_ns: u64, lease_ns: u64) -> u64 {
+    deadline_ns.saturating_sub(lease_ns / 100 * LOW_PERCENT)
+}
+
+/// Time between two probes of a host with VMMs, while all witnesses answer.
+pub(super) fn probe_interval(lease_ns: u64) -> Duration {
+    Duration::from_nanos(lease_ns).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX)
+}
 
 /// A VMM's latest answer.
 struct Reading {
@@ -188,7 +203,7 @@ impl Rules {
         self.vmms.values().flatten()
     }
 
-    fn lease_ns(&self) -> u64 {
+    pub(super) fn lease_ns(&self) -> u64 {
         match &self.terms {
             Some(terms) if !terms.witnesses.is_empty() => terms.lease_ms.saturating_mul(1_000_000),
             _ if self.granted_until_ns > self.heartbeat_ns => self.granted_until_ns - self.heartbeat_ns,
@@ -198,7 +213,7 @@ impl Rules {
 
     /// When a lease with this deadline runs low.
     fn low_at_ns(&self, deadline_ns: u64) -> u64 {
-        deadline_ns.saturating_sub(self.lease_ns() / 100 * LOW_PERCENT)
+        low_at_ns(deadline_ns, self.lease_ns())
     }
 
     /// A pause that is short enough for the lease.
@@ -361,9 +376,32 @@ impl Rules {
     /// The pause before a VMM is read again. It is short for one that may get its first grant at any moment.
     pub(super) fn poll_interval(&self, folder: &Path, now_ns: u64) -> Duration {
         let vmm = self.vmms.get(folder).and_then(Option::as_ref);
-        let is_granted = vmm.is_some_and(|vmm| vmm.deadline_ns != 0);
-        let is_calm = is_granted && self.kept.is_empty() && self.heard_until_ns <= now_ns;
-        Duration::from_nanos(if is_calm { POLL_NS } else { self.short_pause_ns() })
+        let is_calm = self.kept.is_empty() && self.heard_until_ns <= now_ns;
+        Duration::from_nanos(match vmm {
+            Some(vmm) if is_calm && vmm.deadline_ns != 0 => {
+                let left_ns = vmm
+                    .deadline_ns
+                    .saturating_sub(now_ns)
+                    .min(self.shortest_lease_ns());
+                POLL_NS.max(left_ns / READINGS_PER_LEASE)
+            }
+            _ => self.short_pause_ns(),
+        })
+    }
+
+    /// The lease of the terms or of the latest grants, which differ while it is being changed.
+    pub(super) fn shortest_lease_ns(&self) -> u64 {
+        self.lease_ns()
+            .min(self.granted_until_ns.saturating_sub(self.heartbeat_ns))
+    }
+
+    /// The pause after the latest probes. Without VMMs, only the leader needs their result.
+    pub(super) fn probe_pause(&self) -> Duration {
+        match self.unreached.is_empty() {
+            true if self.vmms.is_empty() => PROBE_INTERVAL_MAX,
+            true => probe_interval(self.lease_ns()),
+            false => PROBE_INTERVAL_MIN,
+        }
     }
 
     /// The id of the survey, and its candidates with the witnesses.

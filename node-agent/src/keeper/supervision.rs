@@ -7,20 +7,21 @@ use std::time::Duration;
 
 use drover_pki::Link;
 use drover_proto::v1::keeper_client::KeeperClient;
-use drover_proto::v1::{ConfigureKeeperRequest, GetKeeperStatusRequest, Revocations};
+use drover_proto::v1::{ConfigureKeeperRequest, GetKeeperStatusRequest, KeeperStatus, Revocations};
 use drover_proto::{ApiError, Code};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
 use super::handle::failed;
-use super::keepers::Keepers;
+use super::keepers::{Keepers, POLL_INTERVAL};
+use super::rules::{low_at_ns, probe_interval};
 use super::terms::KnownTerms;
 use crate::context::Context;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
 
-/// Time between two configurations while no heartbeat is answered.
-const CONFIGURE_INTERVAL: Duration = Duration::from_millis(500);
+/// Calls within a long lease while the keeper probes candidates.
+const SURVEY_CALLS_PER_LEASE: u64 = 10;
 /// Time limit of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds of the pause after a failed call. It grows, so that a keeper that cannot start is not tried too often.
@@ -40,7 +41,7 @@ pub(crate) async fn supervise(context: Arc<Context>) {
         build: keepers.build(),
         configured: None,
     };
-    let mut grants = context.grants.subscribe();
+    let mut exit = keepers.wait_for_exit();
     let mut errors = ErrorLogger::new("keeper");
     let (mut pause, mut silence) = (RETRY_INTERVAL_MIN, Duration::ZERO);
     loop {
@@ -50,9 +51,9 @@ pub(crate) async fn supervise(context: Arc<Context>) {
             (pause, silence) = (RETRY_INTERVAL_MIN, Duration::ZERO);
             tokio::select! {
                 biased;
-                _ = grants.changed() => {}
                 () = handle.configure_now.notified() => {}
-                () = sleep(CONFIGURE_INTERVAL) => {}
+                () = session.wait_until_due(&context) => {}
+                () = &mut exit => exit = keepers.wait_for_exit(),
             }
             continue;
         };
@@ -87,18 +88,80 @@ async fn revive(context: &Context, keepers: &dyn Keepers, silence: &mut Duration
 struct Session {
     client: KeeperClient<Link>,
     build: String,
-    /// The keeper that has answered the last configuration, and the revocations that it has.
-    configured: Option<(u64, Arc<Revocations>)>,
+    configured: Option<Configured>,
+}
+
+/// The last configuration, if it was answered.
+struct Configured {
+    request: ConfigureKeeperRequest,
+    revocations: Arc<Revocations>,
+    status: KeeperStatus,
+}
+
+impl Configured {
+    /// The time until the keeper's status must be read again.
+    fn pause(&self, now_ns: u64) -> Duration {
+        let (request, status) = (&self.request, &self.status);
+        let survey_id = request.survey.as_ref().map_or(0, |survey| survey.id);
+        let is_surveying = status
+            .report
+            .as_ref()
+            .is_some_and(|report| report.survey_id != survey_id);
+        if !status.kept_running.is_empty() {
+            return POLL_INTERVAL;
+        }
+        let deadline_ns = request.grant_deadline_boottime_ns;
+        let lease_ns = deadline_ns.saturating_sub(request.heartbeat_boottime_ns);
+        if is_surveying {
+            return POLL_INTERVAL.max(Duration::from_nanos(lease_ns / SURVEY_CALLS_PER_LEASE));
+        }
+        if request.vmm_folders.is_empty() {
+            return probe_interval(lease_ns);
+        }
+        // From then on the keeper extends leases, which the VMMs' watchdogs must know.
+        POLL_INTERVAL.max(Duration::from_nanos(
+            low_at_ns(deadline_ns, lease_ns).saturating_sub(now_ns),
+        ))
+    }
+
+    /// Whether `next` is worth a call. A heartbeat alone matters only for VMMs, and to learn that a witness is back.
+    fn is_outdated_by(&self, next: &ConfigureKeeperRequest) -> bool {
+        let last = &self.request;
+        let misses_witness = self
+            .status
+            .report
+            .iter()
+            .any(|report| !report.unreached_addrs.is_empty());
+        let follows_heartbeats = misses_witness || !next.vmm_folders.is_empty();
+        (follows_heartbeats && next.heartbeat_boottime_ns != last.heartbeat_boottime_ns)
+            || next.vmm_folders != last.vmm_folders
+            || (&next.terms, next.lineage, &next.survey) != (&last.terms, last.lineage, &last.survey)
+    }
 }
 
 impl Session {
+    /// Waits until a heartbeat has brought news for the keeper, or its status must be read.
+    async fn wait_until_due(&self, context: &Context) {
+        let Some(last) = &self.configured else { return };
+        let mut grants = context.grants.subscribe();
+        let news = async {
+            while !last.is_outdated_by(&configuration(context))
+                && last.revocations == context.credentials.revocations()
+            {
+                // The context owns the sender.
+                let _ = grants.changed().await;
+            }
+        };
+        let _ = timeout(last.pause(boottime_ns()), news).await;
+    }
+
     /// Fails also if it has killed the keeper.
     async fn configure(&mut self, context: &Context) -> Result<(), ApiError> {
         let handle = &context.keeper;
         let _turn = handle.turn.lock().await;
         let replaced = || ApiError::new(Code::Internal, "it is being replaced");
         let (instance, sent) = match self.configured.take() {
-            Some((instance, sent)) => (instance, Some(sent)),
+            Some(last) => (last.request.instance, Some(last.revocations)),
             None => {
                 let status = call(self.client.get_status(GetKeeperStatusRequest {})).await?;
                 if !handle.change(|known| known.adopt(&status)) {
@@ -115,17 +178,21 @@ impl Session {
             reload_certificate: handle.has_new_certificate.swap(false, Ordering::SeqCst) || sent.is_none(),
             ..configuration(context)
         };
-        let status = call(self.client.configure(request)).await?;
+        let status = call(self.client.configure(request.clone())).await?;
         // A new keeper would not be in keep-running mode.
         let is_outdated = status.build != self.build && status.kept_running.is_empty();
-        if handle.change(|known| known.acknowledged(status)) {
+        if handle.change(|known| known.acknowledged(status.clone())) {
             context.heartbeat_now.notify_one();
         }
         if is_outdated {
             handle.kill("its program or configuration has changed").await?;
             return Err(replaced());
         }
-        self.configured = Some((instance, revocations));
+        self.configured = Some(Configured {
+            request,
+            revocations,
+            status,
+        });
         Ok(())
     }
 }
@@ -161,5 +228,73 @@ async fn call<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Res
             .map(Response::into_inner)
             .map_err(|status| ApiError::from(&status)),
         Err(_) => Err(ApiError::new(Code::HostUnreachable, "it does not answer")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{KeeperReport, KeeperTerms, WitnessSurvey};
+
+    use super::*;
+
+    const SECOND_NS: u64 = 1_000_000_000;
+
+    /// The calls in a minute with a lease of 5 s, and a heartbeat each second until `last_heartbeat_s`.
+    fn calls(mut next: ConfigureKeeperRequest, report: KeeperReport, last_heartbeat_s: u64) -> u32 {
+        let mut last = configured(report);
+        let (mut calls, mut due) = (0, Duration::ZERO);
+        for now_ns in (0..600).map(|tenth| tenth * SECOND_NS / 10) {
+            next.heartbeat_boottime_ns = last_heartbeat_s.min(now_ns / SECOND_NS) * SECOND_NS;
+            next.grant_deadline_boottime_ns = next.heartbeat_boottime_ns + 5 * SECOND_NS;
+            let now = Duration::from_nanos(now_ns);
+            if now >= due || last.is_outdated_by(&next) {
+                last.request = next.clone();
+                (calls, due) = (calls + 1, now + last.pause(now_ns));
+            }
+        }
+        calls
+    }
+
+    fn configured(report: KeeperReport) -> Configured {
+        Configured {
+            request: ConfigureKeeperRequest::default(),
+            revocations: Arc::default(),
+            status: KeeperStatus {
+                report: Some(report),
+                ..KeeperStatus::default()
+            },
+        }
+    }
+
+    #[test]
+    fn a_keeper_without_vmms_is_called_once_per_lease_while_it_reaches_its_witnesses() {
+        let (mut request, mut report) = (ConfigureKeeperRequest::default(), KeeperReport::default());
+        assert_eq!(calls(request.clone(), report.clone(), 60), 12);
+        report.unreached_addrs.push("10.0.0.1:7102".to_owned());
+        assert_eq!(calls(request.clone(), report.clone(), 60), 60);
+        request.survey = Some(WitnessSurvey {
+            id: 1,
+            candidates: Vec::new(),
+        });
+        assert_eq!(calls(request, report, 60), 120);
+    }
+
+    #[test]
+    fn a_keeper_with_vmms_is_called_once_per_heartbeat_and_more_often_without_heartbeats() {
+        let request = ConfigureKeeperRequest {
+            vmm_folders: vec![b"vm1".to_vec()],
+            ..ConfigureKeeperRequest::default()
+        };
+        assert_eq!(calls(request.clone(), KeeperReport::default(), 60), 60);
+        assert_eq!(calls(request, KeeperReport::default(), 0), 118);
+    }
+
+    #[test]
+    fn new_terms_are_sent_at_once() {
+        let request = ConfigureKeeperRequest {
+            terms: Some(KeeperTerms::default()),
+            ..ConfigureKeeperRequest::default()
+        };
+        assert!(configured(KeeperReport::default()).is_outdated_by(&request));
     }
 }

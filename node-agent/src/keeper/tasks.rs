@@ -9,7 +9,7 @@ use drover_pki::{Credentials, Link};
 use drover_proto::Code;
 use drover_proto::v1::vmm_client::VmmClient;
 use drover_proto::v1::{ConfigureKeeperRequest, WatchInfoRequest};
-use drover_witness::WitnessLinks;
+use drover_witness::{WitnessLinks, probe_timeout};
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
@@ -17,14 +17,10 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::rules::Rules;
+use super::rules::{PROBE_INTERVAL_MIN, Rules};
 use crate::util::clock::boottime_ns;
 use crate::vmm::handle::call_vmm;
 
-/// Time between two probes of a witness.
-const PROBE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time limit of a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after the certificate could not be loaded.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Rounds with the same outcome are logged at most this often.
@@ -65,12 +61,18 @@ impl Shared {
     /// See [`Rules::configure`].
     pub(super) fn configure(&self, request: &ConfigureKeeperRequest, folders: BTreeSet<PathBuf>) -> bool {
         let mut rules = self.rules();
-        let probed = rules.to_probe();
+        let (probed, lease_ns) = (rules.to_probe(), rules.shortest_lease_ns());
+        let pause = rules.probe_pause();
         if !rules.configure(request, &folders) {
             return false;
         }
-        if rules.to_probe() != probed {
+        // The first VMM shortens the pause.
+        if rules.to_probe() != probed || rules.probe_pause() < pause {
             self.probe_now.notify_one();
+        }
+        // The pauses between readings depend on the lease.
+        if rules.shortest_lease_ns() < lease_ns {
+            self.extend_now.send_replace(());
         }
         if *self.folders.borrow() != folders {
             self.folders.send_replace(folders);
@@ -138,14 +140,15 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
 pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
     // New witnesses reach all hosts at once. Their first pauses differ, so that they do not probe in bursts from then on.
     let phase = blake3::hash(shared.credentials.identity().name.as_bytes()).as_bytes()[0];
-    let first_pause = PROBE_INTERVAL * u32::from(phase) / u32::from(u8::MAX);
-    let mut pause = PROBE_INTERVAL;
+    let first_pause = PROBE_INTERVAL_MIN * u32::from(phase) / u32::from(u8::MAX);
+    let mut are_new = false;
     loop {
         let (survey, witnesses) = shared.rules().to_probe();
         shared.links.keep_only(&witnesses);
+        let limit = probe_timeout(Duration::from_nanos(shared.rules().lease_ns()));
         let mut probes = Vec::new();
         for witness in &witnesses {
-            probes.push(shared.links.unreached_addrs(witness, PROBE_TIMEOUT));
+            probes.push(shared.links.unreached_addrs(witness, limit));
         }
         let unreached = join_all(probes).await;
         shared
@@ -158,12 +161,17 @@ pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
             .zip(unreached)
             .filter(|(_, addrs)| !addrs.is_empty())
         {
-            handshakes.push(shared.links.unreached_addrs(witness, PROBE_INTERVAL));
+            handshakes.push(shared.links.unreached_addrs(witness, PROBE_INTERVAL_MIN));
         }
-        pause = tokio::select! {
+        let pause = if are_new {
+            first_pause
+        } else {
+            shared.rules().probe_pause()
+        };
+        are_new = tokio::select! {
             biased;
-            () = shared.probe_now.notified() => first_pause,
-            _ = join(join_all(handshakes), sleep(pause)) => PROBE_INTERVAL,
+            () = shared.probe_now.notified() => true,
+            _ = join(join_all(handshakes), sleep(pause)) => false,
         };
     }
 }

@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt};
+use nix::sys::socket::{self, NetlinkAddr, SockFlag, SockProtocol, SockType};
 use rtnetlink::packet_core::{
     NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
@@ -25,6 +27,14 @@ use super::tap;
 
 /// An entry of a tunnel's forwarding table with this MAC names a host that gets the frames for unknown MACs.
 const ANY_MAC: [u8; 6] = [0; 6];
+
+/// A non-blocking netlink socket that is a member of these multicast groups.
+pub(super) fn netlink_socket(protocol: SockProtocol, groups: u32) -> io::Result<OwnedFd> {
+    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
+    let fd = socket::socket(socket::AddressFamily::Netlink, SockType::Raw, flags, protocol)?;
+    socket::bind(fd.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
+    Ok(fd)
+}
 
 /// A connection to the kernel, in the network namespace of the thread that made it.
 pub struct Kernel {

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 
 use super::config::NetworksConfig;
 use super::conntrack::copies;
+use super::device_cache::{DeviceCache, Devices};
 use super::filter::{Filter, Port, Ruleset};
 use super::firewall::{Firewall, Traffic};
 use super::gateway::{DesiredGateways, Gateways};
@@ -50,6 +51,7 @@ struct KernelAccess {
     sandbox: SandboxMode,
     vmm_user: Option<String>,
     kernel: Option<Kernel>,
+    devices: DeviceCache,
     gateways: Gateways,
     /// See [`NetworkSupport::firewall`]. The check switches connection tracking on for a moment, so it is not repeated by itself.
     policies: Option<String>,
@@ -125,6 +127,7 @@ impl NetworkDevices for LinuxDevices {
         }
         let mut access = self.kernel.lock().await;
         if anew {
+            access.devices = DeviceCache::default();
             (access.firewall, access.nat) = (Recent(None), Recent(None));
             access.policies.take_if(|support| *support != "ok");
         }
@@ -221,6 +224,7 @@ impl LinuxDevices {
                 sandbox: config.sandbox,
                 vmm_user: config.vmm_user.clone(),
                 kernel: None,
+                devices: DeviceCache::default(),
                 gateways: Gateways::default(),
                 policies: None,
                 can_filter: false,
@@ -297,10 +301,7 @@ impl LinuxDevices {
     ///
     /// # Errors
     /// The agent cannot make any network, and why.
-    async fn existing_devices(
-        &self,
-        access: &mut KernelAccess,
-    ) -> io::Result<(Vec<Link>, Vec<(u32, IpAddr)>)> {
+    async fn existing_devices(&self, access: &mut KernelAccess) -> io::Result<Devices> {
         if !capabilities::has(capabilities::NET_ADMIN)? {
             return Err(io::Error::other("the agent has no CAP_NET_ADMIN"));
         }
@@ -332,8 +333,14 @@ impl LinuxDevices {
             .await?;
             access.can_filter = true;
         }
+        if let Some(devices) = access.devices.current() {
+            return Ok(devices.clone());
+        }
         let kernel = access.kernel()?;
-        Ok((kernel.links().await?, kernel.addresses().await?))
+        let list = async { Ok((kernel.links().await?, kernel.addresses().await?)) };
+        let (cache, devices) = DeviceCache::fill(list).await?;
+        access.devices = cache;
+        Ok(devices)
     }
 
     async fn desired_devices(
@@ -422,12 +429,16 @@ impl LinuxDevices {
             access.nat_rules.restore().await;
         }
         let has_nat_rules = access.nat_rules.0.is_some() && !access.nat_rules.are_gone();
+        // The agent's own devices are never changed on the basis of a cached list.
+        let has_own = |links: &[Link]| links.iter().any(|link| self.names.owns(&link.name));
+        let mut links = match access.devices.current() {
+            Some((links, _)) if !has_own(links) => links.clone(),
+            _ => access.kernel()?.links().await?,
+        };
         let kernel = access.kernel()?;
-        let mut links = kernel.links().await?;
         let mut wanted = self.desired_devices(kernel, &links, vmms).await?;
         let no_nics = vmms.nics.values().all(Vec::is_empty) && wanted.gateways.is_empty();
-        let nothing_to_do =
-            no_nics && !has_nat_rules && !links.iter().any(|link| self.names.owns(&link.name));
+        let nothing_to_do = no_nics && !has_nat_rules && !has_own(&links);
         if nothing_to_do && (self.offers_nothing() || self.filter.is_removed().await) {
             return Ok(BTreeMap::new());
         }

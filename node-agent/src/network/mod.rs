@@ -18,6 +18,7 @@
 mod changes;
 pub mod config;
 pub mod conntrack;
+mod device_cache;
 pub mod dhcp;
 pub mod filter;
 pub mod firewall;

@@ -2,7 +2,7 @@
 //! hang.
 
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record};
@@ -27,18 +27,17 @@ use super::volumes::{self, Files};
 use super::{MayContinue, Observer, Storage, bases, sizes};
 use crate::config::Config;
 pub(crate) use crate::host::background::blocking;
+use crate::host::file_watch::{FileWatch, POLL_INTERVAL};
 use crate::host::{firmware, store};
 use crate::images::convert::confined::Confinement;
 use crate::images::digests::Digests;
-use crate::images::folder::Images;
+use crate::images::folder::{Images, scanned_paths};
 use crate::images::writer;
 use crate::util::error_logger::ErrorLogger;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 
-/// How often the folders of the images and of the firmware are scanned.
-const IMAGES_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The images may be on the storage of a pool that hangs, whose loss must still be registered.
 const IMAGES_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,6 +56,9 @@ pub struct LinuxStorage {
     /// Set once incomplete images of an earlier agent are removed; imports wait for it.
     images_cleaned: Arc<OnceCell<()>>,
     backups: Backups,
+    /// Both watches start on their first use, which a simulation never makes.
+    image_files: OnceLock<FileWatch>,
+    software_files: OnceLock<FileWatch>,
 }
 
 /// Removes the incomplete images that an earlier agent left behind, once.
@@ -90,6 +92,8 @@ impl LinuxStorage {
             digests,
             images_cleaned,
             backups: Backups::new(config.clone()),
+            image_files: OnceLock::new(),
+            software_files: OnceLock::new(),
             config,
         }
     }
@@ -170,6 +174,46 @@ impl LinuxStorage {
         self.backend(&snapshot.pool, &format!("snapshot {}", snapshot.id))
     }
 
+    async fn wait_for_other_images(&self, spec: &HostSpec) {
+        let dir = self.config.images_dir.clone();
+        let files = self
+            .image_files
+            .get_or_init(|| FileWatch::start(move || scanned_paths(&dir)));
+        // A file that is being written differs at every scan, and each registration is a log entry.
+        sleep(POLL_INTERVAL).await;
+        loop {
+            let change = files.next_change();
+            match self.scan_images().await {
+                Some(images) if images != spec.images => return,
+                Some(_) if self.images.try_lock().is_ok_and(|images| images.0.is_settled()) => change.await,
+                _ => sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn wait_for_other_pools(&self, spec: &HostSpec) {
+        let (mut folders, mut ceph) = (self.pools.updates(), self.ceph.updates());
+        while self.offered() == spec.pools && sizes::limits(self.pools.statuses()) == spec.pool_limits {
+            tokio::select! {
+                _ = folders.changed() => {}
+                _ = ceph.changed() => {}
+            }
+        }
+    }
+
+    /// Waits until firmware, the backup worker or restic is installed or removed.
+    async fn wait_for_other_software(&self, spec: &HostSpec) {
+        let files = self.software_files.get_or_init(|| {
+            let paths = [self.config.firmware_dirs.clone(), self.backups.programs()].concat();
+            FileWatch::start(move || paths.clone())
+        });
+        let differs = || {
+            firmware::names(&self.config.firmware_dirs) != spec.firmware
+                || self.backups.support() != (spec.supports_backups, spec.lacks_restic)
+        };
+        files.until(differs).await;
+    }
+
     /// The images; those of the last scan if their folder cannot be read. `None` if it does not answer.
     async fn scan_images(&self) -> Option<Vec<Image>> {
         let (config, deadline) = (self.config.clone(), Instant::now() + IMAGES_SCAN_TIMEOUT);
@@ -210,19 +254,10 @@ impl Storage for LinuxStorage {
     }
 
     async fn wait_for_change(&self, spec: &HostSpec) {
-        loop {
-            sleep(IMAGES_SCAN_INTERVAL).await;
-            if self
-                .scan_images()
-                .await
-                .is_some_and(|images| images != spec.images)
-                || self.offered() != spec.pools
-                || sizes::limits(self.pools.statuses()) != spec.pool_limits
-                || firmware::names(&self.config.firmware_dirs) != spec.firmware
-                || self.backups.support() != (spec.supports_backups, spec.lacks_restic)
-            {
-                return;
-            }
+        tokio::select! {
+            () = self.wait_for_other_images(spec) => {}
+            () = self.wait_for_other_pools(spec) => {}
+            () = self.wait_for_other_software(spec) => {}
         }
     }
 
@@ -236,7 +271,10 @@ impl Storage for LinuxStorage {
     }
 
     fn keep_files_for(&self, desired: Option<&HostDesired>) {
-        self.staged.send_replace(desired.map(staging::in_use));
+        let in_use = desired.map(staging::in_use);
+        if *self.staged.borrow() != in_use {
+            self.staged.send_replace(in_use);
+        }
     }
 
     async fn probe_data_folder(&self) -> std::io::Result<()> {

@@ -289,20 +289,26 @@ fn with_cloning(mut status: PoolStatus, folder: &Path, known: Option<bool>) -> P
 /// Checks the pools again and again, each in a task of its own: storage that hangs delays nothing else. Dropping it ends that.
 pub struct PoolMonitor {
     pools: Vec<watch::Receiver<Option<PoolStatus>>>,
+    updates: watch::Sender<()>,
     _tasks: JoinSet<()>,
 }
 
 impl PoolMonitor {
     /// Watches these pools of the cluster, by name. Needs a Tokio runtime.
     pub fn start(cluster_id: &str, pools: &BTreeMap<String, PathBuf>) -> Self {
-        let mut tasks = JoinSet::new();
+        let (mut tasks, updates) = (JoinSet::new(), watch::Sender::default());
         let pools = pools.iter().map(|(pool, folder)| {
             let (status, receiver) = watch::channel(None);
-            tasks.spawn(watch_pool(Pool::new(cluster_id, pool, folder), status));
+            tasks.spawn(watch_pool(
+                Pool::new(cluster_id, pool, folder),
+                status,
+                updates.clone(),
+            ));
             receiver
         });
         Self {
             pools: pools.collect(),
+            updates,
             _tasks: tasks,
         }
     }
@@ -313,6 +319,11 @@ impl PoolMonitor {
             .iter()
             .filter_map(|pool| pool.borrow().clone())
             .collect()
+    }
+
+    /// Changes whenever a status is set.
+    pub(super) fn updates(&self) -> watch::Receiver<()> {
+        self.updates.subscribe()
     }
 
     /// The names of the pools that can be used.
@@ -331,7 +342,7 @@ impl PoolMonitor {
     }
 }
 
-async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>) {
+async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>, updates: watch::Sender<()>) {
     let Pool { folder, own } = pool;
     loop {
         let (path, mark) = (folder.clone(), own.clone());
@@ -355,12 +366,14 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>) {
                 unresponsive: true,
                 ..PoolStatus::default()
             }));
+            updates.send_replace(());
             check.await
         };
         match checked {
             Ok(checked) => drop(status.send_replace(Some(checked))),
             Err(error) => warn!(%error, pool = own.pool, "a pool could not be checked"),
         }
+        updates.send_replace(());
         sleep(CHECK_INTERVAL).await;
     }
 }

@@ -30,6 +30,7 @@ use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use crate::host::file_watch::FileWatch;
 use crate::images::digests::Stamp;
 
 /// Time limit of a query, doubled after each timeout up to [`ANSWER_TIMEOUT_MAX`].
@@ -39,8 +40,6 @@ const ANSWER_TIMEOUT_MAX: Duration = Duration::from_secs(120);
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// How often a missing feature is queried again: the host may have changed.
 const QUERY_INTERVAL: Duration = Duration::from_secs(30);
-/// How often the program's file is checked for a change.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for probing an NBD export; the controller waits only a little longer.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Longest accepted version or build id, characters.
@@ -242,14 +241,12 @@ impl InstalledVmm {
 
     /// Queries the program forever, and starts again when its file changes.
     pub async fn query(&self) {
+        let program = self.program.clone();
+        let file = FileWatch::start(move || vec![program.clone()]);
         let stamp = || std::fs::metadata(&self.program).ok().as_ref().map(Stamp::of);
         loop {
             let known = stamp();
-            let replaced = async {
-                while stamp() == known {
-                    sleep(FILE_CHECK_INTERVAL).await;
-                }
-            };
+            let replaced = file.until(|| stamp() != known);
             let all = async {
                 tokio::join!(
                     self.query_until_answered("--version", |support| &mut support.version),

@@ -189,6 +189,14 @@ impl Keepers for Program {
         Link::over(Arc::new(self.keeper.clone()))
     }
 
+    async fn wait_for_exit(&self) {
+        let running = self.keeper.process();
+        sleep(STATUS_INTERVAL).await;
+        while running.is_some_and(|process| process.is_alive()) {
+            sleep(STATUS_INTERVAL).await;
+        }
+    }
+
     async fn kill(&self) -> io::Result<()> {
         self.keeper.end_process();
         Ok(())

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Where programs are searched. The agent's `PATH` may name folders that a confined program cannot read.
-const PROGRAM_FOLDERS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
+pub(super) const PROGRAM_FOLDERS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
 /// The time limit for a pass over the smallest file, which may unpack into hundreds of GiB of zeros.
 const TIME_LIMIT_MIN: Duration = Duration::from_secs(3600);
 /// The time limit grows by a second for this many bytes of the file.

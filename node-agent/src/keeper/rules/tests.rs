@@ -256,6 +256,23 @@ fn a_target_is_read_often_and_extended_after_its_first_grant() {
 }
 
 #[test]
+fn a_long_lease_needs_fewer_readings_and_probes() {
+    let (mut rules, mut long) = (Rules::default(), request(1, START));
+    long.terms.as_mut().unwrap().lease_ms = 30_000;
+    long.grant_deadline_boottime_ns = (START + 30_000) * MS;
+    configure(&mut rules, &long);
+    let interval_s = |rules: &Rules| rules.poll_interval(Path::new("a"), START * MS).as_secs();
+    read(&mut rules, &leased(), START);
+    assert_eq!(interval_s(&rules), 1, "the VMM still has a short lease");
+    read(&mut rules, &info("a", VmmState::Running, START + 30_000), START);
+    assert_eq!((interval_s(&rules), rules.probe_pause().as_secs()), (6, 15));
+    // Grants get shorter before the terms do.
+    configure(&mut rules, &request(1, START + 1));
+    rules.probed(0, witness(0).addrs.into_iter().collect());
+    assert_eq!((interval_s(&rules), rules.probe_pause().as_secs()), (1, 5));
+}
+
+#[test]
 fn terms_never_go_back_and_an_overtaken_configuration_is_ignored() {
     let mut rules = keeper_of(&[]);
     assert!(configure(&mut rules, &request(3, START + 1)));

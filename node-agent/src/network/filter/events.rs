@@ -4,11 +4,11 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, socket,
-};
+use nix::sys::socket::{MsgFlags, SockProtocol, recv};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+
+use crate::network::links::netlink_socket;
 
 /// The bit of `NFNLGRP_NFTABLES`.
 const NFTABLES_GROUP: u32 = 1 << 6;
@@ -17,15 +17,7 @@ const DATAGRAM_BYTES: usize = 8192;
 
 /// A non-blocking socket that receives the events of these groups.
 pub(super) fn netfilter_socket(groups: u32) -> io::Result<OwnedFd> {
-    let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-    let socket = socket(
-        AddressFamily::Netlink,
-        SockType::Raw,
-        flags,
-        SockProtocol::NetlinkNetFilter,
-    )?;
-    bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
-    Ok(socket)
+    netlink_socket(SockProtocol::NetlinkNetFilter, groups)
 }
 
 pub(super) struct Events {

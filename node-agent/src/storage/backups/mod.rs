@@ -18,7 +18,7 @@ mod session;
 mod stopped;
 mod take;
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
@@ -59,9 +59,18 @@ impl Backups {
     /// The current values of `HostSpec.supports_backups` and `HostSpec.lacks_restic`.
     pub(super) fn support(&self) -> (bool, bool) {
         let has_worker = find_program(&self.config).is_ok_and(|program| is_executable(&program));
-        // The worker inherits the search path.
-        let search_path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
-        (has_worker, has_worker && !has_restic(&search_path))
+        (has_worker, has_worker && !has_restic(&search_path()))
+    }
+
+    /// The files on which [`Self::support`] depends.
+    pub(super) fn programs(&self) -> Vec<PathBuf> {
+        let mut paths = vec![
+            self.config.vmm.with_file_name(PROGRAM),
+            Path::new("/usr/bin").join(PROGRAM),
+        ];
+        paths.extend(std::env::current_exe().map(|agent| agent.with_file_name(PROGRAM)));
+        paths.extend(std::env::split_paths(&search_path()).map(|folder| folder.join("restic")));
+        paths
     }
 
     /// See [`Storage::run_backup_job`].
@@ -127,6 +136,11 @@ fn find_program(config: &Config) -> Result<PathBuf, ApiError> {
         );
         ApiError::new(Code::BackupUnsupported, message)
     })
+}
+
+/// The worker inherits it.
+fn search_path() -> OsString {
+    std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into())
 }
 
 fn has_restic(search_path: &OsStr) -> bool {

@@ -47,11 +47,14 @@ struct Watched {
 
 /// The Ceph pools of the cluster. Each is checked in a task of its own.
 #[derive(Clone, Default)]
-pub struct CephPools(Arc<Mutex<BTreeMap<String, Watched>>>);
+pub struct CephPools {
+    pools: Arc<Mutex<BTreeMap<String, Watched>>>,
+    updates: watch::Sender<()>,
+}
 
 impl CephPools {
     fn pools(&self) -> MutexGuard<'_, BTreeMap<String, Watched>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pools.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Replaces the pools. Needs a Tokio runtime.
@@ -60,8 +63,17 @@ impl CephPools {
         let mut before = std::mem::take(&mut *pools);
         for pool in desired {
             let known = before.remove(&pool.name).filter(|known| known.pool == pool);
-            pools.insert(pool.name.clone(), known.unwrap_or_else(|| watch(pool)));
+            pools.insert(
+                pool.name.clone(),
+                known.unwrap_or_else(|| watch(pool, self.updates.clone())),
+            );
         }
+        self.updates.send_replace(());
+    }
+
+    /// Changes whenever the pools or a status are set.
+    pub(super) fn updates(&self) -> watch::Receiver<()> {
+        self.updates.subscribe()
     }
 
     /// The pool of this name.
@@ -88,7 +100,7 @@ impl CephPools {
     }
 }
 
-fn watch(pool: CephPool) -> Watched {
+fn watch(pool: CephPool, updates: watch::Sender<()>) -> Watched {
     let ((sender, status), mut task) = (watch::channel(None), JoinSet::new());
     let checked = pool.clone();
     task.spawn(async move {
@@ -96,6 +108,7 @@ fn watch(pool: CephPool) -> Watched {
             let pool = checked.clone();
             if let Ok(status) = spawn_blocking(move || measure(&pool)).await {
                 sender.send_replace(Some(status));
+                updates.send_replace(());
             }
             sleep(CHECK_INTERVAL).await;
         }

@@ -10,13 +10,15 @@ use drover_proto::space::Space;
 use drover_proto::v1::HostDesired;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
 use crate::storage::snapshots;
 
-/// How often unused folders are looked for.
+/// Shortest time between two searches for unused folders.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Longest such time. Cancelled work may still create its folder after the last change.
+const CLEAN_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The ids of the folders that are in use; `None` while that is uncertain.
 pub type InUse = Option<BTreeSet<String>>;
@@ -48,10 +50,12 @@ pub fn create(config: &Config, id: &str, bytes: u64) -> std::io::Result<PathBuf>
     snapshots::make(&config.data_dir, &config.cluster_id, id)
 }
 
-/// Removes unused folders, forever.
+/// Removes unused folders after each change of `in_use`, forever.
 pub async fn clean(config: Arc<Config>, in_use: watch::Receiver<InUse>) {
+    let mut changes = in_use.clone();
     loop {
         sleep(CLEAN_INTERVAL).await;
+        changes.mark_unchanged();
         let (config, in_use) = (config.clone(), in_use.clone());
         let remove = move || {
             // Listed first: a folder is in use before it is created.
@@ -66,6 +70,8 @@ pub async fn clean(config: Arc<Config>, in_use: watch::Receiver<InUse>) {
         };
         if let Ok(Err(error)) = spawn_blocking(remove).await {
             tracing::warn!("cannot remove the local files of a snapshot: {error}");
+        } else {
+            let _ = timeout(CLEAN_INTERVAL_MAX, changes.changed()).await;
         }
     }
 }

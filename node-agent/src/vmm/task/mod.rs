@@ -37,8 +37,8 @@ use std::time::Duration;
 
 use drover_proto::v1::{
     AbortMigrationRequest, CommitHandoverRequest, CommitHandoverResponse, GrantRequest, MigrationPhase,
-    Progress, Reason, ReportMigrationRequest, ReportVmRequest, VmDesired, VmDevices, VmState, VmmBuild,
-    VmmInfo, VmmState, WatchInfoRequest,
+    Progress, Reason, ReportMigrationRequest, ReportVmRequest, Settings, VmDesired, VmDevices, VmState,
+    VmmBuild, VmmInfo, VmmState, WatchInfoRequest,
 };
 use drover_proto::{ApiError, Code};
 use tokio::sync::{mpsc, watch};
@@ -66,6 +66,7 @@ use crate::host::background::within;
 use crate::host::store::{is_restored, note_granted};
 use crate::storage::jobs::snapshots;
 use crate::supervisor::events::{Event, VmmEvent};
+use crate::util::backoff::Backoff;
 use crate::util::clock::boottime_ns;
 use crate::util::pause::pause_point;
 use crate::vmm::processes::Exit;
@@ -74,10 +75,10 @@ use crate::vmm::processes::Exit;
 const WATCH_WAIT_MS: u32 = 10_000;
 /// Extra time for that answer.
 const WATCH_MARGIN: Duration = Duration::from_secs(5);
-/// Pause before the next attempt to reach a VMM that has no socket yet.
-const SOCKET_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// The first such pause, which then grows: a VMM opens its socket within a few milliseconds, and a migration waits for it.
-const SOCKET_FIRST_RETRY_INTERVAL: Duration = Duration::from_micros(500);
+/// First pause after a VMM has not accepted a grant.
+const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
+/// First pause for a VMM that has no socket yet. It usually opens one within a few milliseconds, and a migration waits for that.
+const SOCKET_RETRY_INTERVAL: Duration = Duration::from_micros(500);
 /// Time without a heartbeat's answer after which a VMM is probed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a report that no controller accepted.
@@ -86,8 +87,10 @@ const REPORT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause between two attempts to commit.
 const COMMIT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Time between two progress reports.
+/// Shortest time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+/// Progress reports take at most one part in this many of the time.
+const PROGRESS_TIME_PARTS: u32 = 20;
 /// Delay of the progress report at the start of a blackout. Usually the VM runs again by then, and until then the switchover
 /// needs the CPUs.
 const BLACKOUT_REPORT_DELAY: Duration = Duration::from_millis(50);
@@ -265,7 +268,7 @@ async fn watch_info_forever<F: Future<Output = ()>>(
 ) {
     // No info has this number, so the VMM answers the first call at once.
     let mut seen_seq = u64::MAX;
-    let mut retry_interval = SOCKET_FIRST_RETRY_INTERVAL;
+    let mut backoff = Backoff::new(SOCKET_RETRY_INTERVAL);
     loop {
         let request = WatchInfoRequest {
             seen_seq,
@@ -276,8 +279,7 @@ async fn watch_info_forever<F: Future<Output = ()>>(
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => {
                 tracing::debug!(vmm = %vmm.id, "no info: {}", status.message());
-                sleep(retry_interval).await;
-                retry_interval = SOCKET_RETRY_INTERVAL.min(retry_interval * 5 / 4);
+                sleep(backoff.next_pause()).await;
                 continue;
             }
             Err(_) => {
@@ -285,6 +287,7 @@ async fn watch_info_forever<F: Future<Output = ()>>(
                 continue;
             }
         };
+        backoff.reset();
         if info.vm != vmm.id.vm || info.epoch != vmm.id.epoch {
             tracing::error!(vmm = %vmm.id, "its socket answers for {} epoch {}", info.vm, info.epoch);
             sleep(WATCH_MARGIN).await;
@@ -317,6 +320,7 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     let mut granted_ns = 0;
     // Need not outlive the agent: the next one sends all its heartbeats after the answers that this one has received.
     let mut highest_revision = 0;
+    let mut backoff = Backoff::new(GRANT_RETRY_INTERVAL);
     loop {
         let (sent_ns, deadline_ns, terms) = {
             let grants = grants.borrow_and_update();
@@ -331,6 +335,7 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
                 requested_boottime_ns: Some(sent_ns),
                 ..terms.request(vmm.id.epoch, deadline_ns, highest_revision)
             };
+            let mut info = vmm.info.subscribe();
             match grant(vmm, request).await {
                 Ok(info) => {
                     granted_ns = deadline_ns;
@@ -343,11 +348,12 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
                 Err(fault) => {
                     tracing::debug!(vmm = %vmm.id, "the VMM did not accept the grant: {fault}");
                     // Use a newer grant if there is one.
-                    sleep(SOCKET_RETRY_INTERVAL).await;
+                    let _ = timeout(backoff.next_pause(), info.changed()).await;
                     continue;
                 }
             }
         }
+        backoff.reset();
         tokio::select! {
             changed = grants.changed() => if changed.is_err() { std::future::pending::<()>().await },
             _ = epoch_confirmed.changed() => {}
@@ -441,9 +447,10 @@ async fn commit_when_ready<F: Future<Output = ()>>(
                 requested_boottime_ns: Some(sent_ns),
                 ..GrantRequest::default()
             };
+            let mut backoff = Backoff::new(GRANT_RETRY_INTERVAL);
             while let Err(fault) = grant(vmm, request).await {
                 tracing::warn!(vmm = %vmm.id, "the VMM did not accept the grant after the commit: {fault}");
-                sleep(SOCKET_RETRY_INTERVAL).await;
+                sleep(backoff.next_pause()).await;
                 if boottime_ns() >= until_ns {
                     break; // Later grants come from heartbeats.
                 }
@@ -683,6 +690,7 @@ async fn report_progress(context: &Context, vmm: &VmmHandle) {
         };
         // A lost progress report does not matter, the next one replaces it.
         let _ = report_migration(context, request, PROGRESS_TIMEOUT).await;
+        let interval = progress_interval(sent.elapsed(), &context.settings.borrow().unwrap_or_default());
         // Report a new phase at once, but figures of the same phase only at intervals.
         let phase = progress.phase;
         last = Some((migration, progress));
@@ -691,7 +699,41 @@ async fn report_progress(context: &Context, vmm: &VmmHandle) {
         });
         tokio::select! {
             _ = other_phase => {}
-            () = tokio::time::sleep_until(sent + PROGRESS_INTERVAL) => {}
+            () = tokio::time::sleep_until(sent + interval) => {}
+        }
+    }
+}
+
+/// Slow reports show a busy host or leader, and would take the processor from the migration. They get as rare as heartbeats,
+/// but never so rare that the migration seems to stall.
+fn progress_interval(last_report: Duration, settings: &Settings) -> Duration {
+    let longest = Duration::from_millis(settings.heartbeat_ms.min(settings.stall_timeout_ms / 4));
+    (last_report * PROGRESS_TIME_PARTS)
+        .min(longest)
+        .max(PROGRESS_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_progress_reports_get_rarer_within_the_heartbeat_and_the_stall_timeout() {
+        for (report_ms, stall_timeout_ms, expected_ms) in [
+            (2, 60_000, 250),
+            (50, 60_000, 1_000),
+            (900, 60_000, 2_000),
+            (900, 2_000, 500),
+        ] {
+            let settings = Settings {
+                heartbeat_ms: 2_000,
+                stall_timeout_ms,
+                ..Settings::default()
+            };
+            assert_eq!(
+                progress_interval(Duration::from_millis(report_ms), &settings).as_millis(),
+                expected_ms
+            );
         }
     }
 }
