@@ -19,6 +19,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) struct Channels {
     credentials: Arc<Credentials>,
     answer_timeout: Duration,
+    keepalive: Duration,
     made: BTreeMap<(u64, Address), Result<Arc<TwoLinks>, String>>,
 }
 
@@ -29,8 +30,15 @@ impl Channels {
         Self {
             credentials,
             answer_timeout: answer_timeout.max(CONNECT_TIMEOUT),
+            keepalive: KEEPALIVE_INTERVAL,
             made: BTreeMap::new(),
         }
+    }
+
+    /// For a leader's calls, which come at least once per `answer_timeout` and so find a dead connection without pings.
+    pub(crate) fn with_rare_pings(mut self) -> Self {
+        self.keepalive += self.answer_timeout;
+        self
     }
 
     /// The connection to `peer`.
@@ -46,8 +54,8 @@ impl Channels {
     fn links(&mut self, peer: u64, node: &Address) -> Result<Arc<TwoLinks>, String> {
         let made = self.made.entry((peer, node.clone())).or_insert_with(|| {
             let (credentials, answer_timeout) = (self.credentials.clone(), self.answer_timeout);
-            let dns_name = controller_dns(Some(&node.name));
-            let to = move |addr: &str| connect(&credentials, &dns_name, addr, answer_timeout);
+            let (dns_name, keepalive) = (controller_dns(Some(&node.name)), self.keepalive);
+            let to = move |addr: &str| connect(&credentials, &dns_name, addr, answer_timeout, keepalive);
             TwoLinks::new(&node.addr, self.credentials.second_ips(), may_repeat, to)
         });
         made.clone()
@@ -64,11 +72,12 @@ fn connect(
     dns_name: &str,
     addr: &str,
     answer_timeout: Duration,
+    keepalive: Duration,
 ) -> Result<Link, String> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|error| error.to_string())?
         .connect_timeout(answer_timeout)
-        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true);
     let addr = addr.to_owned();

@@ -9,8 +9,7 @@
 //! does once a quorum without it has much faster disks; otherwise an election would only interrupt the leases.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use openraft::RaftNetworkFactory;
@@ -21,6 +20,7 @@ use tokio::time::interval;
 use super::disk::waits_for_syncs;
 use super::network::Network;
 use super::peer::is_quorum;
+use super::quiet::{Heartbeats, Quiet};
 use super::state_machine::Shared;
 use super::types::{Membership, Raft, StoredMembership, Vote};
 
@@ -30,7 +30,7 @@ pub(crate) struct Rounds {
     wanted: watch::Sender<u64>,
     confirmed: watch::Sender<(Vote, u64)>,
     /// No calls are made, because the leader hands over.
-    pub(crate) paused: AtomicBool,
+    paused: Mutex<bool>,
 }
 
 impl Rounds {
@@ -41,6 +41,27 @@ impl Rounds {
         let _ = confirmed
             .wait_for(|(of, newest)| *of == vote && *newest >= round)
             .await;
+    }
+
+    /// Stops or resumes the calls and openraft's heartbeats.
+    pub(crate) fn pause(&self, raft: &Raft, is_paused: bool) {
+        let mut paused = self.paused();
+        *paused = is_paused;
+        raft.runtime_config().heartbeat(!is_paused);
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        *self.paused()
+    }
+
+    /// Switches openraft's heartbeats, but never on during a pause.
+    fn set_heartbeats(&self, raft: &Raft, are_wanted: bool) {
+        let paused = self.paused();
+        raft.runtime_config().heartbeat(are_wanted && !*paused);
+    }
+
+    fn paused(&self) -> MutexGuard<'_, bool> {
+        self.paused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn want(&self) -> u64 {
@@ -98,6 +119,7 @@ impl Confirmer {
                 _ = shared.vote.until(|known| *known != elected) => {}
                 () = self.confirm(elected.vote) => {}
             }
+            self.context.rounds.set_heartbeats(&self.context.raft, true);
         }
     }
 
@@ -108,6 +130,7 @@ impl Confirmer {
         // The last round that each peer was asked for; `u64::MAX` while its call is open.
         let mut asked = BTreeMap::new();
         let mut faster = BTreeSet::new();
+        let mut quiet = Quiet::new(self.window, Instant::now());
         loop {
             tokio::select! {
                 _ = beat.tick() => {
@@ -118,6 +141,9 @@ impl Confirmer {
                     let (peer, call, answer): (u64, Confirmation, Option<bool>) = ended;
                     asked.insert(peer, call.round);
                     latest.extend(answer.map(|_| (peer, call)));
+                    if answer.is_none() {
+                        quiet.disturb();
+                    }
                     match answer {
                         Some(true) => faster.insert(peer),
                         _ => faster.remove(&peer),
@@ -127,6 +153,7 @@ impl Confirmer {
             let round = *wanted.borrow_and_update();
             if asked.insert(self.context.me, round) != Some(round) {
                 beat.reset();
+                self.pace_heartbeats(&mut quiet, &latest).await;
             }
             let call = Confirmation {
                 round,
@@ -160,12 +187,35 @@ impl Confirmer {
         }
     }
 
+    async fn pace_heartbeats(&self, quiet: &mut Quiet, latest: &BTreeMap<u64, Confirmation>) {
+        let LeadContext { raft, rounds, .. } = &self.context;
+        let wanted = quiet.step(self.common_index(latest), Instant::now());
+        rounds.set_heartbeats(raft, wanted == Heartbeats::Regular);
+        if wanted == Heartbeats::One && !rounds.is_paused() {
+            // This only queues a command, and fails only if openraft has stopped.
+            let _ = raft.trigger().heartbeat().await;
+        }
+    }
+
+    /// The last index of the log, if every member has it and has lately confirmed the lead.
+    fn common_index(&self, latest: &BTreeMap<u64, Confirmation>) -> Option<u64> {
+        let metrics = self.context.raft.metrics();
+        let now = metrics.borrow();
+        let is_common = now.replication.as_ref()?.iter().all(|(id, matched)| {
+            matched.map(|last| last.index) == now.last_log_index
+                && latest
+                    .get(id)
+                    .is_some_and(|call| call.sent.elapsed() < 3 * self.heartbeat)
+        });
+        now.last_log_index.filter(|_| is_common)
+    }
+
     /// The members to ask, if this member itself confirms `vote`. The metrics lag by at most one step of a membership
     /// change, and the quorums of consecutive steps overlap.
     fn membership(&self, vote: Vote) -> Option<Arc<StoredMembership>> {
         let metrics = self.context.raft.metrics();
         let (now, known) = (metrics.borrow(), self.context.shared.vote.get());
-        let is_paused = self.context.rounds.paused.load(Ordering::SeqCst)
+        let is_paused = self.context.rounds.is_paused()
             || (waits_for_syncs() && self.context.shared.disk.pending_for().is_some());
         let has_members = now.membership_config.nodes().next().is_some();
         (known.vote == vote && !known.resigned && !is_paused && has_members && now.running_state.is_ok())

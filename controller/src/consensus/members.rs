@@ -290,6 +290,17 @@ impl Members {
         Ok(())
     }
 
+    /// Whether no controller joins or leaves.
+    fn are_settled(&self) -> bool {
+        let stored = self.metrics().membership_config;
+        let membership = stored.membership();
+        membership.get_joint_config().len() == 1
+            && membership.learner_ids().next().is_none()
+            && self.shared.read(|state| {
+                state.awaited_controllers().next().is_none() && state.leaving_controllers().next().is_none()
+            })
+    }
+
     async fn step(&self) -> Result<(), ApiError> {
         self.revoke_former().await?;
         let metrics = self.metrics();
@@ -340,9 +351,14 @@ fn unknown_controller(name: &str) -> ApiError {
 
 /// Carries out membership changes while this member is the leader.
 pub(crate) async fn run(members: Members, mut leading: watch::Receiver<Option<u64>>) {
+    let mut applied = members.shared.index();
     while leading.wait_for(Option::is_some).await.is_ok() {
+        applied.mark_unchanged();
         if let Err(fault) = members.step().await {
             tracing::debug!(%fault, "cannot change the membership");
+        } else if members.are_settled() {
+            // Every change begins with a log entry, and so does every leadership.
+            let _ = applied.changed().await;
         }
         sleep(POLL_INTERVAL).await;
     }

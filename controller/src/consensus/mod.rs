@@ -37,6 +37,7 @@ mod peer;
 mod peer_calls;
 mod proposal_queue;
 mod proposer;
+mod quiet;
 mod read_index;
 mod resign;
 mod service;

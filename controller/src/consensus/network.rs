@@ -70,7 +70,7 @@ impl Network {
             answer_timeout,
             contacts,
             formation,
-            channels: Channels::new(credentials, answer_timeout),
+            channels: Channels::new(credentials, answer_timeout).with_rare_pings(),
         }
     }
 }

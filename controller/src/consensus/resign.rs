@@ -59,8 +59,7 @@ impl<'a> ResignationGuard<'a> {
 
 impl Drop for ResignationGuard<'_> {
     fn drop(&mut self) {
-        self.0.raft.runtime_config().heartbeat(true);
-        self.0.rounds.paused.store(false, Ordering::SeqCst);
+        self.0.rounds.pause(&self.0.raft, false);
         self.0.election.resign(Instant::now(), false);
         self.0.in_progress.store(false, Ordering::SeqCst);
     }
@@ -69,7 +68,7 @@ impl Drop for ResignationGuard<'_> {
 impl Resignation {
     /// Whether a hand-over has paused the heartbeats.
     pub(crate) fn is_silent(&self) -> bool {
-        self.rounds.paused.load(Ordering::SeqCst)
+        self.rounds.is_paused()
     }
 
     /// Refuses proposals during a hand-over.
@@ -134,8 +133,7 @@ impl Resignation {
                 && metrics.wait_for(is_applied).await.is_ok()
         };
         let _ = self.shared.disk.timeout(APPLY_TIMEOUT, applied).await;
-        self.rounds.paused.store(true, Ordering::SeqCst);
-        self.raft.runtime_config().heartbeat(false);
+        self.rounds.pause(&self.raft, true);
         sleep(self.lease + HEARTBEAT_DELAY_MAX).await;
         self.election.resign(Instant::now(), true);
         let vote = metrics.borrow().vote;

@@ -25,6 +25,10 @@ impl Reconciler for ClusterShutdown {
         self.rebooted_since = None;
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.shutdown().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         self.rebooted_since = most_hosts_rebooted(state).then(|| self.rebooted_since.unwrap_or(now.instant));
         let has_waited = self.rebooted_since.is_some_and(|since| {

@@ -15,6 +15,10 @@ impl Reconciler for Drains {
     const PERIOD: Duration = Duration::from_secs(1);
     const TOPIC: Option<Topic> = Some(Topic::Drains);
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.hosts_with_drains().next().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         drain_steps::plan(state, now.unix_ms)
     }

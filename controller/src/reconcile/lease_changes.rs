@@ -21,6 +21,10 @@ impl Reconciler for LeaseChanges {
         self.0 = None;
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.lease_change().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let Some(change) = state.lease_change() else {
             return Vec::new();

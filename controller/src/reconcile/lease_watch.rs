@@ -58,6 +58,10 @@ impl Reconciler for LeaseWatch {
         self.calls = JoinSet::new();
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        self.leases.is_idle(state)
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         while let Some(ended) = self.calls.try_join_next() {
             self.note(ended);

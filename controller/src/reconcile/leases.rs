@@ -41,6 +41,8 @@ pub(super) struct Leases {
     elapsing: Option<(u64, Instant)>,
     /// When the next host may have become silent, as of the last plan.
     next_expiry: Option<Instant>,
+    /// Whether a host was silent at the last plan.
+    has_silent_hosts: bool,
 }
 
 impl Leases {
@@ -52,6 +54,7 @@ impl Leases {
             planned: None,
             elapsing: None,
             next_expiry: None,
+            has_silent_hosts: false,
         }
     }
 
@@ -92,6 +95,14 @@ impl Leases {
             .min()
     }
 
+    /// Whether no plan is needed before [`Self::next_due`], unless the state changes.
+    pub(super) fn is_idle(&self, state: &State) -> bool {
+        self.next_expiry.is_some()
+            && !self.has_silent_hosts
+            && state.grace_period().is_none()
+            && state.hosts().all(|host| host.unreachable.is_none())
+    }
+
     pub(super) fn on_result(&mut self, kind: &Kind, outcome: &Result<(), ApiError>) {
         let unknown = matches!(outcome, Err(fault) if fault.code == Code::NoLeader);
         match kind {
@@ -106,6 +117,7 @@ impl Leases {
             .memory
             .leases
             .silent_hosts(self.term, hosts(state), timeout(state), now);
+        self.has_silent_hosts = !silent.is_empty();
         let suspects = silent.into_iter().filter_map(|(name, received)| {
             let host = state.host(name)?;
             let timeout = Duration::from_millis(state.timeout_ms_of(host));

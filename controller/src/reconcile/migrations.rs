@@ -65,6 +65,10 @@ impl Reconciler for Migrations {
         self.memory.finished.begin();
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.active_migrations().next().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         self.memory.finished.update(state);
         let progress = &self.memory.progress;

@@ -45,8 +45,9 @@ use drover_proto::v1::command::Kind;
 use drover_state::{State, Topic};
 use drover_witness::WitnessLinks;
 use futures_util::future::join_all;
+use tokio::sync::watch;
 use tokio::task::{JoinSet, unconstrained};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 use tracing::{debug, info};
 
 use crate::api::memory::leader_memory::LeaderMemory;
@@ -73,7 +74,7 @@ pub struct Clock {
 /// A background task.
 trait Reconciler: Send + 'static {
     const NAME: &'static str;
-    /// The longest time between two runs.
+    /// The longest time between two runs, unless it [is idle](Self::is_idle).
     const PERIOD: Duration;
     /// Whether it also runs during a recovery: only if it neither starts, moves nor stops VMs.
     const IN_RECOVERY: bool = false;
@@ -87,6 +88,10 @@ trait Reconciler: Send + 'static {
     fn begin(&mut self, _term: u64) {}
     /// Plans the commands that are needed now.
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind>;
+    /// Whether time alone can give it no work after the last run. Its period then waits for the next log entry.
+    fn is_idle(&self, _state: &State) -> bool {
+        false
+    }
     /// A command of the last run was applied or refused, or its outcome is unknown (`no_leader`).
     fn on_result(&mut self, _kind: &Kind, _outcome: &Result<(), ApiError>) {}
     /// Returns when something outside the state calls for a run. The future may be dropped at any time.
@@ -152,6 +157,7 @@ fn start<R: Reconciler>(tasks: &mut JoinSet<()>, consensus: &Consensus, task: R)
 
 async fn run<R: Reconciler>(consensus: Consensus, mut task: R) {
     let mut leadership = consensus.leadership();
+    let mut applied = consensus.changed();
     let mut period = interval(R::PERIOD);
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -163,18 +169,29 @@ async fn run<R: Reconciler>(consensus: Consensus, mut task: R) {
         task.begin(term);
         while *leadership.borrow_and_update() == Some(term) {
             let change = consensus.next_change(R::TOPIC.into_iter().chain([Topic::Cluster]));
+            applied.mark_unchanged();
             if reconcile_once(&consensus, &mut task).await.is_err() {
                 sleep(REFUSED_BACKOFF).await;
                 continue;
             }
+            let is_idle = consensus.read(|state| task.is_idle(state));
             tokio::select! {
                 () = change.wait() => {}
                 () = task.has_news() => {}
                 alive = leadership.changed() => if alive.is_err() { return },
-                _ = period.tick() => {}
+                () = next_period(&mut period, &mut applied, is_idle) => {}
             }
         }
     }
+}
+
+/// Any log entry ends the rest of an idle task, so its topic need not cover all that it reads.
+async fn next_period(period: &mut Interval, applied: &mut watch::Receiver<u64>, is_idle: bool) {
+    if is_idle {
+        // The consensus owns the sender.
+        let _ = applied.changed().await;
+    }
+    period.tick().await;
 }
 
 /// One run. Fails if a command was not applied.
@@ -347,5 +364,35 @@ pub(crate) mod tests_support {
             kernel: "probe".into(),
             ..VmSpec::default()
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_idle_task_runs_only_after_a_log_entry() {
+        let (entries, mut applied) = watch::channel(0);
+        let mut period = interval(Duration::from_millis(1));
+        for _ in 0..3 {
+            next_period(&mut period, &mut applied, false).await;
+            sleep(2 * period.period()).await;
+            assert_eq!(next_period(&mut period, &mut applied, true).now_or_never(), None);
+        }
+        entries.send_replace(1);
+        next_period(&mut period, &mut applied, true).await;
+    }
+
+    #[test]
+    fn leases_are_checked_only_at_their_expiry_until_a_host_is_silent() {
+        let (state, mut now) = (tests_support::cluster(), tests_support::now());
+        let mut leases = leases::Leases::new(tests_support::memory());
+        leases.begin(1);
+        assert!(leases.plan(&state, now).is_empty() && leases.is_idle(&state));
+        now.instant = leases.next_due().unwrap();
+        assert!(!leases.plan(&state, now).is_empty() && !leases.is_idle(&state));
     }
 }

@@ -74,6 +74,10 @@ impl Reconciler for Operations {
         self.waits.clear();
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        self.waits.is_empty() && state.operations_with_clients().is_empty()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let mut expired = self.abandoned(state, now.instant);
         expired.extend(self.overdue(state, now.instant));

@@ -45,6 +45,10 @@ impl Reconciler for OverdueStarts {
         self.seen.clear();
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.starting_vms().next().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         if state.feature_level() < HOST_PROBLEMS || drover_failpoints::seeded_bug("broken-host-attracts-vms")
         {

@@ -35,6 +35,10 @@ impl Reconciler for Recovery {
         self.since = None;
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.recovery().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let Some(recovery) = state.recovery() else {
             self.since = None;

@@ -19,6 +19,10 @@ impl Reconciler for Restarts {
     const PERIOD: Duration = Duration::from_secs(1);
     const TOPIC: Option<Topic> = Some(Topic::Starts);
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.waiting_vms().next().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let mut commands = Vec::new();
         for vm in state

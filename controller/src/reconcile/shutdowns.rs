@@ -25,6 +25,10 @@ impl Reconciler for Shutdowns {
         self.0.clear();
     }
 
+    fn is_idle(&self, state: &State) -> bool {
+        state.vms_shutting_down().next().is_none()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let before = std::mem::take(&mut self.0);
         let mut commands = Vec::new();

@@ -12,15 +12,17 @@ mod choice;
 mod selection;
 mod terms;
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{HostState, SetWitnesses, WitnessRef, WitnessSurvey};
 use drover_state::State;
-use drover_witness::WitnessLinks;
+use drover_witness::{WitnessLinks, probe_timeout};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use self::selection::{Selection, Situation, Step};
 use self::terms::TermChanges;
@@ -28,8 +30,8 @@ use super::{Clock, Reconciler, starts};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
-/// Time between two probes of a witness, and the time that it has to answer.
-const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// While all is well, witnesses are probed once per lease, but at least this often.
+const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Witnesses {
     consensus: Consensus,
@@ -39,9 +41,12 @@ pub(super) struct Witnesses {
     runtime: Handle,
     selection: Selection,
     terms: TermChanges,
-    probes: JoinSet<()>,
+    /// Each returns whether all addresses have answered.
+    probes: JoinSet<bool>,
     /// When the last probes began, and the id of the survey at that time.
     probed: Option<(Instant, Option<u64>)>,
+    /// The time of the next probes, if the last run found nothing to wait for.
+    rests_until: Option<Instant>,
 }
 
 impl Witnesses {
@@ -55,16 +60,17 @@ impl Witnesses {
             terms: TermChanges::default(),
             probes: JoinSet::new(),
             probed: None,
+            rests_until: None,
         }
     }
 
     /// Probes the chosen witnesses, the candidates, and those in the terms of hosts that are up.
-    fn probe(&mut self, state: &State, survey: Option<&WitnessSurvey>, now: Instant) {
+    fn probe(&mut self, state: &State, survey: Option<&WitnessSurvey>, interval: Duration, now: Instant) {
         while self.probes.try_join_next().is_some() {}
         let id = survey.map(|survey| survey.id);
         if self
             .probed
-            .is_some_and(|(at, of)| of == id && now < at + PROBE_INTERVAL)
+            .is_some_and(|(at, of)| of == id && now < at + interval)
         {
             return;
         }
@@ -80,15 +86,22 @@ impl Witnesses {
         }
         self.links.keep_only(witnesses.iter().copied());
         self.memory.witnesses.keep_probes(&witnesses);
+        let limit = probe_timeout(lease(state));
         for witness in witnesses {
             let (witness, links, memory) = (witness.clone(), self.links.clone(), self.memory.clone());
             let probe = async move {
-                let unreached_addrs = links.unreached_addrs(&witness, PROBE_INTERVAL).await;
+                let unreached_addrs = links.unreached_addrs(&witness, limit).await;
+                let has_answered = unreached_addrs.is_empty();
                 memory.witnesses.note_probe(witness, unreached_addrs);
+                has_answered
             };
             self.probes.spawn_on(probe, &self.runtime);
         }
     }
+}
+
+fn lease(state: &State) -> Duration {
+    Duration::from_millis(state.settings().lease_ms)
 }
 
 impl Reconciler for Witnesses {
@@ -103,7 +116,12 @@ impl Reconciler for Witnesses {
         self.memory.witnesses.clear();
     }
 
+    fn is_idle(&self, _state: &State) -> bool {
+        self.rests_until.is_some()
+    }
+
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
+        self.rests_until = None;
         let memory = self.memory.clone();
         let (controllers, observed) = (self.consensus.peers(), memory.witnesses.observations(state));
         let second_ips = self.consensus.second_ips();
@@ -133,11 +151,37 @@ impl Reconciler for Witnesses {
                 (Some(survey), Some(waiting))
             }
         };
-        self.probe(state, survey.as_ref(), now.instant);
+        let is_settled = survey.is_none()
+            && obstacle.is_none()
+            && observed.probes.iter().all(|(_, unreached)| unreached.is_empty())
+            && terms::are_current(&situation);
+        let interval = match is_settled {
+            true => lease(state).min(PROBE_INTERVAL_MAX),
+            false => Duration::ZERO,
+        };
+        // Probes of one witness must not overlap.
+        let interval = interval.max(probe_timeout(lease(state)));
+        self.probe(state, survey.as_ref(), interval, now.instant);
+        self.rests_until = self.probed.filter(|_| is_settled).map(|(at, _)| at + interval);
         // Each survey makes every host open connections, so one that fails for the leader is not sent.
         let is_reached = |witness: &WitnessRef| observed.leader_reaches(witness) == Some(true);
         let survey = survey.filter(|survey| survey.candidates.iter().all(is_reached));
         memory.witnesses.publish(survey, obstacle);
         self.terms.plan(&situation)
+    }
+
+    async fn has_news(&mut self) {
+        let Some(until) = self.rests_until else {
+            return pending().await;
+        };
+        let failed_probe = async {
+            while let Some(has_answered) = self.probes.join_next().await {
+                if !has_answered.unwrap_or(false) {
+                    return;
+                }
+            }
+            pending().await
+        };
+        let _ = timeout(until.saturating_duration_since(Instant::now()), failed_probe).await;
     }
 }

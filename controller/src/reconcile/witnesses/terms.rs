@@ -60,6 +60,16 @@ impl TermChanges {
     }
 }
 
+/// Whether every keeper has reported the terms that it should have, and its host has no others.
+pub(super) fn are_current(situation: &Situation<'_>) -> bool {
+    up_with_keepers(situation.state).all(|(name, host)| {
+        let reported = situation.observed.report(name).map(|report| report.terms_number);
+        reported == Some(latest_number(host))
+            && host.terms.len() <= 1
+            && !situation.state.has_outdated_terms(host)
+    })
+}
+
 /// How long after the keeper's switch an earlier extension can outlast the timeout of the latest terms.
 fn wait(host: &Host) -> Duration {
     let longest_ms = host.terms.iter().map(extension_ms).max();
