@@ -38,7 +38,7 @@ impl EmulatedHost {
         let cache = cache_dir()?;
         let host = Host::start(
             &Kernel::get(&cache)?,
-            &Tools::get(&cache)?,
+            &Tools::get(&cache)?.untuned(),
             &spec,
             Lifetime::Starter,
         )?;

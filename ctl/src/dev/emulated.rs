@@ -5,6 +5,7 @@
 //! emulated/console.log   what its console showed
 //! emulated/hosts.img     its disk: this folder as the hosts have it, with their data, images and pool
 //! emulated/images.json   the images that lie there, by length and time of change
+//! emulated/tuned         present if the machine's CPU lacks the features that are slow in emulation
 //! ```
 //!
 //! The folder has the same path there. `ctl` itself is the service that runs programs there, and `ctl dev hosts` what starts,
@@ -40,6 +41,8 @@ const SERVER: &str = "/bin/emulated-host-server";
 pub const VMM: &str = "/bin/drover-vmm";
 /// The environment variable that agents there inherit from `ctl dev up`. An empty value selects the default.
 const DISK_IO: &str = "DROVER_DISK_IO";
+/// Clusters of release 0.2.0 and earlier lack this file. They keep their CPU, because their snapshots need its features.
+const TUNED: &str = "tuned";
 /// The disk's file takes room only as it is written to.
 const DISK_BYTES: u64 = 32 << 30;
 /// Memory of the emulated machine, MiB: half of this one's, within these bounds.
@@ -103,7 +106,8 @@ impl<'a> EmulatedHosts<'a> {
         wait_ready(&self.console(), || !running.process.alive()).map_err(emulation_failed)?;
         let root = text(&self.folder.root)?;
         // Its first disk is the cluster's folder there; what is made on it tells that it is mounted.
-        let mount = "test -d \"$0/pool\" || { mkdir -p \"$0\" && mount -t ext4 /dev/vda \"$0\" && \
+        // The inode tables of a sparse file are already zero, so the kernel need not write them.
+        let mount = "test -d \"$0/pool\" || { mkdir -p \"$0\" && mount -t ext4 -o noinit_itable /dev/vda \"$0\" && \
                      mkdir -p \"$0/images\" \"$0/pool\"; }";
         self.run_quietly(&running, "/bin/sh", &["-c", mount, root])?;
         self.store_configuration(&running)?;
@@ -141,6 +145,10 @@ impl<'a> EmulatedHosts<'a> {
             disks: vec![(self.disk()?, false)],
             log: self.console(),
         };
+        let tools = match self.dir.join(TUNED).exists() {
+            true => tools,
+            false => tools.untuned(),
+        };
         out.note("booting the emulated machine for the hosts");
         let host = Host::spawn(&kernel, &tools, &spec, Lifetime::Detached).map_err(emulation_failed)?;
         if let Some(warning) = host.warning() {
@@ -171,6 +179,8 @@ impl<'a> EmulatedHosts<'a> {
         format.args(["-q", "-F", "-t", "ext4", "-J", "size=32"]);
         format.args(["-E", "lazy_itable_init=1,lazy_journal_init=1"]);
         command::output(format.arg(&staged)).map_err(emulation_failed)?;
+        let tuned = self.dir.join(TUNED);
+        File::create(&tuned).map_err(|error| CliError::io(tuned.display(), &error))?;
         fs::rename(&staged, &disk).map_err(|error| CliError::io(disk.display(), &error))?;
         Ok(disk)
     }

@@ -12,20 +12,23 @@ use crate::dev::{Dev, await_some};
 /// A run of the VM: its host and epoch.
 type Run = (String, u64);
 
-/// The ids of the processes whose names in `ctl dev status` begin with `name`.
-fn pids(dev: &Dev, name: &str) -> Vec<i32> {
-    let named = dev
-        .all_pids()
-        .into_iter()
-        .filter(|(other, _)| other.starts_with(name));
-    named.filter_map(|(_, pid)| pid).collect()
+/// The live processes of `ctl dev status`, by name. Each call takes the emulated processor from the daemons for a second.
+fn processes(dev: &Dev) -> Vec<(String, i32)> {
+    let all = dev.all_pids().into_iter();
+    all.filter_map(|(name, pid)| Some((name, pid?))).collect()
+}
+
+/// The ids of the processes whose names begin with `name`.
+fn pids(processes: &[(String, i32)], name: &str) -> Vec<i32> {
+    let named = processes.iter().filter(|(other, _)| other.starts_with(name));
+    named.map(|(_, pid)| *pid).collect()
 }
 
 fn kill(dev: &Dev, names: &[&str]) {
-    let mut line = "dev exec kill -9".to_owned();
+    let (mut line, processes) = ("dev exec kill -9".to_owned(), processes(dev));
     for name in names {
-        let pids = pids(dev, name);
-        assert_eq!(pids.len(), 1, "{name}: {:?}", dev.pids());
+        let pids = pids(&processes, name);
+        assert_eq!(pids.len(), 1, "{name}: {processes:?}");
         line += &format!(" {}", pids[0]);
     }
     let ended = dev.run(&line);
@@ -52,20 +55,20 @@ fn await_sound_run(dev: &Dev, epoch: u64) -> (Run, Second) {
         let vm = dev.done("vm show vm1");
         let placement = &vm["placement"];
         let is_running = vm["state"] == "running" && placement["epoch"].as_u64() >= Some(epoch);
-        if !is_running || pids(dev, "vm1 on ").len() != 1 {
-            return Err(format!("{vm} {:?}", dev.pids()));
+        if !is_running {
+            return Err(vm.to_string());
         }
-        Ok((
-            placement["host"].as_str().unwrap().to_owned(),
-            placement["epoch"].as_u64().unwrap(),
-        ))
+        let (host, processes) = (placement["host"].as_str().unwrap(), processes(dev));
+        if pids(&processes, "vm1 on ").len() != 1 {
+            return Err(format!("{vm} {processes:?}"));
+        }
+        assert_eq!(
+            pids(&processes, &format!("vm1 on {host}")).len(),
+            1,
+            "{processes:?}"
+        );
+        Ok((host.to_owned(), placement["epoch"].as_u64().unwrap()))
     });
-    assert_eq!(
-        pids(dev, &format!("vm1 on {}", run.0)).len(),
-        1,
-        "{:?}",
-        dev.pids()
-    );
     let before = last_report(dev).map_or(0, |report| report.t_s);
     let report = await_some("a new report", || {
         let report = last_report(dev);

@@ -17,6 +17,12 @@ const LIBRARIES: [&str; 3] = ["usr/lib/x86_64-linux-gnu", "lib/x86_64-linux-gnu"
 /// Where unpacked firmware lies.
 const FIRMWARE: [&str; 3] = ["usr/share/qemu", "usr/share/seabios", "usr/lib/ipxe/qemu"];
 
+/// CPU features that are slow in emulation. With ERMS or FSRM, Linux and glibc copy and clear memory by string instructions,
+/// which QEMU executes byte by byte. Five-level paging lengthens each page walk.
+const WITHOUT_SLOW_FEATURES: &str = ",-erms,-fsrm,-la57";
+/// Kernel parameters that save emulated work. Without random addresses, the processes of a program share its translated code.
+const FAST_KERNEL: &str = " mitigations=off init_on_alloc=0 norandmaps cryptomgr.notests";
+
 /// The programs that an emulated host is made with.
 #[derive(Clone, Debug)]
 pub struct Tools {
@@ -25,6 +31,7 @@ pub struct Tools {
     qemu: PathBuf,
     /// The folder that QEMU was unpacked into, if it is not installed.
     unpacked: Option<PathBuf>,
+    is_tuned: bool,
 }
 
 impl Tools {
@@ -39,6 +46,7 @@ impl Tools {
                 busybox,
                 qemu,
                 unpacked: None,
+                is_tuned: true,
             });
         }
         let root = unpack(cache, QEMU, "qemu-system-x86")?;
@@ -47,7 +55,15 @@ impl Tools {
             busybox,
             qemu: root.join("usr/bin").join(QEMU),
             unpacked: Some(root),
+            is_tuned: true,
         })
+    }
+
+    /// Gives hosts all CPU features and the kernel's default settings. Such hosts are slower.
+    #[must_use]
+    pub fn untuned(mut self) -> Self {
+        self.is_tuned = false;
+        self
     }
 
     fn qemu(&self) -> Command {
@@ -74,7 +90,13 @@ impl Tools {
         spec: &HostSpec,
     ) -> Command {
         let cpu = cpu_model(&text(self.qemu().arg("--version")).unwrap_or_default());
+        let (features, parameters) = match self.is_tuned {
+            true => (WITHOUT_SLOW_FEATURES, FAST_KERNEL),
+            false => ("", ""),
+        };
         let mut command = self.qemu();
+        // QEMU spends a fifth of its time in its table of translated code, which then lies in huge pages.
+        command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
         let accelerator = if spec.counts_instructions {
             // One instruction is one nanosecond, and an idle host skips to its next timer.
             command.args(["-icount", "shift=0,sleep=off"]);
@@ -90,7 +112,14 @@ impl Tools {
             network += &format!(",hostfwd=tcp:127.0.0.1:{port}-:{port}");
         }
         command
-            .args(["-machine", "q35", "-accel", accelerator, "-cpu", cpu])
+            .args([
+                "-machine",
+                "q35",
+                "-accel",
+                accelerator,
+                "-cpu",
+                &format!("{cpu}{features}"),
+            ])
             .args(["-smp", "1", "-m", &spec.memory_mib.to_string()])
             .args(["-nodefaults", "-no-reboot", "-display", "none", "-serial"])
             .arg(format!("file:{}", spec.log.display()))
@@ -108,7 +137,7 @@ impl Tools {
             .arg(&kernel.image)
             .arg("-initrd")
             .arg(initramfs)
-            .args(["-append", "console=ttyS0 quiet panic=-1"]);
+            .args(["-append", &format!("console=ttyS0 quiet panic=-1{parameters}")]);
         command
     }
 }
