@@ -21,10 +21,12 @@ use tokio::time::{sleep, timeout};
 
 /// Time between two notifications for paths without events.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for other paths. A few changes have no event, such as a new target of a dangling link.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The same for other paths. A few changes have no event, such as writes through a memory mapping.
+pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Delay of a notification, so that the writes to a file share it.
 const SETTLE_TIME: Duration = Duration::from_millis(400);
+/// The number of symbolic links that Linux follows in one path.
+const LINKS_MAX: usize = 40;
 /// `f_type` (statfs(2)) of file systems that only this kernel changes: ext4, XFS, Btrfs, ZFS, tmpfs, ramfs, overlayfs, SquashFS.
 const LOCAL_FILE_SYSTEMS: [i64; 8] = [
     0xef53,
@@ -97,6 +99,17 @@ async fn notify(paths: Arc<dyn Fn() -> Vec<PathBuf> + Send + Sync>, changes: wat
     }
 }
 
+/// The path with its first symbolic link replaced by the target; `None` if it has no link.
+fn follow_first_link(path: &Path) -> Option<PathBuf> {
+    let links = path
+        .ancestors()
+        .filter_map(|part| Some((part, part.read_link().ok()?)));
+    let (link, target) = links.last()?;
+    let mut followed = link.parent()?.join(target);
+    followed.extend(path.strip_prefix(link).ok()?);
+    Some(followed)
+}
+
 struct Events {
     inotify: AsyncFd<OwnedFd>,
     /// Has a priority event after each mount (proc_pid_mounts(5)).
@@ -115,8 +128,23 @@ impl Events {
         })
     }
 
-    /// Watches the path, or the folder in which its missing part would appear. Returns whether its changes cause events.
+    /// Watches the path and the targets of its symbolic links. Returns whether its changes cause events.
     fn add(&self, path: &Path) -> Result<bool, Errno> {
+        let mut path = path.to_owned();
+        for _ in 0..LINKS_MAX {
+            if !self.add_nearest(&path)? {
+                return Ok(false);
+            }
+            match follow_first_link(&path) {
+                Some(target) => path = target,
+                None => return Ok(true),
+            }
+        }
+        Err(Errno::LOOP)
+    }
+
+    /// Watches the path, or the folder in which its missing part would appear. Returns whether its changes cause events.
+    fn add_nearest(&self, path: &Path) -> Result<bool, Errno> {
         let add = |path: &Path, flags| inotify::add_watch(&self.inotify, path, flags | WatchFlags::MASK_ADD);
         let replaced = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
         let created = replaced | WatchFlags::CREATE | WatchFlags::MOVED_TO;
@@ -180,6 +208,22 @@ mod tests {
         assert!(!causes_event(&|| fs::read(&file).map(drop)));
         assert!(causes_event(&|| fs::remove_file(&file)));
         assert!(causes_event(&|| fs::rename(&folder, &other)));
+    }
+
+    #[tokio::test]
+    async fn switching_a_link_within_a_chain_causes_an_event() {
+        let root = tempfile::tempdir().unwrap();
+        let at = |name: &str| root.path().join(name);
+        fs::create_dir(at("v1")).unwrap();
+        fs::write(at("v1/program"), "1").unwrap();
+        for (link, target) in [("current", "v1"), ("next", "v2"), ("program", "current/program")] {
+            std::os::unix::fs::symlink(target, at(link)).unwrap();
+        }
+        let events = Events::open().unwrap();
+        events.add(&at("program")).unwrap();
+        assert!(events.read().is_err());
+        fs::rename(at("next"), at("current")).unwrap();
+        assert!(events.read().is_ok());
     }
 
     #[tokio::test]

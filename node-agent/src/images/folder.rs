@@ -50,6 +50,8 @@ pub struct Images {
     listed: Vec<Image>,
     hashing: Option<Task<String>>,
     measuring: Option<Task<u64>>,
+    /// Whether the last scan could not read a folder that exists.
+    has_failed: bool,
 }
 
 /// A file of the last scan.
@@ -117,6 +119,7 @@ impl Images {
             listed: Vec::new(),
             hashing: None,
             measuring: None,
+            has_failed: false,
         }
     }
 
@@ -128,7 +131,13 @@ impl Images {
     /// Whether the next scan can have another result only if the folder changes.
     pub(crate) fn is_settled(&self) -> bool {
         let may_retry = |file: &Known| file.unmeasured.is_some();
-        self.hashing.is_none() && self.measuring.is_none() && !self.known.values().any(may_retry)
+        // Its thread may have failed to start.
+        let is_pending = |image: &Image| image.blake3.is_empty() && image.problem.is_empty();
+        !self.has_failed
+            && self.hashing.is_none()
+            && self.measuring.is_none()
+            && !self.known.values().any(may_retry)
+            && !self.listed.iter().any(is_pending)
     }
 
     fn current(&self) -> Vec<Image> {
@@ -174,9 +183,10 @@ impl Images {
     /// # Errors
     /// The folder cannot be read.
     pub fn scan(&mut self) -> io::Result<bool> {
-        let found = self.files()?;
+        let found = self.files();
+        self.has_failed = matches!(&found, Err(error) if error.kind() != io::ErrorKind::NotFound);
         let mut known = BTreeMap::new();
-        for (name, stamp) in found {
+        for (name, stamp) in found? {
             let file = match self.known.remove(&name) {
                 Some(file) if file.stamp == stamp => file,
                 _ => Known {

@@ -31,7 +31,7 @@ use super::port::WitnessPort;
 use super::service::{Keeper, KeeperSetup};
 use crate::cluster::certificate::RENEWED_FOLDER;
 use crate::cluster::revocations;
-use crate::host::file_watch::FileWatch;
+use crate::host::file_watch::{FileWatch, RECHECK_INTERVAL};
 use crate::host::process::try_lock;
 use crate::vmm::processes::linux::link_to;
 
@@ -86,6 +86,8 @@ pub fn run(order: &str) -> anyhow::Result<()> {
     // Held until the process has exited, so that no other keeper starts while this one can still send.
     std::mem::forget(lock.context("another keeper is running")?);
     let runtime = tokio::runtime::Builder::new_current_thread()
+        // Without any blocking thread, tokio panics if the host cannot create one.
+        .thread_keep_alive(2 * RECHECK_INTERVAL)
         .enable_all()
         .build()?;
     let outcome = runtime.block_on(serve(order, folder));

@@ -153,6 +153,7 @@ impl Reconciler for Witnesses {
         };
         let is_settled = survey.is_none()
             && obstacle.is_none()
+            && !self.selection.has_outages()
             && observed.probes.iter().all(|(_, unreached)| unreached.is_empty())
             && terms::are_current(&situation);
         let interval = match is_settled {

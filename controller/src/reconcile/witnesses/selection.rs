@@ -70,6 +70,11 @@ struct Rejection {
 }
 
 impl Selection {
+    /// Whether a witness is not reached, so that time alone may replace it.
+    pub(super) fn has_outages(&self) -> bool {
+        !self.outages.is_empty()
+    }
+
     pub(super) fn step(&mut self, situation: &Situation<'_>) -> Step {
         let (state, now) = (situation.state, situation.now);
         let earlier = self.survey.take();

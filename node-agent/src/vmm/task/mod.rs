@@ -707,7 +707,11 @@ async fn report_progress(context: &Context, vmm: &VmmHandle) {
 /// Slow reports show a busy host or leader, and would take the processor from the migration. They get as rare as heartbeats,
 /// but never so rare that the migration seems to stall.
 fn progress_interval(last_report: Duration, settings: &Settings) -> Duration {
-    let longest = Duration::from_millis(settings.heartbeat_ms.min(settings.stall_timeout_ms / 4));
+    let longest = Duration::from_millis(
+        settings
+            .heartbeat_ms
+            .min(settings.stall_timeout_ms.min(settings.lease_ms) / 4),
+    );
     (last_report * PROGRESS_TIME_PARTS)
         .min(longest)
         .max(PROGRESS_INTERVAL)
@@ -718,16 +722,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_progress_reports_get_rarer_within_the_heartbeat_and_the_stall_timeout() {
-        for (report_ms, stall_timeout_ms, expected_ms) in [
-            (2, 60_000, 250),
-            (50, 60_000, 1_000),
-            (900, 60_000, 2_000),
-            (900, 2_000, 500),
+    fn slow_progress_reports_get_rarer_within_the_heartbeat_the_lease_and_the_stall_timeout() {
+        for (report_ms, stall_timeout_ms, lease_ms, expected_ms) in [
+            (2, 60_000, 30_000, 250),
+            (50, 60_000, 30_000, 1_000),
+            (900, 60_000, 30_000, 2_000),
+            (900, 2_000, 30_000, 500),
+            (900, 60_000, 2_000, 500),
         ] {
             let settings = Settings {
                 heartbeat_ms: 2_000,
                 stall_timeout_ms,
+                lease_ms,
                 ..Settings::default()
             };
             assert_eq!(
