@@ -9,21 +9,17 @@
 use super::{Layer, Thread};
 
 /// Whether a layer is to be put on. Always without the feature `chaos`.
-#[cfg(not(feature = "chaos"))]
-#[inline(always)]
-pub const fn has(_layer: Layer) -> bool {
-    true
+pub fn has(layer: Layer) -> bool {
+    !cfg!(feature = "chaos") || tried::has(layer)
 }
 
 /// Makes the attempt named by the environment, if it is for this thread. Does nothing without the feature `chaos`.
-#[cfg(not(feature = "chaos"))]
-#[inline(always)]
-pub fn reach(_thread: Thread) {}
+pub fn reach(thread: Thread) {
+    if cfg!(feature = "chaos") {
+        tried::reach(thread);
+    }
+}
 
-#[cfg(feature = "chaos")]
-pub use tried::{has, reach};
-
-#[cfg(feature = "chaos")]
 #[allow(unsafe_code, reason = "system calls are made as a stranger would make them")]
 mod tried {
     use std::ffi::CString;

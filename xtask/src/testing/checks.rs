@@ -1,5 +1,6 @@
 //! The jobs that are one check: formatters, linters, the console's pages, the demo, Intel hosts, fuzzing and packages.
 
+use std::path::Path;
 use std::process::Command;
 
 use drover_capabilities::Capability;
@@ -7,7 +8,7 @@ use drover_capabilities::Capability;
 use super::job::{Job, Load};
 use super::suites::minutes;
 use super::{Context, python};
-use crate::artifacts::{plain_features, workspace};
+use crate::artifacts::workspace;
 use crate::tool::{ROOT, cargo, command};
 use crate::{docs, web};
 
@@ -36,7 +37,8 @@ pub fn lint(context: &Context) -> Vec<Job<'_>> {
         Job::command(id, Load::Background, minutes(45), || Ok(command)).locking(CARGO)
     };
     let mut plain = cargo();
-    plain.args(["clippy", "--workspace"]).args(plain_features());
+    // Only this crate has code that the feature removes. The others use `cfg!`, so both variants are always checked.
+    plain.args(["clippy", "--package", "drover-failpoints"]);
     let strict = ["--all-targets", "--", "-D", "warnings"];
     let metrics = command("python3", &[format!("{ROOT}/deploy/grafana/check.py")]);
     let mut jobs = vec![
@@ -48,7 +50,7 @@ pub fn lint(context: &Context) -> Vec<Job<'_>> {
         compiler("lints without the feature chaos (clippy)", plain, &strict),
         compiler(
             "links in doc comments (cargo doc)",
-            workspace("doc"),
+            doc_after_clippy(),
             &["--no-deps"],
         ),
         Job::new("links and paths in Markdown files", Load::Light, |_| {
@@ -65,6 +67,20 @@ pub fn lint(context: &Context) -> Vec<Job<'_>> {
     ];
     jobs.extend(python::lints(context));
     jobs
+}
+
+/// `cargo doc` with the settings of `cargo clippy --all-targets -- -D warnings`, so that it reuses the crates that clippy has
+/// checked. If the settings differ, it only takes longer.
+fn doc_after_clippy() -> Command {
+    let mut doc = workspace("doc");
+    // The examples give the dependencies the features that they have for tests.
+    doc.args(["--lib", "--bins", "--examples"]);
+    let driver = Path::new(doc.get_program()).with_file_name("clippy-driver");
+    if driver.is_file() {
+        doc.env("RUSTC_WORKSPACE_WRAPPER", driver);
+        doc.env("CLIPPY_ARGS", "-D__CLIPPY_HACKERY__warnings__CLIPPY_HACKERY__");
+    }
+    doc
 }
 
 pub fn web_pages(_: &Context) -> Vec<Job<'_>> {
