@@ -17,8 +17,8 @@ def pytest_runtest_logreport(report: pytest.TestReport) -> None:
         RESULTS.setdefault(report.nodeid, ("skipped", report.longrepr[2].removeprefix("Skipped: ")))
     elif report.when == "call":
         RESULTS.setdefault(report.nodeid, ("passed", ""))
-
-
-def pytest_sessionfinish() -> None:
+    # Written after each report, so that a run that is killed keeps its failures.
     if file := os.environ.get("DROVER_RESULTS"):
-        Path(file).write_text(json.dumps(RESULTS))
+        staged = Path(f"{file}.new")
+        staged.write_text(json.dumps(RESULTS))
+        staged.replace(file)

@@ -424,6 +424,10 @@ fn apt_get(words: &[&str]) -> Outcome<Command> {
         Command::new("env")
     } else if succeeds(&mut command("sudo", &["--version"])) {
         let mut sudo = Command::new("sudo");
+        // A script's command may run in the background, where a prompt for the password would stop it.
+        if !std::io::IsTerminal::is_terminal(&std::io::stdin()) {
+            sudo.arg("--non-interactive");
+        }
         sudo.arg("env");
         sudo
     } else {

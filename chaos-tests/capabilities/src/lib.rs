@@ -12,6 +12,7 @@ mod kernel;
 mod packages;
 mod ports;
 mod programs;
+pub mod releases;
 mod userfaultfd;
 
 pub use cable::Cable;
@@ -127,6 +128,8 @@ capabilities! {
     S3Server = "s3-server",
     /// The program `mmdebstrap`.
     Mmdebstrap = "mmdebstrap",
+    /// Archives with the stored data of all releases.
+    ReleasedData = "released-data",
     /// The programs that build and install Debian packages.
     Dpkg = "dpkg",
     /// systemd, and the programs that boot it in a container.
@@ -209,6 +212,7 @@ impl Capability {
             Self::Rclone => installed(&["rclone"], "rclone"),
             Self::S3Server => programs::s3_server(),
             Self::Mmdebstrap => installed(&["mmdebstrap"], "mmdebstrap"),
+            Self::ReleasedData => releases::all_data(),
             Self::Dpkg => programs::dpkg(),
             Self::Systemd => programs::systemd(),
             Self::Node => programs::node((18, 0)),

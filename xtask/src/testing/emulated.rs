@@ -39,7 +39,7 @@ const PROBE: &str = "guest/probe";
 
 const HOST_MEMORY_MIB: &str = "3072";
 /// The timeout of a test, with the start of its host.
-const TIMEOUT: Duration = minutes(60);
+const TIMEOUT: Duration = minutes(45);
 
 /// Begins each line of `xtask missing`.
 const MISSING: &str = "missing: ";

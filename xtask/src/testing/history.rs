@@ -32,7 +32,7 @@ pub struct Run {
 pub struct Times {
     pub wall: Duration,
     pub cpu: Duration,
-    /// Whether the job neither failed nor was cut off. Only then do its times predict the next run.
+    /// Whether the job passed. Only then do its times predict the next run.
     pub is_complete: bool,
 }
 
@@ -57,6 +57,15 @@ pub type Histories = BTreeMap<&'static str, History>;
 impl History {
     /// Adds a run. One that was cut off has no result, unless a test had failed by then.
     pub fn add(&mut self, run: Run, jobs: BTreeMap<String, Times>, is_cut_off: bool) {
+        // Another clone has meanwhile tested newer code.
+        if run.failed == 0
+            && self
+                .last
+                .as_ref()
+                .is_some_and(|last| last.failed > 0 && last.began_s > run.began_s)
+        {
+            return;
+        }
         if is_cut_off {
             for (id, times) in jobs {
                 if times.is_complete || !self.jobs.contains_key(&id) {
@@ -163,6 +172,14 @@ pub mod tests {
             order(&[(1, PASS, false), (0, PASS, false), (3, FAIL, true)], 0, false),
             [3, 2, 1, 0]
         );
+    }
+
+    #[test]
+    fn a_pass_that_began_earlier_does_not_hide_a_failure() {
+        let mut history = History::default();
+        history.add(run(2, FAIL), BTreeMap::new(), false);
+        history.add(run(1, PASS), BTreeMap::new(), false);
+        assert_eq!(history.last, Some(run(2, FAIL)));
     }
 
     #[test]

@@ -45,7 +45,7 @@ use self::progress::{Progress, Tally, clock};
 use self::record::Record;
 use self::schedule::Request;
 use self::selection::Selection;
-use self::suites::{Content, SUITES, Suite, Tier, UPGRADE, minutes};
+use self::suites::{Content, SUITES, Suite, Tier, UPGRADE};
 use self::summary::{TestResult, TestSummary};
 use crate::setup::{Need, prepare};
 use crate::tool::{ask, git};
@@ -197,8 +197,9 @@ fn batches_of<'a>(
         let is_required = index < required.len();
         let jobs = jobs_of(context, suite);
         let mut limit = selection.limit().filter(|_| !is_required);
-        if suite.name == "upgrade" && !released::are_at_hand() {
-            limit = limit.map(|limit| limit.saturating_sub(minutes(released::BUILD_MINUTES)));
+        let preparation = (suite.name == "upgrade").then(released::build_time);
+        if let Some(time) = preparation.filter(|time| !time.is_zero()) {
+            limit = limit.map(|limit| limit.saturating_sub(time));
         } else if !is_required && std::mem::take(&mut exempts_next) {
             limit = None;
         }

@@ -20,7 +20,7 @@ pub struct Ended {
     pub id: String,
     pub results: Results,
     pub times: Times,
-    /// Whether the deadline ended it. It then has no results.
+    /// Whether the deadline ended it. It then has only the results of tests that had ended before.
     pub is_cut_off: bool,
     pub slot: Slot,
 }
@@ -99,18 +99,22 @@ fn has_passed(deadline: Option<Instant>) -> bool {
 fn execute(job: Job<'_>, slot: Slot, deadline: Option<Instant>) -> Ended {
     let Job { id, needs, run, .. } = job;
     let began = Instant::now();
-    let results = match needs.iter().find(|need| need.missing().is_some()) {
+    let mut results = match needs.iter().find(|need| need.missing().is_some()) {
         Some(need) => vec![(id.clone(), TestResult::Skipped(*need))],
         None => catch_unwind(AssertUnwindSafe(|| run(&slot)))
             .unwrap_or_else(|_| vec![(id.clone(), TestResult::Failed("the runner panicked".to_owned()))]),
     };
-    let is_complete = !results
+    let has_failed = results
         .iter()
         .any(|(_, result)| matches!(result, TestResult::Failed(_)));
-    let is_cut_off = !is_complete && has_passed(deadline);
+    let is_complete = !has_failed && results.iter().any(|(_, result)| *result == TestResult::Passed);
+    let is_cut_off = has_failed && has_passed(deadline);
+    if is_cut_off {
+        results.retain(|(test, _)| *test != id);
+    }
     Ended {
         id,
-        results: if is_cut_off { Vec::new() } else { results },
+        results,
         times: Times {
             wall: began.elapsed(),
             cpu: slot.cpu(),
@@ -143,6 +147,21 @@ mod tests {
 
     use super::super::job::Load;
     use super::*;
+
+    #[test]
+    fn a_job_that_is_cut_off_keeps_its_earlier_failures() {
+        let logs = tempfile::tempdir().unwrap();
+        let failed = |id: &str| (id.to_owned(), TestResult::Failed(String::new()));
+        let job = Job::of_several("job", Load::Light, |_| vec![failed("job first"), failed("job")]);
+        let deadline = Some(Instant::now());
+        let ended = execute(
+            job,
+            Slot::new(logs.path(), "job", Load::Light, deadline),
+            deadline,
+        );
+        assert!(ended.is_cut_off);
+        assert_eq!(ended.results, [failed("job first")]);
+    }
 
     #[test]
     fn every_job_ends_once_and_jobs_with_one_lock_never_overlap() {

@@ -117,8 +117,9 @@ pub fn firmware_bios(context: &Context) -> Vec<Job<'_>> {
 
 /// It takes all other files, so that no test is left out. The installer's test thus shares its cluster.
 pub fn firmware_uefi(context: &Context) -> Vec<Job<'_>> {
-    let others = "not (test_bios.py or test_guests_ or test_backup_linux.py or test_fio.py or test_firewall.py)";
-    firmware(context, "firmware-uefi", FIRMWARE, others, minutes(120))
+    let others =
+        "not (test_bios.py or test_guests_ or test_backup_linux.py or test_fio.py or test_firewall.py)";
+    firmware(context, "firmware-uefi", FIRMWARE, others, minutes(45))
 }
 
 /// The files `test_guests_*.py`. Their VMs have NICs, for which hosts that are not emulated need root.
@@ -127,7 +128,7 @@ pub fn guests(context: &Context) -> Vec<Job<'_>> {
         suite: "guests",
         folder: FIRMWARE,
         selection: "test_guests_",
-        timeout: minutes(120),
+        timeout: minutes(45),
     };
     let needs = &[
         Capability::Python,

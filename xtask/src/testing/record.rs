@@ -109,8 +109,11 @@ fn encode(history: &History) -> Value {
 fn decode(bytes: &[u8]) -> Option<History> {
     let value: Value = serde_json::from_slice(bytes).ok()?;
     let run = |run: &Value| {
+        if run.is_null() {
+            return Some(None);
+        }
         let names = run["missing"].as_array()?.iter();
-        Some(Run {
+        Some(Some(Run {
             began_s: run["began_s"].as_u64()?,
             commit: run["commit"].as_str()?.to_owned(),
             passed: run["passed"].as_u64()?,
@@ -120,7 +123,7 @@ fn decode(bytes: &[u8]) -> Option<History> {
             missing: names
                 .filter_map(|name| Capability::parse(name.as_str()?))
                 .collect(),
-        })
+        }))
     };
     // The limit to 32 bits keeps sums from overflowing.
     let time = |ms: &Value| Some(Duration::from_millis(u32::try_from(ms.as_u64()?).ok()?.into()));
@@ -133,8 +136,8 @@ fn decode(bytes: &[u8]) -> Option<History> {
         Some((id.clone(), times))
     });
     Some(History {
-        last: run(&value["last"]),
-        last_pass: run(&value["last_pass"]),
+        last: run(&value["last"])?,
+        last_pass: run(&value["last_pass"])?,
         cut_offs: value["cut_offs"].as_u64()?,
         turn_s: value["turn_s"].as_u64()?,
         jobs: jobs.collect::<Option<_>>()?,
@@ -165,6 +168,7 @@ mod tests {
             b"[]",
             br#"{"jobs": {"#,
             br#"{"jobs": {"a": 1}}"#,
+            br#"{"last": {"failed": 1}, "cut_offs": 0, "turn_s": 1, "jobs": {}}"#,
         ] {
             fs::write(record.path("a"), damaged).unwrap();
             assert_eq!(record.read("a"), History::default());

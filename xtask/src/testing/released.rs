@@ -3,23 +3,23 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use drover_capabilities::Capability;
+use drover_capabilities::releases::{RELEASES, data_of};
 
 use super::binaries::{Test, judge};
 use super::job::Job;
-use super::suites::UPGRADE;
+use super::suites::{UPGRADE, minutes};
 use super::summary::TestResult;
 use crate::Outcome;
 use crate::artifacts::target_dir;
 use crate::tool::{cargo, command, git, show};
 
-/// The commit and the feature level of each release.
-const RELEASES: [(&str, u32); 4] = [("3565a7c", 0), ("b52a7ac", 1), ("2d92bb1", 2), ("f381987", 3)];
 /// The feature level that introduced backups of VMs.
 const VM_BACKUPS: u32 = 3;
-/// The time that two cores need to build all of them.
-pub const BUILD_MINUTES: u64 = 80;
+/// The time that two cores need to build one release.
+const BUILD_TIME: Duration = minutes(20);
 /// In the release's target folder. The last one says that all are there.
 const PROGRAMS: [&str; 4] = [
     "debug/drover-controller",
@@ -41,7 +41,7 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
                 test.command()
                     .env(variable, path)
                     .env("DROVER_RELEASED_LEVEL", level.to_string()),
-                UPGRADE.timeout,
+                UPGRADE.timeout + mixed_time(),
             ),
             Err(why) => TestResult::Failed(why),
         };
@@ -55,9 +55,10 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
             });
         }
         // Unlike the programs, the data cannot be built from the commit.
-        let Some(archive) = std::env::var_os(format!("DROVER_DATA_{commit}")) else {
-            println!("not run: {id}: DROVER_DATA_{commit} is not set");
-            return None;
+        let Some(archive) = data_of(commit) else {
+            return Some(Job::new(&id, UPGRADE.load, |_| {
+                TestResult::Skipped(Capability::ReleasedData)
+            }));
         };
         let archive = fs::canonicalize(&archive).map_err(|error| format!("{}: {error}", archive.display()));
         let job = Job::new(&id, UPGRADE.load, move |slot| {
@@ -67,12 +68,25 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
     })
 }
 
-/// Whether no release has to be built.
-pub fn are_at_hand() -> bool {
-    let is_there = |commit| folder_of(commit).is_ok_and(|folder| folder.join("bin/probe").exists());
-    RELEASES
-        .into_iter()
-        .all(|(commit, _)| archive_of(commit).is_some() || is_there(commit))
+/// How long the tests are asked to keep the versions mixed.
+fn mixed_time() -> Duration {
+    let asked = std::env::var("DROVER_MIXED_MINUTES").unwrap_or_default();
+    minutes(asked.parse::<u32>().unwrap_or(0).into())
+}
+
+/// The time to build the releases that are not at hand. It prints which ones these are.
+pub fn build_time() -> Duration {
+    let is_built = |commit| folder_of(commit).is_ok_and(|folder| folder.join("bin/probe").exists());
+    let mut time = Duration::ZERO;
+    for (commit, _) in RELEASES {
+        if archive_of(commit).is_none() && !is_built(commit) {
+            eprintln!(
+                "The suite upgrade must first build release {commit}, because DROVER_ARCHIVE_{commit} is not set."
+            );
+            time += BUILD_TIME;
+        }
+    }
+    time
 }
 
 /// A tar archive with the release's programs in `bin/`, if the environment names one.

@@ -52,7 +52,8 @@ pub enum Content {
 pub struct Entry {
     pub prefix: &'static str,
     pub load: Load,
-    /// A test that takes longer is killed and fails. It detects hangs and measures nothing.
+    /// A test that takes longer is killed and fails. It detects hangs and measures nothing. It must be short enough to
+    /// expire before the deadline of CI, where a hang would only count as not run.
     pub timeout: Duration,
 }
 
@@ -108,7 +109,7 @@ pub const IGNORED: [&str; 3] = [
 ];
 
 /// The tests that need the programs or the stored data of a released version.
-pub const UPGRADE: Entry = cluster!("released::").timeout_minutes(120);
+pub const UPGRADE: Entry = cluster!("released::").timeout_minutes(20);
 
 /// The suites whose cluster tests keep their whole share of the machine even if they mostly wait: those that every run
 /// depends on, and those that starve their daemons on purpose.
