@@ -42,7 +42,7 @@ fn main() -> Result<()> {
     fs::write(out.join("methods.rs"), methods::generate(&pool)?)?;
     fs::write(out.join("commands.rs"), commands::generate(&pool)?)?;
     fs::write(out.join("messages.rs"), messages::generate(&pool)?)?;
-    // What may hold secrets has a `Debug` of its own: see src/secrets.rs.
+    // Messages that may hold secrets have a custom `Debug`: see src/secrets.rs.
     tonic_prost_build::configure()
         .skip_debug([
             "drover.v1.AddBackupStoreRequest",

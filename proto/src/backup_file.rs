@@ -43,7 +43,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_that_of_released_versions() {
+    fn format_matches_released_versions() {
         let message: &[u8] = b"\x0a\x04prod\x10\x07\x18\x09\x22\x03\x01\x02\x03";
         let mut file = b"drover-backup 1\n".to_vec();
         file.extend(blake3::hash(message).as_bytes());

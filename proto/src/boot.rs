@@ -1,4 +1,4 @@
-//! How a VM boots: what controllers, agents and clients all derive from its specification.
+//! Boot settings that controllers, agents and clients derive from a VM's specification.
 
 use crate::v1::{BootDevice, BootMode, UpdateVmRequest, VmDisk, VmSpec};
 use crate::{ApiError, Code};
@@ -9,10 +9,10 @@ pub const FEATURE_LEVEL: u32 = 2;
 pub const DEFAULT_ORDER: [BootDevice; 2] = [BootDevice::Disk, BootDevice::Cdrom];
 /// The `Image.kind` of a CD.
 pub const ISO_KIND: &str = "iso";
-/// With less memory OVMF hangs without a message, MiB.
+/// Minimum memory with UEFI, in MiB. With less, OVMF hangs silently.
 const UEFI_MEMORY_MIB_MIN: u64 = 128;
-/// Most memory with UEFI on a CPU without 1 GiB pages, MiB. OVMF then addresses only 1 TiB, of which the hole below 4 GiB
-/// takes 1 GiB and its window for 64-bit BARs 32 GiB.
+/// Maximum memory with UEFI on a CPU without 1 GiB pages, MiB. OVMF then addresses only 1 TiB, of which the hole below
+/// 4 GiB takes 1 GiB and its window for 64-bit BARs 32 GiB.
 const UEFI_SMALL_PAGES_MIB_MAX: u64 = 991 << 10;
 
 /// A firmware that a host may have.
@@ -25,10 +25,10 @@ pub enum Firmware {
 }
 
 impl Firmware {
-    /// All of them, sorted by name.
+    /// All firmware types, sorted by name.
     pub const ALL: [Self; 2] = [Self::Bios, Self::Uefi];
 
-    /// Its name in `HostSpec.firmware`.
+    /// The firmware's name in `HostSpec.firmware`.
     pub fn name(self) -> &'static str {
         match self {
             Self::Bios => "bios",
@@ -36,7 +36,7 @@ impl Firmware {
         }
     }
 
-    /// The distributions' package that contains it.
+    /// The distribution package that provides the firmware.
     pub fn package(self) -> &'static str {
         match self {
             Self::Bios => "seabios",
@@ -44,7 +44,7 @@ impl Firmware {
         }
     }
 
-    /// Whether it is in a host's list.
+    /// Whether `names` lists this firmware.
     pub fn is_in(self, names: &[String]) -> bool {
         names.iter().any(|name| name == self.name())
     }
@@ -65,7 +65,7 @@ impl From<Firmware> for BootMode {
     }
 }
 
-/// Refuses boot options in a cluster of this feature level. An older controller would drop them without a word.
+/// Rejects boot options if the feature level is too low. An older controller would silently drop them.
 ///
 /// # Errors
 /// `protocol_version`.
@@ -80,7 +80,7 @@ pub fn check_supported(feature_level: u32) -> Result<(), ApiError> {
 /// Refuses a VM with UEFI and too little memory for it.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub fn check_uefi_memory(field: &str, memory_mib: u64) -> Result<(), ApiError> {
     if memory_mib >= UEFI_MEMORY_MIB_MIN {
         return Ok(());
@@ -93,7 +93,7 @@ pub fn check_uefi_memory(field: &str, memory_mib: u64) -> Result<(), ApiError> {
 /// Refuses more memory than UEFI can address. Call it for a VM with UEFI whose CPU has no 1 GiB pages.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub fn check_uefi_addresses(field: &str, memory_mib: u64) -> Result<(), ApiError> {
     if memory_mib <= UEFI_SMALL_PAGES_MIB_MAX {
         return Ok(());
@@ -183,7 +183,7 @@ impl VmSpec {
         self.clear_boot_devices();
     }
 
-    /// Clears those of them that only the cluster sets.
+    /// Clears the boot fields that only the cluster sets.
     pub fn clear_boot_devices(&mut self) {
         (self.cd_drive, self.cdrom_revision) = (false, 0);
         self.cdrom_url.clear();
@@ -212,7 +212,7 @@ mod tests {
     use BootDevice::{Cdrom, Disk, Unspecified};
 
     #[test]
-    fn boot_once_comes_first_and_no_device_twice() {
+    fn boot_once_comes_first_without_duplicates() {
         let next = |order: &[BootDevice], once: BootDevice| {
             let spec = VmSpec {
                 boot_order: order.iter().map(|device| (*device).into()).collect(),

@@ -62,13 +62,13 @@ codes! {
     StoreRefused = "store_refused", FailedPrecondition;
     /// The backup store has no space left.
     StoreFull = "store_full", FailedPrecondition;
-    /// The recovery key is not that of the backup store.
+    /// The recovery key does not match the backup store.
     WrongRecoveryKey = "wrong_recovery_key", FailedPrecondition;
     /// Another program has locked the VM's repository. A later attempt may succeed.
     RepositoryLocked = "repository_locked", FailedPrecondition;
     /// Data in the backup store is missing, or does not match its hash.
     BackupDamaged = "backup_damaged", FailedPrecondition;
-    /// The backup or restore has made way for other work, or has lost its VM or a process. A later attempt may succeed.
+    /// The backup or restore was pre-empted by other work, or has lost its VM or a process. A later attempt may succeed.
     BackupInterrupted = "backup_interrupted", FailedPrecondition;
     /// The machine lacks `drover-backup` or `restic`, or its agent or the VM's VMM is too old for backups.
     BackupUnsupported = "backup_unsupported", FailedPrecondition;
@@ -203,11 +203,11 @@ codes! {
     KernelInvalid = "kernel_invalid", Aborted;
     /// The VM is configured to boot from its disk, but the disk has nothing bootable.
     BootNotFound = "boot_not_found", Aborted;
-    /// The disk or CD of a VM that has not chosen how to boot needs UEFI. The cluster records that and starts the VM again.
+    /// The disk or CD of a VM in boot mode AUTO needs UEFI. The cluster records that and starts the VM again.
     UefiNeeded = "uefi_needed", Aborted;
-    /// The same for a BIOS.
+    /// Like `uefi_needed`, but the disk or CD needs a BIOS.
     BiosNeeded = "bios_needed", Aborted;
-    /// The same if either firmware would do.
+    /// Like `uefi_needed`, but the disk or CD boots with either firmware.
     FirmwareNeeded = "firmware_needed", Aborted;
     /// The host lacks the VM's firmware, or its files cannot be used.
     FirmwareUnusable = "firmware_unusable", FailedPrecondition;
@@ -360,7 +360,7 @@ pub struct ApiError {
     pub details: Option<Box<MessageDetails>>,
 }
 
-/// Ignores `details`, so that an error equals what a client receives of it.
+/// Ignores `details`, which clients do not receive, so that an error is equal on both sides.
 impl PartialEq for ApiError {
     fn eq(&self, other: &Self) -> bool {
         (self.code, &self.message, &self.field, self.retry_after_s)
@@ -450,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_survives_the_wire() {
+    fn api_error_round_trips_through_status() {
         let fault = ApiError::new(Code::VmNotFound, "no VM is named \"vm9\"").field("name");
         let status = Status::from(fault.clone());
         assert_eq!(status.code(), Grpc::NotFound);

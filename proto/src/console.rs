@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_epoch_is_the_same_guest_only_by_committed_hand_overs() {
+    fn same_guest_requires_committed_hand_overs() {
         use MigrationPhase::{Aborted, Committed, Done, PostCopy};
         let migrations = [migration(5, Committed), migration(4, Done), migration(3, Aborted)];
         assert!(is_same_guest(&[migration(2, PostCopy)], 1, 2));
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn only_refusals_that_pass_are_waited_out() {
+    fn only_transient_errors_are_retried() {
         assert!(is_passing(Code::HostUnreachable));
         assert!(is_passing(Code::StaleEpoch));
         assert!(is_passing(Code::VmNotFound));

@@ -15,17 +15,17 @@ pub const VENDORS: [&str; 5] = [
     "Shanghai",
 ];
 
-/// Optional features that guests of the profile `host` saw before VMMs had names for them. So a host that does not name
-/// one may have it all the same.
+/// Optional features that guests of the profile `host` saw before VMMs had names for them. A host may therefore have
+/// these features without listing them.
 pub const FEATURES_NAMED_LATER: [&str; 4] = ["arat", "flush_l1d", "tsa_l1_no", "tsa_sq_no"];
 
-/// Optional features that a guest keeps on a host that does not name them. Every KVM has `arat`. KVM offers `flush_l1d` in
-/// Linux 6.12 but not in 6.1; it serves hypervisors, which no guest can run.
+/// Optional features that a guest keeps on a host that does not list them. Every KVM has `arat`. KVM offers `flush_l1d`
+/// in Linux 6.12 but not in 6.1; it serves hypervisors, which no guest can run.
 pub const FEATURES_NOT_REQUIRED: [&str; 2] = ["arat", "flush_l1d"];
 
-/// Among the optional CPU features of a VMM's configuration: the rate of the guest's TSC may change.
+/// Optional CPU feature in a VMM's configuration that lets the guest's TSC rate change.
 pub const VARIABLE_TSC: &str = "variable_tsc";
-/// Likewise, followed by a number: the rate of the guest's TSC, in kHz.
+/// Prefix of the optional CPU feature that sets the guest's TSC rate. The rate follows, in kHz.
 pub const TSC_KHZ: &str = "tsc_khz=";
 
 /// KVM treats rates that differ by no more than this as equal (the default of its `tsc_tolerance_ppm`).
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kvm_cpu_is_read_back_from_its_line() {
+    fn kvm_cpu_round_trips_through_text() {
         let cpu = KvmCpu {
             tsc_khz: 2_400_000,
             tsc_scaling: true,
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_stays_within_its_cpus_family() {
+    fn guest_migrates_only_within_cpu_vendor_family() {
         assert!(can_go_on("HygonGenuine", "AuthenticAMD") && can_go_on("  Shanghai  ", "CentaurHauls"));
         assert!(!can_go_on("GenuineIntel", "AuthenticAMD") && !can_go_on("GenuineIntel", "Shanghai"));
     }

@@ -3,7 +3,7 @@
 use crate::Code;
 use crate::v1::Reason;
 
-/// Most console output that is kept of a crash, bytes.
+/// Maximum console output kept for a crash, in bytes.
 pub const CONSOLE_BYTES_MAX: usize = 4 << 10;
 
 /// Replaces the codes of panics and hangs, which controllers below feature level 3 do not know.

@@ -7,7 +7,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// Has a folder for each VM, and in that one for each of its VMMs.
+/// The folder with one subfolder per VM, each with one subfolder per VMM.
 pub const VMS: &str = "vms";
 /// A VMM's socket, in its folder.
 pub const VMM_SOCKET: &str = "vmm.sock";

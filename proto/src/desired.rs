@@ -1,23 +1,23 @@
-//! The agent's side of a watch whose answers omit what the agent already has.
+//! Incremental updates of an agent's desired state: watch responses omit unchanged parts.
 
 use std::mem::take;
 
 use crate::v1::{CephPool, HostDesired, WatchDesiredRequest};
 
 impl CephPool {
-    /// Whether it has a namespace or a data pool.
+    /// Whether the pool has a namespace or a data pool.
     pub fn has_layout(&self) -> bool {
         !self.namespace.is_empty() || !self.data_pool.is_empty()
     }
 }
 
 impl HostDesired {
-    /// The Ceph pools of both lists.
+    /// The pools in `ceph_pools` and `ceph_pools_with_layout`.
     pub fn all_ceph_pools(&self) -> Vec<CephPool> {
         [&self.ceph_pools[..], &self.ceph_pools_with_layout[..]].concat()
     }
 
-    /// A request for the changes since this state. The caller adds the host's ids and the wait.
+    /// A request for the changes since this state. The caller adds the host's ids and `wait_ms`.
     pub fn next_request(&self) -> WatchDesiredRequest {
         WatchDesiredRequest {
             seen_revision: self.revision,

@@ -1,5 +1,5 @@
-//! When the download of an image continues after a broken connection (RFC 9110 §13.1.5 and §14). Without IO: the
-//! requests are made by `drover-http`.
+//! Rules for resuming an image download after a broken connection (RFC 9110 §13.1.5 and §14). Without IO: the requests
+//! are made by `drover-http`.
 //!
 //! The bytes so far are already on the hosts, so a download cannot start over. It continues only with the rest of the same
 //! file. Errors complete the sentence "the server …".
@@ -15,10 +15,10 @@ pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// Why a redirect is not followed.
 pub const DOWNGRADE: &str = "redirected from https to http, where the file could be altered";
-/// Pauses before consecutive attempts that bring no data, in seconds.
+/// Backoff before consecutive retries that receive no data, in seconds.
 const PAUSES_S: [u64; 6] = [0, 1, 2, 4, 8, 15];
 
-/// Why a request has not brought the end of the file.
+/// Why a request ended before the end of the file.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Interruption {
     /// Another attempt may succeed.
@@ -91,7 +91,7 @@ impl Progress {
     /// Checks the response that follows all redirects.
     ///
     /// # Errors
-    /// Its body does not continue the bytes so far.
+    /// Fails if the response body does not continue the bytes already received.
     pub fn on_response(&mut self, status: StatusCode, headers: &HeaderMap) -> Result<(), Interruption> {
         let failed = |problem: &str| Err(Interruption::Permanent(problem.to_owned()));
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
@@ -106,7 +106,7 @@ impl Progress {
             return failed(&format!("returned {status}"));
         }
         let range = range_of(headers).filter(|_| status == StatusCode::PARTIAL_CONTENT);
-        // A server that has evaluated `If-Range` need not repeat the date; one that ignores it does.
+        // A server that honours `If-Range` may omit the date; a server that ignores `If-Range` sends the date.
         let differs = |(name, version): &(_, String)| text(headers, name).is_some_and(|now| now != version);
         let is_resized = range
             .zip(self.total)
@@ -127,10 +127,10 @@ impl Progress {
         self.failures = 0;
     }
 
-    /// The body has ended without an error.
+    /// Handles the normal end of the response body.
     ///
     /// # Errors
-    /// The file has another size.
+    /// Fails if the received size differs from the announced size.
     pub fn on_end(&self) -> Result<(), Interruption> {
         match self.total {
             Some(total) if self.received < total => Err(Interruption::cut_off()),
@@ -144,7 +144,7 @@ impl Progress {
     /// The pause before the next request.
     ///
     /// # Errors
-    /// Why there is none.
+    /// Returns the reason if the download cannot be retried.
     pub fn on_interruption(&mut self, interruption: Interruption) -> Result<Duration, String> {
         let problem = match interruption {
             Interruption::Transient(problem) if self.validator.is_some() => problem,
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_exact_rest_is_accepted() {
+    fn resume_accepts_only_the_exact_remaining_range() {
         let numbers = ["", "*", "-4", "3", "4", "5", "10", "11", "99999999999999999999"];
         for (first, total) in numbers
             .iter()

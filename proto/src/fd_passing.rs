@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_is_read_as_it_was_written() {
+    fn every_kind_round_trips() {
         for (kind, _) in Kind::ALL {
             let message = encode(kind, "/pool/vol/data.raw");
             assert_eq!(decode(&message), Ok((kind, "/pool/vol/data.raw")));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn malformed_messages_are_rejected() {
         let long = [&encode(Kind::File, "")[..], &[b'x'; NAME_BYTES_MAX + 1]].concat();
         for wrong in [
             &b""[..],

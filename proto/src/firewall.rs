@@ -10,23 +10,23 @@ use std::str::FromStr;
 use crate::v1::FirewallRule;
 use crate::{ApiError, Code};
 
-/// Policies of a cluster.
+/// Maximum number of policies in a cluster.
 pub const POLICIES_MAX: usize = 256;
-/// Rules of one policy, in both directions together.
+/// Maximum number of rules in one policy, in both directions together.
 pub const RULES_MAX: usize = 128;
-/// Encoded bytes of one policy, which is also part of each stored response.
+/// Maximum encoded size of a policy, in bytes. Stored responses also contain the policy.
 pub const POLICY_BYTES_MAX: usize = 16 << 10;
-/// Peers of one rule.
+/// Maximum number of peers in a rule.
 pub const PEERS_MAX: usize = 64;
-/// Rules of all policies. A rule counts once for each of its peers. One VM may have them all.
+/// Maximum number of rules in all policies, counted once per peer. All rules may apply to a single VM.
 pub const CLUSTER_RULES_MAX: usize = 4096;
-/// Labels of one selector.
+/// Maximum number of labels in a selector.
 pub const SELECTOR_LABELS_MAX: usize = 4;
-/// Bytes of a label's key, and of its value.
+/// Maximum length of a label's key or value, in bytes.
 pub const LABEL_BYTES_MAX: usize = 63;
-/// Entries in each of a NIC's lists of addresses, MAC addresses and VLANs.
+/// Maximum number of entries in each of a NIC's lists of addresses, MAC addresses and VLANs.
 pub const NIC_LIST_MAX: usize = 16;
-/// Tracked connections of one NIC.
+/// Maximum number of tracked connections per NIC.
 pub const NIC_CONNECTIONS_MAX: u32 = 65_536;
 /// In place of a selector in `NetworkPeers`: the single addresses that the network's NICs have declared.
 pub const DECLARED: &str = "declared";
@@ -88,7 +88,7 @@ impl Cidr {
         self.prefix
     }
 
-    /// Whether it has only one address.
+    /// Whether the block has only one address.
     pub fn is_single(&self) -> bool {
         *self == Self::from(self.address())
     }
@@ -173,7 +173,7 @@ pub enum Service {
     Icmp,
     /// The first and the last port. Plain "tcp" is 0 to 65535.
     Tcp(u16, u16),
-    /// Likewise.
+    /// The first and the last UDP port. Plain "udp" is 0 to 65535.
     Udp(u16, u16),
     /// The number of another IP protocol.
     Ip(u8),
@@ -190,7 +190,7 @@ impl Service {
         }
     }
 
-    /// Whether it is one port, or one protocol without ports.
+    /// Whether the service is one port, or one protocol without ports.
     pub fn is_single(&self) -> bool {
         match self {
             Self::Any => false,
@@ -199,7 +199,7 @@ impl Service {
         }
     }
 
-    /// Whether it includes all of `other`.
+    /// Whether this service includes all of `other`.
     pub fn covers(&self, other: Self) -> bool {
         match (*self, other) {
             (Self::Any, _) => true,
@@ -371,15 +371,15 @@ impl fmt::Display for Peer {
 pub struct Rule {
     /// The allowed protocol and ports.
     pub service: Service,
-    /// Empty: everybody.
+    /// The allowed peers. Empty: any peer.
     pub peers: Vec<Peer>,
 }
 
 impl Rule {
     /// Whether the rule allows a new connection to `service`, whose other end is `peer`.
     ///
-    /// `in_group` says whether the addresses of a selector include `peer`. Without a known address, only a rule for
-    /// everybody applies.
+    /// `in_group` says whether the addresses of a selector include `peer`. Without a known address, only a rule without
+    /// peers applies.
     pub fn allows(&self, service: Service, peer: Option<Cidr>, in_group: impl Fn(&str) -> bool) -> bool {
         let includes = |allowed: &Peer| match (allowed, peer) {
             (_, None) => false,

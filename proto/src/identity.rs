@@ -4,15 +4,15 @@ use std::fmt;
 
 use crate::v1::{DataName, Volume, VolumeIdentity};
 
-/// Begins the text of an identity. A later format must use another word.
+/// Format version at the start of a stored identity. A later format must use another value.
 const FORMAT: &str = "1";
-/// Stands for the role of a disk.
+/// The role field of an ordinary disk in a stored identity.
 const DISK: &str = "-";
-/// Begins the text of a foreign RBD image.
+/// Name prefix of a foreign RBD image.
 const RBD: &str = "rbd:";
 
 impl Volume {
-    /// The name of its folder or RBD images.
+    /// The name of the volume's folder or RBD images.
     pub fn stored_as(&self) -> &str {
         match self.stored_name.as_str() {
             "" => &self.name,
@@ -27,7 +27,7 @@ impl Volume {
         self.shown_name.clear();
     }
 
-    /// Gives the volume its stored name, the only one by which agents know it.
+    /// Replaces the volume's name with its stored name, which agents use.
     pub fn use_stored_name(&mut self) {
         if !self.stored_name.is_empty() {
             let stored = std::mem::take(&mut self.stored_name);
@@ -40,7 +40,7 @@ impl Volume {
         (self.uuid, self.stored_name, self.shown_name, self.variables_of) = Default::default();
     }
 
-    /// The description to store with its content; `None` if it has no UUID.
+    /// The identity to store with the volume's content; `None` if the volume has no UUID.
     pub fn identity(&self, cluster_id: &str) -> Option<VolumeIdentity> {
         let name = if self.shown_name.is_empty() {
             &self.name
@@ -58,7 +58,7 @@ impl Volume {
 }
 
 impl VolumeIdentity {
-    /// The longest stored text, bytes. It fits the value of an object on Ceph.
+    /// Maximum length of the stored text, in bytes. Fits into an object's value on Ceph.
     pub const TEXT_BYTES_MAX: usize = 256;
 
     /// The stored form: one line with format, UUID, name, cluster, size and role.
@@ -113,7 +113,7 @@ impl DataName {
         }
     }
 
-    /// Reads the form in which it is displayed.
+    /// Parses the `Display` form.
     pub fn parse(text: &str) -> Option<Self> {
         if let Some(image) = text.strip_prefix(RBD) {
             return (!image.is_empty()).then(|| Self::of_image(image));

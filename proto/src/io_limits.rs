@@ -8,7 +8,7 @@ impl IoLimits {
         self.operations_per_s != 0 || self.bandwidth_mib_s != 0
     }
 
-    /// The limits that exceed neither those of the VM nor the device's own; `None` if the device is unlimited.
+    /// The stricter of the VM's and the device's limits; `None` if the device is unlimited.
     pub fn effective(of_vm: Option<Self>, own: Option<Self>) -> Option<Self> {
         let lower = |one: u32, other: u32| {
             [one, other]

@@ -30,7 +30,7 @@ impl Removal {
 }
 
 impl Transfer {
-    /// The id of its job. It names the source, so that the job starts again when that changes.
+    /// The transfer's job id. It includes the source, so the job restarts when the source changes.
     pub fn job_id(&self) -> String {
         format!("transfer/{}/{}@{}", self.data().key(), self.from, self.from_addr)
     }
@@ -68,7 +68,7 @@ impl BackupJob {
         }))
     }
 
-    /// A restore is known by its first volume, like a [`DiskRestore`], and other work by its repository.
+    /// A restore is identified by its first volume, like a [`DiskRestore`], and other work by its repository.
     fn data(&self) -> Removal {
         if let Some(backup_job::Work::Read(read)) = &self.work
             && let Some(first) = read.disks.iter().find_map(|disk| disk.volume.clone())
@@ -114,14 +114,14 @@ impl SnapshotTransfer {
 }
 
 impl Snapshot {
-    /// The volumes whose data it contains, with their slots.
+    /// The volumes whose data the snapshot contains, with their slots.
     pub fn saved_volumes(&self) -> impl Iterator<Item = (u32, &Volume)> {
         let disks = self.spec.iter().flat_map(|spec| &spec.disks).zip(&self.volumes);
         let saved = disks.filter(|(disk, _)| !disk.read_only);
         saved.map(|(disk, volume)| (disk.slot, volume))
     }
 
-    /// The size of the memory that it contains.
+    /// The size of the snapshot's memory, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let spec = self.spec.as_ref().filter(|_| !self.disks_only);
         spec.map_or(0, |spec| spec.memory_mib.saturating_mul(1 << 20))
@@ -139,7 +139,7 @@ fn total_bytes<'a>(volumes: impl Iterator<Item = (u32, &'a Volume)>) -> u64 {
     volumes.fold(0, |sum, (_, volume)| sum.saturating_add(volume.size_bytes))
 }
 
-/// The end of the job that takes `snapshot`, or of the restore with the number `restore`.
+/// The command that ends the job that takes `snapshot`, or the restore with the number `restore`.
 fn end_of_disk_job(report: &ReportJobRequest, snapshot: &str, restore: u64, bytes: u64) -> Option<Kind> {
     let news = match report.update() {
         JobUpdate::Done => SnapshotUpdate::Done,
@@ -184,7 +184,7 @@ impl From<Work> for Job {
             Work::ImageImport(_) => "import",
             Work::VolumeMove(_) => "move",
         };
-        // An agent runs a job once, and the same content can grow several times.
+        // Include the growth id: an agent runs each job id once, but a volume can grow several times.
         let growth = work.growth_id().map(|id| format!("/{id}")).unwrap_or_default();
         Self {
             id: format!("{kind}/{}{growth}", work.data().key()),
@@ -205,7 +205,7 @@ impl Work {
                 snapshot: snapshot.id.clone(),
                 ..Removal::default()
             },
-            // The removal of any other content first deletes the temporary file, which cannot get its name then.
+            // The first volume suffices: removing any other deletes its temporary file first, so the rename fails.
             Self::DiskRestore(restore) => {
                 let first = restore.volumes().next().map(|(_, volume)| volume.clone());
                 let first = first.unwrap_or_default();
@@ -305,7 +305,7 @@ mod tests {
     use crate::v1::VolumeMove;
 
     #[test]
-    fn ids_name_the_kind_and_the_data_that_is_written() {
+    fn job_id_contains_kind_and_target_data() {
         let volume = Volume {
             name: "root".into(),
             pool: "default".into(),

@@ -46,13 +46,13 @@ pub mod v1 {
 pub use codes::{ApiError, Code};
 pub use migration_policy::convergence_advice;
 
-/// Where the target of an upgrade listens, as far as its cluster knows: on a socket that the two VMMs' agent names to the source.
+/// The target address that the cluster records for a VMM upgrade. The agent gives the source the real socket path.
 pub const LOCAL_ADDR: &str = "local";
-/// What `StartOutgoingRequest.target_addr` begins with in an upgrade; the socket's absolute path follows.
+/// Prefix of `StartOutgoingRequest.target_addr` in an upgrade; the socket's absolute path follows.
 pub const LOCAL_PREFIX: &str = "local:";
-/// So long a guest may take to take a connection to one of its ports on; whoever passes one on waits for that and for its own next.
+/// Timeout for a guest to accept a port connection. Each proxy adds the timeout of its own call.
 pub const PORT_TAKEN_IN: std::time::Duration = std::time::Duration::from_secs(5);
-/// Time limit of `SendKeys`. It is below that of a REST request, and below the minute for which a VMM recognizes a retry.
+/// Timeout of `SendKeys`. Shorter than the REST timeout, and than the minute in which a VMM recognizes a retry.
 pub const TYPING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(50);
 
 /// Metadata: the ID of the operation of which a call is a part. See `BeginOperationRequest`.
@@ -66,7 +66,7 @@ pub const FENCING_CHECK: &str = "fencing";
 /// The UDP port of tunnels, unless a network names another (RFC 7348, 5).
 pub const VXLAN_PORT: u16 = 4789;
 
-/// Largest state in a backup that is made or restored, bytes.
+/// Maximum size of the state in a cluster backup, in bytes.
 pub const BACKUP_BYTES_MAX: usize = 256 << 20;
 /// Largest message or file that holds a backup, bytes.
 pub const BACKUP_MESSAGE_BYTES_MAX: usize = BACKUP_BYTES_MAX + (4 << 10);
@@ -79,7 +79,7 @@ impl v1::Migration {
 }
 
 impl v1::Volume {
-    /// Whether it is an NBD server's, and in no pool.
+    /// Whether the volume is on an NBD export instead of in a pool.
     pub fn is_on_export(&self) -> bool {
         !self.export.is_empty()
     }
@@ -144,7 +144,7 @@ impl v1::HostCheck {
 }
 
 impl std::fmt::Display for v1::VmmBuild {
-    /// The version and, if there is one, the beginning of the build id, as long as it takes to tell two apart.
+    /// Writes the version and, if known, a build id prefix long enough to distinguish builds.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         const BUILD_CHARS: usize = 12;
         let build: String = self.build.chars().take(BUILD_CHARS).collect();

@@ -64,7 +64,7 @@ impl fmt::Display for MigrationPolicy {
 }
 
 impl MigrationPolicyChange {
-    /// The policy after this change. One that was set stays present when all its fields are reset: absence may also
+    /// The policy after this change. An existing policy stays present when all its fields are reset: absence may also
     /// mean that an older agent has dropped it.
     pub fn applied_to(self, before: Option<MigrationPolicy>) -> Option<MigrationPolicy> {
         let now = before.unwrap_or_default();

@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_export_is_read_and_written_in_one_way() {
+    fn export_uri_has_one_canonical_form() {
         for (text, host, port, name, written) in [
             (
                 "nbd://10.0.0.5/data",
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_none_is_refused_with_what_would() {
+    fn invalid_uri_is_rejected_with_expected_form() {
         let long = format!("nbd://h/{}", "x".repeat(URI_BYTES_MAX));
         for (text, why) in [
             ("/dev/sda", "want nbd://"),

@@ -3,22 +3,22 @@
 use crate::v1::{Network, SetNetworkRequest, VmNic};
 
 impl VmNic {
-    /// Whether it has addresses, MACs or VLANs, which only operators of the whole cluster set.
+    /// Whether the NIC has extra addresses, MACs or VLANs, which only operators of the whole cluster set.
     pub fn has_allowances(&self) -> bool {
         !self.addresses.is_empty() || !self.macs.is_empty() || !self.vlans.is_empty()
     }
 
-    /// Removes them.
+    /// Removes the NIC's extra addresses, MACs and VLANs.
     pub fn clear_allowances(&mut self) {
         (self.addresses, self.macs, self.vlans) = Default::default();
     }
 
-    /// Whether any of the fields is set.
+    /// Whether any NIC option of feature level 3 is set.
     pub fn uses_options(&self) -> bool {
         self.option().is_some()
     }
 
-    /// The name of one of the fields that is set.
+    /// The name of the first NIC option that is set.
     pub fn option(&self) -> Option<&'static str> {
         first_set(&[
             ("link_down", self.link_down),
@@ -30,7 +30,7 @@ impl VmNic {
 }
 
 impl Network {
-    /// The name of one of the fields that is set.
+    /// The name of the first NAT option that is set.
     pub fn nat_option(&self) -> Option<&'static str> {
         first_set(&[
             ("isolate", self.isolate),
@@ -47,7 +47,7 @@ impl Network {
         (self.floating_address, self.forwards, self.cluster_addresses) = Default::default();
     }
 
-    /// Removes all the fields.
+    /// Clears all NAT options of feature level 3.
     pub fn clear_nat_options(&mut self) {
         self.clear_gateway_options();
         (self.isolate, self.reachable, self.resolves_names) = Default::default();
@@ -55,7 +55,7 @@ impl Network {
 }
 
 impl SetNetworkRequest {
-    /// The name of one of the fields that it changes.
+    /// The name of the first NAT option that the request changes.
     pub fn nat_option(&self) -> Option<&'static str> {
         first_set(&[
             ("isolate", self.isolate.is_some()),

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_content_that_every_version_reads() {
+    fn marker_file_format_is_stable() {
         let mark = Mark {
             cluster_id: "prod".to_owned(),
             pool: "default".to_owned(),
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_mark_is_refused() {
+    fn invalid_marker_file_is_rejected() {
         for content in [
             &b""[..],
             b"default",

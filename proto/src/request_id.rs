@@ -19,7 +19,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_line_of_the_log_can_be_forged_by_an_id() {
+    fn request_id_cannot_inject_log_lines() {
         let headers = |id: &str| HeaderMap::from_iter([(HEADER.parse().unwrap(), id.parse().unwrap())]);
         assert_eq!(named(&headers("c1-7")), Some("c1-7"));
         assert_eq!(named(&headers("c1 ERROR")), None);

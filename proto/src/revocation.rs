@@ -8,13 +8,13 @@ use crate::{ApiError, Code};
 
 /// The subject that stands for all replaced CAs.
 pub const REPLACED_CAS: &str = "ca";
-/// The start of a controller's subject.
+/// The prefix of a controller's subject.
 pub const CONTROLLER: &str = "controller/";
-/// The start of the subject of a single key.
+/// The prefix of the subject of a single key.
 pub const KEY: &str = "key/";
 
 impl CertificateInfo {
-    /// How its owner gets another certificate.
+    /// Advice on how the certificate's owner gets a new certificate.
     pub fn remedy(&self) -> &'static str {
         match self.owner.as_str() {
             "user/admin" => {
@@ -29,7 +29,7 @@ impl Revocations {
     /// The index of the subject's entry.
     ///
     /// # Errors
-    /// The index at which it would be inserted.
+    /// Returns the insertion index if the subject has no entry.
     pub fn position(&self, subject: &str) -> Result<usize, usize> {
         self.entries
             .binary_search_by(|entry| entry.subject.as_str().cmp(subject))
@@ -40,7 +40,7 @@ impl Revocations {
         self.position(subject).ok().map(|at| &self.entries[at])
     }
 
-    /// The subject by which the certificate is revoked, if it is.
+    /// The subject of the revocation that covers the certificate, if any.
     pub fn covering(&self, certificate: &CertificateInfo) -> Option<&str> {
         let by_name = |name| {
             self.get(name)
@@ -72,7 +72,7 @@ impl Revocations {
         Err(ApiError::new(Code::Denied, message))
     }
 
-    /// The part that concerns calls between daemons.
+    /// The revocations that apply to calls between daemons.
     #[must_use]
     pub fn of_daemons(&self) -> Self {
         let entries = self

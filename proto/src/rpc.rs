@@ -19,23 +19,23 @@ pub enum Who {
 /// The properties of a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Method {
-    /// Such as `StartVm`.
+    /// The method's name, such as `StartVm`.
     pub name: &'static str,
-    /// The path of its HTTP/2 requests.
+    /// The method's HTTP/2 request path.
     pub path: &'static str,
-    /// The callers that may use it.
+    /// The callers that may use the method.
     pub who: Who,
-    /// Whether it changes the cluster.
+    /// Whether the method changes the cluster.
     pub is_change: bool,
 }
 
 /// A method of the service `Controller`.
 pub trait Rpc: Send + Sync + 'static {
-    /// Its properties.
+    /// The method's properties.
     const METHOD: Method;
-    /// Its request, or one message of a stream.
+    /// The request type, or the message type of a request stream.
     type Request: Message + Payload + Clone;
-    /// Its response, or one message of a stream.
+    /// The response type, or the message type of a response stream.
     type Response: Message + Payload + Default;
 
     /// The id of a change, by which a repeated request is recognized.

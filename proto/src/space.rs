@@ -7,9 +7,9 @@
 //!      own files      wait below this       below this
 //! ```
 //!
-//! Writers are in different processes and on different hosts, so the only state that they share is the storage's free space.
-//! Each measures it again after a step, which is a small part of the space above its limit. So writers do not pass their limit
-//! together. Only one that was idle while the others filled the storage can pass it, by the rest of its step.
+//! Writers are in different processes and on different hosts, so the only state that they share is the storage's free
+//! space. Each writer measures it again after a step, a small part of the space above its limit, so concurrent writers stay
+//! within the limit. Only a writer that was idle while others filled the storage can overshoot, by the rest of its step.
 
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
@@ -24,17 +24,17 @@ use crate::v1::PoolStatus;
 use crate::{ApiError, Code, POOL_RESERVE_BYTES};
 
 const MIB: u64 = 1 << 20;
-/// The largest reserve, that of 1 TiB and more.
+/// The maximum reserve, used for file systems of 1 TiB and more.
 const RESERVE_BYTES_MAX: u64 = 8 << 30;
-/// Most bytes that a writer writes between two measurements.
+/// Maximum bytes that a writer writes between two measurements.
 const STEP_BYTES_MAX: u64 = 16 * MIB;
-/// A step is so small that this many copies, or disks of guests, can take one at the same time.
+/// Number of copies, and of guest disks, that can safely write one step each at the same time.
 const COPIES: u64 = 16;
 const GUEST_DISKS: u64 = 64;
-/// Follows the free space in a message. The controllers find such messages by it, whatever their code is.
+/// The text after the free space figure. Controllers use it to recognize shortage messages with any error code.
 pub(crate) const AFTER_FREE_SPACE: &str = " MiB free, but the copy needs ";
 
-/// One measurement of a storage.
+/// A measurement of a storage's free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     free_bytes: u64,
@@ -51,7 +51,7 @@ impl Space {
         }
     }
 
-    /// Storage that is no file system, such as a pool on Ceph. Its reserve is [`POOL_RESERVE_BYTES`].
+    /// Storage that is not a file system, such as a pool on Ceph. Its reserve is [`POOL_RESERVE_BYTES`].
     pub fn with_fixed_reserve(free_bytes: u64) -> Self {
         Self {
             free_bytes,
@@ -155,7 +155,7 @@ impl Guard {
         if self.is_guest {
             space.reserve_bytes /= 2;
         }
-        // Idle writers with a whole step each can use half of what they should leave.
+        // Cap the step so that the unused credit of idle writers totals at most half of the reserve.
         let step_max = (space.reserve_bytes / 2 / writers).min(STEP_BYTES_MAX);
         let checked = space.check(step_max.max(bytes));
         let step = step_max.min(space.free_bytes.saturating_sub(space.reserve_bytes) / writers);
@@ -168,12 +168,12 @@ impl Guard {
     }
 }
 
-/// A copy would use the reserve.
+/// Error: a copy would use the reserved space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shortage {
     space: Space,
     needed_bytes: u64,
-    /// `needed_bytes` is only the next step.
+    /// Whether `needed_bytes` covers only the next step instead of the whole copy.
     may_need_more: bool,
 }
 
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn many_copies_leave_the_reserve_and_many_guests_half_of_it() {
+    fn concurrent_copies_keep_full_reserve_and_guests_keep_half() {
         let free = Cell::new(GIB + 20 * MIB);
         fill(&[(); 16].map(|()| Guard::for_copy()), &free);
         assert!((512 * MIB..528 * MIB).contains(&free.get()), "{free:?}");
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn storage_of_unknown_space_admits_everything() {
+    fn unknown_free_space_allows_all_writes() {
         assert_eq!(Guard::for_copy().admit(1 << 40, || None), Ok(()));
     }
 }

@@ -81,7 +81,7 @@ pub(crate) fn decode_response<M: Payload>(
     match decode(bytes) {
         Ok(message) => Ok(Response::from_parts(metadata, message, extensions)),
         Err(mut status) => {
-            // tonic does the same: callers check the sender's metadata also after a failure.
+            // Keep the metadata, as tonic does: callers also check it after a failure.
             *status.metadata_mut() = metadata;
             Err(status)
         }

@@ -2,9 +2,9 @@
 
 use crate::v1::VmSpec;
 
-/// Most vCPUs of a VM. Their APIC IDs fit into 8 bits, so guests need no interrupt remapping.
+/// Maximum vCPUs of a VM. Their APIC IDs fit into 8 bits, so guests need no interrupt remapping.
 pub const VCPUS_MAX: u32 = 128;
-/// Most vCPUs of a VM below feature level 3 or device model 12.
+/// Maximum vCPUs of a VM below feature level 3 or device model 12.
 pub const VCPUS_MAX_OLDER: u32 = 32;
 
 impl VmSpec {
@@ -18,7 +18,7 @@ impl VmSpec {
         self.max_vcpus != 0 || self.vcpus > VCPUS_MAX_OLDER
     }
 
-    /// Whether a run of this VM can be raised to `vcpus`.
+    /// Whether this VM's vCPU count can be raised to `vcpus` while it runs.
     pub fn can_add_vcpus_up_to(&self, vcpus: u32) -> bool {
         self.vcpus < vcpus && vcpus <= self.max_vcpus
     }

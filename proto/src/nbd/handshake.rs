@@ -9,7 +9,7 @@
 
 /// Begins the server's greeting.
 const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
-/// Follows it in the newstyle handshake; also begins each option.
+/// Follows [`MAGIC`] in the newstyle handshake; also begins each option.
 const IHAVEOPT: u64 = u64::from_be_bytes(*b"IHAVEOPT");
 /// Handshake flags of the server and of the client.
 const FLAG_FIXED_NEWSTYLE: u16 = 1;
@@ -20,11 +20,11 @@ const FLAG_NO_ZEROES: u16 = 1 << 1;
 const OPT_GO: u32 = 7;
 /// Begins the reply to an option.
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-/// Types of such replies.
+/// Option reply types.
 const REP_ACK: u32 = 1;
 /// See [`REP_ACK`].
 const REP_INFO: u32 = 3;
-/// Set in the types that are errors.
+/// The bit that marks a reply type as an error.
 const REP_IS_ERROR: u32 = 1 << 31;
 /// Types of information about an export.
 const INFO_EXPORT: u16 = 0;
@@ -46,35 +46,35 @@ pub const CAN_MULTI_CONN: u16 = 1 << 8;
 const SECTOR: u64 = 512;
 const GREETING_BYTES: usize = 18;
 const REPLY_HEADER_BYTES: usize = 20;
-/// Most bytes of a reply's data: the protocol's longest string, and the fields before it.
+/// Maximum size in bytes of a reply's data: the protocol's longest string, and the fields before it.
 const DATA_BYTES_MAX: u32 = 4096 + 64;
-/// Most replies before the last one; servers send only a few.
+/// Maximum number of replies before the final reply; servers send only a few.
 const REPLIES_MAX: u32 = 64;
-/// Most bytes of a request's data if the server does not announce a limit: every server accepts this.
+/// Default payload limit in bytes, if the server announces none. Every server accepts this size.
 const PAYLOAD_BYTES: u32 = 32 << 20;
-/// Lowest limit that a server may have: a smaller one cannot serve a disk.
+/// Minimum payload limit in bytes. A server with a lower limit cannot serve a disk.
 pub const PAYLOAD_BYTES_MIN: u32 = 4096;
-/// Most characters quoted from a server's message.
+/// Maximum number of characters quoted from a server's message.
 const MESSAGE_CHARS_MAX: usize = 200;
 
 /// Properties of an export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExportInfo {
-    /// Its size.
+    /// Size of the export, in bytes.
     pub bytes: u64,
-    /// Its flags: [`CAN_READ_ONLY`] and the others.
+    /// The export's flags: [`CAN_READ_ONLY`] and the others.
     pub flags: u16,
-    /// Most bytes of one request's data; whole sectors.
+    /// Maximum payload of a request, in bytes; a multiple of the sector size.
     pub payload_max: u32,
 }
 
 impl ExportInfo {
-    /// Whether it has this flag.
+    /// Whether the export has this flag.
     pub fn can(&self, flag: u16) -> bool {
         self.flags & flag != 0
     }
 
-    /// Whether it is read-only.
+    /// Whether the export is read-only.
     pub fn is_read_only(&self) -> bool {
         self.can(CAN_READ_ONLY)
     }
@@ -109,7 +109,7 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// For the export of this name, at most [`super::URI_BYTES_MAX`] long.
+    /// Starts a handshake for `export`, a name of at most [`super::URI_BYTES_MAX`] bytes.
     pub fn new(export: &str) -> Self {
         Self {
             export: export.to_owned(),
@@ -132,7 +132,7 @@ impl Handshake {
     /// Processes the [needed](Self::needs) bytes.
     ///
     /// # Errors
-    /// What is wrong with the server or the export, as the rest of a sentence that begins with the export's name.
+    /// Describes the problem with the server or export, worded to follow the export's name.
     pub fn advance(&mut self, mut bytes: &[u8]) -> Result<Step, String> {
         debug_assert_eq!(bytes.len(), self.needs());
         match self.state {

@@ -1,4 +1,4 @@
-//! Types the figures in hosts' reports about their storage.
+//! Marks the numbers in hosts' storage reports as capacity arguments.
 //!
 //! Such a report can have the free space of a pool as plain text: older agents send no arguments, and the migration
 //! protocol carries none. Its wording depends on the host's version, so each number counts as a capacity.
@@ -8,8 +8,8 @@ use crate::Code;
 use crate::space::AFTER_FREE_SPACE;
 use crate::v1::{ArgumentKind, MessageArgument};
 
-/// Makes a capacity of each number in the typed `disk_unusable` messages of `report`, and in those that quote the space guard.
-/// Untyped messages stay untyped.
+/// Marks each number as a capacity argument in the typed `disk_unusable` messages of `report`, and in those that quote
+/// the space guard. Untyped messages stay untyped.
 pub fn mark_storage_figures(report: &mut impl Messages) {
     report.visit_messages(&mut |found| {
         let has_figures =
@@ -22,7 +22,7 @@ pub fn mark_storage_figures(report: &mut impl Messages) {
     });
 }
 
-/// A host's plain `message`. If it quotes the space guard, each number is a capacity.
+/// Converts a host's plain `message`. If it quotes the space guard, each number becomes a capacity argument.
 pub fn with_space_figures(message: String) -> Text {
     match message.contains(AFTER_FREE_SPACE) {
         true => with_figures(message.into()),
@@ -49,7 +49,7 @@ fn with_figures(mut text: Text) -> Text {
             ..argument(ArgumentKind::Capacity)
         };
         text.arguments.insert(place, figure);
-        // `encode` covers all that follows with one argument.
+        // `encode` merges the rest of the message into one argument.
         if place >= ARGUMENTS_MAX {
             break;
         }
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_in_a_storage_failure_are_arguments_whatever_the_wording() {
+    fn storage_failure_numbers_become_arguments() {
         let text = text![
             "größe of pool-2 on host1: 777 left for ",
             Text::vm("42", "u1"),
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_figures_of_the_space_guard_are_arguments_whatever_the_code() {
+    fn space_guard_numbers_become_arguments_for_any_code() {
         let shortage = crate::space::Space::with_fixed_reserve(7 << 20).check(9 << 20);
         let text = Text::from(format!("memory: {}", shortage.unwrap_err()));
         assert_eq!(covered(text.into_reason("snapshot_failed")), ["7", "9", "512"]);

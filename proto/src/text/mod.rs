@@ -22,10 +22,10 @@ pub use self::visit::{MessageMut, Messages, messages_of};
 use crate::v1::{ArgumentKind, MessageArgument, MessageDetails, Obstacle, Reason};
 use crate::{ApiError, Code};
 
-/// Arguments of a stored message: enough for a placement that lists 64 hosts. The last one covers any further ones.
+/// Maximum arguments of a stored message, enough for a placement with 64 hosts. Excess ones merge into the last.
 const ARGUMENTS_MAX: usize = 96;
 
-/// Bytes of the name or UUID in an argument. Clients and agents can send details, which the state then stores.
+/// Maximum bytes of a name or UUID in an argument. Clients and agents send details, which the state then stores.
 const NAME_BYTES_MAX: usize = 63;
 
 /// Joins strings, texts, errors and reasons into a [`Text`](crate::text::Text) that has all their arguments.
@@ -40,17 +40,17 @@ macro_rules! text {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Text {
     message: String,
-    /// Sorted by their start; one that contains others comes before them.
+    /// Sorted by start offset. An enclosing argument precedes the arguments within it.
     arguments: Vec<MessageArgument>,
 }
 
 impl Text {
-    /// The name of a VM, for those who may see that VM.
+    /// The name of a VM, shown only to users who may see that VM.
     pub fn vm(name: &str, uuid: &str) -> Self {
         Self::about_vm(name, name, uuid)
     }
 
-    /// Words for those who may see the VM, such as the name of its snapshot.
+    /// Text shown only to users who may see the VM, such as the name of its snapshot.
     pub fn about_vm(words: &str, name: &str, uuid: &str) -> Self {
         Self::from(words).within(MessageArgument {
             vm: name.to_owned(),
@@ -64,7 +64,7 @@ impl Text {
         Self::from(figure.to_string()).within(argument(ArgumentKind::Capacity))
     }
 
-    /// Words that an administrator has chosen, such as the reason for a cordon or a host's label.
+    /// Text entered by an administrator, such as the reason for a cordon or a host's label.
     pub fn by_administrator(words: &str) -> Self {
         Self::from(words).within(argument(ArgumentKind::AdministratorText))
     }
@@ -135,7 +135,7 @@ impl Text {
         &self.message
     }
 
-    /// The arguments, sorted by their start. One that contains others comes before them.
+    /// The arguments, sorted by start offset. An enclosing argument precedes the arguments within it.
     pub fn arguments(&self) -> &[MessageArgument] {
         &self.arguments
     }
@@ -183,7 +183,7 @@ impl Text {
         };
         let (start, old_end, new_end) = (offset(at), offset(at + old.len()), offset(at + new.len()));
         self.message.replace_range(at..at + old.len(), new);
-        // An argument that overlaps the old words covers the new ones.
+        // An argument that overlaps the replaced text is extended over the replacement.
         for argument in self.arguments.iter_mut().filter(|argument| argument.end > start) {
             argument.start = match argument.start.checked_sub(old_end) {
                 Some(after) => new_end + after,
@@ -195,7 +195,7 @@ impl Text {
         self
     }
 
-    /// Makes the whole text one argument, which contains the present ones.
+    /// Wraps the whole text, including its existing arguments, in one argument.
     fn within(mut self, outer: MessageArgument) -> Self {
         if !self.message.is_empty() {
             let end = offset(self.message.len());
@@ -204,7 +204,7 @@ impl Text {
         self
     }
 
-    /// If the message was changed without its details, nothing tells where the arguments are, so all of it is hidden.
+    /// Hides the whole message if it no longer matches its details, because the argument offsets are then unknown.
     fn checked(message: &str, details: MessageDetails) -> Self {
         let fits = |it: &MessageArgument| {
             it.start < it.end
@@ -236,7 +236,7 @@ fn offset(bytes: usize) -> u32 {
 }
 
 impl MessageArgument {
-    /// Its place in the message.
+    /// The argument's byte range in the message.
     pub fn bytes(&self) -> Range<usize> {
         self.start as usize..self.end as usize
     }
@@ -279,7 +279,7 @@ impl From<&ApiError> for Text {
     fn from(fault: &ApiError) -> Self {
         match &fault.details {
             Some(details) => Self::checked(&fault.message, MessageDetails::clone(details)),
-            // It can say anything about a host.
+            // The message may reveal host details, so mark all of it as an obstacle.
             None if fault.code == Code::NoHostFits => Self::obstacle(Obstacle::Unspecified, &fault.message),
             None => Self::from(&fault.message),
         }
@@ -308,7 +308,7 @@ impl ApiError {
         Self::typed(Code::parse(code).unwrap_or(Code::Internal), text)
     }
 
-    /// The error as a reason that is marked as typed even if it has no arguments. `Reason::from` does not mark those.
+    /// Converts the error to a typed reason. Unlike with `Reason::from`, it is typed even without arguments.
     pub fn to_reason(&self) -> Reason {
         Text::from(self).into_reason(self.code.as_str())
     }
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_was_changed_without_its_details_is_one_unknown_argument() {
+    fn mismatched_details_make_the_message_one_unknown_argument() {
         let mut reason = Text::vm("db", "u1").into_reason("internal");
         reason.message.insert_str(0, "VM ");
         assert_eq!(
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_arguments_are_covered_by_the_last() {
+    fn excess_arguments_merge_into_the_last_argument() {
         let many = Text::join((0..1_000).map(|_| Text::vm("db", "u1")), " ");
         let stored = Text::from(&many.into_reason("internal"));
         assert_eq!(stored.arguments().len(), ARGUMENTS_MAX);

@@ -16,10 +16,10 @@ pub struct MessageMut<'a> {
 
 /// A type that contains reasons, events or results of checks.
 pub trait Messages {
-    /// Calls `visit` for each of them.
+    /// Calls `visit` for each contained message.
     fn visit_messages(&mut self, visit: &mut dyn FnMut(MessageMut<'_>));
 
-    /// Leaves only the texts, as older versions know them.
+    /// Removes the details of all messages, which older versions do not support.
     fn remove_details(&mut self) {
         self.visit_messages(&mut |found| *found.details = Vec::new());
     }
