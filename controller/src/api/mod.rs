@@ -3,14 +3,14 @@
 //! | folder | what |
 //! | --- | --- |
 //! | `calls` | how a request reaches its handler on the leader |
-//! | `auth` | who calls, and what they may do |
+//! | `auth` | authentication and authorization |
 //! | `agents` | the service `Fleet`, for agents |
 //! | `cluster` | handlers for the cluster and its hosts |
 //! | `guests` | handlers for VMs |
 //! | `storage` | handlers for volumes and images |
 //! | `backups` | handlers for the backups of VMs |
 //! | `operations` | handlers for long-running operations |
-//! | `memory` | what only the leader holds, shared with reconcilers and metrics |
+//! | `memory` | the leader's in-memory data, shared with reconcilers and metrics |
 //!
 //! Handlers are thin, because `apply` validates requests on every replica. A handler identifies the caller, forwards
 //! the request to the leader, and waits if requested.
@@ -51,9 +51,9 @@ use crate::backup_workers::BackupWorkers;
 use crate::bmc::Bmcs;
 use crate::consensus::Consensus;
 
-/// Bytes of a client's request: the largest has 64 KiB for a console.
+/// Maximum size of a client's request, in bytes. The largest request has 64 KiB of console input.
 const CLIENT_BYTES_MAX: usize = 256 << 10;
-/// Bytes of an agent's request: the largest is a registration with all images.
+/// Maximum size of an agent's request, in bytes. The largest request is a registration with all images.
 const FLEET_BYTES_MAX: usize = 4 << 20;
 /// The longest wait of a long poll.
 const WAIT_MAX: Duration = Duration::from_secs(30);
@@ -72,7 +72,7 @@ pub(crate) struct Shared {
     bmcs: Arc<dyn Bmcs>,
     stores: Stores,
     channels: Channels,
-    /// For forwarded calls of agents, which must not share a connection with long lists.
+    /// Connections for agents' forwarded calls, which must not queue behind large list responses.
     agent_channels: Channels,
     overload: Overload,
     pacing: Pacing,
@@ -80,7 +80,7 @@ pub(crate) struct Shared {
     exports: Places,
     ids: AtomicU64,
     ids_prefix: String,
-    /// Where others reach `api_listen`, once it is open.
+    /// The advertised address of `api_listen`, set once the listener is open.
     api_addr: OnceLock<SocketAddr>,
     /// The VM labels in `oidc.roles`.
     sso_labels: OnceLock<Vec<String>>,
@@ -125,7 +125,7 @@ impl Api {
         self.shared.api_addr.get_or_init(|| addr);
     }
 
-    /// Replaces the program `drover-backup`.
+    /// Uses `workers` instead of the program `drover-backup`.
     pub(crate) fn set_backup_workers(&self, workers: Arc<dyn BackupWorkers>) {
         self.shared.stores.set_workers(workers);
     }
@@ -135,7 +135,7 @@ impl Api {
         self.shared.credentials.clone()
     }
 
-    /// An id that no other request has.
+    /// Generates a unique request ID.
     pub(crate) fn new_request_id(&self) -> String {
         let mut id = String::new();
         self.shared.ensure_id(&mut id);
@@ -154,8 +154,8 @@ impl Api {
 }
 
 impl Shared {
-    /// Adds a request id if there is none, before the request may be forwarded, so that a retry is recognized. Nobody can guess
-    /// it: who uses an id first has it.
+    /// Assigns a missing request ID before the request is forwarded, so that a retry is recognized. The ID must be
+    /// unpredictable, because the first request that uses an ID claims it.
     fn ensure_id(&self, request_id: &mut String) {
         if request_id.is_empty() {
             let number = self.ids.fetch_add(1, Ordering::Relaxed);
@@ -169,7 +169,7 @@ fn new_id(prefix: &str, number: u64) -> String {
     format!("{prefix}-{number}-{random:016x}")
 }
 
-/// The requested wait, limited.
+/// The requested wait, capped at `WAIT_MAX`.
 fn wait_of(wait_ms: u32) -> Duration {
     Duration::from_millis(wait_ms.into()).min(WAIT_MAX)
 }
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_id_cannot_be_told_from_its_number() {
+    fn request_id_is_not_predictable_from_its_counter() {
         assert_ne!(new_id("c1", 7), new_id("c1", 7));
     }
 }

@@ -46,7 +46,7 @@ use crate::api::{Api, reach, wait_of};
 type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
-    /// A call of an agent, which may ask to `wait` for a change.
+    /// Handles an agent's call on the leader. `wait` is the timeout of a long poll.
     async fn agent_call<Req, Resp, Local, Fut>(
         &self,
         path: &'static str,
@@ -63,7 +63,7 @@ impl Api {
         let shared = &self.shared;
         let caller = Caller::from_request(&request, &shared.cluster, Service::Fleet)?;
         shared.consensus.read(|state| refuse_removed(state, &caller))?;
-        // A registration has its own rules.
+        // Registration has its own lineage check.
         let known = Lineage::from_metadata(request.metadata()).filter(|_| path != paths::REGISTER_HOST);
         let check = || check_call(shared.consensus.read(State::lineage), known);
         check()?;
@@ -234,7 +234,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
         (down, boot_id.unwrap_or_default())
     });
     if down || (!request.boot_id.is_empty() && boot_id != request.boot_id) {
-        // The host retries for half a minute; keep that out of the log.
+        // The host retries for half a minute, so reject it here without a log entry.
         call.api.consensus.read(|state| {
             state
                 .host(host)
@@ -260,7 +260,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
         .map(|peer| peer.addr)
         .collect();
     call.api.consensus.read(|state| {
-        // Another agent may have become the host since the first check.
+        // Another agent may have registered under this host name since the first check.
         if !drover_failpoints::seeded_bug("no-takeover-check") {
             is_known(state)?;
         }
@@ -297,13 +297,13 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     })
 }
 
-/// Whether the host's keeper would extend a lease through witnesses that the leader does not query. It gets other terms first.
+/// Whether the host's keeper has terms whose witnesses the leader does not query. It must get new terms first.
 fn has_unknown_terms(state: &State, host: &str, number: u64) -> bool {
     let mut known = state.host(host).into_iter().flat_map(|host| &host.terms);
     number != 0 && !known.any(|terms| terms.number == number)
 }
 
-/// Notes that the host was heard now. Returns the longest lease that the answer may grant, ms.
+/// Records contact with the host. Returns the longest lease that the response may grant, in ms.
 fn note_contact(call: &Call, host: &str) -> u64 {
     let lease_ms = call.api.consensus.read(|state| state.settings().lease_ms);
     call.api.memory.leases.note(call.term, host, Instant::now());
@@ -367,7 +367,7 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         return Ok(ReportVmResponse { current });
     }
     let freezes = &call.api.memory.freezes;
-    // Only the leader uses this number, so it does not go into the log.
+    // Only the leader uses the sequence number, so it is left out of the log.
     let at = (request.epoch, std::mem::take(&mut request.seq));
     if request.state() != VmState::Paused {
         freezes.note(call.term, &request.vm, at, false, None);
@@ -398,7 +398,7 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
             && (request.vmm.is_none() || vm.vmm == request.vmm);
         same.then_some(true)
     });
-    // Devices can return to an earlier value, which a replaced leader would take for no news.
+    // The devices can revert to an earlier value, which a deposed leader would mistake for no change.
     let devices_differ = |state: &State| {
         state.vm(&request.vm).is_some_and(|vm| {
             let mut known = vm.devices.clone();
@@ -445,7 +445,7 @@ async fn report_migration(
 ) -> Result<ReportMigrationResponse, ApiError> {
     call.caller.check_speaks_for(&request.host)?;
     if request.receipt.is_some() || !request.target_addr.is_empty() {
-        // The agent sends these only until it gets an answer, so a deposed leader must not ignore them.
+        // The agent stops sending these fields after a response, so a deposed leader must not ignore them.
         call.linearize().await?;
     }
     let migration = migration(&call, &request.migration)?;
@@ -491,7 +491,7 @@ async fn phase_after(call: &Call, id: &str, kind: Kind) -> Result<MigrationPhase
     migration(call, id).map(|migration| migration.phase())
 }
 
-/// The target has verified all data. The first of this commit and an abort in the log wins.
+/// Commits the hand-over once the target has verified all data. If it races with an abort, the first log entry wins.
 async fn commit_handover(
     call: Call,
     request: CommitHandoverRequest,
@@ -499,7 +499,7 @@ async fn commit_handover(
     call.caller.check_speaks_for(&request.host)?;
     // The response contains a lease, so the call also renews it.
     let lease_ms_max = note_contact(&call, &request.host);
-    // A hand-over overtakes other commands. Ahead of its host's HostDown it would fail a guest that its source could resume.
+    // A hand-over has priority. Applied before the target's HostDown, it would fail a guest that the source could resume.
     may_answer(&call, &request.host)?;
     reach("controller.before_commit_propose").await;
     let (vm, epoch) = (request.vm.clone(), request.epoch);
@@ -520,7 +520,7 @@ async fn commit_handover(
     may_answer(&call, &host)?;
     let report = call.api.memory.witnesses.report(&host);
     let terms_number = report.map_or(0, |report| report.terms_number);
-    // If the call is repeated much later, the epoch may be over: committed, but without a lease.
+    // On a late retry the epoch may have ended. The response is then "committed", but has no lease.
     let lease_ms = call.api.consensus.read(|state| {
         let grants = drover_state::grants(state, &host);
         let is_granted = grants.iter().any(|grant| grant.vm == vm && grant.epoch == epoch);

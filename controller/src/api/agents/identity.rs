@@ -8,7 +8,7 @@ use drover_state::{State, check_host_ids};
 use crate::api::auth::caller::Caller;
 use crate::api::calls::on_leader::Call;
 
-/// Whether the ids match the known host. If that is declared down, another boot of it is told to register.
+/// Checks the IDs against the registered host. If that host is down, a different boot ID is told to register.
 pub(crate) fn is_known_as(
     state: &State,
     host: &str,
@@ -24,7 +24,7 @@ pub(crate) fn is_known_as(
 
 /// Refuses a certificate that was issued before its host was removed. A host that returns needs a new one.
 ///
-/// The leader checks it again, because the state of a follower may lack the removal.
+/// The leader repeats this check, because a follower may not have applied the removal yet.
 pub(crate) fn refuse_removed(state: &State, caller: &Caller) -> Result<(), ApiError> {
     let name = &caller.identity.name;
     let (Some(issued_s), Some(removed_ms)) = (caller.issued_s, state.removed_ms(name)) else {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_up_is_disturbed_by_nobody_and_who_is_down_is_replaced() {
+    fn host_name_can_be_taken_over_only_while_the_host_is_down() {
         let mut state = cluster();
         let level = INSTALLATIONS;
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));

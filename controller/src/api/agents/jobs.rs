@@ -8,7 +8,7 @@ use drover_state::{HostView, State};
 use super::sanitize::sanitize;
 use crate::api::calls::on_leader::Call;
 
-/// A report counts only from the host that has the job now.
+/// Handles a job report. Only the host that the job is currently assigned to may report.
 pub(super) async fn report_job(
     call: Call,
     mut report: ReportJobRequest,

@@ -1,7 +1,7 @@
 //! Hosts that are shutting down: first their drain, then the release of the controller on their machine.
 //!
-//! Drains need a quorum, and so do leases without witnesses. So a machine with a controller must not go just because it is
-//! empty. The answers are derived from the state and from which members answer, so they survive a change of the leader.
+//! Drains need a quorum, as do leases without witnesses, so a controller's machine cannot always shut down once it is
+//! drained. Responses depend only on the state and on which members are reachable, so they survive a leader change.
 
 use std::net::IpAddr;
 
@@ -28,7 +28,7 @@ pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Res
         }
         let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
         let is_done = match drain.phase() {
-            // A drain that a user has started continues, with this deadline.
+            // A drain that a user started continues, with the deadline of this request.
             DrainPhase::Moving => {
                 let now_ms = call.api.consensus.now_ms(state);
                 let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
@@ -54,7 +54,7 @@ pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Res
     call.change(&request_id, Kind::DrainHost(request)).await
 }
 
-/// The host with a drain that is not stored, and that ends when all guests of the cluster have stopped.
+/// Returns the host with a synthetic drain, which ends when all guests of the cluster have stopped.
 fn during_cluster_shutdown(phase: ShutdownPhase, host: &Host) -> Host {
     let mut drain = Drain::default();
     drain.set_phase(match phase {
@@ -76,7 +76,7 @@ pub(super) async fn release_controller(
     call.linearize().await?;
     let consensus = &call.api.consensus;
     let members = consensus.status().members;
-    // The connection's address, not a registered one: only a controller's machine may have other hosts' guests shut down.
+    // Use the connection's source address: only a controller's machine may request a shutdown of other hosts' guests.
     let is_controllers = |ip: &IpAddr| members.iter().any(|member| machine_ip(&member.addr) == Some(*ip));
     let Some(machine) = call.caller.from.filter(is_controllers) else {
         return Ok(ReleaseControllerResponse::default());
@@ -100,11 +100,11 @@ pub(super) async fn release_controller(
 /// The progress of another host's drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Its VMs are being moved or shut down.
+    /// The host's VMs are being migrated or shut down.
     Leaving,
-    /// It drained itself before the caller, so it goes first.
+    /// The host drained itself before the caller did, so it shuts down first.
     Released,
-    /// A user drained it before the caller, so it can go at any time.
+    /// A user drained the host before the caller's drain, so it can shut down at any time.
     Maintenance,
 }
 
@@ -171,7 +171,7 @@ fn need(
             is_spare,
         )
     } else {
-        // If no controller is absent, none can come back and take its place.
+        // If no controller is unreachable, none can return to replace this controller in the quorum.
         (
             "without it there is no quorum, and highly available guests without witnesses freeze",
             true,
@@ -192,7 +192,7 @@ mod tests {
     const ALL: [&str; 3] = ["leader", "follower", "follower"];
     const ONE_ABSENT: [&str; 3] = ["leader", "follower", "unreachable"];
 
-    /// `(ends_quorum, brief)` if the first member is needed. `second`: the drain on the second member's machine.
+    /// Returns `(ends_quorum, brief)` if the first member is needed. `second` is the second machine's drain stage.
     fn held(roles: &[&str], second: Option<Stage>, has_leases: bool) -> Option<(bool, bool)> {
         let member = |(role, number): (&&str, u8)| Member {
             role: (*role).to_owned(),
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_stays_for_other_drains() {
+    fn controller_is_needed_while_another_host_drains() {
         assert_eq!(
             held(&ONE_ABSENT, Some(Stage::Leaving), false),
             Some((false, false))
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drained_machine_holds_the_next_but_stops_no_guest() {
+    fn earlier_drain_delays_the_release_without_stopping_guests() {
         assert_eq!(held(&ALL, Some(Stage::Released), true), Some((false, false)));
         assert_eq!(held(&ALL, Some(Stage::Maintenance), true), Some((false, true)));
     }

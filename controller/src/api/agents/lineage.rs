@@ -1,5 +1,5 @@
-//! Compares the lineage that an agent has registered with to the cluster's. An agent obeys whoever answers it, so only
-//! the controllers of that lineage may.
+//! Compares the lineage that an agent has registered with to the cluster's. An agent obeys any controller that
+//! responds, so only controllers of its lineage may respond.
 //!
 //! | this cluster is | registration | other calls |
 //! | --- | --- | --- |
@@ -46,7 +46,7 @@ pub(crate) fn check_registration(
     Ok(())
 }
 
-/// Refuses any other call of an agent that has registered with another lineage.
+/// Rejects a call other than registration if the agent registered with another lineage.
 pub(crate) fn check_call(own: Lineage, known: Option<Lineage>) -> Result<(), ApiError> {
     let Some(known) = known.filter(|known| *known != Lineage::default()) else {
         return Ok(());

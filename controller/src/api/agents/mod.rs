@@ -2,11 +2,11 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `fleet` | its methods |
+//! | `fleet` | the service's methods |
 //! | `registration` | registers hosts |
 //! | `watch` | the long poll for the desired state |
 //! | `jobs` | reports about jobs |
-//! | `older_agents` | the same reports by the calls of older versions |
+//! | `older_agents` | job reports through legacy calls |
 //! | `leave` | hosts that are shutting down |
 //! | `pacing` | bounds the work for many agents |
 //! | `lineage` | refuses agents of another or a later cluster |

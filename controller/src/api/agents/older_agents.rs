@@ -1,7 +1,7 @@
-//! Reports about jobs that do not come by `ReportJob`, because the agent or a controller on the way is older.
+//! Legacy job reports, used instead of `ReportJob` if the agent or a forwarding controller is older.
 //!
-//! An older agent never repeats a result that got an answer. So, unlike in `jobs`, a finished copy counts even if the job
-//! has passed to another host.
+//! An older agent never resends an acknowledged result. So, unlike in `jobs`, a finished copy is accepted even if the
+//! job was reassigned to another host.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -13,7 +13,7 @@ use drover_state::{State, content_to_fill};
 use super::sanitize::sanitize;
 use crate::api::calls::on_leader::Call;
 
-/// A report that data was removed. It counts only from the host that has this job.
+/// Handles a report that data was removed. Only the host that the removal is assigned to may report.
 pub(super) async fn report_removal(
     call: Call,
     request: ReportSnapshotRequest,

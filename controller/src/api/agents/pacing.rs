@@ -10,9 +10,9 @@ use crate::consensus::Consensus;
 
 /// Clusters with fewer hosts are not paced.
 const HOSTS_MIN: u64 = 50;
-/// For each host, the time between two rounds of confirmation, µs: 20 ms at a thousand hosts.
+/// Interval between leadership confirmations, in µs per host: 20 ms for a thousand hosts.
 const ROUND_US_PER_HOST: u64 = 20;
-/// Least time between two answers that carry only new peers. One migration can concern every host.
+/// Minimum interval between responses that only update peers. One migration can affect every host.
 const PEER_ANSWER_INTERVAL: Duration = Duration::from_millis(2);
 
 pub(crate) struct Pacing {
@@ -54,7 +54,7 @@ impl Pacing {
         }
     }
 
-    /// Waits for this call's turn to answer with new peers. Further changes meanwhile go into the same answer.
+    /// Rate-limits responses that only update peers. Changes during the wait are included in the same response.
     pub(super) async fn turn_for_peers(&self, consensus: &Consensus) {
         if paced_hosts(consensus).is_some() {
             let mut next = self.next_peer_answer.lock().await;

@@ -34,9 +34,9 @@ use super::lineage::check_registration;
 use crate::api::calls::on_leader::Call;
 use crate::pieces::pieces;
 
-/// Epochs that one command reports.
+/// Maximum number of epochs in one command.
 const EPOCHS_AT_ONCE_MAX: usize = 2_000;
-/// Bytes of runs in one command; several commands share an entry.
+/// Maximum size of the VM runs in one command, in bytes. Several commands share a log entry.
 const RUNS_BYTES_MAX: usize = 256 << 10;
 
 pub(crate) async fn register_host(
@@ -141,7 +141,7 @@ pub(crate) async fn register_host(
         }
         _ => {}
     }
-    // Below this level `apply` compares no boots.
+    // Below this feature level, `apply` does not compare boot IDs.
     let known_boot_id = (level >= HOST_UPDATES).then(|| known_boot_id.unwrap_or_default());
     match request.runs {
         _ if !awaits_runs => drop(call.propose("", registration(spec, known_boot_id)).await?),
@@ -275,16 +275,16 @@ async fn adopt(
     call.propose("", Kind::AdoptHost(last)).await.map(drop)
 }
 
-/// Below [`KVM_CPUS`], `apply` requires every optional feature of a target. Earlier VMMs have fewer names for them, so guests
-/// and snapshots could not go back to those.
+/// Below [`KVM_CPUS`], `apply` requires a target to have every optional CPU feature. Older VMMs do not report the newer
+/// feature names, so guests and snapshots with those features could not move back to an older VMM.
 fn clear_newer_cpu_features(spec: &mut HostSpec) {
     spec.kvm_cpu = None;
     spec.optional_cpu_features
         .retain(|name| !FEATURES_NAMED_LATER.contains(&name.as_str()));
 }
 
-/// An agent may know fields above feature level `level` from the lost cluster. An older controller would stop at an entry that
-/// has them.
+/// Clears fields above feature level `level`, which an agent may have kept from the lost cluster. An older controller
+/// would stop at a log entry that has them.
 fn clear_newer_fields(run: &mut VmRun, level: u32) {
     run.running.take_if(|_| level < WITNESSES);
     let Some(desired) = &mut run.desired else { return };
@@ -296,7 +296,7 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
     if let Some(firewall) = &mut desired.firewall
         && firewall.encoded_len() > RUNS_BYTES_MAX / 4
     {
-        // The run must fit into a command. Its filtered directions stay closed.
+        // Drop the rules so that the run fits into a command. Filtered directions then block traffic.
         for list in firewall.inbound.iter_mut().chain(&mut firewall.outbound) {
             list.rules.clear();
         }
@@ -370,7 +370,7 @@ fn clear_volume(volume: &mut drover_proto::v1::Volume, level: u32) {
     if level < drover_state::levels::VOLUME_IDENTITIES {
         volume.clear_identity();
     }
-    // A growth has ended with the controllers that waited for it.
+    // A pending resize ended when the old controllers were lost.
     (volume.growth, volume.growth_failure) = (None, None);
 }
 
@@ -395,7 +395,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster};
 
     #[test]
-    fn vms_of_another_cluster_are_left_alone_and_a_host_without_any_is_free_to_come() {
+    fn host_of_another_cluster_registers_only_without_vms() {
         let mut state = cluster();
         apply(
             &mut state,
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn many_runs_are_told_in_pieces_that_fit() {
+    fn runs_are_split_into_commands_of_limited_size() {
         let run = |name: &str| VmRun {
             vm: name.to_owned(),
             ..VmRun::default()

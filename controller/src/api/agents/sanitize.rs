@@ -12,7 +12,7 @@ pub fn sanitize(reason: Option<&mut Reason>) {
     }
 }
 
-/// The same for the reasons of all devices.
+/// Sanitizes the reasons and I/O paths of all devices.
 pub fn sanitize_devices(devices: Option<&mut VmDevices>) {
     let Some(devices) = devices else { return };
     sanitize(devices.cdrom_problem.as_mut());
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_terminals_commands_are_taken_out_and_words_stay() {
+    fn control_characters_are_replaced_and_text_is_kept() {
         let mut reason = Reason {
             message: "no kernel \u{1b}[2J\u{9b}31m/boot/größe\r\nsee above".to_owned(),
             ..Reason::default()

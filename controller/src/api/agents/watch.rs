@@ -25,7 +25,7 @@ pub(super) async fn watch_desired(call: Call, request: WatchDesiredRequest) -> R
         let own_change = consensus.next_change([Topic::Host(host.to_owned())]);
         let mut networks = Vec::new();
         let look = |state: &State| {
-            // Another agent may become the host while this one waits. A new boot must first end the runs of the last one.
+            // Another agent may take over the host during the wait. A new boot must first end the old boot's runs.
             check_host_ids(state, host, &request.boot_id, &request.installation)?;
             let view = HostView::new(state, host);
             networks.extend(view.peer_topics());

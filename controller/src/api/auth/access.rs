@@ -1,4 +1,4 @@
-//! Who may call what, from the options of the methods in controller.proto (docs/guides/security.md).
+//! Access control, based on the method options in controller.proto (docs/guides/security.md).
 //!
 //! ```text
 //!   method ─ `who` ─ least role ─┐
@@ -6,7 +6,7 @@
 //!   request ─ scope ─ VMs ───────┘  (only for roles that are for some VMs)
 //! ```
 //!
-//! The controller that answers checks this in its own state. So the leader refuses a revoked token at once, whichever
+//! The responding controller checks access in its own state. So the leader refuses a revoked token at once, whichever
 //! controller has forwarded the call. The rules are in [`drover_state::access`], where `apply` checks each command again.
 
 use drover_pki::IdentityKind;
@@ -24,17 +24,17 @@ use crate::api::{Api, Shared};
 
 type AccessCheck<'a> = &'a dyn Fn(&State, &Principal<'_>) -> Result<(), ApiError>;
 
-/// A caller that may make its request, and what else it may do.
+/// An authorized caller and its permissions.
 pub(crate) struct Reader {
     pub(crate) caller: Caller,
     pub(crate) permissions: Permissions,
 }
 
 impl Shared {
-    /// What the caller may do now, according to this controller.
+    /// Returns the caller's current permissions, according to this controller's state.
     ///
     /// # Errors
-    /// `unauthenticated`: its token is not valid any more. `no_leader`: this controller's state is outdated.
+    /// `unauthenticated`: the caller's token is no longer valid. `no_leader`: this controller's state is outdated.
     /// `denied`: its certificate is revoked.
     pub(crate) fn permissions(&self, caller: &Caller) -> Result<Permissions, ApiError> {
         self.check_fresh_for(caller)?;
@@ -67,7 +67,7 @@ impl Shared {
     /// Refuses a caller that may not make this request.
     ///
     /// # Errors
-    /// `denied`, `unauthenticated`, or "not found" for what the caller does not see.
+    /// `denied`, `unauthenticated`, or "not found" for an object that is hidden from the caller.
     pub(crate) fn admit<R: Scoped>(&self, caller: &Caller, request: &R::Request) -> Result<Reader, ApiError> {
         let kind = caller.identity.kind;
         self.admit_if(caller, R::METHOD.name, &|state, principal| {
@@ -89,7 +89,7 @@ impl Shared {
             check(state, &principal)?;
             Ok::<_, ApiError>(principal.permissions)
         });
-        // The audit log has only what was proposed.
+        // Log denials here, because the audit log records only proposed commands.
         if let Err(fault) = &permissions
             && fault.code == Code::Denied
         {
@@ -103,7 +103,7 @@ impl Shared {
 }
 
 impl Api {
-    /// Sets the VM labels that the roles of single sign-on groups name.
+    /// Sets the VM labels used in the roles of single sign-on groups.
     pub(crate) fn set_sso_labels(&self, labels: impl Iterator<Item = String>) {
         self.shared.sso_labels.get_or_init(|| labels.collect());
     }
@@ -115,7 +115,7 @@ impl Api {
 }
 
 impl Call {
-    /// The caller and what it may do now: a long poll asks again, because that may have changed.
+    /// Returns the caller with its current permissions, which can change during a long poll.
     pub(crate) fn reader(&self) -> Result<Reader, ApiError> {
         Ok(Reader {
             caller: self.caller.clone(),
@@ -123,7 +123,7 @@ impl Call {
         })
     }
 
-    /// The access that `apply` checks for a command of this call, once all controllers can.
+    /// The authorization that `apply` rechecks for this call's command. `None` until all controllers support it.
     pub(crate) fn authorization(&self, kind: &Kind) -> Option<Authorization> {
         let (method, role) = self.needs?;
         let sso_labels = match kind {
@@ -139,7 +139,7 @@ impl Call {
     }
 }
 
-/// The least role for a request: unspecified if every user may make it, `None` if only controllers may.
+/// The minimum role for a request: unspecified if every user may make it, `None` if only controllers may.
 pub(crate) fn role_for<R: Scoped>(request: &R::Request) -> Option<Role> {
     match R::METHOD.who {
         Who::Anybody => Some(Role::Unspecified),
@@ -200,7 +200,7 @@ mod tests {
         }
     }
 
-    /// With the VMs web and db of two teams.
+    /// A state with the VMs web and db, which belong to different teams.
     fn state() -> State {
         let mut state = cluster();
         for (name, label) in [("web", "team=web"), ("db", "team=db")] {
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_for_everything_is_enough_from_its_rank_on() {
+    fn cluster_wide_role_must_have_at_least_the_required_rank() {
         let start = StartVmRequest {
             name: "web".into(),
             ..StartVmRequest::default()
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_for_some_vms_shows_no_others_and_nothing_of_the_cluster() {
+    fn scoped_role_sees_neither_other_vms_nor_the_cluster() {
         let roles = [role(Role::VmUser, "team=web"), role(Role::Viewer, "team=db")];
         let start = |name: &str| {
             let name = name.to_owned();
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn user_data_is_no_viewers() {
+    fn reading_user_data_requires_the_operator_role() {
         let request = GetVmRequest {
             name: "web".into(),
             with_user_data: true,
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_user_changes_the_cd_and_the_next_boot_but_no_lasting_boot_option() {
+    fn vm_user_changes_cd_and_next_boot_but_not_persistent_boot_options() {
         let update = |boot, boot_order: &[i32]| {
             let request = UpdateVmRequest {
                 vm: "web".into(),
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn only_controllers_log_somebody_in() {
+    fn only_controllers_may_call_log_in() {
         let everything = [role(Role::Admin, "")];
         let request = LogInRequest::default();
         assert_eq!(ask::<rpc::LogIn>(&everything, &request), Err(Code::Denied));
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_says_what_is_needed_and_what_is_there() {
+    fn denial_names_the_required_and_the_actual_role() {
         let request = ListHostsRequest::default();
         let caller = ada(&[role(Role::Operator, "team=web")]);
         let refused = check::<rpc::ListHosts>(&state(), IdentityKind::User, &caller, &request);

@@ -5,10 +5,10 @@
 //!   pause               1 s   2 s   4 s       … 5 min
 //! ```
 //!
-//! An attempt counts as failed until it has succeeded, so many at the same time do not get around the limit. Names without a
-//! user count, too: otherwise the limit would tell which users exist. The failures of strangers do not keep a user out who
-//! comes from an address from which it has logged in before. All of this is in the leader's memory, and the next leader
-//! begins anew.
+//! An attempt counts as failed until it succeeds, so concurrent attempts cannot bypass the limit. Unknown user names
+//! count too, or the limit would reveal which users exist. Failures from other addresses do not lock a user out at an
+//! address from which the user has logged in before. The counters are in the leader's memory and reset when the leader
+//! changes.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -22,14 +22,14 @@ use drover_state::limits::NAME_BYTES_MAX;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 
-/// Failures without a pause: people mistype.
+/// Number of failures allowed without a delay, to tolerate typos.
 const FREE_FAILURES: u32 = 5;
 /// The first pause; it doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
-/// After so long without a failure all of them are forgotten.
+/// The failure count resets after this time without a failure.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
-/// Names and addresses that are remembered; then the one with the oldest failure is forgotten.
+/// Maximum number of tracked names and addresses. The entry with the oldest failure is evicted first.
 const ENTRIES_MAX: usize = 10_000;
 
 /// Attempts to log in.
@@ -42,14 +42,14 @@ pub struct Attempts {
 #[derive(Debug, Default)]
 struct Memory {
     failures: HashMap<Source, Failures>,
-    /// When a user has last logged in from an address.
+    /// Time of the last login, by user and address.
     log_ins: HashMap<[Source; 2], Instant>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Source {
     User(String),
-    /// For IPv6 the whole network of a client.
+    /// The client's IP address; for IPv6, its network prefix.
     Address(IpAddr),
 }
 
@@ -58,12 +58,12 @@ struct Failures {
     count: u32,
     /// When the pause began: at the latest failure, or with an attempt that has not ended yet.
     last: Instant,
-    /// What `last` goes back to if that attempt succeeds.
+    /// Time of the last confirmed failure. `last` is reset to it if the pending attempt succeeds.
     last_failed: Instant,
 }
 
 impl Failures {
-    /// How long to wait before the next attempt. One that has just begun may still succeed, which ends its pause.
+    /// Time until the next attempt is allowed. Capped while an attempt is pending, because a success ends the pause.
     fn remaining(self, now: Instant) -> Duration {
         // `now` is before `last` if another attempt has taken the lock first.
         let elapsed = now.saturating_duration_since(self.last);
@@ -154,7 +154,7 @@ impl Attempts {
         Ok(())
     }
 
-    /// The attempt has succeeded. The address keeps its other failures: they may have been at other users' passwords.
+    /// Records a success. The address keeps its earlier failures, which may be guesses of other users' passwords.
     pub(crate) fn succeeded(&self, user: &str, from: IpAddr, now: Instant) {
         let sources = sources(user, from);
         let [name, address] = &sources;
@@ -188,7 +188,7 @@ mod tests {
         [192, 0, 2, last].into()
     }
 
-    /// Tries until it is refused; how often, and how long to wait then.
+    /// Makes attempts until one is rejected. Returns the number of allowed attempts and the error message.
     fn exhaust(attempts: &Attempts, user: &str, from: IpAddr, now: Instant) -> (u32, String) {
         for count in 0.. {
             if let Err(refused) = attempts.begin(user, from, now) {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn an_attempt_that_another_has_overtaken_is_not_paused() {
+    fn attempt_with_an_out_of_order_timestamp_is_not_delayed() {
         let (attempts, now) = (Attempts::default(), Instant::now());
         let later = now + Duration::from_micros(1);
         attempts.begin("ada", address(1), later).unwrap();
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_forgives_the_user_but_not_the_address() {
+    fn success_resets_the_failures_of_the_user_but_not_of_the_address() {
         let (attempts, now) = (Attempts::default(), Instant::now());
         for _ in 0..4 {
             attempts.begin("ada", address(1), now).unwrap();
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn successes_neither_renew_a_pause_nor_keep_failures_alive() {
+    fn success_extends_neither_the_pause_nor_the_failure_expiry() {
         let (attempts, begun) = (Attempts::default(), Instant::now());
         exhaust(&attempts, "ada", address(1), begun);
         attempts.failed("ada", address(1), begun);
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_do_not_keep_a_user_out_of_where_it_has_logged_in() {
+    fn failures_elsewhere_do_not_lock_a_user_out_at_a_known_address() {
         let (attempts, now) = (Attempts::default(), Instant::now());
         attempts.begin("ada", address(1), now).unwrap();
         attempts.succeeded("ada", address(1), now);

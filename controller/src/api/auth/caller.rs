@@ -1,4 +1,4 @@
-//! Identifies the caller of a request (docs/guides/security.md). What it may do is in [`super::access`].
+//! Identifies the caller of a request (docs/guides/security.md). Permissions are checked in [`super::access`].
 //!
 //! ```text
 //!   certificate ─────────────┐
@@ -6,9 +6,9 @@
 //!                                             └─ metadata ─ the leader, which checks token and roles again
 //! ```
 //!
-//! A controller that forwards a call names the original caller in the metadata `drover-caller`, and what else is known of it.
-//! Only controllers may do so, and the kind is checked here again, so that a bug in one controller does not affect the
-//! others.
+//! A controller that forwards a call puts the original caller in the metadata `drover-caller`, and the caller's details
+//! in further keys. Only controllers may do so. The identity kind is checked again here, so that a bug in one
+//! controller does not affect the others.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tonic::{Extensions, Request, Status};
 pub(crate) const CALLER_KEY: &str = "drover-caller";
 /// Metadata: the call was already forwarded and must not be forwarded again.
 pub(crate) const FORWARDED_KEY: &str = "drover-forwarded";
-/// Metadata: the id of the token that the caller has shown.
+/// Metadata: the id of the token that the caller presented.
 const TOKEN_KEY: &str = "drover-token";
 /// Metadata: the IP address that the caller's request came from.
 const FROM_KEY: &str = "drover-from";
@@ -35,7 +35,7 @@ const CERTIFICATE_KEY: &str = "drover-certificate-bin";
 /// Metadata: the revision that the object must still have.
 const IF_MATCH_KEY: &str = "drover-if-match";
 
-/// Bytes of the ID of an operation, which is written to the log.
+/// Maximum length of an operation ID, in bytes. The ID is written to the log.
 const OPERATION_BYTES_MAX: usize = 32;
 
 /// A gRPC service and its callers.
@@ -52,9 +52,9 @@ pub(crate) enum Service {
 pub(crate) struct Caller {
     /// The peer, the token's user, or the caller that a forwarding controller names.
     pub(crate) identity: Identity,
-    /// The id of the token that it has shown; `None`: a certificate.
+    /// ID of the caller's token; `None` if the caller used a certificate.
     pub(crate) token: Option<String>,
-    /// The certificate that it has shown; an older controller does not forward it.
+    /// The caller's certificate. Older controllers do not forward it.
     pub(crate) certificate: Option<Arc<CertificateInfo>>,
     /// The address that the request came from, if known.
     pub(crate) from: Option<IpAddr>,
@@ -69,7 +69,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// Somebody who has shown a certificate or a token, of whom nothing more is known.
+    /// Creates an authenticated caller that has only an identity.
     pub(crate) fn new(identity: Identity) -> Self {
         Self {
             identity,
@@ -83,7 +83,7 @@ impl Caller {
         }
     }
 
-    /// The caller of `request`, if its kind may use `service`.
+    /// Identifies the caller of `request`, and checks that its identity kind may use `service`.
     pub(crate) fn from_request<T>(
         request: &Request<T>,
         cluster: &str,
@@ -102,7 +102,7 @@ impl Caller {
         remote_addr: &dyn Fn() -> Option<SocketAddr>,
         service: Service,
     ) -> Result<Self, Status> {
-        // Only this process can add it: it has checked a token or the certificate.
+        // Only this process can add the extension, after it has verified a token or certificate.
         if let Some(known) = extensions.get::<Self>() {
             known.check_service(service)?;
             return Ok(known.clone().with_operation(metadata)?);
@@ -123,7 +123,7 @@ impl Caller {
         Ok(caller.with_operation(metadata)?)
     }
 
-    /// Takes the operation that a user's call names, unless the caller has one already.
+    /// Reads the operation ID from the metadata of a user's call, unless it is already set.
     fn with_operation(mut self, metadata: &MetadataMap) -> Result<Self, ApiError> {
         let named = metadata.get(OPERATION_KEY).filter(|value| !value.is_empty());
         if let Some(value) =
@@ -143,7 +143,7 @@ impl Caller {
     /// The metadata with which the call is forwarded.
     ///
     /// # Errors
-    /// A value cannot be metadata: leaving it out could change what the call does.
+    /// A value is not valid as metadata. Omitting it could change the effect of the call.
     pub(crate) fn metadata(&self) -> Result<MetadataMap, ApiError> {
         let mut metadata = MetadataMap::new();
         metadata.insert(FORWARDED_KEY, MetadataValue::from_static("1"));
@@ -251,7 +251,7 @@ fn named(peer: Caller, metadata: &MetadataMap) -> Result<Caller, ApiError> {
         from: from.map_err(|_| denied(format!("{FROM_KEY} must be an IP address")))?,
         issued_s: text(ISSUED_KEY)?.map(|issued_s| issued_s.parse().unwrap_or_default()),
         if_match: text(IF_MATCH_KEY)?.map(str::to_owned),
-        // Users name it themselves, so `from_request` reads it for every caller.
+        // Users send the operation ID themselves, so `from_request` reads it for every caller.
         operation: None,
         forwarded: true,
     })
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_kept_to_their_services() {
+    fn each_service_accepts_only_its_identity_kinds() {
         let ask = |kind, service| {
             let checked = caller(kind, "x").check_service(service);
             checked.map_err(|fault| fault.code)
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_controller_is_believed_when_it_names_a_caller() {
+    fn only_controllers_are_trusted_to_forward_a_caller() {
         let forwarded = Caller {
             token: Some("t1".into()),
             from: Some("192.0.2.7".parse().unwrap()),
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revision_that_cannot_be_forwarded_refuses_the_change() {
+    fn change_is_rejected_if_its_revision_cannot_be_forwarded() {
         let asked = Caller {
             if_match: Some("d\n1".into()),
             ..caller(IdentityKind::User, "ada")
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_speaks_for_itself_only() {
+    fn host_may_act_only_for_itself() {
         let host = caller(IdentityKind::Host, "host1");
         assert!(host.check_speaks_for("host1").is_ok());
         assert_eq!(host.check_speaks_for("host2").unwrap_err().code, Code::Denied);

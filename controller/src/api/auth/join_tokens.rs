@@ -1,4 +1,4 @@
-//! Tokens with which new machines join the cluster ([`JoinText`]), and the certificates that they get for one.
+//! Join tokens for new machines ([`JoinText`]), and the certificates that are issued in exchange.
 
 use drover_pki::{ClusterCa, IdentityKind, JoinText};
 use drover_proto::v1::command::Kind;
@@ -36,7 +36,7 @@ impl Shared {
             ApiError::new(Code::Denied, message)
         })?;
         let ca = believed(&authority, &self.credentials)?;
-        // Dates of certificates are compared with the removal of a host. At a lower level nothing corrects the time.
+        // Issue times are compared with host removal times, so use cluster time if the feature level corrects it.
         Ok(self
             .consensus
             .read(|state| match state.feature_level() >= CLUSTER_TIME {
@@ -45,9 +45,9 @@ impl Shared {
             }))
     }
 
-    /// The members, and those that were admitted; of two with one name the newer.
+    /// Addresses of the members and of the controllers admitted to join. For a duplicate name, the newer entry wins.
     fn controller_addresses(&self) -> Vec<ControllerAddress> {
-        // In this order, since an awaited controller becomes a member before it is forgotten.
+        // Read the awaited controllers first: a controller becomes a member before it leaves that list.
         let awaited: Vec<_> = self
             .consensus
             .read(|state| state.awaited_controllers().cloned().collect());
@@ -95,7 +95,7 @@ pub(crate) async fn create(
     })
 }
 
-/// Signs first and answers after the commit: a request that cannot be signed uses nothing up.
+/// Joins a machine. Certificates are signed before the commit, so a failed signing does not consume the token.
 pub(crate) async fn join(call: Call, request: JoinClusterRequest) -> Result<JoinClusterResponse, ApiError> {
     let token = call.api.consensus.read(|state| {
         let now_ms = call.api.consensus.now_ms(state);

@@ -1,4 +1,4 @@
-//! Logs a user in, with its password or by single sign-on: the answer is the token of a session.
+//! Login by password or single sign-on. The response contains a session token.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -18,7 +18,7 @@ use crate::api::Api;
 use crate::api::calls::on_leader::Call;
 use crate::api::cluster::authority::ADMIN;
 
-/// Begins an attempt. Who finds no place among those whose passwords are compared has made none.
+/// Begins a login attempt. A request that is rejected because the hashing queue is full does not count as one.
 fn begin<'a>(
     pending: &'a Semaphore,
     attempts: &Attempts,
@@ -42,7 +42,7 @@ pub(crate) async fn log_in(call: Call, request: LogInRequest) -> Result<CreatedT
             (request.name, hash)
         }
     };
-    // From here on the user acts, not the controller that asked for it.
+    // From here on the caller is the user, not the controller that sent the request.
     let user = Caller {
         from: Some(from),
         ..Caller::new(Identity {
@@ -74,8 +74,8 @@ impl Api {
     }
 }
 
-/// The name of a user whom an identity provider has confirmed. It keeps its first one, so that a disabled user does not
-/// return under another.
+/// Returns the name of a user whom the identity provider has authenticated. The name from the first login is kept, so
+/// that a disabled user cannot return under another name.
 async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<String, ApiError> {
     let consensus = &call.api.consensus;
     if !sso.roles.is_empty() {
@@ -86,7 +86,7 @@ async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<Stri
         });
     }
     let known = consensus.read(|state| state.user_of_sso_subject(&sso.subject).cloned());
-    // Its tokens and other sessions lose their rights too.
+    // Clear the user's roles, so that existing tokens and sessions lose their permissions too.
     if let Some(user) = known.filter(|user| !user.roles.is_empty()) {
         let change = ChangeUserRequest {
             name: user.name,
@@ -100,7 +100,7 @@ async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<Stri
     Err(ApiError::new(Code::Denied, message))
 }
 
-/// The hash that the password matches.
+/// Verifies the user's password and returns its stored hash.
 async fn check_password(call: &Call, name: &str, password: String, from: IpAddr) -> Result<String, ApiError> {
     let attempts = &call.api.memory.log_ins;
     let place = begin(&PENDING, attempts, name, from)?;
@@ -110,7 +110,7 @@ async fn check_password(call: &Call, name: &str, password: String, from: IpAddr)
     });
     if !is_hash_of(place, hash.clone(), password).await? {
         attempts.failed(name, from, Instant::now());
-        // Some type their password as the name: only names of users are logged.
+        // Log only known user names, because people sometimes type their password into the name field.
         let user = if hash.is_some() { name } else { "unknown" };
         tracing::warn!(user, %from, "a log-in failed");
         return Err(ApiError::new(
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_finds_no_place_has_not_failed() {
+    fn full_hashing_queue_does_not_count_as_a_failed_attempt() {
         let (attempts, from) = (Attempts::default(), IpAddr::from([192, 0, 2, 1]));
         let (full, free) = (Semaphore::new(0), Semaphore::new(1));
         for _ in 0..20 {

@@ -1,13 +1,13 @@
-//! Who calls, and what they may do.
+//! Authentication and authorization.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `caller` | identifies callers |
-//! | `access` | who may call what |
-//! | `visible` | what lists show |
-//! | `redact` | removes other teams from answers and refusals |
-//! | `render` | the same for typed messages |
-//! | `redact_text` | the same for messages that were stored without arguments |
+//! | `access` | access control for methods |
+//! | `visible` | filters lists by the caller's roles |
+//! | `redact` | removes other teams' data from responses and errors |
+//! | `render` | redacts typed messages |
+//! | `redact_text` | redacts messages that were stored without arguments |
 //! | `users` | users |
 //! | `tokens` | tokens |
 //! | `quotas` | quotas of teams |

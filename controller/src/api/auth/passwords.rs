@@ -1,6 +1,6 @@
 //! Hashes passwords, and compares them with their hashes: argon2id, off the async threads.
 //!
-//! This is slow on purpose, so only a few are hashed at the same time, and few may wait.
+//! Hashing is deliberately slow, so both its concurrency and its queue are limited.
 
 use std::time::Duration;
 
@@ -11,27 +11,27 @@ use drover_state::limits::PASSWORD_CHARS;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_blocking;
 
-/// OWASP's minimum for argon2id. More would cost guessers more, but a controller often shares a small machine with others.
+/// OWASP's minimum for argon2id. More would slow attackers down, but controllers often share a small machine.
 const MEMORY_KIB: u32 = 19 * 1024;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;
-/// A hash of the same cost, which no password has.
+/// Dummy hash that matches no password and costs as much to verify as a real hash.
 const NOBODYS_HASH: &str =
     "$argon2id$v=19$m=19456,t=2,p=1$AAAAAAAAAAAAAAAAAAAAAA$AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA";
-/// As RFC 9106 recommends.
+/// Salt length recommended by RFC 9106.
 const SALT_BYTES: usize = 16;
-/// Hashes at the same time: the log and the hosts' heartbeats need the CPUs, too.
+/// Maximum number of concurrent hashes. The log and the hosts' heartbeats need CPU time too.
 const AT_ONCE_MAX: usize = 2;
-/// Requests that wait or are served: a few seconds' work.
+/// Maximum number of queued and running hash requests: a few seconds of work.
 const PENDING_MAX: usize = 64;
-/// How much longer than others a call with a password may take.
+/// Extra time allowed for a call that hashes a password.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 
 static TURNS: Semaphore = Semaphore::const_new(AT_ONCE_MAX);
 pub(crate) static PENDING: Semaphore = Semaphore::const_new(PENDING_MAX);
 
-/// The salt of the password that a request gives a user: a repetition has the same one, so that another password in it is
-/// noticed by its hash.
+/// Derives a salt from the request ID and the user. A retry gets the same salt, so a different hash reveals that the
+/// retry has a different password.
 pub(crate) fn salt(request_id: &str, user: &str) -> [u8; SALT_BYTES] {
     let unique = blake3::hash(format!("{request_id}\0{user}").as_bytes());
     *unique
@@ -40,10 +40,10 @@ pub(crate) fn salt(request_id: &str, user: &str) -> [u8; SALT_BYTES] {
         .expect("a hash is longer than a salt")
 }
 
-/// The hash of a new password; empty for none.
+/// Hashes a new password. An empty password gives an empty string.
 ///
 /// # Errors
-/// `invalid_argument`: its length.
+/// `invalid_argument`: the password is too short or too long.
 pub(crate) async fn hash(password: String, salt: [u8; SALT_BYTES]) -> Result<String, ApiError> {
     if password.is_empty() {
         return Ok(password);
@@ -65,7 +65,7 @@ pub(crate) async fn hash(password: String, salt: [u8; SALT_BYTES]) -> Result<Str
     Ok(hashed.map_err(|error| broken(&error))?.to_string())
 }
 
-/// Whether the password has this hash. Without a hash this takes as long and is false.
+/// Whether the password matches `hash`. For `None`, returns false after the same amount of work.
 pub(crate) async fn is_hash_of(
     place: SemaphorePermit<'static>,
     hash: Option<String>,
@@ -91,10 +91,10 @@ fn broken(error: &HashError) -> ApiError {
     ApiError::new(Code::Internal, format!("hashing a password: {error}"))
 }
 
-/// A place among those who wait or are served.
+/// Acquires a slot in the hashing queue.
 ///
 /// # Errors
-/// `too_many_attempts`: there is none.
+/// `too_many_attempts`: the queue is full.
 pub(crate) fn take_place(pending: &Semaphore) -> Result<SemaphorePermit<'_>, ApiError> {
     pending.try_acquire().map_err(|_| {
         let message = "too many others are logging in; retry after 1 s";
@@ -108,7 +108,7 @@ async fn in_turn<T: Send + 'static>(
 ) -> Result<T, ApiError> {
     let turn = TURNS.acquire().await.expect("nobody closes it");
     let done = spawn_blocking(move || {
-        // The caller may leave before the work is done.
+        // The thread holds the permit, because the caller may be cancelled before the work is done.
         let _turn = turn;
         work()
     });
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_password_is_recognized_and_others_are_not() {
+    async fn only_the_correct_password_matches_its_hash() {
         let password = "correct horse battery".to_owned();
         let hashed = hash(password.clone(), salt("r1", "ada")).await.unwrap();
         let is_hash_of = async |hash: Option<&String>, password: &str| {
@@ -130,14 +130,14 @@ mod tests {
         };
         assert_eq!(is_hash_of(Some(&hashed), &password).await, Ok(true));
         assert_eq!(is_hash_of(Some(&hashed), "correct horse").await, Ok(false));
-        // Who has no password takes the same work.
+        // Verification costs the same for a user without a password.
         assert_eq!(is_hash_of(None, "").await, Ok(false));
         let cost = |hash: &str| hash.split('$').take(4).collect::<Vec<_>>().join("$");
         assert_eq!(cost(&hashed), cost(NOBODYS_HASH));
     }
 
     #[tokio::test]
-    async fn only_the_same_request_for_the_same_user_gives_a_password_the_same_hash() {
+    async fn password_hash_depends_on_request_id_and_user() {
         let hash = async |request_id: &str, user: &str| {
             let password = "correct horse battery".to_owned();
             hash(password, salt(request_id, user)).await.unwrap()

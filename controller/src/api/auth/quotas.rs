@@ -1,4 +1,4 @@
-//! Quotas for clients.
+//! Handler that lists quotas.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{ListQuotasRequest, ListQuotasResponse, Role};
@@ -17,7 +17,7 @@ pub(crate) fn list(
             .permissions
             .may(Role::Viewer, Some(std::slice::from_ref(label)))
     };
-    // On a copy, so that this blocks nobody.
+    // Compute on a copy, to avoid holding the state lock.
     let quotas = api.consensus.read(State::clone).quotas_with_usage(sees);
     Ok(ListQuotasResponse { quotas })
 }

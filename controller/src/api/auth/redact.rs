@@ -1,7 +1,7 @@
 //! Removes other teams' VMs, and the capacity of hosts, from the answers to callers whose roles are for some VMs only.
 //!
-//! Every answer and refusal of a handler passes through [`Shared::redact`] at the controller that gives it, for gRPC, REST
-//! and Redfish alike. Handlers of lists only choose the rows, by [`Visible`].
+//! Every response and error of a handler passes through [`Shared::redact`] on the responding controller, for gRPC, REST
+//! and Redfish alike. List handlers only select the rows, using [`Visible`].
 
 use std::any::Any;
 
@@ -18,7 +18,7 @@ use super::visible::Visible;
 use crate::api::Shared;
 
 impl Shared {
-    /// The answer as the reader may see it.
+    /// Removes data that `reader` may not see from a response or error.
     pub(crate) fn redact<T: Any>(
         &self,
         reader: &Reader,
@@ -43,8 +43,8 @@ fn redact_answer<T: Any>(answer: &mut Result<T, ApiError>, visible: &Visible<'_>
     }
 }
 
-/// Renders all messages of any response, and removes their details. The types below have more to remove. Other ones need a
-/// role for the whole cluster, or are only about the caller and its guests.
+/// Redacts all messages in a response and clears their details. The types listed below have further fields to redact.
+/// All other types need a cluster-wide role, or describe only the caller and its guests.
 fn redact_response(response: &mut dyn Any, visible: &Visible<'_>) {
     if let Some(messages) = messages_of(response) {
         messages.visit_messages(&mut |found| {
@@ -72,7 +72,7 @@ fn redact_response(response: &mut dyn Any, visible: &Visible<'_>) {
     );
 }
 
-/// Removes what is not in a message.
+/// Redacts fields other than message texts.
 trait Redact {
     fn redact(&mut self, visible: &Visible<'_>);
 }
@@ -93,7 +93,7 @@ impl<T: Redact> Redact for Vec<T> {
     }
 }
 
-/// Each row is a type, and its fields that have something to remove.
+/// Implements `Redact`. Each row lists a type and its fields to redact.
 macro_rules! redact_fields {
     ($($object:ty: $($field:ident),+;)*) => {
         $(impl Redact for $object {
@@ -131,7 +131,7 @@ impl Redact for PlacementExplanation {
     }
 }
 
-/// Responses have these as plain strings, so they are derived again.
+/// Recomputes and redacts the VM's broken placement rules, because responses hold them only as plain strings.
 fn broken_rules(vm: &Vm, visible: &Visible<'_>) -> Vec<String> {
     let texts = drover_state::broken_rule_texts(visible.state, vm);
     texts.iter().map(|text| rendered("", text, visible)).collect()

@@ -8,7 +8,7 @@ use drover_proto::Code;
 
 pub(super) const HIDDEN: &str = "(hidden)";
 
-/// The beginning of a failed placement, which other messages and events quote.
+/// Prefix of a placement error, which other messages and events quote.
 const NO_HOST: &str = "no suitable host for ";
 /// In a refusal with these words, the text up to the next colon names only the caller's VM and its target.
 const INTRODUCTIONS: [&str; 5] = [
@@ -19,7 +19,7 @@ const INTRODUCTIONS: [&str; 5] = [
     " runs on ",
 ];
 
-/// Words in the result of a placement, and the cause that they stand for.
+/// Phrases in a placement error, each with the cause that is shown instead.
 const CAUSES: [(&str, &str); 22] = [
     ("not enough memory", "not enough memory"),
     ("not enough vCPUs", "not enough vCPUs"),
@@ -64,7 +64,7 @@ const NAMES: [(&str, &str); 12] = [
     ("does not run ", ", affinity group "),
 ];
 
-/// The words before and after a figure about the cluster.
+/// The words before and after a capacity figure in a message.
 const FIGURES: [(&str, &str); 2] = [(" has ", " MiB free"), ("VMs and snapshots use ", " of ")];
 
 /// The message for a caller who sees only some VMs. `code` is empty if the message has none.
@@ -72,7 +72,7 @@ pub(super) fn redacted(code: &str, message: &str, sees_vm: impl Fn(&str) -> bool
     let mut text = message.to_owned();
     if code == Code::NoHostFits.as_str() || message.contains(NO_HOST) {
         let found = INTRODUCTIONS.iter().filter_map(|words| message.find(words)).min();
-        // Later on, such words can be part of the reason for a cordon.
+        // Ignore a match after "cordoned (", where it may be part of the cordon reason.
         let found = found.filter(|at| !message[..*at].contains("cordoned ("));
         let end = found.and_then(|at| Some(at + message[at..].find(": ")? + 2));
         let (introduction, result) = message.split_at(end.unwrap_or(0));
@@ -87,9 +87,9 @@ pub(super) fn redacted(code: &str, message: &str, sees_vm: impl Fn(&str) -> bool
     text
 }
 
-/// Why hosts do not fit a VM, without any part of `result`.
+/// Lists why no host fits a VM, without quoting any text of `result`.
 fn placement_causes(result: &str) -> String {
-    // The reason for a cordon can contain any of the words.
+    // Remove the cordon reason, which is free text and could match any phrase in `CAUSES`.
     let (start, end) = (result.find("cordoned ("), result.find("); uncordon it"));
     if let Some((start, end)) = start.zip(end).filter(|(start, end)| start < end) {
         return placement_causes(&format!("{}{}", &result[..start], &result[end + 1..]));
@@ -102,7 +102,7 @@ fn placement_causes(result: &str) -> String {
     }
 }
 
-/// Replaces each name or number between `before` and `after`, unless it `stays`.
+/// Hides each name or number between `before` and `after`, unless `stays` returns true for it.
 fn hide(text: &mut String, (before, after): (&str, &str), stays: impl Fn(&str) -> bool) {
     let mut start = 0;
     while let Some(at) = text[start..].find(before) {
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_hidden_only_where_it_stands_for_a_vm() {
+    fn name_is_hidden_only_where_it_refers_to_a_vm() {
         let message = "volume db is used by VM db; only read-only disks can share a volume";
         assert_eq!(redacted("", message, |_| true), message);
         assert_eq!(
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_truncated_placement_keeps_only_its_causes() {
+    fn truncated_placement_error_keeps_only_its_causes() {
         let message = "no suitable host for web (1 vCPUs, 64 MiB): h1: not enough memory: 7 of 99 MiB free; h2: runs secr";
         assert_eq!(
             redacted("", message, |_| true),

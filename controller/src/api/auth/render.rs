@@ -1,4 +1,4 @@
-//! Renders a typed message for a caller who sees only some VMs. It decides by the arguments alone, never by the words.
+//! Renders a typed message for a caller who sees only some VMs. Redaction uses the arguments, never the wording.
 
 use std::collections::BTreeSet;
 
@@ -8,13 +8,13 @@ use drover_proto::v1::{ArgumentKind, MessageArgument, Obstacle};
 use super::redact_text::{HIDDEN, redacted};
 use super::visible::Visible;
 
-/// The message without what the caller may not see. `code` is empty if the message has none.
+/// Returns the message, redacted for the caller. `code` is empty if the message has no error code.
 pub(super) fn rendered(code: &str, text: &Text, visible: &Visible<'_>) -> String {
     let (full, arguments) = (text.full(), text.arguments());
     let (mut shown, mut done) = (String::new(), 0);
     for (at, argument) in arguments.iter().enumerate() {
         let bytes = argument.bytes();
-        // Otherwise it is part of an earlier argument.
+        // Skip an argument that is nested in an earlier argument.
         if bytes.start >= done {
             shown.push_str(&full[done..bytes.start]);
             let words = &full[bytes.clone()];
@@ -38,7 +38,7 @@ pub(super) fn rendered(code: &str, text: &Text, visible: &Visible<'_>) -> String
     shown + &full[done..]
 }
 
-/// Each cause of the placement's obstacles once.
+/// Lists the distinct causes of a failed placement.
 fn causes(placement: &MessageArgument, later: &[MessageArgument]) -> String {
     let inside = later.iter().take_while(|argument| argument.start < placement.end);
     let mut found: BTreeSet<Obstacle> = inside.map(MessageArgument::obstacle).collect();

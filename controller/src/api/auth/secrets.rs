@@ -1,4 +1,4 @@
-//! Secrets of new tokens. The controller that gets the request makes them, so that a retry at the leader has the same one.
+//! Secrets of new tokens. The receiving controller generates them, so that a retry at the leader has the same secret.
 
 use drover_state::access::new_secret;
 

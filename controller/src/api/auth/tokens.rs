@@ -1,4 +1,4 @@
-//! Tokens, with which programs and browsers show whose they are. Users have their own; administrators manage all.
+//! Tokens that authenticate programs and browsers. Users manage their own tokens; administrators manage all.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -22,13 +22,13 @@ use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::not_found;
 use crate::api::{Api, Shared};
 
-/// How long a refusal waits for the leader's next message, and how often it checks.
+/// Timeout and poll interval of the wait for the leader's next message before a token is rejected.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1);
 const SYNC_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Api {
-    /// The caller that shows this token, `drover_ID_SECRET`, as far as this controller knows. If it forwards the call, the
-    /// leader checks the token again.
+    /// Authenticates a token, `drover_ID_SECRET`, against this controller's state. If the call is forwarded, the leader
+    /// checks the token again.
     ///
     /// # Errors
     /// `unauthenticated`: the token is unknown, revoked or expired, or its user is disabled. `no_leader`: this controller's
@@ -74,7 +74,7 @@ impl Api {
         self.shared.consensus.check_fresh()
     }
 
-    /// This controller itself, which logs in who has shown a password.
+    /// This controller as a caller, for example to log in a user who presented a password.
     pub(crate) fn own_caller(&self) -> Caller {
         Caller::new(self.shared.credentials.identity().clone())
     }
@@ -84,7 +84,7 @@ fn is_administrator(reader: &Reader) -> bool {
     reader.permissions.may(Role::Admin, None)
 }
 
-/// Whether the caller is an administrator. `apply` then requires that for the call's command too.
+/// Whether the caller is an administrator. Also makes `apply` require that role for the call's command.
 fn as_administrator(call: &mut Call, reader: &Reader) -> bool {
     call.needs = call.needs.map(|(method, _)| (method, Role::Admin));
     is_administrator(reader)
@@ -145,25 +145,25 @@ pub(crate) async fn create(mut call: Call, request: CreateTokenRequest) -> Resul
     })
 }
 
-/// The token that the caller has shown; one without limits for a certificate.
+/// Returns the caller's token, or an unrestricted token if the caller used a certificate.
 fn shown(call: &Call) -> Result<Token, ApiError> {
     let Some(id) = &call.caller.token else {
         return Ok(Token::default());
     };
-    // It may have been revoked since the call began.
+    // The token may have been revoked since the call began.
     call.api.consensus.read(|state| {
         let owner = recheck_token(state, id, call.api.consensus.now_ms(state))?;
         Ok(owner.token.clone())
     })
 }
 
-/// When a token that is created with this one expires at the latest; 0: there is no such limit. Who has logged in has shown
-/// a password.
+/// Latest expiry of a token created with the token `shown`; 0 means no limit. A session sets no limit, because its user
+/// has presented a password.
 fn latest_end(shown: &Token) -> u64 {
     if shown.session { 0 } else { shown.expires_ms }
 }
 
-/// Whether a token with `roles` may do no more than the shown one. Without roles it may do all that its user may.
+/// Whether `roles` grant no more than `shown`. An empty list means all permissions of the user.
 fn is_within(roles: &[RoleBinding], shown: &[RoleBinding]) -> bool {
     if shown.is_empty() {
         return true;
@@ -176,7 +176,7 @@ fn is_within(roles: &[RoleBinding], shown: &[RoleBinding]) -> bool {
     !roles.is_empty() && roles.iter().all(is_within)
 }
 
-/// Creates the token of `create` with this secret.
+/// Proposes `create` with the hash of `secret`, and returns the new token.
 pub(crate) async fn propose(
     call: &Call,
     request_id: &str,
@@ -214,7 +214,7 @@ pub(crate) async fn revoke(mut call: Call, request: RevokeTokenRequest) -> Resul
         own_name(&reader.caller) == Some(token.user.as_str()) || as_administrator(&mut call, &reader)
     };
     let Some(token) = known.filter(is_visible) else {
-        // Not proposed: anybody could fill the audit log with such ids.
+        // Reject without a proposal, or any user could fill the audit log with unknown IDs.
         let what = "you have no token with this id; `ctl token list` shows yours";
         return call
             .first_answer(&request_id, revoke(&id))

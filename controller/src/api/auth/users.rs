@@ -1,4 +1,4 @@
-//! Users for clients. Their passwords are hashed here, before anything is written to the log.
+//! Handlers for users. Passwords are hashed here, before anything is written to the log.
 
 use std::mem::take;
 
@@ -40,7 +40,7 @@ pub(crate) async fn create(call: Call, mut request: CreateUserRequest) -> Result
 }
 
 pub(crate) async fn change(call: Call, mut request: ChangeUserRequest) -> Result<User, ApiError> {
-    // It stays as an empty one, which says that the hash is new.
+    // The password field stays set but empty, which signals that the hash has changed.
     let password = request.password.as_mut().map(take);
     let salt = salt(&request.request_id, &request.name);
     request.password_hash = hash(password.unwrap_or_default(), salt).await?;

@@ -1,4 +1,4 @@
-//! What lists show to callers whose roles are for some VMs only: these VMs, and what belongs to them.
+//! Filters lists for callers whose roles cover only some VMs. They see those VMs and the related objects.
 //!
 //! Records stay when their VM is deleted. A later VM of the same name gives no access to them.
 
@@ -34,12 +34,12 @@ impl<'a> Visible<'a> {
         self.everything || self.has_owner(self.state.vm(name))
     }
 
-    /// Not a later VM of the same name.
+    /// Whether the VM with this name and UUID is visible. A later VM of the same name does not match.
     pub(super) fn has_vm_with(&self, name: &str, uuid: &str) -> bool {
         self.everything || self.has_owner(self.state.vm(name).filter(|vm| uuid_of(vm) == uuid))
     }
 
-    /// A volume that one of its VMs has, or that no VM has and is kept for it.
+    /// Whether the volume is attached to a visible VM, or is unattached and kept for the caller's team.
     pub(crate) fn has_volume(&self, volume: &Volume) -> bool {
         if self.everything {
             return true;
@@ -59,7 +59,7 @@ impl<'a> Visible<'a> {
         self.everything || self.has_owner(self.state.vm_of_migration(migration))
     }
 
-    /// An operation whose VMs it all sees. One without VMs needs a role for the whole cluster.
+    /// Whether all VMs of the operation are visible. An operation without VMs needs a cluster-wide role.
     pub(crate) fn has_operation(&self, operation: Operation<'a>) -> bool {
         if self.everything {
             return true;
@@ -68,7 +68,7 @@ impl<'a> Visible<'a> {
         !vms.is_empty() && vms.iter().all(|labels| self.has(labels))
     }
 
-    /// An event of a VM or of what belongs to it. Those of users are for administrators, as the users are.
+    /// Whether the event's subject is visible. Events about users are visible only to administrators.
     pub(crate) fn has_event(&self, event: &Event) -> bool {
         match event.subject.split_once('/') {
             Some(("user", _)) => self.permissions.may(Role::Admin, None),
@@ -86,7 +86,7 @@ impl<'a> Visible<'a> {
                 .state
                 .snapshot(id)
                 .is_some_and(|snapshot| self.has_snapshot(snapshot)),
-            // It may have been created for another team's VM, which that event names.
+            // Hide `volume.created`, which may name another team's VM.
             Some(("volume", name)) if event.kind != "volume.created" => {
                 let volume = self.state.volume(name);
                 volume.is_some_and(|volume| volume.created_ms <= event.time_ms && self.has_volume(volume))
@@ -109,7 +109,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster, vm_spec};
 
     #[test]
-    fn records_of_a_deleted_vm_do_not_show_with_another_one_of_its_name() {
+    fn new_vm_does_not_expose_records_of_a_deleted_vm_of_the_same_name() {
         let mut state = cluster();
         let spec = VmSpec {
             labels: vec!["team=web".into()],
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_takes_a_name_in_the_same_millisecond_shows_only_its_own_events() {
+    fn vm_recreated_in_the_same_millisecond_shows_only_its_own_events() {
         let mut state = cluster();
         let level = drover_state::levels::IDENTITIES;
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn events_of_users_are_for_administrators() {
+    fn only_administrators_see_user_events() {
         let state = State::default();
         let event = Event {
             subject: "user/ada".into(),

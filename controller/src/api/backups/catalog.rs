@@ -20,11 +20,11 @@ use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::calls::on_leader::Call;
 
-/// Repositories that one worker lists, so that a listing that runs out of time still has a part.
+/// Number of repositories per worker call, so that a listing that times out still has partial results.
 const REPOSITORIES_AT_ONCE: usize = 256;
-/// Problems in one response.
+/// Maximum number of problems in one response.
 const PROBLEMS_MAX: usize = 100;
-/// What a request says instead of the ID of the newest backup.
+/// Alias for the ID of the newest backup.
 const LATEST: &str = "latest";
 
 fn sees(state: &State, permissions: &Permissions, uuid: &str) -> bool {
@@ -54,12 +54,12 @@ pub(crate) fn list_status(
     Ok(ListBackupStatusResponse { statuses })
 }
 
-/// Backups, and what could not be read.
+/// Listed backups, and the errors that occurred while listing them.
 #[derive(Default)]
 pub(super) struct Listing {
     pub(super) backups: Vec<VmBackup>,
     pub(super) problems: Vec<ApiError>,
-    /// Whether a store has failed, so that any of its VMs may be missing.
+    /// Whether a whole store failed, so that the listing may be incomplete.
     is_cut_short: bool,
 }
 
@@ -72,7 +72,7 @@ impl Listing {
             all.problems.extend(listing.problems);
             all.is_cut_short |= listing.is_cut_short;
         }
-        // One repository knows the order of its backups better than their times do.
+        // Sort only when merging stores: a repository's own order is more reliable than timestamps.
         if has_several {
             all.backups.sort_by_key(|backup| Reverse(backup.time_ms));
         }
@@ -86,7 +86,7 @@ impl Listing {
     }
 }
 
-/// One call's view of the stores that it names.
+/// The backups in the requested stores, as visible to one caller.
 pub(super) struct Catalog<'a> {
     api: &'a Shared,
     permissions: Permissions,
@@ -189,7 +189,7 @@ impl<'a> Catalog<'a> {
         Listing::of_stores(join_all(listings).await)
     }
 
-    /// The UUID that a name or a UUID means. Only a role for the whole cluster finds a VM by what the stores say.
+    /// Resolves a VM name or UUID to a UUID. The stores are searched only for callers with a cluster-wide role.
     pub(super) async fn uuid_of(&self, vm: &str) -> Result<String, ApiError> {
         let known = self.api.consensus.read(|state| state.backed_up_uuids(vm));
         let mut uuids: BTreeSet<String> = self.visible(known).into_iter().collect();
@@ -259,7 +259,7 @@ impl<'a> Catalog<'a> {
         }
         let time_ms = |source: &BackupSource| source.backup.as_ref().map(|backup| backup.time_ms);
         match (found.into_iter().max_by_key(time_ms), failure) {
-            // The store that has failed may have a later one.
+            // The store that failed may have a newer backup.
             (Some(_), Some(fault)) if id == LATEST => {
                 let message = text![
                     &fault,
@@ -297,7 +297,7 @@ pub(crate) async fn list(
         let uuid = catalog.uuid_of(&request.vm).await?;
         catalog.backups_of(uuid).await
     };
-    // The failure of a whole store comes last, and matters most.
+    // Reverse the order: the failure of a whole store is listed last but is the most important.
     let problems = listing.problems.iter().rev().take(PROBLEMS_MAX);
     Ok(ListVmBackupsResponse {
         problems: problems.map(ApiError::to_reason).collect(),

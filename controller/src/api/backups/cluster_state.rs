@@ -1,4 +1,4 @@
-//! The leader saves the cluster's state in the stores. It contains the CA's key, so no host gets this password.
+//! The leader's backups of the cluster state. The state contains the CA's key, so no host gets their password.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::api::cluster::backup::backup;
 use crate::api::{Api, Shared};
 use crate::threads::compute;
 
-/// The file in each backup. It has the format of `ctl cluster backup`.
+/// Name of the file in each backup. It has the format of `ctl cluster backup`.
 const FILE: &str = "cluster.backup";
 /// The policy that the worker gives to these backups.
 const POLICY: &str = "cluster";
@@ -32,7 +32,7 @@ const KEEP: BackupRetention = BackupRetention {
     monthly: 12,
     yearly: 0,
 };
-/// The time between two looks at the clock.
+/// Interval between checks for due backups.
 const PERIOD: Duration = Duration::from_secs(5);
 /// The shortest time between two attempts for one store.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 const TIME_MAX: Duration = Duration::from_secs(15 * 60);
 
 impl Api {
-    /// Returns only when the consensus has stopped.
+    /// Backs up the cluster state periodically while leading. Returns only when consensus has stopped.
     pub(crate) async fn back_up_cluster(self) {
         let mut leadership = self.shared.consensus.leadership();
         while leadership.wait_for(Option::is_some).await.is_ok() {
@@ -52,7 +52,7 @@ impl Api {
     }
 }
 
-/// The stores whose last backup is too old. After the clock was set back, it can also be too far in the future.
+/// The stores whose last backup is too old, or too far in the future because the clock was set back.
 fn due_stores(state: &State, now_ms: u64) -> Vec<StoredBackupStore> {
     let is_due = |store: &&BackupStore| {
         let interval_ms = u64::from(store.cluster_backup_minutes) * 60_000;

@@ -1,6 +1,6 @@
 //! Handlers that find a backup in the stores, and begin an operation with it.
 //!
-//! A repeated request gets its first answer without a look at the stores, in which "latest" may mean another backup by now.
+//! A retry gets the original response without a store query, because "latest" may mean another backup by then.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

@@ -36,7 +36,7 @@ pub(crate) fn list_stores(
     Ok(ListBackupStoresResponse { stores })
 }
 
-/// Opens the store first, so that the state never has a key that is not the store's.
+/// Adds a backup store. Opens it first, so that a wrong key is never saved in the state.
 pub(crate) async fn add_store(
     call: Call,
     mut request: AddBackupStoreRequest,

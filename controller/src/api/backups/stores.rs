@@ -1,4 +1,4 @@
-//! The leader's requests to backup stores, with bounds on their number and their time.
+//! The leader's requests to backup stores, with concurrency limits and timeouts.
 
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -16,18 +16,18 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::backup_workers::{BackupWorkers, Installed};
 
-/// How long a call may wait for stores altogether: less than a REST request may take.
+/// Total time that a call may wait for stores. Shorter than the REST request timeout.
 pub(crate) const STORE_TIME: Duration = Duration::from_secs(50);
-/// Workers that serve users' calls at a time. Each is a process.
+/// Maximum number of concurrent worker processes for users' calls.
 const WORKERS_MAX: usize = 8;
-/// How long one call recovers files, in milliseconds. The rest of its time is for the requests under way.
+/// Time that one call spends recovering files, in ms. The rest of its timeout lets in-flight requests finish.
 const UNDELETE_MS: u32 = 35_000;
-/// After a longer pause a recovery begins again, because the files that it has passed may have been hidden since.
+/// After a longer pause a recovery restarts, because files that it already scanned may have been deleted since.
 const UNDELETE_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// The folder of the repository that shows whether a key is the store's.
+/// Folder of the repository that is used to verify a store's key.
 pub(super) const KEY_CHECK: &str = "key-check";
 
-/// The end of the time for a call that begins now.
+/// The deadline for a call that begins now.
 pub(super) fn deadline() -> Instant {
     Instant::now() + STORE_TIME
 }
@@ -36,7 +36,7 @@ pub(super) fn name_of(stored: &StoredBackupStore) -> &str {
     stored.store.as_ref().map_or("", |store| store.name.as_str())
 }
 
-/// A worker's words, which may quote a server or a repository, as users may read them.
+/// Builds a user-facing error from a worker's message, which is sanitized because it may quote a server or repository.
 pub(super) fn shown(stored: &StoredBackupStore, code: Code, message: &str) -> ApiError {
     let printable = message.chars().filter(|character| !character.is_control());
     let message: String = printable.take(REASON_BYTES_MAX).collect();
@@ -67,12 +67,12 @@ impl Default for Stores {
 }
 
 impl Stores {
-    /// Replaces the installed program. Only the first call has an effect.
+    /// Uses `workers` instead of the installed backup program. Only the first call has an effect.
     pub(crate) fn set_workers(&self, workers: Arc<dyn BackupWorkers>) {
         self.workers.get_or_init(|| workers);
     }
 
-    /// Does the work of a user's call.
+    /// Runs a worker for a user's call, within the concurrency limit.
     pub(super) async fn ask(
         &self,
         stored: &StoredBackupStore,
@@ -86,7 +86,7 @@ impl Stores {
         self.run(stored, work, Vec::new(), until).await
     }
 
-    /// Recovers deleted files for the time of one call, from where the last call has stopped.
+    /// Recovers deleted files until the call's time limit, resuming where the previous call stopped.
     pub(super) async fn undelete(
         &self,
         stored: &StoredBackupStore,
@@ -124,7 +124,7 @@ impl Stores {
         Ok(response)
     }
 
-    /// Does work that users' calls must not delay.
+    /// Runs a worker outside the concurrency limit, so that users' calls cannot delay it.
     pub(super) async fn run(
         &self,
         stored: &StoredBackupStore,

@@ -1,7 +1,7 @@
 //! Changes that are made outside the replicated state: images, addresses of controllers, the leadership.
 //!
-//! A command `NoteAction` puts their result into the audit log, and keeps it for a repeated request. While a controller is
-//! too old for that command, they are made without it.
+//! A command `NoteAction` puts their result into the audit log, and keeps it for a repeated request. While a controller
+//! is too old for that command, the changes are not recorded.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
@@ -13,7 +13,7 @@ use drover_state::{State, into_result, known_answer};
 use super::on_leader::Call;
 use crate::request_id;
 
-/// The result of an action; only those on images name hosts.
+/// The result of an action. Only image actions return per-host results.
 pub(crate) type Outcome = Result<Vec<ImageOnHost>, ApiError>;
 
 /// Runs `work` to its end even if the caller disconnects, which would otherwise keep a change out of the audit log.
@@ -34,7 +34,7 @@ pub(crate) struct Asked {
 impl Asked {
     pub(crate) fn new(call: &Call, request_id: String, action: Action) -> Self {
         let mut call = call.clone();
-        // These objects have no revision.
+        // The objects that actions change have no revision to compare.
         call.caller.if_match = None;
         Self {
             call,
@@ -51,7 +51,7 @@ impl Asked {
         }
         to_the_end(async move {
             let outcome = work.await;
-            // The request is repeated at the next leader.
+            // Do not record this error: the request is retried at the next leader.
             if outcome.as_ref().is_err_and(|error| error.code == Code::NoLeader) {
                 return outcome;
             }
@@ -61,7 +61,7 @@ impl Asked {
         .await
     }
 
-    /// The outcome of the same request before.
+    /// The recorded outcome, if this request is a retry.
     ///
     /// # Errors
     /// The request id is too long, or was used for another request.

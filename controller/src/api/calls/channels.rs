@@ -17,14 +17,14 @@ use tonic::{Request, Status};
 
 use crate::request_id;
 
-/// How long a peer's machine may be silent on a shared connection. A new one uses a repaired network at once, whereas TCP
-/// retransmits less and less often.
+/// Timeout for an unresponsive peer on a shared connection. Reconnecting uses a repaired network at once, whereas TCP
+/// retransmissions back off.
 const SHARED_SILENCE_MAX: Duration = Duration::from_secs(6);
-/// The same for a stream, which cannot continue on a new connection.
+/// Timeout for an unresponsive peer on a stream, which cannot resume on a new connection.
 const STREAM_SILENCE_MAX: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings, so that a broken connection is found within seconds.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// How the names of methods begin that have one request and change nothing.
+/// Name prefixes of read-only methods with a single request message.
 const READING_METHODS: [&str; 8] = [
     "Get", "List", "Read", "Watch", "Check", "Inspect", "Probe", "LookAt",
 ];
@@ -37,7 +37,7 @@ pub(crate) fn agent_at(channel: Link) -> Agent {
     AgentClient::with_interceptor(channel, WithRequestId)
 }
 
-/// Names the current request in each call.
+/// Adds the current request ID to each call.
 #[derive(Clone, Copy)]
 pub(crate) struct WithRequestId;
 
@@ -86,7 +86,7 @@ impl Channels {
         Ok((agent_at(link), connection))
     }
 
-    /// Opens separate connections, which run as `tasks` if those are given.
+    /// Opens unshared connections. Their background tasks run on `tasks`, if given.
     fn connect(
         &self,
         dns_name: &str,
@@ -108,7 +108,7 @@ impl Channels {
     }
 }
 
-/// Whether a call may arrive twice: any call of an agent, which repeats them itself, and the calls that only read.
+/// Whether a call is safe to send twice. True for agents' calls, which agents retry anyway, and for reads.
 fn may_repeat(path: &str) -> bool {
     let method = path.rsplit('/').next().unwrap_or_default();
     path.starts_with("/drover.v1.Fleet/") || READING_METHODS.iter().any(|verb| method.starts_with(verb))

@@ -32,7 +32,7 @@ use crate::api::guests::{connect, console, forecast, guest_agent, migrations, sc
 use crate::api::operations;
 use crate::api::storage::{exports, images, pool_scan, volume_export, volumes};
 
-/// A method without a stream, and its handler.
+/// A unary method and its handler.
 trait Handled: Rpc {
     fn handle(
         api: &Api,
@@ -40,7 +40,7 @@ trait Handled: Rpc {
     ) -> impl Future<Output = Answer<Self::Response>> + Send;
 }
 
-/// Each row is a method and the calls on its [`Incoming`] request.
+/// Implements `Handled`. Each row has a method and the call chain that handles its [`Incoming`] request.
 macro_rules! handlers {
     ($($method:ident => $($step:ident($($argument:expr),* $(,)?)).+;)*) => {
         $(impl Handled for rpc::$method {
@@ -164,7 +164,7 @@ handlers! {
     CreateJoinToken => prepare(join_tokens::prepare).call(join_tokens::create);
     JoinCluster => call(join_tokens::join);
 
-    // The log of released versions has messages of its own for these requests.
+    // These requests are converted to the separate command messages that released versions have in their logs.
     StartVm => change_if(Some(admission::start), |asked| Kind::StartVm(StartVm { name: asked.name }));
     StopVm => change(|asked| Kind::StopVm(StopVm { name: asked.name }));
     ShutdownVm => change(|v1::ShutdownVmRequest { request_id: _, name, force_after_ms }| {

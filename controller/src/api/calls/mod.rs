@@ -3,7 +3,7 @@
 //! | file | what |
 //! | --- | --- |
 //! | `clients` | the service `Controller`: the handler of each method |
-//! | `requests` | its reads, changes and other calls |
+//! | `requests` | users' reads, changes and other calls |
 //! | `on_leader` | answers a request, or forwards it to the leader |
 //! | `channels` | connections to controllers and agents |
 //! | `actions` | audits changes that are made outside the replicated state |

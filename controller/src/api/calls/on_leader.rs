@@ -43,16 +43,16 @@ use crate::request_id;
 
 /// How long a request waits for a leader: several elections.
 const ELECTION_WAIT: Duration = Duration::from_secs(5);
-/// Shortest interval between two attempts with the same leader. It is a millisecond for each host in a larger cluster, whose
-/// agents' retries would otherwise slow the election down.
+/// Minimum interval between attempts with the same leader. A large cluster uses one millisecond per host, because its
+/// agents' retries would otherwise slow down the election.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the leader may take to begin its response, in addition to the requested wait. A large response may then take any
 /// time to arrive: the connection fails if the leader dies or hangs.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(8);
-/// Bytes of a forwarded response; the largest is a backup.
+/// Maximum size of a forwarded response, in bytes. The largest response is a backup.
 const ANSWER_BYTES_MAX: usize = BACKUP_MESSAGE_BYTES_MAX;
 
-/// A call that the leader answers here.
+/// A call that this controller handles as the leader.
 #[derive(Clone)]
 pub(crate) struct Call {
     pub(crate) api: Arc<Shared>,
@@ -70,19 +70,19 @@ impl Call {
         request_id: &'a str,
         kind: Kind,
     ) -> BoxFuture<'a, Result<CommandResponse, ApiError>> {
-        // Its future holds several commands. Boxed, it does not enlarge that of every heartbeat.
+        // This future holds several commands. Boxing it keeps the future of every heartbeat small.
         Box::pin(self.propose_and_log(request_id, kind))
     }
 
     async fn propose_and_log(&self, request_id: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
-        // Only users' calls have an id in the log.
+        // Only users' calls have a request ID for logging.
         let about = request_id::current().map(|_| drover_state::action_and_subject(&kind));
         let command = Command {
             authorization: self.authorization(&kind),
             ..self.command(request_id, Some(kind))?
         };
         let response = drover_state::into_result(self.api.consensus.propose(command).await?)?;
-        // Leads from the request to the names under which agents and VMMs log what follows from it.
+        // This log line links the request ID to the identifiers that agents and VMMs use in their logs.
         if let Some((action, subject)) = about {
             tracing::info!(
                 subject,
@@ -95,7 +95,7 @@ impl Call {
         Ok(response)
     }
 
-    /// A command in the caller's name.
+    /// Builds a command on behalf of the caller.
     pub(crate) fn command(&self, request_id: &str, kind: Option<Kind>) -> Result<Command, ApiError> {
         let caller = &self.caller;
         let mut command = Command {
@@ -173,7 +173,7 @@ struct Attempts<'a> {
     path: &'static str,
     wait: Duration,
     caller: Caller,
-    /// The lineage that an agent has named.
+    /// The lineage sent by the calling agent.
     lineage: Option<AsciiMetadataValue>,
     give_up: Instant,
     pause_max: Duration,
@@ -246,7 +246,7 @@ impl<'a> Attempts<'a> {
         })
     }
 
-    /// Waits until another attempt is due. Returns `fault` if none is.
+    /// Waits before the next attempt. Returns `fault` if the request must not be retried.
     fn pause_after(&mut self, fault: ApiError) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async move {
             if fault.code != Code::NoLeader || self.caller.forwarded || Instant::now() >= self.give_up {
@@ -258,7 +258,7 @@ impl<'a> Attempts<'a> {
                     self.pause_max = ELECTION_WAIT.min(self.pause_max * 2);
                 }
                 Ok(()) = self.leadership.changed() => {}
-                // The new leader first commits an entry.
+                // Give the new leader time to commit its first entry.
                 Ok(()) = self.leader_id.changed() => {
                     self.pause_max = RETRY_INTERVAL * 2;
                     sleep(RETRY_INTERVAL).await;
@@ -271,7 +271,7 @@ impl<'a> Attempts<'a> {
 
 impl Shared {
     /// Answers `request` with `local` if this controller leads, otherwise forwards it to `path` on the leader. `wait`
-    /// is the wait that the request asks for.
+    /// is the extra time that the request may take.
     pub(crate) async fn on_leader<Req, Resp, Local, Answer>(
         self: &Arc<Self>,
         service: Service,
@@ -307,7 +307,7 @@ impl Shared {
         }
     }
 
-    /// The metadata of a forwarded call. `lineage`: the one that an agent has named.
+    /// Builds the metadata of a forwarded call. `lineage` is the value sent by the calling agent.
     fn metadata(
         &self,
         caller: &Caller,
@@ -376,10 +376,10 @@ impl Shared {
             answer.ok_or_else(|| lost("its response is empty"))
         };
         match service {
-            // A response that has begun is valid whoever leads by its end. A large one can fill a slow link and so cause
-            // an election, and would do that again at each attempt.
+            // A started response stays valid if the leader changes. A large response can saturate a slow link and cause
+            // an election, which would happen again on every retry.
             Service::Controller => rest.await,
-            // A lease cannot wait until the connection to a dead leader fails.
+            // A lease renewal cannot wait for the connection to a dead leader to time out.
             Service::Fleet => self.while_it_leads(leader, rest).await.ok_or_else(replaced)?,
         }
     }
@@ -387,7 +387,7 @@ impl Shared {
     /// The result of `work`; `None` if another controller takes over from `leader` first.
     async fn while_it_leads<T>(&self, leader: &Peer, work: impl Future<Output = T>) -> Option<T> {
         let mut leader_id = self.consensus.leader_id();
-        // Its value may still be the previous leader.
+        // The watch channel may still hold the previous leader's ID.
         let moved = leader_id.wait_for(|_| self.consensus.leader().is_some_and(|now| now.id != leader.id));
         tokio::select! {
             result = work => Some(result),

@@ -1,7 +1,7 @@
 //! Refuses users' requests with `overloaded` before they slow the controller down. Agents' calls are never refused.
 //!
-//! A caller gets a place only while it holds fewer than are free. Alone it can take half of them, a second caller half of
-//! the rest, and so on, so the busiest callers are refused first. All tokens of a user count as one caller.
+//! A caller gets a slot only while it holds fewer slots than are free. One caller can take half of them, a second half
+//! of the rest, and so on, so the busiest callers are rejected first. All tokens of a user count as one caller.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -16,16 +16,16 @@ use tokio::time::timeout;
 use super::turns::Turns;
 use crate::threads::{compute, processors};
 
-/// Changes of users in progress. With [`STOPS_MAX`] it bounds the number of commands ahead of a hand-over.
+/// Maximum concurrent changes by users. With [`STOPS_MAX`] it bounds the number of commands ahead of a hand-over.
 const CHANGES_MAX: usize = 512;
-/// Further places that only [`STOPS`] can take.
+/// Additional slots reserved for the methods in [`STOPS`].
 const STOPS_MAX: usize = 128;
-/// Reads and long polls in progress. They leave room for all changes in the 4,096 streams of a connection to the leader.
+/// Maximum concurrent reads and long polls. All changes still fit in the 4,096 streams of a connection to the leader.
 const READS_MAX: usize = 3_072;
 /// How long a read may wait for a processor.
 const READ_WAIT: Duration = Duration::from_secs(3);
 
-/// The methods that stop guests, or the program that causes the overload.
+/// Methods that stop guests, or revoke the token of a client that causes the overload.
 const STOPS: &[Method] = &[
     rpc::StopVm::METHOD,
     rpc::ShutdownVm::METHOD,
@@ -69,7 +69,7 @@ impl Overload {
         place.ok_or_else(|| overloaded("changes", caller))
     }
 
-    /// Runs one read for each processor at a time, which also bounds the memory for long lists.
+    /// Runs a read. At most one read per CPU runs at a time, which also bounds the memory for long lists.
     pub(crate) async fn read<T>(
         &self,
         caller: &str,
@@ -85,7 +85,7 @@ impl Overload {
     }
 }
 
-/// The places for one kind of request.
+/// The concurrency slots for one kind of request.
 #[derive(Debug)]
 struct Pool(Mutex<Usage>);
 
@@ -95,7 +95,7 @@ struct Usage {
     by_caller: BTreeMap<String, usize>,
 }
 
-/// A request's place in a pool.
+/// A request's slot in a pool, released on drop.
 #[derive(Debug)]
 pub(crate) struct InProgress<'a> {
     pool: &'a Pool,
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn stops_have_places_when_changes_and_reads_have_none() {
+    fn stop_requests_have_reserved_slots_under_overload() {
         let overload = Overload::default();
         let callers = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
         let changes = callers.map(|caller| take_all(&overload, CHANGE, caller));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_read_that_gets_no_turn_is_refused() {
+    async fn read_is_rejected_when_all_processors_stay_busy() {
         let overload = Overload::default();
         let busy = join_all((0..processors()).map(|_| overload.processors.take("a"))).await;
         assert_eq!(

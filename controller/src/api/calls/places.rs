@@ -1,31 +1,31 @@
-//! The bounds on the screens and the exports that one controller serves at the same time.
+//! Limits on the number of concurrent screen sessions and volume exports per controller.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use drover_proto::{ApiError, Code};
 
-/// A bound in total, and a lower one for each caller, so that one caller cannot take all places.
+/// A total limit and a lower per-caller limit, so that one caller cannot take all slots.
 pub(crate) struct Places {
-    /// The plural noun for messages.
+    /// Plural name of the limited resource, for error messages.
     what: &'static str,
     total_max: usize,
     of_caller_max: usize,
     callers: Arc<Mutex<Vec<String>>>,
 }
 
-/// One place, which is free again when this is dropped.
+/// An acquired slot, released on drop.
 pub(crate) struct Place {
     callers: Arc<Mutex<Vec<String>>>,
     caller: String,
 }
 
 impl Places {
-    /// Viewers, screenshots and typing requests. Each may have a copy of a picture, of up to 16 MiB.
+    /// Limits for viewers, screenshots and typing requests. Each may hold a screen image of up to 16 MiB.
     pub(crate) fn screens() -> Self {
         Self::new("screens", 128, 32)
     }
 
-    /// Exports of volumes. Each has a connection to an agent, and an open file there.
+    /// Limits for volume exports. Each export holds a connection to an agent and an open file on that host.
     pub(crate) fn exports() -> Self {
         Self::new("exports", 32, 8)
     }
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_bounded_for_each_caller_and_in_total() {
+    fn slots_are_limited_per_caller_and_in_total() {
         let places = Places::screens();
         let take_all = |caller: &str| std::iter::from_fn(|| places.take(caller.to_owned()).ok()).collect();
         let mut taken: [Vec<Place>; 5] = ["a", "b", "c", "d", "e"].map(take_all);

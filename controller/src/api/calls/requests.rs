@@ -1,7 +1,7 @@
-//! The three kinds of users' requests: reads, changes by one command, and calls with steps of their own.
+//! The three kinds of user requests: reads, single-command changes, and calls with custom handlers.
 //!
 //! Reads are linearizable: the leader confirms its leadership before it answers. With `allow_stale` any controller
-//! answers immediately from its applied state; to callers with a token only while that is recent.
+//! answers immediately from its applied state. Callers with a token are served only if that state is recent.
 
 use std::time::Duration;
 
@@ -96,7 +96,7 @@ impl Call {
             .ok_or_else(|| ApiError::new(Code::Internal, "the response has no object"))
     }
 
-    /// The first answer, if the same caller has made this change before.
+    /// The original response, if this request is a retry by the same caller.
     pub(crate) fn first_answer<T: Changed>(
         &self,
         request_id: &str,
@@ -113,12 +113,12 @@ impl Call {
 pub(crate) struct Incoming<'a, R: Scoped> {
     api: &'a Api,
     request: Request<R::Request>,
-    /// How much longer than other calls it may take.
+    /// Extra time allowed for this call, beyond the default timeout.
     wait: Duration,
 }
 
 impl<'a, R: Scoped> Incoming<'a, R> {
-    /// Gives a change an id if it has none.
+    /// Wraps the request, and assigns a request ID to a change that has none.
     pub(crate) fn new(api: &'a Api, mut request: Request<R::Request>) -> Self {
         if let Some(id) = R::request_id(request.get_mut()) {
             api.shared.ensure_id(id);
@@ -127,7 +127,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         Self { api, request, wait }
     }
 
-    /// Allows the leader `wait` more.
+    /// Extends the timeout for the leader's response by `wait`.
     pub(crate) fn slow(mut self, wait: Duration) -> Self {
         self.wait += wait;
         self
@@ -145,7 +145,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         self.read_by(move |api, message, _| look(api, message))
     }
 
-    /// A read whose answer depends on the reader.
+    /// Handles a read whose response depends on the caller's permissions.
     pub(crate) fn read_by(
         self,
         look: impl Fn(&Shared, &R::Request, &Reader) -> Result<R::Response, ApiError> + Copy + Send + Sync + 'a,
@@ -170,7 +170,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         })
     }
 
-    /// A change by one command, which is made from the request without its id.
+    /// Handles a change by proposing one command, built from the request with its request ID removed.
     pub(crate) fn change(self, command: fn(R::Request) -> Kind) -> Reply<'a, R>
     where
         R::Response: Changed,
@@ -178,7 +178,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         self.change_if(None, command)
     }
 
-    /// A change that the policy may refuse.
+    /// Handles a change that is subject to admission control.
     pub(crate) fn change_if(
         self,
         admission: AdmissionCheck<R::Request>,
@@ -196,7 +196,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             let (id, kind) = split(message);
             call.change(&id, kind).await
         };
-        // A VM that was deleted is out of the sight of whoever deleted it.
+        // A deleted VM is no longer visible to the caller, so a retry needs the stored response.
         let repeated = move |call: &Call, message: R::Request| {
             let (id, kind) = split(message);
             call.first_answer(&id, kind)
@@ -204,7 +204,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         self.call_again(repeated, propose)
     }
 
-    /// Any other call.
+    /// Handles the call on the leader with the custom handler `local`.
     pub(crate) fn call<Fut>(self, local: impl Fn(Call, R::Request) -> Fut + Send + Sync + 'a) -> Reply<'a, R>
     where
         Fut: Future<Output = Result<R::Response, ApiError>> + Send + 'a,
@@ -212,8 +212,8 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         self.call_again(|_, _| None, local)
     }
 
-    /// All calls that the leader answers go through here: it checks who may make them. `repeated` has the answer for somebody
-    /// who may not make the call any more, but has made it before.
+    /// Checks access for every call that the leader handles. `repeated` returns the stored response for a retry whose
+    /// caller has lost access since the original request.
     fn call_again<Fut>(
         self,
         repeated: impl Fn(&Call, R::Request) -> Option<Result<R::Response, ApiError>> + Send + Sync + 'a,
@@ -250,7 +250,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
     }
 }
 
-/// Checks the request, if the policy is enforced.
+/// Runs admission control for the request, if the cluster's policy is enforced.
 pub(crate) async fn check_admission<Req>(
     call: &Call,
     request: &Req,

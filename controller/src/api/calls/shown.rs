@@ -13,7 +13,7 @@ use crate::api::Shared;
 use crate::api::auth::visible::Visible;
 use crate::api::memory::availability::{Gap, availability};
 
-/// Events in one response: the default and the maximum.
+/// Default and maximum number of events in one response.
 const EVENTS_DEFAULT: usize = 500;
 const EVENTS_AT_ONCE_MAX: usize = 5_000;
 
@@ -76,7 +76,7 @@ pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
             state.authority().is_some(),
         )
     });
-    // On a copy, so that this blocks nobody.
+    // Compute on a copy, to avoid holding the state lock.
     let no_spare = copy.as_ref().and_then(drover_state::admission::missing_capacity);
     let feature_level = api.consensus.read(drover_state::State::feature_level);
     let memory = api.consensus.is_leader().then_some(&*api.memory);
@@ -114,7 +114,7 @@ pub(crate) fn name_of(host: &Host) -> &str {
     host.spec.as_ref().map_or("", |spec| spec.name.as_str())
 }
 
-/// The host with what its VMs use, and with its pools and its keeper as it reported them last.
+/// Returns the host with its VMs' resource usage and the last reported status of its pools and keeper.
 pub(crate) fn with_usage(api: &Shared, host: &Host, used: Usage) -> Host {
     Host {
         used_memory_mib: used.memory_mib,

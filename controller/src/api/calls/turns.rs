@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use tokio::sync::{Mutex as AsyncMutex, OwnedSemaphorePermit, Semaphore};
 
-/// One lock for each name, which exists while it is in use.
+/// One lock per name. A lock exists only while it is in use.
 #[derive(Default)]
 pub(crate) struct NamedLocks(Mutex<BTreeMap<String, Weak<AsyncMutex<()>>>>);
 

@@ -1,7 +1,7 @@
 //! Admission control: whether the cluster's policy allows a request, before it is proposed.
 //!
-//! Requests are checked in turns, and a turn lasts until its requests are in the log, so that two starts do not count on the same
-//! capacity. Starts that wait together share a turn if the policy allows all of them. Otherwise each has its own.
+//! Checks are serialized in turns. A turn lasts until its requests are in the log, so that two starts cannot claim the
+//! same capacity. Waiting starts share a turn if the policy allows all of them, and are otherwise checked one by one.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, PoisonError};
@@ -17,10 +17,10 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use crate::api::calls::turns::Turns;
 use crate::threads::compute;
 
-/// The capacity that a request asks for; `None` if the policy does not concern such requests.
+/// Computes the capacity that a request needs. `None` if admission control does not apply.
 pub(crate) type AdmissionCheck<Req> = Option<fn(&Req) -> Option<Demand>>;
 
-/// Held until the request is in the log.
+/// The admission permit, held until the request is in the log.
 pub(crate) type Turn = Arc<OwnedSemaphorePermit>;
 
 #[derive(Clone)]
@@ -35,7 +35,7 @@ pub(crate) enum Demand {
 
 pub(crate) struct Admission {
     turns: Turns,
-    /// Requests that would share the next turn.
+    /// Waiting requests that can be checked together in the next turn.
     waiting: std::sync::Mutex<Vec<(Demand, oneshot::Sender<Turn>)>>,
 }
 
@@ -63,7 +63,7 @@ impl Admission {
             Ok(turn) = shared => return Ok(turn),
             turn = self.turns.take(caller) => Arc::new(turn),
         };
-        // This request's own channel is closed by now.
+        // This also removes the current request, whose channel is closed by now.
         waiting().retain(|(_, share)| !share.is_closed());
         let state = state();
         compute(|| {
@@ -83,7 +83,7 @@ impl Admission {
                 return admission::admit_start(&state, &own);
             }
             for share in shares {
-                // The caller may be gone.
+                // The waiting request may have been cancelled.
                 let _ = share.send(turn.clone());
             }
             Ok(())
@@ -93,7 +93,7 @@ impl Admission {
 }
 
 impl Demand {
-    /// The VM that would start, unless it already counts because it should be running. The proposal reports unknown names.
+    /// The VM that would start. `None` if it should already be running, or is unknown, which the proposal then reports.
     fn started_vm(&self, state: &State) -> Option<VmSpec> {
         let spec = match self {
             Self::Create(spec) if state.vm(&spec.name).is_none() => spec.clone(),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn starts_share_a_turn_but_never_capacity() {
+    async fn concurrent_starts_are_batched_without_overcommitting() {
         assert_eq!(create_ten(16).await, (10, 2));
         assert_eq!(create_ten(500).await.0, 4);
     }

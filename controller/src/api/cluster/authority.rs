@@ -20,7 +20,7 @@ use crate::api::calls::shown::cluster;
 /// The user in the certificate with which root uses `ctl` on a controller's machine.
 pub(crate) const ADMIN: &str = "admin";
 
-/// The authority in the state, if this controller trusts it: a restored backup may contain another one.
+/// Loads the stored CA if this controller trusts it. A restored backup may contain a different CA.
 pub(crate) fn believed(authority: &Authority, credentials: &Credentials) -> Result<ClusterCa, ApiError> {
     let ca = ClusterCa::from_pem(&authority.certificate, &authority.chain, &authority.key)?;
     credentials.believes(&ca)?;
@@ -50,7 +50,7 @@ pub(crate) async fn set(call: Call, asked: SetAuthorityRequest) -> Result<Cluste
     Ok(cluster(&call.api, false))
 }
 
-/// The caller has a controller's certificate ([`crate::api::auth::access`]).
+/// Issues root's admin certificate. Only controllers may call this ([`crate::api::auth::access`]).
 pub(crate) async fn issue_admin(
     call: Call,
     asked: IssueAdminCertificateRequest,
@@ -65,7 +65,7 @@ pub(crate) async fn issue_admin(
     let certificate = ca
         .sign_for_root(ADMIN, name, &asked.signing_request)
         .map_err(|error| ApiError::new(Code::InvalidArgument, error.to_string()).field("signing_request"))?;
-    // The certificate leaves the leader only after the audit log has it.
+    // Record the certificate in the audit log before returning it.
     if call.api.consensus.read(State::feature_level) >= REVOCATIONS {
         let action = Action::IssueAdminCertificate(ADMIN.to_owned());
         Asked::new(&call, String::new(), action)

@@ -12,7 +12,7 @@ use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::cluster;
 use crate::api::{Api, Shared};
 
-/// How much longer than other calls a backup may take to get from the leader to a follower.
+/// Extra time allowed for transferring a backup from the leader to a follower.
 pub(crate) const TRANSFER_TIME: Duration = Duration::from_secs(40);
 /// How long the end of a recovery below feature level 3 waits for the leases of the lost controllers: enough for the longest
 /// lease that can be set, with its margin.

@@ -9,7 +9,7 @@ use drover_proto::v1::{BmcLogin, Host, SetHostBmcRequest};
 use crate::api::calls::on_leader::Call;
 use crate::bmc::check;
 
-/// How much longer than others a call may take that probes a BMC.
+/// Extra time allowed for a call that probes a BMC.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Probes the BMC first, so that a wrong address or password is found now and not when the host is lost.

@@ -32,13 +32,13 @@ pub(crate) async fn add(call: Call, asked: AddControllerRequest) -> Result<Clust
     Ok(cluster(&call.api, false))
 }
 
-/// Compares a new controller with the members, and adds what `apply` must know of them.
+/// Validates a new controller against the members, and adds the member IDs that `apply` needs.
 pub(crate) async fn check_new(
     call: &Call,
     mut asked: AddControllerRequest,
 ) -> Result<AddControllerRequest, ApiError> {
     let consensus = &call.api.consensus;
-    // The name may have become free a moment ago, and its old key must not return with it.
+    // A member of this name may just have been removed. Its old certificate must not become usable again.
     consensus.revoke_former_members().await?;
     let peers = consensus.peers();
     asked.members_to = peers.iter().map(|peer| peer.id).max().unwrap_or(0);
@@ -154,8 +154,8 @@ async fn change_address(call: Call, asked: MoveControllerRequest) -> Outcome {
 
 /// Hands the leadership over to another controller.
 ///
-/// The request is recorded first: afterwards this controller cannot write, and the next leader must know a repetition. A
-/// failure is a second record.
+/// The request is recorded first, because this controller cannot write afterwards and the next leader must recognize a
+/// retry. A failure gets a second record.
 pub(crate) async fn step_down(call: Call, asked: StepDownRequest) -> Result<Cluster, ApiError> {
     call.linearize().await?;
     let step = |id| Asked::new(&call, id, Action::StepDown(StepDownRequest::default()));
@@ -168,7 +168,7 @@ pub(crate) async fn step_down(call: Call, asked: StepDownRequest) -> Result<Clus
     to_the_end(async move {
         begun.record(&Ok(Vec::new())).await?;
         if let Err(error) = call.api.consensus.hand_over(HAND_OVER_TIMEOUT).await {
-            // `no_leader`: another request is handing it over.
+            // `no_leader` means that another request is already transferring the leadership.
             if error.code != Code::NoLeader {
                 failed.record(&Err(error.clone())).await?;
             }

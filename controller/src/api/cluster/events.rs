@@ -1,4 +1,4 @@
-//! The cluster's events for clients.
+//! Handlers that list the cluster's events.
 
 use drover_proto::v1::{ListEventsRequest, ListEventsResponse};
 use drover_proto::{ApiError, Code, rpc};
@@ -15,8 +15,8 @@ pub(crate) async fn list(call: Call, request: ListEventsRequest) -> Result<ListE
 }
 
 impl Api {
-    /// The same from this controller's state, for a stream that the leader has admitted. So events cost the leader nothing,
-    /// and a client that reads here after an event finds its change.
+    /// Lists events from this controller's state, for a stream that the leader has authorized. This puts no load on the
+    /// leader, and a client that reads from this controller after an event sees the change.
     pub(crate) async fn own_events(
         &self,
         caller: &Caller,

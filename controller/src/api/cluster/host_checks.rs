@@ -1,4 +1,4 @@
-//! Checks a host on request; nothing of it is stored.
+//! Checks a host on request. The results are not stored.
 //!
 //! ```text
 //!   the state ───────────── what the host has registered, compared with the other hosts
@@ -27,13 +27,13 @@ use crate::api::memory::availability;
 
 /// How long an agent may take for its checks or for a probe.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
-/// The longest check.
+/// Maximum duration of a host check.
 pub(crate) const CHECK_TIME: Duration = AGENT_TIMEOUT.saturating_mul(2);
-/// Hosts that probe one host. With two, a fault of one of them can be told from a fault of the host.
+/// Number of hosts that probe one host. Two can distinguish a faulty prober from a faulty host.
 const PROBERS: usize = 2;
-/// A clock that differs more from the leader's is reported.
+/// Maximum offset from the leader's clock without a warning, in ms.
 const CLOCK_OFFSET_MS_MAX: u64 = 1000;
-/// Most checks that are taken from one answer of an agent.
+/// Maximum number of checks accepted from one agent response.
 const CHECKS_MAX: usize = 256;
 
 pub(crate) async fn check(call: Call, request: CheckHostRequest) -> Result<HostChecks, ApiError> {
@@ -61,7 +61,7 @@ pub(crate) async fn check(call: Call, request: CheckHostRequest) -> Result<HostC
     Ok(HostChecks { host: name, checks })
 }
 
-/// The hosts that are up and follow `name` in a ring, so that checking all hosts lets each of them probe.
+/// The next reachable hosts after `name`, wrapping around, so that checking all hosts uses each as a prober.
 fn probers(state: &State, name: &str) -> Vec<Host> {
     let up = || state.hosts().filter(|host| host.is_reachable());
     let (after, before) = (
@@ -121,7 +121,7 @@ fn registered(state: &State, host: &Host) -> Vec<HostCheck> {
         .collect()
 }
 
-/// `None`: the cluster has no backup store.
+/// Checks the host's backup tools. `None` if the cluster has no backup store.
 fn backups(spec: &HostSpec, has_store: bool) -> Option<HostCheck> {
     has_store.then(|| match spec.supports_backups {
         true if spec.lacks_restic => HostCheck::warning(
@@ -138,7 +138,7 @@ fn backups(spec: &HostSpec, has_store: bool) -> Option<HostCheck> {
     })
 }
 
-/// `None`: the host does not report its TSC.
+/// Checks the host's TSC rate. `None` if the host does not report it.
 fn tsc(state: &State, host: &Host) -> Option<HostCheck> {
     let cpu = host
         .spec
@@ -187,7 +187,7 @@ fn spec_of(host: &Host) -> HostSpec {
     host.spec.clone().unwrap_or_default()
 }
 
-/// The layers that only an agent of root or the newest kernels have are no reason for a warning.
+/// Checks the VMM sandbox. Missing layers that need a root agent or a very recent kernel cause no warning.
 fn sandbox(status: &str) -> HostCheck {
     let lacks = |layer: &str| status.contains(&format!("{layer} ("));
     if status == "ok" {
@@ -275,7 +275,7 @@ fn wall_clock_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Compares a host's clock, which was read between two readings of the leader's.
+/// Warns about a clock offset. The host read its clock between the leader's times `sent_ms` and `received_ms`.
 fn clock_offset(host_ms: u64, sent_ms: u64, received_ms: u64) -> Option<HostCheck> {
     let (offset_ms, side) = match host_ms < sent_ms {
         true => (sent_ms - host_ms, "behind"),
@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_answer_is_not_taken_for_a_wrong_clock() {
+    fn slow_response_is_not_reported_as_clock_offset() {
         let offset = |host_ms| clock_offset(host_ms, 10_000, 15_000).map(|check| check.message);
         assert_eq!(
             [offset(9_000), offset(14_000), offset(16_000)],
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sandbox_of_a_packaged_agent_is_no_warning_but_a_weaker_one_is() {
+    fn sandbox_warns_only_if_weaker_than_the_packaged_default() {
         for (status, result) in [
             ("ok", CheckResult::Ok),
             (

@@ -1,4 +1,4 @@
-//! Hosts for clients, with what their VMs use.
+//! Handlers that return hosts with their VMs' resource usage.
 
 use std::time::Instant;
 

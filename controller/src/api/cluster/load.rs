@@ -40,7 +40,7 @@ pub(crate) fn list_vms(
     })
 }
 
-/// The VMs from the narrowest index, sorted by name.
+/// Candidate VMs for the request, from the most selective index, sorted by name.
 fn candidates<'a>(
     state: &'a State,
     request: &'a ListVmLoadsRequest,

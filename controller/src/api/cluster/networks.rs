@@ -1,4 +1,4 @@
-//! The checks of network options that `apply` cannot make, and those of `ctl host check`.
+//! Network checks: validation of options that `apply` cannot check, and findings for `ctl host check`.
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
@@ -33,8 +33,8 @@ pub(crate) async fn set(call: Call, mut asked: SetNetworkRequest) -> Result<Netw
     call.change(&id, Kind::SetNetwork(asked)).await
 }
 
-/// The state knows only the controllers' default ports. The leader does not know the `api_listen` of the others, but a gateway
-/// forwards no port on which its host listens.
+/// Rejects forwards of controller ports, since the state knows only the default ports. The leader does not know the
+/// other controllers' `api_listen`, but a gateway never forwards a port on which its host listens.
 fn check_controller_ports(call: &Call, forwards: &[PortForward], field: &str) -> Result<(), ApiError> {
     let members = call.api.consensus.status().members;
     let api_port = call.api.api_addr.get().map(|addr| u32::from(addr.port()));
@@ -53,7 +53,7 @@ fn check_controller_ports(call: &Call, forwards: &[PortForward], field: &str) ->
     }
 }
 
-/// The findings about one host. Only its gateway host reports a network, so that checking all hosts names it once.
+/// Network checks for one host. Only the gateway host reports a network, so checking all hosts lists it once.
 pub(super) fn checks(state: &State, host: &HostSpec) -> Vec<HostCheck> {
     let served = || {
         state

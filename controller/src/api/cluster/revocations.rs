@@ -29,7 +29,7 @@ pub(crate) async fn revoke(call: Call, asked: RevokeCertificatesRequest) -> Resu
     Ok(await_end_of(&call.api, &subject).await.unwrap_or_default())
 }
 
-/// Returns the subject's revocation when a new certificate would be valid: their dates are whole seconds.
+/// Returns the subject's revocation after waiting until a new certificate would be valid (dates are whole seconds).
 pub(super) async fn await_end_of(api: &Shared, subject: &str) -> Option<Revocation> {
     let consensus = &api.consensus;
     let entry = consensus.read(|state| state.revocations().get(subject).cloned())?;

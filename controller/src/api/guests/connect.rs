@@ -28,8 +28,8 @@ use crate::api::auth::caller::{Caller, Service};
 use crate::api::calls::on_leader::is_transport_error;
 use crate::api::{Api, Shared};
 
-/// How soon a stream ends after its token has expired or this controller was cut off. Everything else that ends it is a
-/// change of the state.
+/// Interval of checks for an expired token or a partitioned controller. All other reasons to end a stream are state
+/// changes, which are noticed at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a client may take to send the port.
@@ -91,7 +91,7 @@ where
     let refused = refused::<rpc::ConnectPort>(api.shared.clone(), caller, first).shared();
     // If the client disconnects, the stream ends unfinished, and the VMM closes the connection.
     let passed_on = tokio_stream::once(wanted).chain(requests.map_while(Result::ok));
-    // The answers end then, too, but nothing asks for those as long as the client does not read.
+    // Stop the input on loss of access too: responses are not polled while the client does not read.
     let passed_on = futures_util::StreamExt::take_until(passed_on, refused.clone());
     let (mut agent, line) = api
         .shared
@@ -117,7 +117,7 @@ where
     let answers = unfold(Some((answers, refused)), |open| async {
         let (mut answers, mut refused) = open?;
         tokio::select! {
-            // First: without input the answers end, too, and the client is to learn why.
+            // Check access first: losing it also ends the responses, and the client must get the reason.
             biased;
             status = &mut refused => Some((Err(status), None)),
             answer = answers.next() => Some((answer?, Some((answers, refused)))),

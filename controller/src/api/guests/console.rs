@@ -35,7 +35,7 @@ pub(crate) struct VmLocation {
 }
 
 impl VmLocation {
-    /// The host itself, without a VM.
+    /// The location of a host's agent, for calls that concern no VM.
     pub(crate) fn of_host(host: &Host) -> Self {
         let spec = host.spec.as_ref();
         Self {

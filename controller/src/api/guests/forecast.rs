@@ -29,14 +29,14 @@ use crate::api::calls::on_leader::Call;
 
 /// How long the VMM observes its guest, plus a margin.
 pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Receipts that the bandwidth is computed from, the newest ones.
+/// Number of recent receipts from which the bandwidth is computed.
 const RECEIPTS: usize = 3;
-/// Smaller migrations measure latency rather than bandwidth, bytes.
+/// Minimum bytes sent for a receipt to count. Smaller migrations measure latency rather than bandwidth.
 const RECEIPT_BYTES_MIN: u64 = 32 << 20;
-/// With more zero pages for each sent page, the time of a migration says more about the guest's size than about the link.
+/// Maximum ratio of zero pages to sent pages. Above it, the duration reflects the guest's size, not the bandwidth.
 const ZERO_PAGES_PER_PAGE_MAX: u64 = 32;
 
-/// The forecast of a recent dry run of this migration, as far as all controllers can store it.
+/// The cached forecast for this migration, without fields that the feature level does not support.
 pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<Forecast> {
     let epoch = call
         .api
@@ -52,7 +52,7 @@ pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<F
     Some(forecast)
 }
 
-/// The request with all that it inherits, so that a change of a policy outdates its cached forecast.
+/// The request with its effective policy, so that a policy change invalidates the cached forecast.
 fn with_policy(call: &Call, asked: &MigrateVmRequest) -> MigrateVmRequest {
     let plan = plan_of(call, asked);
     MigrateVmRequest {
@@ -131,7 +131,7 @@ pub(crate) async fn forecast(call: Call, asked: MigrateVmRequest) -> Result<Migr
     Ok(answer)
 }
 
-/// The check that the target's VMM makes before the disks are copied, with the space that its host reported last.
+/// Checks the target pool's last reported free space, as the target's VMM does before disks are copied.
 fn check_space(call: &Call, found: &Preflight, needed: u64) -> Result<(), ApiError> {
     let Some(disk) = found.disks.first() else {
         return Ok(());
@@ -150,7 +150,7 @@ fn to_proto(vm: &str, found: &Preflight) -> MigrationForecast {
             message,
             details,
         } = match &finding.outcome {
-            // The figures of these two are the free and total capacity of the target.
+            // The messages of these two checks contain the target's free and total capacity.
             Ok(message) if matches!(finding.check, "memory" | "vcpus") => {
                 Text::capacity(message).into_reason("")
             }
@@ -230,7 +230,7 @@ async fn ask_vmm(
     Ok(forecast)
 }
 
-/// The bandwidth between two hosts in recent migrations without a limit of their own or a former one of a host, bytes per second.
+/// Recent migration bandwidth between two hosts, in bytes/s. Skips migrations capped by an option or a former host limit.
 fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Option<u64> {
     let between = |from: &str, to: &str| (from == one && to == other) || (from == other && to == one);
     let former_limits = FormerLimits::of(state);
@@ -250,8 +250,8 @@ fn link_bandwidth(state: &State, one: &str, other: &str, plaintext: bool) -> Opt
     bandwidth_of(&receipts.collect::<Vec<_>>(), plaintext)
 }
 
-/// The mean bandwidth of the newest receipts, which come first. Those with the other kind of encryption count only if there are no
-/// others.
+/// Mean bandwidth of the newest receipts, which come first. Receipts with a different `plaintext` setting are used only
+/// as a fallback.
 fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
     let rates_with = |plaintext: bool| -> Vec<u64> {
         let alike = receipts.iter().filter(|receipt| receipt.plaintext == plaintext);
@@ -264,14 +264,14 @@ fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
     if rates.is_empty() {
         rates = rates_with(!plaintext);
     }
-    // One slow migration is no change of the network: busy hosts slow single ones down. One fast migration is.
+    // Use the faster of the two newest rates: one slow migration may only mean a busy host, not a slower network.
     let newest = *rates.iter().take(2).max()?;
-    // A rate that differs much from that is from before such a change.
+    // Drop rates that differ from it by more than half: they predate a network change.
     rates.retain(|rate| rate.abs_diff(newest) <= newest / 2);
     Some(rates.iter().map(|rate| rate / rates.len() as u64).sum())
 }
 
-/// Bytes per second while pages were sent, unless too few were.
+/// Transfer rate while pages were sent, in bytes per second. `None` if too few pages were sent.
 fn rate_of(receipt: &Receipt) -> Option<u64> {
     if receipt.zero_pages / ZERO_PAGES_PER_PAGE_MAX > receipt.pages {
         return None;
@@ -284,7 +284,7 @@ fn rate_of(receipt: &Receipt) -> Option<u64> {
         .saturating_sub(copy_ms)
         .saturating_mul(1_000)
         .saturating_sub(idle_us);
-    // A forecast adds the round trips itself. Half of the time is kept in case they are overstated.
+    // Subtract the round trips, which a forecast adds back, but at most half of the time in case they are overstated.
     let waited_us = receipt.round_trip_us.saturating_mul(receipt.rounds.into());
     let took_us = took_us - waited_us.min(took_us / 2);
     let rate = (u128::from(receipt.bytes) * 1_000_000).checked_div(took_us.into())?;
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bandwidth_is_the_mean_of_the_newest_receipts_that_agree() {
+    fn bandwidth_is_the_mean_of_recent_similar_rates() {
         let encrypted =
             |mib: &[u64]| mib_per_s(&mib.iter().map(|mib| (*mib, false)).collect::<Vec<_>>(), false);
         assert_eq!(encrypted(&[500, 1, 400, 600, 700]), Some(500));
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nearly_empty_guest_does_not_measure_the_link() {
+    fn receipt_of_a_nearly_empty_guest_gives_no_bandwidth() {
         let with_zeros = |zero_pages| Receipt {
             total_ms: 1_000,
             bytes: 256 << 20,
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn receipts_with_the_other_encryption_are_better_than_none() {
+    fn bandwidth_falls_back_to_receipts_with_other_encryption() {
         assert_eq!(mib_per_s(&[(500, false)], true), Some(500));
         assert_eq!(mib_per_s(&[(500, false), (900, true)], true), Some(900));
     }

@@ -1,4 +1,4 @@
-//! Migrations for clients, with their progress.
+//! Handlers for migrations and their progress.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -24,7 +24,7 @@ pub(crate) async fn plan(call: Call, request: MigrateVmRequest) -> Result<Migrat
     call.change(&request.request_id, Kind::PlanMigration(plan)).await
 }
 
-/// The newest first. A VM's name means the VM that has it now, or all deleted ones if none has.
+/// Lists migrations, newest first. A VM name selects the existing VM, or else all deleted VMs of that name.
 pub(crate) fn list(
     api: &Shared,
     request: &ListMigrationsRequest,

@@ -1,4 +1,4 @@
-//! Snapshots for clients, and agents' reports about snapshots and restores.
+//! Handlers for snapshots, and for agents' reports about snapshots and restores.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -15,7 +15,7 @@ use crate::api::calls::on_leader::Call;
 use crate::api::{Api, Caller, Shared};
 
 impl Api {
-    /// The VM of a snapshot that the request with this id has deleted, for its repetition.
+    /// For a retried deletion, returns the VM of the snapshot that the original request deleted.
     pub(crate) fn vm_of_deleted(&self, caller: &Caller, snapshot: &str, request_id: &str) -> Option<String> {
         self.shared.consensus.read(|state| {
             let deleted = state
@@ -105,7 +105,7 @@ pub(crate) async fn report(
     }
 }
 
-/// Whether a VM on this host is being restored under this number.
+/// Whether a VM on `host` is running the restore with the number `restore`.
 fn is_restored_by(call: &Call, host: &str, restore: u64) -> bool {
     call.api.consensus.read(|state| {
         let number = |vm: &Vm| vm.restore.as_ref().map(|restore| restore.number);

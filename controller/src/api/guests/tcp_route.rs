@@ -1,4 +1,4 @@
-//! The way to a guest's TCP port: through the gateway host of its NAT network, wherever the VM runs.
+//! Routes connections to a guest's TCP port through the gateway host of its NAT network, wherever the VM runs.
 
 use drover_proto::v1::{ConnectPortRequest, Vm, VmState};
 use drover_proto::{ApiError, Code};
@@ -7,7 +7,7 @@ use drover_views::requests::check_tcp_supported;
 
 use super::console::VmLocation;
 
-/// The agent that makes the connection, and the first request for it. The address never comes from the client.
+/// Returns the gateway's agent and the first request to send to it. The guest address never comes from the client.
 pub(super) fn route(
     state: &State,
     vm: &Vm,

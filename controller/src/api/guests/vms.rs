@@ -1,4 +1,4 @@
-//! VMs for clients, with what only the leader's memory knows about them.
+//! Handlers for VMs. Responses include status from the leader's memory.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -19,11 +19,11 @@ use crate::api::calls::shown::not_found;
 use crate::api::cluster::admission;
 use crate::api::storage::images::check_boot_images;
 
-/// Creates a VM from what its guest can boot and read.
+/// Creates a VM after validating its boot images and cloud-init data.
 pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
     if let Some(spec) = &mut request.spec {
         clear_newer_fields(spec);
-        // Clients ask for the port by default, so it is left out rather than refused.
+        // Clients request the guest agent port by default, so it is dropped rather than rejected if unsupported.
         spec.guest_agent &= call.api.consensus.read(State::feature_level) >= GUEST_AGENT;
     }
     check_boot_images(&call.api, request.spec.as_ref())?;
@@ -75,7 +75,7 @@ pub(crate) async fn update(call: Call, mut request: UpdateVmRequest) -> Result<V
     call.change(&request_id, Kind::UpdateVm(request)).await
 }
 
-/// Copies only the VMs that are answered with.
+/// Lists VMs. Clones only the VMs that are returned.
 pub(crate) fn list(
     api: &Shared,
     request: &ListVmsRequest,
@@ -149,7 +149,7 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
             operation: state.operation_of_vm(vm),
             broken_rules: drover_state::broken_rules(state, vm),
             no_failover: drover_state::failover_obstacle(state, vm),
-            // A stale "off" would let a second machine take over.
+            // Stale reads omit the power state: a stale "off" would let a second machine take over.
             power: if request.allow_stale {
                 0
             } else {

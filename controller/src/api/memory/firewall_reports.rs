@@ -10,7 +10,7 @@ use drover_state::epoch_of;
 use super::load_series::CURRENT_FOR;
 
 const PROBLEM_CHARS_MAX: usize = 500;
-/// Old reports are dropped whenever the table has grown to a multiple of this.
+/// Expired reports are dropped whenever the table size reaches a multiple of this number.
 const ADDED_PER_SWEEP: usize = 1_024;
 
 /// Epoch, time of arrival and report, by the VM's name.

@@ -30,7 +30,7 @@ impl Forecasts {
         self.by_vm.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps the forecast for the run `epoch`.
+    /// Caches the forecast for the VM's run `epoch`.
     pub(crate) fn insert(&self, asked: MigrateVmRequest, epoch: u64, forecast: Forecast, now: Instant) {
         let mut by_vm = self.lock();
         by_vm.retain(|_, cached| now.saturating_duration_since(cached.made) < CACHE_TTL);
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forecast_goes_along_with_exactly_the_migration_it_was_made_for() {
+    fn cached_forecast_matches_only_the_same_migration() {
         let (forecasts, now) = (Forecasts::default(), Instant::now());
         let forecast = Forecast {
             total_ms: 7,

@@ -1,5 +1,5 @@
-//! VMs that are frozen because neither a heartbeat nor their host's keeper has extended their lease. Only in the leader's
-//! memory: the next heartbeat ends this state, and entries for a thousand frozen VMs would delay exactly that.
+//! VMs that are frozen because neither a heartbeat nor their host's keeper extended their lease. Kept only in the
+//! leader's memory: the next heartbeat unfreezes them, and log entries for a thousand VMs would delay that heartbeat.
 //!
 //! Reports can be delayed and arrive out of order or through an earlier leader. The highest sequence number of the VMM
 //! counts, and a new term starts with an empty table.
@@ -74,7 +74,7 @@ impl Freezes {
         vm
     }
 
-    /// The state that [`Self::merge`] gives it.
+    /// The VM's state as [`Self::merge`] would return it.
     pub(crate) fn state_of(&self, term: Option<u64>, vm: &Vm) -> VmState {
         match self.table().freeze_of(term, vm) {
             Some(_) => VmState::Paused,
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_that_was_overtaken_by_a_later_one_says_nothing() {
+    fn out_of_order_report_is_ignored() {
         let freezes = Freezes::default();
         freezes.note(TERM, "vm1", (3, 6), false, None);
         freezes.note(TERM, "vm1", (3, 5), true, None);

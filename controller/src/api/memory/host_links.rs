@@ -1,4 +1,4 @@
-//! What the hosts with two addresses have said about their links in their latest heartbeats.
+//! Link status from the latest heartbeat of each host with two addresses.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use crate::consensus::bounded_report;
 pub struct HostLinks(Mutex<BTreeMap<String, LinkReport>>);
 
 impl HostLinks {
-    /// A heartbeat of the host had this report, or none.
+    /// Stores the link report from a host's heartbeat. `None` clears it.
     pub(crate) fn note(&self, host: &str, report: Option<LinkReport>) {
         match report {
             Some(report) => self.lock().insert(host.to_owned(), bounded_report(report)),

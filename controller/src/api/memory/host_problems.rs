@@ -8,7 +8,7 @@ use drover_proto::Code;
 use drover_proto::v1::Reason;
 use drover_state::State;
 
-/// Characters of a message. Placement repeats it for several hosts in one reason.
+/// Maximum message length, in characters. A placement error can quote the messages of several hosts.
 const MESSAGE_CHARS_MAX: usize = 256;
 
 /// The problems by host.
@@ -16,7 +16,7 @@ const MESSAGE_CHARS_MAX: usize = 256;
 pub struct HostProblems(Mutex<BTreeMap<String, Reason>>);
 
 impl HostProblems {
-    /// A heartbeat of the host had this problem, or none.
+    /// Stores the problem from a host's heartbeat. `None` clears it.
     pub fn note(&self, host: &str, problem: Option<Reason>) {
         let is_known = |why: &Reason| {
             matches!(
@@ -27,7 +27,7 @@ impl HostProblems {
         match problem.filter(is_known) {
             Some(mut why) if !drover_failpoints::seeded_bug("broken-host-attracts-vms") => {
                 why.message = why.message.chars().take(MESSAGE_CHARS_MAX).collect();
-                // The state would not store them as they are, so the task would propose the problem forever.
+                // The state would not store the details unchanged, so the task would propose the problem forever.
                 why.details = Vec::new();
                 self.lock().insert(host.to_owned(), why)
             }
@@ -56,7 +56,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster};
 
     #[test]
-    fn a_problem_with_details_equals_what_the_state_stores_of_it() {
+    fn problem_reported_with_details_matches_the_stored_problem() {
         let (mut state, problems) = (cluster(), HostProblems::default());
         let reported = Reason {
             code: Code::DataFolderSlow.as_str().into(),

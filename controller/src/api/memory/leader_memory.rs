@@ -1,4 +1,4 @@
-//! What only the leader's memory holds: nothing of it decides who runs, and a new leader begins without it.
+//! The leader's unreplicated data. It never decides which VM may run, and a new leader starts without it.
 
 use drover_proto::v1::SnapshotProgress;
 use drover_state::{ProgressSource, State};
@@ -39,7 +39,7 @@ pub struct LeaderMemory {
     pub progress: ProgressTable,
     /// Progress of snapshots, restores and image imports.
     pub snapshots: SnapshotTable,
-    /// When the clients of operations were last heard.
+    /// Time at which each operation was last renewed by its client.
     pub renewals: Renewals,
     /// Measured load of VMs and hosts.
     pub loads: Loads,

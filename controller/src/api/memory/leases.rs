@@ -16,7 +16,7 @@
 //! Keepers also extend leases. So a host with witnesses is only suspected at first, and still gets grants: `reconcile::silences`
 //! decides, and its proof counts only if no heartbeat was received since.
 //!
-//! What it does not do: it reads no clock; callers pass the time.
+//! This module reads no clock; callers pass the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use drover_proto::v1::PoolStatus;
 use drover_state::limits::HOSTS_MAX;
 
-/// Most pools that are kept of a host's report; agents have at most as many.
+/// Maximum number of pools kept from a host's report. Agents have no more than this.
 const POOLS_MAX: usize = 64;
 
 /// The leases of all hosts, as known to the leader of one term.
@@ -49,7 +49,7 @@ pub struct MassSilence {
     pub since: Instant,
     /// Hosts that fell silent at about that time, including those that have returned.
     pub lost: u32,
-    /// These and the other hosts that are up.
+    /// Number of lost hosts plus all other hosts that are up.
     pub hosts: u32,
 }
 
@@ -68,7 +68,7 @@ struct Lease {
 }
 
 impl Leases {
-    /// The leader of `term` received a heartbeat of the host at `now`.
+    /// Records that the leader of `term` received a heartbeat from the host at `now`.
     pub fn note(&self, term: u64, host: &str, now: Instant) {
         let mut table = self.lock_for_term(term);
         let Some(table) = table.as_mut() else { return };
@@ -88,15 +88,15 @@ impl Leases {
         }
     }
 
-    /// Whether this leader has heard of the host in the last `within`. Until its lease has expired, the state calls a host up
-    /// that has failed.
+    /// Whether this leader had contact with the host in the last `within`. The state is not enough, because it shows a
+    /// failed host as up until its lease expires.
     pub fn is_responsive(&self, host: &str, within: Duration, now: Instant) -> bool {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let heard = table.hosts.get(host).and_then(|lease| lease.heard);
         heard.is_some_and(|heard| now.saturating_duration_since(heard) <= within)
     }
 
-    /// The host's last heartbeat had this status of its pools.
+    /// Stores the pool status from the host's latest heartbeat.
     pub fn note_pools(&self, term: u64, host: &str, pools: &[PoolStatus]) {
         let mut table = self.lock_for_term(term);
         if let Some(lease) = table.as_mut().and_then(|table| table.hosts.get_mut(host)) {
@@ -104,7 +104,7 @@ impl Leases {
         }
     }
 
-    /// The status of the host's pools; empty if this leader has not heard of it yet.
+    /// The status of the host's pools; empty if this leader has no heartbeat from the host yet.
     pub fn pools(&self, host: &str) -> Vec<PoolStatus> {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         table
@@ -121,7 +121,7 @@ impl Leases {
         lease.is_some_and(|lease| !lease.going_down)
     }
 
-    /// The `hosts` that are up and have sent no heartbeat for `timeout`, each with the time of its last one.
+    /// The `hosts` that are up and have sent no heartbeat for `timeout`, each with the time of its last heartbeat.
     pub(crate) fn silent_hosts<'a>(
         &self,
         term: u64,
@@ -160,8 +160,8 @@ impl Leases {
         self.mass_silence_by(term, hosts, timeout, now, has_expired, |_| None)
     }
 
-    /// Like [`Leases::mass_silence`], with the `is_lost` of [`Leases::begin_host_down_by`]. A host's silence begins only when a
-    /// witness has last `heard` it.
+    /// Like [`Leases::mass_silence`], with the `is_lost` of [`Leases::begin_host_down_by`]. A host's silence starts no
+    /// earlier than its last contact with a witness, which `heard` returns.
     pub(crate) fn mass_silence_by<'a>(
         &self,
         term: u64,
@@ -186,7 +186,7 @@ impl Leases {
         let (mut lost, mut hosts) = (0, 0);
         for (host, lease, up) in leases {
             let silence = lease.silence(contact(host, lease), timeout, now);
-            // A host that was down before this term has only the time of the first check.
+            // Skip a host that was down before this term: its timestamp is only the time of the first check.
             let is_lost = (up || lease.heard.is_some())
                 && silence.is_some_and(|from| from + long_silence(timeout) >= since);
             lost += u32::from(is_lost);
@@ -238,7 +238,7 @@ impl Leases {
         expired
     }
 
-    /// The HostDown entry was applied, or will certainly never be.
+    /// Unblocks the host's heartbeats once its HostDown entry was applied, or certainly never will be.
     pub fn finish_host_down(&self, term: u64, host: &str) {
         let mut table = self.lock_for_term(term);
         if let Some(lease) = table.as_mut().and_then(|table| table.hosts.get_mut(host)) {
@@ -260,7 +260,7 @@ impl Leases {
     }
 }
 
-/// A silence that is longer than this is no pause between two heartbeats, whose interval is at most half a lease.
+/// Threshold above which a silence is abnormal. The heartbeat interval is at most half a lease.
 pub(crate) fn long_silence(timeout: Duration) -> Duration {
     timeout / 2
 }
@@ -270,7 +270,7 @@ impl Lease {
         now.saturating_duration_since(self.received) > timeout
     }
 
-    /// The start of the current long silence, which follows the last `contact`, or else of the last one.
+    /// Start of the most recent long silence: `contact` if the host is silent now, otherwise the recorded start.
     fn silence(&self, contact: Instant, timeout: Duration, now: Instant) -> Option<Instant> {
         let is_silent = now.saturating_duration_since(contact) > long_silence(timeout);
         is_silent.then_some(contact).or(self.last_silence)
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_given_up_only_after_its_lease_and_the_margin() {
+    fn host_is_declared_down_only_after_lease_plus_margin() {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
         assert!(
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_a_full_lease_for_a_host_that_it_never_heard() {
+    fn new_leader_waits_a_full_lease_for_a_silent_host() {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
         assert!(
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_that_comes_while_the_host_is_declared_down_is_not_answered_until_it_is() {
+    fn heartbeat_gets_no_grant_while_host_down_is_pending() {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
         assert!(leases.may_answer(1, "host1"));
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renewal_noted_in_another_term_is_not_answered() {
+    fn heartbeat_from_another_term_gets_no_grant() {
         let (leases, start) = (Leases::default(), Instant::now());
         leases.note(1, "host1", start);
         assert!(!leases.may_answer(2, "host1"));
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pools_are_those_of_the_last_heartbeat_in_this_term() {
+    fn pool_status_comes_from_the_last_heartbeat_of_the_term() {
         let (leases, start) = (Leases::default(), Instant::now());
         let pools = |free_bytes| {
             [PoolStatus {

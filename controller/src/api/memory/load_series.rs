@@ -7,10 +7,10 @@ use drover_proto::v1::{Load, LoadHistory, LoadMinute};
 use drover_state::balance::{CpuUse, SUSTAINED_MINUTES};
 
 const MINUTES: usize = 60;
-/// How long a report counts as current: two may be lost.
+/// How long a report stays current. Long enough to tolerate two lost reports.
 pub(super) const CURRENT_FOR: Duration = REPORT_INTERVAL_MAX.saturating_mul(4);
 
-/// The sums of a minute's reports. Floats halve its size; unknown figures are NaN.
+/// Sums of one minute's reports, as `f32` to halve the size. Unknown values are NaN.
 #[derive(Clone, Copy, Debug, Default)]
 struct Minute {
     reports: f32,
@@ -55,7 +55,7 @@ impl Minute {
     }
 }
 
-/// Its size is fixed. Minutes count from its creation.
+/// Fixed-size load history. Minutes are numbered from the creation of the series.
 #[derive(Debug)]
 pub(crate) struct LoadSeries {
     began: Instant,
@@ -92,7 +92,7 @@ impl LoadSeries {
         (time.duration_since(self.began).as_secs() / 60) as usize
     }
 
-    /// Those of the `count` minutes up to `until` that have a report, with their numbers.
+    /// Number and average load of each of the last `count` minutes up to `until`. Skips minutes without a report.
     fn minutes(&self, count: usize, until: Instant) -> impl Iterator<Item = (usize, Load)> {
         let first = (self.minute_of(until.max(self.newest_at)) + 1).saturating_sub(count);
         (first..=self.minute_of(self.newest_at))
@@ -103,7 +103,7 @@ impl LoadSeries {
         (now.duration_since(self.newest_at) < CURRENT_FOR).then_some(self.newest)
     }
 
-    /// Like [`Self::current`], but the average of the last complete minute if there is one. A scrape misses no burst in it.
+    /// Like [`Self::current`], but averages the last complete minute, if any, so that scrapes include short bursts.
     pub(crate) fn last_minute(&self, now: Instant) -> Option<Load> {
         let current = self.current(now)?;
         let mut minutes = self.minutes(2, self.newest_at);
@@ -111,7 +111,7 @@ impl LoadSeries {
         Some(complete.map_or(current, |(_, load)| load))
     }
 
-    /// `now_ms` is `now` in the cluster's time.
+    /// Returns the load history of the last hour. `now_ms` is `now` in cluster time.
     pub(crate) fn history(&self, now: Instant, now_ms: u64) -> LoadHistory {
         let began_ms = now_ms.saturating_sub(now.duration_since(self.began).as_millis() as u64);
         let minutes = self.minutes(MINUTES, now).map(|(minute, load)| LoadMinute {

@@ -13,14 +13,14 @@ use drover_state::{State, epoch_of, host_of, occupies, uuid_of};
 use super::firewall_reports::FirewallReports;
 use super::load_series::LoadSeries;
 
-/// VMs of one report that are read: more than a host runs.
+/// Maximum number of VMs read from one report; more than any host runs.
 const RUNS_MAX: usize = 4_096;
-/// The series of deleted objects are dropped whenever so many new ones were added.
+/// Number of new series between sweeps that drop the series of deleted objects.
 const ADDED_PER_SWEEP: usize = 1_024;
 
-/// Tells VMs of the same name apart: the UUID and, for clusters that have none yet, the time of creation.
+/// Distinguishes VMs of the same name: the UUID and, for clusters without UUIDs, the creation time.
 type Identity<'a> = (&'a str, u64);
-/// A host is known by its name alone.
+/// Placeholder identity for hosts, which are identified by name alone.
 const HOST: Identity<'static> = ("", 0);
 
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Loads {
         self.of_running_vm(vm, |series| series.current(now))
     }
 
-    /// Like [`Self::current_of_vm`], for scrapes, which are rarer than reports.
+    /// Like [`Self::current_of_vm`], but averaged over a minute, because scrapes are less frequent than reports.
     pub(crate) fn last_minute_of_vm<'a>(&self, vm: &'a Vm, now: Instant) -> Option<(&'a str, Load)> {
         self.of_running_vm(vm, |series| series.last_minute(now))
     }
@@ -127,7 +127,7 @@ impl Loads {
             .collect()
     }
 
-    /// The figures for balancing.
+    /// CPU usage of hosts and VMs, for load balancing.
     pub(crate) fn cpu_uses(&self, state: &State, now: Instant) -> CpuUses {
         let read = |series: &LoadSeries| series.cpu_use(now);
         let of_host = |host: &str| Some((host.to_owned(), self.of_host(host, read)?));
@@ -156,7 +156,7 @@ fn identity(vm: &Vm) -> Identity<'_> {
     }
 }
 
-/// The load within what the VM can use.
+/// Clamps the load to the VM's vCPUs and memory.
 fn bounded(vm: &Vm, load: Load) -> Load {
     let (cpus, memory_mib) = vm
         .spec

@@ -1,9 +1,9 @@
-//! How long leases can last that the controllers from before a restore have granted. No recovery below feature
-//! level 3 ends earlier. From that level on keepers extend leases, so the final confirmation replaces this wait,
-//! and a host's report of its runs lengthens the host timeout for a while.
+//! Tracks when the leases granted before a restore expire. Below feature level 3, a recovery cannot end earlier. From
+//! level 3 on, keepers extend leases, so the final confirmation replaces this wait, and a host's report of its runs
+//! temporarily lengthens the host timeout.
 //!
-//! A report of every host is no proof that they have ended: a copy of a machine can report in the place of its original,
-//! and the backup does not know all hosts.
+//! Reports from all hosts do not prove that the leases have ended: a copy of a machine can report instead of the
+//! original, and the backup may not list all hosts.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use drover_state::State;
 pub struct LostLeases(Mutex<Option<(u32, Instant)>>);
 
 impl LostLeases {
-    /// The time until the last of these leases and its margin have expired. The first call after a restore starts it.
+    /// Time until the last old lease and its margin expire. The first call after a restore starts the timer.
     pub fn remaining(&self, state: &State, now: Instant) -> Duration {
         if state.awaits_confirmation() {
             return Duration::ZERO;

@@ -1,4 +1,4 @@
-//! What only the leader holds, shared with reconcilers and metrics.
+//! The leader's in-memory data, shared with reconcilers and metrics.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -13,7 +13,7 @@
 //! | `host_problems` | problems of hosts' data folders |
 //! | `progress` | progress of migrations |
 //! | `snapshot_progress` | progress of snapshots and imports |
-//! | `renewals` | when the clients of operations were last heard |
+//! | `renewals` | last renewal time of each operation |
 //! | `firewall_reports` | hosts' reports about the firewall of each run |
 //! | `forecasts` | recent forecasts |
 //! | `loads`, `load_series` | measured load of VMs and hosts |

@@ -1,8 +1,7 @@
 //! Progress of running migrations, as both hosts report it. Only in the leader's memory, so that the blackout contains
 //! no disk write. A new leader gets the next report within a fraction of a second.
 //!
-//! What it does not do: it decides no outcome. `reconcile::migrations` reads from here how long a migration has been
-//! stalled.
+//! This module decides no outcome. `reconcile::migrations` reads from here how long a migration has been stalled.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,11 +32,11 @@ struct Entry {
 /// How long a migration has been in its current state, as seen by this leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PhaseTimes {
-    /// Since the last change of the replicated phase.
+    /// Time since the last change of the replicated phase.
     pub in_phase: Duration,
-    /// Since the last progress on either side.
+    /// Time since the last progress on either side.
     pub without_progress: Duration,
-    /// Since the source reported the pause; `None` before.
+    /// Time since the source reported the pause; `None` if it has not paused yet.
     pub paused: Option<Duration>,
 }
 
@@ -88,7 +87,7 @@ impl ProgressTable {
         }
     }
 
-    /// Notifies of every change.
+    /// Subscribes to progress changes.
     pub fn changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -108,7 +107,7 @@ impl ProgressTable {
         }
     }
 
-    /// Whether the target has begun to discard outdated pages for a post-copy. Only then does it know of remaining ones.
+    /// Whether the target has begun to discard outdated pages for post-copy. Only then does it report remaining bytes.
     pub fn target_discards(&self, migration: &Migration) -> bool {
         let table = self.lock();
         let reported = table.get(&migration.id).and_then(|entry| entry.target.as_ref());
@@ -149,7 +148,7 @@ impl ProgressTable {
             return migration;
         }
         let figures = self.lock().get(&migration.id).and_then(|entry| match phase {
-            // Then only the target knows which pages are missing.
+            // During post-copy, only the target knows which pages are missing.
             MigrationPhase::PostCopy => entry.target.clone(),
             // The target does not know how much is left to send.
             _ if phase < MigrationPhase::Switchover => entry.source.clone(),
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_further_of_the_two_phases_is_shown_with_the_sources_figures() {
+    fn merge_shows_the_later_phase_with_the_source_progress() {
         let (table, now) = (ProgressTable::default(), Instant::now());
         let copying = migration(MigrationPhase::PreCopy);
         table.report(&copying, Side::Target, &progress(MigrationPhase::Ready, 1), now);
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn the_targets_figures_are_not_shown_during_pre_copy() {
+    fn target_progress_is_hidden_during_pre_copy() {
         let (table, now) = (ProgressTable::default(), Instant::now());
         let copying = migration(MigrationPhase::PreCopy);
         let shown_after = |phase, bytes_sent| {
@@ -265,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_report_does_not_bring_a_phase_back() {
+    fn late_report_does_not_revert_the_phase() {
         let (table, now) = (ProgressTable::default(), Instant::now());
         let copying = migration(MigrationPhase::PreCopy);
         table.report(
@@ -279,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn standing_still_is_counted_from_the_last_new_figure_of_either_side() {
+    fn stall_time_counts_from_the_last_progress_of_either_side() {
         let (table, start) = (ProgressTable::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let copying = migration(MigrationPhase::PreCopy);
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_tells_how_long_it_has_been_stalled_is_no_progress() {
+    fn growing_stream_stall_time_does_not_count_as_progress() {
         let (table, start) = (ProgressTable::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
         let copying = migration(MigrationPhase::PreCopy);
@@ -350,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_waits_for_news_hears_of_new_figures_only_and_of_no_more_streams_than_there_can_be() {
+    fn watchers_are_notified_only_of_changes_and_streams_are_capped() {
         let (table, now) = (ProgressTable::default(), Instant::now());
         let mut changes = table.changes();
         let copying = migration(MigrationPhase::PreCopy);

@@ -1,4 +1,4 @@
-//! When the clients of operations were last heard. A new leader starts each time anew.
+//! Time at which each operation was last renewed by its client. A new leader restarts all timers.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,7 +17,7 @@ impl Renewals {
         self.lock().insert(id.to_owned(), now);
     }
 
-    /// How long the client has been silent. The first question about an operation starts its time.
+    /// Time since the operation's last renewal. The first call for an unknown operation starts its timer.
     pub(crate) fn silence(&self, id: &str, now: Instant) -> Duration {
         now.saturating_duration_since(*self.lock().entry(id.to_owned()).or_insert(now))
     }

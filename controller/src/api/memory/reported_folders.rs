@@ -1,8 +1,8 @@
 //! The volumes' folders that hosts have reported during the recovery of a restored cluster.
 //!
-//! A volume that has moved after the backup is recognized by two folders: the empty one that it has left, and the one with its
-//! copy. If no host has both pools, they come in different reports. A new leader has forgotten the first one; the volume then
-//! keeps its old pool, and a scan finds its data.
+//! A volume that has moved after the backup is recognized by two folders: the empty one that it has left, and the one
+//! with its copy. If no host has both pools, they come in different reports. A leader change between them loses the
+//! first report; the volume then keeps its old pool, and a scan finds its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
@@ -11,10 +11,10 @@ use drover_proto::v1::PoolVolume;
 use drover_state::State;
 use drover_state::limits::VOLUMES_MAX;
 
-/// Folders that are remembered. Each volume has one, and some have left another.
+/// Maximum number of stored folders. Each volume has one, and a moved volume also leaves an empty one.
 const FOLDERS_MAX: usize = 2 * VOLUMES_MAX;
 
-/// By the volume's stored name and the pool.
+/// Folders by stored volume name and pool.
 type Folders = BTreeMap<(String, String), PoolVolume>;
 
 /// The number of the restore, and its folders.
@@ -22,7 +22,7 @@ type Folders = BTreeMap<(String, String), PoolVolume>;
 pub struct ReportedFolders(Mutex<Option<(u32, Folders)>>);
 
 impl ReportedFolders {
-    /// Remembers a host's folders, and adds those of other hosts that may be the other half of a move.
+    /// Stores a host's folders, and adds to `report` other hosts' folders that may be the source or target of a move.
     pub fn complete(&self, state: &State, report: &mut Vec<PoolVolume>) {
         let restores = state.lineage().restores;
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn the_halves_of_a_move_meet_in_either_order() {
+    fn source_and_target_folders_of_a_move_are_paired_in_either_order() {
         let (left, copy) = (folder("db", "local-a", 0), folder("db", "local-b", 1));
         for (first, second) in [(&left, &copy), (&copy, &left)] {
             let report = second_report(
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn other_folders_are_not_added() {
+    fn unrelated_folders_are_not_added_to_a_report() {
         for (first, second) in [
             (folder("db", "local-a", 1), folder("db", "local-b", 1)),
             (folder("db", "shared", 0), folder("db", "shared", 1)),

@@ -7,11 +7,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use drover_proto::v1::{Snapshot, SnapshotPhase, SnapshotProgress, Vm, Volume};
 use drover_state::content_to_fill;
 
-/// Entries in the table, more than a cluster ever runs at the same time. If it is full, it is cleared, and the next
-/// reports fill it again.
+/// Maximum number of table entries, more than a cluster ever runs at the same time. If it is full, it is cleared, and
+/// the next reports fill it again.
 const ENTRIES_MAX: usize = 4_096;
 
-/// A snapshot or a backup job by its id, a restore by its number, or an image import by its content id, which no restore uses.
+/// Table key: the ID of a snapshot or backup job, a restore number, or an import's content ID (never a restore number).
 pub(crate) type Entry = (String, u64);
 
 /// Progress of snapshots, restores and image imports.
@@ -25,7 +25,7 @@ impl SnapshotTable {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores what an agent has reported.
+    /// Stores the progress that an agent has reported.
     pub(crate) fn note(&self, entry: Entry, progress: SnapshotProgress) {
         let mut entries = self.lock();
         if entries.len() >= ENTRIES_MAX && !entries.contains_key(&entry) {
@@ -34,7 +34,7 @@ impl SnapshotTable {
         entries.insert(entry, progress);
     }
 
-    /// What an agent has reported last.
+    /// Returns the last reported progress.
     pub(crate) fn get(&self, entry: &Entry) -> Option<SnapshotProgress> {
         self.lock().get(entry).copied()
     }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn how_far_a_snapshot_is_is_shown_while_it_is_being_taken() {
+    fn snapshot_progress_is_shown_only_during_creation() {
         let table = SnapshotTable::default();
         let snapshot = |phase: SnapshotPhase| Snapshot {
             id: "s1".into(),

@@ -1,4 +1,4 @@
-//! What the leader knows about keepers and witnesses: the keepers' latest reports, its own probes, and the survey in progress.
+//! The leader's data on keepers and witnesses: the latest keeper reports, its own probes, and the current survey.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,9 +9,9 @@ use drover_state::State;
 use drover_state::terms::has_keeper;
 use drover_witness::{ADDRS_MAX, WITNESSES_MAX};
 
-/// Addresses that are kept of a report: those of a keeper's witnesses and of a survey's candidates.
+/// Maximum number of addresses kept from a report: enough for a keeper's witnesses and a survey's candidates.
 const UNREACHED_ADDRS_MAX: usize = 2 * WITNESSES_MAX * ADDRS_MAX;
-/// No witness has a longer address, in bytes.
+/// Maximum length of a witness address, in bytes.
 const ADDR_BYTES_MAX: usize = 64;
 
 /// The leader's knowledge of keepers and witnesses.
@@ -28,7 +28,7 @@ struct Table {
 /// The latest reports and probes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observations {
-    /// By host, each with the time since which the keeper has reported that number of terms.
+    /// Keeper reports by host, each with the time at which its terms number was first reported.
     pub(crate) reports: BTreeMap<String, (KeeperReport, Instant)>,
     /// The witnesses that the leader has probed, each with the addresses that did not answer.
     pub(crate) probes: Vec<(WitnessRef, Vec<String>)>,
@@ -41,7 +41,7 @@ pub struct WitnessSummary {
     pub witnesses: Vec<WitnessStatus>,
     /// Number of hosts that are up.
     pub hosts_up: usize,
-    /// Why there are no witnesses, or why a change of them waits.
+    /// Why there are no witnesses, or why a change of the witness set is blocked.
     pub obstacle: Option<String>,
 }
 
@@ -50,14 +50,14 @@ pub struct WitnessSummary {
 pub struct WitnessStatus {
     /// The witness.
     pub witness: WitnessRef,
-    /// Its addresses at which the leader's latest probe failed. `None`: this leader has not probed it yet.
+    /// Addresses at which the leader's latest probe failed. `None` if this leader has not probed the witness yet.
     pub unreached_addrs: Option<Vec<String>>,
-    /// Number of hosts that are up, and whose keepers reach none of its addresses.
+    /// Number of hosts that are up, and whose keepers reach none of this witness's addresses.
     pub hosts_unreached: usize,
 }
 
 impl Witnesses {
-    /// A heartbeat of the host, received at `now`, had this report or none.
+    /// Stores the keeper report from a heartbeat received at `now`. `None` clears it.
     pub fn note_report(&self, host: &str, report: Option<KeeperReport>, now: Instant) {
         let mut table = self.lock();
         let reports = &mut table.observed.reports;
@@ -77,7 +77,7 @@ impl Witnesses {
         self.lock().observed.report(host).cloned()
     }
 
-    /// The state of the witnesses. Only the leader's is complete.
+    /// Summarizes the state of the witnesses. The summary is complete only on the leader.
     pub fn summary(&self, state: &State) -> WitnessSummary {
         let observed = self.observations(state);
         let status = |witness: &WitnessRef| WitnessStatus {
@@ -108,7 +108,7 @@ impl Witnesses {
         table.observed.probes.push((witness, unreached_addrs));
     }
 
-    /// Forgets the probes of all other witnesses.
+    /// Drops the probe results of all witnesses except `witnesses`.
     pub(crate) fn keep_probes(&self, witnesses: &[&WitnessRef]) {
         self.lock()
             .observed
@@ -125,7 +125,7 @@ impl Witnesses {
         (table.survey, table.obstacle) = (survey, obstacle);
     }
 
-    /// This controller has become the leader.
+    /// Clears all data when this controller becomes the leader.
     pub(crate) fn clear(&self) {
         *self.lock() = Table::default();
     }
@@ -145,7 +145,7 @@ impl Observations {
         probe.map(|(_, addrs)| addrs.as_slice())
     }
 
-    /// `None` before the first probe.
+    /// Whether the leader's latest probe reached the witness. `None` before the first probe.
     pub(crate) fn leader_reaches(&self, witness: &WitnessRef) -> Option<bool> {
         self.unreached_addrs(witness)
             .map(|addrs| is_reached(witness, addrs))
@@ -162,7 +162,7 @@ impl Observations {
     }
 }
 
-/// One link is enough.
+/// Whether at least one address of the witness is reachable.
 pub(crate) fn is_reached(witness: &WitnessRef, unreached_addrs: &[String]) -> bool {
     witness.addrs.iter().any(|addr| !unreached_addrs.contains(addr))
 }

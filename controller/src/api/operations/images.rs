@@ -17,12 +17,12 @@ use crate::api::Api;
 
 /// The time between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a deletion waits for the result of an upload, which never comes if that upload's controller has died. Longer than
-/// an upload waits for a silent client.
+/// How long a deletion waits for an upload's result, which never arrives if the upload's controller has died. Longer
+/// than the upload's timeout for an idle client.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(35);
 
 impl Api {
-    /// Returns only when the consensus has stopped.
+    /// Deletes operations' unneeded images while leading. Returns only when consensus has stopped.
     pub(crate) async fn remove_images_of_operations(self) {
         let consensus = &self.shared.consensus;
         let mut leadership = consensus.leadership();
@@ -44,10 +44,10 @@ impl Api {
         }
     }
 
-    /// Fails if it must be repeated.
+    /// Deletes one image of an operation. An error means that the deletion must be retried.
     async fn remove_image_of(&self, operation: String, name: String) -> Result<(), ApiError> {
         let is_uploading = !self.await_uploads(&operation, &name).await;
-        // A leader that was replaced must not delete an image that somebody else has taken over since.
+        // A deposed leader must not delete an image that has since got another owner.
         let consensus = &self.shared.consensus;
         consensus.linearize().await?;
         if !consensus
@@ -88,7 +88,7 @@ impl Api {
             .await
     }
 
-    /// Returns whether all uploads of the image have ended. A host that still receives it would store it after the deletion.
+    /// Waits for the image's uploads, which would otherwise recreate it after the deletion. Returns false on timeout.
     async fn await_uploads(&self, operation: &str, name: &str) -> bool {
         let consensus = &self.shared.consensus;
         let (until, mut changed) = (Instant::now() + UPLOAD_TIMEOUT, consensus.changed());
@@ -144,7 +144,7 @@ mod tests {
     use crate::reconcile::tests_support::cluster;
 
     #[test]
-    fn a_host_that_returns_during_the_deletion_causes_another_one() {
+    fn deletion_is_retried_if_a_host_returns_meanwhile() {
         let state = cluster();
         let mut asked = hosts_up(&state);
         assert_eq!(unreported_copy(&state, "o1", &asked), Ok(None));

@@ -1,4 +1,4 @@
-//! Handlers for long-running operations. None of them knows a kind.
+//! Handlers for long-running operations, independent of the operation kind.
 
 mod images;
 
@@ -18,10 +18,10 @@ use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{fingerprint, operation_record};
 use crate::api::{Shared, wait_of};
 
-/// How often a watch looks at the progress, which changes without a log entry.
+/// How often a watch polls the progress, which changes without a log entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A user also sees the operations that its own clients drive, whose VMs may not exist yet.
+/// Whether the reader sees the operation. Users always see operations run by their clients, even before the VMs exist.
 fn sees<'a>(state: &'a State, reader: &'a Reader, operation: Operation<'a>) -> bool {
     Visible::new(state, &reader.permissions).has_operation(operation)
         || operation
@@ -57,7 +57,7 @@ pub(crate) fn list(
     Ok(ListOperationsResponse { operations })
 }
 
-/// The record, and whether the operation is active.
+/// Returns the operation's record and whether the operation is active.
 fn get(call: &Call, id: &str) -> Result<(OperationRecord, bool), ApiError> {
     let reader = call.reader()?;
     let found = call.api.consensus.read(|state| {
@@ -93,7 +93,7 @@ pub(crate) async fn watch(
     }
 }
 
-/// Notes that the client is still there.
+/// Records a keep-alive from the operation's client.
 pub(crate) async fn renew(call: Call, request: RenewOperationRequest) -> Result<OperationRecord, ApiError> {
     call.linearize().await?;
     let (id, user) = (&request.id, call.caller.audit_name());

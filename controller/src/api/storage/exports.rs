@@ -18,7 +18,7 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Hosts to try if one is unreachable.
 const HOSTS_ASKED: usize = 2;
 
-/// Completes a new volume with size and access mode of its NBD export, if it is on one.
+/// For a new volume on an NBD export, probes the export and fills in the size and access mode.
 pub(crate) async fn probe_nbd_export(
     call: &Call,
     volume: Option<Volume>,

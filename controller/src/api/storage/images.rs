@@ -1,4 +1,4 @@
-//! Images: any controller passes a new one on to the agents of all hosts that are up; the leader removes one from all.
+//! Image import and deletion. Any controller forwards an import to all hosts that are up; the leader deletes images.
 //!
 //! ```text
 //!            ┌─ queue ─► agent of host1 ─► file
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Each agent gets its own connection, as for connections to guests. The log gets only a record for the audit: hosts
-//! report their images, and a new request completes one that has failed on some.
+//! report their images, and repeating an import completes it on the hosts where it failed.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -47,14 +47,14 @@ use crate::api::guests::console::{VmLocation, agent, agent_answer};
 use crate::api::{Api, Shared};
 use crate::request_id;
 
-/// Imports that one controller passes on at the same time; others wait.
+/// Maximum number of concurrent imports per controller. Further imports wait.
 const IMPORTS_MAX: usize = 4;
 static IMPORTS: Semaphore = Semaphore::const_new(IMPORTS_MAX);
-/// Bytes of one message, as `ctl` sends them.
+/// Maximum data size of one message, in bytes. Matches the size that `ctl` sends.
 const PIECE_BYTES_MAX: usize = 128 << 10;
-/// Messages that may wait for one host.
+/// Maximum number of queued messages per host.
 const QUEUED_MAX: usize = 8;
-/// How long the client may send nothing.
+/// Timeout for the client's next message.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an agent may take to accept a piece, or to finish. Megabytes may be queued for it, on a link that all hosts share.
 /// A dead agent's connection fails much earlier, and an agent reports storage that hangs.
@@ -96,7 +96,7 @@ impl Api {
     }
 }
 
-/// Passes the image on and returns what has become of it on each host.
+/// Forwards the image to the hosts and returns the result for each host.
 pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<ImportImageResponse> {
     let caller = Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
     let (metadata, extensions, mut requests) = request.into_parts();
@@ -121,7 +121,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
         let name = first.name.clone();
         let imported = pass_on(&api, &hosts, first, requests).await;
         let mut note = Request::new(NoteImportRequest {
-            // Not the id in the logs, which a caller can repeat.
+            // Use a new ID, because a caller can reuse the request ID that appears in the logs.
             request_id: api.new_request_id(),
             name,
             error: imported.as_ref().err().cloned().map(Into::into),
@@ -148,7 +148,7 @@ pub(super) async fn announce_import(api: &Api, caller: &Caller, name: &str) -> R
     let Some(id) = &caller.operation else {
         return Ok(());
     };
-    // An older leader would take the note for the end of an import.
+    // An older leader would mistake this request for the end of an import.
     if api.shared.consensus.read(State::feature_level) < OPERATIONS {
         return Err(drover_state::operation_not_found(id).field("operation"));
     }
@@ -281,8 +281,8 @@ async fn pass_on(
     })
 }
 
-/// Queues a piece for each host. Those that wait for a slower one get empty pieces, because released agents give up after a
-/// minute of silence.
+/// Queues a piece for each host. Hosts that wait for a slower host get empty pieces as keep-alives, because agents of
+/// released versions time out after a minute without a message.
 async fn pass_to_all(receivers: &mut [Receiver], piece: &ImportImageRequest) -> Vec<Result<(), ApiError>> {
     let queues = receivers.iter().filter_map(|receiver| receiver.queue.clone());
     let waiting: Vec<_> = queues.filter(|_| !piece.finished).collect();
@@ -326,7 +326,7 @@ async fn next_piece(requests: &mut impl Pieces) -> Result<ImportImageRequest, Ap
     Ok(piece)
 }
 
-/// What is known without asking the host: it has the same file, or another one that may not be replaced.
+/// The outcome if it is known without a transfer: the host has the same file, or a different one that must be kept.
 fn known_outcome(host: &Host, first: &ImportImageRequest) -> Option<Result<bool, ApiError>> {
     let image = image_on(host, &first.name).filter(|image| !image.blake3.is_empty())?;
     if first.blake3.is_empty() {
@@ -339,8 +339,8 @@ fn known_outcome(host: &Host, first: &ImportImageRequest) -> Option<Result<bool,
     (!first.replace).then(|| Err(ApiError::new(Code::ImageUnusable, message).field("replace")))
 }
 
-/// For an import whose digest is known only at its end. If just the hosts that lack the name stored the file, the image would
-/// differ between hosts, and no volume could be created from it.
+/// Rejects an import, once its digest is known, if a host keeps a different file of that name. The image would
+/// otherwise differ between hosts, and no volume could be created from it.
 fn check_no_other_file(hosts: &[Host], first: &ImportImageRequest, blake3: &str) -> Result<(), ApiError> {
     let known = ImportImageRequest {
         blake3: blake3.to_owned(),
@@ -351,7 +351,7 @@ fn check_no_other_file(hosts: &[Host], first: &ImportImageRequest, blake3: &str)
         .try_for_each(|outcome| outcome.map(drop))
 }
 
-/// Whether the host has another file of this name, or may have, that is to be replaced.
+/// Whether the import replaces a file on this host whose digest is different or unknown.
 fn is_replaced(host: &Host, first: &ImportImageRequest) -> bool {
     let existing = image_on(host, &first.name);
     first.replace && existing.is_some_and(|image| image.blake3.is_empty() || image.blake3 != first.blake3)
@@ -364,7 +364,7 @@ fn start(
     first: &ImportImageRequest,
 ) -> Receiver {
     let (queue, pieces) = mpsc::channel(QUEUED_MAX);
-    // The queue is empty, so it takes the first message.
+    // This cannot fail, because the queue is empty.
     let _ = queue.try_send(first.clone());
     let (shared, target) = (api.shared.clone(), location.clone());
     let task = tasks.spawn(request_id::inherit(async move {
@@ -389,14 +389,14 @@ async fn store(
     Ok(agent_answer(location, Ok(answer))?.into_inner().unchanged)
 }
 
-/// The error of an agent that does not know a call.
+/// Returns an "agent too old" error if the status means that the agent does not implement the call.
 pub(super) fn too_old(status: &Status) -> Option<Status> {
     let is_unknown = status.code() == GrpcCode::Unimplemented && status.metadata().get(CODE_KEY).is_none();
     is_unknown.then(|| ApiError::new(Code::ProtocolVersion, "agent too old for this; upgrade it").into())
 }
 
 impl Receiver {
-    /// Queues a piece; does nothing if the host has failed. Fails if the host takes nothing any more.
+    /// Queues a piece; does nothing if the host has failed. Fails if the host stops accepting data.
     async fn pass(&mut self, piece: &ImportImageRequest) -> Result<(), ApiError> {
         let Some(queue) = &self.queue else {
             return Ok(());
@@ -406,7 +406,7 @@ impl Receiver {
             self.queue = None;
         }
         if sent.is_ok() {
-            // If the host has failed, its task knows why.
+            // If the host has failed, its task returns the error.
             return Ok(());
         }
         self.task.abort();
@@ -468,7 +468,7 @@ async fn remove_everywhere(call: Call, name: String) -> Outcome {
     let reporting: Vec<String> = reporting
         .filter(|host| outcomes.get(host).is_some_and(Result::is_ok))
         .collect();
-    // Hosts that did not have it are not listed.
+    // Hosts that did not have the image are not listed.
     outcomes.retain(|_, outcome| *outcome != Ok(true));
     if outcomes.is_empty() {
         let message = format!("no host has an image {name:?}");
@@ -483,8 +483,8 @@ async fn remove_everywhere(call: Call, name: String) -> Outcome {
     Ok(shown(outcomes))
 }
 
-/// Waits until these hosts report that they do not have the image. Several may share a folder, so one that found none may
-/// still have to.
+/// Waits until these hosts no longer report the image. Hosts can share a folder, so a host that found no file to delete
+/// may still need to update its report.
 async fn await_reports(call: &Call, name: &str, hosts: &[String]) {
     let until = Instant::now() + REPORT_TIMEOUT;
     let mut changed = call.api.consensus.changed();
@@ -507,7 +507,7 @@ async fn remove(call: &Call, location: &VmLocation, name: String) -> Result<bool
     Ok(!agent_answer(location, answer)?.into_inner().existed)
 }
 
-/// Refuses boot images that every host knows to be of another format, with the command that converts them.
+/// Rejects boot images whose format every host reports as unusable. The error includes the conversion command.
 pub(crate) fn check_boot_images(api: &Shared, spec: Option<&VmSpec>) -> Result<(), ApiError> {
     let Some(spec) = spec else { return Ok(()) };
     let images = [("spec.kernel", &spec.kernel), ("spec.initrd", &spec.initrd)];
@@ -530,8 +530,8 @@ fn unusable_image(state: &State, name: &str) -> Option<Image> {
     first.filter(|_| images.all(|image| !image.problem.is_empty()))
 }
 
-/// Waits until a host has computed the digest of a new volume's image. Refuses an image that cannot be used, with the
-/// command that converts it.
+/// Waits until a host has computed the digest of a new volume's image. Rejects an unusable image; the error includes
+/// the conversion command.
 ///
 /// # Errors
 /// `image_unusable`.

@@ -7,7 +7,7 @@
 //! | `pool_scan` | scans pools, and adopts volumes from them |
 //! | `downloads` | CDs from URLs |
 //! | `exports` | probes NBD exports for new volumes |
-//! | `images` | brings images to the hosts and removes them |
+//! | `images` | imports and deletes images on the hosts |
 
 pub(super) mod downloads;
 pub(super) mod exports;

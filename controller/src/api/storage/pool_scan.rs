@@ -1,4 +1,4 @@
-//! Scans pools and adopts volumes from them. A host that has the pool looks at the data, and the state decides.
+//! Scans pools and adopts volumes from them. A host with the pool inspects the data, which is compared with the state.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use crate::api::guests::console::{VmLocation, agent, agent_answer};
 
 /// How long the hosts may take for one request of a user.
 pub(crate) const HOSTS_TIMEOUT: Duration = Duration::from_secs(30);
-/// Largest listing, bytes: enough for the most volumes that a cluster can have.
+/// Maximum size of a pool listing, in bytes. Enough for the maximum number of volumes in a cluster.
 const LISTING_BYTES_MAX: usize = 32 << 20;
 
 /// Asks the hosts that have the pool until one answers. Returns its name and its answer.
@@ -72,7 +72,7 @@ pub(crate) async fn scan(call: Call, request: ScanPoolRequest) -> Result<PoolSca
         async move { agent.list_pool(request).await }
     };
     let (host, listing) = ask_pool(&call, pool, Instant::now() + HOSTS_TIMEOUT, list).await?;
-    // A volume that has changed during the listing is no finding.
+    // Ignore volumes that changed during the listing.
     let earlier = pool_entries(&before, pool, &listing).into_iter();
     let earlier: BTreeSet<String> = earlier.map(|entry| entry.data).collect();
     let mut entries = pool_entries(&call.api.consensus.read(State::clone), pool, &listing);
@@ -80,7 +80,7 @@ pub(crate) async fn scan(call: Call, request: ScanPoolRequest) -> Result<PoolSca
     Ok(PoolScan { host, entries })
 }
 
-/// Data that must be renamed is renamed only after all checks. If the command is lost then, a scan finds it under its new name.
+/// Adopts a volume. Data is renamed only after all checks; if the command is then lost, a scan finds the new name.
 pub(crate) async fn adopt(call: Call, mut asked: AdoptVolumeRequest) -> Result<Volume, ApiError> {
     let request_id = std::mem::take(&mut asked.request_id);
     let command = |name: &str, found: Option<PoolVolume>| AdoptVolume {

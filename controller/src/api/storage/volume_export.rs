@@ -5,8 +5,8 @@
 //!                               └ a change of the volume or of the caller's roles ends the stream early
 //! ```
 //!
-//! An export may last longer than a leadership, so this controller decides by its own state, after that has caught up with
-//! the leader's. The last response has the end of the file, so no client gets a whole file that is inconsistent.
+//! An export can outlast a leader's term, so this controller checks its own state after catching up with the leader.
+//! The end of the file is in the last response, so a client never gets a complete but inconsistent file.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -33,7 +33,7 @@ use crate::request_id;
 
 /// How long an agent may take to open the file.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long an agent may send nothing. It responds after every few MiB that it reads.
+/// Timeout for an agent's next response. The agent responds after every few MiB that it reads.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long a client may take to accept one response.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -88,7 +88,7 @@ pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> 
     };
     let (responses, queue) = mpsc::channel(1);
     let (report, outcome) = oneshot::channel();
-    // A task of its own also ends if the client reads nothing.
+    // A separate task can end the export even if the client stops reading.
     tokio::spawn(request_id::inherit(async move {
         let ended = tokio::select! {
             biased;
@@ -157,7 +157,7 @@ impl Export {
 
 /// Returns when this controller has applied every entry that was committed before the call.
 async fn catch_up(api: &Api) -> Result<(), Status> {
-    // The caller's own roles may not cover the cluster.
+    // Call as this controller, because the user may lack a cluster-wide role.
     let mut request = Request::new(GetClusterRequest::default());
     request.extensions_mut().insert(api.own_caller());
     let leader_applied = api.get_cluster(request).await?.into_inner().applied;
@@ -173,7 +173,7 @@ async fn catch_up(api: &Api) -> Result<(), Status> {
     .into())
 }
 
-/// The first host that can open the content.
+/// Opens the volume's content on the first host where that succeeds.
 async fn find_source(api: &Api, content: &VolumeContent) -> Result<Source, ApiError> {
     let locations: Vec<VmLocation> = api
         .shared

@@ -1,4 +1,4 @@
-//! Volumes for clients.
+//! Handlers for volumes.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
 
-/// How long a resize waits for the trial of its size, which normally takes milliseconds. It is below the clients' time limits.
+/// How long a resize waits for a host to test the new size, normally milliseconds. Shorter than the clients' timeouts.
 pub(crate) const GROWTH_WAIT: Duration = Duration::from_millis(1_500);
 
 pub(crate) fn list(
@@ -27,7 +27,7 @@ pub(crate) fn list(
 ) -> Result<ListVolumesResponse, ApiError> {
     let volumes: Vec<Volume> = api.consensus.read(|state| {
         let visible = Visible::new(state, &reader.permissions);
-        // The search comes second, so that it does not find the names of hidden VMs.
+        // Remove hidden VMs before searching, so that the search cannot match their names.
         let listed = |mut volume: Volume| {
             volume.vms.retain(|name| visible.has_vm_named(name));
             (visible.has_volume(&volume) && volume_matches(request, &volume)).then_some(volume)
@@ -62,7 +62,7 @@ pub(crate) fn volume_matches(request: &ListVolumesRequest, volume: &Volume) -> b
         && (request.search.as_ref()).is_none_or(|search| names.any(|name| name.contains(search)))
 }
 
-/// The volume with the progress of its import or move. A migration reports that of all its disks together.
+/// The volume with the progress of its import or move. A migration reports the combined progress of all its disks.
 fn with_progress(api: &Shared, volume: Volume) -> Volume {
     let Some(moving) = volume
         .moving
@@ -96,8 +96,8 @@ pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<V
     call.change(&request.request_id, create).await
 }
 
-/// Resizes a volume, and waits briefly for the outcome, because older clients take the response for it. For the same
-/// reason, the response to a growth that still waits has the requested size; newer clients see `growth` and read the volume.
+/// Resizes a volume and waits briefly, because older clients treat the response as the final result. For the same
+/// reason, the response to a pending resize has the requested size; newer clients see `growth` and read the volume.
 pub(crate) async fn resize(call: Call, request: ResizeVolumeRequest) -> Result<Volume, ApiError> {
     let ResizeVolumeRequest {
         request_id,

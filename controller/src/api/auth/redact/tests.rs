@@ -22,7 +22,7 @@ const POOLS: [&str; 2] = ["default", "fast"];
 const MACS: [&str; 2] = ["52:54:00:00:00:01", "52:54:00:00:00:02"];
 const VOLUMES: [&str; 2] = ["shared1", "shared2"];
 
-/// A generator that a seed replays.
+/// A seeded, deterministic random number generator.
 struct Dice(u64);
 
 impl Dice {
@@ -44,7 +44,7 @@ fn team() -> Permissions {
     Permissions::new(&[role], &[])
 }
 
-/// Three hosts with two pools and a network, and the volumes.
+/// A cluster at feature level `level` with three hosts, two pools, a network and the test volumes.
 fn cluster_at(level: u32) -> State {
     let mut state = cluster();
     for host in HOSTS {
@@ -232,7 +232,7 @@ fn random_command(dice: &mut Dice, state: &State, team: &str) -> Kind {
     }
 }
 
-/// Places the VMs that wait, or records why they do.
+/// Places pending VMs, or records why they cannot be placed.
 fn schedule(state: &mut State) {
     let situation = Situation {
         now_ms: 1_000 + state.last_event(),
@@ -260,7 +260,7 @@ fn schedule(state: &mut State) {
     }
 }
 
-/// Fails if the team's answer has a secret or details, or needs the text filter. Returns whether it had a secret before.
+/// Asserts that the answer is typed, and has no secret or details once redacted. Returns whether it had a secret.
 fn check<T: Any + Debug>(seed: u64, visible: &Visible<'_>, mut answer: Result<T, ApiError>) -> bool {
     let before = format!("{answer:?}");
     let assert_typed = |text: Text| {
@@ -365,7 +365,7 @@ fn shown(state: &State, fault: &ApiError) -> String {
 }
 
 #[test]
-fn a_name_stays_hidden_after_the_team_has_taken_it() {
+fn old_message_hides_a_vm_name_that_the_team_has_reused() {
     let mut state = cluster_at(FEATURE_LEVEL);
     let writer =
         |name: &str, team: &str| create(name, team, |spec| spec.disks = vec![disk(VOLUMES[0], false)]);
@@ -383,7 +383,7 @@ fn a_name_stays_hidden_after_the_team_has_taken_it() {
 }
 
 #[test]
-fn the_words_of_a_cordon_do_not_change_its_cause() {
+fn cordon_reason_text_does_not_affect_the_reported_cause() {
     let mut state = cluster_at(FEATURE_LEVEL);
     for host in HOSTS {
         propose(&mut state, cordon(host, "network card")).unwrap();

@@ -1,7 +1,7 @@
-//! One caller's use of a VM's screen, wherever the VM runs.
+//! One caller's link to a VM's screen, which follows the VM between hosts.
 //!
-//! Each call goes to the VMM that this controller's own state names, and is given up when that changes. A call that fails
-//! during a migration, a reboot or a failover is repeated. Only the state ends the use, see [`Link::unless_ended`].
+//! Each call goes to the VM's VMM according to the local state, and is cancelled if the VM moves. A call that fails
+//! during a migration, reboot or failover is retried. [`Link::unless_ended`] decides when the link ends.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -30,7 +30,7 @@ use crate::api::{Api, Shared};
 
 /// Time between two attempts while the VM is paused, starts, or does not read its keyboard.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Responses that have each tile of the largest screen at least once.
+/// Number of responses needed to cover every tile of the largest screen.
 pub(super) const PARTS_MAX: usize = 6;
 /// How long this controller's state may lag behind the leader's.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -39,7 +39,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(PartialEq, Eq)]
 pub(super) enum Delivery {
     Complete,
-    /// The guest for which the input was meant is gone. A password must not be typed into its successor's boot menu.
+    /// The guest has rebooted, so the input is dropped. A password must not be typed into the boot menu.
     Rebooted,
 }
 
@@ -73,7 +73,7 @@ impl Link {
             name: name.to_owned(),
             ..GetVmRequest::default()
         };
-        // The leader refuses a revoked token, and knows a VM that was created or started a moment ago.
+        // Ask the leader, which knows about revoked tokens and about VMs that were just created or started.
         let vm = api.get_vm(call.map(|()| get)).await?.into_inner();
         let link = Self {
             api: api.shared.clone(),
@@ -88,7 +88,7 @@ impl Link {
             let known = link.vm(state).ok()?;
             (check_screen(name, known).is_ok() == verdict.is_ok()).then_some(())
         };
-        // After the timeout the VM has changed again, which the checks that follow report.
+        // A timeout means that the VM has changed again. The later checks report that change.
         let _ = timeout(CATCH_UP_TIMEOUT, link.wait_for(agrees)).await;
         api.shared.admit::<R>(&link.caller, asked)?;
         verdict?;
@@ -104,7 +104,7 @@ impl Link {
         known.ok_or_else(|| ApiError::new(Code::VmNotFound, format!("{} was deleted", self.name)).field("vm"))
     }
 
-    /// The first result of `look`, which sees the state after each change.
+    /// Calls `look` after each state change until it returns a value.
     async fn wait_for<T>(&self, look: impl Fn(&State) -> Option<T>) -> T {
         let mut changed = self.api.consensus.changed();
         loop {
@@ -112,7 +112,7 @@ impl Link {
             if let Some(found) = self.api.consensus.read(&look) {
                 return found;
             }
-            // It cannot fail: `self.api` keeps the sender.
+            // This cannot fail, because `self.api` keeps the sender alive.
             let _ = changed.changed().await;
         }
     }
@@ -127,7 +127,7 @@ impl Link {
             ..ConnectScreenRequest::default()
         };
         let has_no_screen = |state: &State| {
-            // Two migrations look like a reboot unless the run between them is seen.
+            // Track every run, or two consecutive migrations would look like a reboot.
             self.boot_in(state);
             self.vm(state).and_then(|vm| check_screen(&self.name, vm)).err()
         };
@@ -150,7 +150,7 @@ impl Link {
     fn boot_in(&self, state: &State) -> u64 {
         let mut run = lock(&self.run);
         if let Some(now) = self.vm(state).ok().and_then(|vm| vm.placement.as_ref()) {
-            // Of several new runs only the last one's beginning is known.
+            // The state records only how the latest run began, so a skipped epoch counts as a reboot.
             let has_migrated = now.epoch == run.epoch + 1 && !now.started_by_migration.is_empty();
             if now.epoch != run.epoch && !has_migrated {
                 run.boot = now.epoch;
@@ -160,7 +160,7 @@ impl Link {
         run.boot
     }
 
-    /// Waits until the VM has started with firmware, and returns that boot.
+    /// Waits until the VM has started with firmware, and returns the boot number.
     pub(super) async fn wait_until_running(&self) -> u64 {
         self.wait_for(|state| {
             let vm = self.vm(state).ok()?;
@@ -170,12 +170,12 @@ impl Link {
         .await
     }
 
-    /// The VM's VMM, and the boot of its guest.
+    /// Returns the location of the VM's VMM and the guest's boot number.
     fn locate(&self, state: &State) -> Result<(VmLocation, u64), ApiError> {
         Ok((location_in(state, self.vm(state)?)?, self.boot_in(state)))
     }
 
-    /// One call to the agent at `location`, which may take `wait` longer than others.
+    /// Calls the agent at `location` once. `wait` extends the timeout.
     async fn call<T, Fut>(
         &self,
         location: &VmLocation,
@@ -199,7 +199,7 @@ impl Link {
         }
     }
 
-    /// One attempt to read changes of the picture, for which it waits up to `wait`. Also returns the boot that they show.
+    /// Reads screen changes once, waiting up to `wait` for them. Also returns the guest's boot number.
     pub(super) async fn read(
         &self,
         seen: ReadScreenRequest,
@@ -231,7 +231,7 @@ impl Link {
         Ok(picture)
     }
 
-    /// Offers `input`, even if it is empty, until the VM has all of it. The input is meant for the guest of `boot`.
+    /// Sends `input`, even if empty, until the VM has accepted all of it. Stops if the boot number is no longer `boot`.
     pub(super) async fn deliver(&self, input: &Mutex<InputQueue>, boot: u64) -> Result<Delivery, ApiError> {
         loop {
             let Ok((location, current)) = self.api.consensus.read(|state| self.locate(state)) else {
@@ -249,7 +249,7 @@ impl Link {
             let offered = request.events.len();
             let ask = |mut agent: Agent| async move { agent.write_screen(request).await };
             let is_all_accepted = match self.call(&location, Duration::ZERO, ask).await {
-                // The queue may have the next guest's input by now.
+                // The queue may already hold input for the new boot.
                 Ok(_) if self.boot() != boot => return Ok(Delivery::Rebooted),
                 Ok(answer) => {
                     lock(input).accept(offered.min(answer.accepted as usize));
@@ -268,7 +268,7 @@ impl Link {
     }
 }
 
-/// Refuses a VM that has no screen, and gets none without a user's help.
+/// Rejects a VM that has no screen until a user starts it or changes its boot mode.
 fn check_screen(name: &str, vm: &Vm) -> Result<(), ApiError> {
     let (code, message) = if vm.spec.as_ref().is_none_or(VmSpec::boots_directly) {
         let remedy = "use its serial console, or stop it and set its boot mode to uefi or bios";
@@ -288,7 +288,7 @@ fn check_screen(name: &str, vm: &Vm) -> Result<(), ApiError> {
     Err(ApiError::new(code, message).field("vm"))
 }
 
-/// Whether a call may succeed later. A VMM without a screen belongs to a VM that has not chosen how to boot.
+/// Whether an error is transient. A missing screen is transient while the VM's boot mode is undecided.
 pub(super) fn is_passing(fault: &ApiError) -> bool {
     drover_proto::console::is_passing(fault.code) || fault.code == Code::DeviceMissing
 }

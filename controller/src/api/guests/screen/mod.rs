@@ -5,7 +5,7 @@
 //! | `mod.rs` | screenshots and typing |
 //! | `session` | a viewer's RFB stream |
 //! | `link` | calls to the VM's current VMM, and the reasons why they end |
-//! | `pixel_threads` | bounds the work on pixels |
+//! | `pixel_threads` | limits concurrent image processing |
 
 mod link;
 mod pixel_threads;
@@ -31,7 +31,7 @@ const SCREENSHOT_PATIENCE: Duration = Duration::from_secs(15);
 /// Time from one keystroke to the next. A BIOS buffers only 15 keys.
 const DEFAULT_DELAY_MS: u32 = 20;
 const KEYSTROKES_MAX: usize = 4096;
-/// The sum of a request's delays, which leaves a part of [`TYPING_TIMEOUT`] for a migration.
+/// Maximum sum of a request's keystroke delays. Leaves part of [`TYPING_TIMEOUT`] for a migration.
 const DELAYS_MS_MAX: u64 = 30_000;
 
 pub(crate) async fn screenshot(api: &Api, request: Request<GetScreenshotRequest>) -> Answer<Screenshot> {
@@ -70,8 +70,8 @@ pub(crate) async fn send_keys(api: &Api, request: Request<SendKeysRequest>) -> A
     let link = Link::open::<rpc::SendKeys>(api, call, &asked.vm, &asked).await?;
     let (strokes, delay) = keystrokes(&asked)?;
 
-    // A repeated request is the same viewer with the same events, so the VMM skips those that it has. The VMM of a
-    // later boot has none.
+    // A retry gets the same viewer ID and events, so the VMM skips events that it has already received. After a reboot,
+    // the new VMM has no record of them.
     api.shared.ensure_id(&mut asked.request_id);
     let digest = blake3::hash(&[link.caller_name().into_bytes(), asked.encode_to_vec()].concat());
     let viewer = u64::from_le_bytes(std::array::from_fn(|at| digest.as_bytes()[at]));
@@ -107,7 +107,7 @@ pub(crate) async fn send_keys(api: &Api, request: Request<SendKeysRequest>) -> A
             fault.message,
             strokes.len()
         ),
-        // Clients repeat a request after `no_leader`.
+        // Avoid `no_leader`, which would make the client retry.
         code: if fault.code == Code::NoLeader {
             Code::Cancelled
         } else {
@@ -147,7 +147,7 @@ fn keystrokes(asked: &SendKeysRequest) -> Result<(Vec<Keystroke>, Duration), Api
     Ok((strokes, Duration::from_millis(delay_ms)))
 }
 
-/// The layout of a request. One of a newer version is refused, because another layout would type other characters.
+/// Parses the keyboard layout. An unknown layout is rejected, because a fallback would type wrong characters.
 fn layout(number: i32) -> Result<Layout, ApiError> {
     KeyboardLayout::try_from(number).map(Layout::from).map_err(|_| {
         let message = format!("this controller does not know the keyboard layout {number}; upgrade it");

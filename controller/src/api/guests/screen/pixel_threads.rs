@@ -1,17 +1,17 @@
-//! The threads that work on pixels.
+//! Threads that process screen images.
 
 use std::sync::LazyLock;
 
 use drover_proto::{ApiError, Code};
 use tokio::sync::Semaphore;
 
-/// Threads that work on pixels at the same time. Consensus keeps the other three quarters of the cores.
+/// Limits image processing to a quarter of the cores, leaving the rest for consensus.
 static PIXEL_THREADS: LazyLock<Semaphore> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     Semaphore::new((cores / 4).max(1))
 });
 
-/// Runs work on pixels, which takes long enough to delay heartbeats.
+/// Runs image processing on a blocking thread, because it is slow enough to delay heartbeats.
 pub(super) async fn off_runtime<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {

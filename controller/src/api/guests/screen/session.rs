@@ -33,19 +33,19 @@ use crate::api::Api;
 use crate::api::calls::requests::Answer;
 use crate::request_id;
 
-/// How long a client may take to name the VM.
+/// Timeout for the client's first message, which names the VM.
 const NAME_TIMEOUT: Duration = Duration::from_secs(4);
-/// One long poll for changes.
+/// Timeout of one long poll for screen changes.
 const READ_WAIT: Duration = Duration::from_secs(10);
 /// Shortest time between two updates, however fast viewer and VMM are.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
 /// The VMM releases the keys of a viewer that is silent for 5 s.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long input is still offered after its viewer has gone: scripts disconnect right after their last key.
+/// How long input delivery continues after a viewer disconnects. Scripts disconnect right after their last key.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the release of held keys is offered. Then the VMM has released them itself.
+/// Timeout for delivering the release of held keys. After this time the VMM releases them itself.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of one response.
+/// Maximum size of one response, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// The responses to the client.
@@ -71,7 +71,7 @@ impl Api {
 
         let (responses, queue) = mpsc::channel(2);
         let (report, outcome) = oneshot::channel();
-        // A task of its own also ends if the client reads nothing, and can release keys after the client has gone.
+        // A separate task can end even if the client stops reading, and can release keys after a disconnect.
         tokio::spawn(request_id::inherit(async move {
             let viewer = getrandom::u64().expect("the kernel has random numbers since it booted");
             let input = Mutex::new(InputQueue::new(viewer));
@@ -86,7 +86,7 @@ impl Api {
     }
 }
 
-/// Serves a viewer until it has gone.
+/// Serves a viewer until it disconnects.
 async fn serve(
     link: &Link,
     name: &str,
@@ -96,7 +96,7 @@ async fn serve(
     responses: mpsc::Sender<Vec<u8>>,
 ) -> Result<(), ApiError> {
     let boot = link.boot();
-    // The handshake names the screen's size. Without a picture the viewer gets a black one.
+    // The handshake needs the screen size. If no picture is available, the viewer gets a black screen.
     let painter = Painter::new(match link.read_all().await {
         Err(fault) if !is_passing(&fault) => return Err(fault),
         read => read.unwrap_or_default(),
@@ -115,7 +115,7 @@ async fn serve(
     };
     viewer.send(GREETING).await;
     tokio::select! {
-        // First: the last messages of a viewer that has gone may have input.
+        // Receive first: the last messages of a disconnected viewer may contain input.
         biased;
         ended = viewer.receive(requests) => ended?,
         () = viewer.responses.closed() => {}
@@ -126,7 +126,7 @@ async fn serve(
     Ok(())
 }
 
-/// Offers the remaining input for a limited time. Nobody is left to be told of a failure.
+/// Delivers the remaining input within `limit`. Errors are ignored, because the viewer has disconnected.
 async fn flush(link: &Link, input: &Mutex<InputQueue>, boot: u64, limit: Duration) {
     if !lock(input).is_empty() {
         let _ = timeout(limit, link.deliver(input, boot)).await;
@@ -136,9 +136,9 @@ async fn flush(link: &Link, input: &Mutex<InputQueue>, boot: u64, limit: Duratio
 struct Viewer<'a> {
     link: &'a Link,
     input: &'a Mutex<InputQueue>,
-    /// The boot for which `input` is meant.
+    /// The boot number for which `input` was queued.
     input_boot: Mutex<u64>,
-    /// The boot of the last picture that the viewer was sent, if any.
+    /// The boot number of the last picture sent to the viewer, if any.
     shown_boot: Mutex<Option<u64>>,
     session: Mutex<Session>,
     responses: mpsc::Sender<Vec<u8>>,
@@ -147,14 +147,14 @@ struct Viewer<'a> {
 }
 
 impl Viewer<'_> {
-    /// Waits while the client does not read. A client that has gone is noticed by [`serve`].
+    /// Sends bytes to the client, with backpressure. [`serve`] detects a disconnect.
     async fn send(&self, bytes: &[u8]) {
         for chunk in bytes.chunks(CHUNK_BYTES) {
             let _ = self.responses.send(chunk.to_vec()).await;
         }
     }
 
-    /// Returns the current boot, after it has cancelled the input for an earlier one.
+    /// Returns the current boot number, and cancels input that was queued for an earlier boot.
     fn follow_boot(&self) -> u64 {
         let boot = self.link.boot();
         if std::mem::replace(&mut *lock(&self.input_boot), boot) != boot {
@@ -193,13 +193,13 @@ impl Viewer<'_> {
                     () = sleep_until(keep_alive_at), if holds_any => {}
                 }
             }
-            // After a reboot the next turn cancels the rest.
+            // After a reboot, the next iteration cancels the remaining input.
             self.link.deliver(self.input, self.follow_boot()).await?;
             keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         }
     }
 
-    /// `boot` is that of the painter's picture.
+    /// Sends screen updates to the viewer. `boot` is the boot number of the painter's current picture.
     async fn paint(&self, mut painter: Painter, mut boot: u64) -> Result<(), ApiError> {
         loop {
             self.wait_for(&mut painter, Painter::is_asked).await;

@@ -33,7 +33,7 @@ impl Leader {
         }
     }
 
-    /// A heartbeat of host1, whose keeper misses the witnesses with these numbers. `None`: it has no keeper's report.
+    /// Records a heartbeat of host1, whose keeper cannot reach the numbered witnesses. `None` omits the keeper report.
     fn hear(&self, unreached: Option<&[u8]>) {
         let report = unreached.map(|numbers| KeeperReport {
             terms_number: latest_number(self.state.host("host1").unwrap()),
@@ -73,7 +73,7 @@ impl Leader {
         apply(&mut self.state, Kind::NoteHostLink(NoteHostLink { host, lost }));
     }
 
-    /// Each warning's code, and what its message names after the last colon.
+    /// Each warning's code, with the text after the last colon of its message.
     fn warnings(&self) -> Vec<String> {
         let found = availability(&self.state, &self.members, Some(&self.memory));
         let brief = |found: &AvailabilityWarning| {
@@ -119,7 +119,7 @@ fn a_single_host_has_no_warning_about_failover() {
 }
 
 #[test]
-fn a_missing_keeper_is_a_warning_from_the_level_of_witnesses_on() {
+fn missing_keeper_warns_only_if_the_feature_level_has_witnesses() {
     let leader = Leader::of(cluster_with_witnesses());
     leader.hear(None);
     assert_eq!(leader.warnings(), ["keeper_missing: host1"]);
@@ -132,7 +132,7 @@ fn a_missing_keeper_is_a_warning_from_the_level_of_witnesses_on() {
 }
 
 #[test]
-fn a_keeper_that_misses_most_witnesses_is_a_warning() {
+fn keeper_that_cannot_reach_most_witnesses_causes_a_warning() {
     let leader = Leader::of(cluster_with_witnesses());
     leader.hear(Some(&[2]));
     assert!(leader.warnings().is_empty());
@@ -176,7 +176,7 @@ fn lost_links_of_hosts_and_controllers_are_one_warning() {
 }
 
 #[test]
-fn only_a_host_with_two_links_has_the_check_of_links() {
+fn links_check_appears_only_for_hosts_with_two_links() {
     let mut leader = Leader::of(cluster_with_witnesses());
     assert!(leader.checks("links").is_empty());
     let mut spec = leader.state.host("host1").unwrap().spec.clone().unwrap();

@@ -24,9 +24,9 @@ use crate::machine_ip::machine_ip;
 
 /// The report of a host that has been silent for longer is ignored.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
-/// Machines that survive the loss of one.
+/// Minimum number of machines needed to tolerate the loss of one.
 const MACHINES_MIN: usize = 3;
-/// Names in one message.
+/// Maximum number of names listed in one message.
 const NAMES_MAX: usize = 8;
 
 const FAILOVER_IMPOSSIBLE: &str = "failover_impossible";
@@ -49,7 +49,7 @@ pub(crate) enum Gap {
 }
 
 impl Gap {
-    /// `None`: a majority of witnesses would extend the host's leases.
+    /// Returns the host's gap, or `None` if a majority of witnesses would extend its leases.
     pub(crate) fn of(host: &Host, memory: &LeaderMemory) -> Option<Self> {
         if !has_keeper(host) {
             return Some(Self::NoKeeper);
@@ -63,7 +63,7 @@ impl Gap {
         if host.lacks_witnesses() {
             return Some(Self::WitnessesMissing);
         }
-        // Witnesses hear this silent host, or the leader has not asked them yet.
+        // A silent host has no gap here: it still reaches witnesses, or the leader has not queried them yet.
         if !memory
             .leases
             .is_responsive(name_of(host), REPORT_AGE_MAX, Instant::now())
@@ -135,7 +135,7 @@ pub(crate) fn availability(state: &State, members: &[Member], memory: Option<&Le
     }
 }
 
-/// The checks `witnesses`, `links` and `failover` of a host. None fails, because its VMs run in any case.
+/// The checks `witnesses`, `links` and `failover` of a host. They only warn, because its VMs still run.
 pub(crate) fn checks(
     state: &State,
     members: &[Member],
@@ -179,7 +179,7 @@ pub(crate) fn checks(
         .collect()
 }
 
-/// The remedy for a host that has too few witnesses. Those that the leader misses too are more likely dead than blocked.
+/// The remedy for a host with too few witnesses. A witness that the leader cannot reach either is probably down.
 fn witness_remedy(witnesses: &[WitnessHealth]) -> String {
     let silent = witnesses.iter().filter(|witness| witness.answers == Some(false));
     match listed(silent.map(|witness| witness.name.as_str())).as_str() {
@@ -201,7 +201,7 @@ fn health(status: WitnessStatus) -> WitnessHealth {
     }
 }
 
-/// Finds the machine of a daemon by its IP address. Daemons on loopback addresses stand for a machine each.
+/// Maps daemons to machines by IP address. Each daemon on a loopback address counts as a separate machine.
 struct Machines<'a> {
     /// A machine has the name of its first host, or else of its first controller.
     names: BTreeMap<IpAddr, &'a str>,
@@ -338,7 +338,7 @@ fn gap_warnings(
         Some(listed(found.map(|(name, _)| *name))).filter(|names| !names.is_empty())
     };
     let mut warnings = Vec::new();
-    // Below that level, the state records no keepers.
+    // Below feature level `WITNESSES`, the state records no keepers.
     if let Some(hosts) = hosts_with(Gap::NoKeeper).filter(|_| state.feature_level() >= WITNESSES) {
         let message =
             format!("these hosts have no working keeper, so their leases depend on the controllers: {hosts}");

@@ -7,7 +7,7 @@ use drover_state::State;
 
 use super::{listed, name_of, warning};
 
-/// Why an unreachable host is not down.
+/// Why an unreachable host has not been declared down.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     WitnessesMissing,

@@ -11,11 +11,11 @@ use url::Url;
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MediaConfig {
-    /// The URLs below which images may be downloaded.
+    /// URL prefixes from which images may be downloaded.
     pub url_prefixes: Vec<UrlPrefix>,
-    /// The largest image, MiB.
+    /// Maximum image size, in MiB.
     pub size_max_mib: u64,
-    /// The certificates of the servers or of their CAs, PEM; absent: those of the system.
+    /// PEM file with the certificates of the servers or their CAs. If absent, the system's certificates are used.
     pub ca: Option<PathBuf>,
 }
 
@@ -30,7 +30,7 @@ impl Default for MediaConfig {
     }
 }
 
-/// A server and a folder or file on it.
+/// An allowed URL prefix: a server, and a folder or file on it.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct UrlPrefix(Url);
@@ -58,8 +58,8 @@ impl UrlPrefix {
     }
 }
 
-/// Whether every server reads the path as we do. Parsing has resolved `..`, but some servers also take an encoded slash or
-/// `..;` as a step upwards, or decode twice.
+/// Whether the URL's path is unambiguous. Parsing has resolved `..`, but some servers also allow path traversal through
+/// an encoded slash or `..;`, or decode twice.
 fn is_plain(url: &Url) -> bool {
     let path = url.path().to_ascii_lowercase();
     let is_ambiguous = ["%2f", "%5c", "%25", "%00", "%3b", ";"]
@@ -71,7 +71,7 @@ fn is_plain(url: &Url) -> bool {
         && !is_ambiguous
 }
 
-/// A URL for a message. Its query may be a signature.
+/// Formats a URL for a message. Omits the query, which may contain a signature.
 pub(super) fn shown(url: &Url) -> String {
     format!("{}{}", url.origin().ascii_serialization(), url.path())
         .chars()

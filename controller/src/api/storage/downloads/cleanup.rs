@@ -8,11 +8,11 @@ use tokio::time::{Instant, sleep};
 
 use crate::api::Api;
 
-/// An import waits up to five minutes for its slowest host; the image is inserted only then.
+/// How long an unused image is kept. An import can wait five minutes for its slowest host before the CD is inserted.
 const GRACE_TIME: Duration = Duration::from_secs(600);
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// Since when each downloaded image has been seen unused.
+/// Time at which each downloaded image was first seen unused.
 #[derive(Default)]
 struct Unused(BTreeMap<String, Instant>);
 
@@ -26,7 +26,7 @@ impl Unused {
             .filter(|image| is_download(&image.name))
             .map(|image| (&image.name, since(&image.name)))
             .collect();
-        // First the usual use, because the full check reads all VMs for each image.
+        // Rule out inserted CDs first, because the full check reads all VMs for each image.
         for spec in state.vms().flat_map(|vm| &vm.spec) {
             unused.remove(&spec.cdrom);
         }
@@ -41,7 +41,7 @@ impl Unused {
 }
 
 impl Api {
-    /// Never returns.
+    /// Periodically removes unused downloads while this controller leads. Never returns.
     pub(crate) async fn remove_unused_downloads(self) {
         let mut unused = Unused::default();
         loop {
@@ -71,7 +71,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster, vm_spec};
 
     #[test]
-    fn only_downloads_are_removed_and_only_after_they_were_unused_for_the_grace_time() {
+    fn only_downloads_unused_for_the_grace_time_are_removed() {
         let mut state = cluster();
         let level = drover_state::levels::FEATURE_LEVEL;
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));

@@ -1,4 +1,4 @@
-//! Turns a URL into the messages of an import. It reads only when the hosts can take more.
+//! Streams a URL as import messages. The download advances only as fast as the hosts accept data.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::api::storage::images::Pieces;
 /// How long a download may take in addition to the [`transfer_time`] of the bytes received.
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Downloads what the configuration allows.
+/// Downloads from the URLs that the configuration allows.
 #[derive(Clone)]
 pub(super) struct Fetcher {
     pub(super) config: MediaConfig,
@@ -52,7 +52,7 @@ impl Fetcher {
         Ok(Self { config, client })
     }
 
-    /// The messages that import the file at `url`, which is allowed. `first` names the image.
+    /// Streams the file at `url` as import messages. The URL must already be checked. `first` names the image.
     pub(super) async fn open(
         &self,
         url: Url,
@@ -148,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// Downloads from an HTTPS server that sends `response`, with its address for ADDR. Its http URLs are allowed, too.
+    /// Downloads from an HTTPS server that sends `response`, with ADDR replaced by its address. HTTP is allowed too.
     async fn open(response: &str) -> (Result<impl Pieces, ApiError>, TlsStream<TcpStream>) {
         let folder = tempfile::tempdir().unwrap();
         let certificate = WebCertificate::self_signed(folder.path(), vec!["127.0.0.1".into()]).unwrap();

@@ -41,7 +41,7 @@ impl Api {
             replace: source.replace,
             ..ImportImageRequest::default()
         };
-        // The import checks these too, but only after the server was contacted.
+        // The import also checks access and the name, but only after the server was contacted.
         self.shared.admit::<rpc::ImportImage>(caller, &first)?;
         check_image_name("name", name)?;
         let expected = source.sha256.as_deref().map(parse_sha256).transpose()?;

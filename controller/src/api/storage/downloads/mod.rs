@@ -37,11 +37,11 @@ use crate::api::calls::actions::to_the_end;
 use crate::api::calls::turns::{NamedLocks, Turns};
 use crate::api::{Api, Caller};
 
-/// Downloads of one controller at the same time; others wait. Users' own imports keep the other places.
+/// Maximum concurrent downloads per controller; others wait. The remaining import slots are left for users' imports.
 const AT_ONCE_MAX: usize = 2;
-/// How long a download waits for its turn.
+/// How long a download waits for a free slot.
 const TURN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Downloaded images on a host. Its agent reports at most 1,024 images, and the others must not be displaced.
+/// Maximum downloaded images per host. An agent reports at most 1,024 images, and other images must still fit.
 const IMAGES_MAX: usize = 256;
 /// How long the hosts may take to report a new image.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -50,9 +50,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct Downloads {
     fetcher: Fetcher,
     turns: Turns,
-    /// By caller. A slow download may take days, so no caller gets more than one of the turns.
+    /// One lock per caller. A slow download may take days, so each caller gets only one download slot.
     callers: NamedLocks,
-    /// By the UUID of the VM. A client that repeats its request after a timeout waits for the first one.
+    /// One lock per VM UUID. A retry after a client timeout waits for the original request.
     locks: NamedLocks,
 }
 
@@ -93,7 +93,7 @@ impl Api {
         image: &str,
     ) -> Result<(), ApiError> {
         let before = self.spec_for_cd_change(caller, vm).await?;
-        // Otherwise the downloaded CD would appear in a drive that was emptied.
+        // Reject the change, or the running download would later insert its CD into the emptied drive.
         if downloads.is_running(&before.uuid) {
             let message = format!("a CD for {vm} is being downloaded; try again when it is inserted");
             return Err(ApiError::new(Code::DeviceBusy, message));
@@ -112,7 +112,7 @@ impl Api {
         let asked = self.spec_for_cd_change(caller, vm).await?;
         let allowed = downloads.fetcher.config.allow(url, None)?;
         let guard = downloads.locks.of(&asked.uuid).lock_owned().await;
-        // Clients compare the URL with their own spelling.
+        // Store the URL as given if possible, because clients compare it with the text that they sent.
         let is_printable = url.len() <= URL_BYTES_MAX && url.bytes().all(|byte| byte.is_ascii_graphic());
         let url = if is_printable { url } else { allowed.as_str() }.to_owned();
         let now = self.spec_for_cd_change(caller, vm).await?;
@@ -187,7 +187,7 @@ impl Api {
 
     /// Waits until the hosts report the image with its digest, which a migration compares.
     async fn await_image(&self, name: &str, imported: ImportImageResponse) -> Result<(), ApiError> {
-        // The VM could not fail over to such a host.
+        // Every host must store the image: the VM could not fail over to a host without it.
         if let Some((host, why)) = imported
             .hosts
             .iter()
@@ -208,7 +208,7 @@ impl Api {
         };
         let (until, mut changed) = (Instant::now() + REPORT_TIMEOUT, self.shared.consensus.changed());
         while !self.shared.consensus.read(is_reported) {
-            // `UpdateVm` says so if the VM's own host is among the late ones.
+            // Ignore a timeout. `UpdateVm` fails if the VM's own host has not reported the image.
             if !matches!(timeout_at(until, changed.changed()).await, Ok(Ok(()))) {
                 break;
             }
@@ -253,7 +253,7 @@ impl Api {
         Ok(())
     }
 
-    /// The leader refuses this while a VM or a snapshot has the image.
+    /// Deletes a downloaded image. The leader rejects the deletion while a VM or snapshot uses the image.
     async fn remove_download(&self, name: &str) {
         let request = DeleteImageRequest {
             name: name.to_owned(),
@@ -269,7 +269,7 @@ impl Api {
     }
 }
 
-/// Refuses a download that would be in vain.
+/// Rejects a download if the running VM has no CD drive, or the limit of downloaded images is reached.
 fn check_download(state: &State, name: &str) -> Result<(), ApiError> {
     let has_drive = |vm: &Vm| vm.spec.as_ref().is_some_and(|spec| spec.cd_drive);
     if state.vm(name).is_some_and(|vm| occupies(vm) && !has_drive(vm)) {
