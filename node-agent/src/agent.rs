@@ -35,9 +35,9 @@ use crate::storage::pools;
 use crate::supervisor::Supervisor;
 use crate::vmm::id::VmmId;
 
-/// Events that may wait for the supervisor; further senders wait.
+/// Capacity of the supervisor's event queue; senders wait while it is full.
 const EVENTS_MAX: usize = 256;
-/// How long an agent waits for its registration before it keeps the networks by the stored desired state.
+/// How long the agent waits for its registration before it configures networks from the stored desired state.
 const CONTROLLERS_WAIT: Duration = Duration::from_secs(3);
 /// How often a silent controller is pinged, so that a connection to a guest ends if its controller is lost.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,19 +46,19 @@ const CONNECTIONS: Room = Room {
     all: 8192,
     neighbours: 4096,
 };
-/// Concurrent calls of one controller, which forwards those of all its users.
+/// Maximum concurrent calls from one controller, which forwards the calls of all its users.
 const STREAMS_MAX: u32 = 1024;
-/// Streams that a peer may reset by errors before its connection is closed.
+/// Maximum number of streams reset because of a peer's errors before its connection is closed.
 const RESETS_MAX: usize = 1024;
 /// How long the agent waits for its data folder and its port.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause between two attempts to get them.
+/// Retry interval while the data folder or the port is in use.
 const IN_USE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why the agent could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// Its certificate or key cannot be used.
+    /// The host's certificate or key cannot be used.
     #[error(transparent)]
     Pki(#[from] PkiError),
     /// The certificate belongs to another identity.
@@ -130,7 +130,7 @@ impl From<MachineError> for AgentError {
 pub struct DataFolder {
     installation: String,
     store: Store,
-    /// The VMMs whose end may not have been reported.
+    /// The VMMs whose exit may not have been reported yet.
     found: Vec<VmmId>,
 }
 
@@ -145,7 +145,7 @@ impl DataFolder {
             cluster_id: config.cluster_id.clone(),
             host: config.name.clone(),
         };
-        // Check this before the folder's content is used.
+        // Check the owner before the folder's content is used.
         let installation = owner::claim(&config.data_dir, &owner)?;
         let (store, found) = Store::open(&config.data_dir)?;
         Ok(Self {
@@ -173,8 +173,8 @@ impl Agent {
         Self::start_on_linux(config, kvm_caps, None).await
     }
 
-    /// As [`Agent::start_with`], with a keeper. It executes the calling program, of this `version`, which must pass the
-    /// value of `--keeper` to [`crate::keeper::program::run`].
+    /// As [`Agent::start_with`], with a keeper. The keeper runs the calling program, of this `version`, which must pass
+    /// the value of `--keeper` to [`crate::keeper::program::run`].
     pub async fn start_with_keeper(
         config: Config,
         kvm_caps: KvmQuery,
@@ -186,8 +186,8 @@ impl Agent {
 
     /// Repeats `start` for up to 10 s while an earlier agent holds the data folder or the port.
     ///
-    /// A child has copies of all descriptors between fork and exec. If its agent is killed then, it still holds both. On a busy
-    /// host, that can last longer than the start of the next agent.
+    /// A child process has copies of all descriptors between fork and exec. If the agent is killed then, the child still
+    /// holds the folder's lock and the port. On a busy host, it can still hold them when the next agent starts.
     pub async fn when_free<F>(start: impl Fn() -> F) -> Result<Self, AgentError>
     where
         F: Future<Output = Result<Self, AgentError>>,
@@ -271,7 +271,7 @@ impl Agent {
             config.listen,
             host_spec(&config, &machine.hardware, &data.installation),
         );
-        // Otherwise the first pass would remove gateways and bridges, and undo changes of NICs and policies.
+        // Without the stored state, the first pass would remove gateways and bridges, and undo NIC and policy changes.
         let before = runs::load_desired(&config.data_dir);
         machine.networks.restore(&before);
         machine.storage.set_ceph_pools(&before.all_ceph_pools());
@@ -314,7 +314,7 @@ impl Agent {
             let registered = async { drop(settings.wait_for(Option::is_some).await) };
             tokio::select! {
                 () = registered => {}
-                // Adopted VMMs prove that the devices are its own. Their guests need rules, DHCP and DNS without controllers too.
+                // Adopted VMMs prove that this agent owns the devices. Guests need rules, DHCP and DNS without controllers too.
                 () = sleep(CONTROLLERS_WAIT), if context.networks.has_nics() => {}
             }
             context.networks.run().await;
@@ -336,7 +336,7 @@ impl Agent {
     }
 }
 
-/// A port that is taken although the folder was free belongs to another program, which the user must learn at once.
+/// Whether to retry. A busy port with a free data folder belongs to another program, which is reported at once.
 fn is_worth_waiting(error: &AgentError, was_folder_in_use: bool) -> bool {
     match error {
         AgentError::Store(StoreError::InUse(_)) => true,
@@ -361,7 +361,7 @@ fn check_pools(config: &Config) {
     }
 }
 
-/// The host, without what is determined before each registration.
+/// The static part of the `HostSpec`; the other fields are filled in before each registration.
 fn host_spec(config: &Config, hardware: &Hardware, installation: &str) -> HostSpec {
     let mut advertise = config.advertise;
     if advertise.port() == 0 {

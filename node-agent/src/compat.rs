@@ -7,7 +7,7 @@ pub mod root {
     pub use crate::util::clock;
     pub use crate::vmm::{handle as vmm_handle, id as vmm_id, reports, sandbox};
 
-    /// Now in `host`, `images` and `vmm`.
+    /// Old path of items that moved to `host`, `images` and `vmm`.
     pub mod inventory {
         pub use crate::host::firmware;
         pub use crate::host::hardware::{boot_id, capacity, cpu_features, kvm_caps};
@@ -15,7 +15,7 @@ pub mod root {
         pub use crate::vmm::installed;
     }
 
-    /// Now in `cluster`.
+    /// Old path of items that moved to `cluster`.
     pub mod lineage {
         pub use crate::cluster::lineage::{Registration, load, save};
         pub use crate::cluster::runs::{
@@ -23,7 +23,7 @@ pub mod root {
         };
     }
 
-    /// Now in `checks`, `host`, `storage` and `vmm`.
+    /// Old path of items that moved to `checks`, `host`, `storage` and `vmm`.
     pub mod machine {
         pub use crate::checks::Inspector;
         pub use crate::host::hardware::KvmQuery;
@@ -34,7 +34,7 @@ pub mod root {
         pub use crate::vmm::processes::{Descriptors, Exit, Installed, Processes};
     }
 
-    /// Now in `storage::jobs`.
+    /// Old path of items that moved to `storage::jobs`.
     pub mod snapshots {
         use drover_proto::ApiError;
         use drover_proto::v1::job::Work;
@@ -75,7 +75,7 @@ pub mod reconcile {
     use drover_proto::v1::job::Work;
     use drover_proto::v1::{HostDesired, Removal, Volume};
 
-    /// Now `Removal::key`.
+    /// Old name of `Removal::key`.
     pub fn name_of_removal(removal: &Removal) -> String {
         removal.key()
     }
@@ -85,7 +85,7 @@ pub mod reconcile {
         desired.image_imports.iter().chain(&desired.volume_moves)
     }
 
-    /// Now `Work::data`.
+    /// Old name of `Work::data`.
     pub fn content_of(volume: &Volume) -> Removal {
         Work::ImageImport(volume.clone()).data()
     }
@@ -97,7 +97,7 @@ pub mod host {
     pub use crate::storage::{ceph, content, pools, qcow2_export, snapshots, volumes};
     pub use crate::vmm::seed;
 
-    /// Now in `storage`.
+    /// Old path of items that moved to `storage`.
     pub mod backend {
         pub use crate::storage::backend::{
             Backend, RestoreTarget, copy_content, kept_volumes, restore_by_copy,

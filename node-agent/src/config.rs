@@ -13,11 +13,11 @@ use crate::network::config::NetworksConfig;
 use crate::vmm::id::is_name;
 use crate::vmm::sandbox::{self, SandboxMode};
 
-/// Most controllers in the configuration.
+/// Maximum number of controllers in the configuration.
 const CONTROLLERS_MAX: usize = 16;
-/// Most pools of a host.
+/// Maximum number of pools on a host.
 const POOLS_MAX: usize = 64;
-/// Largest configuration file, bytes.
+/// Maximum size of the configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// The configuration of an agent.
@@ -34,7 +34,7 @@ pub struct Config {
     pub listen: SocketAddr,
     /// The address for controllers; port 0 stands for the listening port.
     pub advertise: SocketAddr,
-    /// The port of the keeper's service `Witness`; 0 lets the kernel choose. By default the one after that of `listen`.
+    /// The port of the keeper's `Witness` service; 0 lets the kernel choose. Default: the port of `listen` plus 1.
     #[serde(default)]
     pub witness_port: Option<u16>,
     /// The host's address on a second link, with the same ports; absent: it has one link.
@@ -44,7 +44,7 @@ pub struct Config {
     pub migration_ip: IpAddr,
     /// The controllers' addresses.
     pub controllers: Vec<SocketAddr>,
-    /// Kernels and initial RAM disks.
+    /// The folder with images, such as kernels and initial RAM disks.
     pub images_dir: PathBuf,
     /// The folders in which OVMF and SeaBIOS are searched; by default those of the distributions' packages.
     #[serde(default = "firmware::default_dirs")]
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_field_is_named_with_its_value() {
+    fn error_names_the_invalid_field_and_value() {
         let cases = [
             (
                 "controllers",

@@ -1,4 +1,4 @@
-//! The state that the agent's tasks share. Nothing in it knows these tasks.
+//! The state that the agent's tasks share. This module does not depend on the tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU32;
@@ -23,12 +23,12 @@ use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 use crate::vmm::processes::Processes;
 
-/// Jobs that may copy data at the same time.
+/// Maximum number of concurrent jobs that copy data.
 const CONCURRENT_IMPORTS_MAX: usize = 2;
-/// Backups and restores that may run at the same time. The worker of each takes up to 256 MiB.
+/// Maximum number of concurrent backups, and of restores. Each worker uses up to 256 MiB.
 const CONCURRENT_BACKUPS_MAX: usize = 4;
 const CONCURRENT_RESTORES_MAX: usize = 4;
-/// Repositories that may be pruned or verified at the same time. For a large one, restic takes several GiB.
+/// Maximum number of repositories pruned or verified concurrently. For a large repository, restic uses several GiB.
 const CONCURRENT_MAINTENANCE_MAX: usize = 1;
 
 /// State that the agent's tasks share.
@@ -41,7 +41,7 @@ pub struct Context {
     pub controllers: Controllers,
     /// Markers and folders of the VMMs. Locked for as long as a write hangs, so tasks use `change_store` and `epochs`.
     pub store: Mutex<Store>,
-    /// Orders the changes of the store, so that a hung disk blocks only one thread.
+    /// Serializes changes of the store, so that a hung disk blocks only one thread.
     store_turn: tokio::sync::Mutex<()>,
     /// The store's content after its last change.
     pub(crate) epochs: watch::Sender<Epochs>,
@@ -67,24 +67,24 @@ pub struct Context {
     pub storage: Arc<dyn Storage>,
     /// The ids of the desired jobs; one whose id disappears is cancelled.
     pub(crate) desired_jobs: watch::Sender<BTreeSet<String>>,
-    /// Only for `compat`.
+    /// Content ids of the desired imports and moves; used only by `compat`.
     #[doc(hidden)]
     pub imports: Arc<Mutex<BTreeSet<u64>>>,
     /// Limits the jobs that copy data, so that storage and threads remain available for VMs.
     pub import_permits: Semaphore,
-    /// Limit the three kinds of backup jobs. Each has its own, so that none waits for another kind or delays a copy.
+    /// One semaphore per kind of backup job, so that no job waits for another kind or delays a copy.
     pub(crate) backup_permits: Semaphore,
     pub(crate) restore_permits: Semaphore,
     pub(crate) maintenance_permits: Semaphore,
-    /// The newest answered heartbeat.
+    /// The grants from the newest answered heartbeat.
     pub grants: watch::Sender<Grants>,
     /// Requests an immediate heartbeat.
     pub heartbeat_now: Notify,
     /// Requests a new registration.
     pub register_again: Notify,
-    /// The cluster's feature level at the last registration. A lower level stores less of the host.
+    /// The cluster's feature level at the last registration. At a lower level, controllers store fewer host fields.
     pub registered_level: AtomicU32,
-    /// The load report that the next heartbeat takes.
+    /// The load report to send with the next heartbeat.
     pub load: watch::Sender<Option<LoadReport>>,
     /// The checks of this host.
     pub inspector: Arc<dyn Inspector>,
@@ -95,7 +95,7 @@ pub struct Context {
 }
 
 impl Context {
-    /// The state of an agent that starts. `desired`: what it has stored.
+    /// Creates the initial state. `desired`: the desired state loaded from the data folder.
     pub fn new(
         config: Config,
         credentials: Arc<Credentials>,

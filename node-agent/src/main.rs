@@ -13,9 +13,9 @@ use drover_node_agent::storage::ceph;
 use drover_node_agent::{Agent, AgentError, Config, keeper, leave};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// On a small host, one slow system call must not hold up half of all tasks.
+/// Minimum number of runtime threads, so that one slow system call cannot block half of all tasks on a small host.
 const WORKER_THREADS_MIN: usize = 4;
-/// Every start and copy can leave a thread in hung storage, and the leases must still find one.
+/// Limit of blocking threads. Every start and copy can block one on hung storage, and lease renewal still needs one.
 const BLOCKING_THREADS_MAX: usize = 16_384;
 
 /// Host agent of a Drover cluster: renews the host's lease, and starts and supervises its VMMs
@@ -38,7 +38,7 @@ fn main() -> ExitCode {
         unsafe { std::env::remove_var(name) };
     }
     drover_pki::install_provider();
-    // Only the agent starts itself like this, so these are no options for users.
+    // `--serve-disk` and `--keeper` are internal: only the agent passes them, so they are not in `Args`.
     let first = std::env::args_os().nth(1).unwrap_or_default();
     let args = (first != "--serve-disk" && first != "--keeper").then(Args::parse);
     if let Err(error) = drover_telemetry::init("info") {

@@ -12,7 +12,7 @@ use drover_proto::v1::HostCheck;
 
 /// The block devices by number, in sysfs.
 const DEVICES: &str = "/sys/dev/block";
-/// Most layers that are followed, such as encryption on LVM on RAID.
+/// Maximum depth of stacked block devices to follow, such as encryption on LVM on RAID.
 const LAYERS_MAX: u32 = 8;
 
 /// A warning if the pool in `folder` shares a disk with the controller's log; blocks on storage.
@@ -28,7 +28,7 @@ pub fn check(pool: &str, folder: &Path, agent_dir: &Path) -> Option<HostCheck> {
     })
 }
 
-/// The folder of a controller on this machine, if it has one.
+/// The default data folder of a controller on this machine; it may not exist.
 pub fn log_folder(agent_dir: &Path) -> PathBuf {
     agent_dir.with_file_name("controller")
 }

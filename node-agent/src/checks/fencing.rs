@@ -1,7 +1,7 @@
 //! The agent's part of `ctl cluster validate`: tries to lock the probe's volume while a VMM, on any host, writes to it.
 //!
 //! Only the volume with the reserved name is tried, and a lock is released at once. The agent does not know whether the
-//! probe runs, so a free lock is only a warning here. `ctl` knows, and judges it.
+//! probe VM runs, so a free lock is only a warning here. `ctl` knows the VM's state and decides the final result.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -45,7 +45,7 @@ fn is_locked(volume: &Path) -> io::Result<Option<bool>> {
         let path = entry?.path();
         let is_data = path.extension().is_some_and(|extension| extension == "raw");
         if is_data && let Some(file) = unless_missing(File::open(&path))? {
-            // Storage that refuses a reader also refuses a writer, and this needs no write access.
+            // A shared lock needs no write access, and storage that refuses it also refuses an exclusive lock.
             match flock(&file, FlockOperation::NonBlockingLockShared) {
                 Err(Errno::WOULDBLOCK) => return Ok(Some(true)),
                 locked => locked.and_then(|()| flock(&file, FlockOperation::Unlock))?,
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_lock_of_a_writer_passes() {
+    fn check_passes_only_while_a_writer_holds_the_lock() {
         let pool = tempfile::tempdir().unwrap();
         let result = || check("p", pool.path()).map(|check| check.result());
         assert_eq!(result(), None);

@@ -1,4 +1,4 @@
-//! Checks of the kernel's settings. `read` returns the content of one of its files, or nothing.
+//! Checks of the kernel's settings. `read` returns the content of a procfs or sysfs file, or an empty string.
 
 use std::path::Path;
 
@@ -8,7 +8,7 @@ use crate::host::numa::{Node, has_choice};
 
 const SHMEM_ENABLED: &str = "/sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-/// `error`: why `/dev/kvm` cannot be used.
+/// Checks that KVM works and uses nested paging. `error`: why `/dev/kvm` cannot be used.
 pub fn kvm(error: Option<kvm_ioctls::Error>, read: &impl Fn(&str) -> String) -> HostCheck {
     if let Some(error) = error {
         let remedy = "modprobe kvm_intel or kvm_amd, and add the agent's user to the group kvm";
@@ -36,7 +36,7 @@ pub fn kvm(error: Option<kvm_ioctls::Error>, read: &impl Fn(&str) -> String) -> 
     )
 }
 
-/// `wanted`: by the agent's configuration. `may_mount`: VMMs can mount a tmpfs of their own, which has huge pages anyway.
+/// Checks huge pages. `wanted`: enabled in the configuration. `may_mount`: VMMs can mount a tmpfs with huge pages.
 pub fn huge_pages(wanted: bool, may_mount: bool, read: &impl Fn(&str) -> String) -> HostCheck {
     const SMALL: &str = "guests get only pages of 4 KiB, which makes them slower";
     let choices = read(SHMEM_ENABLED);
@@ -62,7 +62,7 @@ pub fn huge_pages(wanted: bool, may_mount: bool, read: &impl Fn(&str) -> String)
     }
 }
 
-/// Lists the nodes. `wanted`: by the agent's configuration. `has_policy`: the agent has a memory policy.
+/// Lists the NUMA nodes. `wanted`: placement is enabled. `has_policy`: the agent has a memory policy.
 pub(super) fn numa(wanted: bool, has_policy: bool, nodes: &[Node]) -> HostCheck {
     let placement = if !has_choice(nodes) {
         "VMs run on the only node with CPUs"
@@ -86,7 +86,7 @@ pub(super) fn numa(wanted: bool, has_policy: bool, nodes: &[Node]) -> HostCheck 
     HostCheck::ok("numa", parts.join("; "))
 }
 
-/// An agent that waits for swap misses its heartbeats, and a guest that does stands still.
+/// Warns if swapping is possible: it makes the agent miss heartbeats and stalls guests.
 pub fn swap(read: &impl Fn(&str) -> String) -> HostCheck {
     // The first line has the headings.
     if read("/proc/swaps").lines().count() < 2 {
@@ -108,7 +108,7 @@ pub fn swap(read: &impl Fn(&str) -> String) -> HostCheck {
     )
 }
 
-/// Migrations advance a guest's clock by the difference of two hosts' clocks, and certificates have a period of validity.
+/// Checks clock synchronization: migrations advance a guest's clock by the hosts' time difference, and certificates expire.
 #[allow(unsafe_code, reason = "no crate of the workspace wraps adjtimex(2)")]
 pub fn clock() -> HostCheck {
     // SAFETY: `timex` consists of integers, so zeroes are valid; with `modes` 0 the call only writes to it.
@@ -156,7 +156,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn huge_pages_need_the_setting_or_a_mount() {
+    fn huge_pages_need_shmem_enabled_or_a_tmpfs_mount() {
         for (setting, may_mount, result) in [
             (
                 "always within_size [advise] never deny force",
@@ -202,7 +202,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn swap_is_a_warning_unless_a_group_above_the_agent_forbids_it() {
+    fn swap_check_warns_unless_a_parent_cgroup_forbids_swap() {
         let list = [
             ("/proc/self/cgroup", "0::/system.slice/drover-agent.service/agent"),
             (

@@ -30,13 +30,13 @@ use crate::storage::pools;
 
 /// How long a pool's storage may take to answer.
 const POOL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The usual port of REST and the console. It is checked if a controller on this machine has it.
+/// Default port of the REST API and the console. Checked only if a controller on this machine listens on it.
 const API_PORT: u16 = 7443;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Checks that may listen for probes, or wait for a pool, at the same time.
+/// Maximum number of concurrent probe listeners, and of concurrent pool checks.
 const CONCURRENT_MAX: usize = 32;
 
-/// Looks for what is wrong or slow on a machine, and changes nothing.
+/// Read-only checks for configuration and performance problems of a machine.
 #[tonic::async_trait]
 pub trait Inspector: Send + Sync {
     /// Checks the kernel's settings, the firewall, and how these pools are mounted.
@@ -49,7 +49,7 @@ pub trait Inspector: Send + Sync {
     async fn probe(&self, request: &ProbeHostRequest) -> Result<Vec<HostCheck>, ApiError>;
 }
 
-/// The content of a file of the kernel, without the final line end; empty if there is none.
+/// The content of a procfs or sysfs file without trailing whitespace; empty if it cannot be read.
 fn read(path: &str) -> String {
     let text = std::fs::read(path).unwrap_or_default();
     String::from_utf8_lossy(&text).trim_end().to_owned()
@@ -64,7 +64,7 @@ pub(crate) struct LinuxInspector {
 }
 
 impl LinuxInspector {
-    /// Logs it if guests get only small pages, which nothing else shows.
+    /// Creates the inspector. Logs a warning if guests get no huge pages, which would otherwise go unnoticed.
     pub fn new(config: &Config, kvm_caps: KvmQuery) -> Self {
         let inspector = Self {
             config: config.clone(),
@@ -84,7 +84,7 @@ impl LinuxInspector {
         kernel::huge_pages(self.config.huge_pages, may_mount, &read)
     }
 
-    /// The TCP ports that other machines need: what for, at which address, and the range.
+    /// The TCP ports that other machines must reach, as (purpose, address, port range).
     async fn ports(&self) -> Vec<(&'static str, IpAddr, (u16, u16))> {
         let (config, own) = (&self.config, self.config.advertise.ip());
         let single = |what, port| (what, own, (port, port));
@@ -110,7 +110,7 @@ impl LinuxInspector {
         let own = self.config.advertise.ip();
         let names = Names::new(&self.config.cluster_id, &self.config.name);
         let (mut checks, mut firewall) = (Vec::new(), None);
-        // In a cluster on one machine nothing passes the firewall.
+        // The traffic of a single-machine cluster does not go through the firewall.
         let ports = if own.is_loopback() {
             Vec::new()
         } else {

@@ -4,17 +4,17 @@ use std::path::Path;
 
 use drover_proto::v1::HostCheck;
 
-/// A longer lease of an NFS server is reported, seconds.
+/// Longest NFS server lease that causes no warning, in seconds.
 const LEASE_S_MAX: u32 = 30;
 
-/// A file system: its type, and what NFS says about it.
+/// A mounted file system: its type and its NFS options.
 struct Mount<'a> {
     kind: &'a str,
     options: Vec<&'a str>,
 }
 
 impl<'a> Mount<'a> {
-    /// The mount that contains `folder`: the last of those with the longest path.
+    /// The mount that contains `folder`. The longest mount point wins; among equal ones, the last mounted.
     fn of(folder: &Path, mountstats: &'a str) -> Option<Self> {
         let mounts = mountstats.split("\ndevice ").filter_map(|mount| {
             let (_, rest) = mount.lines().next()?.split_once(" mounted on ")?;
@@ -37,7 +37,7 @@ impl<'a> Mount<'a> {
     }
 }
 
-/// The checks of the pool in `folder`, which contains no links.
+/// Checks the mount of the pool in `folder`, a path without symbolic links.
 pub fn check(pool: &str, folder: &Path, read: &impl Fn(&str) -> String) -> Vec<HostCheck> {
     let mountstats = read("/proc/self/mountstats");
     let Some(mount) = Mount::of(folder, &mountstats) else {
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mount_of_the_pool_decides() {
+    fn result_depends_on_the_pools_mount_options() {
         let good = "vers=4.2,hard,local_lock=none";
         for (folder, options, lease_s, result, words) in [
             (
@@ -160,7 +160,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_text_gives_an_answer(text in "(device |mounted on |with fstype |opts:|lease_time=|[ -~]|\n|/){0,60}") {
+        fn check_handles_arbitrary_mountstats(text in "(device |mounted on |with fstype |opts:|lease_time=|[ -~]|\n|/){0,60}") {
             prop_assert!(!check("p", Path::new("/a"), &|_| text.clone()).is_empty());
         }
     }

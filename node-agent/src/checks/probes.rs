@@ -10,7 +10,7 @@
 //!            ◄──────────────────────────── the size of each
 //! ```
 //!
-//! Nothing of this is authenticated: a stranger who finds the port in time learns only that.
+//! Probes are not authenticated: an outsider who connects in time learns only that the port is reachable.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -25,9 +25,9 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
-/// How long a host listens at most.
+/// Maximum time for which a host listens for probes.
 const LISTEN_TIME: Duration = Duration::from_secs(10);
-/// Most connections that it takes in this time.
+/// Maximum number of connections that one listener accepts.
 const CONNECTIONS_MAX: u32 = 4;
 /// The controllers ask at most this many hosts to probe, so listening ends after their probes.
 const PROBERS: usize = 2;
@@ -36,9 +36,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between two pairs of datagrams: the raw socket drops some while the tunnels are busy.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(50);
 const TCP_BYTES: usize = 64 << 10;
-/// The beginning of each datagram, before the token. It lacks VXLAN's flag for a valid number, so a tunnel discards it.
+/// Prefix of each datagram, before the token. VXLAN's valid-VNI flag is not set, so a tunnel discards the datagram.
 const MAGIC: &[u8] = b"\0drover host check";
-/// What a tunnel puts before a packet in its datagram, bytes: VXLAN and Ethernet headers.
+/// Size of the VXLAN and Ethernet headers in a tunnel datagram, in bytes.
 const TUNNEL_HEADERS: u32 = 8 + 14;
 const UDP_HEADER: usize = 8;
 
@@ -58,7 +58,7 @@ async fn serve(listener: TcpListener, port: u16, tunnels: Option<IpAddr>) {
     while answered < PROBERS {
         tokio::select! {
             connection = listener.accept(), if accepted < CONNECTIONS_MAX => {
-                // Each raw socket sees the datagrams of all probers.
+                // Each prober needs its own token, because every raw socket sees the datagrams of all probers.
                 let token = u32::from(port) << 16 | accepted;
                 accepted += 1;
                 if let Ok((stream, _)) = connection {
@@ -81,7 +81,7 @@ fn watch_datagrams(own: IpAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket(family, SockType::Raw, flags, SockProtocol::Udp)?.into())
 }
 
-/// The payload's size if this packet of a raw socket is a probe with this token. For IPv4 it begins with the IP header.
+/// The payload size if the raw `packet` is a probe with this token. IPv4 packets begin with the IP header.
 fn probe_bytes(packet: &[u8], is_ipv4: bool, token: u32) -> Option<u16> {
     let header = if is_ipv4 {
         usize::from(packet.first()? & 0xf) * 4
@@ -137,7 +137,7 @@ pub async fn probe(
         .collect())
 }
 
-/// The problem, if the other host's keeper accepts no connection at `addr`.
+/// Returns a warning if the other host's keeper accepts no connection at `addr`.
 async fn probe_witness(from: &str, addr: SocketAddr) -> Option<HostCheck> {
     let error = step(TcpStream::connect(addr)).await.err()?;
     Some(HostCheck::warning(
@@ -150,7 +150,7 @@ async fn probe_witness(from: &str, addr: SocketAddr) -> Option<HostCheck> {
     ))
 }
 
-/// Probes the ways of migrations and tunnels.
+/// Probes the network paths that migrations and tunnels use.
 async fn probe_transfers(
     from: &str,
     tunnels: Option<IpAddr>,
@@ -198,7 +198,7 @@ fn lost_large(message: String) -> HostCheck {
     HostCheck::failed("mtu", message, remedy)
 }
 
-/// Sends datagrams until one of `bytes` has arrived.
+/// Sends small and large datagrams until a large one, of size `bytes`, arrives or the step times out.
 async fn probe_tunnels(
     from: &str,
     stream: &mut TcpStream,
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn listening_ends_with_the_second_probe_and_a_stray_connection_does_not_count() {
+    async fn listener_ends_after_two_probes_and_ignores_stray_connections() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
         let request = ProbeHostRequest {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_witness_port_that_is_closed_is_named_in_the_remedy() {
+    async fn remedy_names_the_closed_witness_port() {
         let open = TcpListener::bind("127.0.0.1:0").await.unwrap();
         assert_eq!(probe_witness("host2", open.local_addr().unwrap()).await, None);
         let closed = tokio::net::TcpSocket::new_v4().unwrap();
@@ -284,7 +284,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_a_probe_to_the_tunnels_port_counts(packet: Vec<u8>, port in 4788..=4789_u16) {
+        fn probe_must_match_the_vxlan_port_and_token(packet: Vec<u8>, port in 4788..=4789_u16) {
             prop_assert_eq!(probe_bytes(&packet, true, 7), None);
             let udp = [&[0, 0][..], &port.to_be_bytes(), &[0; 4], MAGIC, &[0, 0, 0, 7], &packet].concat();
             let bytes = u16::try_from(MAGIC.len() + 4 + packet.len()).ok().filter(|_| port == VXLAN_PORT);

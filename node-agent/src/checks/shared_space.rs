@@ -9,7 +9,7 @@ use drover_proto::v1::HostCheck;
 
 use super::controller_disk::log_folder;
 
-/// A warning if the pool in `folder` is on the file system of one of these folders; blocks on storage.
+/// Warns if the pool in `folder` shares a file system with the agent's or the controller's folder; blocks on storage.
 pub fn check(pool: &str, folder: &Path, agent_dir: &Path) -> Option<HostCheck> {
     let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     let (pool_device, log) = (device(folder)?, log_folder(agent_dir));

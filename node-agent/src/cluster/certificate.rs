@@ -30,7 +30,7 @@ pub fn load(config: &Config) -> Result<Credentials, PkiError> {
     )
 }
 
-/// Runs forever.
+/// Reloads or renews the certificate whenever needed. Runs forever.
 pub async fn keep_current(context: Arc<Context>) {
     let mut grants = context.grants.subscribe();
     let mut errors = ErrorLogger::new("certificate renewal");
@@ -49,7 +49,7 @@ pub async fn keep_current(context: Arc<Context>) {
 async fn refresh(context: &Arc<Context>, authority: &[u8]) -> Result<(), ApiError> {
     let credentials = context.credentials.clone();
     let refreshed = blocking(move || credentials.refresh()).await;
-    // The files are reported as changed only once, and the renewal may fail.
+    // Announce now: `refresh` reports changed files only once, and the renewal below may fail.
     if matches!(refreshed, Ok(true)) {
         announce(context);
     }

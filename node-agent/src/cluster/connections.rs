@@ -37,10 +37,10 @@ use crate::network::plan::Nic;
 use crate::vmm::handle::wait_for_info;
 use crate::vmm::id::VmmId;
 
-/// The lock orders the last copy after one of the pre-copy that is still being written.
+/// The lock makes the final copy wait for a pre-copy pull whose entries are still being written.
 type SharedCopies = Arc<Mutex<Copies>>;
 
-/// Between two pulls of the pre-copy. Entries for UDP expire after 30 s.
+/// Interval between pulls during pre-copy. Conntrack entries for UDP expire after 30 s.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// First pause after a failed pull. It is short, because the source may learn of the migration just after the target.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -52,12 +52,12 @@ const FIRST_PULL_WAIT: Duration = Duration::from_secs(2);
 const RESUME_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the source keeps its entries after the commit.
 const OFFER_TIME: Duration = Duration::from_secs(60);
-/// How long a failed copy is reported.
+/// How long the warning about a failed copy stays visible.
 const WARNING_TIME: Duration = Duration::from_secs(3600);
-/// Entries in one message.
+/// Maximum number of conntrack entries in one message.
 const MESSAGE_ENTRIES: usize = 1024;
 
-/// Notes the migrations of a new desired state. Call it before a VMM is ended for that state.
+/// Records the migrations of a new desired state. Call this before stopping any VMM because of that state.
 pub(crate) fn set_desired(context: &Context, vms: &[VmDesired]) {
     if context.networks.tracks_connections() {
         context
@@ -100,7 +100,7 @@ pub(crate) async fn run(context: Arc<Context>) {
     }
 }
 
-/// The source's answer to a pull.
+/// Reads the conntrack entries of the VM's NICs on the source, to answer a pull.
 pub(super) async fn read(handover: &Handover) -> Result<Vec<TrackedConnections>, ApiError> {
     let nics = handover.nics.clone();
     in_kernel(move || {
@@ -117,7 +117,7 @@ pub(super) async fn read(handover: &Handover) -> Result<Vec<TrackedConnections>,
     .await
 }
 
-/// Only the task of a hand-over removes it.
+/// The current state of a hand-over. The entry exists, because only the hand-over's own task removes it.
 fn current(context: &Context, id: &str) -> Handover {
     context.handovers.borrow()[id].clone()
 }
@@ -199,7 +199,7 @@ async fn pull_with_retries(
     }
 }
 
-/// Returns the number of entries.
+/// Fetches the source's conntrack entries and writes them to the kernel. Returns the number of entries.
 async fn pull(context: &Context, handover: &Handover, copies: &SharedCopies) -> Result<usize, ApiError> {
     let received = timeout(PULL_TIMEOUT, receive(context, handover)).await;
     let received = received.map_err(|_| ApiError::new(Code::HostUnreachable, "no answer"))??;
@@ -251,11 +251,11 @@ async fn clean_up(context: &Context, handover: Handover) {
     }
 }
 
-/// Call this when a VMM has ended, before its NICs are detached. The result deletes its entries, unless a target may still
-/// pull them.
+/// Call this when a VMM has ended, before its NICs are detached. The returned future deletes the VMM's conntrack
+/// entries, unless a target may still pull them.
 pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output = ()> {
     let is_offered = |handover: &Handover| handover.vmm == *vmm && handover.source_addr.is_none();
-    // The hosts of a development cluster have one table.
+    // The hosts of a development cluster share one conntrack table.
     let owns_entries = context.networks.tracks_connections()
         && !context.config.migration_ip.is_loopback()
         && !context.handovers.borrow().values().any(is_offered);
@@ -265,14 +265,14 @@ pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output
     async move {
         if let Some(deletion) = deletion {
             deletion.await;
-            // Clients' packets add entries until the rules are gone. The VM's next run may exist by then, and keeps them.
+            // Packets add entries until the rules are removed, so delete again. Entries of the VM's next run are kept.
             context.networks.next_pass().await;
             forget(context, vmm, &nics).await;
         }
     }
 }
 
-/// The result deletes the entries of the VMM's NICs, except those that another VMM or hand-over may need now.
+/// Returns a future that deletes the conntrack entries of `nics`, except those that another VMM or hand-over may need.
 fn forget(context: &Context, vmm: &VmmId, nics: &[Nic]) -> impl Future<Output = ()> + use<> {
     let vmms: Vec<_> = context
         .vmms
@@ -319,7 +319,7 @@ mod tests {
         r#"[{"tap":"dvt","mac":[82,84,0,0,0,1],"network":"lan","mtu":1500,"allow_spoofing":false}]"#;
 
     #[tokio::test]
-    async fn a_target_waits_for_its_first_pull_but_not_for_long() {
+    async fn target_waits_for_its_first_pull_with_a_timeout() {
         let (context, _files) = idle_agent().await;
         let incoming = VmDesired {
             vm: "web".into(),

@@ -21,32 +21,32 @@ use crate::util::error_logger::ErrorLogger;
 
 /// Pause after a failed attempt.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Pause if another agent uses this host's name, which may last.
+/// Retry interval while another agent uses this host's name; such a conflict can last long.
 const NAME_TAKEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a heartbeat of a host that the controllers do not know.
 const UNKNOWN_HOST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// Heartbeats within a lease, so that it is renewed before the keeper calls its witnesses.
+/// Minimum number of heartbeats per lease, so that the lease is renewed before the keeper calls its witnesses.
 const HEARTBEATS_PER_LEASE_MIN: u64 = 4;
 /// Time between heartbeats until the cluster's settings are known.
 const HEARTBEAT_INTERVAL_DEFAULT: Duration = Duration::from_millis(500);
-/// Bounds for one heartbeat attempt, which lasts a fifth of the lease, so that the agent can try every controller before it
-/// expires.
+/// Bounds of the timeout of one heartbeat attempt. The timeout is a fifth of the lease, so that the agent can try every
+/// controller before the lease expires.
 const HEARTBEAT_TIMEOUT_MIN: Duration = Duration::from_millis(300);
 const HEARTBEAT_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// Heartbeats for each load report. A request of its own would cost the leader more than the report.
+/// One in this many heartbeats carries a load report. A separate request would cost the leader more than the report.
 const HEARTBEATS_PER_LOAD_REPORT: u64 = 10;
 /// Shortest time between two load reports.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// How long a controller may delay its answer to a watch, ms.
 const WATCH_WAIT_MS: u32 = 15_000;
-/// Extra time for that answer.
+/// Time added to `WATCH_WAIT_MS` for the answer to arrive.
 const ANSWER_MARGIN: Duration = Duration::from_secs(3);
-/// Longest pause of a failed watch. It ends with the next answered heartbeat, so that leases are renewed first after an outage.
+/// Longest backoff after a failed watch. An answered heartbeat ends it, so leases are renewed first after an outage.
 const WATCH_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// Bounds of the time for which a watch is left alone after a heartbeat has announced a change. It doubles with each repetition:
-/// a large desired state or a busy controller may need longer than from one heartbeat to the next.
+/// Bounds of the grace period before a watch is restarted because a heartbeat announced a change. It doubles with each
+/// restart: a large desired state or a busy controller may need longer than one heartbeat interval.
 const WATCH_GRACE_MIN: Duration = Duration::from_secs(1);
 const WATCH_GRACE_MAX: Duration = Duration::from_secs(128);
 
@@ -57,7 +57,7 @@ pub(crate) fn retry_interval(fault: &ApiError) -> Duration {
     }
 }
 
-/// The parts of the agent's context that these calls need.
+/// The parts of the agent's context that heartbeats and the watch need.
 #[derive(Clone, Copy)]
 #[allow(missing_docs, reason = "the context describes them")]
 pub struct Contact<'a> {
@@ -86,7 +86,7 @@ impl Contact<'_> {
     }
 
     /// Renews the lease forever. An answer to an earlier heartbeat still counts after the next one was sent, so a lease also
-    /// survives answers that take nearly as long as it lasts. `grants` gets each answer, with the time of its request.
+    /// survives a latency of nearly the lease duration. `grants` gets each answer, with the send time of its request.
     pub async fn heartbeat(
         self,
         pools: impl Fn() -> Vec<PoolStatus>,
@@ -127,7 +127,7 @@ impl Contact<'_> {
             let register_again = self.register_again;
             async move {
                 let answer = client.heartbeat(request).await.inspect_err(|status| {
-                    // The cluster may have been formed again; the registration decides whether this host changes over.
+                    // The cluster may have been re-created; a new registration decides whether this host joins it.
                     if ApiError::from(status).field == LINEAGE_FIELD {
                         register_again.notify_one();
                     }
@@ -179,9 +179,9 @@ impl Contact<'_> {
                     let age = Duration::from_nanos(boottime_ns().saturating_sub(sent_ns));
                     period.saturating_sub(age).max(HEARTBEAT_INTERVAL_MIN)
                 }
-                // Only a registration helps, and it ends this pause. Quick retries would delay those of other new hosts.
+                // The host must register first, which ends this pause. Quick retries would delay other hosts' registrations.
                 Err(fault) if fault.code == Code::HostNotFound => UNKNOWN_HOST_RETRY_INTERVAL,
-                // All hosts retry at once while the controllers start. A lease that can still be saved keeps the pause short.
+                // Back off: all hosts retry at once while controllers start. Wait at most half of the remaining lease.
                 Err(fault) => {
                     let left_ns = self.grants.borrow().deadline_ns.checked_sub(boottime_ns());
                     let longest = left_ns.map_or(attempt, Duration::from_nanos).min(attempt) / 2;
@@ -198,7 +198,7 @@ impl Contact<'_> {
         }
     }
 
-    /// Leaves a report for the next heartbeat, and waits until another is due. It is lost if that heartbeat fails.
+    /// Queues a load report for the next heartbeat and waits until another is due. A failed heartbeat loses the report.
     pub async fn offer_load(self, report: Option<LoadReport>) {
         self.load.send_replace(report);
         let heartbeat_ms = self.settings.borrow().map_or(0, |settings| settings.heartbeat_ms);
@@ -206,9 +206,9 @@ impl Contact<'_> {
         sleep(interval.clamp(REPORT_INTERVAL_MIN, REPORT_INTERVAL_MAX)).await;
     }
 
-    /// Waits until the desired state differs from `known`, and updates that. Its jobs are in the form that the
-    /// controller has sent. After a restore of the cluster an equal state counts as different, because the reports that
-    /// answered it are lost.
+    /// Waits until the desired state differs from `known`, then updates `known`. Jobs stay in the format that the
+    /// controller sent. After a cluster restore, an unchanged state also counts as a change, because the controllers
+    /// have lost the agent's reports about it.
     pub async fn await_change(self, known: &mut HostDesired) {
         let mut errors = ErrorLogger::new("watch of the desired state");
         let mut grants = self.grants.subscribe();
@@ -233,7 +233,7 @@ impl Contact<'_> {
                 async move { Ok(client.watch_desired(request).await?.into_inner()) }
             });
             let asked = *current.borrow();
-            // The controller that answers the watch may be outdated or no longer the right one: ask again.
+            // Restart the watch if its controller seems to be outdated or is no longer the preferred one.
             let next_grace = async {
                 if !grace.is_zero() {
                     sleep(grace).await;

@@ -8,7 +8,7 @@
 //! The first addresses come from the configuration, later ones from the controllers themselves ([`Controllers::learn`]),
 //! because members change. Learned addresses are stored in the agent's folder.
 //!
-//! **A slow controller is not given up.** After a while the agent calls the next one as well and takes the first answer.
+//! **A call to a slow controller is not cancelled.** After a while the agent also calls the next one; the first answer wins.
 //! Skipping a dead controller takes no longer, and a slow one, perhaps the only one left on an overloaded host, is still
 //! heard. If the last answer took long, the agent waits longer before it calls the next controller. Heartbeats keep their
 //! pace: the later a heartbeat was sent, the longer the lease lasts.
@@ -52,11 +52,11 @@ use crate::host::background::BackgroundFile;
 
 /// Time limit of one attempt to send a report that controllers write to their log.
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Largest answer. A desired state contains the cloud-init data of the host's VMs, which a cluster limits to 64 MiB.
+/// Maximum response size. A desired state contains the VMs' cloud-init data, which a cluster limits to 64 MiB.
 const DESIRED_BYTES_MAX: usize = 128 << 20;
-/// How long a controller's machine may be silent. Its kernel answers, so a busy controller does not matter.
+/// TCP timeout for a controller's machine. Its kernel acknowledges packets, so a busy controller does not time out.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
-/// Bytes of one answer that may be in transit, and so ahead of the answer to a heartbeat: half a second at 1 Mbit/s.
+/// HTTP/2 stream window. It limits the data queued ahead of a heartbeat's answer to half a second at 1 Mbit/s.
 const ANSWER_WINDOW_BYTES: u32 = 64 << 10;
 /// Time between TCP keepalive probes on an idle connection, seconds.
 const TCP_KEEPALIVE_INTERVAL_S: u32 = 1;
@@ -67,14 +67,14 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const AVOID_FAILED: Duration = Duration::from_secs(10);
 /// Pause before a controller that refused is called again, while others have not answered yet.
 const REFUSED_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// Most concurrent attempts of one call; the oldest is dropped for a new one.
+/// Maximum concurrent attempts of one call; a further attempt replaces the oldest.
 const ATTEMPTS_MAX: usize = 6;
 /// Time limit of a whole call, as a multiple of `attempt`.
 const ROUNDS_MAX: u32 = 6;
 
-/// The learned addresses, in the agent's folder.
+/// File in the data folder with the learned controller addresses.
 const LEARNED_FILE: &str = "controllers.json";
-/// Most addresses that are learned.
+/// Maximum number of learned controller addresses.
 const LEARNED_MAX: usize = 16;
 
 /// Why the connections cannot be prepared.
@@ -93,29 +93,29 @@ pub struct Controllers {
     /// Indexes stay valid: a removed member is only marked as `gone`.
     all: RwLock<Vec<Arc<Controller>>>,
     credentials: Arc<Credentials>,
-    /// Where learned addresses are stored, if they are.
+    /// The file for learned addresses; `None` if they are not persisted.
     learned_file: Option<BackgroundFile>,
-    /// The same for revocations.
+    /// The file for certificate revocations; `None` if they are not persisted.
     revocations_file: Option<BackgroundFile>,
-    /// `None`: this host has one address.
+    /// The second network link; `None` if this host has only one address.
     second_link: Option<SecondLink>,
     current: watch::Sender<usize>,
-    /// The cluster whose answers count.
+    /// The cluster with which the host has registered; answers from other clusters are ignored.
     registration: Mutex<Registration>,
-    /// Duration of the last answer, by call.
+    /// Latency of the last answer, by call name.
     last_duration: Mutex<BTreeMap<&'static str, Duration>>,
 }
 
 struct Controller {
     addr: SocketAddr,
     links: Arc<TwoLinks>,
-    /// When it last failed to answer.
+    /// When the controller last failed to answer.
     failed: Mutex<Option<Instant>>,
-    /// It is no longer a member.
+    /// Whether the controller has left the cluster.
     gone: AtomicBool,
 }
 
-/// A call that is made periodically. An unanswered earlier attempt still counts.
+/// A periodic call. A late answer to an earlier attempt is still accepted.
 pub struct RepeatedCall<'a, F, A> {
     controllers: &'a Controllers,
     what: &'static str,
@@ -245,7 +245,7 @@ impl Controllers {
         self.credentials.revocations().daemon_revision
     }
 
-    /// From now on these controllers are neither called nor served.
+    /// Stores and applies the revocations: calls to and from revoked controllers fail from now on.
     pub(crate) fn learn_revocations(&self, reported: Revocations) {
         if let Some(file) = &self.revocations_file {
             revocations::store(file, &reported);
@@ -276,7 +276,7 @@ impl Controllers {
             .into_iter()
             .map(|index| self.at(index).addr)
             .collect();
-        // The addresses may be valid only behind an address translation: ignore them if none is known here.
+        // The reported addresses may be valid only behind NAT: ignore the list if it contains no known member.
         let is_elsewhere = !addrs.iter().any(|addr| members.contains(addr));
         if is_elsewhere || (addrs.len() == members.len() && addrs.iter().all(|addr| members.contains(addr))) {
             return;
@@ -311,12 +311,12 @@ impl Controllers {
         *self.registration.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From now on only answers of this cluster count, also to calls in progress.
+    /// Accepts only answers from this cluster from now on, even for calls in progress.
     pub fn set_registration(&self, registration: Registration) {
         *self.registration.lock().unwrap_or_else(PoisonError::into_inner) = registration;
     }
 
-    /// Changes when the preferred controller changes.
+    /// Subscribes to the index of the preferred controller.
     pub fn current(&self) -> watch::Receiver<usize> {
         self.current.subscribe()
     }
@@ -324,7 +324,7 @@ impl Controllers {
     /// Makes one call; after each `attempt` without an answer, the next controller is called as well.
     ///
     /// # Errors
-    /// The controllers' answer, or why there was none.
+    /// The error that a controller returned, or why none answered.
     pub async fn call<T, F, A>(&self, what: &'static str, attempt: Duration, call: F) -> Result<T, ApiError>
     where
         F: Fn(FleetClient<LineageLink>) -> A,
@@ -408,11 +408,11 @@ where
     F: Fn(FleetClient<LineageLink>) -> A,
     A: Future<Output = Result<T, Status>>,
 {
-    /// Makes the call and returns the first answer, even if it belongs to an earlier attempt that was sent after the last
-    /// answered one.
+    /// Makes the call and returns the first answer. Pending attempts of an earlier call can supply that answer if they
+    /// were sent after the last successful attempt.
     ///
     /// # Errors
-    /// The controllers' answer; or why none answered, after each has refused or several `attempt`s have passed.
+    /// The error that a controller returned; or why none answered, after all refused or several `attempt`s have passed.
     pub async fn answer(&mut self, attempt: Duration) -> Result<T, ApiError> {
         let controllers = self.controllers;
         let began = Instant::now();
@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_controller_that_is_slow_is_heard_when_it_answers_though_others_were_asked_meanwhile() {
+    async fn slow_answer_is_accepted_after_other_controllers_were_called() {
         let fleet = Fleet::new();
         let answer = fleet.controllers.call("test", ATTEMPT, |_| fleet.called());
         let slow = async {
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_dead_controller_costs_one_attempt_and_those_without_a_leader_are_asked_again() {
+    async fn call_skips_a_dead_controller_and_retries_leaderless_ones() {
         let fleet = Fleet::new();
         let answer = fleet.controllers.call("test", ATTEMPT, |_| fleet.called());
         let others = async {
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_the_controllers_are_is_learned_from_them_and_outlives_the_agent() {
+    async fn learned_controller_addresses_survive_a_restart() {
         let mut fleet = Fleet::new();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join(LEARNED_FILE);
@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn when_all_refuse_the_caller_hears_why_and_when_none_answers_that_they_are_slow() {
+    async fn error_distinguishes_refusal_from_timeout() {
         let fleet = Fleet::new();
         let answer = fleet
             .controllers
@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_asked_before_the_last_answer_still_counts_if_it_was_asked_after_the_answered_one() {
+    async fn repeated_call_keeps_only_attempts_newer_than_the_last_success() {
         let fleet = Fleet::new();
         let mut asking = fleet.controllers.repeated_call("test", |_| fleet.called());
         let (first, ()) = tokio::join!(asking.answer(ATTEMPT), async {

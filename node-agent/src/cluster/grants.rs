@@ -13,7 +13,7 @@ pub struct Grants {
     pub deadline_ns: u64,
     /// The revision of the desired state.
     pub revision: u64,
-    /// Its revision without the peers; 0 from older controllers.
+    /// The revision of the desired state, excluding changes of peers; 0 from older controllers.
     pub base_revision: u64,
     /// The VMs that may run here, by name and epoch.
     pub granted: BTreeMap<(String, u64), LeaseTerms>,
@@ -26,16 +26,16 @@ pub struct Grants {
 pub struct LeaseTerms {
     /// The VM continues to run without further grants.
     pub without_lease: bool,
-    /// The revision of this setting.
+    /// The revision of `without_lease`.
     pub revision: u64,
 }
 
 impl LeaseTerms {
-    /// The grant for a VMM that has got terms up to `highest_revision`.
+    /// Builds the grant for a VMM that has already received lease terms up to `highest_revision`.
     ///
     /// The leader may answer heartbeats in another order than they were sent, so a later deadline can come with older terms.
-    /// These renew the lease, but never take it away: the cluster may already rely on it. VMMs check that as well, except
-    /// older ones.
+    /// Older terms renew the lease but never set `without_lease`: the cluster may already rely on the lease. Current
+    /// VMMs enforce this too; older VMMs do not.
     pub fn request(self, epoch: u64, deadline_boottime_ns: u64, highest_revision: u64) -> GrantRequest {
         let revision = match drover_failpoints::seeded_bug("older-lease-terms-win") {
             true => highest_revision,
@@ -52,7 +52,7 @@ impl LeaseTerms {
 }
 
 impl Grants {
-    /// Whether the leader had this desired state when it answered. Its peers may be newer: they arrive in turns.
+    /// Whether the leader had this desired state when it answered. Ignores peers, whose updates reach hosts gradually.
     pub fn confirm(&self, desired: &HostDesired) -> bool {
         self.revision == desired.revision
             || (self.base_revision != 0 && self.base_revision == desired.base_revision)

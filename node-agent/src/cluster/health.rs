@@ -1,6 +1,6 @@
 //! Probes the data folder. No VMM can start without it, so heartbeats tell the controllers when it is slow or unusable.
 //!
-//! A worse result counts at once, a better one only after several probes. Each change costs an event and a log entry.
+//! A worse result is reported at once, a better one only after several probes. Each change causes an event and a log entry.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::context::Context;
 
 /// Pause between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
-/// A probe that takes this long shows a slow folder, seconds.
+/// Probe duration at which the folder is reported as slow, in seconds.
 const SLOW_S: u64 = 4;
-/// A probe that takes this long shows an unusable folder, seconds.
+/// Probe duration at which the folder is reported as unusable, in seconds.
 const HUNG_S: u64 = 30;
-/// Better probes in a row that end a problem. The number doubles after each recovery, up to the maximum.
+/// Consecutive improved probes needed to clear a problem. The number doubles after each recovery, up to the maximum.
 const RECOVERY_PROBES_MIN: u32 = 5;
 const RECOVERY_PROBES_MAX: u32 = 30;
-/// Good probes in a row after which earlier problems are forgotten.
+/// Consecutive good probes after which the recovery backoff is reset.
 const STABLE_PROBES: u32 = 150;
 
 /// The result of a probe, best first.
@@ -55,11 +55,11 @@ impl Finding {
     }
 }
 
-/// Turns the results of probes into a stable state. Pure.
+/// Debounces probe results into a stable state. Does no I/O.
 #[derive(Default)]
 struct Health {
     reported: Finding,
-    /// Probes in a row that were good, or better than `reported`; and the worst of them.
+    /// The number of consecutive probes that were good or better than `reported`, and the worst result among them.
     streak: (u32, Finding),
     recoveries: u32,
 }
@@ -89,7 +89,7 @@ pub(crate) async fn watch(context: Arc<Context>) {
     let mut health = Health::default();
     loop {
         let mut probe = context.storage.probe_data_folder();
-        // Counted in steps, so that a pause of the agent or the host does not look like a hung disk.
+        // Count one-second timeouts, not elapsed time, so that a paused agent or host does not look like a hung disk.
         let mut waited_s = 0;
         let found = loop {
             let by_duration = match waited_s {
@@ -124,7 +124,7 @@ fn publish(context: &Context, health: &Health) {
     }
 }
 
-/// The row of `ctl host check`. A problem's message contains its remedy.
+/// The data folder's row in `ctl host check`. A problem's message contains its remedy.
 pub(crate) fn check(context: &Context) -> HostCheck {
     const NAME: &str = "data-folder";
     match context.problem.borrow().clone() {
@@ -140,7 +140,7 @@ pub(crate) fn check(context: &Context) -> HostCheck {
 mod tests {
     use super::*;
 
-    /// The number of probes with this result until it is reported.
+    /// How many probes must return `found` before it becomes the reported state.
     fn probes_until(health: &mut Health, found: &Finding) -> Option<u32> {
         (1..100).find(|_| {
             health.note(found.clone());

@@ -17,7 +17,7 @@ const LINEAGE_FILE: &str = "cluster.json";
 pub struct Registration {
     formed_ms: u64,
     restores: u32,
-    /// Its controllers name their formation in every answer.
+    /// Whether the cluster's controllers send the `FORMATION_KEY` header in every answer.
     #[serde(default)]
     pub(crate) has_formation: bool,
 }
@@ -53,7 +53,7 @@ pub fn load(data_dir: &Path) -> Registration {
     serde_json::from_slice(&record).unwrap_or_default()
 }
 
-/// Stores the cluster with which the host has registered. Durably: a host that forgot it would obey lost controllers.
+/// Stores the registration durably: a host that lost it would obey controllers from before a restore.
 pub fn save(data_dir: &Path, registration: Registration) -> io::Result<()> {
     let path = data_dir.join(LINEAGE_FILE);
     replace_private(&path, &serde_json::to_vec(&registration)?)?;
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_told_last_is_kept() {
+    fn load_returns_the_last_saved_registration() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(load(dir.path()), Registration::default());
         for restores in [1, 2] {

@@ -1,8 +1,8 @@
 //! Binds calls to the cluster with which the host has registered. After a restore, the controllers from before may power
 //! up again with the same addresses and certificates, and their answers must not be obeyed.
 //!
-//! Each call names the lineage, and controllers of another one refuse it. Controllers of older versions would answer, so
-//! once the host belongs to a cluster that has none of those, their answers are refused here.
+//! Each call carries the lineage, and controllers of another lineage reject the call. Older controller versions lack
+//! that check, so this link rejects their answers once the host's cluster has only newer versions.
 
 use std::task::{Context, Poll};
 

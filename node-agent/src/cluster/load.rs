@@ -1,7 +1,7 @@
-//! Measures the load of the host and its VMs, and leaves a report for the next heartbeat.
+//! Measures the load of the host and its VMs, and queues a report for the next heartbeat.
 //!
 //! A rate is the difference between two samples of one VMM process. After a start, migration or VMM upgrade, or if a
-//! counter goes back, the VM is therefore missing from one report.
+//! counter decreases, the VM is therefore missing from one report.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -21,7 +21,7 @@ use crate::host::process::listener_pid;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, with_timeout};
 use crate::vmm::id::VmmId;
 
-/// VMMs that are sampled at once, so that a few that hang do not delay the report.
+/// Maximum number of VMMs sampled concurrently, so that a few hung VMMs do not delay the report.
 const SAMPLES_AT_ONCE_MAX: usize = 16;
 
 #[derive(Clone, Copy)]
@@ -136,7 +136,7 @@ fn vm_load(before: &VmmSample, now: &VmmSample) -> Option<Load> {
     })
 }
 
-/// The increase of each counter, divided by the seconds of `time`.
+/// The per-second rate of each counter over `time`.
 fn rates<T: From<[u64; 4]> + Into<[u64; 4]>>(before: Option<T>, now: Option<T>, time: Duration) -> Option<T> {
     let (before, mut values): ([u64; 4], [u64; 4]) = (before?.into(), now?.into());
     for (value, before) in values.iter_mut().zip(before) {

@@ -28,7 +28,7 @@ use crate::util::error_logger::ErrorLogger;
 
 /// Time limit of one attempt to register, which controllers write to their log.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a registration waits for the installed VMM to report its features; the rest follows in the next one.
+/// How long a registration waits for the installed VMM to report its features; late results go into the next registration.
 const VMM_SUPPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn contact(context: &Context) -> Contact<'_> {
@@ -93,7 +93,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
     let mut pool_errors = ErrorLogger::new("pools");
     let mut errors = ErrorLogger::new("register");
     if context.networks.has_bridges() {
-        // Otherwise the first registration would report them as lost.
+        // Check the bridges now, or the first registration would report them as missing.
         context.networks.update_support(false).await;
     }
     context.keeper.wait_for_first_answer().await;
@@ -110,7 +110,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
         spec.networking.clone_from(&offer.networking);
         spec.tunnel_mtu = offer.tunnel_mtu;
         spec.nat.clone_from(&offer.nat);
-        // An empty text would mean an older agent.
+        // Controllers treat an empty string as coming from an older agent.
         spec.firewall = match offer.firewall.as_str() {
             "" => "it offers no networks".to_owned(),
             known => known.to_owned(),
@@ -173,7 +173,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         runs: None,
         known_boot_id: Some(String::new()),
     };
-    // Only a cluster that knows this host accepts that, so no lease reaches a keeper with terms from before a removal.
+    // Only a cluster that knows this host accepts a `known_boot_id`. So a removed host's keeper gets no lease under old terms.
     if context.keeper.may_have_terms() {
         request.known_boot_id = Some(spec.boot_id.clone());
     }
@@ -215,7 +215,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
     Ok(answer.into_inner().settings.unwrap_or_default())
 }
 
-/// The cluster that has answered, if this host may join it.
+/// Returns the registration for the answering cluster, or an error if this host must not join it.
 fn check_cluster(
     context: &Context,
     answer: &tonic::Response<RegisterHostResponse>,

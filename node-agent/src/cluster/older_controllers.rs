@@ -1,4 +1,4 @@
-//! Jobs with controllers that do not know them: these send a list for each kind, and take reports by other calls.
+//! Compatibility with controllers that predate jobs: they send one list per kind of work and use other report calls.
 //!
 //! Nothing is remembered about versions, because the leader or the controller that forwards to it can change between any two
 //! calls. A job has the same id in both forms, so such a change does not interrupt it.
@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::lineage_link::LineageLink;
 
-/// Moves the entries of the lists into `jobs`.
+/// Converts the legacy lists of removals, imports and moves into `jobs`.
 pub(crate) fn lists_to_jobs(desired: &mut HostDesired) {
     let work = (desired.removals.drain(..).map(Work::Removal))
         .chain(desired.image_imports.drain(..).map(Work::ImageImport))
@@ -30,7 +30,7 @@ pub(crate) async fn report_again(
 ) -> Result<bool, Status> {
     let is_older = refusal.code() == tonic::Code::Unimplemented
         || ApiError::from(&refusal).code == Code::ProtocolVersion;
-    // The requests of the older calls are the commands of the log.
+    // The legacy calls use the replicated log's commands as their request messages.
     let command = job.work.as_ref().and_then(|work| work.command(report));
     match command.filter(|_| is_older) {
         Some(Kind::ReportSnapshot(request)) => {

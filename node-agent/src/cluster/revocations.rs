@@ -1,4 +1,4 @@
-//! Revoked controllers and CAs. Heartbeats bring them, and a file keeps them for the agent's next start.
+//! Revoked controllers and CAs. They arrive in heartbeat answers and are stored in a file for the agent's next start.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use prost::Message;
 
 use crate::host::background::BackgroundFile;
 
-/// In the agent's folder.
+/// Name of the revocations file in the data folder.
 pub(crate) const FILE: &str = "revocations.pb";
 
 /// Applies the stored revocations. If the file is damaged, the first heartbeat brings them again.
 pub(crate) fn load(folder: &Path, credentials: &Credentials) {
     let stored = std::fs::read(folder.join(FILE)).unwrap_or_default();
-    // If they cover this host, it was given to a cluster with another CA.
+    // Ignore stored revocations that cover this host's certificate: the host was moved to a cluster with another CA.
     if let Ok(stored) = Revocations::decode(stored.as_slice())
         && stored.covering(&credentials.certificate()).is_none()
     {

@@ -29,10 +29,10 @@ use crate::vmm::id::VmmId;
 const REPORTED_EPOCHS_MIN: u64 = 1_000;
 /// Largest size of the reported runs in a registration, bytes.
 const RUNS_BYTES_MAX: usize = 3 << 20;
-/// A pool that takes longer to list is left to other hosts: the VMs here wait for the report.
+/// Timeout for listing a pool. Other hosts must report a slower pool, because the VMs here wait for the report.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Remembers the newest desired state, and stores it in the background. A VM that has left it is kept while its VMM exists:
+/// Remembers the newest desired state and stores it in the background. A removed VM is kept while its VMM exists:
 /// the controllers may be lost before that VMM is ended.
 pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Result<()> {
     let running = running(context);
@@ -43,7 +43,7 @@ pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Resu
     });
     desired.vms.extend(leaving);
     (desired.revision, desired.peer_revisions) = (context.networks.revision(), Vec::new());
-    // These contain passwords, which must not reach the disk.
+    // Backup jobs contain passwords, which must not be written to disk.
     desired
         .jobs
         .retain(|job| !matches!(job.work, Some(Work::Backup(_))));
@@ -60,8 +60,8 @@ pub fn load_desired(data_dir: &Path) -> HostDesired {
     HostDesired::decode(desired.as_slice()).unwrap_or_default()
 }
 
-/// The VMMs that own their epoch and still have a guest. The end of the others may have been reported to lost controllers,
-/// and is not reported again.
+/// The VMMs that have a confirmed epoch and a live guest. Ended VMMs are excluded: their exit may have been reported to
+/// the lost controllers, and is not reported again.
 fn running(context: &Context) -> Vec<VmmId> {
     let vmms = context.vmms.lock().expect("the lock is never poisoned");
     let has_ended = |info: VmmInfo| matches!(info.state(), VmmState::Failed | VmmState::Exited);
@@ -91,7 +91,7 @@ pub fn has_or_starts_runs(context: &Context) -> bool {
     starts || has_runs(context)
 }
 
-/// What a restored cluster must learn from this host: the VMs that run here, and what these pools hold.
+/// The report for a restored cluster: the VMs that run here and the contents of `pools`.
 pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
     let (mut volumes, mut last_snapshot) = (Vec::<PoolVolume>::new(), 0);
     let (mut snapshot_copies, mut on_ceph) = (Vec::new(), Vec::new());
@@ -120,7 +120,7 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
             ),
         }
     }
-    // The rest would take most of the report's space.
+    // Keep only the UUID; the other identity fields would take most of the report's space.
     for file in volumes.iter_mut().flat_map(|found| &mut found.files) {
         file.identity = file
             .identity
@@ -141,7 +141,7 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
     ask_whether_running(context, &mut runs.vms).await;
     let (found, mut bytes) = (volumes.len(), runs.encoded_len());
     volumes.retain(|volume| {
-        // With its tag and length.
+        // Add 4 bytes for the protobuf tag and length.
         bytes += volume.encoded_len() + 4;
         bytes <= RUNS_BYTES_MAX
     });
@@ -223,7 +223,7 @@ fn runs(context: &Context) -> HostRuns {
         ..HostRuns::default()
     };
     if runs.encoded_len() > RUNS_BYTES_MAX {
-        // Leave out the cloud-init data, which the backup has for the VMs that it knows.
+        // Omit the cloud-init data; the cluster backup contains it, except for VMs created later.
         let desired_vms = runs.vms.iter_mut().filter_map(|run| run.desired.as_mut());
         desired_vms.for_each(|desired| desired.seed = None);
     }
@@ -244,8 +244,8 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
     }
 }
 
-/// Whether the pools show that a volume of the run was deleted. The lost controllers did that only after they had given the
-/// run up, and its VM could never start again.
+/// Whether the pools show that a volume of the run was deleted. The lost controllers deleted volumes only after they
+/// had abandoned the run, and the VM could never start again.
 fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
     // The files of a restore or of an incoming migration may not exist yet.
     let is_settled = |desired: &&VmDesired| {
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_told_with_what_it_was_started_from() {
+    fn reported_run_includes_its_desired_state() {
         let told = |vm: &str, epoch, role: VmRole| VmDesired {
             vm: vm.into(),
             epoch,
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_is_lost_with_the_file_of_any_attached_disk() {
+    fn run_is_lost_if_an_attached_disks_file_is_missing() {
         let is_lost = |contents: &[u64], change: fn(&mut VmDisk, &mut Volume)| {
             let mut disk = VmDisk {
                 volume: "data".into(),

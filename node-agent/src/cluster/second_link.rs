@@ -12,7 +12,7 @@ use drover_proto::v1::HeartbeatResponse;
 
 use crate::host::background::BackgroundFile;
 
-/// Most addresses that are learned.
+/// Maximum number of learned second addresses.
 const LEARNED_MAX: usize = 16;
 
 pub(super) struct SecondLink {
@@ -26,7 +26,7 @@ impl SecondLink {
     /// Fills `second_ips` from the file in `folder`.
     pub(super) fn load(ip: IpAddr, folder: &Path, second_ips: Arc<SecondIps>) -> Self {
         let path = folder.join(SecondIps::FILE);
-        // Without a usable file, they are learned again over the first link.
+        // Without a usable file, the addresses are learned again over the first link.
         let stored = std::fs::read(&path).unwrap_or_default();
         second_ips.replace(serde_json::from_slice(&stored).unwrap_or_default());
         Self {
@@ -51,7 +51,7 @@ impl SecondLink {
     }
 }
 
-/// A leader may know less than this host, so a member that it says nothing about keeps its address.
+/// Merges the answer into `known`. A member without an entry keeps its address: the leader may not know it yet.
 fn updated(known: &BTreeMap<String, IpAddr>, answer: &HeartbeatResponse) -> BTreeMap<String, IpAddr> {
     let mut ips = BTreeMap::new();
     for addr in answer.controllers.iter().take(LEARNED_MAX) {
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_address_is_forgotten_only_if_the_leader_says_so_or_its_member_has_left() {
+    fn second_address_is_dropped_only_when_cleared_or_its_member_leaves() {
         let ip = IpAddr::from([192, 0, 2, 1]);
         let known = ["kept", "dropped", "left"].map(|addr| (addr.to_owned(), ip));
         let told = |addr: &str, second_ip: &str| ControllerSecondIp {

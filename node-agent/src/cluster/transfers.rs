@@ -51,7 +51,7 @@ impl Transfers for Offers {
         let source = file.ok_or_else(|| not_offered(&context))?.source;
         pause_point("agent.before_transfer_send").await;
         let content = context.storage.open_part(&source).await?;
-        // An offer ends with its move, after which a VM may write to the volume.
+        // Recheck the offer for each piece: it ends with the volume move, after which a VM may write to the volume.
         let stream = pieces(&source, content, offset).map(move |piece| {
             let offered = find_offer(&context, &job, &offer.to);
             offered.and(piece).map_err(Status::from)

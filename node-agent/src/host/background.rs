@@ -17,7 +17,7 @@ use super::store::replace_private;
 /// Pause after a failed write to the data folder.
 pub(crate) const WRITE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs `work` while another thread takes over this one's other tasks. The calling task is blocked as a whole.
+/// Runs blocking `work` on this thread after moving its other tasks to another thread. Blocks the whole calling task.
 pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(work),
@@ -48,7 +48,7 @@ pub(crate) struct BackgroundFile {
 }
 
 impl BackgroundFile {
-    /// Leaves the file alone until it is replaced. Must be called inside a tokio runtime.
+    /// Writes nothing until `replace` is called. Must be called inside a tokio runtime.
     pub(crate) fn new(path: PathBuf) -> Self {
         let (content, mut newest) = watch::channel(Arc::<[u8]>::default());
         let mut writer = JoinSet::new();
@@ -72,7 +72,7 @@ impl BackgroundFile {
         }
     }
 
-    /// Returns at once. Fails only if the runtime is shutting down.
+    /// Queues new content without waiting for the write. Fails only if the runtime is shutting down.
     pub(crate) fn replace(&self, content: Vec<u8>) -> io::Result<()> {
         self.content.send(content.into()).map_err(io::Error::other)
     }

@@ -32,7 +32,7 @@ const REST_MIB: u64 = 256;
 const MIB_A_MIB: u64 = 16;
 /// Length of the digest that tells the agents of one machine apart.
 const AGENT_CHARS: usize = 8;
-/// A VMM with 128 vCPUs, 31 devices, a migration with 16 streams and the maximum of socket threads has about 750.
+/// Thread limit. A VMM with 128 vCPUs, 31 devices, 16 migration streams and all socket threads uses about 750.
 const THREADS_MAX: u64 = 1024;
 
 /// The groups of one controller (version 1) or of all controllers (version 2).
@@ -45,11 +45,11 @@ struct Hierarchy {
     threads: Option<&'static str>,
     /// The file that forbids swapping when it is 0.
     swap: Option<&'static str>,
-    /// Controllers must be enabled for child groups first: version 2.
+    /// Whether controllers must be enabled for child groups first (cgroup version 2).
     passes_on: bool,
 }
 
-/// The place of the VMMs' groups.
+/// The cgroup hierarchies in which the VMMs' groups are created.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cgroups {
     /// A short digest of the agent's data folder.
@@ -191,7 +191,7 @@ impl Cgroups {
     /// Finds out where the agent with this data folder can create groups.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// The reason why the agent cannot create groups.
     pub fn find(data_dir: &Path) -> Result<Self, String> {
         let digest = blake3::hash(data_dir.as_os_str().as_encoded_bytes()).to_hex();
         let mount = Path::new(MOUNT);
@@ -208,7 +208,7 @@ impl Cgroups {
         Ok(found)
     }
 
-    /// Groups that cannot be created.
+    /// A test instance in which creating a group always fails.
     #[cfg(test)]
     pub(crate) fn broken() -> Self {
         Self {
@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_below_the_agents_own_and_of_version_2_beside_it() {
+    fn groups_are_below_the_agents_in_v1_and_beside_it_in_v2() {
         let mount = Path::new("/m");
         let parents = |unified, own| {
             let planned = plan(mount, unified, own)?;
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_is_the_guests_memory_and_a_bounded_rest() {
+    fn memory_limit_is_guest_memory_plus_overhead() {
         assert_eq!(memory_max(64), (64 + 4 + 256) << 20);
         assert_eq!(memory_max(1 << 20), ((1 << 20) + (1 << 16) + 256) << 20);
         assert_eq!(memory_max(u64::MAX), u64::MAX);

@@ -16,9 +16,9 @@ use rustix::io::Errno;
 const BLOCK_BYTES: usize = 1 << 20;
 /// Blocks of this size that contain only zeros are not written.
 const PIECE_BYTES: usize = 64 << 10;
-/// So many copies can have unsynced data on one file system without reaching its reserve together.
+/// Number of concurrent copies whose unsynced data must fit into a file system without using its reserve.
 const COPIES_MAX: u64 = 16;
-/// A copy starts its write-back after each this many bytes.
+/// Bytes that a copy writes between two write-back requests.
 const WRITE_BACK_BYTES: u64 = 16 << 20;
 
 /// Copies `from` to `to`, which must be empty and at least as large. `may_continue` gets the number of processed bytes and
@@ -27,7 +27,7 @@ pub fn copy(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::R
     copy_needing(0, from, to, may_continue)
 }
 
-/// Like [`copy`], for a file that is thin already: it fails at once if the space that `from` takes is not free.
+/// Like [`copy`], for a sparse file: fails at once if there is no space for the allocated size of `from`.
 pub fn copy_thin(from: &File, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
     copy_needing(allocated_bytes(from), from, to, may_continue)
 }
@@ -68,7 +68,7 @@ fn copy_needing(needed: u64, from: &File, to: &File, may_continue: &dyn Fn(u64) 
 /// Whether files in the folder can be copied as reflinks. Leaves no file behind.
 pub(crate) fn supports_reflinks(folder: &Path) -> io::Result<bool> {
     let (from, to) = (tempfile::tempfile_in(folder)?, tempfile::tempfile_in(folder)?);
-    // An empty file may be cloned without asking the storage.
+    // Write some data: cloning an empty file may succeed without reflink support.
     from.write_all_at(&[1; 4096], 0)?;
     match ioctl_ficlone(&to, &from) {
         Err(error @ (Errno::NOSPC | Errno::DQUOT | Errno::IO)) => Err(error.into()),
@@ -115,13 +115,13 @@ impl GuardedWriter {
     }
 }
 
-/// Whether `unsynced_bytes` are too many for `space`. The free space of a network file system does not count data that is
+/// Whether free space is so low that `unsynced_bytes` must be synced. A network file system does not count data that is
 /// still in a host's page cache.
 fn must_sync(space: Option<Space>, unsynced_bytes: u64) -> bool {
     space.is_some_and(|space| space.check(unsynced_bytes.saturating_mul(COPIES_MAX)).is_err())
 }
 
-/// A whole copy by one call of [`GuardedWriter::write`].
+/// Writes `data` with a single call of [`GuardedWriter::write`], skipping zeros.
 pub fn write_nonzero(to: &File, data: &[u8], at: u64) -> io::Result<()> {
     GuardedWriter::default().write(to, data, at)
 }
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_and_holes_of_all_sizes_arrive() {
+    fn copy_preserves_data_and_holes_of_all_sizes() {
         let dir = tempfile::tempdir().unwrap();
         let from = File::create_new(dir.path().join("from")).unwrap();
         let bytes = 5 * BLOCK_BYTES as u64 + 512;
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_zero_takes_no_room_where_holes_are_not_told() {
+    fn write_nonzero_allocates_no_space_for_zeros() {
         let dir = tempfile::tempdir().unwrap();
         let to = File::create_new(dir.path().join("to")).unwrap();
         let mut data = vec![0; 64 * PIECE_BYTES];

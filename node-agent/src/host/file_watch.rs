@@ -19,11 +19,11 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-/// Time between two notifications for paths without events.
+/// Notification interval for paths that inotify cannot watch.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The same for other paths. A few changes have no event, such as writes through a memory mapping.
+/// Fallback interval for paths that inotify watches. A few changes cause no event, such as writes through `mmap`.
 pub(crate) const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Delay of a notification, so that the writes to a file share it.
+/// Debounce time, so that a burst of writes causes one notification.
 const SETTLE_TIME: Duration = Duration::from_millis(400);
 /// The number of symbolic links that Linux follows in one path.
 const LINKS_MAX: usize = 40;
@@ -39,7 +39,7 @@ const LOCAL_FILE_SYSTEMS: [i64; 8] = [
     0x7371_7368,
 ];
 
-/// Watches files and the entries of folders until it is dropped. They need not exist.
+/// Watches files and folder entries until dropped. The paths need not exist.
 pub(crate) struct FileWatch {
     changes: watch::Receiver<()>,
     _task: JoinSet<()>,
@@ -77,7 +77,7 @@ impl FileWatch {
     }
 }
 
-/// If this ends, [`FileWatch::next_change`] polls.
+/// Sends change notifications. If this task ends, [`FileWatch::next_change`] falls back to polling.
 async fn notify(paths: Arc<dyn Fn() -> Vec<PathBuf> + Send + Sync>, changes: watch::Sender<()>) {
     let events = match Events::open() {
         Ok(events) => Arc::new(events),
@@ -112,7 +112,7 @@ fn follow_first_link(path: &Path) -> Option<PathBuf> {
 
 struct Events {
     inotify: AsyncFd<OwnedFd>,
-    /// Has a priority event after each mount (proc_pid_mounts(5)).
+    /// `/proc/self/mounts`, which signals a priority event after each mount (proc_pid_mounts(5)).
     mounts: AsyncFd<OwnedFd>,
 }
 

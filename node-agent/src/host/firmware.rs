@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_whole_sets_count_and_the_larger_ovmf_wins() {
+    fn find_needs_all_firmware_files_and_prefers_4m_ovmf() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path().canonicalize().unwrap();
         let dirs = ["a", "b", "missing"].map(|dir| root.join(dir));

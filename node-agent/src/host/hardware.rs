@@ -8,7 +8,7 @@ use kvm_ioctls::Kvm;
 
 /// Memory reserved for every host, MiB: kernel, agent and controller.
 const HOST_RESERVE_MIB: u64 = 512;
-/// This fraction of the memory is reserved too, for what grows with the guests: with small pages, the page tables of the VMMs
+/// Fraction of memory reserved for overhead that grows with the guests: with small pages, the page tables of the VMMs
 /// and of KVM take 1/256 of their memory; the rest is for the VMMs themselves and for their disks' dirty pages.
 const HOST_RESERVE_DIVISOR: u64 = 32;
 
@@ -84,7 +84,7 @@ fn guest_memory_mib(meminfo: &str, configured: Option<u64>) -> io::Result<u64> {
         .ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))?;
     let total_mib = total_kib / 1024;
     match configured {
-        // An agent that refused to start would freeze VMs that run.
+        // Only warn: refusing to start would freeze the running VMs.
         Some(configured) if configured > total_mib => {
             tracing::warn!(
                 "memory_mib is {configured}, but this host has {total_mib} MiB; guests may use {total_mib} MiB"
@@ -146,21 +146,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_of_cpus_is_as_configured_or_measured() {
+    fn cpu_count_is_configured_or_measured() {
         assert_eq!(capacity(Some(1), Some(2)).unwrap().cpus, 2);
         let measured = capacity(None, None).unwrap();
         assert!(measured.cpus >= 1 && measured.memory_mib >= 1);
     }
 
     #[test]
-    fn the_vendor_stands_among_the_features() {
+    fn cpu_features_include_the_vendor() {
         let cpuinfo = "processor\t: 0\nvendor_id\t: GenuineIntel\nflags\t\t: sse2 avx sse2\n";
         assert_eq!(features_of(cpuinfo), ["GenuineIntel", "avx", "sse2"]);
         assert!(features_of("").is_empty());
     }
 
     #[test]
-    fn guests_get_what_is_configured_but_no_more_than_the_host_has() {
+    fn configured_guest_memory_is_capped_at_host_memory() {
         let meminfo = "MemTotal:        8388608 kB\nMemFree: 1 kB\n";
         let guests = |configured| guest_memory_mib(meminfo, configured).unwrap();
         assert_eq!(
@@ -174,14 +174,14 @@ mod tests {
     }
 
     #[test]
-    fn features_are_sorted_and_stand_once() {
+    fn cpu_features_are_sorted_and_unique() {
         let text = "processor: 0\nflags\t\t: sse2 fpu sse2 avx\n\nprocessor: 1\nflags\t\t: other\n";
         assert_eq!(features_of(text), ["avx", "fpu", "sse2"]);
         assert!(features_of("no flags").is_empty());
     }
 
     #[test]
-    fn this_machines_kvm_names_what_a_vmm_needs() {
+    fn local_kvm_reports_the_capabilities_a_vmm_needs() {
         if !require(&[Capability::Kvm]) {
             return;
         }

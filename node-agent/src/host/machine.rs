@@ -24,19 +24,19 @@ use crate::vmm::sandbox::{self, SandboxMode};
 
 /// A machine on which an agent runs.
 pub struct Machine {
-    /// Its hardware.
+    /// The machine's hardware.
     pub hardware: Hardware,
-    /// Its VMM processes.
+    /// The VMM processes.
     pub processes: Arc<dyn Processes>,
-    /// Its keeper; without one, only heartbeats renew leases.
+    /// Access to the keeper process; without it, only heartbeats renew leases.
     pub keepers: Option<Arc<dyn Keepers>>,
-    /// Its pools and images.
+    /// The pools and images.
     pub storage: Arc<dyn Storage>,
-    /// Its networks.
+    /// The networks of the VMs' NICs.
     pub networks: Networks,
-    /// Its checks.
+    /// The checks for `ctl host check`.
     pub inspector: Arc<dyn Inspector>,
-    /// Its counters; without them the agent reports no load.
+    /// CPU and memory counters; without them the agent reports no load.
     pub meter: Option<Meter>,
 }
 
@@ -55,7 +55,7 @@ pub struct Hardware {
 /// Why a machine cannot run VMs.
 #[derive(Debug)]
 pub enum MachineError {
-    /// Its CPU or memory could not be determined.
+    /// The machine's CPU or memory could not be determined.
     Measure(io::Error),
     /// KVM is not available.
     Kvm(kvm_ioctls::Error),

@@ -30,7 +30,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Formats: proc_stat(5), proc_meminfo(5).
+    /// Reads the host's counters. File formats: proc_stat(5), proc_meminfo(5).
     pub(crate) fn host(&self) -> Option<HostCounters> {
         let stat = fs::read_to_string(self.proc.join("stat")).ok()?;
         let meminfo = fs::read_to_string(self.proc.join("meminfo")).ok()?;
@@ -69,7 +69,7 @@ impl Meter {
         listed.try_into().ok()
     }
 
-    /// Formats: proc_pid_status(5), and Documentation/scheduler/sched-stats.rst of Linux.
+    /// Reads a VMM's counters. File formats: proc_pid_status(5) and Linux's Documentation/scheduler/sched-stats.rst.
     pub(crate) fn vmm(&self, pid: u32) -> Option<VmmCounters> {
         let process = self.proc.join(pid.to_string());
         let [resident_kib] = numbers(&fs::read_to_string(process.join("status")).ok()?, "VmRSS:")?;

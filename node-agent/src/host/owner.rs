@@ -1,7 +1,7 @@
 //! Records which host the agent's data folder belongs to. An agent ends VMMs that the cluster does not want on its host, so
 //! it must refuse the folder of another host.
 //!
-//! The record is `agent.json`. In folders without one, the VMMs' configurations tell the host. The record also contains the
+//! The record is `agent.json`. If it is missing, the VMMs' configurations identify the host. The record also contains the
 //! installation id, by which the cluster notices that an agent uses a new folder and does not know the VMMs that run on its
 //! host.
 
@@ -13,7 +13,7 @@ use drover_proto::data_folder::VMS;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
-/// The record's file.
+/// File name of the owner record.
 const FILE: &str = "agent.json";
 
 /// A host of a cluster.
@@ -41,14 +41,14 @@ struct Record {
 /// Why an agent cannot use a folder.
 #[derive(Debug, thiserror::Error)]
 pub enum OwnerError {
-    /// It belongs to another host.
+    /// The folder belongs to another host.
     #[error(
         "{folder} belongs to {found}, but this is {claimed}, whose agent would end the VMs in it; use the folder of {claimed} or a new one"
     )]
     Another {
         /// The folder.
         folder: PathBuf,
-        /// Its owner.
+        /// The folder's owner.
         found: Owner,
         /// The host that wants to use it.
         claimed: Owner,
@@ -56,7 +56,7 @@ pub enum OwnerError {
     /// The record cannot be read or written.
     #[error("{path}: {source}")]
     Io {
-        /// Its file.
+        /// The path of the record.
         path: PathBuf,
         /// The error.
         source: io::Error,
@@ -66,14 +66,14 @@ pub enum OwnerError {
 /// Checks that `data_dir` belongs to the owner, records that, and returns the installation id. The folder must exist.
 ///
 /// # Errors
-/// It belongs to another host, or the record cannot be read or written.
+/// The folder belongs to another host, or the record cannot be read or written.
 pub fn claim(data_dir: &Path, owner: &Owner) -> Result<String, OwnerError> {
     let path = data_dir.join(FILE);
     let failed = |source| OwnerError::Io {
         path: path.clone(),
         source,
     };
-    // A record appears atomically, and never changes.
+    // An existing record needs no lock: it is written atomically and never changes.
     let _lock = (!path.exists())
         .then(|| lock(data_dir))
         .transpose()
@@ -107,7 +107,7 @@ pub fn claim(data_dir: &Path, owner: &Owner) -> Result<String, OwnerError> {
     Ok(record.installation)
 }
 
-/// Agents that start together in a new folder must not each write a record.
+/// Locks the folder, so that only one of several agents that start together writes the record.
 fn lock(data_dir: &Path) -> io::Result<Flock<File>> {
     Flock::lock(File::open(data_dir)?, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
 }
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_its_first_agents_for_ever() {
+    fn folder_belongs_permanently_to_the_first_claiming_host() {
         let dir = tempfile::tempdir().unwrap();
         let installation = claim(dir.path(), &owner("host1")).unwrap();
         assert_eq!(claim(dir.path(), &owner("host1")).unwrap(), installation);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_a_record_is_known_by_its_vmms() {
+    fn owner_is_read_from_vmm_configs_if_the_record_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let vmm = dir.path().join("vms/vm1/e3-start");
         fs::create_dir_all(&vmm).unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_cannot_be_read_is_no_free_folder() {
+    fn claim_fails_on_a_corrupt_record() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), "{").unwrap();
         let error = claim(dir.path(), &owner("host1")).unwrap_err();

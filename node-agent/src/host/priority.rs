@@ -1,4 +1,4 @@
-//! Keeps the agent's CPU and I/O priority, which its systemd unit raises, away from guests and from bulk work.
+//! Keeps guests and bulk work from inheriting the agent's CPU and I/O priority, which its systemd unit raises.
 
 pub(crate) use drover_priority::reset;
 

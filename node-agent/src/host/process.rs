@@ -32,9 +32,9 @@ use super::cgroup::CgroupFiles;
 use super::numa::Binding;
 use super::priority;
 
-/// The end of a log that is searched for an error, bytes.
+/// Number of bytes at the end of a log that are searched for an error.
 const LOG_TAIL_BYTES: u64 = 16 * 1024;
-/// Longest error taken from a log, characters.
+/// Maximum length of an error message taken from a log, in characters.
 const LOG_ERROR_MAX: usize = 400;
 
 /// The lock of a VMM that has exited; while it is held, no VMM can run in that folder.
@@ -71,7 +71,7 @@ pub(crate) fn spawn_on(
     unsafe {
         command.pre_exec(move || {
             groups.join()?;
-            // After the groups: joining a cpuset can reset the affinity.
+            // Bind after joining the cgroups: joining a cpuset can reset the affinity.
             if let Some(node) = &node {
                 node.apply();
             }
@@ -162,7 +162,7 @@ fn open_lock(folder: &Path) -> io::Result<File> {
 /// unix(7)). The held lock proves that it still runs.
 pub async fn listener_pid(folder: &Path) -> io::Result<u32> {
     let peer = connect(folder).await?.peer_cred()?;
-    // Read-only, so that it also works on a file system that takes no writes.
+    // Open read-only, so that this also works on a file system that rejects writes.
     let lock = folder.join("lock");
     let lock = spawn_blocking(move || File::open(lock)).await??;
     if Flock::lock(lock, FlockArg::LockSharedNonblock).is_ok() {
@@ -173,7 +173,7 @@ pub async fn listener_pid(folder: &Path) -> io::Result<u32> {
         .ok_or_else(|| io::Error::other("the kernel reports no process for its socket"))
 }
 
-/// When the process started, in clock ticks; tells it from a later one with the same id (`proc_pid_stat`(5), field 22).
+/// The process's start time in clock ticks, used to detect PID reuse (`proc_pid_stat`(5), field 22).
 pub(crate) fn start_time(pid: u32) -> io::Result<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let ticks = stat
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_end_of_a_lock_holder_is_noticed_and_the_lock_is_kept() {
+    async fn wait_for_exit_acquires_and_keeps_the_released_lock() {
         let dir = tempfile::tempdir().unwrap();
         let held = try_lock(dir.path()).unwrap().expect("nobody holds it");
         assert!(try_lock(dir.path()).unwrap().is_none());
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vmm_is_not_spared_as_its_agent_is() {
+    async fn vmm_does_not_inherit_the_agents_oom_protection() {
         if !require(&[Capability::OomProtection]) {
             return;
         }
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_whose_path_is_too_long_for_its_address_is_reached() {
+    async fn connect_handles_overlong_socket_paths() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("a".repeat(120));
         std::fs::create_dir(&folder).unwrap();
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_listener_is_known_by_the_kernels_word_while_the_lock_is_held() {
+    async fn listener_pid_needs_a_listener_and_a_held_lock() {
         let dir = tempfile::tempdir().unwrap();
         assert!(listener_pid(dir.path()).await.is_err(), "nobody listens");
         let _socket = tokio::net::UnixListener::bind(dir.path().join(VMM_SOCKET)).unwrap();

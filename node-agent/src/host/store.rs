@@ -41,11 +41,11 @@ use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 
 use crate::vmm::id::VmmId;
 
-/// Ended VMMs of one VM whose marker and log are kept.
+/// Number of ended VMMs per VM whose marker and log are kept.
 const ENDED_KEPT: usize = 4;
-/// How long they are kept, also for VMs that no longer exist.
+/// Retention time of an ended VMM's marker and log, even if its VM no longer exists.
 const ENDED_KEPT_FOR: Duration = Duration::from_secs(14 * 24 * 60 * 60);
-/// Old folders that are removed when a VMM ends. Only a few at a time: each costs syncs, which would delay the leases.
+/// Maximum number of expired folders removed when a VMM ends. Each removal needs syncs, which would delay the leases.
 const FORGOTTEN_AT_ONCE: usize = 4;
 /// Files of an ended VMM that are kept.
 const KEPT: [&str; 4] = ["started", GRANTED, "vmm.log", OVER];
@@ -245,7 +245,7 @@ impl Store {
 
     /// Whether a started VMM may have run its guest.
     fn may_have_run(&self, id: &VmmId) -> bool {
-        // If that cannot be checked, assume that it has.
+        // If the `granted` file cannot be checked, assume that the guest has run.
         id.migration().is_none() || self.folder(id).join(GRANTED).try_exists().unwrap_or(true)
     }
 
@@ -336,7 +336,7 @@ impl Store {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Epochs {
     pub(crate) markers: BTreeSet<VmmId>,
-    /// May be higher than the stored epochs.
+    /// The highest epoch by VM; may be ahead of the value on disk.
     pub(crate) highest: BTreeMap<String, u64>,
 }
 
@@ -374,7 +374,7 @@ pub(crate) fn open_vmms(data_dir: &Path) -> Result<Vec<VmmId>, StoreError> {
     Ok(open)
 }
 
-/// Durably records that the guest of the VMM in `folder` is shut down only because its host is.
+/// Durably records that the guest of the VMM in `folder` was shut down only because of a host shutdown.
 pub(crate) fn note_host_left(folder: &Path) -> Result<(), StoreError> {
     write_synced(&folder.join(HOST_LEFT), b"")?;
     sync(folder)
@@ -392,7 +392,7 @@ pub(crate) fn was_forced_off(folder: &Path) -> bool {
 
 /// Checks that the data folder can create, fill and sync the files of a start; blocks on storage.
 pub(crate) fn probe(data_dir: &Path) -> io::Result<()> {
-    /// Room for a VMM's configuration, seed disk and first log lines.
+    /// Disk space for a VMM's configuration, seed disk and first log lines.
     const START_BYTES: i64 = 1 << 20;
     match fallocate(
         tempfile::tempfile_in(data_dir)?,
@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_is_begun_once_also_after_a_restart() {
+    fn epoch_starts_only_once_even_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let id = VmmId::start("vm1", 3);
         let (mut store, found) = open(dir.path());
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_long_ago_leaves_nothing_but_its_epoch() {
+    fn expired_vmm_folder_is_removed_but_its_epoch_stays_used() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path());
         let (old, runs) = (VmmId::start("old", 3), VmmId::start("runs", 3));
@@ -553,7 +553,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_below_the_highest_is_refused_and_one_migration_more_is_not() {
+    fn lower_epoch_is_rejected_but_a_retried_migration_is_allowed() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path());
         store.begin(&VmmId::incoming("vm1", 6, "m1")).unwrap();
@@ -574,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_that_a_vmm_may_have_run_for_has_no_other() {
+    fn second_vmm_is_rejected_if_the_first_may_have_run() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path());
         let (aborted, arrived) = (VmmId::incoming("vm1", 2, "m1"), VmmId::incoming("vm1", 2, "m2"));
@@ -590,7 +590,7 @@ mod tests {
         for other in &others {
             assert_eq!(refused(&mut store, other), arrived);
         }
-        // Neither later aborted migrations of the same epoch nor a restart make the store forget it.
+        // The epoch stays taken after later aborted migrations of the same epoch, and after a restart.
         store.end(&arrived).unwrap();
         for folder in ["e2-m3", "e2-m4", "e2-m5", "e2-m6", "e2-m7"] {
             fs::create_dir(dir.path().join("vms/vm1").join(folder)).unwrap();
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_of_ended_vmms_are_bounded_and_no_epoch_comes_free() {
+    fn pruning_ended_vmms_does_not_allow_epoch_reuse() {
         let dir = tempfile::tempdir().unwrap();
         let (mut store, _) = open(dir.path());
         for epoch in 1..20 {
@@ -643,7 +643,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_in_the_middle_of_an_end_left_is_removed_at_the_next_start() {
+    fn open_finishes_a_cleanup_interrupted_by_a_crash() {
         let dir = tempfile::tempdir().unwrap();
         let id = VmmId::start("vm1", 1);
         let (mut store, _) = open(dir.path());
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_agent_is_turned_away() {
+    fn second_agent_cannot_open_a_locked_store() {
         let dir = tempfile::tempdir().unwrap();
         let (store, _) = open(dir.path());
         assert!(matches!(Store::open(dir.path()), Err(StoreError::InUse(_))));

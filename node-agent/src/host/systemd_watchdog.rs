@@ -1,7 +1,7 @@
 //! Tells systemd's watchdog that the agent works, so that it restarts an agent that hangs (`sd_notify`(3)).
 //!
 //! A task of the runtime sends the notifications, so they stop if the runtime hangs. They also stop while an attempt to send
-//! a heartbeat is overdue. Answers do not matter, and neither do the disks: a restart would mend neither. Nothing is overdue
+//! a heartbeat is overdue. Missing answers and hung disks are ignored: a restart would fix neither. Nothing is overdue
 //! before the first attempt, so the start may take any time.
 
 use std::ffi::OsString;
@@ -18,13 +18,13 @@ use crate::util::clock::boottime_ns;
 
 /// The environment variables by which systemd asks for notifications. Children must not inherit them.
 pub const VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
-/// Notifications within the watchdog's timeout; several may be lost.
+/// Number of notifications per watchdog timeout, so that losing a few is harmless.
 const NOTIFICATIONS_PER_TIMEOUT: u32 = 6;
-/// How much later than after its interval the next heartbeat may be attempted: more than the timeout of an attempt and the
-/// pause after it.
+/// Allowed delay of a heartbeat attempt beyond its interval, in ms. It exceeds one attempt's timeout plus the retry
+/// pause.
 const ATTEMPT_MARGIN_MS: u64 = 5_000;
 
-/// When the next attempt to send a heartbeat is overdue, `CLOCK_BOOTTIME`. Like the watchdog, it belongs to the process.
+/// Deadline of the next heartbeat attempt, `CLOCK_BOOTTIME`. Global, because the watchdog covers the whole process.
 static OVERDUE_NS: AtomicU64 = AtomicU64::new(u64::MAX);
 
 /// Records an attempt to send a heartbeat. The next one is due in `heartbeat_ms`.

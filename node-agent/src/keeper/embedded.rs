@@ -1,7 +1,7 @@
-//! The calling side of a keeper inside another program, for the simulated hosts of the scale benchmark.
+//! An in-process keeper that calls witnesses but serves none, for the simulated hosts of the scale benchmark.
 //!
 //! It has the keeper's rules and its calls to witnesses. Function calls replace the sockets of the agent and of one VMM,
-//! because a thousand hosts share the processors with what they measure.
+//! because a thousand simulated hosts share the CPUs with the system under test.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use super::tasks::{self, Shared};
 use crate::util::clock::boottime_ns;
 
-/// The name of the only VMM. It is never opened.
+/// Placeholder folder of the only VMM. It is never opened.
 const FOLDER: &str = "vmm";
 
 /// A keeper with one VMM, and without the service `Witness`.
@@ -23,20 +23,20 @@ pub struct EmbeddedKeeper {
 }
 
 impl EmbeddedKeeper {
-    /// A keeper without terms.
+    /// Creates a keeper that has no lease terms yet.
     pub fn new(credentials: Arc<Credentials>) -> Self {
         Self {
             shared: Arc::new(Shared::new(credentials)),
         }
     }
 
-    /// Takes the terms, the survey and the times of the request.
+    /// Applies the request's lease terms, witness survey and heartbeat times.
     pub fn configure(&self, request: &ConfigureKeeperRequest) {
         self.shared
             .configure(request, BTreeSet::from([PathBuf::from(FOLDER)]));
     }
 
-    /// The part of the status that changes.
+    /// The keeper's status, without its constant identity fields.
     pub fn status(&self) -> KeeperStatus {
         let mut status = KeeperStatus::default();
         self.shared.rules().describe(&mut status);

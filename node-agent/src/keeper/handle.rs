@@ -14,20 +14,20 @@ use super::keepers::Keepers;
 use super::terms::KnownTerms;
 use crate::cluster::controllers::Controllers;
 
-/// The feature level from which controllers know keepers (`drover_state::levels::WITNESSES`).
+/// The lowest feature level at which controllers support keepers (`drover_state::levels::WITNESSES`).
 const WITNESSES_LEVEL: u32 = 3;
 /// How long a registration waits for the keeper's first answer.
 const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the report to a restored cluster waits for the keeper. Killing it instead freezes the guests.
+/// How long the report to a restored cluster waits for the keeper before killing it, which freezes the guests.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Access to the keeper.
 pub(crate) struct KeeperHandle {
     pub(super) keepers: Option<Arc<dyn Keepers>>,
     pub(crate) known: watch::Sender<KnownTerms>,
-    /// Held during calls to the keeper, so that no answer of a killed keeper brings its terms back.
+    /// Held during calls to the keeper, so that a late answer from a killed keeper cannot restore its terms.
     pub(super) turn: Mutex<()>,
-    /// Requests an immediate configuration.
+    /// Requests an immediate `Configure` call to the keeper.
     pub(crate) configure_now: Notify,
     pub(super) has_new_certificate: AtomicBool,
 }
@@ -63,8 +63,8 @@ impl KeeperHandle {
         self.configure_now.notify_one();
     }
 
-    /// Takes the terms and the survey out of the answer to a heartbeat that was sent under `lineage`. Drops its grants if the
-    /// keeper could extend them through witnesses of which that cluster may not know.
+    /// Extracts the terms and the survey from the answer to a heartbeat sent under `lineage`. Drops the answer's grants
+    /// if the keeper could extend them through witnesses that the answering cluster may not know.
     pub(crate) fn take_offer(
         &self,
         controllers: &Controllers,
@@ -131,7 +131,7 @@ impl KeeperHandle {
         Ok(self.known.borrow().terms.clone())
     }
 
-    /// Ensures that the keeper has only terms of which the cluster that has accepted a registration knows.
+    /// After a successful registration, ensures that the keeper has only terms that this cluster knows.
     /// `has_reported`: that registration contained [`Self::terms_to_report`]. `stored`: the host's terms in that cluster,
     /// which prove an earlier report whose answer was lost.
     pub(crate) async fn enter_cluster(
@@ -150,7 +150,7 @@ impl KeeperHandle {
             return Ok(());
         }
         let _turn = self.turn.lock().await;
-        // The configuration waits for its turn.
+        // The notified task configures the keeper only after `turn` is released.
         self.configure_now.notify_one();
         if self.change(enter) {
             return Ok(());
@@ -159,7 +159,7 @@ impl KeeperHandle {
             if !self.known.borrow().terms.is_empty() {
                 return Err(fault);
             }
-            // Probably none runs. One that answers later is killed then, if it has terms of another lineage.
+            // Probably no keeper runs. If one answers later with terms of another lineage, it is killed then.
             tracing::warn!("{fault}");
         }
         self.change(|known| known.forget(lineage));

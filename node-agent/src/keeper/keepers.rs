@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use drover_pki::Link;
 
-/// Time between two calls to a keeper that must be followed closely.
+/// Shortest interval at which the agent polls its keeper.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The keeper's program and its process, which outlives the agent.
@@ -26,6 +26,6 @@ pub trait Keepers: Send + Sync {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    /// Kills the keeper, if one is running. After a success it sends nothing more.
+    /// Kills the keeper, if one is running. Once this succeeds, the keeper sends no more requests.
     async fn kill(&self) -> io::Result<()>;
 }

@@ -2,7 +2,7 @@
 //!
 //! The keeper stays in the agent's control group, where the unit's `KillMode=process` spares it. It keeps the agent's
 //! priorities, OOM score and standard error. The first keeper may start before the unit has raised the agent's I/O class.
-//! It needs none, because extending a lease reads and writes no file.
+//! That is harmless, because extending a lease does no file I/O.
 #![allow(unsafe_code, reason = "pre_exec, for system calls in the child")]
 
 use std::fs::{self, DirBuilder};
@@ -33,7 +33,7 @@ use crate::host::process::{connect_to, force_kill, try_lock};
 const PROGRAM: &str = "/proc/self/exe";
 /// Time limit to reach the keeper's lock or socket.
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Length of the digest in a build.
+/// Length of the digest in the build id, in characters.
 const DIGEST_CHARS: usize = 8;
 /// From `linux/close_range.h`.
 const CLOSE_RANGE_CLOEXEC: libc::c_uint = 1 << 2;
@@ -55,12 +55,12 @@ pub(crate) struct LinuxKeepers {
     order: Order,
     /// The keeper that this agent has started.
     child: Mutex<Option<Child>>,
-    /// Lets a hung data folder block only one thread.
+    /// Ensures that a hung data folder blocks at most one thread.
     lock_check: Arc<Semaphore>,
 }
 
 impl LinuxKeepers {
-    /// `config` must have the configured port, not the one that the kernel has chosen. `version`: that of this program.
+    /// `config` must have the configured port, not one chosen by the kernel. `version` is this program's version.
     pub(crate) fn new(config: &Config, version: &str) -> Self {
         let default_port = match config.listen.port() {
             0 => 0,
@@ -126,12 +126,12 @@ impl LinuxKeepers {
             command.pre_exec(move || {
                 // Only C libraries open descriptors that survive exec. Kernels before 5.11 refuse this call.
                 libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, CLOSE_RANGE_CLOEXEC);
-                // It must not inherit the agent's right to change the host's networks.
+                // The keeper must not inherit the agent's capability to change the host's networks.
                 if libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) < 0 {
                     return Err(io::Error::last_os_error());
                 }
                 nix::unistd::setsid()?;
-                // The new session may be a scheduling group of its own.
+                // Raise the priority again: the new session may get its own scheduler autogroup.
                 if is_raised {
                     drover_priority::raise();
                 }
@@ -167,9 +167,9 @@ impl Keepers for LinuxKeepers {
     }
 
     async fn wait_for_exit(&self) {
-        // Without a connection, this polls.
+        // If the connection fails, this delay turns the wait into polling.
         let earliest = Instant::now() + POLL_INTERVAL;
-        // The keeper never closes a silent connection, but the kernel does when it exits.
+        // The keeper never closes an idle connection, so EOF means that it has exited.
         if let Ok(mut stream) = connect_to(&self.order.data_dir.join(KEEPER), KEEPER_SOCKET).await {
             let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
         }

@@ -1,4 +1,4 @@
-//! Chooses and binds the port of the service `Witness`. A new port changes the terms of all hosts, so it is the last resort.
+//! Chooses and binds the port of the `Witness` service. Avoids changing it, which would change the terms of all hosts.
 
 use std::fs;
 use std::io;
@@ -27,14 +27,14 @@ const CONNECTIONS: Room = Room {
 pub(super) struct WitnessPort {
     pub(super) ip: IpAddr,
     pub(super) second_ip: Option<IpAddr>,
-    /// 0: the kernel chooses.
+    /// The preferred port; 0 lets the kernel choose.
     pub(super) port: u16,
-    /// Whether the kernel chooses another port if that one stays taken.
+    /// Whether to fall back to another port if `port` stays in use.
     pub(super) may_change: bool,
 }
 
 impl WitnessPort {
-    /// Binds the configured port, or else the one that an earlier keeper has stored in `file`, or else any.
+    /// Binds the configured port, or else the port that an earlier keeper stored in `file`, or else any free port.
     pub(super) async fn listen(&self, file: &Path) -> anyhow::Result<(u16, Incoming)> {
         let stored: Option<u16> = fs::read_to_string(file).unwrap_or_default().parse().ok();
         let known = [Some(self.port), stored.filter(|_| self.may_change)];
@@ -55,7 +55,7 @@ impl WitnessPort {
         let written = match chosen {
             _ if chosen == stored => Ok(()),
             Some(port) => replace_private(file, port.to_string().as_bytes()),
-            // The next keeper would take the outdated port instead of waiting for this one.
+            // Remove the outdated port, or the next keeper would use it instead of waiting for the configured one.
             None => fs::remove_file(file),
         };
         if let Err(error) = written {
@@ -94,7 +94,7 @@ impl WitnessPort {
 mod tests {
     use super::*;
 
-    /// A taken port of an address that the machine does not have, and its holder.
+    /// Binds a port on a non-local address; returns the port's settings and the listener that occupies it.
     fn taken() -> (WitnessPort, Incoming) {
         let mut witness = WitnessPort {
             ip: [192, 0, 2, 1].into(),
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_port_stays_if_the_address_is_missing_and_an_old_keeper_lingers() {
+    async fn listen_waits_for_a_busy_port_on_a_non_local_address() {
         let (dir, (witness, holder)) = (tempfile::tempdir().unwrap(), taken());
         let file = dir.path().join("port");
         let release = async move {
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_port_that_stays_taken_is_replaced_unless_it_is_configured() {
+    async fn busy_port_is_replaced_unless_explicitly_configured() {
         let (dir, (mut witness, _holder)) = (tempfile::tempdir().unwrap(), taken());
         let file = dir.path().join("port");
         let other = witness.listen(&file).await.unwrap().0;

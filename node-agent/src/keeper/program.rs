@@ -6,7 +6,7 @@
 //!   keeper/port     the port that the kernel has chosen for the service Witness, for the next keeper
 //! ```
 //!
-//! Once it serves, only other threads touch a disk, so a hung data folder or log does not stop the extensions.
+//! After startup, only background threads do disk I/O, so a hung data folder or log does not stop lease extensions.
 
 use std::fs;
 use std::io::{self, ErrorKind};
@@ -37,7 +37,7 @@ use crate::vmm::processes::linux::link_to;
 
 const LOCK: &str = "lock";
 const PORT: &str = "port";
-/// Concurrent calls on one connection.
+/// Maximum concurrent calls on one connection.
 const STREAMS_MAX: u32 = 256;
 /// How often a silent peer is pinged, so that the connections of lost machines end.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -86,7 +86,7 @@ pub fn run(order: &str) -> anyhow::Result<()> {
     // Held until the process has exited, so that no other keeper starts while this one can still send.
     std::mem::forget(lock.context("another keeper is running")?);
     let runtime = tokio::runtime::Builder::new_current_thread()
-        // Without any blocking thread, tokio panics if the host cannot create one.
+        // Keep a blocking thread alive: tokio panics if it has none and the host cannot create one.
         .thread_keep_alive(2 * RECHECK_INTERVAL)
         .enable_all()
         .build()?;

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! A lease that has expired is never extended, because the host may have been declared down since. Only
-//! [`Rules::keep_running`], which rests on a person's confirmation, overrides that.
+//! [`Rules::keep_running`], which requires an operator's confirmation, overrides that.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::{repeat, repeat_n};
@@ -22,15 +22,15 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_witness::majority;
 
-/// A lease runs low when less than this part of it is left, percent. Working heartbeats renew it before that.
+/// A lease runs low when less than this percentage of it remains. Normal heartbeats renew it earlier.
 const LOW_PERCENT: u64 = 70;
-/// The lease in keep-running mode if neither terms nor a heartbeat have named one.
+/// Lease duration in keep-running mode if neither the terms nor a heartbeat have set one.
 const LEASE_DEFAULT_NS: u64 = 5_000_000_000;
-/// Pause after a failed round while a lease can still be saved.
+/// Retry interval after a failed round while some lease is still valid.
 const RETRY_NS: u64 = 100_000_000;
-/// Shortest time between two readings of a VMM while all is well.
+/// Minimum interval between two polls of a VMM in normal operation.
 const POLL_NS: u64 = 1_000_000_000;
-/// Readings of a VMM within a long lease.
+/// Number of polls of a VMM per lease period, for long leases.
 const READINGS_PER_LEASE: u64 = 5;
 /// Bounds of the time between two probes of a witness.
 pub(super) const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// Bounds of the time limit of a call to a witness, which is a quarter of the lease.
 const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// The witnesses that a round calls at once: all of three, or a majority of five. This spares large clusters two fifths of the calls.
+/// Witnesses that a round calls without delay: all of three, or a majority of five, which saves 40% of the calls.
 const FIRST_CALLS: usize = 3;
 
 /// When a lease with this deadline and length runs low.
@@ -46,7 +46,7 @@ pub(super) fn low_at_ns(deadline_ns: u64, lease_ns: u64) -> u64 {
     deadline_ns.saturating_sub(lease_ns / 100 * LOW_PERCENT)
 }
 
-/// Time between two probes of a host with VMMs, while all witnesses answer.
+/// Interval at which a host with VMMs probes its witnesses while all of them answer.
 pub(super) fn probe_interval(lease_ns: u64) -> Duration {
     Duration::from_nanos(lease_ns).clamp(PROBE_INTERVAL_MIN, PROBE_INTERVAL_MAX)
 }
@@ -74,12 +74,12 @@ impl Reading {
         }
     }
 
-    /// Whether a lease is all that the guest needs to run.
+    /// Whether the guest is running, or frozen only for lack of a lease.
     fn is_live(&self) -> bool {
         matches!(self.state, VmmState::Running | VmmState::Frozen)
     }
 
-    /// A source that is paused for a hand-over counts, because an abort resumes it.
+    /// Whether the VMM depends on a lease. This includes a source paused for a hand-over, because an abort resumes it.
     fn needs_lease(&self) -> bool {
         !self.without_lease && (self.is_live() || self.state == VmmState::HandedOver)
     }
@@ -89,11 +89,11 @@ impl Reading {
     }
 }
 
-/// The calls of one round, for the caller to make.
+/// The witness calls that the caller must make for one round.
 pub(super) struct Calls {
     pub(super) round: u64,
     pub(super) witnesses: Vec<WitnessRef>,
-    /// Counted from the start of the round.
+    /// Timeout of the calls, measured from the start of the round.
     pub(super) timeout: Duration,
     reserve_delay: Duration,
 }
@@ -110,7 +110,7 @@ impl Calls {
 struct Round {
     began_ns: u64,
     unanswered: usize,
-    /// The witnesses that have heard it: whether each is a controller, and its name.
+    /// The witnesses that have acknowledged this round, as (is controller, name).
     heard_by: BTreeSet<(bool, String)>,
 }
 
@@ -125,14 +125,14 @@ pub(super) struct Rules {
     /// When the agent's latest answered heartbeat was sent, and when its grants expire.
     heartbeat_ns: u64,
     granted_until_ns: u64,
-    /// By folder. `None`: the VMM has not answered yet, or has exited.
+    /// The latest reading of each VMM, by folder. `None`: the VMM has not answered yet, or has exited.
     vmms: BTreeMap<PathBuf, Option<Reading>>,
     /// The number of the latest round.
     rounds: u64,
     round: Option<Round>,
     last_round_failed: bool,
     retry_at_ns: u64,
-    /// The deadline that the latest majority under the current terms allows.
+    /// Leases may be extended up to this deadline, set by the latest successful round under the current terms.
     heard_until_ns: u64,
     /// The highest deadline that was ever allowed.
     allowed_until_ns: u64,
@@ -144,7 +144,7 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    /// Applies the agent's configuration. Returns false, and changes nothing, if a later one has overtaken it.
+    /// Applies the agent's configuration. Returns false, and changes nothing, if a newer one was already applied.
     pub(super) fn configure(
         &mut self,
         request: &ConfigureKeeperRequest,
@@ -178,7 +178,7 @@ impl Rules {
         true
     }
 
-    /// Extends these runs, even if they are frozen, until a leader or a majority of witnesses hears the host.
+    /// Extends the leases of these runs, even frozen ones, until a leader or a majority of witnesses hears the host.
     pub(super) fn keep_running(&mut self, runs: Vec<KeptRun>, now_ns: u64) -> Result<(), ApiError> {
         let is_live = |run: &KeptRun| self.readings().any(|vmm| vmm.run == *run && vmm.is_live());
         if let Some(KeptRun { vm, epoch }) = runs.iter().find(|run| !is_live(run)) {
@@ -216,12 +216,12 @@ impl Rules {
         low_at_ns(deadline_ns, self.lease_ns())
     }
 
-    /// A pause that is short enough for the lease.
+    /// A quarter of the lease, clamped between `RETRY_NS` and `POLL_NS`.
     fn short_pause_ns(&self) -> u64 {
         (self.lease_ns() / 4).clamp(RETRY_NS, POLL_NS)
     }
 
-    /// From when the guests need a majority. `None`: calls would only keep the host from being declared down.
+    /// When the guests next need a witness round. `None` if calls would only keep the host from being declared down.
     fn needed_at_ns(&self, now_ns: u64) -> Option<u64> {
         if !self.kept.is_empty() {
             return Some(0);
@@ -229,7 +229,7 @@ impl Rules {
         let grants_low_ns = self.low_at_ns(self.granted_until_ns);
         let low_ns = |vmm: &Reading| match self.low_at_ns(vmm.deadline_ns) {
             low_ns if low_ns <= vmm.read_ns => low_ns,
-            // The agent has probably renewed it since the reading.
+            // The agent has probably renewed the lease since this reading.
             low_ns => low_ns.max(grants_low_ns),
         };
         let valid = self.readings().filter(|vmm| vmm.has_valid_lease(now_ns));
@@ -239,7 +239,7 @@ impl Rules {
         })
     }
 
-    /// When the next round begins, unless another input comes first.
+    /// When the next round is due, given the current state.
     pub(super) fn next_round_ns(&self, now_ns: u64) -> Option<u64> {
         if self.round.is_some() || self.witnesses().is_empty() {
             return None;
@@ -248,7 +248,7 @@ impl Rules {
         Some(self.needed_at_ns(now_ns)?.max(earliest_ns))
     }
 
-    /// Begins a round if one is due. The calls must be sent after `now_ns`, and each that is sent must end in [`Self::answered`].
+    /// Begins a round if one is due. Send its calls after `now_ns`, and pass each result to [`Self::answered`].
     pub(super) fn begin_round(&mut self, now_ns: u64) -> Option<Calls> {
         self.next_round_ns(now_ns).filter(|due_ns| *due_ns <= now_ns)?;
         let mut witnesses = self.witnesses().to_vec();
@@ -290,7 +290,7 @@ impl Rules {
         round == self.rounds && self.round.is_some()
     }
 
-    /// Takes the outcome of a call. If that decides the round, returns whether a majority has heard it.
+    /// Records the result of a witness call. If it decides the round, returns whether a majority acknowledged.
     pub(super) fn answered(
         &mut self,
         round: u64,
@@ -316,7 +316,7 @@ impl Rules {
             self.heard_until_ns = from_ns.saturating_add(self.lease_ns());
             self.allowed_until_ns = self.allowed_until_ns.max(self.heard_until_ns);
             self.retry_at_ns = began_ns.saturating_add(RETRY_NS);
-            // Other machines are back, and a leader may fence this host before it hears the agent.
+            // End keep-running mode: other machines are back, and a leader may fence this host before it hears the agent.
             if began_ns >= self.kept_since_ns {
                 self.kept.clear();
             }
@@ -335,8 +335,8 @@ impl Rules {
         Some(heard >= needed)
     }
 
-    /// Takes a VMM's info, and returns the extension to send to it. `now_ns` must be read after the info has arrived, and
-    /// after the latest input.
+    /// Records a VMM's info and returns the lease extension to send, if any. Read `now_ns` after the info has arrived and
+    /// after the latest other input to these rules.
     pub(super) fn read(&mut self, folder: &Path, info: &VmmInfo, now_ns: u64) -> Option<GrantRequest> {
         let vmm = Reading::new(info, now_ns);
         let is_kept = vmm.needs_lease() && vmm.is_live() && self.kept.contains(&vmm.run);
@@ -358,7 +358,7 @@ impl Rules {
         })
     }
 
-    /// Takes a VMM's answer to an extension.
+    /// Records a VMM's answer to a lease extension.
     pub(super) fn extended(&mut self, folder: &Path, info: &VmmInfo, now_ns: u64) {
         self.extended_ns = now_ns;
         if let Some(vmm) = self.vmms.get_mut(folder) {
@@ -366,14 +366,14 @@ impl Rules {
         }
     }
 
-    /// Nothing listens on the VMM's socket.
+    /// Records that nothing listens on the VMM's socket.
     pub(super) fn gone(&mut self, folder: &Path) {
         if let Some(vmm) = self.vmms.get_mut(folder) {
             *vmm = None;
         }
     }
 
-    /// The pause before a VMM is read again. It is short for one that may get its first grant at any moment.
+    /// The interval until a VMM is polled again. It is short if the VMM may get its first grant at any moment.
     pub(super) fn poll_interval(&self, folder: &Path, now_ns: u64) -> Duration {
         let vmm = self.vmms.get(folder).and_then(Option::as_ref);
         let is_calm = self.kept.is_empty() && self.heard_until_ns <= now_ns;
@@ -389,13 +389,13 @@ impl Rules {
         })
     }
 
-    /// The lease of the terms or of the latest grants, which differ while it is being changed.
+    /// The shorter of the lease durations in the terms and in the latest grants; they differ while the setting changes.
     pub(super) fn shortest_lease_ns(&self) -> u64 {
         self.lease_ns()
             .min(self.granted_until_ns.saturating_sub(self.heartbeat_ns))
     }
 
-    /// The pause after the latest probes. Without VMMs, only the leader needs their result.
+    /// The interval until the next witness probes. Longest without VMMs, when only the leader needs the result.
     pub(super) fn probe_pause(&self) -> Duration {
         match self.unreached.is_empty() {
             true if self.vmms.is_empty() => PROBE_INTERVAL_MAX,
@@ -404,7 +404,7 @@ impl Rules {
         }
     }
 
-    /// The id of the survey, and its candidates with the witnesses.
+    /// The survey's id and the peers to probe: the current witnesses and the survey's candidates.
     pub(super) fn to_probe(&self) -> (u64, Vec<WitnessRef>) {
         let mut all = self.witnesses().to_vec();
         for candidate in self.survey.iter().flat_map(|survey| &survey.candidates) {
@@ -415,12 +415,12 @@ impl Rules {
         (self.survey.as_ref().map_or(0, |survey| survey.id), all)
     }
 
-    /// Takes the result of probing what [`Self::to_probe`] has returned.
+    /// Records the result of probing the peers from [`Self::to_probe`].
     pub(super) fn probed(&mut self, survey: u64, unreached: BTreeSet<String>) {
         (self.probed_survey, self.unreached) = (survey, unreached);
     }
 
-    /// Fills in the part of the status that changes.
+    /// Fills in all of `status` except the constant identity fields.
     pub(super) fn describe(&self, status: &mut KeeperStatus) {
         let (survey, probed) = self.to_probe();
         let is_probed = |addr: &&String| probed.iter().any(|witness| witness.addrs.contains(addr));

@@ -18,17 +18,17 @@ use tonic::{Request, Response, Status};
 use super::tasks::{self, Shared};
 use crate::util::clock::boottime_ns;
 
-/// What a keeper needs from its machine.
+/// The inputs for starting a keeper.
 pub struct KeeperSetup {
-    /// The host's certificate and key. Not the agent's object: the keeper sets its own revocations.
+    /// The host's certificate and key. Must not be shared with the agent: the keeper sets its own revocations.
     pub credentials: Arc<Credentials>,
-    /// A random number that tells this keeper from earlier ones.
+    /// A random number that distinguishes this keeper from earlier ones.
     pub instance: u64,
     /// See [`super::Keepers::build`].
     pub build: String,
     /// The addresses (`ip:port`) at which others reach its service `Witness`.
     pub witness_addrs: Vec<String>,
-    /// Links to the socket in a VMM's folder. The link connects on the first call.
+    /// Creates a link to the socket in a VMM's folder. The link connects on the first call.
     #[allow(clippy::type_complexity, reason = "an alias would hide the signature")]
     pub link_to_vmm: Arc<dyn Fn(&Path) -> Link + Send + Sync>,
 }
@@ -40,7 +40,7 @@ pub struct Keeper {
 
 impl Keeper {
     /// Starts a keeper without terms. Also returns its services: first `Keeper` for the local socket, then `Witness`. The
-    /// caller must already hold the witness's addresses.
+    /// caller must already have bound the witness addresses.
     pub fn start(setup: KeeperSetup) -> (Self, Routes, Routes) {
         let witness = Routes::new(WitnessService::server(setup.credentials.clone()));
         let shared = Arc::new(Shared::new(setup.credentials));
@@ -104,7 +104,7 @@ impl keeper_server::Keeper for Control {
         let folders = request.vmm_folders.iter().cloned();
         let folders: BTreeSet<_> = folders.map(OsString::from_vec).map(PathBuf::from).collect();
         if shared.configure(&request, folders) {
-            // Setting them closes the connections to the witnesses.
+            // Set revocations only if they changed, because that closes the connections to the witnesses.
             if let Some(revocations) = request.revocations
                 && revocations != *shared.credentials.revocations()
             {

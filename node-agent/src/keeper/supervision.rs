@@ -20,17 +20,17 @@ use crate::context::Context;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
 
-/// Calls within a long lease while the keeper probes candidates.
+/// Status polls per lease period, for long leases, while the keeper probes witness candidates.
 const SURVEY_CALLS_PER_LEASE: u64 = 10;
 /// Time limit of a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Bounds of the pause after a failed call. It grows, so that a keeper that cannot start is not tried too often.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
-/// Silence after which a keeper is killed.
+/// Time without an answer after which a keeper is killed.
 const HUNG_AFTER: Duration = Duration::from_secs(30);
 
-/// Runs forever. Must start after the agent has adopted its VMMs, or the keeper would stop extending them.
+/// Supervises the keeper forever. Start it after the VMMs are adopted, or the keeper would stop extending their leases.
 pub(crate) async fn supervise(context: Arc<Context>) {
     let handle = &context.keeper;
     let Some(keepers) = handle.keepers.clone() else {
@@ -58,7 +58,7 @@ pub(crate) async fn supervise(context: Arc<Context>) {
             continue;
         };
         handle.change(|known| known.report = None);
-        // The limit keeps a pause of the agent or the machine from counting.
+        // Cap the elapsed time, so that a paused agent or machine does not look like a hung keeper.
         silence += began.elapsed().min(CALL_TIMEOUT) + pause;
         match revive(&context, keepers.as_ref(), &mut silence).await {
             Err(fault) => errors.log(Err(&fault)),
@@ -91,7 +91,7 @@ struct Session {
     configured: Option<Configured>,
 }
 
-/// The last configuration, if it was answered.
+/// The last `Configure` request that the keeper answered, with the answer.
 struct Configured {
     request: ConfigureKeeperRequest,
     revocations: Arc<Revocations>,
@@ -118,13 +118,13 @@ impl Configured {
         if request.vmm_folders.is_empty() {
             return probe_interval(lease_ns);
         }
-        // From then on the keeper extends leases, which the VMMs' watchdogs must know.
+        // Poll when the lease runs low: the keeper then extends leases, and the VMMs' watchdogs need the new deadline.
         POLL_INTERVAL.max(Duration::from_nanos(
             low_at_ns(deadline_ns, lease_ns).saturating_sub(now_ns),
         ))
     }
 
-    /// Whether `next` is worth a call. A heartbeat alone matters only for VMMs, and to learn that a witness is back.
+    /// Whether `next` must be sent. A new heartbeat alone matters only if there are VMMs or a witness is unreachable.
     fn is_outdated_by(&self, next: &ConfigureKeeperRequest) -> bool {
         let last = &self.request;
         let misses_witness = self
@@ -140,7 +140,7 @@ impl Configured {
 }
 
 impl Session {
-    /// Waits until a heartbeat has brought news for the keeper, or its status must be read.
+    /// Waits until a heartbeat has changed the keeper's configuration, or its status must be polled.
     async fn wait_until_due(&self, context: &Context) {
         let Some(last) = &self.configured else { return };
         let mut grants = context.grants.subscribe();
@@ -148,14 +148,14 @@ impl Session {
             while !last.is_outdated_by(&configuration(context))
                 && last.revocations == context.credentials.revocations()
             {
-                // The context owns the sender.
+                // This cannot fail: the context owns the sender.
                 let _ = grants.changed().await;
             }
         };
         let _ = timeout(last.pause(boottime_ns()), news).await;
     }
 
-    /// Fails also if it has killed the keeper.
+    /// Sends the configuration to the keeper. Also returns an error if the keeper had to be killed.
     async fn configure(&mut self, context: &Context) -> Result<(), ApiError> {
         let handle = &context.keeper;
         let _turn = handle.turn.lock().await;
@@ -179,7 +179,7 @@ impl Session {
             ..configuration(context)
         };
         let status = call(self.client.configure(request.clone())).await?;
-        // A new keeper would not be in keep-running mode.
+        // Do not replace a keeper in keep-running mode: its successor would lose that mode.
         let is_outdated = status.build != self.build && status.kept_running.is_empty();
         if handle.change(|known| known.acknowledged(status.clone())) {
             context.heartbeat_now.notify_one();
@@ -239,7 +239,7 @@ mod tests {
 
     const SECOND_NS: u64 = 1_000_000_000;
 
-    /// The calls in a minute with a lease of 5 s, and a heartbeat each second until `last_heartbeat_s`.
+    /// Counts the calls to the keeper in one minute, with a 5 s lease and a heartbeat each second until `last_heartbeat_s`.
     fn calls(mut next: ConfigureKeeperRequest, report: KeeperReport, last_heartbeat_s: u64) -> u32 {
         let mut last = configured(report);
         let (mut calls, mut due) = (0, Duration::ZERO);

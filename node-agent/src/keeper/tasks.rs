@@ -1,4 +1,4 @@
-//! The keeper's calls to witnesses and VMMs. They never end, and none waits for another.
+//! The keeper's tasks that call witnesses and VMMs. They run forever and independently of each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -32,10 +32,10 @@ pub(super) struct Shared {
     links: WitnessLinks,
     rules: Mutex<Rules>,
     folders: watch::Sender<BTreeSet<PathBuf>>,
-    /// The time of the next round may have changed.
+    /// Signals that the time of the next round may have changed.
     pub(super) reschedule: Notify,
     probe_now: Notify,
-    /// Makes every VMM's task read it at once.
+    /// Makes each VMM task poll its VMM immediately.
     pub(super) extend_now: watch::Sender<()>,
     pub(super) certificate_changed: Notify,
 }
@@ -66,11 +66,11 @@ impl Shared {
         if !rules.configure(request, &folders) {
             return false;
         }
-        // The first VMM shortens the pause.
+        // Probe now if the peers changed or the interval got shorter, as it does with the first VMM.
         if rules.to_probe() != probed || rules.probe_pause() < pause {
             self.probe_now.notify_one();
         }
-        // The pauses between readings depend on the lease.
+        // A shorter lease shortens the VMMs' poll intervals, so poll now.
         if rules.shortest_lease_ns() < lease_ns {
             self.extend_now.send_replace(());
         }
@@ -82,7 +82,7 @@ impl Shared {
     }
 }
 
-/// Makes the rounds. Calls that a round no longer needs run to their end.
+/// Runs the witness rounds. Calls still in flight when a round is decided are not cancelled.
 pub(super) async fn call_witnesses(shared: Arc<Shared>) {
     let shared = &*shared;
     let mut in_flight = FuturesUnordered::new();
@@ -138,7 +138,7 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
 
 /// Probes the witnesses and the survey's candidates, which also keeps the connections to them open.
 pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
-    // New witnesses reach all hosts at once. Their first pauses differ, so that they do not probe in bursts from then on.
+    // All hosts learn of new witnesses at once. A per-host offset of the first pause avoids synchronized probes.
     let phase = blake3::hash(shared.credentials.identity().name.as_bytes()).as_bytes()[0];
     let first_pause = PROBE_INTERVAL_MIN * u32::from(phase) / u32::from(u8::MAX);
     let mut are_new = false;
@@ -154,7 +154,7 @@ pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
         shared
             .rules()
             .probed(survey, unreached.iter().flatten().cloned().collect());
-        // A handshake advances only while a call waits for it. A busy witness would give it up before the next probe.
+        // Keep a call pending: a handshake advances only then, and a busy witness would time it out before the next probe.
         let mut handshakes = Vec::new();
         for (witness, _) in witnesses
             .iter()
@@ -223,7 +223,7 @@ async fn follow_vmm(shared: Arc<Shared>, folder: PathBuf, link: Link) {
     let mut client = VmmClient::new(link);
     let mut extend_now = shared.extend_now.subscribe();
     loop {
-        // No info has this number, so the VMM answers at once.
+        // This sequence number never matches, so the VMM answers at once.
         let request = WatchInfoRequest {
             seen_seq: u64::MAX,
             wait_ms: 0,
@@ -233,7 +233,7 @@ async fn follow_vmm(shared: Arc<Shared>, folder: PathBuf, link: Link) {
             let mut rules = shared.rules();
             match answer {
                 Ok(info) => rules.read(&folder, &info, boottime_ns()),
-                // It hangs, and its last reading stays.
+                // The VMM hangs; keep its last reading.
                 Err(fault) if fault.code == Code::HostUnreachable => None,
                 Err(_) => {
                     rules.gone(&folder);

@@ -1,11 +1,11 @@
-//! What the agent knows of its keeper, and which terms it gives it. Pure.
+//! The agent's view of its keeper, and the choice of the lease terms to send to it. Does no I/O.
 //!
 //! The leader relies on knowing all terms that a keeper may use. So terms belong to a lineage: the cluster that offered
 //! them, or a restored one to which the host has reported them. A keeper with terms of any other lineage is killed.
 //! So is the keeper of a host that was removed, before that host registers again.
 //!
 //! A host joins a restored cluster before it reports to it. So an agent that starts may find a keeper of the lost cluster.
-//! It then continues where its predecessor was: it takes no grants until a registration has decided about the keeper.
+//! Like the previous agent, it then accepts no grants until a registration has decided whether that keeper may stay.
 
 use drover_proto::v1::{KeeperReport, KeeperStatus, KeeperTerms, Lineage, WitnessSurvey};
 
@@ -17,13 +17,13 @@ pub(crate) struct KnownTerms {
     /// The terms that a keeper has last acknowledged, and those offered since, oldest first.
     pub(super) terms: Vec<KeeperTerms>,
     pub(super) survey: Option<WitnessSurvey>,
-    /// Whether no keeper can have other terms than these. False until the keeper of an earlier agent has answered.
+    /// Whether `terms` lists all terms that a keeper can have. False until an earlier agent's keeper has answered.
     pub(super) is_complete: bool,
-    /// Whether a registration or a heartbeat under `lineage` was answered. A keeper cannot change it any more then.
+    /// Whether a registration or heartbeat under `lineage` was answered. After that, `adopt` cannot change `lineage`.
     is_bound: bool,
-    /// The keeper that was last adopted.
+    /// The instance id of the last adopted keeper.
     instance: Option<u64>,
-    /// The keeper's latest report, while it answers.
+    /// The keeper's latest report; `None` while the keeper does not answer.
     pub(crate) report: Option<KeeperReport>,
     /// The addresses of the latest keeper that answered.
     pub(crate) witness_addrs: Vec<String>,
@@ -49,7 +49,7 @@ impl KnownTerms {
         }
     }
 
-    /// Takes the answer to a heartbeat that was sent under `lineage`.
+    /// Records the terms and survey from the answer to a heartbeat sent under `lineage`.
     pub(super) fn offered(
         &mut self,
         lineage: Lineage,
@@ -64,7 +64,7 @@ impl KnownTerms {
         self.terms.extend(terms.filter(|terms| terms.number > latest));
     }
 
-    /// Whether a keeper that was found may stay.
+    /// Adopts a running keeper. Returns false if it has the terms of another cluster and must be killed.
     pub(super) fn adopt(&mut self, status: &KeeperStatus) -> bool {
         if let (Some(terms), Some(lineage)) = (&status.terms, status.lineage)
             && !self.is_bound
@@ -82,7 +82,7 @@ impl KnownTerms {
         may_stay
     }
 
-    /// Takes the adopted keeper's answer to a configuration. Returns whether it has switched to other terms.
+    /// Records the adopted keeper's answer to `Configure`. Returns whether the keeper has switched to other terms.
     pub(super) fn acknowledged(&mut self, status: KeeperStatus) -> bool {
         let number = |report: &Option<KeeperReport>| report.as_ref().map_or(0, |report| report.terms_number);
         let has_switched = number(&self.report) != number(&status.report);
@@ -97,7 +97,7 @@ impl KnownTerms {
         has_switched
     }
 
-    /// No keeper runs, or only one that has just started.
+    /// Records that the previous keeper has exited; a new one may have just started.
     pub(super) fn keeper_ended(&mut self) {
         (self.is_complete, self.report) = (true, None);
     }
@@ -107,7 +107,7 @@ impl KnownTerms {
         lineage != self.lineage && !self.terms.is_empty()
     }
 
-    /// Whether the keeper has terms, and can have none but these.
+    /// Whether the keeper has terms, and all terms that it may have are in `stored`.
     pub(super) fn are_among(&self, stored: &[KeeperTerms]) -> bool {
         self.is_complete && !self.terms.is_empty() && self.terms.iter().all(|terms| stored.contains(terms))
     }
@@ -125,7 +125,7 @@ impl KnownTerms {
         true
     }
 
-    /// Starts over in the cluster `lineage`.
+    /// Discards all terms and switches to the cluster `lineage`.
     pub(super) fn forget(&mut self, lineage: Lineage) {
         (self.lineage, self.survey, self.instance) = (lineage, None, None);
         self.is_bound = true;
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_of_another_cluster_cannot_stay_once_this_one_has_answered() {
+    fn foreign_keeper_is_rejected_once_the_current_cluster_has_answered() {
         let (mut granted, mut registered) = (KnownTerms::new(NEW), KnownTerms::new(NEW));
         granted.offered(NEW, None, None);
         assert!(registered.enter(NEW, true, false));

@@ -95,7 +95,7 @@ async fn each_hung_keeper_is_killed_after_half_a_minute_and_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_keeper_that_does_not_tell_its_terms_is_killed_before_the_report_to_a_restored_cluster() {
+async fn unresponsive_keeper_is_killed_before_reporting_to_a_restored_cluster() {
     let (events, mut seen) = mpsc::unbounded_channel();
     let keepers: Arc<dyn Keepers> = Arc::new(HungKeepers {
         is_running: AtomicBool::new(true),
@@ -128,7 +128,7 @@ async fn a_failed_call_to_a_witness_allows_no_extension() {
     let request = ConfigureKeeperRequest {
         terms: Some(KeeperTerms {
             number: 1,
-            // It has no address, so every call fails at once.
+            // The witness has no address, so every call fails at once.
             witnesses: vec![WitnessRef::default()],
             lease_ms: 5_000,
             drift_margin_ms: 500,
@@ -229,7 +229,7 @@ async fn a_keeper_with_the_terms_of_another_cluster_is_killed_before_it_is_confi
 }
 
 #[tokio::test]
-async fn an_outdated_keeper_stays_while_it_keeps_guests_running() {
+async fn outdated_keeper_is_not_replaced_in_keep_running_mode() {
     let mut outdated = KeeperStatus {
         build: "older".to_owned(),
         ..KeeperStatus::default()

@@ -173,7 +173,7 @@ pub enum Action {
         /// The snapshot's id.
         snapshot: String,
     },
-    /// Name the manifest of a snapshot that a sandboxed VMM has finished, then report it.
+    /// Give its final name to the manifest of a snapshot that a sandboxed VMM has finished, then report the snapshot.
     CompleteSnapshot {
         /// The VMM.
         id: VmmId,
@@ -201,10 +201,10 @@ pub enum Action {
         /// The job.
         job: Box<Job>,
     },
-    /// A released name that is never returned; see `RunJob`.
+    /// Kept for API compatibility and never returned; see `RunJob`.
     #[doc(hidden)]
     Fill { volume: Box<Volume> },
-    /// A released name that is never returned; see `RunJob`.
+    /// Kept for API compatibility and never returned; see `RunJob`.
     #[doc(hidden)]
     Remove { removal: Removal },
     /// The log contains the hand-over to this VMM, so it may receive grants.
@@ -225,30 +225,30 @@ pub enum Action {
         id: VmmId,
         /// FAILED or STOPPED.
         state: VmState,
-        /// Why.
+        /// Why the VMM ended.
         reason: Reason,
     },
     /// Report the end of a run that has no VMM here.
     ReportMissing {
         /// The VM.
         vm: String,
-        /// Its epoch.
+        /// The run's epoch.
         epoch: u64,
         /// FAILED or STOPPED.
         state: VmState,
-        /// Why.
+        /// Why the run ended.
         reason: Reason,
     },
     /// Ask the controllers to abort a migration whose target VMM is lost.
     Abort {
         /// The migration.
         migration: String,
-        /// Why.
+        /// The abort reason.
         reason: Reason,
         /// The phase in which the target was lost.
         phase: MigrationPhase,
     },
-    /// Remove everything of a VMM except its marker and log.
+    /// Remove all files of a VMM except its marker and log.
     Forget {
         /// The VMM.
         id: VmmId,
@@ -257,7 +257,7 @@ pub enum Action {
     Confirm,
 }
 
-/// The name under which a failure to change the CD is kept. A later revision is tried at once, without that failure.
+/// The key under which a failed CD change is recorded. It contains the revision, so a later change skips the backoff.
 pub fn cd_change_name(revision: u64) -> String {
     format!("CD {revision}")
 }

@@ -258,7 +258,7 @@ fn detach(vmm: &ObservedVmm, revision: u64, name: &str, device: &VmmDevice) -> A
     }
 }
 
-/// Whether it is the cloud-init seed disk, which belongs to the VMM and is not hot-plugged.
+/// Whether the device is the cloud-init seed disk, which belongs to the VMM and is not hot-plugged.
 fn is_seed(device: &VmmDevice) -> bool {
     device.slot == SEED_SLOT
         && Path::new(&device.path)
@@ -266,7 +266,7 @@ fn is_seed(device: &VmmDevice) -> bool {
             .is_some_and(|name| name == SEED_FILE)
 }
 
-/// Whether it is a disk or NIC of the kind that specifications list.
+/// Whether the device is a disk or NIC that a VM specification can list.
 fn is_hotpluggable(device: &VmmDevice) -> bool {
     [DISK, NIC].contains(&device.kind.as_str()) && !is_seed(device)
 }
@@ -324,12 +324,12 @@ pub fn next(
     if is_migrating || status.outgoing.is_some() {
         return None;
     }
-    // A VM without a maximum reports 0.
+    // A VM without `max_vcpus` reports 0 vCPUs.
     if (1..spec.vcpus).contains(&current.vcpus) {
         let vcpus = spec.vcpus;
         return Some(Action::AddVcpus { id, vcpus });
     }
-    // A snapshot that has not begun waits for this: its specification has the new CD.
+    // Change the CD before a pending snapshot starts: the snapshot's specification already has the new CD.
     if cd_change.is_some_and(|name| !vmm.hotplug.backing_off.contains(&name)) {
         let (revision, image) = (spec.cdrom_revision, spec.cdrom.clone());
         return Some(Action::SetCd { id, revision, image });
@@ -362,7 +362,7 @@ pub fn next(
         .find_map(|desired| step_for_device(vmm, current, revision, desired))
 }
 
-/// Why the VMM cannot mirror these disks. It knows them only by their slots, which may still hold other volumes.
+/// Why the VMM cannot mirror these disks, if it cannot. It identifies disks by slot, and a slot may hold another volume.
 pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[MovedDisk]) -> Option<Reason> {
     let vm = &desired_vm.vm;
     let first = &moved.first()?.volume;
@@ -377,10 +377,10 @@ pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[Mo
         let disk = disks.find(|disk| (&disk.volume, disk.slot) == (&moved.volume, moved.slot));
         disk.is_some_and(|disk| {
             let desired = DesiredDevice::disk(disk, &desired_vm.volumes);
-            // A guest may never release a disk. The request migrates with it.
+            // Accept ejecting disks: the guest might never release them, and the eject request migrates with the VM.
             let is_on_bus =
                 |device: &VmmDevice| is_attached(device) || device.state() == VmmDeviceState::Ejecting;
-            // The variables are not on the bus, and never change while the VM runs.
+            // The UEFI variables disk is not on the bus, and is never hot-plugged.
             disk.uefi_variables
                 || (current.devices.iter()).any(|device| desired.is(device) && is_on_bus(device))
         })
@@ -407,7 +407,7 @@ fn step_for_device(
         let received = current.revision >= desired.detach_revision;
         let attached = in_slot.is_some_and(is_attached);
         let absent = desired.as_absent();
-        // Also if the VMM does not have the device: this revision makes it refuse a late attach request.
+        // Send the detach even if the VMM lacks the device: its revision makes the VMM reject a late attach request.
         return (!received || attached)
             .then(|| detach(vmm, revision, desired.name(), in_slot.unwrap_or(&absent)));
     }
@@ -447,8 +447,8 @@ fn unused_tap(vmm: &ObservedVmm, current: &VmmDevices, spec: &VmSpec) -> Option<
             .nics
             .iter()
             .find(|nic| nic.mac == mac && nic.attach_revision == kept.revision);
-        // A detach request that arrives late would take the new NIC with this MAC. Attaching that one makes the VMM refuse
-        // older requests as well.
+        // Send no detach if a new NIC has this MAC: a late request would remove the new NIC. Attaching the new NIC also
+        // makes the VMM reject older requests.
         let is_replaced = || {
             let same_mac = |nic: &VmNic| nic.mac == mac && nic.detach_revision == 0;
             current.revision < spec.devices_revision && spec.nics.iter().any(same_mac)
@@ -456,7 +456,7 @@ fn unused_tap(vmm: &ObservedVmm, current: &VmmDevices, spec: &VmSpec) -> Option<
         match of_spec {
             Some(nic) if nic.detach_revision == 0 => None,
             None if is_replaced() => None,
-            // The detach request comes with those for the other devices.
+            // `step_for_device` sends the detach request.
             Some(nic) if current.revision < nic.detach_revision => None,
             None if current.revision < spec.devices_revision => {
                 let absent = VmmDevice {
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_on_an_export_is_known_by_its_uri() {
+    fn nbd_volume_is_identified_by_its_uri() {
         let uri = "nbd://10.0.0.5:10809/data";
         let has = |path: &str| VmmDevices {
             devices: vec![VmmDevice {
@@ -636,7 +636,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_not_be_attached_holds_up_no_other() {
+    fn failed_attach_does_not_block_other_devices() {
         let mut disks = [disk("a", 1), disk("b", 2), disk("c", 3)];
         let next =
             |disks: &[VmDisk], failed: &[&str]| match step_after(failed, disks, 9, has(8, &[]), untouched) {
@@ -652,7 +652,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_just_now_is_let_rest_and_then_tried_again_and_can_be_taken_back_meanwhile() {
+    fn backoff_delays_attach_and_resize_but_not_detach() {
         use VmmDeviceState::Attached;
         let mut disks = [disk("a", 1)];
         let grown = |desired_vm: &mut VmDesired| desired_vm.volumes[0].size_bytes = 2 * MIB;
@@ -670,7 +670,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_attached_and_what_is_there_is_left_alone() {
+    fn only_missing_disks_are_attached() {
         use VmmDeviceState::{Attached, Ejecting};
         let disks = [disk("a", 1), disk("b", 5)];
         let attached = step(&disks, 7, has(0, &[device("a", 1, Attached)]), untouched);
@@ -701,19 +701,19 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_disk_is_nobodys_to_take_and_not_the_clusters_to_know() {
+    fn seed_disk_is_not_detached() {
         let mut seed = device("e3-start", SEED_SLOT, VmmDeviceState::Attached);
         seed.path = "/data/vms/vm1/e3-start/seed.img".into();
         let there = has(7, &[device("a", 1, VmmDeviceState::Attached), seed.clone()]);
         assert_eq!(step(&[disk("a", 1)], 7, there.clone(), untouched), None);
-        // Only in the slot that the cluster reserves for it; elsewhere a disk with this file name is an ordinary one.
+        // The seed disk is recognized only in its reserved slot; elsewhere a disk with this file name is ordinary.
         seed.slot = 3;
         let taken = step(&[], 7, has(7, &[seed]), untouched);
         assert!(matches!(&taken, Some(Action::Detach { .. })), "{taken:?}");
     }
 
     #[test]
-    fn a_wish_is_told_even_where_nothing_is_there_so_that_nothing_comes_after_it() {
+    fn detach_is_sent_even_for_an_absent_disk() {
         use VmmDeviceState::{Attached, Ejecting};
         let wish = VmDisk {
             detach_revision: 8,
@@ -734,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_is_moved_is_given_nothing_and_its_button_is_pressed_once() {
+    fn migration_blocks_attach_and_power_button_is_pressed_once() {
         assert_eq!(step(&[disk("a", 1)], 1, has(0, &[]), moving), None);
         let asked = |desired_vm: &mut VmDesired| desired_vm.shutdown = 2;
         let pressed = |pressed| VmmDevices {
@@ -749,7 +749,7 @@ mod tests {
     }
 
     #[test]
-    fn what_memory_the_guest_is_to_have_is_told_once_for_each_revision_also_of_a_run_that_is_moved() {
+    fn memory_target_is_sent_once_per_revision_even_during_migration() {
         let told = |revision| VmmDevices {
             memory: Some(VmMemory {
                 revision,
@@ -804,7 +804,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_cd_is_inserted_unless_the_vm_migrates_or_it_has_just_failed() {
+    fn new_cd_is_inserted_except_during_migration_or_backoff() {
         let drive = |cd_revision| VmmDevices {
             cd_revision,
             devices: vec![VmmDevice {
@@ -838,7 +838,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grown_volume_grows_its_disk_and_a_failure_is_reported() {
+    fn grown_volume_resizes_its_disk_and_failures_are_reported() {
         let grown = |desired_vm: &mut VmDesired| desired_vm.volumes[0].size_bytes = 2 * MIB;
         let there = has(0, &[device("a", 1, VmmDeviceState::Attached)]);
         assert!(matches!(

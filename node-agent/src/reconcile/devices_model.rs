@@ -21,7 +21,7 @@ use crate::vmm::id::VmmId;
 
 const MIB: u64 = 1 << 20;
 const NETWORK: &str = "lan";
-/// More steps than any run needs to settle.
+/// Upper bound of the steps that the model needs to converge.
 const STEPS_TO_REST: usize = 200;
 
 #[derive(Clone, Debug)]
@@ -121,7 +121,7 @@ impl Model {
         (1..).find(|slot| !taken.contains(slot)).expect("few are taken")
     }
 
-    /// Like `apply` in the controllers.
+    /// Adds a device to the specification, as `apply` in the controllers does.
     fn attach(&mut self, nic: bool, number: u8) {
         let (slot, revision) = (self.free_slot(), self.spec.devices_revision + 1);
         let (mac, volume) = (format!("52:54:00:00:00:0{number}"), format!("v{number}"));
@@ -256,7 +256,7 @@ impl Model {
         }
     }
 
-    /// Like the VMM's machine/hotplug.rs.
+    /// Applies a request as the VMM's machine/hotplug.rs does.
     fn take(&mut self, call: &Call) {
         let (Call::Attach(revision, device) | Call::Detach(revision, device)) = call;
         if *revision < self.has.revision {
@@ -299,7 +299,7 @@ impl Model {
         self.has.revision = *revision;
     }
 
-    /// Like `apply` in the controllers.
+    /// Removes detached devices from the specification, as `apply` in the controllers does.
     fn report(&mut self, devices: &[VmDevice], revision: u64) {
         let has = |slot: u32| {
             let mut here = devices.iter().filter(|device| device.slot == slot);
@@ -396,9 +396,9 @@ fn network() -> Network {
     }
 }
 
-/// A NIC comes back with the same MAC while the TAP of its first time is still there.
+/// A NIC is reattached with the same MAC while the TAP of its first attachment still exists.
 #[test]
-fn a_detach_request_that_arrives_late_does_not_take_a_nic_that_was_attached_again() {
+fn late_detach_does_not_remove_a_reattached_nic() {
     let mut model = Model::new();
     model.attach(true, 0);
     model.run(Step::Act);
@@ -422,7 +422,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn whatever_dies_and_whatever_comes_late_no_tap_goes_before_its_nic_and_all_is_as_wanted_in_the_end(
+    fn hotplug_converges_despite_agent_crashes_and_late_requests(
         steps in prop::collection::vec(step(), 1..60),
     ) {
         let mut model = Model::new();

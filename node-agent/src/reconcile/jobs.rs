@@ -6,8 +6,8 @@ use drover_proto::v1::{HostDesired, Job, SnapshotStage};
 use super::action::Action;
 use super::observed::{Observed, ProcessState};
 
-/// A job starts only from a confirmed state. An outdated one could remove something that exists again by now, or create a
-/// file that nobody removes.
+/// The actions for due jobs. Jobs start only from a confirmed desired state: an outdated state could remove data that
+/// was created again, or create an orphaned file.
 pub fn due(desired: &HostDesired, observed: &Observed) -> impl Iterator<Item = Action> {
     let is_due =
         move |job: &&Job| !observed.reported.contains(&(job.id.clone(), 0)) && !is_written(job, observed);

@@ -219,7 +219,7 @@ fn abort(desired_vm: &VmDesired, reason: Reason) -> Action {
 fn step_after_exit(vmm: &ObservedVmm, exit_reason: &Reason, role: DesiredRole<'_>) -> Option<Action> {
     let id = vmm.id.clone();
     match role {
-        // The controllers know; they answer with a new desired state.
+        // The exit was already reported; wait for the new desired state.
         DesiredRole::Run(_) if vmm.end_reported => None,
         DesiredRole::Run(_) => Some(Action::ReportEnd {
             id,
@@ -242,7 +242,7 @@ fn step_after_exit(vmm: &ObservedVmm, exit_reason: &Reason, role: DesiredRole<'_
     }
 }
 
-/// How to report the end of a VMM.
+/// The VM state and reason to report for a VMM that has ended.
 fn final_state(status: &VmmStatus) -> (VmState, Reason) {
     let reason_or = |code, message: &str| status.reason.clone().unwrap_or_else(|| reason(code, message));
     match status.state {
@@ -396,7 +396,7 @@ fn step_without_vmm(observed: &Observed, desired_vm: &VmDesired) -> Option<Actio
         VmRole::Run => start_run(observed, desired_vm),
         VmRole::Incoming => Some(start_incoming(observed, desired_vm)),
         VmRole::PostCopySource => {
-            // Its target may be waiting for it to connect again.
+            // Report the missing source: the target may be waiting for it to reconnect.
             let is_news = desired_vm.migration.as_ref().is_some_and(|m| !m.source_ended);
             is_news.then(|| {
                 abort(
@@ -409,7 +409,7 @@ fn step_without_vmm(observed: &Observed, desired_vm: &VmDesired) -> Option<Actio
     }
 }
 
-/// Whether `vmm` is the source of the VMM upgrade that `desired_vm` is the target of. Both run until the log has decided.
+/// Whether `vmm` is the source of a VMM upgrade whose target is `desired_vm`. Both run until the commit or abort.
 fn is_upgrade_source(vmm: &ObservedVmm, desired_vm: &VmDesired) -> bool {
     let is_upgrade = desired_vm.migration.as_ref().is_some_and(Migration::is_upgrade);
     let is_source = vmm.epoch_confirmed && vmm.id.epoch.checked_add(1) == Some(desired_vm.epoch);

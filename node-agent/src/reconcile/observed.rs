@@ -1,4 +1,4 @@
-//! What the agent observes on its host, as [`super::reconcile`] compares it with the desired state.
+//! The observed state of the host, which [`super::reconcile`] compares with the desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +7,7 @@ use drover_proto::v1::{Reason, VmDevices, VmmDevices, VmmSnapshot, VmmState};
 use crate::network::plan::Nic;
 use crate::vmm::id::VmmId;
 
-/// What the agent observes on its host.
+/// The observed state of the host.
 #[derive(Clone, Debug, Default)]
 pub struct Observed {
     /// The host's name.
@@ -20,7 +20,7 @@ pub struct Observed {
     pub highest: BTreeMap<String, u64>,
     /// Whether a leader with a quorum has confirmed the desired state since the agent received it.
     pub confirmed: bool,
-    /// Ends that were reported under this desired state for runs without a VMM, as `(vm, epoch)`; finished jobs are
+    /// Runs without a VMM whose end was reported under this desired state, as `(vm, epoch)`; finished jobs are
     /// `(id, 0)`.
     pub reported: BTreeSet<(String, u64)>,
 }
@@ -53,9 +53,9 @@ pub struct ObservedVmm {
     pub switch_requested: Option<String>,
     /// The VMM has received the commit of its outgoing migration.
     pub commit_delivered: bool,
-    /// A controller has acknowledged the report of its end.
+    /// A controller has acknowledged the report of the VMM's exit.
     pub end_reported: bool,
-    /// Progress of its hot-plugged devices.
+    /// Progress of the VMM's hot-plugged devices.
     pub hotplug: HotplugStatus,
     /// The snapshot that the VMM was asked to take.
     pub snapshot_started: Option<String>,
@@ -85,11 +85,11 @@ pub enum ProcessState {
 pub struct VmmStatus {
     /// The VMM's state.
     pub state: VmmState,
-    /// Why it failed or ended.
+    /// Why the VMM failed or ended.
     pub reason: Option<Reason>,
     /// The outgoing migration, in progress or finished.
     pub outgoing: Option<String>,
-    /// Its devices; older VMMs do not report them.
+    /// The VM's devices; older VMMs do not report them.
     pub devices: Option<VmmDevices>,
     /// The newest snapshot, in progress or finished.
     pub snapshot: Option<VmmSnapshot>,

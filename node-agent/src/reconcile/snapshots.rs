@@ -94,7 +94,7 @@ fn final_report(epoch: u64, known: &VmmSnapshot) -> Option<ReportSnapshotRequest
     })
 }
 
-/// The VMM's progress.
+/// The snapshot's progress as reported by the VMM.
 pub fn progress(known: &VmmSnapshot) -> SnapshotProgress {
     SnapshotProgress {
         bytes_done: known.bytes_done,
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_begun_once_and_its_end_reported_once() {
+    fn snapshot_is_started_once_and_reported_once() {
         let wanted = desired(Some("s7"));
         let mut vmm = observed_vmm(VmmState::Running, None);
         assert_eq!(
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_wants_is_cancelled_by_a_word_that_is_not_out_of_date() {
+    fn undesired_snapshot_is_cancelled_only_from_a_confirmed_state() {
         let vmm = observed_vmm(VmmState::Running, knows("s7", SnapshotStage::Running));
         assert_eq!(step(&desired(None), &vmm, false), "Confirm");
         assert_eq!(step(&desired(None), &vmm, true), "cancel s7");
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_nobody_wants_ends_before_the_run_is_moved() {
+    fn undesired_snapshot_is_cancelled_before_a_migration() {
         let mut wanted = desired(None);
         let mut migration = Migration {
             id: "m5".into(),
@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_run_asks_before_it_begins_and_only_once_it_is_verified() {
+    fn restored_vm_requests_run_permission_only_after_verification() {
         let mut wanted = desired(None);
         let mut vmm = observed_vmm(VmmState::Waiting, None);
         vmm.epoch_confirmed = false;
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_filled_by_a_word_that_is_not_out_of_date_and_once() {
+    fn image_import_runs_once_and_only_from_a_confirmed_state() {
         let job = Job::from(Work::ImageImport(Volume {
             name: "root".into(),
             pool: "default".into(),
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_a_vmm_writes_in_is_removed_after_that() {
+    fn snapshot_removal_waits_until_the_vmm_stops_writing() {
         let mut wanted = desired(None);
         let removals = [
             Removal {

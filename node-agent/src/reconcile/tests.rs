@@ -126,7 +126,7 @@ fn nothing() -> HostDesired {
 }
 
 #[test]
-fn a_vm_that_is_to_run_is_started_once() {
+fn desired_vm_is_started_once() {
     let desired = run(3, None);
     let actions = reconcile(&desired, &observed(vec![]));
     assert!(
@@ -143,7 +143,7 @@ fn a_vm_that_is_to_run_is_started_once() {
 }
 
 #[test]
-fn an_epoch_with_a_marker_or_below_the_highest_is_reported_failed() {
+fn used_or_stale_epoch_is_reported_as_failed() {
     let mut before = observed(vec![]);
     before.markers.insert(VmmId::start("vm1", 3));
     let mut below = observed(vec![]);
@@ -171,7 +171,7 @@ fn an_epoch_with_a_marker_or_below_the_highest_is_reported_failed() {
 }
 
 #[test]
-fn a_run_that_a_migration_brought_is_never_booted() {
+fn run_started_by_a_migration_is_never_booted() {
     let by = migration("m1", "host2", HOST, 3, MigrationPhase::Committed);
     let actions = reconcile(&arrived(3, "m1", Some(by)), &observed(vec![]));
     assert!(
@@ -199,7 +199,7 @@ fn later_migrations() -> impl Iterator<Item = Migration> {
 }
 
 #[test]
-fn a_vm_that_arrived_and_died_with_its_agent_is_reported_also_after_a_later_migration() {
+fn exit_of_a_migrated_vm_is_reported_despite_a_later_migration() {
     for later in later_migrations() {
         // The next agent finds the VMM exited, and does not know that its epoch was confirmed.
         let desired = arrived(2, "m1", Some(later));
@@ -212,7 +212,7 @@ fn a_vm_that_arrived_and_died_with_its_agent_is_reported_also_after_a_later_migr
         assert_eq!((id, *state), (&found.id, VmState::Failed));
         here.vmms[0].end_reported = true;
         assert_eq!(reconcile(&desired, &here), []);
-        // The VM does not boot for this epoch either when nothing is left of that VMM.
+        // The VM must not boot for this epoch even after that VMM has been forgotten.
         here.vmms.clear();
         for markers in [here.markers.clone(), BTreeSet::new()] {
             here.markers = markers;
@@ -233,7 +233,7 @@ fn a_vm_that_arrived_and_died_with_its_agent_is_reported_also_after_a_later_migr
 }
 
 #[test]
-fn a_vm_that_arrived_is_known_before_it_answers_also_after_a_later_migration() {
+fn migrated_vmm_is_kept_before_it_answers_despite_a_later_migration() {
     for later in later_migrations().map(Some).chain([None]) {
         for process in [ProcessState::Starting, ProcessState::Unresponsive] {
             let silent = observed_vmm(VmmId::incoming("vm1", 2, "m1"), process);
@@ -249,7 +249,7 @@ fn a_vm_that_arrived_is_known_before_it_answers_also_after_a_later_migration() {
 }
 
 #[test]
-fn only_the_vmm_that_brought_the_epoch_is_its_run() {
+fn other_vmms_with_the_runs_epoch_are_destroyed() {
     let right = observed_vmm(VmmId::incoming("vm1", 2, "m1"), responsive(VmmState::Running));
     let right = ObservedVmm {
         epoch_confirmed: true,
@@ -269,7 +269,7 @@ fn only_the_vmm_that_brought_the_epoch_is_its_run() {
 }
 
 #[test]
-fn what_is_left_of_an_earlier_run_goes_before_the_next_starts() {
+fn old_vmm_is_destroyed_before_the_next_run_starts() {
     let old = observed_vmm(VmmId::start("vm1", 3), responsive(VmmState::Running));
     let actions = reconcile(&run(4, None), &observed(vec![old]));
     assert!(
@@ -279,7 +279,7 @@ fn what_is_left_of_an_earlier_run_goes_before_the_next_starts() {
 }
 
 #[test]
-fn an_incoming_vmm_is_started_in_preparing_only_and_once_a_migration() {
+fn incoming_vmm_starts_once_per_migration_and_only_while_preparing() {
     let actions = reconcile(&incoming(4, "m1", MigrationPhase::Preparing), &observed(vec![]));
     assert!(matches!(&actions[..], [Action::StartVmm { id, .. }] if *id == VmmId::incoming("vm1", 4, "m1")));
     let late = reconcile(&incoming(4, "m1", MigrationPhase::PreCopy), &observed(vec![]));
@@ -294,7 +294,7 @@ fn an_incoming_vmm_is_started_in_preparing_only_and_once_a_migration() {
 }
 
 #[test]
-fn the_end_of_a_target_aborts_its_migration() {
+fn target_exit_aborts_the_migration() {
     for process in [
         exited(),
         responsive(VmmState::Failed),
@@ -313,7 +313,7 @@ fn the_end_of_a_target_aborts_its_migration() {
 }
 
 #[test]
-fn the_end_of_a_committed_target_is_the_vms_failure() {
+fn target_exit_after_the_commit_fails_the_vm() {
     let by = migration("m1", "host2", HOST, 4, MigrationPhase::Committed);
     let target = observed_vmm(VmmId::incoming("vm1", 4, "m1"), exited());
     let actions = reconcile(&arrived(4, "m1", Some(by)), &observed(vec![target]));
@@ -343,7 +343,7 @@ fn a_target_learns_of_its_commit_from_the_desired_state_too() {
 }
 
 #[test]
-fn a_ready_target_of_an_aborted_migration_never_gets_a_run_of_the_same_epoch() {
+fn aborted_target_is_not_reused_for_a_run_with_the_same_epoch() {
     let left = observed_vmm(VmmId::incoming("vm1", 4, "m1"), responsive(VmmState::Ready));
     let actions = reconcile(&run(4, None), &observed(vec![left.clone()]));
     assert!(matches!(&actions[..], [Action::Destroy { .. }]), "{actions:?}");
@@ -363,7 +363,7 @@ fn a_ready_target_of_an_aborted_migration_never_gets_a_run_of_the_same_epoch() {
 }
 
 #[test]
-fn a_source_connects_in_pre_copy_once() {
+fn source_connects_to_the_target_once_in_pre_copy() {
     let planned = migration("m1", HOST, "host2", 4, MigrationPhase::PreCopy);
     let source = observed_vmm(VmmId::start("vm1", 3), responsive(VmmState::Running));
     let actions = reconcile(&run(3, Some(planned.clone())), &observed(vec![source.clone()]));
@@ -413,7 +413,7 @@ fn a_source_connects_in_pre_copy_once() {
 }
 
 #[test]
-fn a_paused_source_waits_until_the_log_decides() {
+fn paused_source_waits_for_the_commit_or_abort() {
     let source = observed_vmm(VmmId::start("vm1", 3), handed_over("m1"));
     let under_way = migration("m1", HOST, "host2", 4, MigrationPhase::PreCopy);
     assert_eq!(
@@ -432,7 +432,7 @@ fn a_paused_source_waits_until_the_log_decides() {
         committed: false,
     };
     assert_eq!(actions, std::slice::from_ref(&resume));
-    // Until the VMM's info shows it: an answer may belong to an earlier agent, or have crossed the pause.
+    // The abort is resent until the VMM's info shows it: an answer may have gone to an earlier agent or raced with the pause.
     let resumed = |outgoing: Option<&str>| {
         let process = ProcessState::Responsive(VmmStatus {
             state: VmmState::Running,
@@ -471,7 +471,7 @@ fn a_paused_source_waits_until_the_log_decides() {
 }
 
 #[test]
-fn absence_counts_only_when_confirmed_or_when_a_higher_epoch_is_desired() {
+fn undesired_vmm_ends_only_on_a_confirmed_state_or_higher_epoch() {
     let vmm = || observed_vmm(VmmId::start("vm1", 3), handed_over("m1"));
     let unconfirmed = Observed {
         confirmed: false,
@@ -494,7 +494,7 @@ fn absence_counts_only_when_confirmed_or_when_a_higher_epoch_is_desired() {
 }
 
 #[test]
-fn an_end_is_reported_before_the_vmm_is_destroyed_and_forgotten_when_no_longer_desired() {
+fn ended_vmm_is_reported_then_destroyed_then_forgotten() {
     for (state, reported) in [
         (VmmState::Failed, VmState::Failed),
         (VmmState::Exited, VmState::Stopped),
@@ -619,7 +619,7 @@ fn upgrading(phase: MigrationPhase) -> HostDesired {
 }
 
 #[test]
-fn the_target_of_an_upgrade_is_started_beside_its_source_and_beside_nothing_else() {
+fn upgrade_target_starts_only_if_its_source_is_the_only_other_vmm() {
     let running = || observed_vmm(VmmId::start("vm1", 1), responsive(VmmState::Running));
     let target = VmmId::incoming("vm1", 2, "m1");
     let starts = |vmms| {
@@ -650,7 +650,7 @@ fn the_target_of_an_upgrade_is_started_beside_its_source_and_beside_nothing_else
 }
 
 #[test]
-fn both_vmms_of_an_upgrade_are_told_what_the_log_says() {
+fn both_upgrade_vmms_follow_the_commit_or_abort() {
     let target = VmmId::incoming("vm1", 2, "m1");
     let both = |source: ProcessState, next: ProcessState| {
         let vmms = vec![
@@ -705,7 +705,7 @@ fn both_vmms_of_an_upgrade_are_told_what_the_log_says() {
 }
 
 #[test]
-fn the_end_of_either_vmm_of_an_upgrade_is_its_own() {
+fn upgrade_target_exit_aborts_and_source_exit_fails_the_vm() {
     let target = VmmId::incoming("vm1", 2, "m1");
     let desired = upgrading(MigrationPhase::PreCopy);
     let vmms = |source, next| {
@@ -828,7 +828,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4096))]
 
     #[test]
-    fn no_epoch_is_started_twice_or_below_the_highest_or_beside_another(desired in any_desired(), observed in any_observed()) {
+    fn no_vmm_starts_for_a_used_or_stale_epoch_or_beside_a_live_vmm(desired in any_desired(), observed in any_observed()) {
         for action in reconcile(&desired, &observed) {
             let Action::StartVmm { id, desired: wanted } = action else { continue };
             prop_assert!(!observed.markers.contains(&id), "{id} has a marker");
@@ -846,7 +846,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_desired_ends_only_after_its_end_was_reported_or_its_commit_refused(
+    fn desired_vmm_is_destroyed_only_after_end_report_or_refused_commit(
         desired in any_desired(), observed in any_observed(),
     ) {
         for action in reconcile(&desired, &observed) {
@@ -862,7 +862,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_not_desired_is_gone_in_the_end(desired in any_desired(), observed in any_observed()) {
+    fn undesired_vmms_are_eventually_removed(desired in any_desired(), observed in any_observed()) {
         let mut observed = Observed { confirmed: true, ..observed };
         for _ in 0..16 {
             let actions = reconcile(&desired, &observed);
@@ -883,7 +883,7 @@ proptest! {
     }
 
     #[test]
-    fn a_source_resumes_only_by_an_abort_that_the_desired_state_shows(desired in any_desired(), observed in any_observed()) {
+    fn source_resumes_only_if_the_desired_state_shows_an_abort(desired in any_desired(), observed in any_observed()) {
         for action in reconcile(&desired, &observed) {
             let Action::Outcome { id, migration, committed: false } = action else { continue };
             let shown = desired.vms.iter().filter(|wanted| (&wanted.vm, wanted.epoch) == (&id.vm, id.epoch));
@@ -896,7 +896,7 @@ proptest! {
     }
 
     #[test]
-    fn one_thing_is_asked_of_a_vmm_at_a_time(desired in any_desired(), observed in any_observed()) {
+    fn each_vmm_gets_at_most_one_action(desired in any_desired(), observed in any_observed()) {
         let actions = reconcile(&desired, &observed);
         for vmm in &observed.vmms {
             let asked = actions.iter().filter(|action| match action {
@@ -911,7 +911,7 @@ proptest! {
 }
 
 #[test]
-fn a_source_is_told_once_to_switch_to_post_copy_and_only_after_it_has_begun() {
+fn post_copy_switch_is_requested_once_after_the_migration_starts() {
     let wanted = Migration {
         post_copy_wanted: true,
         ..migration("m1", HOST, "host2", 4, MigrationPhase::PreCopy)
@@ -964,7 +964,7 @@ fn the_target_of_a_post_copy_is_told_that_its_source_has_ended() {
 }
 
 #[test]
-fn a_source_that_serves_is_told_the_commit_and_left_alone_until_it_is_not_needed() {
+fn post_copy_source_gets_the_commit_and_runs_while_desired() {
     let newest = migration("m3", HOST, "host2", 3, MigrationPhase::PostCopy);
     let desired = HostDesired {
         revision: 1,

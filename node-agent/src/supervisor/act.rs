@@ -26,9 +26,9 @@ use crate::vmm::task;
 
 /// The socket on which the target of a VMM upgrade listens, in the target's folder.
 const HANDOVER_SOCKET: &str = "handover.sock";
-/// How long the report of an end waits to read the data folder, whose disk is busy after a boot.
+/// Timeout for reading a VMM's marker files before reporting its exit; the disk is busy after a host boot.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long it waits for a write.
+/// Timeout for storing a closed epoch in the data folder.
 const DATA_FOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Tells the source VMM the outcome of its migration. `kill`: it was asked to end before and still runs.
@@ -222,7 +222,7 @@ pub(super) async fn execute(
                 (false, host_left) => (state, reason, host_left),
             };
             task::store_tracking(context, vmm).await;
-            // After the end the controllers would ignore it.
+            // Report a crash first: the controllers ignore it once the run has ended.
             task::report_crash(context, vmm).await?;
             report_end(context, &id.vm, id.epoch, state, reason, host_left).await?;
             Ok(Effect::EndReported(id))
@@ -249,7 +249,7 @@ pub(super) async fn execute(
             _,
         ) => {
             if phase == drover_proto::v1::MigrationPhase::PostCopy {
-                // A refused report would be repeated for as long as the target waits.
+                // Older controllers reject this report, and it would be retried for as long as the target waits.
                 if !task::knows_ended_sources(context) {
                     return Ok(Effect::Nothing);
                 }
@@ -345,7 +345,7 @@ async fn force_kill(context: &Context, vmm: &VmmHandle) {
     match context.processes.kill(vmm).await {
         Ok(pid) => {
             tracing::error!(vmm = %vmm.id, pid, "killed, because it ignored the request to end");
-            // The next attempt to end the VMM repeats a lost report.
+            // If this report is lost, the next attempt to end the VMM sends it again.
             let _ = timeout(VMM_CALL_TIMEOUT, task::report_killed(context, vmm)).await;
         }
         Err(error) => {
@@ -356,8 +356,8 @@ async fn force_kill(context: &Context, vmm: &VmmHandle) {
 
 /// Refuses every later start for `epoch`, even if an outdated desired state asks for it.
 ///
-/// If the disk is full or hangs, only this agent knows it. A later one could start a VMM for the epoch, but never gets a
-/// grant for it: the run is stopping, or cannot be booted here.
+/// If the disk is full or hangs, the epoch is closed only in memory. A later agent could start a VMM for it, but gets no
+/// grant: the run is stopping, or cannot be booted here.
 async fn close_epoch(context: &Arc<Context>, vm: &str, epoch: u64) {
     let Some(next) = epoch
         .checked_add(1)

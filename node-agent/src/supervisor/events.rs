@@ -1,4 +1,4 @@
-//! What the supervisor learns from the other tasks.
+//! Events that the other tasks send to the supervisor.
 
 use drover_proto::v1::{HostDesired, Reason, VmDevices};
 
@@ -25,9 +25,9 @@ pub enum Event {
     BackoffEnded(VmmId, String),
     /// An action has finished.
     Done {
-        /// The slot that it occupied: actions with the same slot run one at a time.
+        /// The action's slot: actions with the same slot run one at a time.
         slot: String,
-        /// Its effect; `None` if it failed.
+        /// The action's effect; `None` if it failed.
         effect: Option<Effect>,
         /// When the agent received the desired state that caused the action.
         received_ns: u64,
@@ -46,7 +46,7 @@ pub enum VmmEvent {
 
 /// The effect of a finished action.
 pub enum Effect {
-    /// Nothing to remember.
+    /// No state change to record.
     Nothing,
     /// The VMM accepted `StartOutgoing` for this migration.
     OutgoingStarted(VmmId, String),
@@ -64,6 +64,6 @@ pub enum Effect {
     SnapshotStarted(VmmId, String),
     /// The result of a snapshot was reported.
     SnapshotReported(VmmId, String),
-    /// The end of a run without a VMM was reported, or a job (its id, and epoch 0).
+    /// The end of a run without a VMM was reported (VM, epoch), or a job has finished (job id, 0).
     Reported(String, u64),
 }

@@ -58,7 +58,7 @@ struct VmmRecord {
     commit_delivered: bool,
     end_reported: bool,
     hotplug: HotplugStatus,
-    /// The last pause after a failure, by volume name or MAC.
+    /// The current retry backoff of each failed device, by volume name or MAC.
     backoff: BTreeMap<String, Duration>,
     snapshot_started: Option<String>,
     snapshot_reported: Option<String>,
@@ -184,7 +184,7 @@ impl Supervisor {
             }
             let level = context.registered_level.load(Ordering::Relaxed);
             if level > std::mem::replace(&mut known_level, level) {
-                // The controllers have dropped the fields that the former level lacked.
+                // Report the devices again: at the lower feature level, the controllers dropped the newer fields.
                 self.vmms
                     .values_mut()
                     .for_each(|record| record.hotplug.reported = None);
@@ -394,7 +394,7 @@ impl Supervisor {
             }
             tracing::debug!(vmm = %id, "forgotten");
             clearing.send_if_modified(|ids| ids.remove(&id));
-            // It may hold the VMM's lock.
+            // Drop the record last, because it may hold the VMM's lock.
             drop(record);
         });
     }
@@ -453,7 +453,7 @@ impl Supervisor {
 }
 
 impl VmmRecord {
-    /// How long the VMM may take to end. The report of its end has already waited for its flush.
+    /// How long the VMM may take to exit. Allows for a disk flush, unless the end report has already waited for it.
     fn grace(&self) -> Duration {
         let info = self.vmm.info.borrow();
         let awaited = info.as_ref().filter(|_| !self.end_reported);
@@ -545,12 +545,12 @@ fn slot_of(action: &Action) -> String {
     match action {
         Action::ReportMissing { vm, epoch, .. } => format!("gone {vm} {epoch}"),
         Action::Abort { migration, .. } => format!("abort {migration}"),
-        // Filling and removal of the same content must not overlap.
+        // Writing and removing the same content must not overlap.
         Action::RunJob { job } => match &job.work {
             Some(work) => format!("content {}", work.data().key()),
             None => format!("job {}", job.id),
         },
-        // Nor must those of a snapshot.
+        // Writing and removing the same snapshot must not overlap either.
         Action::TakeSnapshot { snapshot, .. } | Action::CompleteSnapshot { snapshot, .. } => {
             let (pool, snapshot) = (snapshot.pool.clone(), snapshot.id.clone());
             let removal = drover_proto::v1::Removal {
@@ -560,7 +560,7 @@ fn slot_of(action: &Action) -> String {
             };
             format!("content {}", removal.key())
         }
-        // These have their own slots, so that reports for the VMM do not wait for their retries.
+        // `Destroy` and `Outcome` have their own slots, so that their retries do not delay reports for the VMM.
         Action::Destroy { id, .. } => format!("destroy {id}"),
         Action::Outcome { id, .. } => format!("outcome {id}"),
         other => key_of(other).map_or_else(String::new, |id| format!("vmm {id}")),
@@ -575,7 +575,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_removal_shares_its_slot_only_with_the_copy_of_the_same_content() {
+    fn removal_and_import_share_a_slot_only_for_the_same_content() {
         let slot = |work: Work| {
             slot_of(&Action::RunJob {
                 job: Box::new(Job::from(work)),

@@ -1,4 +1,4 @@
-//! Pauses between calls to a local process that is not ready.
+//! Backoff between calls to a local process that is not ready.
 //!
 //! A pause is a quarter of the time since the first failure, including the calls. So on a slow machine, the agent's calls
 //! leave the processor to the process that it waits for, which has a lower priority.
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The pauses of one series of failures.
+/// Backoff state for consecutive failures.
 pub(crate) struct Backoff {
     first_pause: Duration,
     failing_since: Option<Instant>,
@@ -29,7 +29,7 @@ impl Backoff {
         PAUSE_MAX.min(self.first_pause + waited / 4)
     }
 
-    /// Ends the series.
+    /// Resets the backoff after a success.
     pub(crate) fn reset(&mut self) {
         self.failing_since = None;
     }
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn slow_calls_take_a_small_part_of_the_wait() {
+    async fn backoff_limits_the_number_of_slow_calls() {
         let (first, call) = (Duration::from_millis(1), Duration::from_millis(20));
         let (mut backoff, began, mut calls) = (Backoff::new(first), Instant::now(), 0);
         while began.elapsed() < 250 * call {

@@ -1,4 +1,4 @@
-//! The log entries of something that is tried again and again.
+//! Deduplicates the error messages of an operation that is retried.
 
 use drover_proto::ApiError;
 
@@ -9,7 +9,7 @@ pub struct ErrorLogger {
 }
 
 impl ErrorLogger {
-    /// `what`: what is tried, for the log.
+    /// Creates a logger; `what` names the operation in log messages.
     pub fn new(what: &'static str) -> Self {
         Self { what, last: None }
     }

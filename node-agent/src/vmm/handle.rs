@@ -24,10 +24,10 @@ const VMM_SLOW_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The state of the last grant that was sent to a VMM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Liveness {
-    /// This agent has sent none.
+    /// This agent has not sent a grant yet.
     Unknown,
     Answered,
-    /// Unanswered. The agent's grants to the VMM end by this time at the latest, `CLOCK_BOOTTIME`.
+    /// A grant is unanswered. The agent's grants to the VMM expire by `lease_end_ns` (`CLOCK_BOOTTIME`).
     Awaited {
         lease_end_ns: u64,
     },
@@ -37,11 +37,11 @@ pub(crate) enum Liveness {
 pub struct VmmHandle {
     /// The VMM's id.
     pub id: VmmId,
-    /// Its folder.
+    /// The VMM's folder.
     pub folder: PathBuf,
-    /// Its gRPC client.
+    /// The gRPC client for the VMM.
     pub client: VmmClient<Link>,
-    /// Its last info.
+    /// The latest info that the VMM has reported.
     pub info: watch::Sender<Option<VmmInfo>>,
     /// Whether the epoch is known to belong to this VMM.
     pub epoch_confirmed: watch::Sender<bool>,
@@ -53,23 +53,23 @@ pub struct VmmHandle {
     pub exited: AtomicBool,
     /// Held while the VM's state is reported, so that reports arrive in order.
     pub reporting: Mutex<()>,
-    /// Set once the file `granted` was written if the VMM needs it, or that was given up.
+    /// Set after the attempt to write the `granted` file, even if the write failed, timed out or was not needed.
     pub(crate) grant_noted: OnceCell<()>,
     /// The times that the leader measured for the commit of an incoming VMM.
     pub(crate) commit_parts: OnceLock<CommitParts>,
-    /// The id and start time of an adopted VMM's process, once they were needed.
+    /// The PID and start time of an adopted VMM's process, cached on first use.
     pub(crate) adopted_process: OnceCell<(u32, u64)>,
     /// Whether the VMM answers its grants.
     pub(crate) liveness: watch::Sender<Liveness>,
     /// Whether the cluster shows the VMM as unresponsive; `None` unless its run is desired.
     pub(crate) shown_unresponsive: watch::Sender<Option<bool>>,
-    /// The bandwidth limit of its outgoing migration in the desired state.
+    /// The desired bandwidth limit of the VMM's outgoing migration.
     pub(crate) desired_bandwidth: watch::Sender<Option<SetBandwidthRequest>>,
-    /// The limits of its disks and NICs in the desired state; `None` while they are unknown.
+    /// The desired I/O limits of the disks and NICs; `None` while they are unknown.
     pub(crate) desired_io_limits: watch::Sender<Option<SlotLimits>>,
-    /// The links of its NICs, likewise.
+    /// The desired link states of the NICs; `None` while they are unknown.
     pub(crate) desired_links: watch::Sender<Option<Vec<NicLink>>>,
-    /// The volumes of its run when that was last desired. They get its changed blocks.
+    /// The run's volumes as last desired. The VMM's changed-block records are stored with them.
     pub(crate) volumes: watch::Sender<Vec<Volume>>,
 }
 
@@ -115,7 +115,7 @@ impl VmmHandle {
         self.info.borrow().clone()
     }
 
-    /// Keeps the info unless a later one is known. The answers to a watch and to another call can overtake each other.
+    /// Stores the info unless a newer one is known: answers to a watch and to other calls can arrive out of order.
     pub(crate) fn note_info(&self, info: VmmInfo) {
         self.info.send_if_modified(|known| {
             let is_current = known.as_ref().is_none_or(|known| known.seq <= info.seq);

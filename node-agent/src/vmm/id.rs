@@ -13,9 +13,9 @@ const START: &str = "start";
 /// Why a VMM was started.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Kind {
-    /// It boots the VM.
+    /// The VMM boots the VM.
     Start,
-    /// It receives the VM in the migration with this id.
+    /// The VMM receives the VM in the migration with this id.
     Incoming(String),
 }
 
@@ -26,7 +26,7 @@ pub struct VmmId {
     pub vm: String,
     /// The run epoch.
     pub epoch: u64,
-    /// Why it was started.
+    /// Why the VMM was started.
     pub kind: Kind,
 }
 
@@ -49,7 +49,7 @@ impl VmmId {
         }
     }
 
-    /// The incoming migration, if it was started for one.
+    /// The id of the incoming migration; `None` if the VMM is not a migration target.
     pub fn migration(&self) -> Option<&str> {
         match &self.kind {
             Kind::Start => None,
@@ -57,7 +57,7 @@ impl VmmId {
         }
     }
 
-    /// The name of its folder.
+    /// The name of the VMM's folder.
     pub fn folder_name(&self) -> String {
         format!("e{}-{}", self.epoch, self.migration().unwrap_or(START))
     }
@@ -74,8 +74,8 @@ impl VmmId {
         (id.is_well_formed() && id.folder_name() == folder_name).then_some(id)
     }
 
-    /// Whether VM and migration are valid names, which cannot lead out of the agent's folder. Controllers are not trusted
-    /// with that.
+    /// Whether the VM name, migration id and epoch are valid, which rules out path traversal. The agent does not trust
+    /// the controllers to check this.
     pub fn is_well_formed(&self) -> bool {
         let vm = is_name(&self.vm) && !self.vm.starts_with('-') && !self.vm.ends_with('-');
         let migration = self
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_name_reads_back() {
+    fn folder_name_round_trips() {
         for id in [
             VmmId::start("vm1", 1),
             VmmId::incoming("vm1", 12, "m7"),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_would_leave_the_folder_are_no_keys() {
+    fn parse_rejects_malformed_names_and_path_traversal() {
         for (vm, folder) in [
             ("vm1", "e1"),
             ("vm1", "e01-start"),

@@ -44,9 +44,9 @@ const QUERY_INTERVAL: Duration = Duration::from_secs(30);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 /// Longest accepted version or build id, characters.
 const VERSION_CHARS_MAX: usize = 64;
-/// Longest part of an answer that is kept, characters. All CPU features take some 4,000.
+/// Maximum stored length of an answer, in characters. The full CPU feature list has about 4,000.
 const ANSWER_CHARS_MAX: usize = 16_000;
-/// Without a value: whether NBD exports are supported. With a URI: size and mode of that export.
+/// VMM option that queries NBD support or, with a URI as its value, the size and mode of that export.
 const EXPORT: &str = "--export";
 /// The answer for a supported feature.
 const OK: &str = "ok";
@@ -59,7 +59,7 @@ pub enum Answer {
     /// There is no answer yet.
     #[default]
     Pending,
-    /// The first line of its output.
+    /// The first line of the program's output.
     Reported(String),
     /// The program does not know the option: it is too old.
     Unsupported(String),
@@ -119,7 +119,7 @@ pub struct VmmSupport {
     cpu_features: Answer,
     cpu_extensions: Answer,
     kvm_cpu: Answer,
-    /// The state of its sandbox: `ok`, or the parts that do not work here.
+    /// The sandbox status: `ok`, or the parts that do not work on this host.
     pub sandbox: Answer,
 }
 
@@ -147,17 +147,17 @@ impl VmmSupport {
         }
     }
 
-    /// `ok`, or why it cannot receive a VM by post-copy.
+    /// `ok`, or why the VMM cannot receive a VM by post-copy.
     pub fn post_copy(&self) -> String {
         self.post_copy.query_result()
     }
 
-    /// `ok`, or why it does not support disks on NBD exports.
+    /// `ok`, or why the VMM does not support disks on NBD exports.
     pub fn exports(&self) -> String {
         self.exports.query_result()
     }
 
-    /// The newest device model that it supports; it also supports all lower ones. The first until it has answered.
+    /// The newest device model that the VMM supports, along with all lower ones; `DEVICE_MODEL_FIRST` if unknown.
     pub fn device_model(&self) -> u32 {
         match &self.device_model {
             Answer::Reported(text) => text.parse().unwrap_or(DEVICE_MODEL_FIRST),
@@ -165,18 +165,18 @@ impl VmmSupport {
         }
     }
 
-    /// The names of the CPU features that it can show to guests beyond their CPU profile, sorted; none until it has
+    /// The CPU features that the VMM can expose to guests beyond their CPU profile, sorted; empty until the VMM has
     /// answered, or if it is too old.
     pub fn cpu_features(&self) -> Vec<String> {
         self.cpu_features.names()
     }
 
-    /// The same for the instructions that guests of the profile `cluster` see.
+    /// The instruction set extensions that the VMM can expose to guests of the `cluster` profile; empty if unknown.
     pub fn cpu_extensions(&self) -> Vec<String> {
         self.cpu_extensions.names()
     }
 
-    /// The CPU as KVM offers it; `None` until it has answered, or if it is too old.
+    /// The CPU as KVM offers it; `None` if the VMM has not answered yet or is too old.
     pub fn kvm_cpu(&self) -> Option<KvmCpu> {
         match &self.kvm_cpu {
             Answer::Reported(text) => KvmCpu::from_line(text),
@@ -195,7 +195,7 @@ impl VmmSupport {
 /// The VMM program that new VMs get.
 pub struct InstalledVmm {
     program: PathBuf,
-    /// The option that queries its sandbox.
+    /// The command-line option that queries the VMM's sandbox support.
     sandbox_question: String,
     /// Time limit of the first query.
     first_timeout: Duration,
@@ -203,7 +203,7 @@ pub struct InstalledVmm {
 }
 
 impl InstalledVmm {
-    /// Starts no queries yet.
+    /// Creates the handle without querying the program; see [`Self::query`].
     pub fn new(program: &Path, sandbox_question: String) -> Self {
         Self {
             program: program.to_owned(),
@@ -213,7 +213,7 @@ impl InstalledVmm {
         }
     }
 
-    /// What is known now.
+    /// The answers received so far.
     pub fn support(&self) -> VmmSupport {
         self.support.borrow().clone()
     }
@@ -228,8 +228,8 @@ impl InstalledVmm {
         }
     }
 
-    /// What is known once all queries are finished. After `complete_by` the device model and the CPU features suffice, after
-    /// `needed_by` nothing is awaited any more.
+    /// Waits for all queries and returns the answers. After `complete_by`, waits only for the device model and the CPU
+    /// features; after `needed_by`, returns the answers received so far.
     pub async fn support_by(&self, complete_by: Instant, needed_by: Instant) -> VmmSupport {
         if let Ok(complete) = timeout_at(complete_by, self.wait_for(VmmSupport::is_complete)).await {
             return complete;
@@ -273,7 +273,7 @@ impl InstalledVmm {
         loop {
             let answer = answer(&self.program, question, time_limit).await;
             if !answer.is_known() {
-                // Keep what is known: a slow answer is not a new one.
+                // Keep the previous answer: a timeout does not mean that it has changed.
                 sleep(backoff).await;
                 (time_limit, backoff) = (
                     (time_limit * 2).min(ANSWER_TIMEOUT_MAX),
@@ -316,7 +316,7 @@ fn first_line(text: &str) -> String {
 /// Probes an NBD export with the installed VMM.
 ///
 /// # Errors
-/// `disk_unusable`: why it cannot be used as a disk. `internal`: the VMM does not answer.
+/// `disk_unusable`: the export cannot be used as a disk. `internal`: the VMM does not answer.
 pub async fn probe_nbd_export(program: &Path, export: &Export) -> Result<LookAtExportResponse, ApiError> {
     let question = format!("{EXPORT}={export}");
     let internal = |why: String| ApiError::new(Code::Internal, why);
@@ -350,7 +350,7 @@ fn parse_export(answer: &str) -> Option<LookAtExportResponse> {
     })
 }
 
-/// Runs one query. A timeout is not an answer, and neither is a process that was killed, which happens on a host without free
+/// Runs one query. Returns `Pending` after a timeout or if the process was killed, which happens on a host without free
 /// memory.
 async fn answer(program: &Path, question: &str, time_limit: Duration) -> Answer {
     match timeout(time_limit, run(program, question)).await {
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_vmms_answer_is_taken() {
+    fn parse_accepts_only_drover_vmm_version_output() {
         let build = |version: &str, build: &str| {
             Some(VmmBuild {
                 version: version.to_owned(),
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_program_in_its_place_is_noticed_and_one_that_does_not_run_is_none() {
+    async fn replaced_program_is_queried_again_and_a_broken_one_has_no_build() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("drover-vmm");
         let installed = InstalledVmm::new(&program, "--sandbox".to_owned());
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_is_slow_is_asked_until_it_answers_and_until_then_nothing_is_known_of_it() {
+    async fn slow_program_is_retried_and_stays_pending_until_it_answers() {
         let dir = tempfile::tempdir().unwrap();
         let (program, slow, asked) = (
             dir.path().join("drover-vmm"),
@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn features_that_are_still_asked_for_are_not_taken_for_missing() {
+    async fn support_by_waits_for_pending_cpu_features() {
         let installed = InstalledVmm::new(Path::new("drover-vmm"), "--sandbox".to_owned());
         let now = Instant::now();
         assert_eq!(installed.support_by(now, now).await, VmmSupport::default());
@@ -546,7 +546,7 @@ mod tests {
                 says("ok pcid"),
             );
         };
-        // The sandbox and the rest are never answered.
+        // The sandbox query and the remaining queries stay unanswered.
         let (support, ()) = tokio::join!(installed.support_by(now, now + ANSWER_TIMEOUT_MAX), answers);
         assert_eq!(
             (support.device_model(), support.cpu_features()),
@@ -555,7 +555,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_that_does_not_know_a_question_is_told_from_one_that_breaks_or_is_killed() {
+    async fn query_distinguishes_unsupported_option_failure_and_sigkill() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("drover-vmm");
         // The background jobs of a shell, and so all their children, ignore SIGINT.

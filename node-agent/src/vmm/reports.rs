@@ -16,7 +16,7 @@ pub enum Report {
     Abort {
         /// The migration.
         migration: String,
-        /// Why.
+        /// The abort reason.
         reason: Reason,
         /// The phase this side was in.
         phase: MigrationPhase,
@@ -25,10 +25,10 @@ pub enum Report {
     Target {
         /// The migration.
         migration: String,
-        /// Its address.
+        /// The target's listen address.
         addr: String,
     },
-    /// The target runs; the result of the migration.
+    /// The guest runs on the target; carries the migration's receipt.
     Receipt {
         /// The migration.
         migration: String,
@@ -39,7 +39,7 @@ pub enum Report {
     Vm {
         /// RUNNING or PAUSED.
         state: VmState,
-        /// Why it is paused.
+        /// Why the VM is paused.
         reason: Option<Reason>,
         /// The newest revision of the lease policy that the VMM has accepted.
         lease_revision: u64,
@@ -72,8 +72,8 @@ impl Reported {
         }
     }
 
-    /// Records that `report` may or may not have arrived: the VM's state must be reported again, even if it is the earlier
-    /// one.
+    /// Records that `report` may or may not have arrived. The VM's state must then be reported again, even if it equals
+    /// the last acknowledged state.
     pub fn unanswered(&mut self, report: &Report) {
         if let Report::Vm { .. } = report {
             self.vm = None;
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_the_pause_for_a_hand_over_nor_an_end_is_reported_here() {
+    fn handover_pause_and_exit_produce_no_report() {
         for state in [
             VmmState::HandedOver,
             VmmState::Failed,
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_reports_its_address_and_after_it_runs_the_receipt_before_its_state() {
+    fn target_reports_address_then_receipt_then_state() {
         let id = VmmId::incoming("vm1", 2, "m1");
         let listening = VmmInfo {
             listen_addr: "127.0.0.1:9".into(),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_comes_first_with_its_phase() {
+    fn migration_failure_is_reported_first_with_its_phase() {
         let progress = Progress {
             phase: MigrationPhase::PreCopy.into(),
             ..Progress::default()

@@ -101,14 +101,14 @@ pub fn user(name: Option<&str>) -> Result<Option<Ids>, String> {
 /// The user that opens TAPs, which is the VMMs' user. `name`: the user in the configuration.
 ///
 /// # Errors
-/// Those of [`user`].
+/// The same errors as [`user`].
 pub fn tap_owner(mode: SandboxMode, name: Option<&str>) -> Result<u32, String> {
     let user = user(name)?.filter(|_| mode != SandboxMode::Off);
     Ok(user.map_or_else(|| geteuid().as_raw(), |user| user.uid))
 }
 
 impl Sandbox {
-    /// From the values of a configuration that was checked. `user`: the result of [`user`].
+    /// Creates the settings from a validated configuration. `user`: the result of [`user`].
     pub fn from_config(mode: SandboxMode, user: Option<Ids>, data_dir: &Path) -> Self {
         let groups = match mode {
             SandboxMode::Off => Ok(Cgroups::default()),
@@ -120,7 +120,7 @@ impl Sandbox {
         Self::new(mode, user, groups)
     }
 
-    /// For VMMs that run as `user`.
+    /// Creates the settings for VMMs that run as `user`.
     pub fn new(mode: SandboxMode, user: Option<Ids>, groups: Result<Cgroups, String>) -> Self {
         Self {
             groups,
@@ -206,7 +206,7 @@ impl Sandbox {
                 return Err(ApiError::new(Code::VmmStartFailed, message));
             }
             Answer::Unsupported(_) => return Ok(None),
-            // The VMM knows sandboxes but could not report its support: configure one, and let the VMM decide.
+            // Configure a sandbox even if the query failed or is pending, and let the VMM decide.
             Answer::Pending | Answer::Reported(_) | Answer::Failed(_) => {}
         }
         Ok(Some(SandboxConfig {
@@ -275,7 +275,7 @@ fn send(folder: &Path, socket: &str, message: &[u8], descriptors: Vec<OwnedFd>) 
 /// Passes a disk's file, for the call that names `path`.
 ///
 /// # Errors
-/// `disk_unusable`: it cannot be opened. `internal`: the VMM does not accept it.
+/// `internal`: the file cannot be opened, or the VMM does not accept it.
 pub async fn pass_file(folder: &Path, path: &str, read_only: bool) -> Result<(), ApiError> {
     let file = path.to_owned();
     let open = move || {
@@ -330,7 +330,7 @@ pub(crate) async fn pass_files(folder: &Path, files: Vec<(PathBuf, File)>) -> Re
     Ok(())
 }
 
-/// Passes the socket of a disk stream and a scratch file, for the backup of this instant.
+/// Passes the socket of a disk stream and a scratch file for the backup identified by `instant`.
 pub(crate) async fn pass_backup_fds(
     folder: &Path,
     instant: &str,
@@ -346,7 +346,7 @@ pub(crate) async fn pass_backup_fds(
 /// Passes `count` descriptors that can become TAP queues in the agent's network namespace.
 ///
 /// # Errors
-/// `internal`
+/// `internal`: a descriptor cannot be opened, or the VMM does not accept it.
 pub async fn pass_tun_fds(folder: &Path, count: usize) -> Result<(), ApiError> {
     for _ in 0..count {
         let open = || Ok(vec![tap::usable()?.into()]);
@@ -359,7 +359,7 @@ pub async fn pass_tun_fds(folder: &Path, count: usize) -> Result<(), ApiError> {
 /// upgrade.
 ///
 /// # Errors
-/// `internal`
+/// `internal`: a descriptor cannot be opened, or the VMM does not accept it.
 pub async fn pass_migration_fds(
     folder: &Path,
     tls: &TlsFiles,
@@ -409,13 +409,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn taps_never_belong_to_root_because_the_user_is_unknown() {
+    fn unknown_vmm_user_does_not_make_root_the_tap_owner() {
         let owner = tap_owner(SandboxMode::Required, Some("no-such-user")).ok();
         assert_eq!(owner, Some(geteuid().as_raw()).filter(|uid| *uid != 0));
     }
 
     #[test]
-    fn a_vmm_is_told_nothing_of_a_sandbox_only_if_it_says_that_it_knows_none() {
+    fn sandbox_config_is_omitted_only_if_off_or_unsupported() {
         let said = |what: &str| Answer::Reported(what.to_owned());
         let unknown = Answer::Unsupported("--sandbox ended with exit status: 2".to_owned());
         let failed = Answer::Failed("--sandbox ended with signal: 11".to_owned());
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_that_cannot_be_made_costs_a_vm_its_start_only_where_a_sandbox_is_required() {
+    fn cgroup_failure_blocks_a_start_only_if_a_sandbox_is_required() {
         let id = VmmId::start("vm1", 1);
         for (mode, starts) in [(SandboxMode::BestEffort, true), (SandboxMode::Required, false)] {
             let sandbox = Sandbox::new(mode, None, Ok(Cgroups::broken()));
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_vmm_in_no_sandbox_is_handed_nothing() {
+    async fn unsandboxed_vmm_is_passed_no_descriptors() {
         let dir = tempfile::tempdir().unwrap();
         pass_file(dir.path(), "/nowhere", true).await.unwrap();
         pass_tun_fds(dir.path(), 3).await.unwrap();

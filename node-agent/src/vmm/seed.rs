@@ -25,7 +25,7 @@ use crate::host::store::write_private;
 
 /// The disk's file, in the VMM's folder.
 pub const SEED_FILE: &str = "seed.img";
-/// Its serial number in the guest.
+/// The seed disk's serial number in the guest.
 pub const SEED_SERIAL: &str = "cidata";
 
 const SECTOR: usize = 512;
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn another_reader_finds_the_label_and_the_files() {
+    fn fatfs_reads_the_label_and_the_files() {
         let seed = seed();
         let (label, files) = read(&image(&seed).unwrap());
         assert_eq!(label, "cidata");
@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_stay_what_they_are() {
+    fn image_bytes_are_stable() {
         let digest = blake3::hash(&image(&seed()).unwrap()).to_hex();
         assert_eq!(
             &digest.as_str()[..16],
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn its_file_is_the_agents_alone_and_libblkid_knows_it() {
+    fn seed_file_is_private_and_recognized_by_blkid() {
         let dir = tempfile::tempdir().unwrap();
         let path = write(dir.path(), &seed()).unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_with_its_size() {
+    fn oversized_file_is_rejected_and_the_error_names_its_size() {
         let large = CloudSeed {
             user_data: vec![0; 300 << 10],
             ..seed()
@@ -297,7 +297,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_files_are_read_back_whole(
+        fn arbitrary_files_round_trip(
             user_data in prop::collection::vec(any::<u8>(), 0..20_000),
             meta_data in "[ -~\n]{0,3000}",
             network_config in "[ -~\n]{1,3000}",

@@ -1,6 +1,6 @@
 //! Shuts this host's guests down through their VMMs' sockets, without controllers and without the agent.
 //!
-//! It grants nothing. A guest whose lease the keeper extends shuts down like any other. One whose lease has expired stays
+//! This module sends no grants. A guest whose lease the keeper extends shuts down normally. One with an expired lease stays
 //! frozen, because its VM may already run elsewhere.
 
 use std::collections::BTreeSet;
@@ -21,7 +21,7 @@ use crate::vmm::processes::linux::link_to;
 
 /// Time limit to list the VMMs.
 const LIST_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a power button waits for the record that the VM must start again.
+/// Timeout for recording that the VM must restart; the power button is then pressed anyway.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The guests of this host.
@@ -88,7 +88,7 @@ impl<'a> Guests<'a> {
         match info.state() {
             VmmState::Running => {}
             VmmState::Frozen | VmmState::HandedOver => return Guest::Frozen,
-            // Its guest runs on another host, and needs its pages.
+            // The guest runs on another host and still fetches pages from this VMM.
             VmmState::PostCopySource => return Guest::NotAsked,
             _ => return Guest::Gone,
         }
@@ -114,7 +114,7 @@ impl<'a> Guests<'a> {
 }
 
 impl Remaining {
-    /// Fails with the names of the VMs, if there are any.
+    /// Returns an error that names the remaining VMs, if there are any.
     pub(super) fn outcome(&self, host: &str) -> anyhow::Result<()> {
         let groups = [
             (&self.running, "did not shut down in time"),

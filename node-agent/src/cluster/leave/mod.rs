@@ -26,19 +26,19 @@ use crate::config::Config;
 /// Time after which another controller is called as well.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After this time without an answer, the cluster is not just electing a leader.
+/// Time without an answer after which the cluster is considered lost; a leader election takes less.
 const LOST_TIMEOUT: Duration = Duration::from_secs(15);
-/// The part of the time that guests get to shut down, which they begin at the drain's deadline.
+/// Time reserved for guests to shut down, starting at the drain's deadline.
 const SHUTDOWN_TIME: Duration = Duration::from_secs(180);
-/// After that, for the drain to force guests off and end. Within the margin of drover-leave.service.
+/// Time after `SHUTDOWN_TIME` for the drain to force guests off and end. Fits into the timeout of drover-leave.service.
 const FORCE_OFF_TIME: Duration = Duration::from_secs(45);
 /// The longest drain that controllers accept.
 const WITHIN_MAX: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
-/// Makes the cluster drain this host, and waits until the machine may shut down. Without a leader, asks the guests itself.
+/// Has the cluster drain this host and waits until the machine may shut down. Without a leader, shuts guests down directly.
 ///
 /// # Errors
-/// The VMs that remain.
+/// Fails if VMs remain on the host.
 pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
     let (name, within) = (&config.name, within.min(WITHIN_MAX));
     let until = Instant::now() + within;
@@ -61,7 +61,7 @@ pub async fn leave(config: &Config, within: Duration) -> anyhow::Result<()> {
 /// without a time limit. The simulator calls it, because its VMMs have no sockets.
 ///
 /// # Errors
-/// The VMs that remain.
+/// Fails if VMs remain on the host.
 pub async fn leave_through(controllers: &Controllers, name: &str, within: Duration) -> anyhow::Result<()> {
     let began = Instant::now();
     let drain = drain(
@@ -136,7 +136,7 @@ async fn drain(
     }
 }
 
-/// Asks the guests to shut down while the cluster does not. Returns when further waiting is useless.
+/// Shuts guests down directly if no leader answers or the drain is overdue. Returns when further waiting is useless.
 async fn stop_guests_if_needed(
     config: &Config,
     deadline: Duration,
@@ -150,7 +150,7 @@ async fn stop_guests_if_needed(
         sleep(POLL_INTERVAL).await;
         let (now, lost_at) = (Instant::now(), *answered.borrow() + patience);
         let is_alone = now >= lost_at;
-        // A shutdown of the cluster, for example, may reach these guests too late.
+        // Also act on an overdue drain: a cluster shutdown, for example, may reach these guests too late.
         if !is_alone && now < due + patience {
             continue;
         }

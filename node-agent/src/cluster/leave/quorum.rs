@@ -1,8 +1,8 @@
 //! Delays the shutdown of a drained machine while the cluster needs its controller, which systemd stops afterwards.
 //!
 //! A highly available guest freezes without a quorum and without most of its witnesses, and then cannot shut down. So a
-//! machine that is switched off, and ends the quorum, has those guests shut down first. A machine that reboots does not: they
-//! continue when it is back.
+//! machine whose power-off breaks the quorum first has those guests shut down. A reboot does not shut them down: the
+//! guests resume when the machine is back.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ use crate::cluster::controllers::{Controllers, REPORT_TIMEOUT};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for other machines to begin their shutdown, and for a restarting controller to return.
 const BRIEF_WAIT: Duration = Duration::from_secs(30);
-/// After this time without an answer there is no quorum left to keep.
+/// Time without an answer after which the quorum is considered lost.
 const NO_QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Names a file with the output of `systemctl list-jobs`, which drover-leave.service writes.
+/// Environment variable that names a file with the output of `systemctl list-jobs`, written by drover-leave.service.
 const JOBS_VARIABLE: &str = "DROVER_SYSTEMD_JOBS";
 
-/// Returns when the controller on this machine may stop, and by `until`. `within`: the time for the whole shutdown.
+/// Waits until the local controller may stop, at most until `until`. `within`: time limit of the whole shutdown.
 pub(super) async fn hold_controller(
     controllers: &Controllers,
     host: &str,
@@ -59,7 +59,7 @@ pub(super) async fn hold_controller(
     }
 }
 
-/// Repeats the call until a leader answers. Older controllers do not know it, and release every machine.
+/// Retries `ReleaseController` until a leader answers. Older controllers lack the call, which counts as a release.
 async fn ask(controllers: &Controllers, request: &ReleaseControllerRequest) -> ReleaseControllerResponse {
     loop {
         let asked = controllers.call("release", REPORT_TIMEOUT, |mut client| {

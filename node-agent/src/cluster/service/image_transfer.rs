@@ -1,5 +1,5 @@
-//! Receives an image from the controllers. The storage and the network wait for each other through a short queue; if the
-//! call ends early, so does the queue, and the storage removes the incomplete file.
+//! Receives an image from the controllers. A short queue between network and storage provides backpressure. If the
+//! call ends early, the queue closes and the storage removes the incomplete file.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ use tonic::Streaming;
 
 use crate::storage::Storage;
 
-/// Messages of up to 128 KiB that wait for the storage.
+/// Capacity of the queue to the storage, in messages of up to 128 KiB.
 const QUEUED_MAX: usize = 8;
-/// How long one message may take on a slow link. The controller gives up earlier, and pings detect its failure.
+/// Timeout for one message on a slow link. The controller times out earlier, and pings detect a failed controller.
 const SILENCE_MAX: Duration = Duration::from_secs(660);
-/// How long the storage may accept nothing. All other hosts wait meanwhile.
+/// Timeout for stalled storage, which also blocks the upload to all other hosts.
 const STORAGE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Stores an image; the first message names it.

@@ -9,12 +9,12 @@ use crate::cluster::health;
 use crate::context::Context;
 use crate::network::support::NetworkSupport;
 
-/// All checks of this host. It then listens for probes.
+/// Runs all checks of this host, then starts listening for probes.
 pub async fn inspect(context: &Context) -> InspectHostResponse {
     let mut checks = context.inspector.inspect(context.storage.pool_statuses()).await;
     checks.push(health::check(context));
     context.networks.update_support(true).await;
-    // A cluster on one machine needs none.
+    // A single-machine cluster needs no tunnels.
     let lacks_tunnels =
         context.config.networks.vxlan.is_none() && !context.config.advertise.ip().is_loopback();
     checks.extend(networks(lacks_tunnels, &context.networks.support()));
@@ -41,7 +41,7 @@ pub async fn inspect(context: &Context) -> InspectHostResponse {
     }
 }
 
-/// The texts of the support contain their remedies.
+/// The network checks. The problem messages in `support` already contain their remedies.
 fn networks(lacks_tunnels: bool, support: &NetworkSupport) -> Vec<HostCheck> {
     let mut checks = Vec::new();
     match support.networking.as_str() {

@@ -179,7 +179,7 @@ impl Agent for Console {
             return Ok(Response::new(Box::pin(answers)));
         }
         let vmm = self.find(&first.vm, first.epoch)?;
-        // If the client breaks off, the stream ends without `finished`, which tells the VMM so.
+        // If the client disconnects, the stream ends without `finished`, which signals the abort to the VMM.
         let passed_on = tokio_stream::once(first).chain(requests.map_while(Result::ok));
         let line = DedicatedConnection::default();
         let mut client = VmmClient::new(self.context.processes.link(&vmm.folder, Some(&line)));

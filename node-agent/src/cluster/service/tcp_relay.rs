@@ -8,7 +8,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::Status;
 
-/// The most data in one message, bytes.
+/// Maximum payload of one message, in bytes.
 const PART_BYTES_MAX: usize = 65_536;
 
 type Answer = Result<ConnectPortResponse, Status>;
@@ -68,7 +68,7 @@ async fn to_guest(
             );
             return Err(ApiError::new(Code::InvalidArgument, message).field("data"));
         }
-        // If the guest accepts no more, the client still gets what it has sent.
+        // A failed write is not an error, so that the client still receives the guest's remaining output.
         if guest.write_all(&request.data).await.is_err() || request.finished {
             let _ = guest.shutdown().await;
             return Ok(());
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_breaks_off_closes_the_connection() {
+    async fn client_disconnect_closes_the_guest_connection() {
         let (near, mut guest) = tokio::io::duplex(64);
         let mut answers = relay(near, tokio_stream::empty());
         assert_eq!(guest.read_to_end(&mut Vec::new()).await.unwrap(), 0);

@@ -18,7 +18,7 @@ use crate::util::pause::pause_point;
 /// The responses to the controller.
 pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ExportVolumeResponse, Status>> + Send>>;
 
-/// Opens the content. The controller checks that nobody changes it.
+/// Opens the volume's content and streams it as qcow2. The controller checks that the content does not change.
 pub(crate) async fn export(
     storage: &dyn Storage,
     content: VolumeContent,

@@ -43,7 +43,7 @@ impl Binding {
     /// Binds the calling thread. May run between fork and exec. Errors are ignored, because the VM also runs without a node.
     pub(crate) fn apply(&self) {
         let (cpus, nodes) = (self.cpus.as_slice(), self.nodes.as_slice());
-        // The kernel reads one bit less than it is told.
+        // The kernel reads only `maxnode - 1` bits of the mask.
         let node_bits = size_of_val(nodes) * 8 + 1;
         // SAFETY: the calls only read the masks, within their lengths.
         unsafe {
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_started_program_has_the_cpus_of_its_node_and_prefers_its_memory() {
+    async fn spawned_process_is_bound_to_its_numa_node() {
         let mut node = host_nodes()
             .into_iter()
             .find(Node::is_usable)

@@ -10,7 +10,7 @@ use std::cmp::Reverse;
 
 use super::topology::{Node, has_choice};
 
-/// One of this many CPUs of a node is left for the VMMs' device and migration threads, which are pinned with the vCPUs.
+/// One in this many CPUs of a node is reserved for the VMMs' device and migration threads, which are pinned there too.
 const CPUS_PER_SPARE_CPU: usize = 8;
 
 /// A VM on this host.
@@ -26,14 +26,14 @@ fn memory_mib_on(guests: &[Guest], node: Option<u32>) -> u64 {
     on_node.map(|guest| guest.memory_mib).fold(0, u64::saturating_add)
 }
 
-/// The CPUs of the node that can still get a vCPU.
+/// The number of the node's CPUs that are still available for vCPUs.
 fn free_cpus(node: &Node, guests: &[Guest]) -> u64 {
     let usable = node.cpus.len() - node.cpus.len().div_ceil(CPUS_PER_SPARE_CPU);
     let on_node = guests.iter().filter(|guest| guest.node == Some(node.id));
     (usable as u64).saturating_sub(on_node.map(|guest| u64::from(guest.vcpus)).sum())
 }
 
-/// The memory of the node that no VM has. VMs without a node count on all nodes, in proportion to their sizes.
+/// The node's unassigned memory, in MiB. Unpinned VMs are charged to all nodes in proportion to the node sizes.
 fn free_mib(node: &Node, nodes: &[Node], guests: &[Guest]) -> u64 {
     let host_mib: u64 = nodes.iter().map(|node| node.memory_mib).sum();
     let spread_mib = memory_mib_on(guests, None).saturating_mul(node.memory_mib) / host_mib.max(1);
@@ -41,7 +41,7 @@ fn free_mib(node: &Node, nodes: &[Node], guests: &[Guest]) -> u64 {
     node.memory_mib.saturating_sub(own_mib).saturating_sub(spread_mib)
 }
 
-/// Of the nodes into which the VM fits, the one with the most free CPUs, and then with the most free memory.
+/// Chooses the node with the most free CPUs among those that fit the VM; free memory breaks ties.
 pub(super) fn choose<'a>(
     nodes: &'a [Node],
     guests: &[Guest],
@@ -77,7 +77,7 @@ pub(super) mod tests {
         [node(0, 0..8, 8000), node(1, 8..16, 8000)]
     }
 
-    /// The nodes of VMs with these vCPUs and MiB that start one after the other.
+    /// Places VMs of these sizes (vCPUs, MiB) in order and returns the node of each.
     fn placed(nodes: &[Node], sizes: &[(u32, u64)]) -> Vec<Option<u32>> {
         let mut guests = Vec::new();
         for &(vcpus, memory_mib) in sizes {
@@ -98,13 +98,13 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_vm_goes_where_its_memory_fits() {
+    fn vm_is_placed_on_a_node_with_enough_memory() {
         let nodes = placed(&two_nodes(), &[(1, 7000), (4, 100), (1, 2000)]);
         assert_eq!(nodes, [Some(0), Some(1), Some(1)]);
     }
 
     #[test]
-    fn a_vm_that_is_larger_than_a_node_counts_on_all_of_them() {
+    fn vm_larger_than_a_node_is_charged_to_all_nodes() {
         assert_eq!(placed(&two_nodes(), &[(8, 100)]), [None]);
         assert_eq!(placed(&two_nodes(), &[(1, 10_000), (1, 3000)]), [None, Some(0)]);
         assert_eq!(placed(&two_nodes(), &[(1, 10_000), (1, 3001)]), [None, None]);

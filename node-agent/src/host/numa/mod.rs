@@ -6,7 +6,7 @@
 //!   the VMMs of the host ─┘
 //! ```
 //!
-//! The VMM takes no part, so this works with every version of it and needs nothing from its sandbox. A VMM keeps its node for
+//! The VMM is not involved, so this works with every VMM version and any sandbox. A VMM keeps its node for
 //! its whole life, and the next agent reads the node from the VMM's folder.
 
 mod binding;
@@ -26,10 +26,10 @@ pub(crate) use self::topology::{Node, has_choice, host_nodes};
 use super::store::write_private;
 use crate::vmm::id::VmmId;
 
-/// The number of a VMM's node, in its folder; missing if it has none.
+/// File in a VMM's folder with its NUMA node number; missing if the VMM is not pinned.
 const NODE_FILE: &str = "numa_node";
 
-/// The part of a VMM's configuration that matters here. Every release has written the required keys.
+/// The VM's size, read from the VMM's configuration. Every release writes the required keys.
 #[derive(Clone, Copy, Deserialize)]
 pub(crate) struct Size {
     pub(crate) vcpus: u32,
@@ -38,7 +38,7 @@ pub(crate) struct Size {
 }
 
 impl Size {
-    /// A VMM keeps its node, so that needs room for the vCPUs that may be added.
+    /// The vCPU count including later hot-plug. A VMM never changes its node, so the node must fit all of them.
     fn possible_vcpus(self) -> u32 {
         self.max_vcpus.unwrap_or(self.vcpus)
     }
@@ -65,7 +65,7 @@ impl Placements {
 
     fn reserve<'a>(&self, nodes: &'a [Node], id: &VmmId, size: Size) -> Option<&'a Node> {
         let mut guests = self.guests();
-        // The two VMMs of an upgrade share one memory, so they count once, and the new one stays where that memory is.
+        // Both VMMs of an upgrade share the guest memory, so they count once, and the new VMM uses the old one's node.
         let by_vm: BTreeMap<&str, Guest> = guests
             .iter()
             .map(|(id, guest)| (id.vm.as_str(), *guest))
@@ -85,7 +85,7 @@ impl Placements {
         node
     }
 
-    /// Counts a running VMM of an earlier agent.
+    /// Records the size and node of a running VMM that an earlier agent started.
     pub(crate) fn adopt(&self, id: &VmmId, folder: &Path) {
         let read = |file| fs::read_to_string(folder.join(file)).unwrap_or_default();
         match serde_json::from_str::<Size>(&read("config.json")) {
@@ -97,7 +97,7 @@ impl Placements {
         }
     }
 
-    /// The VMM has exited, or could not be started.
+    /// Releases the reservation of a VMM that has exited or could not be started.
     pub(crate) fn remove(&self, id: &VmmId) {
         self.guests().remove(id);
     }
@@ -122,7 +122,7 @@ mod tests {
         memory_mib: 1000,
     };
 
-    /// Places a VMM as its start does, and returns the node that is recorded in its folder.
+    /// Places a VMM as a real start would, and returns the node recorded in its folder.
     fn start(placements: &Placements, data: &Path, id: &VmmId) -> Option<String> {
         let folder = data.join(format!("{}-{}", id.vm, id.epoch));
         fs::create_dir(&folder).unwrap();
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upgraded_vmm_stays_where_the_memory_is() {
+    fn upgraded_vmm_keeps_its_numa_node() {
         let (data, placements) = (tempfile::tempdir().unwrap(), Placements::default());
         let [a, b, c] = ["a", "b", "c"].map(|vm| VmmId::start(vm, 1));
         for id in [&a, &b, &c] {

@@ -12,7 +12,7 @@ pub(crate) struct Node {
     pub(crate) id: u32,
     /// The online CPUs that VMMs may use.
     pub(crate) cpus: BTreeSet<u32>,
-    /// 0 if VMMs may not use its memory.
+    /// The node's memory in MiB; 0 if VMMs may not use it.
     pub(crate) memory_mib: u64,
 }
 
@@ -34,7 +34,7 @@ pub(crate) fn host_nodes() -> Vec<Node> {
     read_nodes(Path::new("/sys/devices/system/node"), &status)
 }
 
-/// `status`: the text of `/proc/self/status`. A list that it lacks allows everything.
+/// Reads the nodes from sysfs. `status` is the text of `/proc/self/status`; a missing allowed list means no restriction.
 fn read_nodes(folder: &Path, status: &str) -> Vec<Node> {
     let read = |file: &str| fs::read_to_string(folder.join(file)).unwrap_or_default();
     let [allowed_cpus, allowed_memory] =

@@ -57,7 +57,7 @@ fn unleased() -> VmmInfo {
     }
 }
 
-/// Returns the deadline of the extension, ms.
+/// Passes `info` to the rules and returns the deadline of the resulting lease extension, in ms.
 fn read(rules: &mut Rules, info: &VmmInfo, now_ms: u64) -> Option<u64> {
     let grant = rules.read(Path::new(&info.vm), info, now_ms * MS)?;
     assert_eq!(
@@ -105,7 +105,7 @@ fn with_five_witnesses(vmm: VmmInfo) -> Rules {
 }
 
 #[test]
-fn all_five_witnesses_are_called_at_once_if_one_is_unreached_or_the_round_is_late() {
+fn late_round_or_unreachable_witness_calls_all_five_at_once() {
     for (unreached, began_ms, expected) in [(None, 1_000, 3), (None, 1_001, 5), (Some(4), 600, 5)] {
         let mut rules = with_five_witnesses(leased());
         rules.probed(
@@ -119,7 +119,7 @@ fn all_five_witnesses_are_called_at_once_if_one_is_unreached_or_the_round_is_lat
 }
 
 #[test]
-fn three_of_five_witnesses_are_called_in_turns_and_all_after_a_failed_round() {
+fn rounds_rotate_three_of_five_witnesses_and_call_all_after_a_failure() {
     let mut rules = with_five_witnesses(unleased());
     let mut now_ms = START;
     let mut called_at_once = |has_heard| {
@@ -148,7 +148,7 @@ fn working_heartbeats_postpone_the_round() {
 }
 
 #[test]
-fn a_lease_that_heartbeats_do_not_renew_begins_a_round() {
+fn round_begins_when_heartbeats_do_not_renew_a_lease() {
     let mut rules = keeper_of(&[leased()]);
     configure(&mut rules, &request(1, START + 900));
     read(&mut rules, &leased(), START + 1_000);
@@ -156,7 +156,7 @@ fn a_lease_that_heartbeats_do_not_renew_begins_a_round() {
 }
 
 #[test]
-fn a_majority_extends_from_the_start_of_the_round_without_the_last_answer() {
+fn majority_suffices_to_extend_the_lease_from_the_round_start() {
     for state in [VmmState::Running, VmmState::HandedOver] {
         let vmm = info("a", state, START + LEASE_MS);
         let mut rules = keeper_of(std::slice::from_ref(&vmm));
@@ -181,7 +181,7 @@ fn only_a_valid_lease_is_extended() {
 }
 
 #[test]
-fn a_failed_round_extends_nothing_and_is_repeated_soon() {
+fn failed_round_extends_no_lease_and_is_retried_soon() {
     let mut rules = keeper_of(&[leased()]);
     let outcome = round(&mut rules, START + 600, &[true, false, false], START + 700);
     assert_eq!(outcome, Some(false));
@@ -190,7 +190,7 @@ fn a_failed_round_extends_nothing_and_is_repeated_soon() {
 }
 
 #[test]
-fn a_witness_counts_once() {
+fn duplicate_witness_answers_count_once() {
     let mut rules = keeper_of(&[leased()]);
     let calls = rules.begin_round((START + 600) * MS).unwrap();
     for _ in 0..2 {
@@ -217,7 +217,7 @@ fn a_late_answer_does_not_count_in_the_next_round() {
 }
 
 #[test]
-fn a_majority_under_earlier_terms_extends_nothing() {
+fn majority_under_old_terms_extends_no_lease() {
     let mut rules = keeper_of(&[leased()]);
     assert_eq!(
         round(&mut rules, START + 600, &[true, true], START + 600),
@@ -235,7 +235,7 @@ fn a_majority_under_earlier_terms_extends_nothing() {
 }
 
 #[test]
-fn a_host_without_a_running_guest_or_with_only_frozen_leases_does_not_call() {
+fn no_round_is_due_without_running_guests_or_if_all_leases_expired() {
     let frozen = info("a", VmmState::Frozen, START - 1);
     let due = |vmms: &[VmmInfo]| next_round_ms(&keeper_of(vmms), START);
     assert_eq!(due(&[]), None);
@@ -246,7 +246,7 @@ fn a_host_without_a_running_guest_or_with_only_frozen_leases_does_not_call() {
 }
 
 #[test]
-fn a_target_is_read_often_and_extended_after_its_first_grant() {
+fn migration_target_is_polled_faster_until_its_first_grant() {
     let mut rules = keeper_of(&[info("a", VmmState::Ready, 0)]);
     let interval = |rules: &Rules| rules.poll_interval(Path::new("a"), START * MS).as_millis();
     assert_eq!(interval(&rules), 500);
@@ -266,14 +266,14 @@ fn a_long_lease_needs_fewer_readings_and_probes() {
     assert_eq!(interval_s(&rules), 1, "the VMM still has a short lease");
     read(&mut rules, &info("a", VmmState::Running, START + 30_000), START);
     assert_eq!((interval_s(&rules), rules.probe_pause().as_secs()), (6, 15));
-    // Grants get shorter before the terms do.
+    // When the lease is shortened, the grants change before the terms do.
     configure(&mut rules, &request(1, START + 1));
     rules.probed(0, witness(0).addrs.into_iter().collect());
     assert_eq!((interval_s(&rules), rules.probe_pause().as_secs()), (1, 5));
 }
 
 #[test]
-fn terms_never_go_back_and_an_overtaken_configuration_is_ignored() {
+fn older_terms_and_out_of_order_configurations_are_ignored() {
     let mut rules = keeper_of(&[]);
     assert!(configure(&mut rules, &request(3, START + 1)));
     assert!(configure(&mut rules, &request(2, START + 2)));
@@ -296,7 +296,7 @@ fn keep_running_resumes_the_named_run_until_a_later_heartbeat_is_answered() {
 }
 
 #[test]
-fn keep_running_ends_when_a_majority_hears_the_host_so_that_a_fence_works() {
+fn keep_running_ends_when_a_witness_majority_answers() {
     let frozen = info("a", VmmState::Frozen, START);
     let mut rules = keeper_of(std::slice::from_ref(&frozen));
     rules.keep_running(vec![run("a")], 20_000 * MS).unwrap();
@@ -360,7 +360,7 @@ fn a_survey_is_reported_only_after_its_candidates_were_probed() {
 
 /// Answers arrive late and in any order, and terms change at any time.
 #[test]
-fn every_extension_is_of_a_valid_lease_and_backed_by_a_majority_under_the_current_terms() {
+fn extension_needs_a_valid_lease_and_a_majority_under_current_terms() {
     let config = ProptestConfig {
         failure_persistence: None,
         ..ProptestConfig::default()

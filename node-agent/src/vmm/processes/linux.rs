@@ -34,12 +34,12 @@ use crate::vmm::sandbox::{self, Ids, Sandbox};
 
 /// A placeholder: the connector opens the VMM's socket instead.
 const VMM: &str = "http://vmm.drover";
-/// How much longer a registration waits for the features without which no VM can start here. Registered as missing, they
+/// Extra time that a registration waits for the VMM features needed to start VMs. If they were registered as missing, they
 /// would be hidden from guests in the whole cluster.
 const VMM_NEEDED_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit to read a VMM's log or the state of its threads.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// Pause after a VMM's lock could not be waited for.
+/// Retry interval after waiting for a VMM's lock has failed.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) struct LinuxProcesses {
@@ -78,7 +78,7 @@ impl LinuxProcesses {
         if let Some(pid) = child {
             return Ok(pid);
         }
-        // Only once: a hung VMM accepts no connections, so they would fill its socket's backlog.
+        // Look up the PID only once: a hung VMM accepts no connections, so repeated lookups would fill its backlog.
         let found = vmm.adopted_process.get_or_try_init(|| async {
             let pid = process::listener_pid(&vmm.folder).await?;
             io::Result::Ok((pid, process::start_time(listed_pid(pid))?))
@@ -90,7 +90,7 @@ impl LinuxProcesses {
         }
     }
 
-    /// `spec` with what the installed program supports.
+    /// A copy of `spec` with the installed VMM's version and features filled in.
     fn with_support(&self, spec: &HostSpec, support: &VmmSupport) -> HostSpec {
         let unless_off = |is_on: bool, key: &str, answer: String| match is_on {
             true => answer,

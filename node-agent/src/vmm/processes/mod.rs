@@ -16,13 +16,13 @@ use tokio::time::Instant;
 use super::handle::VmmHandle;
 use crate::host::process::ExitedVmmLock;
 
-/// What a new VMM's configuration must know about the installed program.
+/// The properties of the installed program that are needed to configure a new VMM.
 pub struct Installed {
-    /// The newest device model that it supports.
+    /// The newest device model that the program supports.
     pub device_model: u32,
-    /// The CPU features that it can show to guests beyond their CPU profile.
+    /// The CPU features that the program can expose to guests beyond their CPU profile.
     pub cpu_features: Vec<String>,
-    /// Its sandbox, if it gets one.
+    /// The sandbox configuration; `None` if the sandbox is off or unsupported.
     pub sandbox: Option<SandboxConfig>,
 }
 
@@ -30,7 +30,7 @@ pub struct Installed {
 pub struct Exit {
     /// The reason to report if the end was unexpected.
     pub reason: Reason,
-    /// Its lock, if it was not a child of this agent.
+    /// The VMM's lock, if the VMM was not a child of this agent.
     pub lock: Option<ExitedVmmLock>,
 }
 
@@ -39,9 +39,9 @@ pub struct Exit {
 pub enum Descriptors<'a> {
     /// A disk's file or fencing token, or a CD's image.
     File {
-        /// The path, as in the call that needs it.
+        /// The path, exactly as in the VMM call that uses the file.
         path: &'a str,
-        /// Whether it is opened only for reading.
+        /// Whether the file is opened read-only.
         read_only: bool,
     },
     /// A connection to the NBD export with this URI.
@@ -54,9 +54,9 @@ pub enum Descriptors<'a> {
     Snapshot {
         /// The snapshot's folder.
         folder: &'a Path,
-        /// The slots of its disks.
+        /// The slots of the snapshot's disks.
         slots: &'a [u32],
-        /// Whether it has no memory, and so needs no userfaultfd.
+        /// Whether the snapshot excludes guest memory, and so needs no userfaultfd.
         disks_only: bool,
     },
 }
@@ -64,7 +64,7 @@ pub enum Descriptors<'a> {
 /// The installed VMM program and its processes, which outlive the agent.
 #[tonic::async_trait]
 pub trait Processes: Send + Sync {
-    /// Enters the program's version and features. After `complete_by`, waits only for those that VMs need to start.
+    /// Fills `spec` with the program's version and features. After `complete_by`, waits only for those needed to start VMs.
     async fn describe(&self, spec: &mut HostSpec, complete_by: Instant);
 
     /// Waits until [`Processes::describe`] would change `spec`.
@@ -93,7 +93,7 @@ pub trait Processes: Send + Sync {
         false
     }
 
-    /// A link to the socket in a VMM's folder, which connects on the first call. With `line`, it closes with that.
+    /// A lazily connected link to the socket in a VMM's folder. If `line` is given, dropping it closes the connection.
     fn link(&self, folder: &Path, line: Option<&DedicatedConnection>) -> Link;
 
     /// Whether the VMM is sandboxed.

@@ -1,7 +1,7 @@
 //! Keeps the bandwidth limit of an outgoing migration at the value in the desired state.
 //!
 //! The limit changes whenever other migrations of the two hosts begin or end. It is not an action of the reconciler, because
-//! those wait for each other, and one may wait for a hung disk.
+//! a VMM's actions run one at a time, and one of them may be blocked by a hung disk.
 
 use drover_proto::v1::{SetBandwidthRequest, VmDesired, VmRole, VmmInfo};
 use tokio::time::sleep;
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::REPORT_RETRY_INTERVAL;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
-/// The limit of the migration whose source the VMM is, according to the desired state.
+/// The desired bandwidth limit of the VMM's outgoing migration.
 pub(crate) fn desired_bandwidth(vms: &[VmDesired], vmm: &VmmHandle) -> Option<SetBandwidthRequest> {
     let is_source =
         |vm: &&VmDesired| vm.vm == vmm.id.vm && vm.epoch == vmm.id.epoch && vm.role() != VmRole::Incoming;
@@ -20,7 +20,7 @@ pub(crate) fn desired_bandwidth(vms: &[VmDesired], vmm: &VmmHandle) -> Option<Se
     })
 }
 
-/// Whether the VMM sends that migration with another limit. An older VMM reports none, and keeps the one that it began with.
+/// Whether the VMM's limit for this migration differs from `desired`. Older VMMs report none and keep their initial limit.
 fn differs(desired: &SetBandwidthRequest, info: &VmmInfo) -> bool {
     let migration = info.migration.as_ref();
     migration

@@ -11,7 +11,7 @@ use crate::host::firmware;
 use crate::images::folder::is_image_name;
 use crate::reconcile::with_slots;
 
-/// The VM's firmware. `boots`: false if the VM is received or restored, and so brings its firmware along.
+/// The VM's firmware. `boots`: false if the VM is received or restored; its saved state then contains the firmware.
 pub(super) fn firmware(
     dirs: &[PathBuf],
     spec: &VmSpec,
@@ -29,7 +29,7 @@ pub(super) fn firmware(
     };
     let files = boots.then(|| firmware::find(dirs, kind).ok_or_else(missing));
     let spec = with_slots(spec);
-    // A VM that is received or restored may get an older VMM, which refuses the key.
+    // A received or restored VM may get an older VMM, which rejects the `nic_slots` key.
     let nics = (spec.nics.iter()).filter(|nic| boots && spec.boots_from_network() && !nic.unplugged);
     let nic_slots: Vec<u32> = nics.map(|nic| nic.slot).collect();
     Ok(Some(FirmwareConfig {
@@ -41,7 +41,7 @@ pub(super) fn firmware(
     }))
 }
 
-/// The slots to boot from in a reboot within the run. A device that was chosen for one boot is not among them.
+/// The boot order, as slots, for a reboot within the run. Ignores the boot-once device.
 pub(super) fn reboot_slots(spec: &VmSpec) -> Vec<u32> {
     let mut spec = with_slots(spec);
     spec.set_boot_once(BootDevice::Unspecified);
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_firmware_tries_the_guests_disks_in_list_order_and_needs_files_only_for_a_boot() {
+    fn boot_order_follows_the_disk_list_and_only_a_boot_needs_firmware() {
         let disk = |slot, uefi_variables| VmDisk {
             slot,
             uefi_variables,
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_vm_that_boots_by_uefi_with_a_network_entry_tries_its_connected_nics() {
+    fn only_uefi_network_boot_tries_the_connected_nics() {
         let folder = tempfile::tempdir().unwrap();
         for name in [
             "OVMF_CODE_4M.fd",

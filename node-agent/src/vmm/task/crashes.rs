@@ -13,7 +13,7 @@ use crate::vmm::handle::{VmmHandle, wait_for_info};
 /// Pause after a report that no controller accepted.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reports the VMM's crash, if it has one and the controllers know such reports. They ignore a repeated one.
+/// Reports the guest's crash, if any, provided that the controllers support crash reports. They ignore duplicates.
 pub(crate) async fn report_crash(context: &Context, vmm: &VmmHandle) -> Result<(), ApiError> {
     let crash = vmm.newest_info().and_then(|info| info.crash);
     if crash.is_none() || !knows_guest_crashes(context) {
@@ -28,7 +28,7 @@ pub(crate) async fn report_crash(context: &Context, vmm: &VmmHandle) -> Result<(
     report_vm(context, request).await
 }
 
-/// Reports a crash as soon as it happens, because it may not end the run, and again after a reboot within the run. Never ends.
+/// Reports each crash at once, because a crash may not end the run and can recur after a guest reboot. Never returns.
 pub(super) async fn watch_for_crash(context: &Context, vmm: &VmmHandle) {
     let mut reported = None;
     loop {

@@ -23,11 +23,11 @@ use crate::vmm::processes::Descriptors;
 
 /// Pause after an NBD server could not be reached.
 const NBD_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// Most queues of a NIC.
+/// Maximum number of queues per NIC.
 const NIC_QUEUES_MAX: usize = 8;
 /// Length of a disk's default serial number, which is the start of its volume's name (ASCII).
 const SERIAL_CHARS_MAX: usize = 20;
-/// The serial number of the UEFI variables. A saved VM includes it, and a clone has a volume of another name.
+/// Serial number of the UEFI variables disk. Fixed, because saved state includes it and a clone's volume has another name.
 const VARIABLES_SERIAL: &str = "uefi-variables";
 
 /// The id under which a running VM may create files for unused volumes. Even a VM that migrated here counts as started here.
@@ -145,7 +145,7 @@ pub async fn attach_nic(
         tap: created.tap,
     };
     tracing::info!(vmm = %vmm.id, slot = nic.slot, mac = nic.mac, network = nic.network, "attaching a NIC");
-    // Half of them become queues of the TAP, the others are for the resume after a lease expired: see `refill_tun_fds`.
+    // Pass two descriptors per queue: one for now, one for resuming after a lease expiry; see `refill_tun_fds`.
     context
         .processes
         .pass(&vmm.folder, Descriptors::Tun(2 * queues))
@@ -180,7 +180,7 @@ pub async fn resize(
     Err(fault)
 }
 
-/// Inserts the CD `image`, or ejects the CD if that is empty.
+/// Inserts the CD `image`, or ejects the CD if `image` is empty.
 pub async fn set_cd(context: &Context, vmm: &VmmHandle, revision: u64, image: &str) -> Result<(), ApiError> {
     tracing::info!(vmm = %vmm.id, revision, image, "changing the CD");
     let mut request = SetCdRequest {

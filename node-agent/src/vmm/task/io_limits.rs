@@ -1,7 +1,7 @@
 //! Keeps the rate limits of a VMM's disks and NICs at those in the desired state.
 //!
-//! A VMM starts with the limits in its configuration. Changes also reach a migration's target before the guest does. They are
-//! not actions of the reconciler, because those may wait for the very storage that a guest overloads.
+//! A VMM starts with the limits in its configuration. A migration target gets changes before its guest resumes. Changes
+//! bypass the reconciler, whose actions may be blocked by the storage that a guest overloads.
 
 use drover_proto::v1::{IoLimits, SlotLimit, SlotLimits, VmDesired, VmSpec};
 use drover_proto::{ApiError, slots};
@@ -32,7 +32,7 @@ pub(super) fn of_slots(spec: &VmSpec) -> Vec<SlotLimit> {
         .collect()
 }
 
-/// Takes the VMM's limits from a new desired state.
+/// Records the VMM's I/O limits from a new desired state.
 pub(crate) fn note_io_limits(vms: &[VmDesired], vmm: &VmmHandle) {
     let desired = vms.iter().find(|vm| vm.vm == vmm.id.vm);
     let slots = desired.and_then(|vm| vm.spec.as_ref()).map(of_slots);

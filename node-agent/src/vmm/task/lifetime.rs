@@ -29,7 +29,7 @@ pub(super) async fn run(
     exists: &watch::Sender<bool>,
 ) -> Exit {
     if let Some(desired) = fresh {
-        // A task of its own, because it blocks on storage.
+        // Start the VMM in a separate task, because the start blocks on storage.
         let (mut task, context, started) = (JoinSet::new(), context.clone(), vmm.clone());
         task.spawn(async move { start(&context, &started, &desired).await });
         if let Some(Err(fault)) = task.join_all().await.pop() {

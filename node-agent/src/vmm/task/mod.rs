@@ -73,7 +73,7 @@ use crate::vmm::processes::Exit;
 
 /// How long a VMM may delay its answer to a watch, ms.
 const WATCH_WAIT_MS: u32 = 10_000;
-/// Extra time for that answer.
+/// Time added to `WATCH_WAIT_MS` for the answer to arrive.
 const WATCH_MARGIN: Duration = Duration::from_secs(5);
 /// First pause after a VMM has not accepted a grant.
 const GRANT_RETRY_INTERVAL: Duration = Duration::from_millis(10);
@@ -89,14 +89,14 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMIT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// Shortest time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// Progress reports take at most one part in this many of the time.
+/// Ratio of the progress report interval to the duration of the last report.
 const PROGRESS_TIME_PARTS: u32 = 20;
 /// Delay of the progress report at the start of a blackout. Usually the VM runs again by then, and until then the switchover
 /// needs the CPUs.
 const BLACKOUT_REPORT_DELAY: Duration = Duration::from_millis(50);
 /// Time limit of a progress report; after that it is outdated.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long the agent waits for the file `granted`.
+/// Timeout for writing the `granted` file.
 const NOTE_GRANT_TIMEOUT: Duration = Duration::from_millis(250);
 /// The feature level from which controllers accept reports of hung VMMs (`drover_state::levels::UNRESPONSIVE_VMMS`).
 const UNRESPONSIVE_VMMS_LEVEL: u32 = 3;
@@ -104,7 +104,7 @@ const UNRESPONSIVE_VMMS_LEVEL: u32 = 3;
 const GUEST_CRASHES_LEVEL: u32 = 3;
 /// The feature level from which the log records that the source of a post-copy has ended.
 const ENDED_SOURCES_LEVEL: u32 = 3;
-/// Pause after such a report, in which the desired state can follow.
+/// Pause after a liveness report, so that the desired state has time to reflect it.
 const LIVENESS_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Supervises the VMM until it exits. `fresh`: start it first, for this desired state.
@@ -130,7 +130,7 @@ pub async fn supervise(
     let mut process = pin!(lifetime::run(&context, &vmm, fresh, &exists));
     let grants = async {
         if is_fresh {
-            // Until then the start can be abandoned.
+            // Send no grant before the VMM's first answer, because until then the start can be abandoned.
             wait_for_info(&vmm, |_| true).await;
         }
         forward_grants(&context, &vmm).await;
@@ -203,7 +203,7 @@ pub(crate) fn knows_ended_sources(context: &Context) -> bool {
     context.registered_level.load(Ordering::Relaxed) >= ENDED_SOURCES_LEVEL
 }
 
-/// Reports whether the VMM hangs, whenever the desired state says otherwise.
+/// Reports whether the VMM hangs, whenever the desired state's `unresponsive` flag disagrees with the watchdog.
 async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog: &Watchdog) {
     let (mut hangs, mut shown) = (watchdog.hangs.subscribe(), vmm.shown_unresponsive.subscribe());
     loop {
@@ -266,7 +266,7 @@ async fn watch_info_forever<F: Future<Output = ()>>(
     vmm: &VmmHandle,
     notify: &impl Fn(VmmEvent) -> F,
 ) {
-    // No info has this number, so the VMM answers the first call at once.
+    // This sequence number never matches, so the VMM answers the first call at once.
     let mut seen_seq = u64::MAX;
     let mut backoff = Backoff::new(SOCKET_RETRY_INTERVAL);
     loop {
@@ -297,7 +297,7 @@ async fn watch_info_forever<F: Future<Output = ()>>(
             continue;
         }
         seen_seq = info.seq;
-        // A VMM runs only with a grant, and the agent that granted knew that the epoch is the VMM's own.
+        // These states prove an earlier grant, and an agent sends grants only to the VMM that owns the epoch.
         if matches!(
             info.state(),
             VmmState::Running | VmmState::Frozen | VmmState::HandedOver | VmmState::PostCopySource
@@ -318,7 +318,7 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     let mut epoch_confirmed = vmm.epoch_confirmed.subscribe();
     let vm = (vmm.id.vm.clone(), vmm.id.epoch);
     let mut granted_ns = 0;
-    // Need not outlive the agent: the next one sends all its heartbeats after the answers that this one has received.
+    // Not persisted: a restarted agent sends its heartbeats later, so it cannot receive older terms.
     let mut highest_revision = 0;
     let mut backoff = Backoff::new(GRANT_RETRY_INTERVAL);
     loop {
@@ -362,14 +362,14 @@ async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     }
 }
 
-/// While the agent has no valid grants, sends one that every VMM refuses, so that the watchdog still sees a hang. The
+/// While the agent has no valid grants, sends an invalid grant, so that the watchdog can still detect a hang. The
 /// watchdog adds the keeper's extensions to the end of the lease.
 async fn probe(context: &Context, vmm: &VmmHandle) {
     let mut grants = context.grants.subscribe();
     let lease_end_ns = grants.borrow_and_update().deadline_ns;
     if lease_end_ns <= boottime_ns() && *vmm.epoch_confirmed.borrow() {
         tokio::select! {
-            // No run has the epoch 0.
+            // The VMM rejects this grant, because no run has epoch 0.
             _ = send_grant(vmm, GrantRequest::default(), lease_end_ns) => {}
             _ = grants.changed() => {}
         }
@@ -380,14 +380,14 @@ async fn grant(vmm: &VmmHandle, request: GrantRequest) -> Result<VmmInfo, ApiErr
     let noted = vmm.grant_noted.get_or_init(|| note_first_grant(vmm));
     let lease_end_ns = request.deadline_boottime_ns;
     if vmm.id.migration().is_some() {
-        // The guest is paused, and creating a file can wait for the file system's journal.
+        // Do not wait for the `granted` file first: the guest is paused, and the write can block on the journal.
         return tokio::join!(noted, send_grant(vmm, request, lease_end_ns)).1;
     }
     noted.await;
     send_grant(vmm, request, lease_end_ns).await
 }
 
-/// Records for the watchdog whether the VMM answers.
+/// Sends a grant and records for the watchdog whether the VMM answers.
 async fn send_grant(vmm: &VmmHandle, request: GrantRequest, lease_end_ns: u64) -> Result<VmmInfo, ApiError> {
     vmm.liveness.send_if_modified(|liveness| {
         let is_first = !matches!(liveness, Liveness::Awaited { .. });
@@ -410,8 +410,8 @@ async fn send_grant(vmm: &VmmHandle, request: GrantRequest, lease_end_ns: u64) -
     answer
 }
 
-/// Writes the file `granted` of an incoming or restored VMM. A full or hung disk must not cost the guest its lease: the log
-/// has given it the epoch, which a later agent also learns from the VMM's state and from the desired state.
+/// Writes the `granted` file of an incoming or restored VMM. Best effort, so that a full or hung disk cannot block the
+/// lease: the epoch is committed, and a later agent also learns that from the VMM's state and the desired state.
 async fn note_first_grant(vmm: &VmmHandle) {
     let (is_incoming, folder) = (vmm.id.migration().is_some(), vmm.folder.clone());
     let note = move || match is_incoming || is_restored(&folder) {
@@ -423,7 +423,7 @@ async fn note_first_grant(vmm: &VmmHandle) {
     }
 }
 
-/// From READY to running. The guest is paused meanwhile.
+/// Waits until an incoming VMM is READY, commits the hand-over and sends the first grant. The guest is paused meanwhile.
 async fn commit_when_ready<F: Future<Output = ()>>(
     context: &Context,
     vmm: &VmmHandle,
@@ -457,7 +457,7 @@ async fn commit_when_ready<F: Future<Output = ()>>(
             }
             context.heartbeat_now.notify_one();
         } else if !*vmm.epoch_confirmed.borrow() {
-            // Otherwise an earlier attempt was committed, and these controllers do not know the migration any more.
+            // With a confirmed epoch, a refusal only means that the controllers have forgotten a committed migration.
             let aborted = || ApiError::new(Code::MigrationEnded, "the migration was aborted").into();
             notify(VmmEvent::CommitRefused(answer.reason.unwrap_or_else(aborted))).await;
         }
@@ -490,7 +490,7 @@ async fn commit(context: &Context, vmm: &VmmHandle, migration: &str) -> (u64, Co
                 Ok(stored) => request.stored_disks = stored,
                 Err(fault) => {
                     tracing::warn!(vmm = %vmm.id, "cannot store the copies of its disks: {fault}");
-                    // The commit is refused without them, and both are tried again until the log has an outcome.
+                    // The commit is refused without the copies. Storing and committing are retried until the log has an outcome.
                     let phase = MigrationPhase::Ready.into();
                     let _ = abort(context, migration.to_owned(), fault.into(), phase).await;
                 }
@@ -704,8 +704,8 @@ async fn report_progress(context: &Context, vmm: &VmmHandle) {
     }
 }
 
-/// Slow reports show a busy host or leader, and would take the processor from the migration. They get as rare as heartbeats,
-/// but never so rare that the migration seems to stall.
+/// The interval between progress reports. It grows if reports are slow (a busy host or leader), to leave the CPU to the
+/// migration. It is capped by the heartbeat interval, and stays short enough that the migration does not seem stalled.
 fn progress_interval(last_report: Duration, settings: &Settings) -> Duration {
     let longest = Duration::from_millis(
         settings
@@ -722,7 +722,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slow_progress_reports_get_rarer_within_the_heartbeat_the_lease_and_the_stall_timeout() {
+    fn progress_interval_is_capped_by_heartbeat_lease_and_stall_timeout() {
         for (report_ms, stall_timeout_ms, lease_ms, expected_ms) in [
             (2, 60_000, 30_000, 250),
             (50, 60_000, 30_000, 1_000),

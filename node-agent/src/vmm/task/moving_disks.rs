@@ -23,7 +23,7 @@ pub(super) fn received_volumes(desired: &VmDesired) -> Vec<Volume> {
     volumes.cloned().collect()
 }
 
-/// Stores the copies of a migration whose target is ready, and returns their number. That is 0 as long as a restarted agent has
+/// Stores the disk copies of a migration whose target is ready, and returns their count. It is 0 while a restarted agent has
 /// no desired state; the controllers then refuse the commit of a migration with disks.
 pub(super) async fn store_copies(context: &Context, migration: &str) -> Result<u32, ApiError> {
     let volumes: Vec<Volume> = {
@@ -46,7 +46,7 @@ async fn store_copy(context: &Context, volume: &Volume) -> Result<(), ApiError> 
     Ok(())
 }
 
-/// Stores in parallel, because the guest is paused. After a failure it still waits for the others, so that none of them
+/// Stores the copies in parallel, because the guest is paused. Waits for all of them even after a failure, so that none
 /// overlaps the next attempt.
 async fn count_stored(stores: Vec<impl Future<Output = Result<(), ApiError>>>) -> Result<u32, ApiError> {
     let results = join_all(stores).await;
@@ -55,8 +55,8 @@ async fn count_stored(stores: Vec<impl Future<Output = Result<(), ApiError>>>) -
         .try_fold(0, |count, stored| stored.map(|()| count + 1))
 }
 
-/// Removes incomplete copies after their VMM has ended. The controllers order that too, but another host may have executed
-/// the order before this one created the file.
+/// Removes incomplete copies after their VMM has ended. The controllers also schedule a removal job, but another host
+/// may have run that job before this host created the file.
 pub(super) async fn discard_copies(context: &Context, volumes: &[Volume]) {
     for volume in volumes {
         if let Err(fault) = context.storage.discard_mirror(volume).await {

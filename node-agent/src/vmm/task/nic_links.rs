@@ -1,7 +1,7 @@
 //! Tells the guest the state of its NICs' links. The host blocks the frames by itself: see [`crate::network`].
 //!
 //! A NIC that changes its network loses its link for a while, so that the guest asks for an address again. The VMM keeps the
-//! former network's name until that is over, so the next agent completes an interrupted change.
+//! former network's name until the link is up again, so a restarted agent completes an interrupted change.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use super::REPORT_RETRY_INTERVAL;
 use crate::network::desired_for;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
-/// How long such a link stays down. Guests' network managers ignore a loss of a few seconds.
+/// How long a NIC's link stays down when its network changes. Guests' network managers ignore a loss of a few seconds.
 const RECONNECT_TIME: Duration = Duration::from_secs(7);
-/// MACs of virtual routers (VRRP, CARP). The active router announces them itself, and a standby must not attract them.
+/// MAC prefixes of virtual routers (VRRP, CARP). The active router announces them; a standby must not attract their traffic.
 const VIRTUAL_ROUTER_MACS: [&str; 2] = ["00:00:5e:00:01:", "00:00:5e:00:02:"];
 
 /// The links of the VM's NICs.
@@ -44,13 +44,13 @@ pub(super) fn of_vm(desired: &VmDesired) -> Vec<NicLink> {
         .collect()
 }
 
-/// Takes the VMM's links from a new desired state.
+/// Records the NICs' link states from a new desired state.
 pub(crate) fn note_nic_links(vms: &[VmDesired], vmm: &VmmHandle) {
     vmm.desired_links
         .send_replace(desired_for(vms, &vmm.id).map(of_vm));
 }
 
-/// The desired links, except that those of NICs which change their network are down in the former one.
+/// The desired links, except that each NIC that changes its network is down and still in its old network.
 fn disconnected(desired: &[NicLink], current: &[NicLink]) -> Vec<NicLink> {
     let mut links = desired.to_vec();
     for link in &mut links {
@@ -84,7 +84,7 @@ async fn correct(vmm: &VmmHandle) -> Result<(), ApiError> {
 
 async fn set(vmm: &VmmHandle, links: Vec<NicLink>) -> Result<(), ApiError> {
     let info = call_vmm(vmm.client.clone().set_nic_links(NicLinks { links })).await?;
-    // Otherwise the next comparison could see the former network again.
+    // Store the new info now, or the next comparison could still see the old network.
     vmm.note_info(info);
     Ok(())
 }

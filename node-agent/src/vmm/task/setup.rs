@@ -162,7 +162,7 @@ pub(super) fn no_longer_desired() -> ApiError {
     ApiError::new(Code::VmStopped, "no longer desired on this host")
 }
 
-/// The device model to whose features the VMM must keep, if it supports later ones. `lowest`: of all hosts, or 0.
+/// The device model that the VMM must not exceed; `None` if no cap is needed. `lowest`: the minimum of all hosts, or 0.
 fn offered_device_model(lowest: u32, installed: u32) -> Option<u32> {
     let offered = lowest.max(DEVICE_MODEL_FIRST);
     (lowest > 0 && offered < installed).then_some(offered)
@@ -173,12 +173,12 @@ fn boots(desired: &VmDesired) -> bool {
     desired.role() == VmRole::Run && desired.restore.is_none()
 }
 
-/// The CPU features that a booting guest sees beyond its CPU profile, if the installed VMM can show them, and its TSC. Any
-/// other guest continues with those that it has.
+/// The optional CPU features of a booting guest that the installed VMM supports, plus the TSC rate. Empty for a received
+/// or restored guest, which keeps its existing features.
 fn shown_cpu_features(desired: &VmDesired, installed: &[String]) -> Vec<String> {
     let shown = desired.optional_cpu_features.iter().filter(|_| boots(desired));
     let shown = shown.filter(|name| installed.contains(name)).cloned();
-    // A VMM that names no features may refuse the key. Any other ignores a name that it does not know.
+    // A VMM that reports no features may reject `optional_cpu_features`. Newer VMMs ignore unknown feature names.
     let tsc = desired
         .run_cpu
         .iter()
@@ -186,7 +186,7 @@ fn shown_cpu_features(desired: &VmDesired, installed: &[String]) -> Vec<String> 
     shown.chain(tsc.map(RunCpu::tsc_feature)).collect()
 }
 
-/// The VMM's configuration, without what has to be prepared first; refuses values with which no VMM could start.
+/// The VMM's configuration without disks, NICs and other prepared resources. Rejects values with which no VMM could start.
 fn vmm_config(
     context: &Context,
     id: &VmmId,
@@ -314,7 +314,7 @@ async fn disks(
         let (writers, writes) = (volume.writer_generation, !disk.read_only);
         let mut mirror_path = None;
         let (path, size_bytes, fence) = if volume.is_on_export() {
-            // On an NBD export, the fencing token is stored behind the disk's data.
+            // On an NBD export, the fencing token is stored after the disk's data.
             let fence = writes.then_some(FenceConfig { path: None, writers });
             (PathBuf::from(&volume.export), Some(volume.size_bytes), fence)
         } else {
@@ -362,7 +362,7 @@ fn balloon(spec: &VmSpec) -> Option<BalloonConfig> {
     })
 }
 
-/// A NIC; its slot is counted if the specification assigns none.
+/// A NIC's configuration. If the specification assigns no slot, the VMM uses the next free one.
 fn nic_config(nic: &Nic) -> Result<NicConfig, ApiError> {
     let mtu = u16::try_from(nic.mtu).map_err(|_| {
         let message = format!("the MTU {} of a NIC, must be at most {}", nic.mtu, u16::MAX);
@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_balloon_has_the_last_slot_and_what_the_guest_is_to_have() {
+    fn balloon_config_has_the_last_slot_and_the_memory_target() {
         let mut spec = VmSpec {
             memory_mib: 64,
             ..VmSpec::default()
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_model_is_written_only_if_another_host_has_a_lower_one() {
+    fn device_model_is_capped_only_if_another_host_has_a_lower_one() {
         let first = DEVICE_MODEL_FIRST;
         for (lowest, installed, written) in [
             (0, first, None),
@@ -418,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_booting_guest_sees_what_its_cluster_names_and_the_installed_vmm_knows() {
+    fn booting_guest_gets_desired_cpu_features_that_the_vmm_supports() {
         let owned = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let mut desired = VmDesired {
             role: VmRole::Run.into(),
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn nics_stay_in_the_slots_that_were_written_down() {
+    fn nic_config_keeps_the_assigned_slot() {
         for (slot, expected) in [(0, None), (3, Some(3))] {
             let nic = serde_json::json!({
                 "tap": "tap0", "mac": [0x52, 0x54, 0, 1, 2, 3], "network": "lan", "mtu": 1500, "allow_spoofing": false,

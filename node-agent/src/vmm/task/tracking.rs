@@ -1,5 +1,5 @@
-//! Takes the records of changed blocks from the volumes to a new VMM, and back when its run has ended. They pass through the
-//! file [`RECORDS_FILE`] in its folder, which an older VMM ignores.
+//! Passes changed-block records from the volumes to a new VMM, and back when its run has ended. They go through the
+//! file [`RECORDS_FILE`] in the VMM's folder, which an older VMM ignores.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -22,12 +22,12 @@ use crate::vmm::handle::{VmmHandle, wait_for_info};
 
 /// How long a VMM may flush its disks after a stop or a reboot. Without its records the next backup reads everything.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same after a failure, whose cause may be this host's storage.
+/// Flush timeout after a VMM failure; shorter, because this host's storage may be the cause.
 const FAILED_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the report of a run's end then waits for the records to be stored.
+/// Timeout for storing the records before the end of a run is reported.
 const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long a VMM may take for its records; `None` unless it has tracked disks and its run has ended on this host.
+/// The timeout for saving the VMM's records; `None` unless it has tracked disks and its run has ended on this host.
 pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
     let has_left = info
         .migration
@@ -44,14 +44,14 @@ pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
     }
 }
 
-/// Keeps a VMM's answer to `Destroy` if it still has to flush. It closes its socket first, so no watch may see that state.
+/// Stores the answer to `Destroy` if the VMM must still flush. It closes its socket first, so a watch may miss that state.
 pub(crate) fn note_destroyed(vmm: &VmmHandle, info: VmmInfo) {
     if flush_timeout(&info).is_some() {
         vmm.note_info(info);
     }
 }
 
-/// Gives a list of records to the VMM that will start in `folder`. It works without them, so a failure is only logged.
+/// Writes the records for the VMM that will start in `folder`. The VMM runs without them, so a failure is only logged.
 pub(super) fn hand_in(folder: &Path, records: &[u8]) {
     if !records.is_empty()
         && let Err(error) = write_private(&folder.join(RECORDS_FILE), records)
@@ -63,8 +63,8 @@ pub(super) fn hand_in(folder: &Path, records: &[u8]) {
     }
 }
 
-/// Stores the records of a run that has ended beside its volumes, once. The next run may start as soon as the end is reported,
-/// so this comes first.
+/// Stores an ended run's changed-block records with its volumes, once. Call this before reporting the end, because the
+/// next run may start right after that report.
 pub(crate) async fn store_tracking(context: &Context, vmm: &VmmHandle) {
     let is_tracked = |info: &VmmInfo| info.tracking() != VmmTracking::Unspecified;
     let Some(info) = vmm.newest_info().filter(is_tracked) else {
@@ -109,7 +109,7 @@ async fn store_one(context: &Context, volume: Volume, record: Record) {
     }
 }
 
-/// The records of these volumes. The VMM is not trusted, so it gets to write no others.
+/// Reads the records of `volumes`. Records of other volumes are ignored, because the VMM is not trusted.
 fn read(path: &Path, mut volumes: Vec<Volume>) -> Vec<(Volume, Record)> {
     let Ok(file) = File::open(path) else {
         return Vec::new();
@@ -123,7 +123,7 @@ fn read(path: &Path, mut volumes: Vec<Volume>) -> Vec<(Volume, Record)> {
         .collect()
 }
 
-/// Whether a VMM knows the volume's content by this path.
+/// Whether `path`, as a VMM uses it, refers to the volume's content.
 fn is_path_of(path: &str, volume: &Volume) -> bool {
     let served = DiskName {
         pool: volume.pool.clone(),
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_names_one_content_of_one_volume() {
+    fn path_matches_only_its_own_volume_and_content_id() {
         let volume = Volume {
             name: "db".into(),
             pool: "default".into(),

@@ -18,28 +18,28 @@ use crate::util::clock::boottime_ns;
 use crate::vmm::handle::{Liveness, VmmHandle};
 
 const STEP: Duration = Duration::from_secs(1);
-/// A step that takes longer shows that the agent was held up, and perhaps the VMM too.
+/// A step longer than this means that the agent was stalled, and perhaps the VMM too.
 const STEP_NS_MAX: u64 = 2_000_000_000;
-/// Silence after which a VMM is reported, seconds.
+/// Time without an answer after which a VMM is reported as hung, in seconds.
 const REPORT_S: u32 = 10;
-/// Silence after which it is killed, seconds.
+/// Time without an answer after which a VMM is killed, in seconds.
 const KILL_S: u32 = 30;
-/// The same for a VMM that may only be waiting for a processor, a pool that is out, or a page of a post-copy.
+/// Kill timeout in seconds for a VMM that may be waiting for a CPU, an unavailable pool or a post-copy page.
 const KILL_EXCUSED_S: u32 = 300;
-/// Undisturbed steps before a kill, in which a VMM can answer after its host has recovered.
+/// Consecutive undisturbed seconds required before a kill, so that a VMM can answer after its host has recovered.
 const SETTLE_S: u32 = 5;
 
-/// The circumstances of one step without an answer.
+/// Classification of a one-second step in which the VMM did not answer.
 #[derive(Clone, Copy)]
 enum Step {
-    /// The agent was held up, or had no grant to send.
+    /// The agent was stalled, or had no grant to send.
     Disturbed,
     /// The VMM may be waiting for a processor, a pool or a page.
     Excused,
     Silent,
 }
 
-/// The steps since a VMM's last answer. Pure.
+/// Counts the seconds since a VMM's last answer. Does no I/O.
 #[derive(Default)]
 struct Silence {
     total_s: u32,
@@ -81,7 +81,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Never ends.
+    /// Watches the VMM for unanswered grants. Never returns.
     pub(super) async fn run(&self, context: &Context, vmm: &VmmHandle) {
         let mut liveness = vmm.liveness.subscribe();
         loop {
@@ -114,7 +114,7 @@ impl Watchdog {
         }
     }
 
-    /// Returns after it has killed the VMM. A guest may be healthy until `lease_end_ns`, and is never killed before.
+    /// Counts the silence and returns after killing the VMM. Never kills before `lease_end_ns`: the guest may be healthy.
     async fn count_silence(&self, context: &Context, vmm: &VmmHandle, mut lease_end_ns: u64) {
         let mut silence = Silence::default();
         loop {
@@ -161,7 +161,7 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     if (has_grants && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
         return Step::Disturbed;
     }
-    // Without a lease the VM may be failing over, which needs this VMM's locks.
+    // Excuse the VMM only under a lease: without one, a failover may be waiting for this VMM's locks.
     if has_lease && is_desired(context, vmm, may_wait_for_page) {
         return Step::Excused;
     }
@@ -182,8 +182,8 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     }
 }
 
-/// Whether pages of a post-copy are missing and can still arrive. A vCPU may wait for one where no signal interrupts it, and
-/// a VMM that began to pause it does not answer until the page is there.
+/// Whether post-copy pages are missing and can still arrive. A vCPU may wait uninterruptibly for such a page, and
+/// a VMM that is pausing this vCPU does not answer until the page arrives.
 fn may_wait_for_page(vm: &VmDesired) -> bool {
     vm.migration
         .as_ref()
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_post_copy_whose_source_has_not_ended_excuses_a_vmm() {
+    fn vmm_may_wait_for_a_page_only_while_the_post_copy_source_runs() {
         let vm = |phase: MigrationPhase, source_ended| VmDesired {
             migration: Some(drover_proto::v1::Migration {
                 phase: phase.into(),
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_agent_does_not_count() {
+    fn agent_pause_does_not_count_as_vmm_silence() {
         assert!(!is_fatal(&[(Step::Disturbed, 1000), (Step::Silent, 29)]));
     }
 

@@ -1,4 +1,4 @@
-//! The watchdog while no heartbeat is answered and the keeper extends leases. Tokio's clock is paused; that of leases is not.
+//! Tests the watchdog while heartbeats fail and the keeper extends leases. Tokio's clock is paused; the lease clock is not.
 
 use std::io;
 use std::path::Path;
@@ -21,7 +21,7 @@ const HOUR_NS: u64 = 3_600_000_000_000;
 /// Longer than every limit of the watchdog.
 const LONG: Duration = Duration::from_secs(2 * KILL_EXCUSED_S as u64);
 
-/// Processes that can only be killed.
+/// A `Processes` stub that implements only `kill`.
 struct Killable;
 
 #[tonic::async_trait]
@@ -98,12 +98,12 @@ async fn is_killed(extended_after_s: u32) -> bool {
 }
 
 #[tokio::test]
-async fn a_silent_vmm_is_not_killed_before_an_extension_that_it_may_have_accepted_ends() {
+async fn silent_vmm_is_not_killed_while_its_lease_may_be_extended() {
     assert!(!is_killed(REPORT_S / 2).await);
 }
 
 #[tokio::test]
-async fn later_extensions_of_other_guests_do_not_save_a_hung_vmm() {
+async fn hung_vmm_is_killed_despite_later_lease_extensions() {
     assert!(is_killed(2 * REPORT_S).await);
 }
 
@@ -117,6 +117,6 @@ async fn an_extended_lease_excuses_a_vmm_that_waits_for_a_page() {
     });
     assert!(!matches!(next_step(&context, &vmm).await, Step::Excused));
     extend(&context);
-    // A step during which this process was held up is disturbed.
+    // The step is `Excused`, or `Disturbed` if the test process was stalled.
     assert!(!matches!(next_step(&context, &vmm).await, Step::Silent));
 }
