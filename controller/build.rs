@@ -14,7 +14,7 @@ use std::{env, fs};
 use builder::Files;
 
 const BUILD_CONSOLE: &str = "DROVER_BUILD_CONSOLE";
-/// Relative to the package, where Cargo runs this script. An absolute path would be wrong for a second checkout that shares
+/// The console's source folder, relative to the package. An absolute path would be wrong for a second checkout that shares
 /// the target folder.
 const WEB: &str = "web";
 

@@ -1,9 +1,9 @@
-//! When a backup policy runs. Pure, but outside `apply`, because the rules of time zones change with the version.
+//! Computes when a backup policy runs. Pure, but outside `apply`, because time zone rules differ between versions.
 //!
-//! The latest scheduled time after a policy's `since_ms` is due, so missed runs become one, and a new leader repeats none.
-//! A step back moves `since_ms` with the clock. The times of the last two runs are not due again, and neither is a time that
-//! would follow the last run after less than half of its usual interval. A time of day that daylight saving skips is late by the
-//! length of the gap. One that it repeats counts the first time.
+//! The latest scheduled time after a policy's `since_ms` is due, so missed runs coalesce and a new leader repeats none.
+//! A backward clock step moves `since_ms` too. The times of the last two runs are not due again, nor is a time less than
+//! half the usual interval after the last run. If daylight saving skips a time of day, the run is delayed by the length
+//! of the gap. If daylight saving repeats a time of day, only the first occurrence is used.
 
 use drover_proto::v1::{AdvanceBackupPolicy, BackupPolicy, StoredBackupPolicy};
 use drover_proto::{ApiError, Code};
@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use jiff::civil::{Date, Time};
 use jiff::tz::TimeZone;
 
-/// A policy runs at least once a week. Daylight saving can move a time into the next day.
+/// Days to search for a run: a policy runs at least weekly, and daylight saving can move a run into the next day.
 const DAYS_SEARCHED: usize = 10;
 
 /// The time zone of this name. An empty name means UTC.
@@ -30,7 +30,7 @@ pub(crate) fn time_zone(name: &str) -> Result<TimeZone, ApiError> {
     })
 }
 
-/// The policy's zone, and the date there. Another version may lack the zone; backups at the wrong hour are better than none.
+/// The policy's time zone and local date. An unknown zone falls back to UTC: a mistimed backup is better than none.
 fn today(policy: &BackupPolicy, now_ms: u64) -> Option<(TimeZone, Date)> {
     let zone = time_zone(&policy.time_zone).unwrap_or(TimeZone::UTC);
     let now = Timestamp::from_millisecond(i64::try_from(now_ms).ok()?).ok()?;
@@ -83,7 +83,7 @@ fn latest_run_ms(policy: &BackupPolicy, now_ms: u64) -> Option<u64> {
 pub(crate) fn advance(stored: &StoredBackupPolicy, now_ms: u64) -> Option<AdvanceBackupPolicy> {
     let policy = stored.policy.as_ref().filter(|policy| !policy.paused)?;
     let (to_ms, runs) = if now_ms < stored.since_ms {
-        // The clock was so far ahead that waiting for it would skip runs.
+        // The clock stepped back. Rewind `since_ms` if waiting for the clock to catch up would skip runs.
         (next_run_ms(policy, now_ms)? < stored.since_ms).then_some((now_ms, false))?
     } else {
         let run_ms = latest_run_ms(policy, now_ms).filter(|run_ms| *run_ms > stored.since_ms)?;
@@ -125,8 +125,8 @@ mod tests {
         }
     }
 
-    /// When runs begin while the clock goes from one time to the other. Each look is that of a new leader, which knows only
-    /// the state.
+    /// Returns the start times of the runs between `from` and `to`. Each check uses only the stored state, as a new
+    /// leader would.
     fn runs(stored: &mut StoredBackupPolicy, from: &str, to: &str) -> Vec<u64> {
         let mut begun = Vec::new();
         for now_ms in (ms(from)..ms(to)).step_by(10 * MINUTE_MS) {
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_that_an_outage_or_a_step_forward_has_missed_become_one() {
+    fn missed_runs_coalesce_into_one_run() {
         let mut stored = policy("UTC", "02:00", &[], "2027-01-01T12:00");
         assert_eq!(
             runs(&mut stored, "2027-02-09T12:00", "2027-02-10T12:00"),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_back_over_a_run_does_not_repeat_it() {
+    fn backward_clock_step_does_not_repeat_the_last_run() {
         let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
         assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-01T03:00").len(), 1);
         assert_eq!(
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_back_over_two_runs_repeats_neither() {
+    fn backward_clock_step_does_not_repeat_the_last_two_runs() {
         let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
         assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-02T03:00").len(), 2);
         assert_eq!(
@@ -190,14 +190,14 @@ mod tests {
     }
 
     #[test]
-    fn a_step_back_over_many_runs_neither_doubles_nor_skips_the_next_one() {
+    fn large_backward_clock_step_neither_repeats_nor_skips_the_next_run() {
         for (from, to, next) in [
             ("2027-01-09T03:00", "2027-01-02T01:00", "2027-01-03T02:00"),
             ("2027-01-10T01:00", "2027-01-02T03:00", "2027-01-02T03:00"),
         ] {
             let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
             assert_eq!(runs(&mut stored, "2027-01-01T00:00", from).len(), 9);
-            // `SetClock` does this.
+            // Shift `since_ms` as the `SetClock` command does.
             stored.since_ms -= ms(from) - ms(to);
             assert_eq!(runs(&mut stored, to, "2027-01-04T00:00")[0], ms(next));
         }
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn days_of_the_week_are_those_of_the_time_zone() {
+    fn weekdays_are_evaluated_in_the_policy_time_zone() {
         let mut stored = policy("Asia/Tokyo", "02:00", &["mon"], "2027-01-01T00:00");
         assert_eq!(
             runs(&mut stored, "2027-01-01T00:00", "2027-01-12T00:00"),

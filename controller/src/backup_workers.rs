@@ -1,4 +1,4 @@
-//! How the leader reaches backup stores: it runs the program `drover-backup`, which no daemon links.
+//! Access to backup stores. The leader runs `drover-backup` as a subprocess, so no daemon links its code.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -9,13 +9,13 @@ use drover_proto::{ApiError, Code};
 use futures_util::future::BoxFuture;
 use tokio::io::AsyncWriteExt;
 
-/// Serves the requests of `drover-backup`. Tests and the simulator have their own.
+/// Executes `drover-backup` requests. Tests and the simulator provide their own implementations.
 pub trait BackupWorkers: Send + Sync {
-    /// Serves one request, whose stream is `input`. Dropping the future ends the work.
+    /// Executes one request with `input` as its data stream. Dropping the future cancels the request.
     fn run(&self, request: WorkerRequest, input: Vec<u8>) -> BoxFuture<'_, Result<WorkerResult, ApiError>>;
 }
 
-/// The program that is installed on this machine.
+/// Runs the `drover-backup` program installed on this machine.
 pub(crate) struct Installed;
 
 impl BackupWorkers for Installed {
@@ -33,7 +33,7 @@ impl BackupWorkers for Installed {
             request.scratch_folder = std::env::temp_dir().display().to_string();
             let (mut worker, socket) = Worker::start(&program, &request).await?;
             let sending = async {
-                // If this fails, the worker says why. The socket stays open until then.
+                // If sending fails, the worker's result has the cause. Keep the socket open until that result arrives.
                 let _socket = send(socket, &input).await;
                 std::future::pending::<Result<WorkerResult, ApiError>>().await
             };

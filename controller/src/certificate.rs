@@ -1,4 +1,4 @@
-//! The controller's own certificate: reloads changed files, and renews it if the cluster has its authority.
+//! Reloads the controller's certificate when its files change, and renews it if the cluster holds the CA key.
 //!
 //! Every controller has the authority's key in its state and can sign its own certificate.
 
@@ -16,7 +16,7 @@ use crate::consensus::Consensus;
 /// How often the files are checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Never returns.
+/// Periodically reloads the certificate and renews it when due. Never returns.
 pub(crate) async fn run(consensus: Consensus, credentials: Arc<Credentials>) {
     let mut changed = consensus.changed();
     let mut reported = None;

@@ -14,9 +14,9 @@ use crate::api::MediaConfig;
 use crate::consensus::{Peer, Tuning};
 use crate::trusted_proxies::TrustedProxies;
 
-/// Largest configuration file, bytes.
+/// Maximum size of the configuration file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Longest name or cluster id: a DNS label.
+/// Maximum length of a name or cluster id in bytes, the same as for a DNS label.
 const NAME_BYTES_MAX: usize = 63;
 /// One or two late heartbeats must not start an election.
 const HEARTBEATS_PER_ELECTION: u64 = 3;
@@ -27,27 +27,27 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("{}: {cause}", .path.display())]
     File {
-        /// Which file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Why.
+        /// The underlying I/O error.
         cause: std::io::Error,
     },
     /// The file has the wrong format.
     #[error("{}: {cause}", .path.display())]
     Form {
-        /// Which file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Where and why.
+        /// The parse error, with its position.
         cause: serde_json::Error,
     },
     /// A field has an invalid value.
     #[error("{}: {field} {problem}", .path.display())]
     Field {
-        /// Which file.
+        /// Path of the configuration file.
         path: PathBuf,
-        /// Which field.
+        /// Name of the invalid field.
         field: String,
-        /// The value and what is allowed.
+        /// Description of the invalid value and the allowed values.
         problem: String,
     },
 }
@@ -60,46 +60,46 @@ pub struct Config {
     pub cluster_id: String,
     /// The member's id in the Raft group; never reused or changed.
     pub id: u64,
-    /// Its name, as in its certificate.
+    /// The controller's name, as in its certificate.
     pub name: String,
     /// The data folder.
     pub data_dir: PathBuf,
     /// The address to listen on.
     pub listen: SocketAddr,
-    /// The address at which others reach it, `ip:port`.
+    /// The `ip:port` at which other machines reach this controller.
     pub advertise: SocketAddr,
-    /// Its address on a second link, with the same port; absent: it has one link.
+    /// The controller's IP address on a second network link, with the same port. Absent if there is only one link.
     #[serde(default)]
     pub second_ip: Option<IpAddr>,
     /// The initial members.
     pub members: Vec<MemberConfig>,
-    /// It joins an existing cluster and never forms one; `members` are its first contacts.
+    /// If true, the controller joins an existing cluster by contacting `members`, and never forms a new cluster.
     #[serde(default)]
     pub join: bool,
-    /// Its certificate files.
+    /// The controller's certificate files.
     pub tls: TlsFiles,
-    /// The address for browsers and for programs without a certificate; absent: there is no such port.
+    /// Listen address of the API port, for browsers and clients without a certificate. If absent, the port is disabled.
     #[serde(default)]
     pub api_listen: Option<SocketAddr>,
-    /// The certificate of that port, PEM; absent: a self-signed one.
+    /// PEM certificate file for the API port. If absent, a self-signed certificate is used.
     #[serde(default)]
     pub api_cert: Option<PathBuf>,
-    /// Its private key, PEM, mode 0600.
+    /// PEM private key file for `api_cert`, with mode 0600.
     #[serde(default)]
     pub api_key: Option<PathBuf>,
-    /// Proxies in front of that port, which name their clients.
+    /// Reverse proxies in front of the API port that are trusted to report client addresses.
     #[serde(default)]
     pub trusted_proxies: TrustedProxies,
-    /// Where browsers reach that port, if a proxy changes the header `Host`.
+    /// Origins at which browsers reach the API port. Needed if a proxy rewrites the `Host` header.
     #[serde(default)]
     pub public_origins: Vec<PublicOrigin>,
-    /// How long browsers use only HTTPS for all ports of that name, seconds; absent: they are not told to.
+    /// HSTS `max-age` in seconds, which affects all ports of the host name. If absent, no HSTS header is sent.
     #[serde(default)]
     pub hsts_max_age_s: Option<u32>,
-    /// Single sign-on at that port; absent: only passwords and tokens.
+    /// Single sign-on for the API port. If absent, only passwords and tokens are accepted.
     #[serde(default)]
     pub oidc: Option<drover_oidc::Config<NewRole>>,
-    /// Downloads of images; absent: none are allowed.
+    /// Settings for image downloads. If absent, downloads are disabled.
     #[serde(default)]
     pub media: MediaConfig,
     /// Settings of a new cluster; missing ones have defaults.
@@ -135,15 +135,15 @@ impl TryFrom<String> for PublicOrigin {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MemberConfig {
-    /// Its id.
+    /// The member's Raft id.
     pub id: u64,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its address.
+    /// The member's `ip:port`.
     pub addr: SocketAddr,
 }
 
-/// See `Settings` in common.proto.
+/// Initial cluster settings; see `Settings` in common.proto.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct SettingsConfig {
@@ -157,7 +157,7 @@ pub struct SettingsConfig {
     allow_plaintext: Option<bool>,
 }
 
-/// See [`Tuning`].
+/// Overrides of Raft's timing and log retention; see [`Tuning`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RaftConfig {
@@ -172,7 +172,7 @@ impl Config {
     /// Reads and checks the file. Relative paths are relative to its folder.
     ///
     /// # Errors
-    /// Names the file, the field and what is allowed.
+    /// The file is unreadable or invalid. The error names the file, the field and the allowed values.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         let failed = |source| ConfigError::File {
             path: path.to_owned(),
@@ -322,7 +322,7 @@ impl Config {
         Ok(())
     }
 
-    /// This member.
+    /// This controller as a Raft peer.
     pub fn me(&self) -> Peer {
         Peer {
             id: self.id,
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_field_is_named_with_its_value_and_what_would_be_right() {
+    fn error_names_the_invalid_field_its_value_and_the_allowed_values() {
         let member = json!({"id": 1, "name": "c1", "addr": "127.0.0.1:7001"});
         for (pointer, value, expected) in [
             ("/leader", json!(true), "unknown field `leader`"),

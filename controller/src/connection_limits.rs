@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use drover_pki::{PING_TIMEOUT, Room};
 
-/// Connections for a thousand agents and for administrators, possibly behind a single address.
+/// Connection limits sized for a thousand agents and for administrators, possibly behind a single address.
 pub(crate) const CONNECTIONS: Room = Room {
     all: 8192,
     neighbours: 4096,
 };
-/// Connections for browsers and programs. Anybody may open one, so no address gets more than a small part.
+/// Connection limits of the API port. It needs no client certificate, so each address gets only a small share.
 pub(crate) const API_CONNECTIONS: Room = Room {
     all: 8192,
     neighbours: 256,

@@ -1,5 +1,5 @@
-//! The owner of a data folder. Two members with the same data, or a member with another one's, would break the promises
-//! of their votes.
+//! Records which member owns a data folder. Sharing or swapping data between members would break Raft's
+//! voting guarantees.
 //!
 //! ```text
 //!   new folder ── the cluster is formed, or admits it under a new id ──> has entries ── they are lost ──> new folder
@@ -15,10 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::Config;
 
-/// The file in the data folder.
+/// Name of the file in the data folder that records its owner.
 const FILE: &str = "member.json";
 
-/// The content of the file.
+/// The contents of `member.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Record {
     cluster_id: String,
@@ -26,7 +26,7 @@ struct Record {
     id: u64,
     #[serde(default)]
     installation: String,
-    /// The id in the Raft group, if the cluster has assigned another one.
+    /// The Raft member id assigned on admission, if any. It overrides `id`.
     #[serde(default)]
     number: Option<u64>,
     /// Whether the member has had log entries.
@@ -105,7 +105,7 @@ impl DataFolder {
         self.write()
     }
 
-    /// The cluster has admitted the member.
+    /// Stores the member id that the cluster assigned on admission.
     pub(crate) fn admit(&mut self, number: u64) -> anyhow::Result<()> {
         self.record.number = Some(number);
         self.write()
@@ -116,7 +116,7 @@ impl DataFolder {
         self.record.number.unwrap_or(self.record.id)
     }
 
-    /// Whether it was admitted and has no entries yet.
+    /// Whether the member has been admitted but has no log entries yet.
     pub(crate) fn is_admitted(&self) -> bool {
         self.record.number.is_some() && !self.record.remembers
     }

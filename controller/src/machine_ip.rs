@@ -1,4 +1,4 @@
-//! The IP address by which daemons are found to share a machine.
+//! Canonical IP addresses, used to detect daemons that run on the same machine.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,7 +14,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_forms_of_an_address_name_one_machine() {
+    fn all_address_forms_yield_the_same_ip() {
         for addr in [
             "10.0.0.1",
             "10.0.0.1:7001",

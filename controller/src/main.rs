@@ -35,7 +35,7 @@ fn main() -> ExitCode {
 /// openraft logs every entry, which does not help administrators.
 const LOG_DEFAULT: &str = "info,openraft=warn";
 
-/// Longest stop on a signal, which includes a hand-over, and after a failure.
+/// Timeouts for shutting down after a signal (including a leadership transfer) and after a failure.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const FAILURE_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -52,7 +52,7 @@ fn limit_stop(ended: &anyhow::Result<()>) {
     std::thread::spawn(move || {
         std::thread::sleep(limit);
         eprintln!("drover-controller: {why}");
-        // SAFETY: it has no preconditions. Unlike `exit` it runs no destructors of RocksDB, which is still in use.
+        // SAFETY: `_exit` has no preconditions. Unlike `exit`, it skips the destructors of RocksDB, which is in use.
         unsafe { libc::_exit(libc::EXIT_FAILURE) }
     });
 }
@@ -86,7 +86,7 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
             }
         }
     });
-    // Its threads may starve, and they do not use the store.
+    // Do not wait for the idle-priority threads: they may starve, and they do not use the store.
     idle.shutdown_background();
     ended
 }

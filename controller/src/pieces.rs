@@ -1,6 +1,6 @@
 //! Splits lists that are too large for one entry or message.
 
-/// Groups items in order, up to `bytes_max` per group; a larger item gets its own.
+/// Groups items in order, up to `bytes_max` per group; a larger item forms its own group.
 pub(crate) fn pieces<T>(all: Vec<T>, bytes_max: usize, bytes_of: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
     let (mut pieces, mut bytes): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
     for one in all {

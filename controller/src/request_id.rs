@@ -1,5 +1,5 @@
-//! The id of the request that a task works on, which all controllers and agents that the request passes write into their
-//! logs.
+//! The task-local request id. Every controller and agent that handles a request writes this id to its
+//! log.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ tokio::task_local! {
     static CURRENT: Arc<str>;
 }
 
-/// Does the work of the request `id`.
+/// Runs `work` with `id` as the current request id.
 pub(crate) async fn scope<F: Future>(id: &str, work: F) -> F::Output {
     let span = tracing::info_span!("request", id);
     CURRENT.scope(Arc::from(id), work).instrument(span).await
@@ -22,7 +22,7 @@ pub(crate) fn current() -> Option<Arc<str>> {
     CURRENT.try_with(Clone::clone).ok()
 }
 
-/// Work for another task, under the id of this one.
+/// Wraps `work` so that it keeps the current request id when spawned as another task.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     // Each wrapper would hold several copies of a large future on the stack, which overflows in a debug build.
     let work = Box::pin(work);
@@ -35,7 +35,7 @@ pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
     }
 }
 
-/// Names the current request in the metadata of a call.
+/// Adds the current request id to the metadata of an outgoing call.
 pub(crate) fn pass_on(metadata: &mut MetadataMap) {
     if let Some(id) = current().and_then(|id| MetadataValue::try_from(&*id).ok()) {
         metadata.insert(HEADER, id);
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_id_lasts_as_long_as_its_request_and_reaches_its_tasks() {
+    async fn request_id_is_scoped_to_the_request_and_inherited_by_tasks() {
         assert_eq!(current(), None);
         let in_task = async { tokio::spawn(inherit(async { current() })).await.unwrap() };
         assert_eq!(scope("c1-7", in_task).await.as_deref(), Some("c1-7"));

@@ -23,15 +23,15 @@ use tonic::metadata::MetadataMap;
 use crate::api::{Caller, Service};
 use crate::consensus::{Consensus, NOT_A_MEMBER, only_controllers};
 
-/// Incomplete requests per caller, and their total size in bytes. A registration, the largest request, has up to 4 MiB.
+/// Maximum number and total bytes of incomplete requests per caller. The largest request, a registration, is up to 4 MiB.
 const MESSAGES_MAX: usize = 1024;
 const BYTES_MAX: usize = 16 << 20;
-/// Longest pause within a request, and the time for all of it in addition to its [`transfer_time`].
+/// Idle timeout for reading a request. The total timeout is this plus the request's [`transfer_time`].
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Bytes of a request that is too large anyway that are still read: a client that is cut off in the middle of it would not
-/// read why.
+/// Maximum number of bytes to discard from an oversized request. A client that is disconnected while sending would not
+/// receive the error.
 const DISCARDED_BYTES_MAX: usize = 4 << 20;
-/// Streaming calls, whose messages are not collected.
+/// Streaming calls, whose messages are not buffered.
 const STREAMING_CALLS: [&str; 3] = ["/ConnectPort", "/ConnectScreen", "/ImportImage"];
 
 /// Incomplete requests by caller.
@@ -54,7 +54,7 @@ impl PendingMessages {
 struct PendingMessage<'a> {
     all: &'a PendingMessages,
     caller: String,
-    /// The bytes that were counted for it.
+    /// The bytes of this request that count against the caller's limit.
     bytes: usize,
     is_complete: bool,
 }
@@ -92,7 +92,7 @@ impl<'a> PendingMessage<'a> {
         Ok(())
     }
 
-    /// The request is complete; its memory counts until the response.
+    /// Marks the request as fully received. Its bytes count against the limit until the response.
     fn complete(&mut self) {
         self.is_complete = true;
         if let Some(amount) = self.all.amounts().get_mut(&self.caller) {
@@ -134,7 +134,7 @@ impl RequestLimits {
         }
     }
 
-    /// Passes the request on once it is complete, within the limits of `caller`. It may have `bytes_max`.
+    /// Buffers a body of at most `bytes_max` bytes, within the limits of `caller`, then runs the next handler.
     pub(crate) async fn pass(
         &self,
         caller: String,
@@ -148,7 +148,7 @@ impl RequestLimits {
         Ok(next.run(Request::from_parts(head, body.into())).await)
     }
 
-    /// Reads a body within the limits of `caller`. It may have `bytes_max`.
+    /// Reads a body of at most `bytes_max` bytes, within the limits of `caller`.
     pub(crate) async fn read(&self, caller: String, bytes_max: usize, body: Body) -> Result<Bytes, Status> {
         read_message(
             &mut PendingMessage::begin(&self.pending, caller)?,
@@ -169,14 +169,14 @@ impl RequestLimits {
         Ok(next.run(request).await)
     }
 
-    /// Tells another controller what the refusal of its certificate means for it.
+    /// Adapts a certificate rejection for a calling controller, so that it can retry or detect its own removal.
     fn refusal(&self, call: &tonic::Request<()>, fault: ApiError) -> ApiError {
         let peer = VerifiedPeer::of_request(call, &self.cluster).ok();
         let Some(peer) = peer.filter(|peer| peer.identity.kind == IdentityKind::Controller) else {
             return fault;
         };
         if Caller::is_forwarded(call.metadata()) {
-            // The original caller tries another controller.
+            // `no_leader` makes the original caller retry at another controller.
             return ApiError::new(Code::NoLeader, fault.message);
         }
         let has_left = |state: &drover_state::State| {
@@ -188,8 +188,8 @@ impl RequestLimits {
         }
     }
 
-    /// The caller, if its requests are limited, and whether the call has a single message. Adds the [`Caller`] to the
-    /// request, so that its certificate is not parsed again.
+    /// Authorizes the call. For limited callers, returns their name and whether the call is unary. Adds the [`Caller`]
+    /// to the request, so that its certificate is not parsed again.
     fn may_call(&self, request: &mut Request) -> Result<Option<(String, bool)>, Status> {
         let headers = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
         let mut call = tonic::Request::from_parts(headers, std::mem::take(request.extensions_mut()), ());
@@ -205,7 +205,7 @@ impl RequestLimits {
         let is_one = !STREAMING_CALLS.iter().any(|call| path.ends_with(call));
         let caller = match path.split('/').nth(1).unwrap_or_default() {
             "drover.v1.Controller" => Some(Caller::from_request(&call, &self.cluster, Service::Controller)?),
-            // Both are for hosts and controllers.
+            // Both services are for hosts and controllers.
             "drover.v1.Fleet" | "drover.v1.Witness" => {
                 Some(Caller::from_request(&call, &self.cluster, Service::Fleet)?)
             }

@@ -35,10 +35,10 @@ const RENEWED_FOLDER: &str = "identity";
 /// How long the store of a previous process may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Concurrent calls on one connection: a controller forwards the long polls of all its agents over one.
+/// Maximum concurrent calls per connection. A controller forwards all its agents' long polls over a single connection.
 const STREAMS_PER_CONNECTION_MAX: u32 = 4096;
 
-/// Stream resets due to errors of the peer before a connection is closed.
+/// Maximum number of stream resets caused by peer errors before the connection is closed.
 const RESETS_MAX: usize = 1024;
 
 /// A running controller.
@@ -46,7 +46,7 @@ pub struct Controller {
     services: Services,
     stop: Option<oneshot::Sender<()>>,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
-    /// For browsers and programs without a certificate.
+    /// The API port, for browsers and programs without a certificate.
     api_port: Option<Port>,
 }
 
@@ -100,8 +100,8 @@ impl Controller {
             .http2_keepalive_timeout(Some(KEEPALIVE_TIMEOUT))
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .http2_max_local_error_reset_streams(Some(RESETS_MAX))
-            // A forwarding controller passes on the cancellations of all its agents. By default, 20 of them that a busy leader
-            // reads together with their calls close the connection, and fail every heartbeat on it.
+            // A forwarding controller passes on the cancellations of all its agents. With the default limit, 20 streams
+            // reset before a busy leader accepts them would close the connection and fail every heartbeat on it.
             .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
             .add_routes(services.routes());
         let incoming = incoming.secured(credentials);
@@ -122,7 +122,7 @@ impl Controller {
         self.services.consensus()
     }
 
-    /// Where browsers and programs without a certificate reach it, if the configuration has `api_listen`.
+    /// The address of the API port, if `api_listen` is configured.
     pub fn api_addr(&self) -> Option<SocketAddr> {
         self.api_port.as_ref().map(Port::addr)
     }
@@ -135,7 +135,7 @@ impl Controller {
     /// See [`Services::interrupted`].
     ///
     /// # Errors
-    /// Why it cannot continue.
+    /// The fatal error that stopped the controller.
     pub async fn interrupted(&self) -> anyhow::Result<()> {
         self.services.interrupted().await
     }

@@ -1,5 +1,5 @@
 //! A controller without its ports and its disk: the log, the background tasks and the gRPC services.
-//! [`crate::server`] gives it RocksDB and TCP; the simulator gives it models.
+//! [`crate::server`] gives it RocksDB and TCP; the simulator substitutes a simulated disk and network.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,20 +29,20 @@ use crate::request_limits::{self, RequestLimits};
 use crate::threads::{Threads, on_users_threads};
 use crate::{bmc, certificate, metrics, reconcile, request_id};
 
-/// How long a stopping leader waits for the next one.
+/// How long a stopping leader waits for a successor to be elected.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
-/// What the paths of users' calls begin with.
+/// The path prefix of user-facing gRPC calls.
 const USERS_CALLS: &str = "/drover.v1.Controller/";
 
-/// What a controller needs from its machine.
+/// The local resources that a controller needs.
 pub struct Resources {
-    /// Its data folder.
+    /// The controller's data folder.
     pub folder: DataFolder,
-    /// Its log and snapshot.
+    /// The store for the Raft log and snapshot.
     pub store: Arc<dyn LogStore>,
-    /// Its certificate.
+    /// The controller's certificate.
     pub credentials: Arc<Credentials>,
-    /// The way to the hosts' BMCs.
+    /// Creates clients for the hosts' BMCs.
     pub bmcs: Arc<dyn Bmcs>,
 }
 
@@ -53,7 +53,7 @@ pub struct Services {
     memory: Arc<LeaderMemory>,
     tasks: JoinSet<()>,
     cluster_id: String,
-    /// Needs neither a leader nor a current state.
+    /// The witness service, which needs neither a leader nor a current state.
     witness: WitnessServer<WitnessService>,
     pub(crate) api: Api,
     pub(crate) limits: RequestLimits,
@@ -143,7 +143,7 @@ impl Services {
         })
     }
 
-    /// What the port `listen` serves: the gRPC services and the metrics.
+    /// The routes of the `listen` port: the gRPC services and the metrics.
     pub fn routes(&self) -> Routes {
         let limits = from_fn_with_state(self.limits.clone(), request_limits::admit);
         let metrics = metrics::route(&self.cluster_id, &self.consensus, &self.memory, &self.http);
@@ -176,11 +176,11 @@ impl Services {
         &self.consensus
     }
 
-    /// Returns when the controller must stop, and with `Ok` be started again: as the new member that the cluster has
-    /// admitted, or after a transient failure.
+    /// Waits until the controller must stop. `Ok` means that the caller should restart it, either after it was admitted
+    /// under a new member id or after a transient failure.
     ///
     /// # Errors
-    /// Why it cannot continue.
+    /// The fatal error that stopped the controller.
     pub async fn interrupted(&self) -> anyhow::Result<()> {
         tokio::select! {
             biased;
@@ -216,13 +216,13 @@ fn has_memory(store: &dyn LogStore) -> Result<bool, StorageError> {
     Ok(store.vote()?.is_some() || store.last()?.is_some() || store.purged()?.is_some())
 }
 
-/// The leader's tasks for backups. A cluster without a store has no timer for them.
+/// Runs the leader's backup tasks. They start only once the cluster has a backup store.
 async fn run_backups(consensus: Consensus, api: Api) {
     consensus.first_backup_store().await;
     join(reconcile::run_backups(consensus), api.back_up_cluster()).await;
 }
 
-/// Records the first log entry, so that a later loss of the data is detected.
+/// Records in the data folder that the log has entries, so that a later loss of the data is detected.
 async fn note_memory(consensus: Consensus, folder: Arc<Mutex<DataFolder>>) {
     if !consensus.has_entries().await {
         return;
@@ -236,8 +236,8 @@ async fn note_memory(consensus: Consensus, folder: Arc<Mutex<DataFolder>>) {
     }
 }
 
-/// Middleware: a user's call continues under the id that a forwarding controller names, or gets a new one. Heartbeats and
-/// Raft get none.
+/// Middleware that gives a user's call the forwarding controller's request id, or a new id. Heartbeats and
+/// Raft calls get no id.
 async fn identify_request(State(api): State<Api>, request: Request, next: Next) -> Response {
     if !request.uri().path().starts_with(USERS_CALLS) {
         return next.run(request).await;

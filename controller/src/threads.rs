@@ -26,13 +26,13 @@ pub(crate) enum Threads {
     Raft,
     Planning,
     Users,
-    /// Encodes snapshots and digests. It may starve, so its work must hold no lock for long.
+    /// Idle-priority threads that encode snapshots and digests. They may starve, so they must not hold locks for long.
     Idle,
-    /// Those of the calling task.
+    /// The threads of the calling task's runtime.
     Current,
 }
 
-/// Number of processors, and at least two.
+/// The number of available CPUs, but at least two.
 pub(crate) fn processors() -> usize {
     available_parallelism().map_or(0, usize::from).max(2)
 }
@@ -41,7 +41,7 @@ pub(crate) fn processors() -> usize {
 /// process exits meanwhile.
 ///
 /// # Errors
-/// The kernel's.
+/// The operating system could not create a runtime.
 pub fn dedicate() -> io::Result<[Runtime; 4]> {
     let runtime = |name, count, on_start: fn()| {
         Builder::new_multi_thread()
@@ -65,15 +65,15 @@ pub fn dedicate() -> io::Result<[Runtime; 4]> {
 #[allow(unsafe_code)]
 fn lower_priority() {
     const NICE_STEP: i32 = 5;
-    // SAFETY: they have no preconditions. After a failure the thread keeps its priority.
+    // SAFETY: both calls have no preconditions. After a failure the thread keeps its priority.
     unsafe {
-        // Relative to the main thread, because this one may have been started by a thread that was lowered already.
+        // Use the main thread's priority as the base, because this thread may have inherited a lowered priority.
         let main = libc::getpriority(libc::PRIO_PROCESS, std::process::id());
         libc::setpriority(libc::PRIO_PROCESS, 0, main + NICE_STEP);
     }
 }
 
-/// Lets every other thread take the processor from the calling one at once. With only a lower priority, each of the many
+/// Sets `SCHED_IDLE`, so that any other thread preempts the caller at once. With only a lower priority, each of the many
 /// wake-ups of a commit could wait for the end of a time slice.
 #[allow(unsafe_code)]
 fn yield_to_all() {
@@ -82,7 +82,7 @@ fn yield_to_all() {
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &priority) };
 }
 
-/// Runs a long computation while another thread takes over this one's other tasks.
+/// Runs a long computation after moving this worker's other tasks to another thread.
 pub(crate) fn compute<T>(work: impl FnOnce() -> T) -> T {
     if RUNTIMES.get().is_none() {
         return work();
@@ -123,7 +123,7 @@ pub(crate) async fn on_users_threads(request: Request, next: Next) -> Response {
 
 type NextFrame = Poll<Option<Result<Frame<Bytes>, axum::Error>>>;
 
-/// A body whose first frame was already requested: that is when gRPC encodes an answer, which can have many megabytes.
+/// A body whose first frame was polled early, so that gRPC encodes a possibly large response on the users' threads.
 struct Encoded {
     first: NextFrame,
     rest: Body,

@@ -1,7 +1,7 @@
-//! The proxies whose header `X-Forwarded-For` is believed, and the client's address behind them.
+//! Determines a client's address from the `X-Forwarded-For` header of trusted proxies.
 //!
-//! Each proxy appends the address of its peer. A client can send any beginning, so the header is read from its end, and only
-//! as long as a trusted proxy wrote it.
+//! Each proxy appends its peer's address. A client can forge the first entries, so the header is read from right to left,
+//! stopping at the first address that is not a trusted proxy.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -33,7 +33,7 @@ impl TrustedProxies {
     }
 }
 
-/// Some load balancers add the client's port.
+/// Parses one `X-Forwarded-For` entry. Some load balancers include the client's port.
 fn address_in(hop: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(hop).ok()?.trim();
     let with_port = || text.parse().ok().as_ref().map(SocketAddr::ip);
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_is_the_last_hop_that_is_no_trusted_proxy() {
+    fn client_is_the_last_untrusted_hop() {
         assert_eq!(client("10.0.0.6", &["192.0.2.1"]), "10.0.0.6");
         assert_eq!(client("10.0.0.5", &[]), "10.0.0.5");
         assert_eq!(client("10.0.0.5", &["192.0.2.1, unknown"]), "10.0.0.5");
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_doubtful_networks_are_refused() {
+    fn host_names_and_invalid_or_overbroad_networks_are_rejected() {
         for text in [
             "",
             "proxy",
@@ -128,14 +128,14 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn what_a_client_sends_is_ignored(sent in "(10[.]0[.]0[.][56]|,|[ -~é]){0,8}") {
+        fn client_supplied_forwarded_for_entries_are_ignored(sent in "(10[.]0[.]0[.][56]|,|[ -~é]){0,8}") {
             let appended = format!("{sent}, 192.0.2.1");
             prop_assert_eq!(client("10.0.0.5", &[&appended]), "192.0.2.1");
             prop_assert_eq!(client("10.0.0.5", &[&sent, "192.0.2.1"]), "192.0.2.1");
         }
 
         #[test]
-        fn only_the_bits_of_the_prefix_count(address: u32, prefix in 1..=32_u32, bit in 0..32_u32) {
+        fn network_match_compares_only_the_prefix_bits(address: u32, prefix in 1..=32_u32, bit in 0..32_u32) {
             let first = Ipv4Addr::from(address & (u32::MAX << (32 - prefix)));
             let network = Network::parse(&format!("{first}/{prefix}")).unwrap();
             let other = Ipv4Addr::from(address ^ (1 << (31 - bit)));

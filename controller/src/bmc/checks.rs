@@ -1,5 +1,5 @@
 //! The leader checks each BMC regularly, so that a changed password or certificate is found before the host is lost. A new
-//! leader checks all of them, because it may not reach what its predecessor did.
+//! leader checks all BMCs, because it may be unable to reach some that the previous leader could.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,15 +18,15 @@ use crate::consensus::Consensus;
 const INTERVAL: Duration = Duration::from_secs(3600);
 /// The interval for a BMC that has failed its check.
 const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(300);
-/// A failure counts if it repeats after this time. By then a host that was just switched off is declared down.
+/// Delay before a failed check is retried. By then a host that was just switched off has been declared down.
 const CONFIRM_DELAY: Duration = Duration::from_secs(10);
-/// A check reads the list of accounts, one request each.
+/// Timeout of a check, which needs one request per BMC account.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the leader looks for checks that are due.
 const TICK: Duration = Duration::from_secs(2);
 const AT_ONCE_MAX: usize = 32;
 
-/// Whether the BMC could switch its host off. `is_up`: the host answers.
+/// Checks that the BMC is able to switch its host off. `is_up` is true if the host is responding.
 pub(crate) async fn check(bmc: Box<dyn Bmc>, is_up: bool, within: Duration) -> Result<(), BmcError> {
     let checked = timeout(within, bmc.check()).await;
     let late = |_| {
@@ -41,7 +41,7 @@ pub(crate) async fn check(bmc: Box<dyn Bmc>, is_up: bool, within: Duration) -> R
     }
 }
 
-/// Never returns.
+/// Checks the BMCs periodically whenever this controller is the leader. Never returns.
 pub(crate) async fn check_regularly(consensus: Consensus, bmcs: Arc<dyn Bmcs>) {
     let mut leadership = consensus.leadership();
     while leadership.wait_for(Option::is_some).await.is_ok() {
@@ -71,7 +71,7 @@ async fn check_while_leading(consensus: &Consensus, bmcs: &Arc<dyn Bmcs>) {
     }
 }
 
-/// `age`: the time since a host's last check.
+/// The hosts whose BMC check is due. `age` returns the time since a host's last check.
 fn due_hosts(state: &State, age: impl Fn(&str) -> Option<Duration>) -> Vec<String> {
     if state.feature_level() < BMC_CHECKS || state.recovery().is_some() {
         return Vec::new();
@@ -112,12 +112,12 @@ async fn check_and_record(consensus: Consensus, bmcs: Arc<dyn Bmcs>, name: Strin
     }
     let login_rejected = is_rejected(&result);
     let problem = result.err().map(|error| match error {
-        // Power orders recognize it by this code.
+        // Power orders recognize a misreporting BMC by this error code.
         BmcError::MisreportsOff => ApiError::new(Code::HostUp, error.to_string()),
         _ => error.into(),
     });
     let note = access.note(problem, login_rejected);
-    // Only a check beside a running host shows that "off" can be believed again.
+    // Only a check while the host is running can show that the BMC no longer misreports "off".
     let is_new = matches!(host(), Some((is_running, Some(bmc))) if {
         let misreports = bmc.check_problem.as_ref().is_some_and(|why| why.code == Code::HostUp.as_str());
         bmc.check_problem != note.problem && (is_running || login_rejected || !misreports)

@@ -1,4 +1,4 @@
-//! Decides when a host counts as switched off. No IO and no clock.
+//! Decides from a BMC's responses whether its host is switched off. Uses no I/O and no clock.
 //!
 //! A BMC that was restarted, or that caches the power state, reports "off" for a running host. So a reading alone proves
 //! nothing: the BMC must also have answered `ForceOff`.
@@ -20,7 +20,7 @@ const POWER_CUT_TIME: Duration = Duration::from_secs(10);
 /// How long a BMC may report an outdated power state. Some cache it for more than 30 s.
 pub(super) const CACHE_TIME: Duration = Duration::from_secs(35);
 
-/// What a BMC has answered so far. Times count from any fixed instant.
+/// A BMC's responses so far. Times are relative to an arbitrary fixed instant.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     misreports_off: bool,
@@ -51,7 +51,7 @@ impl Evidence {
         self.refused_since.get_or_insert(now);
     }
 
-    /// A request has failed in another way: the BMC may be restarting.
+    /// Discards the evidence after a failure other than a refusal, because the BMC may be restarting.
     pub(super) fn on_failure(&mut self) {
         *self = Self::new(self.misreports_off);
     }
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn readings_without_an_answered_command_prove_nothing() {
+    fn power_readings_alone_do_not_confirm_power_off() {
         let mut evidence = Evidence::default();
         assert!(!evidence.on_reading(at(0), &Power::Off));
         assert!(!evidence.on_reading(at(1), &on()));
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_after_the_command_counts_at_once_and_an_unchanged_off_only_later() {
+    fn power_off_is_confirmed_by_a_transition_or_after_a_delay() {
         for (first, off_at) in [(on(), 2), (Power::Off, 11)] {
             let mut evidence = Evidence::default();
             assert!(!evidence.on_reading(at(0), &first));
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_counts_only_after_the_cache_has_expired() {
+    fn rejected_command_confirms_power_off_only_after_cache_expiry() {
         let mut evidence = Evidence::default();
         evidence.on_refused(at(0));
         assert!(evidence.needs_command());
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bmc_that_misreports_must_show_a_change() {
+    fn misreporting_bmc_requires_an_on_to_off_transition() {
         let mut evidence = Evidence::new(true);
         evidence.on_accepted(at(0));
         assert!(!evidence.on_reading(at(600), &Power::Off));

@@ -1,9 +1,9 @@
-//! A leader cuts no power before it hears at least half of the hosts itself.
+//! The leader switches a host off only while it is in direct contact with at least half of the hosts.
 //!
-//! The state calls hosts up until their leases have expired. So a new leader could otherwise carry out a pending order
-//! although it is cut off, or although the hosts obey a cluster that was restored from a backup since.
+//! Hosts are recorded as up until their leases expire. Without this check, a new leader could execute a pending power
+//! order while it is partitioned, or while the hosts follow a cluster that has since been restored from a backup.
 //!
-//! Unreachable hosts stay up and unheard. If they are the majority, no power is cut, and a person must confirm a host off.
+//! Unreachable hosts count as up but not in contact. If they are the majority, an operator must confirm a host is off.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,10 +14,10 @@ use tokio::time::{Instant, sleep};
 
 use super::switch::POLL_INTERVAL;
 
-/// Whether this controller has accepted a call of the host within this time.
+/// Returns whether this controller has accepted a call from the named host within the given duration.
 pub(crate) type Hears = Arc<dyn Fn(&str, Duration) -> bool + Send + Sync>;
 
-/// The hosts that this controller hears, and all of them.
+/// The number of hosts in contact with this controller, and the total number of hosts.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heard {
     heard: usize,
@@ -35,10 +35,10 @@ impl Heard {
     }
 }
 
-/// Returns when `count` has half of the hosts.
+/// Waits until `count` reports contact with at least half of the hosts.
 ///
 /// # Errors
-/// Those of `count`, and `bmc_failed` after `limit`.
+/// Any error from `count`, or `bmc_failed` if `limit` expires.
 pub(super) async fn wait_for_half(
     limit: Duration,
     count: impl Fn() -> Result<Heard, ApiError>,
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_leader_that_hears_less_than_half_of_the_hosts_gives_up() {
+    async fn wait_fails_if_fewer_than_half_of_the_hosts_have_reported() {
         let fault = wait_for_half(Duration::ZERO, || Ok(Heard { heard: 1, all: 3 })).await;
         assert_eq!(fault.unwrap_err().code, Code::BmcFailed);
     }

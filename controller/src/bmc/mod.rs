@@ -1,13 +1,13 @@
 //! Switches lost hosts off and on again through their BMC, as `apply/bmc` in `drover_state` decides.
 //!
-//! Only the leader does this. A new leader starts over with the orders in the state.
+//! Only the leader switches power. A new leader restarts the power orders that are pending in the state.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `switch`, `evidence` | switch one host; decide when it is off |
-//! | `hearing` | whether this leader hears enough hosts to cut any power |
-//! | `checks` | check regularly that each BMC could do it |
-//! | `driver`, `redfish` | what is needed of a BMC; its protocol |
+//! | `hearing` | whether this leader is in contact with enough hosts to switch one off |
+//! | `checks` | check regularly that each BMC can switch its host off |
+//! | `driver`, `redfish` | the BMC interface; its Redfish implementation |
 
 mod checks;
 mod driver;
@@ -40,7 +40,7 @@ use crate::consensus::Consensus;
 /// How often a delayed switch-off checks whether it is due, and still needed.
 const DELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Never returns.
+/// Executes pending power orders whenever this controller is the leader. Never returns.
 pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears) {
     let mut leadership = consensus.leadership();
     let mut orders = JoinSet::new();
@@ -57,7 +57,7 @@ pub(crate) async fn switch_off_lost_hosts(consensus: Consensus, bmcs: Arc<dyn Bm
         let wanted = consensus.read(drover_state::power_orders);
         let key = |order: &PowerOrder| (order.login.host.clone(), order.url.clone(), order.change);
         in_progress.retain(|running, task| {
-            // A switch-off ends by itself at its next log entry.
+            // Abort only switch-ons. An obsolete switch-off stops when its next log entry is rejected.
             if running.2 == PowerChange::On && wanted.iter().all(|order| key(order) != *running) {
                 task.abort();
             }
@@ -131,10 +131,10 @@ async fn execute_off(
     Ok(())
 }
 
-/// Returns the power state from before, once the host is off.
+/// Switches the host off and returns its previous power state.
 ///
 /// # Errors
-/// `bmc_failed`: the power state is unknown. `cancelled`: no VM needs it any more. Others: the order is not valid now,
+/// `bmc_failed`: the power state is unknown. `cancelled`: no VM needs the switch-off now. Otherwise the order is invalid,
 /// or this controller does not lead.
 async fn switch_off(
     consensus: &Consensus,
@@ -157,7 +157,7 @@ async fn switch_off(
     let limit = Duration::from_millis(consensus.read(State::host_timeout_ms) * 2);
     let count = || is_due().map(|_| consensus.read(|state| Heard::count(state, hears)));
     hearing::wait_for_half(limit, count).await?;
-    // The first reading precedes the delay, so that no VM waits through it for a BMC that has died with its host.
+    // Read the power state before the delay, so that VMs do not wait out the delay if the BMC died with its host.
     let mut before = switch::first_reading(&*bmc).await?;
     if !is_due()? {
         while !is_due()? {

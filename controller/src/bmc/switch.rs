@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 use super::driver::{Bmc, BmcError, Power, Reset};
 use super::evidence::{CACHE_TIME, Evidence};
 
-/// How long a BMC may take to answer at all. VMs that their storage does not fence wait meanwhile.
+/// Timeout for a BMC's first response. Failover of VMs without storage fencing is delayed meanwhile.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long it may take from the first command until the BMC reports "off".
 const OFF_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,7 +19,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between two commands.
 const COMMAND_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Waits for the next attempt. Returns the error if the time is over or the credentials were rejected.
+/// Sleeps before a retry. Returns `error` if the deadline has passed or the credentials were rejected.
 async fn pause_after(error: BmcError, until: Instant) -> Result<(), BmcError> {
     if matches!(error, BmcError::LoginRejected(_)) || Instant::now() >= until {
         return Err(error);
@@ -39,7 +39,7 @@ pub(super) async fn first_reading(bmc: &dyn Bmc) -> Result<Power, BmcError> {
     }
 }
 
-/// Returns when the host is off; `first` is the reading before. `confirm` precedes each command, because a leader may
+/// Waits until the host is off; `first` is the initial power state. Calls `confirm` before each command, as a leader may
 /// have been replaced while it waited.
 pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
     bmc: &dyn Bmc,
@@ -67,7 +67,7 @@ pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
         let error = match bmc.power().await {
             Ok(power) if evidence.on_reading(asked_at, &power) => return Ok(()),
             Ok(power) => {
-                // The evidence begins anew, and needs its time.
+                // The failure discarded the evidence, so extend the deadline to collect it again.
                 if std::mem::take(&mut has_failed) {
                     let needed = Instant::now() + CACHE_TIME + COMMAND_INTERVAL * 2;
                     until = needed.clamp(until, began + OFF_TIMEOUT * 2);
@@ -93,7 +93,7 @@ pub(super) async fn switch_on(bmc: &dyn Bmc) -> Result<(), BmcError> {
             Ok(Power::Other(_)) => return Ok(()),
             Ok(Power::Off) => {
                 if command.is_due() {
-                    // `not_done` has the error.
+                    // `send` stores the error, and `not_done` returns it.
                     let _ = command.send().await;
                 }
                 command.not_done(&Power::Off)
@@ -104,12 +104,12 @@ pub(super) async fn switch_on(bmc: &dyn Bmc) -> Result<(), BmcError> {
     }
 }
 
-/// A command that is repeated.
+/// A reset command with its retry state.
 struct Command<'a> {
     bmc: &'a dyn Bmc,
     reset: Reset,
     due: Instant,
-    /// Of the last attempt.
+    /// The error from the last attempt, if it failed.
     error: Option<BmcError>,
 }
 

@@ -1,12 +1,12 @@
 //! The election that follows a successful pre-vote.
 //!
-//! openraft writes the candidate's vote, then asks the voters, and gives them only its lease to write theirs. A longer
+//! openraft writes the candidate's vote, then gives the voters only one leader lease to write their votes. A longer
 //! lease would delay every election. So the candidate asks the voters in advance, with a longer timeout. They then
 //! grant openraft's identical request without a write. Only openraft counts votes.
 //!
 //! ```text
 //!   first attempt   own write and the voters' writes at the same time ──> openraft asks
-//!   later attempts  the voters' writes ──> own write ──> openraft asks      works however the disks differ
+//!   later attempts  the voters' writes ──> own write ──> openraft asks      works with any mix of disk speeds
 //! ```
 
 use std::time::Duration;
@@ -19,9 +19,9 @@ use super::peer_calls::PeerCalls;
 use super::state_machine::Shared;
 use super::types::{LogId, Membership, Raft, Vote};
 
-/// How often the time for the writes doubles with failed attempts.
+/// Maximum number of times that failed attempts double the timeout for writing votes.
 const DOUBLINGS_MAX: u32 = 3;
-/// Renewals of the promises in one leader timeout, after which they would expire.
+/// How many times pre-vote promises are renewed per leader timeout, which is their lifetime.
 const RENEWALS: u32 = 3;
 
 /// One attempt to be elected.
@@ -36,14 +36,14 @@ pub(crate) struct Campaign<'a> {
     pub(crate) peers: Vec<Peer>,
     /// The ids of the peers that granted the pre-vote.
     pub(crate) supporters: Vec<u64>,
-    /// Failed attempts since this member last heard a leader.
+    /// Failed attempts since this member last heard from a leader.
     pub(crate) failures: u32,
     pub(crate) leader_timeout: Duration,
 }
 
 impl Campaign<'_> {
-    /// Returns when a leader is elected or the attempt has failed. `promise` renews this member's promise to itself, and
-    /// fails if a leader was heard.
+    /// Returns when a leader is elected or the attempt has failed. `promise` renews this member's own pre-vote, and
+    /// returns false if a leader has sent a message meanwhile.
     pub(crate) async fn run(&self, calls: &mut PeerCalls, promise: impl Fn() -> bool) {
         let before = self.shared.vote.get().vote;
         let attempt = async {
@@ -59,7 +59,7 @@ impl Campaign<'_> {
                 () = self.write_votes(votes, limit, &promise) => {}
                 () = self.renew_promises(calls, &promise) => {}
             }
-            // openraft asks after the write. Its requests must have ended before the next attempt.
+            // openraft requests votes after its write. Let those requests finish before the next attempt.
             self.shared.disk.idle().await;
             sleep(self.leader_timeout).await;
         };
@@ -80,7 +80,7 @@ impl Campaign<'_> {
     ) {
         let mut votes = Some(votes).filter(|_| !waits_for_syncs());
         if let Some(votes) = votes.take_if(|_| self.failures > 0) {
-            // Also after a refusal: openraft's own request tells it of a higher term.
+            // Continue even if a voter refuses: openraft learns of a higher term only through its own request.
             let _ = timeout(limit, votes).await;
         }
         if !promise() || self.raft.trigger().elect().await.is_err() {
@@ -89,7 +89,7 @@ impl Campaign<'_> {
         let written = async {
             let known = self.shared.vote.until(|known| known.vote >= self.vote).await;
             if let Some(votes) = votes.filter(|_| known.vote == self.vote) {
-                // If its own write takes much longer, the promises expire and a member with a better disk wins.
+                // If the local write is too slow, the promises expire and a member with a faster disk wins.
                 return votes.await;
             }
             self.shared.disk.idle().await;

@@ -9,7 +9,7 @@ use tonic::transport::Endpoint;
 
 use super::types::Address;
 
-/// Least time that a peer has to accept a connection, and to acknowledge data.
+/// Minimum timeout for a peer to accept a connection or acknowledge data.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Closes a dead connection early, so that a repaired network is used at once and not after TCP's retransmission
 /// backoff.
@@ -24,8 +24,8 @@ pub(crate) struct Channels {
 }
 
 impl Channels {
-    /// `answer_timeout`: how long peers may be silent that are not given up. Closing a connection earlier would cost an
-    /// overloaded peer another handshake, again and again.
+    /// `answer_timeout` is how long a peer may be silent before its connection is closed. Closing earlier would force
+    /// an overloaded peer through repeated handshakes.
     pub(crate) fn new(credentials: Arc<Credentials>, answer_timeout: Duration) -> Self {
         Self {
             credentials,
@@ -35,7 +35,7 @@ impl Channels {
         }
     }
 
-    /// For a leader's calls, which come at least once per `answer_timeout` and so find a dead connection without pings.
+    /// Lengthens the ping interval. A leader calls at least once per `answer_timeout`, which detects dead connections.
     pub(crate) fn with_rare_pings(mut self) -> Self {
         self.keepalive += self.answer_timeout;
         self
@@ -62,7 +62,7 @@ impl Channels {
     }
 }
 
-/// Raft tolerates duplicate messages. But a late first chunk would restart a snapshot, and joining writes to the log.
+/// Whether a call is safe to retry. A duplicate first chunk would restart a snapshot, and `Join` writes to the log.
 fn may_repeat(path: &str) -> bool {
     !path.ends_with("/InstallSnapshot") && !path.ends_with("/Join")
 }

@@ -5,8 +5,8 @@
 //!   every N entries ──> digest ──> follower's next response ──> leader: majority's digest ──> its next request ──> members that differ stop
 //! ```
 //!
-//! The digest is of `State::encode_essentials`. Another build may encode more or less: only members that run the same
-//! program are compared. During an upgrade most may run another one, and then nobody is.
+//! The digest covers `State::encode_essentials`, which may differ between builds, so only members that run the same
+//! binary are compared. During an upgrade, no comparison happens unless a majority runs the leader's binary.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -18,7 +18,7 @@ use drover_proto::{ApiError, Code};
 
 use super::fatal_error::FatalError;
 
-/// The build id is in the first pages.
+/// Number of leading bytes of the executable to hash; they include the build id.
 const HEAD_BYTES: u64 = 64 << 10;
 
 /// The newest digest of each member.
@@ -32,14 +32,14 @@ pub(crate) struct Digests {
 #[derive(Default)]
 struct Known {
     mine: Option<StateDigest>,
-    /// The number of voters at that entry.
+    /// The number of voters at the log entry of this member's digest.
     members: usize,
-    /// Digests of the other members, at the leader.
+    /// Digests reported by the other members. Only the leader collects them.
     peers: BTreeMap<u64, StateDigest>,
 }
 
 impl Digests {
-    /// Of a member that runs `program`; see [`own_program`].
+    /// Creates an empty set of digests. `program` identifies this member's binary; see [`own_program`].
     pub(crate) fn new(program: u64, fatal_error: FatalError) -> Self {
         Self {
             program,
@@ -60,7 +60,7 @@ impl Digests {
             program: self.program,
         };
         let mut known = self.known();
-        // Digests are computed side by side.
+        // Digests are computed concurrently and may finish out of order.
         if known.mine.is_none_or(|newest| newest.index <= index) {
             (known.mine, known.members) = (Some(mine), members);
         }
@@ -105,7 +105,7 @@ impl Digests {
     }
 }
 
-/// Digests of the same entry, by the same program.
+/// Whether both digests were computed at the same log entry by the same binary.
 fn are_comparable(one: &StateDigest, other: &StateDigest) -> bool {
     one.index == other.index && one.program == other.program && one.program != 0
 }
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_differs_from_most_stops_be_it_the_leader() {
+    fn member_that_diverges_from_the_majority_stops_even_if_leader() {
         let (leader, leader_error) = digests();
         leader.note(100, b"right", 3);
         let right = leader.mine();
@@ -176,7 +176,7 @@ mod tests {
         follower.check(right);
         assert!(!follower_error.is_raised(), "another entry says nothing");
         follower.note(100, b"wrong", 3);
-        // A digest that was slow to compute does not replace it.
+        // A late digest of an older entry does not replace the newer digest.
         follower.note(99, b"wrong", 3);
         leader.note_peer(3, follower.mine());
         assert!(!leader_error.is_raised());

@@ -1,12 +1,12 @@
-//! The leader asks the other members to confirm its lead: for each round of linearizable reads, and at least once per
-//! heartbeat interval. Both sides work from memory, on connections of their own, so no lease waits for a disk.
+//! The leader asks its peers to confirm its leadership: for each round of linearizable reads, and at least once per
+//! heartbeat interval. Both sides work from memory, on dedicated connections, so no lease waits for a disk.
 //!
 //! ```text
 //!   round n is wanted ──> one call to each peer that has none open ──> a quorum knows no higher vote ──> n is confirmed
 //! ```
 //!
 //! These calls also keep followers from starting an election. So a leader whose disk stalls must resign by itself. It
-//! does once a quorum without it has much faster disks; otherwise an election would only interrupt the leases.
+//! does so only if the other members form a quorum with much faster disks; otherwise an election just interrupts leases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,20 +24,20 @@ use super::quiet::{Heartbeats, Quiet};
 use super::state_machine::Shared;
 use super::types::{Membership, Raft, StoredMembership, Vote};
 
-/// The numbered rounds of confirmation.
+/// Numbered rounds in which a quorum confirms the leadership.
 #[derive(Default)]
 pub(crate) struct Rounds {
     wanted: watch::Sender<u64>,
     confirmed: watch::Sender<(Vote, u64)>,
-    /// No calls are made, because the leader hands over.
+    /// Whether confirmation calls are suspended for a leadership transfer.
     paused: Mutex<bool>,
 }
 
 impl Rounds {
-    /// Returns when a quorum has confirmed `vote` in calls that were sent after this one began.
+    /// Waits until a quorum has confirmed `vote` in a round that started after this method was called.
     pub(crate) async fn confirm(&self, vote: Vote) {
         let (round, mut confirmed) = (self.want(), self.confirmed.subscribe());
-        // The sender outlives the call.
+        // Cannot fail, because `self` owns the channel's sender.
         let _ = confirmed
             .wait_for(|(of, newest)| *of == vote && *newest >= round)
             .await;
@@ -54,7 +54,7 @@ impl Rounds {
         *self.paused()
     }
 
-    /// Switches openraft's heartbeats, but never on during a pause.
+    /// Enables or disables openraft's heartbeats. They stay disabled while paused.
     fn set_heartbeats(&self, raft: &Raft, are_wanted: bool) {
         let paused = self.paused();
         raft.runtime_config().heartbeat(are_wanted && !*paused);
@@ -90,23 +90,23 @@ fn of_quorum(membership: &Membership, latest: &BTreeMap<u64, Confirmation>) -> O
         .max_by_key(|one| one.round)
 }
 
-/// What the tasks that confirm the lead have in common.
+/// State shared by the tasks that confirm the leadership.
 #[derive(Clone)]
 pub(crate) struct LeadContext {
     pub(crate) me: u64,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
     pub(crate) rounds: Arc<Rounds>,
-    /// The term in which this member is established.
+    /// The term in which this member is the established leader, if any.
     pub(crate) leading: watch::Receiver<Option<u64>>,
 }
 
-/// The task that makes the calls.
+/// The task that asks the peers to confirm the leadership.
 pub(crate) struct Confirmer {
     pub(crate) context: LeadContext,
     pub(crate) network: Network,
     pub(crate) heartbeat: Duration,
-    /// The age from which a disk write is overdue.
+    /// A disk write that is pending for longer than this counts as stalled.
     pub(crate) window: Duration,
 }
 
@@ -123,7 +123,7 @@ impl Confirmer {
         }
     }
 
-    /// Never returns.
+    /// Runs confirmation rounds for `vote`. Never returns.
     async fn confirm(&mut self, vote: Vote) {
         let (mut wanted, mut beat) = (self.context.rounds.wanted.subscribe(), interval(self.heartbeat));
         let (mut calls, mut latest) = (JoinSet::new(), BTreeMap::new());
@@ -197,7 +197,7 @@ impl Confirmer {
         }
     }
 
-    /// The last index of the log, if every member has it and has lately confirmed the lead.
+    /// The last index of the log, if every member has it and has recently confirmed the leadership.
     fn common_index(&self, latest: &BTreeMap<u64, Confirmation>) -> Option<u64> {
         let metrics = self.context.raft.metrics();
         let now = metrics.borrow();
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_round_or_another_vote_confirms_nothing() {
+    fn confirm_ignores_earlier_rounds_and_other_votes() {
         let (rounds, vote) = (Rounds::default(), Vote::new_committed(2, 1));
         let earlier = rounds.want();
         let mut waiting = Box::pin(rounds.confirm(vote));

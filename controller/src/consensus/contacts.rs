@@ -9,13 +9,13 @@ use drover_proto::v1::AppendEntriesResponse;
 use super::levels::Levels;
 use super::link_reports::LinkReports;
 
-/// The time of each peer's last response, and what it said.
+/// The time and contents of each peer's last response.
 #[derive(Default)]
 pub(crate) struct PeerContacts {
     peers: Mutex<BTreeMap<u64, Contact>>,
-    /// Their feature levels.
+    /// The peers' feature levels.
     pub(crate) levels: Levels,
-    /// Their second addresses and links.
+    /// The peers' second addresses and link states.
     pub(crate) links: LinkReports,
 }
 
@@ -27,12 +27,12 @@ struct Contact {
 }
 
 impl PeerContacts {
-    /// `peer` has answered just now.
+    /// Records that `peer` has just responded.
     pub(crate) fn answered(&self, peer: u64) {
         self.peers().entry(peer).or_default().answered = Some(Instant::now());
     }
 
-    /// Records what `peer` says about itself.
+    /// Records the certificate, feature level, disk state and timestamp that `peer` reports.
     pub(crate) fn note(&self, peer: u64, answer: &AppendEntriesResponse) {
         self.levels
             .note_certificate(peer, answer.certificate.clone().unwrap_or_default());

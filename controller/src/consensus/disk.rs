@@ -11,9 +11,9 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
-/// A disk with a write of this age counts as hung.
+/// The disk counts as hung once a write has been pending for this long.
 const HUNG_AFTER: Duration = Duration::from_secs(5);
-/// Writes that one operation can wait for in a row: its own and one before it, at the leader and at a follower.
+/// Maximum consecutive writes that an operation waits for: its own and the previous write, on leader and follower each.
 const WRITES_PER_OPERATION: u32 = 4;
 /// How many times faster than the leader's a disk must be to justify an election, which takes three writes.
 const SPEED_UP_MIN: u32 = 4;
@@ -30,7 +30,7 @@ pub(crate) struct Disk {
     /// Whether openraft's core waits for a write.
     core_waits: watch::Sender<bool>,
     committed: AtomicU64,
-    /// The leader wants to know how long a write takes now.
+    /// Notified when the leader requests a measurement of this disk's write latency.
     pub(crate) probe_wanted: Notify,
 }
 
@@ -42,7 +42,7 @@ struct Writes {
     last: Option<(Instant, Duration)>,
     /// The total duration of the finished writes that openraft's core waited for.
     core_waited: Duration,
-    /// The start of the write that it waits for now.
+    /// Start time of the write that openraft's core is waiting for, if any.
     core_waits_since: Option<Instant>,
 }
 
@@ -51,7 +51,7 @@ impl Writes {
         self.pending.first().map(|begun| now - *begun)
     }
 
-    /// Only a write during the leader's stall counts, because the members may share their storage.
+    /// Whether this disk is much faster than the leader's. Storage may be shared, so only writes during the stall count.
     fn outpaces(&self, stall: Duration, now: Instant) -> bool {
         let pending = self.pending_for(now).unwrap_or_default();
         self.last.is_some_and(|(begun, took)| {
@@ -60,7 +60,7 @@ impl Writes {
     }
 }
 
-/// A write is pending until this is dropped.
+/// Guard that marks a write as pending until it is dropped.
 struct Pending<'a>(&'a Disk, Instant);
 
 impl Drop for Pending<'_> {
@@ -90,7 +90,7 @@ impl Disk {
         written
     }
 
-    /// The same for a write that openraft's core does not wait for.
+    /// Like `durable`, for a write that openraft's core does not wait for.
     pub(crate) async fn durable_in_background(
         &self,
         write: impl FnOnce(OnDurable),
@@ -126,9 +126,9 @@ impl Disk {
         self.pending_for() >= Some(HUNG_AFTER)
     }
 
-    /// Waits until openraft's core waits for no write.
+    /// Waits until openraft's core is not blocked on a write.
     pub(crate) async fn idle(&self) {
-        // The sender outlives the call.
+        // Cannot fail, because `self` owns the channel's sender.
         let _ = self.core_waits.subscribe().wait_for(|waits| !waits).await;
     }
 
@@ -141,7 +141,7 @@ impl Disk {
         self.writes().outpaces(stall, Instant::now())
     }
 
-    /// A timeout for `work` that waits for the log. A slow disk extends `limit`; a hung one does not.
+    /// Runs `work`, which waits for log writes, with a timeout. A slow disk extends `limit`; a hung disk does not.
     pub(crate) async fn timeout<T>(
         &self,
         limit: Duration,

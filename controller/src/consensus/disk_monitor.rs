@@ -1,4 +1,4 @@
-//! Probes this member's disk when the leader asks, and ends the member if its disk hangs.
+//! Probes this member's disk when the leader asks, and stops the member if its disk hangs.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -12,12 +12,12 @@ use super::freshness::ignores_hung_disk;
 use super::state_machine::Shared;
 use super::types::Raft;
 
-/// A member ends after a write has been pending for this long.
+/// A member shuts down after a write has been pending for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two probes, and between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Measures a sync on request.
+/// Measures the disk's sync latency whenever the leader requests a probe.
 pub(crate) async fn probe(shared: Arc<Shared>, store: Weak<dyn LogStore>, fatal_error: FatalError) {
     loop {
         shared.disk.probe_wanted.notified().await;
@@ -34,15 +34,15 @@ pub(crate) async fn probe(shared: Arc<Shared>, store: Weak<dyn LogStore>, fatal_
     }
 }
 
-/// Ends a member with a hung write, once the others have committed an entry without it. Until then they may need it to
+/// Stops this member if a write hangs and the peers have committed an entry without it. Until then they may need it to
 /// confirm the leader, which keeps the leases of guests alive.
 pub(crate) async fn end_if_hung(shared: Arc<Shared>, raft: Raft, fatal_error: FatalError) {
     let mut hung = Duration::ZERO;
-    // The metrics are from before the write.
+    // openraft's metrics still show the log as it was before the hung write.
     let is_left_behind = || Some(shared.freshness.leader_index()) > raft.metrics().borrow().last_log_index;
     while hung < WRITE_TIMEOUT || !is_left_behind() || ignores_hung_disk() {
         sleep(INTERVAL).await;
-        // Counted in checks, so that a pause of the process does not count.
+        // Add at most one interval per check, so that time during which the process was suspended is ignored.
         hung = shared.disk.pending_for().unwrap_or_default().min(hung + INTERVAL);
     }
     let message = format!(

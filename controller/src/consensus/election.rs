@@ -31,8 +31,8 @@ use super::peer_calls::{PeerCalls, PreVoteOutcome};
 use super::state_machine::Shared;
 use super::types::{Raft, Vote};
 
-/// Backoff after a failed pre-vote, up to three times as long: much longer than a pre-vote, so that one of two
-/// candidates is alone.
+/// Minimum backoff after a failed pre-vote; jitter makes it up to three times as long. It is much longer than a
+/// pre-vote, so that two candidates are unlikely to collide again.
 const PRE_VOTE_BACKOFF: Duration = Duration::from_millis(50);
 /// How long to wait for peers' pre-votes. On a slow machine the first one includes opening a connection. A majority
 /// ends the wait.
@@ -43,18 +43,18 @@ pub(crate) struct Election {
     /// After this time without a message the leader is considered lost.
     leader_timeout: Duration,
     state: Mutex<ElectionState>,
-    /// This member must become a candidate at once.
+    /// Notified when this member must become a candidate immediately.
     called: Notify,
 }
 
 struct ElectionState {
     leader: Instant,
     promised: Option<(u64, Instant)>,
-    /// This member waits for the answers to its own pre-vote.
+    /// Whether this member is waiting for responses to its own pre-vote.
     asks: bool,
-    /// This member is the leader and resigns.
+    /// Whether this member is a leader that is resigning.
     resigns: bool,
-    /// This member does not become a candidate before.
+    /// The earliest time at which this member may become a candidate.
     stands_from: Instant,
 }
 
@@ -78,13 +78,13 @@ impl Election {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This member has accepted a message of a leader.
+    /// Records that this member has accepted a message from a leader.
     pub(crate) fn on_leader_message(&self, now: Instant) {
         let mut state = self.state();
         (state.leader, state.promised) = (now, None);
     }
 
-    /// This member is the leader and starts or cancels its resignation.
+    /// Starts or cancels this member's resignation as leader.
     pub(crate) fn resign(&self, now: Instant, resigns: bool) {
         self.state().resigns = resigns;
         if resigns {
@@ -92,12 +92,12 @@ impl Election {
         }
     }
 
-    /// Whether this member is the leader and hands over.
+    /// Whether this member is transferring its leadership.
     pub(crate) fn resigns(&self) -> bool {
         self.state().resigns
     }
 
-    /// This member has failed as the leader, so only others become candidates before `until`.
+    /// Prevents this member from becoming a candidate before `until`, after it has failed as leader.
     pub(crate) fn stand_back(&self, until: Instant) {
         self.state().stands_from = until;
     }
@@ -108,7 +108,7 @@ impl Election {
         standing_back.max(self.time_to_election(now))
     }
 
-    /// The leader resigns, so its timeout counts as expired. `stands`: this member is the successor.
+    /// Expires the leader timeout because the leader is resigning. `stands` is true if this member is the successor.
     pub(crate) fn open(&self, now: Instant, stands: bool) {
         let mut state = self.state();
         (state.leader, state.promised) = (now.checked_sub(self.leader_timeout).unwrap_or(now), None);
@@ -128,7 +128,7 @@ impl Election {
         (self.state().leader + self.leader_timeout).saturating_duration_since(now)
     }
 
-    /// Promises this member's vote to `candidate` (which may be itself) for a short time, if it is free.
+    /// Briefly promises this member's vote to `candidate`. Fails if a leader is alive or the vote is already promised.
     pub(crate) fn promise(&self, candidate: u64, now: Instant) -> bool {
         if !self.time_to_election(now).is_zero() {
             return false;
@@ -144,7 +144,7 @@ impl Election {
         true
     }
 
-    /// A better candidate has asked, so `me` gives up its own pre-vote, but no campaign. Otherwise both would refuse each
+    /// Abandons the pre-vote of `me` (never a running election) for a better candidate. Otherwise both would refuse each
     /// other again and again while they wait for a dead member.
     pub(crate) fn give_way(&self, me: u64) {
         let mut state = self.state();
@@ -160,7 +160,7 @@ impl Election {
     }
 }
 
-/// Becomes a candidate when it is time. Ends with openraft.
+/// Starts an election whenever the leader timeout expires. Returns when openraft stops.
 pub(crate) async fn run(
     election: Arc<Election>,
     raft: Raft,
@@ -294,7 +294,7 @@ mod tests {
     const LEADER_TIMEOUT: Duration = Duration::from_millis(900);
 
     #[test]
-    fn nobody_has_a_vote_while_a_leader_is_heard() {
+    fn pre_vote_is_rejected_until_the_leader_timeout_expires() {
         let start = Instant::now();
         let election = Election::new(LEADER_TIMEOUT, start);
         assert!(!election.promise(2, start + LEADER_TIMEOUT / 2));
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_resigns_is_waited_for_by_nobody_until_another_is_heard() {
+    fn resignation_skips_the_leader_timeout_until_a_new_leader_appears() {
         let start = Instant::now();
         let election = Election::new(LEADER_TIMEOUT, start);
         assert!(!election.is_open(start));
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_gives_way_during_its_pre_vote_but_not_during_its_campaign() {
+    fn candidate_yields_during_pre_vote_but_not_during_election() {
         let start = Instant::now();
         let (election, now) = (Election::new(LEADER_TIMEOUT, start), start + LEADER_TIMEOUT);
         assert!(election.promise(1, now));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn one_candidate_at_a_time_has_a_promise_this_member_included() {
+    fn vote_is_promised_to_one_candidate_at_a_time() {
         let start = Instant::now();
         let (election, now) = (Election::new(LEADER_TIMEOUT, start), start + LEADER_TIMEOUT);
         assert!(election.promise(2, now));

@@ -1,4 +1,4 @@
-//! Why this member must stop. Any of its tasks may find out; the process waits for the first.
+//! The fatal error that stops this member. Any task may raise one, and the process waits for the first.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 /// Whether a member that has stopped with `fault` can simply start again.
 ///
 /// In openraft 0.9 a leader's replication task ends when it sees a higher vote. If the leader orders it to send a snapshot
-/// before it has read of that vote, it reports a storage error, although its storage is intact.
+/// before it has processed that vote, it reports a storage error, although its storage is intact.
 pub(crate) fn is_transient(fault: &ApiError) -> bool {
     fault.message.ends_with("replication channel closed")
 }
@@ -18,7 +18,7 @@ pub(crate) fn is_transient(fault: &ApiError) -> bool {
 pub(crate) struct FatalError(Arc<watch::Sender<Option<ApiError>>>);
 
 impl FatalError {
-    /// This member must stop because of `fault`.
+    /// Signals that this member must stop because of `fault`.
     pub(crate) fn raise(&self, fault: ApiError) {
         self.0.send_replace(Some(fault));
     }

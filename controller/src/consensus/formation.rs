@@ -1,14 +1,14 @@
-//! Keeps Raft groups apart. After a restore the new controllers have the cluster id, numbers, addresses and certificates
+//! Keeps Raft groups apart. After a restore, new controllers reuse the cluster id, member ids, addresses and certificates
 //! of the lost ones, which may power up again. So each group gets a random id when it is formed.
 //!
 //! ```text
-//!   empty members exchange proposals ──> the founder stores its own ──> its first call tells the others which one counts
-//!   a member that joins later is told when it is admitted
+//!   empty members exchange proposals ──> the founder stores its own ──> its first call tells the others the chosen id
+//!   a member that joins later gets the id when it is admitted
 //! ```
 //!
-//! The id is stored with every vote, and a member stores a vote before it accepts entries. Calls and responses name the
-//! id; those with another one count as lost. A group that was formed with an older version has the id 0, which is not
-//! named.
+//! The id is stored with every vote, and a member stores a vote before it accepts entries. Calls and responses carry the
+//! id, and messages with a different id are treated as lost. A group formed by an older version has the id 0, which is
+//! omitted from messages.
 
 use std::sync::{Arc, OnceLock};
 
@@ -19,11 +19,11 @@ use drover_proto::{ApiError, Code};
 use tonic::Request;
 use tonic::metadata::MetadataMap;
 
-/// Metadata: `member` or `member/formation`, the member that is called. A new member may have the name and address of its
+/// Metadata key for the callee, as `member` or `member/formation`. A new member may have the name and address of its
 /// predecessor, and must not answer in its place. Versions without formations compare the whole value with their own
-/// number, so they refuse calls of other groups, too.
+/// member id, so they refuse calls of other groups, too.
 const TARGET_KEY: &str = "drover-member";
-/// The error field for calls between two groups.
+/// The `field` value of the error that rejects a call from another Raft group.
 pub(crate) const FORMATION_FIELD: &str = "formation";
 
 /// The id of this member's Raft group, once it is known. Cheap to clone.
@@ -50,7 +50,7 @@ impl Formation {
         self.0.get().copied().unwrap_or(0)
     }
 
-    /// Refuses another group.
+    /// Fails unless `theirs` is the id of this member's Raft group.
     pub(crate) fn check(&self, theirs: u64) -> Result<(), ApiError> {
         if self.0.get() == Some(&theirs) {
             return Ok(());
@@ -65,7 +65,7 @@ impl Formation {
         self.check(named.and_then(|id| id.to_str().ok()?.parse().ok()).unwrap_or(0))
     }
 
-    /// Names the group in a forwarded call.
+    /// Adds the group id to the metadata of a forwarded call.
     pub(crate) fn name_in(&self, metadata: &mut MetadataMap) {
         if self.id() != 0 {
             metadata.insert(FORMATION_KEY, self.id().into());
@@ -86,7 +86,7 @@ impl Formation {
     }
 }
 
-/// The member that a Raft call is for, if it names one, and its formation.
+/// Returns the target member of a Raft call, if specified, and the Raft group id.
 pub(crate) fn target_of<T>(request: &Request<T>) -> (Option<&str>, u64) {
     let target = request.metadata().get(TARGET_KEY);
     let target = target.map(|target| target.to_str().unwrap_or_default());
@@ -96,7 +96,7 @@ pub(crate) fn target_of<T>(request: &Request<T>) -> (Option<&str>, u64) {
     }
 }
 
-/// Middleware: names the group in every response, also in errors.
+/// Middleware that adds the group id to every response, including errors.
 pub(crate) async fn name_formation(State(formation): State<Formation>, mut response: Response) -> Response {
     if formation.id() != 0 {
         response

@@ -1,11 +1,11 @@
-//! How old this member's state may be.
+//! Tracks an upper bound on the age of this member's state.
 //!
-//! The leader's state is as new as the last confirmation of its lead. Each of its messages names that age and its applied
-//! index. A follower takes the age over once it has applied that index. So a follower that hears the leader but cannot
-//! write or apply counts as outdated, like one that is cut off or hears only a deposed leader.
+//! The leader's state dates from its last quorum confirmation. Its messages carry that age and its applied index.
+//! A follower adopts the age once it has applied that index. So a follower that receives messages but cannot write
+//! or apply entries becomes stale, as does a follower that is partitioned or follows a deposed leader.
 //!
-//! A message may wait for long, for example in the socket of a paused process. So the follower does not count from its
-//! arrival, but from a stamp of its own clock that the leader echoes.
+//! A message may be delayed, for example in the socket of a paused process. So the follower measures the age not from
+//! the message's arrival, but from its own timestamp, which the leader echoes.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -14,11 +14,11 @@ use drover_proto::v1::StateAge;
 use drover_proto::{ApiError, Code};
 
 /// A state is outdated after this time or this many election timeouts, whichever is longer: elections must not refuse reads.
-/// The promise is 10 s; the difference allows for slow clocks.
+/// The documented limit is 10 s; the margin allows for slow clocks.
 const AGE_LIMIT: Duration = Duration::from_secs(9);
 const ELECTIONS: u32 = 5;
 
-/// Seeded bug: a member that openraft calls the leader counts as current, and a hung write ends no member.
+/// Seeded bug: openraft's leader always treats its state as fresh, and a hung write does not stop a member.
 pub(crate) fn ignores_hung_disk() -> bool {
     drover_failpoints::seeded_bug("stale-leader-stays-ready")
 }
@@ -35,12 +35,12 @@ pub(crate) struct Freshness {
 struct Known {
     /// When the state was certainly current.
     current: Progress,
-    /// When the last message arrived whose index is applied.
+    /// Arrival time of the latest leader message whose log index has been applied.
     heard: Progress,
     leader_index: u64,
 }
 
-/// A time that counts once an index is applied.
+/// A timestamp that takes effect once a given log index has been applied.
 #[derive(Default)]
 struct Progress {
     reached: Option<Instant>,
@@ -70,7 +70,7 @@ impl Freshness {
         }
     }
 
-    /// This member's clock, for a response to the leader.
+    /// A timestamp from this member's clock, which the leader echoes in its next message.
     pub(crate) fn stamp(&self, now: Instant) -> u64 {
         self.first_stamp.wrapping_add(millis(now - self.started))
     }
@@ -84,7 +84,7 @@ impl Freshness {
         }
     }
 
-    /// A leader's message has arrived. Older versions name only their commit index.
+    /// Records a message from the leader. Older versions send only their commit index.
     pub(crate) fn on_message(&self, age: Option<StateAge>, commit: Option<u64>, applied: u64, now: Instant) {
         let Some(index) = commit.max(age.map(|age| age.index)) else {
             return;
@@ -103,12 +103,12 @@ impl Freshness {
         stamped.checked_sub(Duration::from_millis(age.age_ms?))
     }
 
-    /// This member is the established leader, and a quorum has confirmed that since `asked`.
+    /// Records that a quorum has confirmed this member's leadership in a round that started at `asked`.
     pub(crate) fn on_quorum(&self, committed: u64, applied: u64, asked: Instant) {
         self.lock().current.note(committed, applied, asked);
     }
 
-    /// The highest index that a leader has called committed.
+    /// The highest index that a leader has reported as committed.
     pub(crate) fn leader_index(&self) -> u64 {
         self.lock().leader_index
     }
@@ -122,7 +122,7 @@ impl Freshness {
         self.lock().current.after(applied).map(|at| now - at)
     }
 
-    /// Refuses an outdated state.
+    /// Fails with `no_leader` if the state is stale.
     pub(crate) fn check(&self, applied: u64, election_timeout: Duration) -> Result<(), ApiError> {
         let since = match self.age(applied, Instant::now()) {
             Some(age) if age <= AGE_LIMIT.max(election_timeout.saturating_mul(ELECTIONS)) => return Ok(()),
@@ -151,7 +151,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_follower_is_as_new_as_the_message_whose_index_it_has_applied() {
+    fn follower_state_age_follows_the_last_applied_message() {
         let begun = Instant::now();
         let (freshness, at) = (Freshness::new(begun), |seconds: u32| begun + seconds * SECOND);
         freshness.on_message(None, Some(100), 5, at(0));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn the_age_includes_that_of_the_leader_and_the_delay_of_its_message() {
+    fn state_age_includes_leader_state_age_and_message_delay() {
         let begun = Instant::now();
         let at = |seconds: u32| begun + seconds * SECOND;
         let [leader, follower, restarted] = [begun; 3].map(Freshness::new);

@@ -1,5 +1,5 @@
-//! The highest vote that this member knows, and so its leader. openraft's metrics stand still during a disk write; this
-//! does not.
+//! The highest vote that this member knows, which identifies its leader. Unlike openraft's metrics, it is also updated
+//! while a disk write is pending.
 //!
 //! A vote is noted before it is written, and therefore before it is granted. So a member that knows no higher vote than
 //! a leader's has not helped to elect a successor. `confirmation` relies on that.
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::types::Vote;
 
-/// Never falls while the process runs, and starts with the vote on disk.
+/// The highest known vote. It starts as the vote on disk and never decreases.
 #[derive(Default)]
 pub(crate) struct HighestVote(watch::Sender<Known>);
 
@@ -16,7 +16,7 @@ pub(crate) struct HighestVote(watch::Sender<Known>);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) vote: Vote,
-    /// This member was elected by the vote, and has given the leadership up.
+    /// Whether this member was elected by `vote` and has since resigned.
     pub(crate) resigned: bool,
 }
 
@@ -54,7 +54,7 @@ impl HighestVote {
         }
     }
 
-    /// Waits until `holds`.
+    /// Waits until the predicate `holds` is true for the highest vote.
     pub(crate) async fn until(&self, holds: impl FnMut(&Known) -> bool) -> Known {
         let mut changes = self.0.subscribe();
         *changes
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vote_for_a_candidate_ends_the_recognition_of_the_leader() {
+    fn higher_candidate_vote_clears_the_known_leader() {
         let (highest, leader) = (HighestVote::default(), Vote::new_committed(4, 3));
         assert_eq!(highest.note(leader), leader);
         assert_eq!(highest.get().leader(), Some(3));
@@ -79,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resignation_ends_only_its_own_leadership() {
+    fn resignation_applies_only_to_its_own_term() {
         let (highest, first) = (HighestVote::default(), Vote::new_committed(4, 3));
         highest.note(first);
         highest.resign(first, "test");

@@ -26,7 +26,7 @@ use super::peer::{Peer, first_membership};
 use super::proposer::Proposer;
 use super::types::{Membership, Metrics, Raft, Vote};
 
-/// Interval after a failed step, which has its own timeout.
+/// Delay before a failed step is retried. Each step has its own timeout.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The configuration for forming the cluster.
@@ -39,7 +39,7 @@ pub(crate) struct Bootstrap {
 }
 
 impl Bootstrap {
-    /// Whether this member has the lowest id of the initial ones.
+    /// Whether this member has the lowest id among the initial members.
     pub(crate) fn is_founder(&self) -> bool {
         self.members.iter().map(|peer| peer.id).min() == Some(self.me.id)
     }
@@ -69,7 +69,7 @@ impl Bootstrap {
             "forming the cluster"
         );
         match raft.initialize(first).await {
-            // Not allowed: another member's entry or vote was first, so the cluster is already being formed.
+            // `NotAllowed`: a peer's entry or vote arrived first, so the cluster is already being formed.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(stopped(&error)),
         }
@@ -133,7 +133,7 @@ impl Leadership {
         ) = (&self.context, &self.bootstrap.init);
         let stopped = || ApiError::new(Code::NoLeader, "this controller has stopped");
         self.proposer.flush().await?;
-        // openraft handles calls in order, so its first entry and those commands are in the store after this one.
+        // openraft handles calls in order, so afterwards the term's first entry and all earlier proposals are stored.
         raft.with_raft_state(|_| ()).await.map_err(|_| stopped())?;
         let last = self.store.upgrade().and_then(|store| last_log_id(&*store).ok()?);
         let last = last.ok_or_else(stopped)?.index;

@@ -103,7 +103,7 @@ pub(crate) fn check_not_held(state: &State, needed: u32) -> Result<(), ApiError>
     Err(ApiError::new(Code::ProtocolVersion, message))
 }
 
-/// Decodes the command of an entry; if this version does not know all of it, the feature level that it needs at least.
+/// Decodes an entry's command. If this version cannot decode all of it, returns the minimum feature level required.
 pub(crate) fn read_whole(bytes: &[u8]) -> Result<Result<Command, u32>, prost::DecodeError> {
     let command = Command::decode(bytes)?;
     // Decoding drops unknown fields, so encoding the command again would give fewer bytes.
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_with_a_level_is_refused_by_name_until_all_support_it() {
+    fn unsupported_feature_level_error_names_the_lagging_members() {
         let levels = Levels::default();
         levels.note(2, FEATURE_LEVEL, 7);
         assert_eq!(levels.common(&members(), 1), 0, "c3 has said nothing");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_with_a_part_that_this_version_does_not_know_is_not_read_in_part() {
+    fn command_with_unknown_fields_is_rejected() {
         let known = Command {
             now_ms: 7,
             kind: Some(Kind::StartVm(StartVm { name: "vm1".into() })),

@@ -30,7 +30,7 @@ struct Exchange {
     channels: Channels,
     second_ip: Option<IpAddr>,
     file: PathBuf,
-    /// What was last read from the file or written to it.
+    /// The addresses last read from or written to `file`.
     stored: BTreeMap<String, IpAddr>,
 }
 
@@ -42,7 +42,7 @@ impl Consensus {
         folder: &Path,
     ) -> impl Future<Output = ()> + use<> {
         let file = folder.join(SecondIps::FILE);
-        // Without a usable file, they are learned again over the first link.
+        // Without a usable file, the addresses are learned again over the first link.
         let stored = fs::read(&file).unwrap_or_default();
         let stored: BTreeMap<String, IpAddr> = serde_json::from_slice(&stored).unwrap_or_default();
         for (addr, ip) in &stored {
@@ -60,12 +60,12 @@ impl Consensus {
         exchange.run()
     }
 
-    /// What the controller at `addr` has said about its links; `None` if it has said nothing.
+    /// The latest link report of the controller at `addr`, if any.
     pub(crate) fn link_report(&self, addr: &str) -> Option<LinkReport> {
         self.inner.contacts.links.of(addr)
     }
 
-    /// The second addresses of the members that have named theirs, or have said that they have none.
+    /// The second address of each member that has sent a link report; empty for a member with only one address.
     pub(crate) fn second_ips(&self) -> Vec<ControllerSecondIp> {
         let of = |peer: Peer| {
             let second_ip = self.link_report(&peer.addr)?.second_ip;

@@ -1,4 +1,4 @@
-//! What the controllers, this one included, have last said about their links.
+//! The latest link report of each controller, including this controller.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,22 +9,22 @@ use drover_proto::v1::{ControllerLinks, LinkReport};
 
 use super::peer::Peer;
 
-/// Most controllers in one report, and most reports before those of former members are dropped.
+/// Maximum number of controllers in a report, and of reports kept before former members are evicted.
 const CONTROLLERS_MAX: usize = 16;
-/// Longest `ip:port`.
+/// Maximum length of an `ip:port` string, in bytes.
 const ADDR_BYTES_MAX: usize = 64;
-/// How long a controller's view of its links counts.
+/// How long the link states in a report remain valid.
 const VIEW_VALID_FOR: Duration = Duration::from_secs(5);
 
 /// The reports of all controllers.
 #[derive(Default)]
 pub(crate) struct LinkReports {
-    /// By the controllers' first addresses.
+    /// Arrival time and report, keyed by the controller's primary address.
     all: Mutex<BTreeMap<String, (Instant, LinkReport)>>,
     own: Mutex<LinkReport>,
 }
 
-/// `report` within the limits, without a second address that is invalid.
+/// Truncates `report` to the size limits and clears an invalid second address.
 pub(crate) fn bounded_report(mut report: LinkReport) -> LinkReport {
     if report.second_ip.parse::<IpAddr>().is_err() {
         report.second_ip.clear();
@@ -38,7 +38,7 @@ pub(crate) fn bounded_report(mut report: LinkReport) -> LinkReport {
 }
 
 impl LinkReports {
-    /// The controller at `addr` has just said this.
+    /// Stores a report just received from the controller at `addr`.
     pub(crate) fn note(&self, addr: &str, report: LinkReport) {
         let mut reports = self.lock();
         if addr.len() <= ADDR_BYTES_MAX && (reports.len() < 2 * CONTROLLERS_MAX || reports.contains_key(addr))
@@ -47,7 +47,7 @@ impl LinkReports {
         }
     }
 
-    /// This controller, which is at `addr`, says this from now on.
+    /// Sets this controller's own report; `addr` is its address.
     pub(crate) fn note_own(&self, addr: &str, report: LinkReport) {
         self.note(addr, report.clone());
         *self.own.lock().unwrap_or_else(PoisonError::into_inner) = report;
@@ -57,7 +57,7 @@ impl LinkReports {
         self.own.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The latest report of the controller at `addr`. An old one has only the second address.
+    /// The latest report of the controller at `addr`. An expired report keeps only the second address.
     pub(crate) fn of(&self, addr: &str) -> Option<LinkReport> {
         let (at, mut report) = self.lock().get(addr)?.clone();
         if at.elapsed() > VIEW_VALID_FOR {
@@ -66,7 +66,7 @@ impl LinkReports {
         Some(report)
     }
 
-    /// The second addresses, by the first.
+    /// The controllers' second addresses, keyed by primary address.
     pub(crate) fn second_ips(&self) -> BTreeMap<String, IpAddr> {
         let reports = self.lock();
         let all = reports.iter();
@@ -74,7 +74,7 @@ impl LinkReports {
             .collect()
     }
 
-    /// Makes room if necessary. Others stay until then, because the known membership may be outdated.
+    /// Evicts the reports of non-members, but only when over the limit, because the known membership may be outdated.
     pub(crate) fn prefer(&self, members: &[Peer]) {
         let mut reports = self.lock();
         if reports.len() > CONTROLLERS_MAX {

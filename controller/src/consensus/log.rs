@@ -20,7 +20,7 @@ use super::highest_vote::HighestVote;
 use super::types::{Entry, LogId, TypeConfig, Vote};
 use super::wire;
 
-/// Bytes of the entries in one message to a follower; well below [`super::wire::MESSAGE_BYTES_MAX`].
+/// Maximum bytes of the entries in one message to a follower; well below [`super::wire::MESSAGE_BYTES_MAX`].
 const REPLICATION_BYTES_MAX: usize = 512 << 10;
 
 type Stored<T> = Result<T, StorageError<u64>>;
@@ -85,8 +85,8 @@ impl Log {
         }
     }
 
-    /// This member's own vote is never returned as won. openraft would resume the leadership after a restart, and a
-    /// leader that fails again and again would keep the others from electing a better one.
+    /// Reads the vote, reporting a vote for this member as uncommitted. Otherwise openraft would resume leading after a
+    /// restart, and a crash-looping leader would keep the others from electing a healthy member.
     fn stored_vote(&self) -> Stored<Option<v1::RaftVote>> {
         let read = |error| IoError::read_vote(error);
         let bytes = self.store.vote().map_err(|error| read(any_error(error)))?;
@@ -186,7 +186,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Stored<()> {
         self.highest.note(*vote);
-        // That the chosen candidate has won is no promise, so it needs no sync of its own.
+        // Marking the stored vote as committed is not needed for safety, so it is written without a sync.
         let stored = self.read_vote().await?;
         let only_commits = vote.committed && stored.is_some_and(|stored| stored.leader_id == vote.leader_id);
         let vote = v1::RaftVote {

@@ -5,8 +5,8 @@
 //!   wall clocks of the members ──> task `clock` ──> `SetClock` ──────────────────┘
 //! ```
 //!
-//! Each member counts on from the latest value that it has seen, so a new leader continues where the old one was. Only
-//! if none of a majority has kept running do wall clocks say how much time has passed: the earliest of them.
+//! Each member advances the latest value that it has seen, so a new leader continues from the old leader's time. Only
+//! if a whole majority has restarted is the elapsed time taken from a wall clock, namely the earliest in that majority.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use drover_proto::v1::Clocks;
 use drover_state::State;
 
-/// Clocks that differ by no more than this agree, ms.
+/// Maximum skew at which two clocks are considered synchronized, in milliseconds.
 pub(crate) const SKEW_MS_MAX: u64 = 2_000;
-/// A response that took longer says too little about its sender's wall clock.
+/// Maximum round-trip time of a response that is used to estimate the sender's wall clock.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
-/// An older reading of a peer's wall clock is not used.
+/// Maximum age of a usable reading of a peer's wall clock.
 const READING_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// The value of a clock at an instant.
@@ -44,7 +44,7 @@ impl Reading {
 pub(crate) struct LogTime(Mutex<Known>);
 
 struct Known {
-    /// Never later than the true log time.
+    /// A lower bound on the log time.
     time: Reading,
     /// Whether `time` comes from a leader. Entries alone do not say how long ago they were written.
     is_current: bool,
@@ -81,14 +81,14 @@ impl Known {
         recent.map(|(peer, wall)| (*peer, wall.now()))
     }
 
-    /// The first log time of a leader whose own wall clock shows `own`.
+    /// Initializes the log time of a new leader whose wall clock shows `own`.
     fn begin(&mut self, state: &State, own: Duration) {
         self.raise(Duration::from_millis(state.stamp_at(state.newest_ms())));
         if !self.is_current {
             let walls = self.peer_walls().map(|(_, wall)| wall);
             let earlier = walls.filter(|wall| millis(own.saturating_sub(*wall)) > SKEW_MS_MAX);
             let wall_ms = millis(earlier.min().unwrap_or(own));
-            // Rounded up, so that no entry seems older than what happened just before it.
+            // Round up, so that an entry's timestamp never precedes an earlier event.
             self.raise(Duration::from_millis(state.stamp_at(wall_ms.saturating_add(1))));
             self.is_current = true;
         }
@@ -100,7 +100,7 @@ impl LogTime {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The stamp for a new command; never before an earlier one.
+    /// The timestamp for a new command, in milliseconds. Never decreases.
     pub(crate) fn stamp(&self) -> u64 {
         let mut known = self.known();
         if follows_wall_clock() {
@@ -109,7 +109,7 @@ impl LogTime {
         millis(known.now())
     }
 
-    /// The cluster's time, Unix milliseconds. Until this member has heard from a leader, its wall clock stands in.
+    /// The cluster's time, Unix milliseconds. Until this member has heard from a leader, its wall clock is used.
     pub(crate) fn now_ms(&self, state: &State) -> u64 {
         let known = self.known();
         match known.is_current && !follows_wall_clock() {
@@ -118,17 +118,17 @@ impl LogTime {
         }
     }
 
-    /// An entry with this stamp was applied.
+    /// Advances the log time to at least the timestamp of an applied entry.
     pub(crate) fn on_entry(&self, stamp_ms: u64) {
         self.known().raise(Duration::from_millis(stamp_ms));
     }
 
-    /// This member begins to lead, and a majority has just responded to it.
+    /// Initializes the log time right after a majority has confirmed this member as the new leader.
     pub(crate) fn on_leading(&self, state: &State) {
         self.known().begin(state, wall());
     }
 
-    /// This member's clocks, for a message to another one.
+    /// This member's clocks, for a message to a peer.
     pub(crate) fn report(&self) -> Clocks {
         let known = self.known();
         Clocks {
@@ -137,7 +137,7 @@ impl LogTime {
         }
     }
 
-    /// Another member's message has arrived. Older versions send no clocks.
+    /// Advances the log time from a peer's message. Older versions send no clocks.
     pub(crate) fn on_message(&self, clocks: Option<Clocks>) {
         if let Some(clocks) = clocks.filter(|clocks| clocks.log_ms > 0) {
             let mut known = self.known();
@@ -146,7 +146,7 @@ impl LogTime {
         }
     }
 
-    /// `peer` has responded to a request that was sent at `sent`.
+    /// Records the clocks in the response of `peer` to a request sent at `sent`.
     pub(crate) fn on_response(&self, peer: u64, clocks: Option<Clocks>, sent: Instant) {
         self.on_message(clocks);
         if let Some(clocks) = clocks.filter(|_| sent.elapsed() <= ROUND_TRIP_MAX) {
@@ -155,8 +155,8 @@ impl LogTime {
         }
     }
 
-    /// How far the wall clock of each member is ahead of the cluster's time, ms, by id: of this one, which is `me`, and of
-    /// those that have just responded.
+    /// How far each member's wall clock is ahead of the cluster's time, in milliseconds, keyed by member id. Covers this
+    /// member (`me`) and the peers that responded recently.
     pub(crate) fn skews_ms(&self, state: &State, me: u64) -> BTreeMap<u64, i64> {
         let mut walls: BTreeMap<u64, Duration> = self.known().peer_walls().collect();
         walls.insert(me, wall());
@@ -169,7 +169,7 @@ impl LogTime {
     }
 }
 
-/// The seeded bug: stamps are the latest wall clock that was seen, and are compared with the leader's own.
+/// Seeded bug: timestamps follow the latest wall clock seen, and are compared with the leader's wall clock.
 pub(crate) fn follows_wall_clock() -> bool {
     drover_failpoints::seeded_bug("delays-by-wall-clock")
 }
@@ -192,7 +192,7 @@ mod tests {
 
     const DAY: Duration = Duration::from_secs(86_400);
 
-    /// The day on which a leader begins whose wall clock shows day 20, after a peer has reported these days.
+    /// The initial log time of a leader whose wall clock shows day 20. All arguments and the result are in days.
     fn first_day(entry: u32, peer_log: u32, peer_wall: u32) -> u64 {
         let time = LogTime::default();
         time.on_entry(millis(DAY * entry));
@@ -212,13 +212,13 @@ mod tests {
     }
 
     #[test]
-    fn after_a_restart_of_all_members_the_earliest_wall_clock_counts() {
+    fn earliest_wall_clock_is_used_after_all_members_restart() {
         assert_eq!(first_day(5, 0, 10), 10);
         assert_eq!(first_day(5, 0, 30), 20);
     }
 
     #[test]
-    fn stamps_never_go_back() {
+    fn timestamps_never_decrease() {
         assert_eq!(first_day(40, 0, 20), 40);
         assert_eq!(first_day(40, 7, 20), 40);
     }

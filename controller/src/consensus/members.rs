@@ -31,7 +31,7 @@ use super::proposer::Proposer;
 use super::state_machine::Shared;
 use super::types::{Address, Membership, Metrics, Raft};
 
-/// Interval between two steps.
+/// Interval between the steps of a membership change.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A learner that is at most this many entries behind has caught up.
 const LAG_MAX: u64 = 100;
@@ -52,11 +52,11 @@ pub(crate) struct Members {
 /// The next step of a membership change.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Make these the voters.
+    /// Set the voters to these member ids.
     Voters(BTreeSet<u64>),
     /// Remove this learner.
     Drop(u64),
-    /// This member votes; delete its record.
+    /// The member has become a voter; delete its pending-join record.
     Joined(u64),
 }
 
@@ -86,7 +86,7 @@ fn next_step(
     Some(left_over.map_or(Step::Joined(joined.id), Step::Drop))
 }
 
-/// The members whose place it takes, including replacements that never caught up.
+/// The members that `id` replaces, including earlier replacements that never caught up.
 fn replaced_by(awaited: &[AwaitedController], id: u64) -> BTreeSet<u64> {
     let (mut replaced, mut id) = (BTreeSet::new(), id);
     while let Some(record) = awaited
@@ -143,10 +143,10 @@ impl Members {
         self.proposer.propose(command).await
     }
 
-    /// A controller with a new data folder wants to join.
+    /// Handles the join request of a controller with a new data folder.
     ///
     /// # Errors
-    /// `denied`: it was not added.
+    /// `denied`: the controller has not been added to the cluster.
     pub(crate) async fn check_supported(
         &self,
         name: &str,
@@ -259,7 +259,7 @@ impl Members {
     pub(crate) async fn relocate(&self, name: &str, addr: &str) -> Result<(), ApiError> {
         let metrics = self.metrics();
         let membership = metrics.membership_config.membership();
-        // The newest one, if one replaces another.
+        // During a replacement two members share the name; use the newer member.
         let Some(member) = peers_of(membership).filter(|peer| peer.name == name).last() else {
             return Err(unknown_controller(name));
         };
@@ -271,7 +271,7 @@ impl Members {
             .await
     }
 
-    /// Revokes the certificates of those who have left. The entry follows the change of the membership in the log.
+    /// Revokes the certificates of removed controllers. The revocation is logged after the membership change.
     pub(crate) async fn revoke_former(&self) -> Result<(), ApiError> {
         let leaving: Vec<String> = self
             .shared
@@ -279,7 +279,7 @@ impl Members {
         for name in leaving {
             let metrics = self.metrics();
             let membership = metrics.membership_config.membership();
-            // A leader that was replaced leaves this to the next one.
+            // A leader that was itself replaced leaves the revocation to the next leader.
             if membership.get_node(&metrics.id).is_some()
                 && peers_of(membership).all(|peer| peer.name != name)
             {
@@ -290,7 +290,7 @@ impl Members {
         Ok(())
     }
 
-    /// Whether no controller joins or leaves.
+    /// Whether no membership change is in progress.
     fn are_settled(&self) -> bool {
         let stored = self.metrics().membership_config;
         let membership = stored.membership();
@@ -357,7 +357,7 @@ pub(crate) async fn run(members: Members, mut leading: watch::Receiver<Option<u6
         if let Err(fault) = members.step().await {
             tracing::debug!(%fault, "cannot change the membership");
         } else if members.are_settled() {
-            // Every change begins with a log entry, and so does every leadership.
+            // Every membership change and every leader term begins with a log entry, so wait for the next entry.
             let _ = applied.changed().await;
         }
         sleep(POLL_INTERVAL).await;
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn one_step_after_the_other_an_exchange_is_carried_through_whoever_began_it() {
+    fn member_replacement_resumes_from_any_step() {
         let record = [awaited(4, 2)];
         let behind = |_| false;
         let learning = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_the_place_of_one_that_never_caught_up_takes_that_ones_too() {
+    fn replacing_a_lagging_replacement_also_removes_the_original_member() {
         let record = [awaited(4, 2), awaited(5, 4)];
         let learning = membership(&[&[1, 2, 3]], &[1, 2, 3, 4, 5]);
         assert_eq!(next_step(&learning, &record, |id| id == 5), voters(&[1, 3, 5]));
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_replaces_nobody_comes_beside_the_others() {
+    fn added_member_joins_without_removing_a_voter() {
         let learning = membership(&[&[1, 2, 3]], &[1, 2, 3, 4]);
         assert_eq!(
             next_step(&learning, &[awaited(4, 0)], |_| true),

@@ -93,7 +93,7 @@ use self::types::{Metrics, Raft};
 use self::wakeups::Wakeup;
 use self::watchdog::Watchdog;
 
-/// Entries in one message to a follower.
+/// Maximum number of entries in one message to a follower.
 const ENTRIES_PER_MESSAGE: u64 = 256;
 /// How long a shutdown waits until openraft's tasks have closed the store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -112,7 +112,7 @@ pub struct Status {
     pub purged: u64,
     /// The leader, if known.
     pub leader: Option<Peer>,
-    /// All members with their roles; `matched` and "unreachable" only if the leader answers.
+    /// All members with their roles. Only the leader reports `matched` and the role "unreachable".
     pub members: Vec<v1::Member>,
 }
 
@@ -153,17 +153,17 @@ pub struct Member {
     pub cluster_id: String,
     /// The settings of a new cluster; defaults if absent.
     pub settings: Option<v1::Settings>,
-    /// Timing.
+    /// Raft's timing and log retention.
     pub tuning: Tuning,
-    /// Its certificate.
+    /// The member's certificate.
     pub credentials: Arc<Credentials>,
-    /// Its durable store.
+    /// The member's durable log store.
     pub store: Arc<dyn LogStore>,
-    /// The id of its data folder.
+    /// The id of the member's data folder.
     pub installation: String,
-    /// The cluster has admitted it, and it has no entries yet.
+    /// Whether the cluster has admitted this member but its log is still empty.
     pub admitted: bool,
-    /// It never forms a cluster.
+    /// Whether this member only joins an existing cluster and never forms a new cluster.
     pub only_joins: bool,
 }
 
@@ -445,7 +445,7 @@ impl Consensus {
         self.inner.resignation.hand_over(within).await
     }
 
-    /// Whether this member has fallen silent to hand the leadership over. Meanwhile it renews no leases.
+    /// Whether this member has stopped its heartbeats for a leadership transfer. It renews no leases meanwhile.
     pub fn is_handing_over(&self) -> bool {
         self.inner.resignation.is_silent()
     }
@@ -549,7 +549,7 @@ impl Consensus {
         self.inner.read_index.linearize().await
     }
 
-    /// Refuses to rely on a state that may be more than 10 s old.
+    /// Checks that the state is known to be at most 10 s old.
     ///
     /// # Errors
     /// `no_leader`, with the age of the state.
@@ -566,7 +566,7 @@ impl Consensus {
         )
     }
 
-    /// When this member last had all that its leader had told it; `None` while its state is outdated.
+    /// When this member was last caught up with the leader; `None` while its state is stale.
     pub(crate) fn current_at(&self) -> Option<Instant> {
         self.check_fresh().ok()?;
         if self.inner.leading.borrow().is_some() {
@@ -575,7 +575,7 @@ impl Consensus {
         self.read_at(|applied, _| self.inner.shared.freshness.heard_at(applied))
     }
 
-    /// Reads the applied state of this member. `look` gets an immutable version, and blocks nobody.
+    /// Reads this member's applied state. `look` gets an immutable snapshot and does not block writers.
     pub fn read<R>(&self, look: impl FnOnce(&State) -> R) -> R {
         self.inner.shared.read(look)
     }
@@ -586,7 +586,7 @@ impl Consensus {
         self.inner.shared.time.now_ms(state)
     }
 
-    /// How far each member's wall clock is ahead of the cluster's time, ms, by id. Only the leader knows the others'.
+    /// Each member's wall clock minus the cluster's time, in ms, by member id. Only the leader has values for peers.
     pub(crate) fn clock_skews_ms(&self, state: &State) -> BTreeMap<u64, i64> {
         self.inner.shared.time.skews_ms(state, self.inner.me.id)
     }
@@ -614,7 +614,7 @@ impl Consensus {
         }
     }
 
-    /// Whether this member believes to be the leader. [`Self::linearize`] confirms it.
+    /// Whether this member considers itself the leader. Use [`Self::linearize`] to confirm with a quorum.
     pub fn is_leader(&self) -> bool {
         self.inner.shared.vote.get().leader() == Some(self.inner.me.id)
     }
@@ -641,7 +641,7 @@ impl Consensus {
         &self.inner.formation
     }
 
-    /// This member.
+    /// This member's id, name and address.
     pub fn me(&self) -> &Peer {
         &self.inner.me
     }

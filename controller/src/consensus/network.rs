@@ -109,12 +109,12 @@ pub(crate) struct PeerClient {
     open_append: Option<OpenAppend>,
 }
 
-/// An append that is on its way.
+/// An `AppendEntries` call in flight.
 struct OpenAppend {
     vote: Vote,
     prev: Option<LogId>,
     last: LogId,
-    /// One task; a set, so that it ends when this is dropped.
+    /// The task that makes the call. A `JoinSet` is used so that dropping it aborts the task.
     call: JoinSet<Result<Response<v1::AppendEntriesResponse>, Status>>,
 }
 
@@ -146,7 +146,7 @@ impl PeerClient {
         request
     }
 
-    /// Adds what the leader says about itself.
+    /// Adds the majority's digest and the leader's clocks and state age to `message`.
     fn with_reports(&self, message: v1::AppendEntriesRequest) -> Request<v1::AppendEntriesRequest> {
         let (shared, stamp) = (&self.shared, self.contacts.stamp(self.id));
         let message = v1::AppendEntriesRequest {
@@ -179,7 +179,7 @@ impl PeerClient {
         Ok(answer)
     }
 
-    /// `None` unless the peer confirms the lead under `vote`. Otherwise whether it could take over from a leader whose
+    /// Returns `None` unless the peer confirms the leadership under `vote`, else whether it could replace a leader whose
     /// write has been pending for `stall`.
     pub(crate) async fn check_lead(&self, vote: Vote, stall: Option<Duration>) -> Option<bool> {
         let stalled_ms = stall.map_or(0, |stall| stall.as_millis().try_into().unwrap_or(u64::MAX));
@@ -192,7 +192,7 @@ impl PeerClient {
         self.note_reports(&answer);
         match wire::append_response_from_proto(&answer) {
             Ok(AppendEntriesResponse::Success) => Some(stall.is_some() && !answer.cannot_take_over),
-            // With a hung disk openraft would not learn of the successor.
+            // Record the new leader here, because openraft cannot while the disk hangs.
             Ok(AppendEntriesResponse::HigherVote(higher))
                 if higher.committed && higher.leader_id.node_id != vote.leader_id.node_id =>
             {

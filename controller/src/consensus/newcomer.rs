@@ -2,8 +2,8 @@
 //! Otherwise it may have lost its data: then it has forgotten votes and entries on which others rely, and could undo
 //! acknowledged changes.
 //!
-//! The cluster is formed after all members have found each other's folders empty. A member that sends this question is
-//! empty itself, so questions count like answers: if it is asked later, it may already have an entry. Both carry a
+//! The cluster is formed after all members have found each other's folders empty. Only empty members send `Recall`, so
+//! a request also counts as an "empty" response; by a later query its sender may have an entry. Both messages carry a
 //! proposal for the id of the new group ([`Formation`]).
 //!
 //! ```text
@@ -30,7 +30,7 @@ use super::peer::Peer;
 use super::peer_calls::PeerCalls;
 use super::types::{Raft, Vote};
 
-/// Interval between two rounds of recall.
+/// Interval between rounds of `Recall` requests, which ask peers whether their data folders are empty.
 const RECALL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// If `members` names only this controller, wait this long for calls of others: the cluster may have grown, and this
@@ -38,9 +38,9 @@ const RECALL_INTERVAL: Duration = Duration::from_millis(50);
 const SINGLE_MEMBER_WAIT: Duration = Duration::from_secs(2);
 /// Warn after this time without any response.
 const WARNING_AFTER: Duration = Duration::from_secs(15);
-/// Controllers to ask: the configured ones and the leader.
+/// Maximum number of controllers to send join requests to, counting configured members and reported leaders.
 const ASKED_MAX: usize = 16;
-/// Interval between two requests to join; an administrator must allow it.
+/// Retry interval of join requests, which fail until an administrator has added the controller.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// What a member with an empty data folder knows about the others.
@@ -49,11 +49,11 @@ pub(crate) struct Newcomer {
     takes_part: AtomicBool,
     /// The id that the cluster has assigned.
     admitted: watch::Sender<Option<u64>>,
-    /// Another member has called this one.
+    /// Whether this member has received a call from a peer.
     called: AtomicBool,
-    /// Members whose folders were empty at the same time as this one's, with their proposals: one for each start.
+    /// Id and proposed group id of each peer that was empty while this member was. Each restart of a peer adds a pair.
     empty: Mutex<BTreeSet<(u64, u64)>>,
-    /// The formation that this member would found.
+    /// The group id that this member uses if it forms the cluster.
     pub(crate) proposal: u64,
     formation: Formation,
 }
@@ -75,7 +75,7 @@ impl Newcomer {
         self.takes_part.load(Ordering::SeqCst)
     }
 
-    /// Another member has called this one, which does not take part yet.
+    /// Records that a peer called this member before it began to participate in Raft.
     pub(crate) fn on_cluster_call(&self) {
         self.called.store(true, Ordering::SeqCst);
     }
@@ -90,7 +90,7 @@ impl Newcomer {
         }
     }
 
-    /// The member `id` has an empty folder.
+    /// Records that member `id` has an empty data folder and proposes the group id `proposal`.
     pub(crate) fn add_empty_peer(&self, id: u64, proposal: u64) {
         let mut empty = self.empty.lock().unwrap_or_else(PoisonError::into_inner);
         empty.insert((id, proposal));
@@ -106,7 +106,7 @@ impl Newcomer {
         empty.iter().any(|(_, proposal)| *proposal == formation)
     }
 
-    /// Refuses a call of another formation. A member that has none yet takes that of the first call, if an empty peer has
+    /// Rejects a call from another Raft group. A member without a group id adopts the caller's id, if an empty peer has
     /// proposed it.
     pub(crate) fn check_formation(&self, theirs: u64) -> Result<(), ApiError> {
         if self.was_proposed(theirs) {
@@ -115,9 +115,9 @@ impl Newcomer {
         self.formation.check(theirs)
     }
 
-    /// Founds a formation, and stores it before the first entry.
+    /// Chooses the id of the new Raft group and stores it before the first log entry.
     async fn found(&self, log: &mut Log) -> Result<(), ApiError> {
-        // An older member would refuse all calls that name one.
+        // Use id 0 if a peer runs an older version, which would reject all calls that carry a group id.
         let id = if self.was_proposed(0) { 0 } else { self.proposal };
         if self.formation.settle(id) && id != 0 {
             let saved = log.save_vote(&Vote::default()).await;
@@ -134,7 +134,7 @@ impl Newcomer {
             self.add_empty_peer(peer.id, answer.proposal);
             return false;
         }
-        // It may have asked just before it got its first entry.
+        // A peer that was empty earlier may have just received the new cluster's first entry.
         !self.was_empty(peer.id)
     }
 }
@@ -181,7 +181,7 @@ pub(crate) async fn join(
     newcomer.admitted.send_replace(Some(admission.id));
 }
 
-/// Asks for the formation of a member that was admitted, and keeps asking while it gets no entries: it may have been
+/// Requests the group id for an admitted member, and retries while its log is empty: the member may have been
 /// admitted again under another id.
 pub(crate) async fn watch_admission(
     newcomer: Arc<Newcomer>,
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_has_something_and_never_asked_knows_a_cluster_that_this_member_forgot() {
+    fn non_empty_peer_never_seen_empty_indicates_an_existing_cluster() {
         let newcomer = Newcomer::new(false, Formation::default());
         assert!(!newcomer.on_recall_response(&peer(2), answer(true)));
         assert!(!newcomer.on_recall_response(&peer(2), answer(false)));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_member_takes_only_a_formation_that_an_empty_peer_has_proposed() {
+    fn empty_member_adopts_only_a_group_id_proposed_by_an_empty_peer() {
         let newcomer = Newcomer::new(false, Formation::default());
         newcomer.add_empty_peer(1, 7);
         newcomer.add_empty_peer(3, 8);

@@ -12,7 +12,7 @@ use super::peer_calls::PeerCalls;
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Checks only when a leadership begins, so that a move which is announced in advance stays.
+/// Corrects the leader's recorded address. Runs only on becoming leader, so a move announced in advance is not undone.
 pub(crate) async fn run(
     me: Peer,
     members: Members,
@@ -22,13 +22,13 @@ pub(crate) async fn run(
     while leading.changed().await.is_ok() {
         while leading.borrow().is_some() {
             let stored = members.raft.metrics().borrow().membership_config.clone();
-            // A member that replaces this one may have the same name, and `relocate` would move that one.
+            // This member's replacement may have the same name, and `relocate` would then move the replacement.
             let named = peers_of(stored.membership()).filter(|peer| peer.name == me.name);
             let recorded = named
                 .last()
                 .filter(|peer| peer.id == me.id && peer.addr != me.addr);
             let Some(recorded) = recorded else { break };
-            // The configuration may be the one that is outdated.
+            // If the recorded address works, keep it: the configuration file may be outdated instead.
             if calls.reaches_itself(&recorded).await {
                 break;
             }

@@ -9,11 +9,11 @@ use super::types::{Address, Membership, Metrics};
 /// A controller in the Raft membership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
-    /// Its id in the Raft group.
+    /// The controller's id in the Raft group.
     pub id: u64,
-    /// Its name, as in its certificate for `<name>.controller.drover`.
+    /// The controller's name, as in its certificate for `<name>.controller.drover`.
     pub name: String,
-    /// `ip:port` where it listens.
+    /// The `ip:port` on which the controller listens.
     pub addr: String,
 }
 
@@ -26,7 +26,7 @@ impl Peer {
         }
     }
 
-    /// Its entry in the membership.
+    /// This peer's entry in the membership.
     pub(crate) fn address(&self) -> Address {
         Address {
             name: self.name.clone(),
@@ -58,7 +58,7 @@ pub(crate) fn first_membership(members: &[Peer]) -> BTreeMap<u64, Address> {
     members.iter().map(|peer| (peer.id, peer.address())).collect()
 }
 
-/// The refusal of a member that does not lead.
+/// The error that a non-leader returns. It names the leader, if known.
 pub(crate) fn not_leader(leader: Option<&Address>) -> ApiError {
     let message = match leader {
         Some(leader) => format!(

@@ -1,4 +1,4 @@
-//! Calls to other members that openraft does not have: pre-vote, recall of the data folder, joining and resigning.
+//! Peer calls that openraft does not provide: pre-vote, querying for an empty data folder, joining and resigning.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use super::peer::{Peer, is_quorum};
 use super::types::{LogId, Membership, Vote};
 use super::wire::{self, NOT_A_MEMBER};
 
-/// Joining writes a log entry and changes the membership.
+/// Timeout of a join request, which writes a log entry and changes the membership.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a pre-vote waits for the others after one member has refused. Two candidates refuse each other, and must not
 /// both wait for a member that hangs before they try again.
@@ -28,14 +28,14 @@ const AFTER_REFUSAL: Duration = Duration::from_millis(200);
 /// The outcome of a pre-vote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PreVoteOutcome {
-    /// With the peers that agree.
+    /// The pre-vote succeeded. Contains the ids of the peers that granted it.
     Wins(Vec<u64>),
     Loses,
-    /// The others do not know this member any more.
+    /// This member has been removed from the cluster.
     Removed,
 }
 
-/// The calls, through connections of their own.
+/// Client for the peer calls, with connections separate from openraft's.
 pub(crate) struct PeerCalls {
     channels: Channels,
     formation: Formation,
@@ -112,8 +112,8 @@ impl PeerCalls {
         }
     }
 
-    /// Asks `peers` to write `vote`, when awaited. Ends when a quorum has it, or when a supporter refuses, or when a peer
-    /// has a higher vote. So another peer stands in for a supporter whose disk begins to hang.
+    /// Returns a future that asks `peers` to persist `vote`. It completes on a quorum, a refusal by a pre-vote supporter,
+    /// or a higher vote. So another peer can complete the quorum if a supporter's disk hangs.
     pub(crate) fn request_votes(
         &mut self,
         vote: Vote,
@@ -139,7 +139,7 @@ impl PeerCalls {
         await_votes(calls, vote.leader_id.node_id, membership.clone())
     }
 
-    /// Whether this member answers at the address in `me`. A resignation without a vote changes nothing.
+    /// Whether this member is reachable at the address in `me`. Probes with an empty `Resign` call, which has no effect.
     pub(crate) async fn reaches_itself(&mut self, me: &Peer) -> bool {
         let Some(mut client) = self.client(me) else {
             return false;
@@ -217,9 +217,9 @@ impl PeerCalls {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ballot {
     Granted,
-    /// The candidate did not count on this peer.
+    /// The vote was not granted, but the peer had not granted the pre-vote either.
     Abstained,
-    /// Further waiting is of no use.
+    /// A pre-vote supporter refused, or the peer has a higher vote. The candidate stops waiting.
     Refused,
 }
 
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn another_voter_stands_in_for_a_supporter_that_hangs() {
+    fn another_voter_completes_the_quorum_if_a_supporter_hangs() {
         let three = [[1, 2, 3]];
         assert!(ends(&three, None, Some(Ballot::Granted)));
         assert!(ends(&three, Some(Ballot::Granted), None));
@@ -277,14 +277,14 @@ mod tests {
     }
 
     #[test]
-    fn a_stand_in_must_complete_the_quorum_of_a_joint_configuration() {
+    fn election_needs_a_quorum_in_both_joint_configurations() {
         let joint = [[1, 2, 3], [1, 2, 4]];
         assert!(!ends(&joint, None, Some(Ballot::Granted)));
         assert!(ends(&joint, Some(Ballot::Granted), None));
     }
 
     #[test]
-    fn only_a_supporter_or_a_higher_vote_refuses() {
+    fn denied_vote_is_final_only_from_a_supporter_or_with_a_higher_vote() {
         let refusal = |term, is_supporter| {
             let answer = v1::VoteResponse {
                 vote: Some(wire::vote_to_proto(&Vote::new(term, 3))),

@@ -1,7 +1,7 @@
 //! Decides which waiting commands are written next. Pure.
 //!
 //! A guest is paused while its hand-over is written, so hand-overs have entries of their own and overtake other commands.
-//! Those are also held while a hand-over is in flight: openraft handles no acknowledgement while it syncs a later entry.
+//! Other commands also wait for a hand-over in flight: openraft handles no acknowledgement while it syncs a later entry.
 //!
 //! Overtaking is safe because no waiting command has been answered, so any order of them could have occurred anyway.
 
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Entries in flight in each lane. While this member writes one entry to disk, the previous one is on its way to the others.
+/// Maximum entries in flight per lane. While this member writes one entry to disk, the previous entry is being replicated.
 /// More would only wait in openraft.
 const ENTRIES_IN_FLIGHT_MAX: usize = 2;
-/// Longest time for which hand-overs hold another command, so that a series of them cannot starve it.
+/// Maximum time that hand-overs may delay a routine command, so that a series of hand-overs cannot starve it.
 const HOLD_MAX: Duration = Duration::from_millis(50);
 
 /// The kind of a command or an entry.
@@ -35,7 +35,7 @@ impl InFlight {
     }
 }
 
-/// The commands that wait for an entry.
+/// Commands waiting to be written to the log.
 pub(super) struct ProposalQueue<T> {
     hand_overs: Vec<T>,
     routine: Vec<T>,
@@ -66,7 +66,7 @@ impl<T> ProposalQueue<T> {
         }
     }
 
-    /// The commands to write now, and the lane of their entries. No command leaves before an earlier hand-over.
+    /// The commands to write now, and the lane of their entries. No command overtakes an earlier hand-over.
     pub(super) fn take(&mut self, in_flight: InFlight, now: Instant) -> Option<(Lane, Vec<T>)> {
         if !self.hand_overs.is_empty() && in_flight.hand_overs < ENTRIES_IN_FLIGHT_MAX {
             return Some((Lane::HandOver, std::mem::take(&mut self.hand_overs)));
@@ -81,7 +81,7 @@ impl<T> ProposalQueue<T> {
         Some((Lane::Routine, commands))
     }
 
-    /// When the routine commands leave even if hand-overs are in flight. `None` if there are none, or their lane is full.
+    /// When routine commands are written despite hand-overs in flight. `None` if none are queued or their lane is full.
     pub(super) fn held_until(&self, in_flight: InFlight) -> Option<Instant> {
         let since = self.routine_since?;
         (in_flight.routine < ENTRIES_IN_FLIGHT_MAX).then_some(since + HOLD_MAX)
@@ -97,7 +97,7 @@ mod tests {
         InFlight { hand_overs, routine }
     }
 
-    /// A routine command, and a hand-over behind it.
+    /// Creates a queue with a routine command followed by a hand-over.
     fn queue(now: Instant) -> ProposalQueue<&'static str> {
         let mut queue = ProposalQueue::new();
         queue.push(Routine, "report", now);
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hold_expires_and_waiting_hand_overs_stay_ahead() {
+    fn delayed_commands_are_written_after_queued_hand_overs_on_timeout() {
         let now = Instant::now();
         let mut queue = queue(now);
         queue.push(Routine, "later", now + HOLD_MAX / 2);

@@ -29,26 +29,26 @@ use super::state_machine::Shared;
 use super::types::{Proposal, Raft};
 use crate::pieces::pieces;
 
-/// Largest entry, bytes. A message to a follower holds several.
+/// Maximum size of a log entry in bytes. A message to a follower has room for several entries.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
-/// Commands that wait for an entry in the queue, and again in the channel before it; further callers block.
+/// Maximum number of waiting commands, in the queue and in its input channel each. Further callers block.
 const WAITING_MAX: usize = 4096;
 /// A proposal that is not committed in time has an unknown outcome.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Outcome = Result<v1::CommandResponse, ApiError>;
-/// A command's response, and the times that this member measured for it.
+/// A command's response, and the commit timings that this member measured for it.
 pub(crate) type Timed = (v1::CommandResponse, Option<v1::CommitParts>);
 
-/// The channel for a command's outcome, and for the times of its entry if it got one.
+/// The channel for a command's outcome and, if the command reached the log, its entry's timings.
 type Reply = oneshot::Sender<(Outcome, Option<EntryTimes>)>;
 
-/// The times of one entry.
+/// The commit timings of one log entry.
 #[derive(Clone, Copy, Debug)]
 struct EntryTimes {
-    /// When it was passed to openraft.
+    /// When the entry was passed to openraft.
     passed_at: Instant,
-    /// From then until its outcome.
+    /// Time from `passed_at` until the entry's outcome was known.
     log: Duration,
     /// The part of `log` in which openraft waited for this member's disk.
     sync: Duration,
@@ -71,7 +71,7 @@ impl EntryTimes {
 struct Waiting {
     command: v1::Command,
     answer: Reply,
-    /// It gets no entry: see [`Proposer::flush`].
+    /// Whether this is a marker for [`Proposer::flush`], which is not written to the log.
     is_flush: bool,
 }
 
@@ -92,7 +92,7 @@ pub(crate) struct Proposer {
 }
 
 impl Proposer {
-    /// The handle, and the task to spawn.
+    /// Returns the handle and the writer task, which the caller must spawn.
     pub(crate) fn new(raft: Raft, shared: Arc<Shared>) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (waiting, commands) = mpsc::channel(WAITING_MAX);
         let task = serve(commands, raft, shared.clone());
@@ -174,7 +174,7 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
             Some(_) = routine.join_next() => {}
             Some(_) = earlier.join_next() => {}
             () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => {}
-            // Entries of an earlier leadership may get no answer, and must not delay the next one until they time out.
+            // Entries from an earlier term may never be answered. Free their in-flight slots for the new term.
             new = shared.vote.until(move |known| *known != vote), if in_flight.fills_a_lane() && !waits_forever() => {
                 vote = new;
                 for mut unanswered in [std::mem::take(&mut hand_overs), std::mem::take(&mut routine)] {
@@ -194,7 +194,7 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
     }
 }
 
-/// Seeded bug: an entry without an answer keeps its place.
+/// Seeded bug: an unanswered entry occupies its in-flight slot forever.
 fn waits_forever() -> bool {
     drover_failpoints::seeded_bug("proposals-wait-forever")
 }
@@ -209,7 +209,7 @@ async fn write(mut waiting: Vec<Waiting>, raft: &Raft, shared: &Arc<Shared>, ent
         .collect::<Vec<_>>();
     let shares = shared.read(State::feature_level) >= BATCHES;
     for together in entries_of(waiting, shares) {
-        // In order, so that timestamps in the log never go back.
+        // Stamp the entries sequentially, so that timestamps in the log never decrease.
         let (command, answers) = entry(together, shared.time.stamp());
         let (passed_at, waited_before) = (Instant::now(), shared.disk.core_waited());
         match raft.client_write_ff(Proposal(command)).await {
@@ -217,7 +217,7 @@ async fn write(mut waiting: Vec<Waiting>, raft: &Raft, shared: &Arc<Shared>, ent
                 let written = async { written.await.map_err(|error| stopped(&error)).and_then(outcome) };
                 let shared = shared.clone();
                 entries.spawn(async move {
-                    // openraft never answers for an entry that a snapshot replaces, and its place must be freed.
+                    // openraft never answers for an entry that a snapshot replaces, so time out to free its slot.
                     let outcome = match waits_forever() {
                         true => written.await,
                         false => in_time(&shared, written).await,
@@ -241,11 +241,11 @@ async fn write(mut waiting: Vec<Waiting>, raft: &Raft, shared: &Arc<Shared>, ent
 /// Groups commands into entries, in order.
 fn entries_of(waiting: Vec<Waiting>, shares: bool) -> Vec<Vec<Waiting>> {
     let bytes_max = if shares { ENTRY_BYTES_MAX } else { 0 };
-    // Plus the overhead in the entry.
+    // Allow 32 bytes of encoding overhead per command.
     pieces(waiting, bytes_max, |one| one.command.encoded_len() + 32)
 }
 
-/// The command for the log, and the channels for its responses.
+/// Combines commands into one log entry, and returns it with the callers' response channels.
 fn entry(waiting: Vec<Waiting>, now_ms: u64) -> (v1::Command, Vec<Reply>) {
     let (mut commands, mut answers) = (Vec::new(), Vec::new());
     for one in waiting {
@@ -284,7 +284,7 @@ fn outcome(written: Written) -> Outcome {
     }
 }
 
-/// Sends each caller its response, or the common error. Callers that are gone need none.
+/// Sends each caller its response, or the common error. Callers that are gone are ignored.
 fn send_answers(answers: Vec<Reply>, outcome: Outcome, times: Option<EntryTimes>) {
     match outcome {
         Ok(written) if answers.len() > 1 => {
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn those_who_wait_share_an_entry_up_to_its_size_once_all_controllers_know_how() {
+    fn commands_are_batched_up_to_the_entry_size_if_batching_is_enabled() {
         let sizes = |shares, names: &[&str]| -> Vec<usize> {
             let waiting = names.iter().map(|name| waiting(name)).collect();
             entries_of(waiting, shares).iter().map(Vec::len).collect()
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_by_itself_stands_in_the_log_as_ever() {
+    fn single_command_is_not_wrapped_in_a_batch() {
         let (alone, _) = entry(vec![waiting("a")], 7);
         assert!(
             matches!(alone.kind, Some(Kind::StartVm(_))) && alone.now_ms == 7 && alone.feature_level == 0

@@ -1,11 +1,11 @@
-//! Decides when openraft's own heartbeats can rest. Pure.
+//! Decides when openraft's own heartbeats can be suppressed. Pure.
 //!
-//! The confirmations of the lead already keep followers from starting an election. openraft's heartbeats only add the commit
-//! index, and resume a replication that has failed. So one per window suffices while every member has the whole log.
+//! Leadership confirmations already keep followers from starting an election. openraft's heartbeats only add the commit
+//! index and resume failed replication. One heartbeat per window suffices while every member has the whole log.
 
 use std::time::{Duration, Instant};
 
-/// What openraft should send.
+/// Which heartbeats openraft should send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Heartbeats {
     Regular,
@@ -13,10 +13,10 @@ pub(super) enum Heartbeats {
     None,
 }
 
-/// The quiet time of one leadership.
+/// Tracks how long the log has been unchanged and fully replicated in the current term.
 pub(super) struct Quiet {
     window: Duration,
-    /// The index that all members have, and since when.
+    /// The last log index, if all members have it, and when that was first observed.
     since: Option<(u64, Instant)>,
     last_heartbeat: Instant,
 }
@@ -30,12 +30,12 @@ impl Quiet {
         }
     }
 
-    /// A member may have missed a message, or has restarted.
+    /// Resumes regular heartbeats, because a member may have missed a message or restarted.
     pub(super) fn disturb(&mut self) {
         self.since = None;
     }
 
-    /// `common_index`: the last index of the log, if all members have it and answer.
+    /// Decides which heartbeats to send. `common_index` is the last log index, if all members have it and respond.
     pub(super) fn step(&mut self, common_index: Option<u64>, now: Instant) -> Heartbeats {
         if self.since.map(|(index, _)| index) != common_index {
             self.since = common_index.map(|index| (index, now));

@@ -1,4 +1,4 @@
-//! Linearizable reads (Raft dissertation §6.4, ReadIndex), shared.
+//! Linearizable reads (Raft dissertation §6.4, ReadIndex). Concurrent callers share one confirmation round.
 //!
 //! ```text
 //! callers   a   b c        d
@@ -15,11 +15,11 @@ use tokio::time::timeout;
 use super::confirmation::LeadContext;
 use super::peer::{leader_of, not_leader};
 
-/// Callers that can wait for one round.
+/// Maximum number of callers that can wait for one round.
 const WAITING_MAX: usize = 4096;
-/// Least timeout of a round including retries.
+/// Minimum timeout of a round including retries.
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
-/// A failed call is repeated after one heartbeat interval.
+/// Timeout of a round, in heartbeat intervals. A failed call is retried after one interval.
 const ROUND_HEARTBEATS: u32 = 4;
 
 type Caller = oneshot::Sender<Result<(), ApiError>>;
@@ -31,7 +31,7 @@ pub(crate) struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// The handle, and the task to spawn.
+    /// Returns the handle and the confirmation task, which the caller must spawn.
     pub(crate) fn new(
         context: LeadContext,
         heartbeat: Duration,
@@ -72,7 +72,7 @@ impl LeadContext {
     async fn confirm(mut self, limit: Duration) -> Result<(), ApiError> {
         let (elected, mut missing) = (self.shared.vote.get(), "its first entry is not committed");
         let confirmed = async {
-            // Only then does its commit index cover the entries of earlier leaders.
+            // Wait until the leadership is established, so that the commit index covers earlier leaders' entries.
             let term = Some(elected.vote.leader_id.term);
             self.leading.wait_for(|leading| *leading == term).await.ok()?;
             let committed = self.shared.disk.committed();
@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// Rounds that end when a permit is given; `begun` counts their beginnings.
+    /// Test fixture in which each round ends when `ends` gets a permit. `begun` counts the rounds started.
     struct Stage {
         rounds: ReadIndex,
         begun: Arc<AtomicU64>,
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_caller_is_told_when_the_task_has_ended() {
+    async fn linearize_fails_after_the_task_has_stopped() {
         let (callers, waiting) = mpsc::channel(1);
         drop(waiting);
         assert_eq!(

@@ -25,7 +25,7 @@ use super::proposer::Proposer;
 use super::state_machine::Shared;
 use super::types::{Metrics, Raft};
 
-/// The delay of a last heartbeat.
+/// Time allowed for the last heartbeat to reach the followers.
 const HEARTBEAT_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Timeout for applying earlier proposals.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub(crate) struct Resignation {
     pub(crate) in_progress: AtomicBool,
 }
 
-/// While it exists this member accepts no proposals and sends no heartbeats.
+/// While this guard exists, this member accepts no proposals and sends no heartbeats.
 struct ResignationGuard<'a>(&'a Resignation);
 
 impl<'a> ResignationGuard<'a> {

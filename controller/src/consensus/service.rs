@@ -25,7 +25,7 @@ use super::wire::{self, MESSAGE_BYTES_MAX, NOT_A_MEMBER, WireError};
 /// Answers calls of other members.
 pub struct RaftService(ServiceContext);
 
-/// What the service needs.
+/// The dependencies of [`RaftService`].
 pub(crate) struct ServiceContext {
     pub(crate) raft: Raft,
     pub(crate) cluster: String,
@@ -49,7 +49,7 @@ impl RaftService {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// The caller: a controller that wants to call this member.
+    /// Returns the caller's identity after checking that it is a controller and that the call is for this member.
     fn caller<T>(&self, request: &Request<T>) -> Result<Identity, Status> {
         let caller = peer_identity(request, &self.0.cluster)?;
         only_controllers(&caller)?;
@@ -62,14 +62,14 @@ impl RaftService {
         Err(ApiError::new(Code::Denied, why).into())
     }
 
-    /// Another member has called this controller.
+    /// Records a peer's call if this member does not participate in Raft yet.
     fn on_cluster_call(&self) {
         if !self.0.newcomer.takes_part() {
             self.0.newcomer.on_cluster_call();
         }
     }
 
-    /// Refuses calls until this member takes part.
+    /// Rejects calls until this member participates in Raft.
     fn takes_part(&self) -> Result<(), Status> {
         if self.0.newcomer.takes_part() {
             return Ok(());
@@ -79,13 +79,13 @@ impl RaftService {
         Err(ApiError::new(Code::NoLeader, why).into())
     }
 
-    /// Refuses calls of another formation, and all calls until this member takes part.
+    /// Rejects calls from another Raft group, and all calls until this member participates in Raft.
     fn check_formation<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.takes_part()?;
         Ok(self.0.newcomer.check_formation(target_of(request).1)?)
     }
 
-    /// Checks a candidate: a member according to this one's log, or one with a longer log, which may have joined in the
+    /// Validates a vote request. The candidate must be a known member or have a longer log, as it may have joined in the
     /// meantime.
     fn candidate(&self, request: &Request<v1::VoteRequest>) -> Result<VoteRequest<u64>, Status> {
         let caller = self.caller(request)?;
@@ -154,7 +154,7 @@ impl RaftRpc for RaftService {
         })?;
         let (vote, highest) = (request.vote, shared.vote.note(request.vote));
         if vote == highest {
-            // On arrival, because this member's disk says nothing about the leader.
+            // Record the message on arrival, so that a slow local disk does not make the leader appear lost.
             if !waits_for_syncs() || shared.disk.pending_for().is_none() {
                 self.0.election.on_leader_message(Instant::now());
             }
@@ -169,7 +169,7 @@ impl RaftRpc for RaftService {
             Some(_) if vote == highest => AppendEntriesResponse::Success,
             Some(_) => AppendEntriesResponse::HigherVote(highest),
             None => {
-                // A call that waits here ends with its timeout. In openraft's unbounded queue it would stay.
+                // Wait here, where a timeout cancels the call, rather than in openraft's unbounded queue.
                 shared.disk.idle().await;
                 self.0.raft.append_entries(request).await.map_err(stopped)?
             }
@@ -280,7 +280,7 @@ impl RaftRpc for RaftService {
     ) -> Result<Response<v1::RecallResponse>, Status> {
         let caller = self.caller(&request)?;
         // Recorded before the response, because the caller's folder is empty now. Only initial members count; a joining
-        // one can have any id.
+        // member can have any id.
         if self.0.first.contains(&caller.name) {
             let v1::RecallRequest { id, proposal } = request.into_inner();
             self.0.newcomer.add_empty_peer(id, proposal);

@@ -53,7 +53,7 @@ pub(crate) struct Shared {
     index: watch::Sender<u64>,
     /// Digests of the state, for the other members.
     pub(crate) digests: Arc<Digests>,
-    /// The time for new entries.
+    /// The clock that timestamps new entries.
     pub(crate) time: Arc<LogTime>,
     pub(crate) freshness: Freshness,
     pub(crate) disk: Arc<Disk>,
@@ -76,11 +76,11 @@ impl Shared {
 
     /// Waits until the entry `index` is applied.
     pub(crate) async fn reach(&self, index: u64) {
-        // The announced index may lag, and its sender outlives the call.
+        // Check the applied index itself, because the announced index may lag. Cannot fail: `self` owns the sender.
         let _ = self.index().wait_for(|_| self.applied_index() >= index).await;
     }
 
-    /// Changes with every applied batch of entries.
+    /// Subscribes to the applied index, which changes with every applied batch of entries.
     pub(crate) fn index(&self) -> watch::Receiver<u64> {
         self.index.subscribe()
     }
@@ -135,7 +135,7 @@ struct Snapshots {
     store: Arc<dyn LogStore>,
     disk: Arc<Disk>,
     newest: Arc<Mutex<Option<LogId>>>,
-    /// For the log, which deletes only what the snapshot contains.
+    /// Notifies the log of durable snapshots, because the log may purge only entries that a snapshot covers.
     saved: watch::Sender<SavedSnapshot>,
 }
 
@@ -301,7 +301,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Box<Cursor<Vec<u8>>>) -> Stored<()> {
         let data = snapshot.into_inner();
-        // Decode it first, then make it durable, then use it.
+        // Decode the snapshot, then make it durable, and only then publish it.
         let failed = |error: &StorageError<u64>| {
             self.snapshots
                 .saved
@@ -339,7 +339,7 @@ fn handle_effects(effects: Vec<Effect>, topics: &mut Vec<Topic>) {
             Effect::Event(event) => {
                 tracing::debug!(kind = event.kind, subject = event.subject, "{}", event.message);
             }
-            // After a restart again, by the same number.
+            // Log replay after a restart prints a record again, with the same sequence number.
             Effect::Audit(record) => tracing::info!(
                 seq = record.seq,
                 from = record.from,
@@ -374,7 +374,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
             let state = state.clone();
             threads.run(async move { state.encode() })
         };
-        // The idle thread may starve, and the log must not grow without a bound meanwhile.
+        // The idle-priority thread may starve. Use the planning threads once the next snapshot is due, to bound the log.
         let data = tokio::select! {
             biased;
             data = encode_on(Threads::Idle) => data,
@@ -404,10 +404,10 @@ mod tests {
         StateMachine::open(store, Arc::new(Digests::new(0, FatalError::default())), 10)
     }
 
-    /// The suite purges without snapshots, so this log is told that one contains everything.
+    /// Creates a log that assumes a snapshot covers all entries, because openraft's test suite purges without snapshots.
     fn log(store: Arc<dyn LogStore>) -> Log {
         let all = LogId::new(openraft::CommittedLeaderId::default(), u64::MAX);
-        // The suite does not use this id.
+        // A member id that openraft's test suite does not use.
         let me = u64::MAX;
         Log::new(
             me,

@@ -20,12 +20,12 @@ pub(crate) struct Answer(pub(crate) Box<v1::CommandResponse>);
 pub(crate) struct Address {
     /// The member's name, as in its certificate.
     pub(crate) name: String,
-    /// `ip:port`.
+    /// The member's address, as `ip:port`.
     pub(crate) addr: String,
 }
 
 openraft::declare_raft_types!(
-    /// openraft as this controller uses it.
+    /// The controller's type configuration for openraft.
     pub(crate) TypeConfig:
         D = Proposal,
         R = Answer,

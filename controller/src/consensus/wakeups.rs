@@ -1,4 +1,4 @@
-//! Wakes those who wait for a topic of the state.
+//! Wakes the tasks that are waiting for a change to a topic of the state.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -8,11 +8,11 @@ use futures_util::future::select_all;
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
-/// A topic's sender is dropped when the topic is touched, which wakes its receivers. The [`Notify`] is for the first backup store.
+/// Subscriptions by topic. A change drops the topic's sender, waking its receivers. The [`Notify`] signals a backup store.
 #[derive(Default)]
 pub(super) struct Wakeups(Mutex<BTreeMap<Topic, watch::Sender<()>>>, Notify);
 
-/// Ends with the first change of one of its topics after its creation.
+/// A subscription that completes on the next change to any of its topics.
 pub(crate) struct Wakeup(Vec<watch::Receiver<()>>);
 
 impl Wakeups {
@@ -26,8 +26,8 @@ impl Wakeups {
         )
     }
 
-    /// Ends with the next [`Self::announce_store`]. Unlike waiting for a topic, this draws no random number from the runtime,
-    /// so a simulated cluster without a store does not notice it.
+    /// Completes on the next [`Self::announce_store`]. Unlike a topic wait, this draws no random number from the runtime,
+    /// so it does not affect the simulation of a cluster without a backup store.
     pub(super) fn next_store(&self) -> Notified<'_> {
         self.1.notified()
     }
@@ -52,7 +52,7 @@ impl Wakeup {
         if self.0.is_empty() {
             return std::future::pending().await;
         }
-        // The result is always that the sender is gone.
+        // The result is always an error, because a wakeup drops the sender.
         let _ = select_all(self.0.iter_mut().map(|topic| Box::pin(topic.changed()))).await;
     }
 }

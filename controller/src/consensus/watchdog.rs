@@ -1,13 +1,13 @@
-//! Ends a leadership that is of no use. openraft lets a leader lead until it sees a higher vote, and its heartbeats keep
-//! the others from electing a better one.
+//! Makes an ineffective leader step down. openraft keeps a leader until it sees a higher vote, and its heartbeats keep
+//! the other members from electing a replacement.
 //!
 //! ```text
-//!   no quorum answers ───────────────────────────────────┬──> becomes a follower, and lets the others stand first
-//!   openraft's core stands still without a disk write ───┤
+//!   no quorum answers ───────────────────────────────────┬──> becomes a follower, and lets the others campaign first
+//!   openraft's core stalls without a disk write ─────────┤
 //!   a quorum has its log, but it is still not established ┘
 //! ```
 //!
-//! Time is counted in checks, so that a process that was paused gets to hear the others first.
+//! Time is measured by counting checks, so that a suspended process can receive responses before it times out.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,22 +24,22 @@ use super::peer::is_quorum;
 use super::state_machine::Shared;
 use super::types::{LogId, Metrics, Raft, Vote};
 
-/// Checks per window.
+/// Number of health checks per `Watchdog::window`.
 const CHECKS_PER_WINDOW: u32 = 6;
-/// Least time that a leader gets to establish itself: two proposals can time out in it.
+/// Minimum timeout for establishing a leadership; long enough for two proposals to time out.
 const ESTABLISH_TIMEOUT_MIN: Duration = Duration::from_secs(10);
 /// No member has this id, and a vote for it is the lowest of its term.
 const NOBODY: u64 = 0;
 
-/// Watches each leadership of this member.
+/// Monitors this member while it is the leader.
 pub(crate) struct Watchdog {
     pub(crate) raft: Raft,
     pub(crate) election: Arc<Election>,
     pub(crate) shared: Arc<Shared>,
     pub(crate) contacts: Arc<PeerContacts>,
-    /// The term in which this member is established.
+    /// The term in which this member is the established leader, if any.
     pub(crate) leading: watch::Receiver<Option<u64>>,
-    /// A member without a response for this long is unreachable. A leader without a quorum resigns after as long again.
+    /// A member without a response for this long is unreachable. A leader without a quorum resigns after twice this time.
     pub(crate) window: Duration,
 }
 
@@ -56,12 +56,12 @@ impl Watchdog {
         }
     }
 
-    /// Returns why this member must resign.
+    /// Waits until this member must resign, and returns the reason.
     async fn watch(&self) -> &'static str {
         let (interval, mut metrics) = (self.window / CHECKS_PER_WINDOW, self.raft.metrics());
         let [mut alone, mut stuck, mut silent] = [Duration::ZERO; 3];
         let count = |so_far, still| if still { so_far + interval } else { Duration::ZERO };
-        // Its last log index when it was elected.
+        // This member's last log index at its election.
         let mut first = None;
         loop {
             sleep(interval).await;
@@ -93,7 +93,7 @@ impl Watchdog {
         !self.election.resigns() && !is_quorum(now.membership_config.membership(), answers)
     }
 
-    /// Waiting for followers that catch up does not count: a new term would restart the transfer of their snapshot.
+    /// Whether a quorum has the log but the leader is not established. Resigning sooner would restart snapshot sends.
     fn is_stuck(&self, now: &Metrics, first: Option<u64>) -> bool {
         let membership = now.membership_config.membership();
         let matched = |id| Some(now.replication.as_ref()?.get(&id).copied()??.index);
@@ -102,20 +102,20 @@ impl Watchdog {
             && is_quorum(membership, |id| id == now.id || matched(id) >= first)
     }
 
-    /// openraft has no call for this, so the member grants a vote of the next term to nobody. Any real candidate or leader
-    /// of that term overrides it.
+    /// openraft has no step-down call, so this member votes for `NOBODY` in the next term. Any real candidate or leader
+    /// of that term overrides this vote.
     async fn step_down(&self, vote: Vote) {
         let term = vote.leader_id.term;
         if self.shared.vote.get().resigned {
             self.election.stand_back(Instant::now() + self.window);
         } else {
-            // The successor's next message usually does it.
+            // Wait first: the successor's next message usually makes openraft step down.
             sleep(self.window / CHECKS_PER_WINDOW).await;
         }
         let after_all_entries = LogId::new(CommittedLeaderId::new(term + 1, NOBODY), 0);
         let request = VoteRequest::new(Vote::new(term + 1, NOBODY), Some(after_all_entries));
         let still_leads = || self.raft.with_raft_state(move |state| *state.vote_ref() == vote);
-        // openraft refuses votes shortly after its election. If a call fails, it has stopped.
+        // Retry, because openraft rejects votes shortly after winning an election. An error means openraft has stopped.
         while still_leads().await.unwrap_or(false)
             && self
                 .raft

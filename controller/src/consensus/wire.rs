@@ -1,7 +1,7 @@
 //! Converts openraft's messages to protobuf and back, for the network and for records on disk.
 //!
 //! Converting to protobuf never fails. The other direction can: peers and disks may return anything, and errors name
-//! the invalid field. Beside the messages: what the members' calls have in common.
+//! the invalid field. Also defines the limits and error fields that all Raft calls share.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +18,9 @@ use super::types::{
     Address, Entry, LogId, Membership, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote,
 };
 
-/// Largest Raft message. The size of batches is limited on reading, that of single entries on proposing.
+/// Maximum size of a Raft message in bytes. Batches are limited when read from the log, single entries when proposed.
 pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
-/// The error field for callers that are not members.
+/// The `field` value of the error that rejects a call from a non-member.
 pub(crate) const NOT_A_MEMBER: &str = "member";
 
 /// An invalid message.
@@ -353,7 +353,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_append_survives_the_wire(
+        fn append_request_round_trips(
             vote in vote(), prev in maybe_log_id(), entries in prop::collection::vec(entry(), 0..5),
             commit in maybe_log_id(),
         ) {
@@ -368,7 +368,7 @@ mod tests {
         }
 
         #[test]
-        fn an_answer_to_an_append_survives_the_wire(vote in vote(), matched in maybe_log_id()) {
+        fn append_response_round_trips(vote in vote(), matched in maybe_log_id()) {
             for answer in [
                 AppendEntriesResponse::Success,
                 AppendEntriesResponse::Conflict,
@@ -381,7 +381,7 @@ mod tests {
         }
 
         #[test]
-        fn a_vote_survives_the_wire(vote in vote(), last in maybe_log_id(), granted in any::<bool>()) {
+        fn vote_request_and_response_round_trip(vote in vote(), last in maybe_log_id(), granted in any::<bool>()) {
             let request = VoteRequest::new(vote, last);
             prop_assert_eq!(vote_request_from_proto(&bytes(&vote_request_to_proto(&request))).unwrap(), request);
             let answer = VoteResponse::new(vote, last, granted);
@@ -389,7 +389,7 @@ mod tests {
         }
 
         #[test]
-        fn a_piece_of_a_snapshot_survives_the_wire(
+        fn snapshot_chunk_round_trips(
             vote in vote(), meta in snapshot_meta(), offset in any::<u64>(),
             data in prop::collection::vec(any::<u8>(), 0..50), done in any::<bool>(),
         ) {
@@ -402,7 +402,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic(noise in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn decoding_arbitrary_bytes_does_not_panic(noise in prop::collection::vec(any::<u8>(), 0..200)) {
             if let Ok(message) = v1::AppendEntriesRequest::decode(noise.as_slice()) {
                 let _ = append_from_proto(message);
             }
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_without_its_vote_is_refused_by_name() {
+    fn decode_error_names_the_missing_or_invalid_field() {
         let request = v1::AppendEntriesRequest::default();
         assert_eq!(
             append_from_proto(request).unwrap_err(),

@@ -10,7 +10,7 @@ use prometheus_client::encoding::DescriptorEncoder;
 use super::gauges::{Figure, gauges};
 use crate::consensus::Consensus;
 
-/// A store, and the statuses of the existing VMs in it.
+/// A backup store and the backup status of each existing VM in that store.
 struct Summary {
     store: BackupStore,
     statuses: Vec<BackupStatus>,
@@ -80,7 +80,7 @@ const FIGURES: [Figure<Summary>; 8] = [
     ),
 ];
 
-/// Collects the gauges of each store, or with `of_vms` those of each VM.
+/// Collects backup gauges per store, or per VM if `of_vms` is set.
 pub(super) struct BackupGauges {
     pub(super) consensus: Consensus,
     pub(super) of_vms: bool,

@@ -35,7 +35,7 @@ pub struct MigrationCounters {
     sent: Counter,
 }
 
-/// What the last update has seen.
+/// The migrations known at the last update.
 #[derive(Debug, Default)]
 struct LastUpdate {
     in_progress: BTreeSet<String>,
@@ -79,7 +79,7 @@ impl MigrationCounters {
         );
     }
 
-    /// This controller becomes the leader: earlier migrations were counted by others.
+    /// Resets tracking when this controller becomes the leader, because earlier leaders counted earlier migrations.
     pub fn begin(&self) {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -115,7 +115,7 @@ impl MigrationCounters {
     }
 
     fn count(&self, migration: &Migration) {
-        // A migration whose VM was lost during post-copy is done, with a reason.
+        // A migration whose VM was lost during post-copy has the phase `Done` but also a failure reason.
         let code = migration.reason.as_ref().map(|reason| reason.code.as_str());
         let code = code.map(|code| Code::parse(code).map_or("other", Code::as_str));
         if migration.phase() != MigrationPhase::Done {
@@ -128,7 +128,7 @@ impl MigrationCounters {
         self.outcomes
             .get_or_create(&[("result", "done"), ("code", code.unwrap_or(""))])
             .inc();
-        // Without a receipt: the target's agent was gone for too long after the commit.
+        // The receipt is missing if the target's agent was unavailable for too long after the commit.
         let Some(receipt) = &migration.receipt else {
             return;
         };
@@ -142,7 +142,7 @@ impl MigrationCounters {
     }
 }
 
-/// The number in "m7"; it rises with every planned migration.
+/// The sequence number in a migration's id, such as 7 for "m7". It increases with each planned migration.
 fn number(migration: &Migration) -> u64 {
     let digits = migration.id.strip_prefix('m');
     digits.and_then(|digits| digits.parse().ok()).unwrap_or(0)
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn each_end_is_counted_once_by_who_led_then_even_when_no_look_saw_it_in_progress() {
+    fn leader_counts_each_finished_migration_exactly_once() {
         let (mut state, finished) = (state_with_vm(), MigrationCounters::default());
         plan(&mut state, "vm1");
         abort(&mut state, "m1", "cancelled");

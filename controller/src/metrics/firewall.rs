@@ -1,4 +1,4 @@
-//! The firewall of each running VM that has a policy.
+//! Firewall metrics for each running VM that has a firewall policy.
 
 use std::fmt;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! Each host: what its agent has registered, and what the VMs that are placed on it are given.
+//! Per-host metrics: registered capacity and resources assigned to VMs.
 
 use drover_proto::v1::HostCapacity;
 use drover_state::Usage;

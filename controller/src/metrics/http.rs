@@ -1,4 +1,4 @@
-//! Counts the requests at the port for browsers and for programs without a certificate.
+//! HTTP request metrics for the API port.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const DURATION_BUCKETS: [f64; 11] = [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25,
 type RequestLabels = [(&'static str, String); 3];
 type RouteLabels = [(&'static str, String); 1];
 
-/// Counters and histograms of requests. Cheap to clone; all clones count together.
+/// Counters and histograms of requests. Cheap to clone; all clones share the counters.
 #[derive(Clone, Debug)]
 pub(crate) struct HttpMetrics {
     requests: Family<RequestLabels, Counter>,
@@ -44,9 +44,9 @@ impl HttpMetrics {
         );
     }
 
-    /// Counts an answered request. `route` has placeholders instead of names, so that there are few.
+    /// Counts an answered request. `route` has placeholders instead of names, to bound label cardinality.
     pub(crate) fn count(&self, route: &str, method: &Method, status: StatusCode, took: Duration) {
-        // Clients may make methods up.
+        // Clients can send arbitrary methods, so bound the label values.
         let method = match *method {
             Method::GET | Method::HEAD | Method::POST | Method::PATCH | Method::DELETE => method.as_str(),
             _ => "other",

@@ -20,7 +20,7 @@ use crate::api::memory::availability::availability;
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
-/// Running migrations with their own series (up to 75 each), the oldest first. The counts by phase include all.
+/// Maximum number of active migrations, oldest first, with their own series (up to 75 each). Phase counts cover all.
 const MIGRATIONS_MAX: usize = 256;
 
 type Labels = Vec<(&'static str, String)>;
@@ -204,7 +204,7 @@ fn encode_witnesses(encoder: &mut DescriptorEncoder<'_>, found: &Availability) -
     Ok(())
 }
 
-/// What only the leader can report.
+/// The metric values that only the leader reports.
 #[derive(Default)]
 struct LeaderView {
     vms: BTreeMap<VmState, u64>,
@@ -215,7 +215,7 @@ struct LeaderView {
     pools: BTreeMap<String, PoolSpace>,
     troubled_disks: u64,
     unusable_bmcs: u64,
-    /// Host and code of each data folder with a problem.
+    /// Host name and error code for each host that reports a data folder problem.
     host_problems: Vec<Labels>,
     unresponsive_vms: u64,
     is_shut_down: bool,
@@ -406,7 +406,7 @@ impl LeaderView {
     }
 }
 
-/// An agent's text without what would end a label: the encoder escapes nothing.
+/// Replaces the characters in agent-supplied text that would break a label, because the encoder does not escape them.
 fn label_value(text: &str) -> String {
     text.replace(['"', '\\', '\n'], "_")
 }

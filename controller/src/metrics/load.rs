@@ -66,7 +66,7 @@ fn per_cpu(load: &Load, millicores: u32) -> Option<f64> {
     Some(f64::from(millicores.checked_div(load.cpus)?) / 1e3)
 }
 
-/// `kind`: "host" or "vm".
+/// Encodes the load gauges. `kind` is "host" or "vm".
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, kind: &str, loads: &[(&str, Load)]) -> fmt::Result {
     for (figure, help, read) in FIGURES {
         let values = loads

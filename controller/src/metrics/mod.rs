@@ -45,12 +45,12 @@ use crate::consensus::Consensus;
 
 /// The path of the metrics.
 pub(crate) const PATH: &str = "/metrics";
-/// The path of the series of each VM. They are many, and must not push the scrape for alerts over a limit.
+/// The path of the per-VM metrics. They are separate so that their volume cannot push the alerting scrape over a limit.
 const VMS_PATH: &str = "/metrics/vms";
 /// The content type of OpenMetrics.
 const TEXT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// The state of the route.
+/// Shared state of the metrics handler.
 struct Metrics {
     cluster: String,
     registry: Registry,
@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_watches_may_read_and_a_host_may_not() {
+    fn monitors_may_read_metrics_but_hosts_may_not() {
         let read = |role| {
             may_read(&Identity {
                 cluster: "dev".into(),

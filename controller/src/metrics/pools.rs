@@ -22,10 +22,10 @@ pub(super) const FIGURES: [Figure; 3] = [
     ),
 ];
 
-/// What hosts report of one pool.
+/// The aggregated host reports for one pool.
 #[derive(Debug, Default)]
 pub(super) struct PoolSpace {
-    /// Size and free space, bytes, of the host that has the least free; `None`: no host can use it.
+    /// Size and free space in bytes, from the host that reports the least free space. `None` if no host can use the pool.
     space: Option<(u64, u64)>,
     unusable_hosts: u64,
 }
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_host_with_the_least_free_space_counts_and_one_without_the_pool_does_not() {
+    fn pool_free_space_is_the_minimum_over_usable_hosts() {
         let mut pool = PoolSpace::default();
         let values = |pool: &PoolSpace| FIGURES.map(|(_, _, read)| read(pool));
         pool.add(&PoolStatus {

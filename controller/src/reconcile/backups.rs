@@ -1,4 +1,4 @@
-//! Begins the runs of backup policies, and the backup work whose turn has come. [`backup_planner`] chooses that.
+//! Starts the backup policy runs that are due, and the queued backup work that [`backup_planner`] selects.
 
 use std::time::{Duration, Instant};
 
@@ -8,12 +8,12 @@ use drover_state::{State, Topic, backup_planner};
 use super::{Clock, Reconciler};
 use crate::backup_schedule::advance;
 
-/// How often all VMs are looked at while the cluster has no events.
+/// How often all VMs are scanned while the cluster has no events.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Backups {
-    /// The last event at the last look that found nothing to do, and the time of that look.
+    /// The latest event's sequence number and the time, as of the last scan that found no work.
     idle: Option<(u64, Instant)>,
 }
 

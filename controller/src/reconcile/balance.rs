@@ -1,4 +1,4 @@
-//! Balances the hosts if the policy asks for it: one VM at a time, as `ctl balance` shows it.
+//! Balances load across hosts if the policy enables it, moving one VM at a time from the plan that `ctl balance` shows.
 //!
 //! Pauses while a host is down or drained, because that changes the load anyway.
 
@@ -13,9 +13,9 @@ use drover_state::migration_policy::automatic_plan;
 use super::{Clock, Reconciler};
 use crate::api::LeaderMemory;
 
-/// Running migrations beyond which balancing pauses.
+/// Balancing pauses while at least this many migrations are active.
 const AT_ONCE_MAX: usize = 2;
-/// Least time between two comparisons of the load.
+/// Minimum time between two comparisons of the load.
 const INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Balance {
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn vms_are_moved_only_where_the_policy_says_so_two_at_a_time_and_never_back() {
+    fn balancing_obeys_policy_and_concurrency_limit_and_never_reverses() {
         let mut state = uneven(300);
         let mut balance = Balance::new(Arc::default());
         let mut later = Clock {
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn balancing_is_planned_as_optional() {
+    fn balancing_migrations_are_marked_optional() {
         let mut state = uneven(300);
         let level = drover_state::levels::MIGRATION_POLICIES;
         apply(

@@ -35,13 +35,13 @@ impl Reconciler for Clocks {
 /// `members` has the name of each controller, and how far its clock is ahead of the cluster's time, if that is known.
 fn plan(state: &State, mut members: Vec<(String, Option<i64>)>) -> Option<SetClock> {
     members.sort_unstable();
-    // A controller and its replacement can have one name.
+    // A controller and its replacement can have the same name.
     members.dedup_by(|later, first| later.0 == first.0);
     let step_ms = step_ms(&members).unwrap_or(0);
     let reported = state.skewed_controllers();
     let skewed = members.into_iter().filter_map(|(controller, skew_ms)| {
         let was_skewed = reported.contains(&controller);
-        // A lower limit ends a skew, so that a clock near the limit does not fill the log.
+        // Use hysteresis, so that a clock near the limit does not flood the log.
         let limit_ms = if was_skewed { SKEW_MS_MAX / 2 } else { SKEW_MS_MAX };
         let skew_ms = skew_ms.map(|skew_ms| skew_ms.saturating_sub(step_ms));
         let is_skewed = skew_ms.map_or(was_skewed, |skew_ms| skew_ms.unsigned_abs() > limit_ms);
@@ -58,7 +58,7 @@ fn plan(state: &State, mut members: Vec<(String, Option<i64>)>) -> Option<SetClo
     })
 }
 
-/// The correction, if the clocks of a majority agree with each other, and none of them with the cluster's time.
+/// The clock correction in ms, if a majority's clocks agree with each other and all differ from the cluster's time.
 fn step_ms(members: &[(String, Option<i64>)]) -> Option<i64> {
     let mut skews_ms: Vec<i64> = members.iter().filter_map(|(_, skew_ms)| *skew_ms).collect();
     skews_ms.sort_unstable();
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skew_is_reported_once_and_ends_when_the_clock_is_right() {
+    fn clock_skew_is_reported_once_and_cleared_when_corrected() {
         let mut state = cluster();
         let mut observe = |skew_ms| {
             let set = plan(&state, members(&[Some(0), Some(0), skew_ms]))?;

@@ -12,7 +12,7 @@ use super::{Clock, Reconciler};
 
 #[derive(Default)]
 pub(super) struct ClusterShutdown {
-    /// Since when this leader has seen that most hosts have rebooted.
+    /// When this leader first observed that most hosts had rebooted.
     rebooted_since: Option<Instant>,
 }
 

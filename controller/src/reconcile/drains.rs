@@ -45,7 +45,7 @@ mod tests {
         Clock { unix_ms, ..now() }
     }
 
-    /// host1 with these VMs (name, MiB), being drained.
+    /// A cluster in which host1 is being drained and runs these VMs, given as (name, memory in MiB).
     fn draining(vms: &[(&str, u64)], on_stuck: OnStuck) -> State {
         let mut state = cluster();
         apply(
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_leaves_first_and_the_host_is_empty_once_all_have() {
+    fn drain_moves_the_largest_vm_first_and_ends_with_an_empty_host() {
         let mut state = draining(&[("small", 100), ("large", 400)], OnStuck::Fail);
         let mut moved = Vec::new();
         while phase(&state) == DrainPhase::Moving {
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_does_not_converge_is_stuck_with_the_command_that_helps() {
+    fn stuck_reason_of_a_non_converging_vm_suggests_a_command() {
         let reason_with = |max_downtime_ms, max_throttle_percent| {
             let mut state = draining_with(MigrationPolicy {
                 max_downtime_ms,
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_drain_that_a_slow_policy_has_made_late_names_the_commands_that_help() {
+    fn drain_timeout_caused_by_a_bandwidth_limit_suggests_commands() {
         let mut state = draining_with(MigrationPolicy {
             bandwidth_mib_s: Some(1),
             ..MigrationPolicy::default()
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_has_failed_elsewhere_does_not_hold_up_the_return() {
+    fn failed_vm_does_not_block_the_return_after_maintenance() {
         let mut state = draining(&[("web", 100)], OnStuck::Fail);
         let step = |state: &mut State, unix_ms| {
             let next = Drains.plan(state, at(unix_ms)).remove(0);
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_drain_of_a_host_that_dies_halfway_fails_and_says_so() {
+    fn drain_fails_with_a_reason_if_the_host_goes_down() {
         let mut state = draining(&[("small", 100), ("large", 400)], OnStuck::Wait);
         let first = Drains.plan(&state, at(0)).remove(0);
         apply(&mut state, first);
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_ignores_its_users_shutdown_is_forced_off_like_any_other() {
+    fn drain_forces_off_a_guest_that_ignores_a_user_shutdown() {
         for is_stuck in [true, false] {
             let mut state = draining(&[("deaf", 400)], OnStuck::Stop);
             for host in ["host2", "host3"] {
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn what_fits_nowhere_ends_the_drain_is_stopped_or_waits_as_was_asked() {
+    fn drain_applies_the_on_stuck_policy_to_an_unplaceable_vm() {
         for on_stuck in [OnStuck::Fail, OnStuck::Stop, OnStuck::Wait] {
             let mut state = draining(&[("wide", 400)], on_stuck);
             for host in ["host2", "host3"] {
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_deadline_stop_aborts_migrations_and_fails_only_after_the_force_off() {
+    fn stop_policy_aborts_migrations_at_deadline_and_waits_for_force_off() {
         let mut state = draining(&[("moving", 400), ("waiting", 100)], OnStuck::Stop);
         let first = Drains.plan(&state, at(0)).remove(0);
         apply(&mut state, first);
@@ -389,9 +389,9 @@ mod tests {
     }
 
     #[test]
-    fn more_processors_move_more_vms_at_a_time_as_far_as_the_targets_take_them() {
+    fn drain_concurrency_scales_with_cpus_up_to_the_target_limit() {
         let vms = ["a", "b", "c", "d", "e"].map(|name| (name, 100));
-        // Each of the two targets takes two.
+        // Each of the two target hosts accepts two concurrent migrations.
         for (cpus, at_once) in [(2, 2), (12, 3), (64, 4)] {
             let mut state = draining(&vms, OnStuck::Fail);
             let mut spec = state.host("host1").unwrap().spec.clone().unwrap();
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_was_emptied_for_its_own_restart_is_given_back_after_it_and_no_other_is() {
+    fn only_a_self_drained_host_is_uncordoned_after_reboot() {
         for (by, opens) in [("host/host1", 1), ("user/admin", 0)] {
             let mut state = cluster();
             apply(

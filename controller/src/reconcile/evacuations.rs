@@ -13,7 +13,7 @@ use crate::api::memory::leader_memory::LeaderMemory;
 pub(super) struct Evacuations {
     memory: Arc<LeaderMemory>,
     planner: Planner,
-    /// The origin of the planner's time.
+    /// The instant from which the planner's timestamps are measured.
     began: Instant,
 }
 
@@ -30,7 +30,7 @@ impl Evacuations {
 impl Reconciler for Evacuations {
     const NAME: &'static str = "evacuations";
     const PERIOD: Duration = Duration::from_secs(1);
-    /// The planner then only forgets its times.
+    /// During a recovery the planner only resets its timers.
     const IN_RECOVERY: bool = true;
 
     fn begin(&mut self, _term: u64) {

@@ -6,7 +6,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{FailOverVm, Reason};
 
-/// Starts the VM on the host, or records why it waits.
+/// Builds the command that restarts the VM on `host`, or that records why no host is available.
 pub(super) fn command(vm: String, expected_epoch: u64, host: Result<String, Reason>) -> Kind {
     Kind::FailOverVm(FailOverVm {
         vm,

@@ -1,4 +1,4 @@
-//! Records the problems that hosts report in their heartbeats, and their end.
+//! Records the problems that hosts report in their heartbeats, and clears resolved problems.
 
 use std::sync::Arc;
 use std::time::Duration;

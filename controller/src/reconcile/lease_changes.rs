@@ -1,4 +1,4 @@
-//! Completes the change to a shorter lease once all longer ones have expired. Each leader waits the whole time on its
+//! Completes a change to a shorter lease once all longer leases have expired. A new leader restarts the wait on its
 //! monotonic clock.
 
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use drover_state::State;
 
 use super::{Clock, Reconciler};
 
-/// The id of the change, and since when this leader has known it.
+/// The id of the pending lease change, and when this leader started waiting for it.
 #[derive(Default)]
 pub(super) struct LeaseChanges(Option<(u64, Option<Instant>)>);
 

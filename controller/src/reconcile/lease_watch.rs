@@ -1,4 +1,4 @@
-//! The shell of the task `leases`: sends its queries to the witnesses, and runs it when an answer arrives, a query is due, or a
+//! I/O wrapper of the task `leases`: sends its witness queries, and runs it when an answer arrives, a query is due, or a
 //! lease expires.
 
 use std::future::pending;
@@ -18,13 +18,13 @@ use super::{Clock, Reconciler};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::threads::Threads;
 
-/// A call, its outcome, and when it ended.
+/// A witness query, its result and its completion time.
 type Answer = (Query, Result<Silences, ApiError>, Instant);
 
 pub(super) struct LeaseWatch {
     leases: Leases,
     links: Arc<WitnessLinks>,
-    /// Tasks, so that a round trip does not include the wait for a commit.
+    /// Queries in flight. They run as tasks so that the measured round-trip time excludes waits for commits.
     calls: JoinSet<Answer>,
 }
 
@@ -50,7 +50,7 @@ impl Reconciler for LeaseWatch {
     const NAME: &'static str = "leases";
     const PERIOD: Duration = Duration::from_millis(100);
     const IN_RECOVERY: bool = true;
-    /// It shares a lock with the heartbeats.
+    /// Runs on the same threads as heartbeat handling, because the two share a lock.
     const THREADS: Threads = Threads::Current;
 
     fn begin(&mut self, term: u64) {

@@ -1,13 +1,13 @@
 //! Declares a host down if its lease and the drift margin have expired since the last heartbeat, and its witnesses have not
-//! heard it either: see `silences`. Otherwise records why the host is unreachable. `lease_watch` is the shell.
+//! heard it either: see `silences`. Otherwise records why the host is unreachable. `lease_watch` does the I/O.
 //!
 //! A new leader has received no heartbeats yet, so it waits a full lease and margin for every host. While a HostDown
 //! entry is being written, the host gets no grants: see `api::memory::leases`.
 //!
-//! If most hosts fell silent together, a grace period begins before any of them is declared down. Each leader times it from
-//! the start, on its monotonic clock.
+//! If most hosts fell silent together, a grace period begins before any of them is declared down. A new leader restarts
+//! the grace period on its monotonic clock.
 //!
-//! What it does not do: it never declares a host up; the host's next heartbeat does.
+//! This task never declares a host up; the host's next heartbeat does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -26,20 +26,20 @@ use super::silences::{Inquiry, Obstacle, Suspect};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::api::memory::leases::long_silence;
 
-/// A host is silent only once more than its timeout has passed.
+/// Margin added to an expiry time, because a host counts as silent only strictly after its timeout.
 const AFTER_EXPIRY: Duration = Duration::from_millis(1);
-/// Shortest time from a plan to one for an expiry, so that hosts that fall silent together share them.
+/// Minimum delay before a lease expiry triggers the next run, so that hosts that fail together are handled in one run.
 const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(10);
 
 pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
     term: u64,
     pub(super) inquiry: Inquiry,
-    /// When this leader last planned a grace period, and whether that has begun. It covers all hosts that were silent then.
+    /// When this leader last proposed a grace period, and whether it was committed. It covers all hosts silent then.
     planned: Option<(Instant, bool)>,
-    /// The id of the grace period, and since when it elapses.
+    /// The id of the current grace period, and when its timer started.
     elapsing: Option<(u64, Instant)>,
-    /// When the next host may have become silent, as of the last plan.
+    /// The earliest time at which another host can time out, as of the last run.
     next_expiry: Option<Instant>,
     /// Whether a host was silent at the last plan.
     has_silent_hosts: bool,
@@ -68,7 +68,7 @@ impl Leases {
         self.update_suspects(state, now);
         let expiry = self.memory.leases.next_expiry(timeout(state), now);
         self.next_expiry = expiry.map(|at| (at + AFTER_EXPIRY).max(now + PLAN_INTERVAL_MIN));
-        // Alone, because a leader that is cut off waits for this entry; hosts that return meanwhile are not declared down.
+        // Propose this first and alone: a partitioned leader blocks on it, so hosts that return meanwhile stay up.
         if let Some(begin) = self.begin_grace_period(state, now) {
             return vec![begin];
         }
@@ -132,10 +132,10 @@ impl Leases {
         self.inquiry.update(&suspects.collect::<Vec<_>>(), now);
     }
 
-    /// The command that corrects `Host.unreachable`. A new leader leaves it as it is until it knows better.
+    /// The command that updates `Host.unreachable`, if needed. A new leader keeps the value until it has new evidence.
     fn note_unreachable(&self, state: &State, host: &Host, now: Instant) -> Option<Kind> {
         let name = &host.spec.as_ref()?.name;
-        // The entry would be refused.
+        // The state rejects this command while the host is being switched off.
         drover_state::check_not_switching_off(host).ok()?;
         let known = host.unreachable.as_ref().map(|why| why.code.as_str());
         let is_back = || {
@@ -175,7 +175,7 @@ impl Leases {
         }))
     }
 
-    /// A grace period elapses while some host answers, and starts over if none does. It ends early if all do.
+    /// Ends the grace period when it expires or all hosts respond. Its timer restarts whenever no host responds.
     fn end_grace_period(&mut self, state: &State, now: Instant) -> Option<Kind> {
         let elapsing = self.elapsing.take();
         let id = state.grace_period()?;
@@ -213,7 +213,7 @@ fn code_of(obstacle: Obstacle) -> Code {
     }
 }
 
-/// The reason of an unreachable host, with the remedy.
+/// Explains why a host is unreachable and how to resolve it.
 fn explain(name: &str, host: &Host, obstacle: Obstacle) -> Reason {
     let witnesses = host.terms.iter().flat_map(|terms| &terms.witnesses);
     let names: BTreeSet<&str> = witnesses.map(|witness| witness.name.as_str()).collect();
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_whose_fate_is_unknown_is_proposed_again_until_it_is_known() {
+    fn host_down_is_retried_while_its_outcome_is_unknown() {
         let mut state = cluster();
         let mut task = Leases::new(Arc::default());
         task.begin(1);
@@ -303,7 +303,7 @@ mod tests {
         assert_eq!(task.note_unreachable(&state, &host, now), None);
     }
 
-    /// The commands of a leader that has heard no host for 6 s, once all witnesses have answered with these silences.
+    /// The commands planned after 6 s without heartbeats, once all witnesses report `silences_ms` for the three hosts.
     fn plan_after_answers(silences_ms: [u64; 3]) -> Vec<Kind> {
         let (state, mut task) = (cluster_with_witnesses(), Leases::new(Arc::default()));
         task.begin(1);
@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(plan_after_answers([6_000, 100, 100]), [down]);
     }
 
-    /// The task of a leader that has heard no host for this long, and its time.
+    /// Returns the lease task and the current instant after `ms` milliseconds without heartbeats.
     fn after_silence(state: &State, ms: u64) -> (Leases, Instant) {
         let mut task = Leases::new(Arc::default());
         task.begin(1);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn witnesses_are_told_to_refuse_only_the_host_that_is_fenced() {
+    fn witness_queries_mark_only_the_fenced_host_as_fenced() {
         let mut state = cluster_with_witnesses();
         for host in ["host1", "host2"] {
             let note = NoteUnreachable {
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_suspected_only_after_the_longer_lease_of_its_terms() {
+    fn host_timeout_uses_the_longer_lease_in_its_keeper_terms() {
         let mut state = cluster_with_witnesses();
         let shorten = UpdateSettingsRequest {
             lease_ms: Some(2_000),

@@ -20,7 +20,7 @@ use super::{Clock, Reconciler, starts};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
-/// How long a verdict must stand before it is recorded. The machines notice one change up to several seconds apart, and a
+/// How long a link state must be stable before it is recorded. Machines detect a change several seconds apart, and a
 /// link that flaps must not fill the log.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
@@ -40,7 +40,7 @@ struct Path {
 pub(super) struct Links {
     consensus: Consensus,
     memory: Arc<LeaderMemory>,
-    /// The verdicts that differ from the state, and since when.
+    /// Link states that are not recorded yet, and when each was first observed.
     unsettled: BTreeMap<Machine, (LostLink, Instant)>,
 }
 
@@ -53,7 +53,7 @@ impl Links {
         }
     }
 
-    /// The reports of the machines that answer.
+    /// The link reports of all responsive machines.
     fn reports(&self, state: &State, now: Clock) -> BTreeMap<Machine, LinkReport> {
         let mut reports = BTreeMap::new();
         let mut of_hosts = self.memory.host_links.all(state);
@@ -67,7 +67,7 @@ impl Links {
         }
         let peers = self.consensus.peers();
         for name in state.controllers_with_lost_link() {
-            // The record of a removed controller ends.
+            // An empty report clears the lost-link record of a removed controller.
             if peers.iter().all(|peer| peer.name != *name) {
                 reports.insert(Machine::Controller(name.clone()), LinkReport::default());
             }
@@ -165,7 +165,7 @@ fn attribute<'a>(
     let mut verdicts = BTreeMap::new();
     for machine in machines {
         let lost = on_all_paths(machine);
-        // The controllers' losses may hide whether a host's link has returned.
+        // Keep a host's recorded loss: while the controllers lack that link too, its recovery cannot be observed.
         let counts = matches!(machine, Machine::Controller(_)) || lost == recorded(machine);
         verdicts.insert(machine.clone(), if counts { lost } else { LostLink::Unspecified });
     }
@@ -182,7 +182,7 @@ mod tests {
     use super::*;
 
     /// Which of the controllers c1 to c3 and the hosts h1 and h2 have lost their first link, if it fails on the paths that
-    /// `fails` selects. `recorded` has lost it before.
+    /// `fails` selects. `recorded` names a machine whose loss is already recorded.
     fn blamed(fails: impl Fn(&str, &str) -> bool, recorded: &str) -> Vec<&'static str> {
         let names = ["c1", "c2", "c3", "h1", "h2"];
         let machine = |name: &str| match name.starts_with('c') {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_of_a_whole_network_adds_only_the_controllers() {
+    fn network_wide_loss_is_attributed_only_to_controllers() {
         assert_eq!(blamed(|_, _| true, ""), ["c1", "c2", "c3"]);
         assert_eq!(blamed(|_, _| true, "h2"), ["c1", "c2", "c3", "h2"]);
     }

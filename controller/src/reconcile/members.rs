@@ -39,7 +39,7 @@ fn plan(peers: &[Peer], second_ips: &[ControllerSecondIp], state: &State) -> Vec
             .map(|addr| addr.ip().to_string())
     };
     let mut addresses: Vec<String> = peers.iter().filter_map(ip).collect();
-    // An older leader would remove them again.
+    // A leader with an older version would remove the second addresses again.
     if state.feature_level() >= SECOND_LINKS {
         let ips = second_ips
             .iter()
@@ -62,7 +62,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster};
 
     #[test]
-    fn the_addresses_are_told_once_and_again_when_a_controller_was_exchanged() {
+    fn controller_addresses_are_recorded_only_when_they_change() {
         let peer = |id, addr: &str| Peer {
             id,
             name: format!("c{id}"),
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn second_addresses_are_told_too() {
+    fn second_addresses_are_recorded() {
         let (mut state, level) = (cluster(), SECOND_LINKS);
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
         let second_ips = ["10.1.0.2", ""].map(|ip| ControllerSecondIp {

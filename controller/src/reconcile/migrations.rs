@@ -125,9 +125,9 @@ enum Next {
 #[derive(Clone, Copy)]
 struct Target<'a> {
     up: bool,
-    /// Why it does not support post-copy.
+    /// Why the target does not support post-copy; `None` if it does.
     obstacle: Option<&'a str>,
-    /// The switch to post-copy has begun. The number of its discards is bounded, but not their time.
+    /// Whether the target is discarding pages for the switch to post-copy. The work is finite but has no time limit.
     discards: bool,
 }
 
@@ -184,7 +184,7 @@ fn next(
     }
 }
 
-/// A migration can save the guest of a source whose agent is lost, so the failover waits for it, but only while it advances.
+/// Aborts a stalled migration from a down host. Failover waits while the migration progresses, as it may save the guest.
 fn on_lost_source(state: &State, migration: &Migration, times: PhaseTimes) -> Option<Next> {
     let delays_failover = !drover_state::is_committed(migration)
         && !state.host_is_up(&migration.from)
@@ -196,8 +196,8 @@ fn on_lost_source(state: &State, migration: &Migration, times: PhaseTimes) -> Op
     })
 }
 
-/// An unreachable source may still save its guest. If it has paused, only the commit lets the guest run without the source's
-/// agent, so the switchover keeps its time.
+/// Aborts if the target is unreachable, or the source is unreachable and stalled. A paused source keeps its full
+/// switchover timeout, because only the commit lets the guest run without the source's agent.
 fn on_unreachable_host(state: &State, migration: &Migration, times: PhaseTimes) -> Option<Next> {
     if drover_state::is_committed(migration) {
         return None;
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bound_aborts_with_its_own_code_and_not_before() {
+    fn each_timeout_aborts_with_its_own_code_only_after_expiry() {
         use MigrationPhase::{PreCopy, Preparing};
         let copying = migration(PreCopy);
         assert_eq!(code(&migration(Preparing), times(20_000, 0, None), true), None);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unreachable_host_aborts_only_a_migration_that_cannot_go_on() {
+    fn unreachable_host_aborts_only_migrations_that_cannot_continue() {
         let outcome = |host: &str, phase: MigrationPhase, times: PhaseTimes| {
             let mut state = crate::reconcile::tests_support::cluster();
             let note = drover_proto::v1::NoteUnreachable {
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn after_the_commit_it_only_goes_forward() {
+    fn committed_migration_is_never_aborted() {
         let committed = migration(MigrationPhase::Committed);
         let settings = default_settings();
         let down = Target { up: false, ..UP };
@@ -396,8 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn at_the_deadline_a_source_that_may_switch_to_post_copy_is_asked_to_and_has_the_time_for_it_and_no_more()
-    {
+    fn deadline_requests_post_copy_and_aborts_after_switchover_timeout() {
         let settings = default_settings();
         let mut copying = migration(MigrationPhase::PreCopy);
         copying.options = Some(MigrationOptions {
@@ -436,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn discards_may_outlast_the_deadline_while_they_advance() {
+    fn page_discards_may_exceed_the_deadline_while_making_progress() {
         use crate::api::memory::progress::{ProgressTable, Side};
 
         let mut asked = migration(MigrationPhase::PreCopy);

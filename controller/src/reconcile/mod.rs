@@ -59,13 +59,13 @@ use crate::threads::Threads;
 const REFUSED_BACKOFF: Duration = Duration::from_millis(200);
 /// A run that takes longer and finds nothing to do is followed by a pause of the same length.
 const SLOW_RUN: Duration = Duration::from_millis(5);
-/// Commands of one run; the next run plans the rest.
+/// Maximum number of commands per run; the next run plans the rest.
 const COMMANDS_AT_ONCE_MAX: usize = 256;
 
-/// The time for planning.
+/// The current time, as passed to a reconciler.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    /// For durations: never goes back.
+    /// Monotonic time, for measuring durations.
     pub instant: Instant,
     /// For comparisons with the state: the cluster's time, Unix milliseconds.
     pub unix_ms: u64,
@@ -74,27 +74,27 @@ pub struct Clock {
 /// A background task.
 trait Reconciler: Send + 'static {
     const NAME: &'static str;
-    /// The longest time between two runs, unless it [is idle](Self::is_idle).
+    /// The longest time between two runs, unless the task [is idle](Self::is_idle).
     const PERIOD: Duration;
-    /// Whether it also runs during a recovery: only if it neither starts, moves nor stops VMs.
+    /// Whether the task also runs during a recovery. Must be false if it starts, moves or stops VMs.
     const IN_RECOVERY: bool = false;
-    /// Whether it also runs during a cluster shutdown: not if it migrates VMs.
+    /// Whether the task also runs during a cluster shutdown. Must be false if it migrates VMs.
     const IN_SHUTDOWN: bool = true;
-    /// The changes that wake it, besides those of [`Topic::Cluster`].
+    /// A topic whose changes wake the task, in addition to [`Topic::Cluster`].
     const TOPIC: Option<Topic> = None;
     const THREADS: Threads = Threads::Planning;
 
-    /// This controller becomes the leader in `term`.
+    /// Called when this controller becomes the leader in `term`.
     fn begin(&mut self, _term: u64) {}
     /// Plans the commands that are needed now.
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind>;
-    /// Whether time alone can give it no work after the last run. Its period then waits for the next log entry.
+    /// Whether the task has no time-dependent work pending. If so, periodic runs pause until the next log entry.
     fn is_idle(&self, _state: &State) -> bool {
         false
     }
-    /// A command of the last run was applied or refused, or its outcome is unknown (`no_leader`).
+    /// Called with the result of each planned command. The error `no_leader` means that the outcome is unknown.
     fn on_result(&mut self, _kind: &Kind, _outcome: &Result<(), ApiError>) {}
-    /// Returns when something outside the state calls for a run. The future may be dropped at any time.
+    /// Completes when an event outside the replicated state requires a run. Must be cancel-safe.
     fn has_news(&mut self) -> impl Future<Output = ()> + Send {
         std::future::pending()
     }
@@ -185,16 +185,16 @@ async fn run<R: Reconciler>(consensus: Consensus, mut task: R) {
     }
 }
 
-/// Any log entry ends the rest of an idle task, so its topic need not cover all that it reads.
+/// Waits for the next period. Any log entry wakes an idle task, so its topic need not cover everything it reads.
 async fn next_period(period: &mut Interval, applied: &mut watch::Receiver<u64>, is_idle: bool) {
     if is_idle {
-        // The consensus owns the sender.
+        // Cannot fail, because `Consensus` owns the channel's sender.
         let _ = applied.changed().await;
     }
     period.tick().await;
 }
 
-/// One run. Fails if a command was not applied.
+/// Runs the task once. Fails if a command was not applied.
 async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> Result<(), ()> {
     if !R::IN_RECOVERY && consensus.read(|state| state.recovery().is_some()) {
         return Ok(());
@@ -202,7 +202,7 @@ async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> R
     if !R::IN_SHUTDOWN && consensus.read(|state| state.shutdown().is_some()) {
         return Ok(());
     }
-    // Read before the state, so that no time limit is judged by settings that were replaced before this instant.
+    // Read the clock before the state, so that timeouts are never checked against settings older than this instant.
     let began = Instant::now();
     let now = |state: &State| Clock {
         instant: began,
@@ -212,7 +212,7 @@ async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> R
     if commands.is_empty() && began.elapsed() > SLOW_RUN {
         sleep(began.elapsed().min(R::PERIOD)).await;
     }
-    // Proposed together, they share log entries.
+    // Propose the commands concurrently, so that they are batched into log entries.
     let proposals = commands
         .into_iter()
         .take(COMMANDS_AT_ONCE_MAX)
@@ -224,7 +224,7 @@ async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> R
             (consensus.propose_as_leader(kind.clone()).await, kind)
         });
     let mut all_applied = Ok(());
-    // Tokio's budget would interrupt the proposals, and resume them in another order.
+    // Tokio's cooperative scheduling would otherwise interrupt the proposals and reorder them.
     for (outcome, kind) in unconstrained(join_all(proposals)).await {
         task.on_result(&kind, &outcome);
         if let Err(fault) = outcome {
@@ -276,7 +276,7 @@ pub(crate) mod tests_support {
         })
     }
 
-    /// The memory of a leader that hears of all hosts.
+    /// A `LeaderMemory` with current heartbeats from all hosts.
     pub(crate) fn memory() -> Arc<LeaderMemory> {
         let memory = Arc::new(LeaderMemory::default());
         for host in ["host1", "host2", "host3"] {
@@ -295,7 +295,7 @@ pub(crate) mod tests_support {
             .expect("the test's command is valid");
     }
 
-    /// host1, host2 and host3, 1 GiB each.
+    /// A cluster of host1, host2 and host3, each with 1 GiB of memory.
     pub(crate) fn cluster() -> State {
         let mut state = State::default();
         for name in ["host1", "host2", "host3"] {
@@ -320,7 +320,7 @@ pub(crate) mod tests_support {
         state
     }
 
-    /// host1, host2 and so on at 10.0.0.1, 10.0.0.2 and so on, each with a keeper.
+    /// A cluster in which host N is named `hostN`, has the address 10.0.0.N and runs a keeper.
     pub(crate) fn cluster_with_keepers(hosts: usize) -> State {
         let mut state = State::default();
         let level = drover_state::levels::WITNESSES;
@@ -337,7 +337,7 @@ pub(crate) mod tests_support {
         state
     }
 
-    /// Three hosts with keepers, which are the witnesses in the terms of each.
+    /// A cluster of three hosts with keepers, in which every host uses all three as witnesses.
     pub(crate) fn cluster_with_witnesses() -> State {
         let mut state = cluster_with_keepers(3);
         let witness = |number: u8| WitnessRef {

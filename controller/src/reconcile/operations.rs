@@ -1,5 +1,5 @@
 //! The time limits of operations: abandons those whose clients are silent, and ends waits for hosts that do not return.
-//! Each leader waits the whole time on its monotonic clock.
+//! A new leader restarts each timeout on its monotonic clock.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::api::memory::leader_memory::LeaderMemory;
 
 pub(super) struct Operations {
     memory: Arc<LeaderMemory>,
-    /// Since when each operation has waited, by its ID and revision.
+    /// When each operation started waiting, keyed by operation id and revision.
     waits: BTreeMap<(String, u64), Instant>,
 }
 
@@ -43,7 +43,7 @@ impl Operations {
 
     fn overdue(&mut self, state: &State, now: Instant) -> Vec<ExpireOperation> {
         let before = std::mem::take(&mut self.waits);
-        // These hosts are off on purpose, and return.
+        // During a cluster shutdown the hosts are off on purpose, so waits for them do not expire.
         if state.shutdown().is_some() {
             return Vec::new();
         }
@@ -94,7 +94,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster, memory};
 
     #[test]
-    fn a_renewal_and_a_new_leader_each_start_the_idle_time_anew() {
+    fn renewal_or_leader_change_resets_the_idle_timeout() {
         let (mut state, memory, start) = (cluster(), memory(), Instant::now());
         apply(
             &mut state,

@@ -17,7 +17,7 @@ use drover_state::{State, awaits_first_report, epoch_of, host_of};
 use super::{Clock, Reconciler, starts};
 use crate::api::memory::leader_memory::LeaderMemory;
 
-/// The first deadline in leases, which are longer where hosts are slow: two minutes by default.
+/// The first start deadline as a multiple of the lease, which is set longer for slow hosts. Two minutes by default.
 const DEADLINE_LEASES: u32 = 24;
 const DEADLINE_MIN: Duration = Duration::from_secs(120);
 const DOUBLINGS_MAX: usize = 3;

@@ -1,4 +1,4 @@
-//! The commands by which the task `starts` places a VM that has no run.
+//! The commands by which the task `starts` places a VM that is not running.
 //!
 //! A guest that reboots shortly after its start is placed this way; otherwise the entry that reports the reboot also
 //! places it.
@@ -6,7 +6,7 @@
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{PlaceVm, Reason, VmPending};
 
-/// Starts the VM on the host, or records why it waits.
+/// Builds the command that starts the VM on `host`, or that records why no host is available.
 pub(super) fn command(vm: String, expected_epoch: u64, host: Result<String, Reason>) -> Kind {
     match host {
         Ok(host) => Kind::PlaceVm(PlaceVm {

@@ -1,6 +1,6 @@
 //! Ends the quarantine of a host after an hour without a failure. Administrators can do so earlier: `ctl host release`.
 //!
-//! It also ends when no other host is usable any more.
+//! A quarantine also ends when no other host is usable any more.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster, now};
 
     #[test]
-    fn a_host_that_was_lost_too_often_gets_vms_again_after_an_hour_of_being_up() {
+    fn quarantine_ends_after_an_hour_without_failures() {
         let mut state = cluster();
         let level = FEATURE_LEVEL;
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_outlasts_the_wait_for_unknown_hosts_and_the_leases_of_the_lost_controllers() {
+    fn recovery_waits_for_unknown_hosts_and_old_leases() {
         assert_eq!(
             seconds_to_end(5_000, 2),
             Some(33),
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recovery_with_a_final_confirmation_waits_for_no_lease() {
+    fn recovery_skips_the_lease_wait_at_the_witness_feature_level() {
         assert_eq!(seconds_to_end(60_000, drover_state::levels::WITNESSES), Some(15));
     }
 }

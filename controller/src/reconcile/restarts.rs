@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_vm_is_tried_again_when_its_policy_says_so() {
+    fn failed_vm_is_restarted_according_to_its_policy() {
         let mut state = failed(RestartPolicy::OnFailure, Code::VmmDied);
         let next_start_ms = state.vm("vm1").unwrap().next_start_ms;
         assert!(next_start_ms > 0);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_for_a_lock_of_the_storage_is_no_attempt() {
+    fn disk_lock_failure_does_not_count_as_a_restart_attempt() {
         let mut state = failed(RestartPolicy::OnFailure, Code::DiskLocked);
         let died = failed(RestartPolicy::OnFailure, Code::VmmDied);
         let next_start_ms = |state: &State| state.vm("vm1").unwrap().next_start_ms;
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn it_stays_failed_without_the_policy_or_with_a_kernel_that_cannot_be_loaded() {
+    fn vm_is_not_restarted_with_policy_never_or_an_invalid_kernel() {
         assert!(
             Restarts
                 .plan(&failed(RestartPolicy::Never, Code::VmmDied), later())

@@ -1,7 +1,7 @@
-//! Ends the run of a guest that does not shut down in time, for a shutdown or a restart.
+//! Forces off a guest that does not shut down in time, for a shutdown or a restart.
 //!
 //! The time is counted by the leader's monotonic clock since it first saw the request. So neither a changed system
-//! clock nor a new leader, which starts counting again, shortens it.
+//! clock nor a new leader, which starts counting again, shortens the timeout.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,7 +33,7 @@ impl Reconciler for Shutdowns {
         let before = std::mem::take(&mut self.0);
         let mut commands = Vec::new();
         for vm in state.vms_shutting_down() {
-            // A restart is not forced while the host is lost; its time begins again when the host returns.
+            // A restart is not forced while the host is lost; its timeout restarts when the host returns.
             let is_lost = vm.state() == VmState::Unknown || state.check_not_unreachable(host_of(vm)).is_err();
             let waits = vm.state() == VmState::Stopping || (vm.restarting && is_lost);
             if vm.force_after_ms == 0 || waits {
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_has_the_time_that_it_was_given_and_no_more() {
+    fn guest_is_forced_off_when_its_shutdown_timeout_expires() {
         let (mut state, begin) = (running(), now());
         let mut task = Shutdowns::default();
         apply(&mut state, shutdown(0));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_forced_once_when_its_time_is_over() {
+    fn restart_is_forced_once_after_its_timeout() {
         let (mut state, begin) = (running(), now());
         let mut task = Shutdowns::default();
         let restart = RestartVmRequest {
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_is_wanted_again_is_not_stopped_by_what_was_decided_before() {
+    fn stale_force_off_is_rejected_after_the_vm_is_started_again() {
         let (mut state, begin) = (running(), now());
         let mut task = Shutdowns::default();
         apply(&mut state, shutdown(10));

@@ -1,4 +1,4 @@
-//! Decides from the witnesses' answers whether a host that the leader does not hear has lost its leases. No IO and no clock.
+//! Decides from the witnesses' answers whether the leases of a silent host have expired. Uses no I/O and no clock.
 //!
 //! ```text
 //!   suspected ── query ──┬─ a majority of each set has not heard it for its timeout ──> lost
@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Only answers to the same query count together, because they must cover the same period: the timeout before the query was
-//! sent. No lease was valid at its end, and keepers revive none. So the proof holds until the leader hears the host. A case
-//! starts over if that happens, or if the host's terms or timeout change.
+//! sent. No lease was valid at that point, and keepers never renew an expired lease, so the result holds until the leader
+//! hears from the host. The check restarts if that happens, or if the host's terms or timeout change.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -21,17 +21,17 @@ use drover_witness::{Silences, majority};
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time between two queries while a host is suspected.
 const QUERY_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Shortest time between two queries, so that hosts that fall silent together share them.
+/// Shortest time between two queries, so that hosts that fall silent together share a query.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// How long a decision may be overdue before the witnesses count as missing. It allows for a query that times out.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Witnesses round a silence down to this.
+/// Witnesses round the reported time since a host's last contact down to a multiple of this.
 const RESOLUTION: Duration = Duration::from_millis(1);
 
-/// A host that is up, and that the leader has not heard for its timeout.
+/// A host that is recorded as up but has not contacted the leader within its timeout.
 pub(super) struct Suspect<'a> {
     pub(super) name: &'a str,
-    /// The leader's last contact.
+    /// When the leader last heard from the host.
     pub(super) received: Instant,
     pub(super) timeout: Duration,
     pub(super) terms: &'a [KeeperTerms],
@@ -43,7 +43,7 @@ pub(super) struct Suspect<'a> {
 pub(super) struct Query {
     pub(super) witness: WitnessRef,
     pub(super) request: QuerySilenceRequest,
-    /// No later than the call. Identifies the calls of one query.
+    /// A time taken just before the call was sent. All calls of one query share it as their id.
     sent: Instant,
 }
 
@@ -54,12 +54,12 @@ pub(super) enum Obstacle {
     WitnessesMissing,
 }
 
-/// The cases of all suspected hosts.
+/// Tracks the witness queries for all suspected hosts, with one `Case` per host.
 #[derive(Default)]
 pub(super) struct Inquiry {
     cases: BTreeMap<String, Case>,
     last_query: Option<Instant>,
-    /// `None`: no case is open.
+    /// When the next query is due; `None` if no host awaits a decision.
     next_query: Option<Instant>,
 }
 
@@ -69,17 +69,17 @@ struct Case {
     terms: Vec<KeeperTerms>,
     is_fenced: bool,
     opened: Instant,
-    /// For each query in flight, the witnesses whose silence was long enough.
+    /// For each query in flight, the witnesses that have not heard from the host within its timeout.
     silent: BTreeMap<Instant, Vec<WitnessRef>>,
     is_lost: bool,
-    /// A witness has heard the host at this time or later.
+    /// A lower bound on the last time that a witness heard from the host.
     heard: Option<Instant>,
-    /// When the answers so far let the leader expect a decision.
+    /// When a decision is expected, given the answers so far.
     expected: Instant,
 }
 
 impl Inquiry {
-    /// Opens a case for each new suspect, and closes those of all other hosts.
+    /// Starts tracking newly suspected hosts, and stops tracking hosts that are no longer suspected.
     pub(super) fn update(&mut self, suspects: &[Suspect<'_>], now: Instant) {
         self.excuse_own_delay(now);
         let mut earlier = std::mem::take(&mut self.cases);
@@ -107,7 +107,7 @@ impl Inquiry {
         }
     }
 
-    /// Time in which a stalled leader has asked nothing does not count against the witnesses. A host whose witnesses are
+    /// Extends the witnesses' deadlines by the time that a stalled leader sent no queries. A host whose witnesses are
     /// missing loses its NAT gateways, and with them the guests' connections.
     fn excuse_own_delay(&mut self, now: Instant) {
         let Some(due) = self.next_query.filter(|due| *due < now) else {
@@ -124,7 +124,7 @@ impl Inquiry {
         self.next_query
     }
 
-    /// The calls that are due: one for each witness of the open cases.
+    /// Returns the calls that are due: one to each witness of the hosts that await a decision.
     pub(super) fn queries(&mut self, now: Instant) -> Vec<Query> {
         let mut queries: Vec<Query> = Vec::new();
         if self.next_query.is_none_or(|due| now < due) {
@@ -159,7 +159,7 @@ impl Inquiry {
         queries
     }
 
-    /// The witness's answer has arrived at `now` or earlier.
+    /// Processes a witness's answer that arrived at or before `now`.
     pub(super) fn on_answer(&mut self, query: &Query, answer: &Silences, now: Instant) {
         for (host, &silence) in query.request.hosts.iter().zip(&answer.hosts) {
             let case = self.cases.get_mut(host);
@@ -193,10 +193,10 @@ impl Inquiry {
         self.cases.get(host)?.heard
     }
 
-    /// `None` unless the host is suspected, and no decision is in sight.
+    /// Why a suspected host cannot be declared down. `None` if it is not suspected, is lost, or a decision is expected.
     pub(super) fn obstacle(&self, host: &str, now: Instant) -> Option<Obstacle> {
         let case = self.cases.get(host).filter(|case| !case.is_lost)?;
-        // A host that has died was last heard before the leader's timeout ran out.
+        // Only contact after the leader's timeout expired shows that the host is still alive.
         let is_alive = |heard: Instant| {
             let is_recent = now.saturating_duration_since(heard) <= case.timeout / 2 + QUERY_INTERVAL_MAX;
             heard > case.received + case.timeout && is_recent
@@ -229,7 +229,7 @@ impl Case {
         sets.filter(|set| !set.is_empty())
     }
 
-    /// Counts an answer. If its silence is too short, returns when it will be long enough.
+    /// Records a witness's answer. If the host has not been silent for long enough, returns when to query again.
     fn count(
         &mut self,
         query: &Query,
@@ -242,7 +242,7 @@ impl Case {
         if was_heard {
             self.heard = self.heard.max(query.sent.checked_sub(silence + RESOLUTION));
         }
-        // The witness may have read its clock at the end of the round trip. An eighth of that covers the clocks' drift.
+        // The witness may have read its clock at the end of the round trip. Add 1/8 of the round trip for clock drift.
         let round_trip = match seeded_bug("no-query-round-trip") {
             true => Duration::ZERO,
             false => now.saturating_duration_since(query.sent),
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_different_queries_or_under_other_terms_do_not_add_up() {
+    fn answers_are_not_combined_across_queries_or_keeper_terms() {
         let old = [terms(1, "abc")];
         let (mut leader, first) = Leader::suspecting(&old);
         let second = leader.run(&old, false, 6_100);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_query_is_repeated_when_the_silence_covers_the_round_trip() {
+    fn query_is_retried_after_host_timeout_plus_round_trip() {
         let terms = [terms(1, "abc")];
         let (mut leader, queries) = Leader::suspecting(&terms);
         for query in &queries {
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_call_after_the_timeout_counts_as_heard() {
+    fn host_is_alive_only_if_a_witness_heard_it_after_the_timeout() {
         let terms = [terms(1, "abc")];
         let (mut leader, queries) = Leader::suspecting(&terms);
         leader.answer(&queries[0], 200, SUSPECTED_MS);
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stalled_leader_asks_again_before_it_misses_the_witnesses() {
+    fn stalled_leader_retries_before_reporting_missing_witnesses() {
         let terms = [terms(1, "abc")];
         let (mut leader, _) = Leader::suspecting(&terms);
         for ms in (20_000..=22_500).step_by(500) {

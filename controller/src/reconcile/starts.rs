@@ -1,6 +1,6 @@
 //! Proposes the starts, failovers and moves of volumes that [`drover_state::start_queue`] plans, or records why VMs wait.
 //!
-//! Only hosts that have sent a heartbeat lately are considered. After a power failure the state calls all hosts up until
+//! Only hosts that have sent a heartbeat lately are considered. After a power failure all hosts are recorded as up until
 //! their leases expire, one after the other, and a VM would be sent from one dead host to the next.
 
 use std::sync::Arc;
@@ -15,11 +15,11 @@ use drover_state::{State, Topic, epoch_of};
 use super::{COMMANDS_AT_ONCE_MAX, Clock, Reconciler, failover, placement};
 use crate::api::memory::leader_memory::LeaderMemory;
 
-/// Least time for which a host may be silent.
+/// Lower bound on the time without a heartbeat after which a host gets no new VMs.
 const SILENT_MIN: Duration = Duration::from_secs(1);
 
-/// Whether a host can start VMs now: it has not been silent for three quarters of its lease. Of hosts that fail together, the
-/// first is declared down later than that.
+/// Whether a host can start VMs: it has sent a heartbeat within three quarters of a lease. So hosts that fail together
+/// are all excluded before the first of them is declared down.
 pub(super) fn is_responsive<'a>(
     memory: &'a Arc<LeaderMemory>,
     state: &State,
@@ -119,7 +119,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster, memory, now, vm_spec};
 
     #[test]
-    fn a_host_starts_some_at_a_time_and_who_waits_for_that_has_no_reason_to_tell() {
+    fn starts_are_limited_per_host_and_queued_vms_get_no_pending_reason() {
         let mut state = cluster();
         for host in ["host1", "host2", "host3"] {
             let mut spec = state.host(host).unwrap().spec.clone().unwrap();
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_this_leader_has_not_heard_of_gets_no_vm() {
+    fn host_without_a_heartbeat_gets_no_vm() {
         let mut state = cluster();
         let create = CreateVm {
             spec: Some(vm_spec("a", 16)),
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_restarts_itself_is_placed_again_and_at_its_pace_if_it_does_nothing_else() {
+    fn rebooting_guest_is_placed_again_and_reboot_loops_are_throttled() {
         let mut state = cluster();
         let spec = Some(vm_spec("a", 400));
         apply(&mut state, Kind::CreateVm(CreateVm { spec, start: true }));
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_that_fits_nowhere_gets_its_reasons_once() {
+    fn pending_reason_of_an_unplaceable_vm_is_recorded_once() {
         let mut state = cluster();
         apply(
             &mut state,
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_highly_available_vm_starts_elsewhere_and_its_old_run_is_over_for_good() {
+    fn only_highly_available_vms_fail_over_and_the_old_run_never_resumes() {
         let mut state = host1_is_lost(64, FAILOVER);
         let commands = Starts::new(memory()).plan(&state, now());
         let [Kind::FailOverVm(fail_over)] = commands.as_slice() else {
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_other_host_can_take_waits_with_the_reasons_and_goes_on_when_its_host_is_back() {
+    fn vm_without_a_failover_target_waits_and_resumes_when_its_host_returns() {
         let mut state = host1_is_lost(400, FAILOVER);
         for host in ["host2", "host3"] {
             apply(&mut state, Kind::HostDown(HostDown { host: host.into() }));
@@ -390,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_starts_elsewhere_before_all_controllers_know_how() {
+    fn failover_requires_its_feature_level() {
         assert!(
             Starts::new(memory())
                 .plan(&host1_is_lost(64, 0), now())

@@ -29,7 +29,7 @@ use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message, 
 use super::{Peer, Rest};
 use crate::request_id;
 
-/// How long this controller may take to learn of a new token.
+/// Timeout for a new token to be replicated to this controller.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOK_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -57,7 +57,7 @@ struct LogIn {
 
 /// Log in as a browser
 ///
-/// The answer sets the session cookie. Programs use a token instead.
+/// The response sets the session cookie. Programs use a token instead.
 #[utoipa::path(post, path = "/session", request_body = LogIn, responses((status = 200, body = WhoAmIView, headers(("Set-Cookie" = String, description = "Session cookie")))))]
 async fn log_in(
     State(rest): State<Rest>,
@@ -73,7 +73,7 @@ async fn log_in(
     Ok(([(SET_COOKIE, cookie)], Json(who)))
 }
 
-/// Logs a user in; returns the value of `Set-Cookie`, and who it is.
+/// Logs a user in; returns the value of `Set-Cookie`, and the user's identity.
 pub(super) async fn open_session(
     rest: &Rest,
     from: std::net::IpAddr,
@@ -95,7 +95,7 @@ pub(super) async fn create_session(
     from: std::net::IpAddr,
     request: LogInRequest,
 ) -> Result<(CreatedToken, crate::api::Caller), ApiError> {
-    // The leader may still answer, but this controller could not use the session, and it would displace a good one.
+    // Fail if the local state is stale: the new session would be unusable here, and could evict a working session.
     rest.api.check_ready()?;
     let mut request = tonic::Request::new(LogInRequest {
         request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
@@ -113,7 +113,7 @@ fn cookie(session: &str, valid_s: u64) -> String {
     format!("{SESSION_COOKIE}={session}; Path=/; Max-Age={valid_s}; Secure; HttpOnly; SameSite=Strict")
 }
 
-/// Waits until this controller knows the new token, so that the next request can show it.
+/// Waits until the new token is replicated to this controller, so that the next request can authenticate with it.
 async fn known(
     rest: &Rest,
     created: &CreatedToken,

@@ -1,7 +1,7 @@
-//! Who calls: a token in the header `Authorization`, or in the cookie of a browser that has logged in.
+//! Authenticates callers by a token in the header `Authorization`, or in the cookie of a browser that has logged in.
 //!
-//! A browser adds the cookie by itself, also to requests that another page makes. So with the cookie everything that changes
-//! or opens something must come from a page of this server.
+//! Browsers also attach the cookie to cross-site requests. To prevent CSRF, a cookie-authenticated request that changes
+//! state or opens a WebSocket must come from this server's origin.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,19 +22,19 @@ use super::id_headers::operation_in;
 use super::{PREFIX, Peer, Rest};
 use crate::api::{Api, Caller};
 
-/// The session's cookie: browsers take one of such a name only over HTTPS, for this server alone.
+/// Name of the session cookie. The `__Host-` prefix makes browsers restrict it to HTTPS and to this host.
 pub(super) const SESSION_COOKIE: &str = "__Host-drover";
-/// What tokens begin with, except in the cookie.
+/// The prefix of every token. The session cookie omits it.
 pub(super) const TOKEN_PREFIX: &str = "drover_";
-/// Largest JSON body, bytes; and of those who are not known yet.
+/// Maximum body size in bytes, for authenticated and for unauthenticated requests.
 const BODY_BYTES_MAX: usize = 256 << 10;
 const LOG_IN_BYTES_MAX: usize = 4 << 10;
-/// The only gRPC call of those who are not known yet.
+/// The only gRPC call that is allowed without authentication.
 const JOIN_CALL: &str = "/drover.v1.Controller/JoinCluster";
 /// How often streams check their token.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Who has shown which token.
+/// An authenticated caller, with its token and address.
 #[derive(Clone)]
 pub(super) struct SignedIn {
     pub(super) caller: Caller,
@@ -51,7 +51,7 @@ impl SignedIn {
         })
     }
 
-    /// Returns why the token is not taken any more. A stream ends then.
+    /// Waits until the token is no longer accepted, and returns the reason. Used to close streams.
     pub(super) async fn ended(&self, api: &Api) -> ApiError {
         loop {
             if let Err(fault) = api.authenticate(&self.token, self.from) {
@@ -62,7 +62,7 @@ impl SignedIn {
     }
 }
 
-/// A token as a request shows it.
+/// A token presented in the `Authorization` header (`ByProgram`) or in the session cookie (`ByBrowser`).
 #[derive(Debug, PartialEq, Eq)]
 enum Shown {
     ByProgram(String),
@@ -97,7 +97,7 @@ pub(super) fn host_in<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Option<&'a st
     of_http2.or_else(|| headers.get(HOST)?.to_str().ok())
 }
 
-/// Whether a browser says that a page of this server has made the request.
+/// Whether the browser's headers mark the request as same-origin.
 fn is_same_origin(headers: &HeaderMap, uri: &Uri) -> bool {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     if headers
@@ -111,7 +111,7 @@ fn is_same_origin(headers: &HeaderMap, uri: &Uri) -> bool {
     origin.is_some_and(|origin| host.is_some_and(|host| origin.eq_ignore_ascii_case(host)))
 }
 
-/// Chrome sends no `Sec-Fetch-Site` for WebSockets, and a proxy may replace `Host`. Only `public` origins are known then.
+/// CSRF check. `public` origins are needed if a proxy rewrites `Host`, as Chrome omits `Sec-Fetch-Site` for WebSockets.
 fn check_origin(request: &Request, public: &[String]) -> Result<(), ApiError> {
     let headers = request.headers();
     let only_reads =
@@ -139,7 +139,7 @@ impl Rest {
         }
     }
 
-    /// The future does not borrow the request, whose body is not `Sync`.
+    /// Authenticates a request. The future does not borrow the request, whose body is not `Sync`.
     fn sign_in<'a>(
         &'a self,
         request: &Request,
@@ -154,8 +154,8 @@ pub(super) fn address_of(request: &Request) -> IpAddr {
     peer.expect("the port names the peer of every request").0
 }
 
-/// Middleware of the REST interface: passes on complete requests of those who have signed in, or want to. An upload is
-/// passed on before its body has arrived.
+/// REST middleware that authenticates every request except a login, and buffers its body. Uploads are
+/// streamed to the handler instead.
 pub(super) async fn admit(State(rest): State<Rest>, mut request: Request, next: Next) -> Response {
     let logs_in =
         request.method() == Method::POST && request.uri().path().strip_prefix(PREFIX) == Some("/session");
@@ -176,10 +176,10 @@ pub(super) async fn admit(State(rest): State<Rest>, mut request: Request, next: 
     admitted.await.unwrap_or_else(RestError::into_response)
 }
 
-/// Middleware of the service `Controller`: names the caller, whom its limits and handlers check.
+/// Middleware that authenticates calls to the `Controller` service and attaches the caller for limits and handlers.
 pub(super) async fn admit_grpc(State(rest): State<Rest>, mut request: Request, next: Next) -> Response {
     if request.uri().path() == JOIN_CALL {
-        // This controller asks for the machine; the leader checks the token in its message.
+        // Call on behalf of the joining machine. The leader checks the join token in the message.
         let from = address_of(&request);
         let caller = Caller {
             from: Some(from),
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn only_pages_of_this_server_are_of_the_same_origin() {
+    fn same_origin_check_accepts_only_this_server() {
         let uri = |text: &str| text.parse::<Uri>().unwrap();
         let is_same = |pairs: &[(&str, &str)], at: &str| is_same_origin(&headers(pairs), &uri(at));
         assert!(is_same(&[("sec-fetch-site", "same-origin")], "/x"));

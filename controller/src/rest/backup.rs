@@ -69,7 +69,7 @@ async fn restore_cluster(State(rest): State<Rest>, call: Call, file: FileBody) -
     let mut cluster = Cluster::default();
     for (number, data) in state.chunks(CHUNK_BYTES).enumerate() {
         let offset = number * CHUNK_BYTES;
-        // Each chunk is a change of its own. The last one, which restores the backup, has the client's id.
+        // Each chunk needs its own request id. The last chunk, which restores the backup, uses the client's id.
         let request_id = if offset + data.len() == state.len() {
             call.id()
         } else {
@@ -112,7 +112,7 @@ fn internal(error: JoinError) -> RestError {
 #[serde(deny_unknown_fields)]
 struct RestoreConfirmation {
     /// Confirms that every machine that has not reported its VMs since the restore is powered off, including hosts that
-    /// the backup does not know. If one is not, VMs can run twice and damage their disks.
+    /// are not in the backup. If any is still on, VMs can run twice and damage their disks.
     #[serde(default)]
     machines_off: bool,
 }

@@ -48,7 +48,7 @@ list_query! { BackupStoreQuery of "backup-stores" {} }
 
 /// List the backup stores
 ///
-/// A team sees only their names.
+/// A team sees only the names of the stores.
 #[utoipa::path(get, path = "/backup-stores", params(BackupStoreQuery), responses((status = 200, body = Page<BackupStoreView>)))]
 async fn list_backup_stores(
     call: Call,
@@ -89,7 +89,7 @@ async fn change_backup_store(
 
 /// Remove a backup store from the cluster
 ///
-/// Its contents stay. The request is refused while a policy or an operation uses the store.
+/// The store's contents are kept. The request is refused while a policy or an operation uses the store.
 #[utoipa::path(delete, path = "/backup-stores/{store}", responses((status = 200, body = BackupStoreView)))]
 async fn remove_backup_store(call: Call, At(name): At<String>, _: Input<Nothing>) -> Answer<BackupStoreView> {
     let request_id = call.id();
@@ -150,7 +150,7 @@ async fn change_backup_policy(
 
 /// Delete a backup policy
 ///
-/// Its backups stay.
+/// Existing backups are kept.
 #[utoipa::path(delete, path = "/backup-policies/{policy}", responses((status = 200, body = BackupPolicyView)))]
 async fn delete_backup_policy(
     call: Call,

@@ -25,7 +25,7 @@ struct NewBmc {
     url: String,
     /// Name of a user of the BMC.
     user: String,
-    /// Password of that user. Answers never include it.
+    /// Password of the BMC user. Responses never include it.
     #[schema(write_only)]
     password: String,
     /// Certificate of the BMC or of its CA, in PEM. Required for `https`.

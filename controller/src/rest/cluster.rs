@@ -72,7 +72,7 @@ struct SettingsChange {
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in
     /// milliseconds; at most 3600000.
     start_delay_ms: Option<u64>,
-    /// Whether teams may create volumes from disk images, and so read these.
+    /// Whether teams may create volumes from disk images, which lets them read the images' contents.
     team_images: Option<bool>,
     /// Changes to the migration policy of the cluster; null resets all its fields.
     #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
@@ -95,7 +95,7 @@ async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> An
     Ok(cluster)
 }
 
-/// A change to the hold of the feature level.
+/// A request to hold or release the feature level.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct FeatureLevelChange {
@@ -131,17 +131,17 @@ async fn change_feature_level(call: Call, Input(change): Input<FeatureLevelChang
 #[serde(deny_unknown_fields)]
 struct ClusterShutdown {
     /// Time that each guest has to shut down before its VM is stopped, in milliseconds; from 1 to a day. Default:
-    /// 3 minutes, or the time of the shutdown in progress.
+    /// 3 minutes, or the timeout of the shutdown in progress.
     force_after_ms: Option<u64>,
 }
 
 /// Shut all guests down, the lowest priority first
 ///
-/// The answer comes at once. The machines can be powered off when `shutdown.phase` of the cluster is `stopped`. The same
-/// VMs start again after the hosts have rebooted.
+/// The request returns immediately. The machines can be powered off when the cluster's `shutdown.phase` is `stopped`.
+/// The same VMs start again after the hosts have rebooted.
 #[utoipa::path(post, path = "/cluster/shutdown", request_body = Option<ClusterShutdown>, responses((status = 200, body = ClusterView)))]
 async fn shutdown_cluster(call: Call, Input(how): Input<ClusterShutdown>) -> Answer<ClusterView> {
-    // To the cluster, 0 means the default.
+    // Reject 0, because the gRPC API would treat it as the default.
     if how.force_after_ms == Some(0) {
         let message = "force_after_ms is 0; give a larger value, or omit the key";
         return Err(RestError::invalid("force_after_ms", message));
@@ -173,7 +173,7 @@ struct NewAuthority {
     certificate: String,
     /// Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`. Absent for the first CA.
     chain: Option<String>,
-    /// Private key of the CA, in PEM: the file `ca.key`. Only backups include it.
+    /// Private key of the CA, in PEM: the file `ca.key`. It is never returned, except in cluster backups.
     #[schema(write_only)]
     key: String,
 }
@@ -243,7 +243,7 @@ async fn change_policy(
 
 /// Show the migrations that would best balance the load of the hosts
 ///
-/// No VM is migrated. The answer has only one page, which is empty if no migration would improve the balance.
+/// No VM is migrated. The response has only one page, which is empty if no migration would improve the balance.
 #[utoipa::path(get, path = "/cluster/balance-plan", responses((status = 200, body = Page<BalanceMoveView>)))]
 async fn plan_balance(call: Call) -> Answer<Page<BalanceMoveView>> {
     let plan = message(call.api.plan_balance(call.with(PlanBalanceRequest {}))).await?;

@@ -71,7 +71,7 @@ async fn connect_tcp_port(
 
 async fn connect(call: Call, first: ConnectPortRequest, handshake: Handshake) -> Result<Response, RestError> {
     let (requests, queue): (Requests, _) = mpsc::channel(1);
-    // The queue is empty, so it takes the first message.
+    // Cannot fail, because the queue is empty.
     let _ = requests.try_send(Ok(first));
     let request = call.with(ReceiverStream::new(queue));
     let responses = call.api.connect_stream(request).await?.into_inner();
@@ -113,7 +113,7 @@ async fn forward_input(client: &Client, requests: Requests) -> End {
             }
             Err(end) => return end,
         }
-        // If the connection has ended, the responses give the reason.
+        // Ignore a send error: the response stream reports why the connection ended.
         let _ = requests.send(Ok(request)).await;
     }
 }

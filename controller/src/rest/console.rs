@@ -1,12 +1,12 @@
 //! The serial console of a VM by WebSocket.
 //!
-//! The console is a log of bytes with absolute offsets, which a migration carries along. So this asks for "from this offset
-//! on" again and again, and a migration, a restart of the agent or the loss of the leader cost a few attempts:
+//! The console is a byte log with absolute offsets, which migrates with the VM. This module long-polls from the current
+//! offset, so a migration, an agent restart or a leader change only causes a few retries:
 //!
 //! ```text
 //! read(offset) ─┬─ bytes, same guest ────▶ binary frame; {"offset": N} before it if bytes are missing
-//!               ├─ bytes, a cold start ──▶ from 0, which {"offset": 0} tells
-//!               └─ refused for now ──────▶ again, until the VM has ended
+//!               ├─ bytes, a cold start ──▶ restart at 0, announced by {"offset": 0}
+//!               └─ transient error ──────▶ retry until the VM has ended
 //! ```
 
 use std::time::Duration;
@@ -31,13 +31,13 @@ use super::error::RestError;
 use super::request::{At, Call, Params, number};
 use super::socket::{Client, End, Handshake};
 
-/// Sent first of what is there already.
+/// Bytes of earlier output sent to a client that gives no offset.
 const TAIL_BYTES: u64 = 64 << 10;
-/// One long poll.
+/// Timeout of one long poll, in milliseconds.
 const WAIT_MS: u32 = 10_000;
-/// How long a VM that is wanted running may give no answer: several restarts of an agent, a hand-over, an election.
+/// How long reads are retried while the VM should be running. Covers several agent restarts, a hand-over or an election.
 const QUIET_MAX: Duration = Duration::from_secs(60);
-/// Input that the guest does not read is offered for so long.
+/// How long writes are retried while the guest does not read its input.
 const INPUT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -74,7 +74,7 @@ async fn open_console(
         epoch: None,
         is_announced: false,
     };
-    // What will not pass is refused before the upgrade, while programs can still read why.
+    // Report permanent errors before the WebSocket upgrade, while clients can still get an HTTP error response.
     console.begin(query.offset).await?;
     Ok(handshake.accept(call.clone(), move |client| async move {
         let vm = console.vm.clone();
@@ -85,7 +85,7 @@ async fn open_console(
     }))
 }
 
-/// A reader, and how far it is.
+/// A console reader with its current output offset.
 struct Console {
     call: Call,
     vm: String,
@@ -107,7 +107,7 @@ impl Console {
         Ok(answer.map_err(|status| ApiError::from(&status))?.into_inner())
     }
 
-    /// Finds out where to begin. Refuses a VM that does not exist, and callers who may not read its console.
+    /// Determines the start offset. Refuses a VM that does not exist, and callers who may not read its console.
     async fn begin(&mut self, offset: Option<u64>) -> Result<(), RestError> {
         let request = GetVmRequest {
             name: self.vm.clone(),
@@ -122,11 +122,11 @@ impl Console {
         Ok(())
     }
 
-    /// Sends what is there and what comes, until the VM ends.
+    /// Sends buffered and new output to the client until the VM stops.
     async fn follow(&mut self, client: &Client) -> End {
         let mut heard = Instant::now();
         loop {
-            // The first answer comes at once, so that the client learns where it is.
+            // Do not wait on the first read, so that the client learns its offset immediately.
             let wait_ms = if self.is_announced { WAIT_MS } else { 0 };
             let asked = Instant::now();
             let fault = match self.read(self.offset, wait_ms).await {
@@ -189,7 +189,7 @@ impl Console {
         Ok(is_same_guest(&migrations, before, now))
     }
 
-    /// How to close it once the VM writes nothing more.
+    /// Returns the reason for closing the WebSocket if the VM will produce no more output.
     async fn ended(&self) -> Option<End> {
         let request = GetVmRequest {
             name: self.vm.clone(),
@@ -210,7 +210,7 @@ impl Console {
     }
 }
 
-/// Passes input on in its order, until the client ends the connection.
+/// Forwards client input to the guest in order, until the client ends the connection.
 async fn take_input(call: &Call, vm: &str, client: &Client) -> End {
     loop {
         let data = match client.receive().await {
@@ -223,7 +223,7 @@ async fn take_input(call: &Call, vm: &str, client: &Client) -> End {
     }
 }
 
-/// Offers input until the guest's console has taken all of it.
+/// Writes `data` to the guest's console, retrying until all of it is accepted.
 async fn offer(call: &Call, vm: &str, mut data: Vec<u8>) -> Result<(), ApiError> {
     let mut last_accepted = Instant::now();
     let mut write_id = getrandom::u64().expect("the kernel has random numbers since it booted");

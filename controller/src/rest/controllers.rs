@@ -25,7 +25,7 @@ struct NewController {
     name: String,
     /// Address at which the other controllers reach the new one, as `ip:port`.
     addr: String,
-    /// Name of the controller to remove once the new one votes; may equal `name`. Default: none.
+    /// Name of the controller to remove once the new controller is a voter; may equal `name`. Default: none.
     replaces: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Disks and NICs of VMs. A running guest is asked to release them; they are the VM's until it has.
+//! Routes for the disks and NICs of VMs. A device being detached stays attached until the running guest releases it.
 
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
@@ -23,7 +23,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 
 /// Attach a volume as a disk
 ///
-/// A local volume of another host is first moved to a running VM's host. The answer then lacks the disk, and has an `operation`.
+/// If the VM runs, a volume local to another host is moved first. The response then has an `operation` but not the disk.
 #[utoipa::path(post, path = "/vms/{vm}/disks", request_body = NewDisk, responses((status = 200, body = VmView)))]
 async fn attach_disk(call: Call, At(vm): At<String>, Input(disk): Input<NewDisk>) -> Answer<VmView> {
     let request = AttachDiskToVmRequest {

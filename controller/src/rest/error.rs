@@ -1,4 +1,4 @@
-//! Refusals in JSON, with the HTTP status that fits their code.
+//! JSON error responses, with the HTTP status that matches each error code.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use utoipa::ToSchema;
 
 use crate::request_id;
 
-/// What a request's messages are called on the wire. The bodies here have their fields directly.
+/// Prefixes of gRPC field paths that are stripped from errors, because REST bodies have these fields at the top level.
 const MESSAGES: [&str; 6] = ["spec.", "volume.", "network.", "user.", "token.", "forward."];
 
 /// The body of an error response.
@@ -42,7 +42,7 @@ struct RefusalReason {
     request_id: String,
 }
 
-/// A refusal.
+/// An error response of the REST API.
 #[derive(Debug)]
 pub(crate) struct RestError {
     status: StatusCode,
@@ -53,7 +53,7 @@ pub(crate) struct RestError {
 }
 
 impl RestError {
-    /// A refusal of HTTP itself, with a code that no handler of the API has.
+    /// Creates an HTTP-level error, with a code that the gRPC API does not have.
     pub(super) fn http(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
         Self {
             status,
@@ -64,12 +64,12 @@ impl RestError {
         }
     }
 
-    /// A body, query or path that cannot be read.
+    /// Creates an `invalid_argument` error for a malformed body, query or path.
     pub(super) fn invalid(field: &str, message: impl Into<String>) -> Self {
         ApiError::new(Code::InvalidArgument, message).field(field).into()
     }
 
-    /// Blames the field `to` instead of `from`, for a value that requests can give in two fields.
+    /// Reports the field `to` instead of `from`, for a value that requests can give in two fields.
     pub(super) fn rename_field(mut self, from: &str, to: &str) -> Self {
         if self.field == from {
             to.clone_into(&mut self.field);
@@ -112,7 +112,7 @@ impl From<Status> for RestError {
         if status.metadata().contains_key(CODE_KEY) {
             return ApiError::from(&status).into();
         }
-        // Of the limits of requests, which have no code.
+        // Errors from the request limits carry no API error code, so map their gRPC status.
         let (http, code) = match status.code() {
             Grpc::ResourceExhausted => (StatusCode::TOO_MANY_REQUESTS, "too_many_requests"),
             Grpc::OutOfRange => (StatusCode::PAYLOAD_TOO_LARGE, "body_too_large"),
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_field_is_named_as_in_the_body() {
+    fn error_uses_the_field_name_of_the_rest_body() {
         let fault = ApiError::new(
             Code::InvalidArgument,
             "spec.vcpus must be between 1 and 128, got 200",
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn no_refusal_of_a_request_is_a_server_error() {
+    fn only_internal_errors_map_to_status_500() {
         for code in Code::ALL {
             let is_error = code.http() == StatusCode::INTERNAL_SERVER_ERROR;
             assert_eq!(is_error, code.grpc() == Grpc::Internal, "{code}");

@@ -6,18 +6,18 @@ use axum::http::header::{ETAG, HeaderName, IF_MATCH};
 
 use super::error::RestError;
 
-/// Bytes of `If-Match`, about 50 tags: they become part of a log entry.
+/// Maximum size of `If-Match` in bytes (about 50 tags). It is limited because the tags are written to the log.
 const CONDITION_BYTES_MAX: usize = 1024;
 
-/// An answer with an `ETag`.
+/// A JSON response with an `ETag`.
 pub(super) type Tagged<V> = ([(HeaderName, String); 1], Json<V>);
 
-/// An object as users see it, with the revision of its specification.
+/// Builds a JSON response from `view`, with `revision` as its `ETag`.
 pub(super) fn tagged<V>(revision: &str, view: V) -> Tagged<V> {
     ([(ETAG, format!("\"{revision}\""))], Json(view))
 }
 
-/// The revisions of which an object must still have one, separated by commas; `None`: any.
+/// Parses `If-Match` into a comma-separated list of accepted revisions. `None` means that any revision matches.
 pub(super) fn if_match(headers: &HeaderMap) -> Result<Option<String>, RestError> {
     let lines = headers.get_all(IF_MATCH).iter();
     let lines: Vec<_> = lines
@@ -63,7 +63,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn only_a_star_drops_the_condition(text in r#"(W/|"|"a1"|,| |\*|é){0,5}"#) {
+        fn only_a_wildcard_disables_the_if_match_check(text in r#"(W/|"|"a1"|,| |\*|é){0,5}"#) {
             match if_match(&HeaderMap::from_iter([(IF_MATCH, text.parse().unwrap())])) {
                 Ok(None) => prop_assert_eq!(text.trim(), "*"),
                 Ok(Some(revisions)) => {

@@ -1,4 +1,4 @@
-//! Events, in pages or as a stream of server-sent events that goes on where it was interrupted.
+//! Routes for events, as pages or as a resumable stream of server-sent events.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,15 +23,15 @@ use super::error::RestError;
 use super::list::{Page, Part};
 use super::request::{Call, Params, number};
 
-/// The header with which browsers go on after an interruption.
+/// The header with which browsers resume an interrupted stream.
 const LAST_EVENT_ID: &str = "last-event-id";
-/// A stream says so often that it lives.
+/// Interval between keep-alive comments on a stream.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long one poll waits for an event.
 const WAIT_MS: u32 = 25_000;
-/// Events that are read at once.
+/// Maximum number of events per read.
 const BATCH: u32 = 500;
-/// How many events back the newest ones are looked for.
+/// Maximum number of recent events to search for those that the caller may see.
 const LOOK_BACK_MAX: u32 = 5_000;
 
 pub(super) fn routes() -> OpenApiRouter<Rest> {
@@ -57,9 +57,9 @@ struct EventQuery {
 
 /// List events, or follow them
 ///
-/// With `Accept: text/event-stream` the answer is a stream of server-sent events, each with its sequence number as
+/// With `Accept: text/event-stream` the response is a stream of server-sent events, each with its sequence number as
 /// `id`. After an interruption the stream resumes after `Last-Event-ID`. If events since then are no longer stored, the
-/// answer is 410 `gone`; read the objects again in that case.
+/// response is 410 `gone`; read the objects again in that case.
 #[utoipa::path(
     get,
     path = "/events",
@@ -118,7 +118,7 @@ async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestEr
     })
 }
 
-/// The newest events, the oldest of them first. Who sees only some VMs may have few among the last ones: look further back.
+/// The latest `limit` events, oldest first. Searches further back if the caller may see too few of the recent events.
 async fn newest(call: &Call, limit: usize) -> Result<Vec<EventView>, RestError> {
     let last = events(call, u64::MAX, 1).await?.last_seq;
     let mut length = limit as u64;
@@ -143,14 +143,14 @@ async fn events(call: &Call, after_seq: u64, limit: u32) -> Result<ListEventsRes
     Ok(call.api.list_events(call.with(request)).await?.into_inner())
 }
 
-/// The events after `last`, or new ones, and the number that they follow. The inner error says that events were lost.
+/// Returns the start sequence number (`last`, or the newest) and a stream of later events. The inner error reports a gap.
 pub(super) async fn follow(
     call: Call,
     last: Option<u64>,
 ) -> Result<Result<(u64, impl Stream<Item = Event>), String>, Status> {
     let now = events(&call, last.unwrap_or(u64::MAX), 1).await?;
     let last = last.unwrap_or(now.last_seq);
-    // A number that the leader has not reached is of another cluster.
+    // A sequence number that the leader has not reached comes from another cluster.
     if is_gone(last, &now) || last > now.last_seq {
         return Ok(Err(format!(
             "event {last} is not kept any more, the oldest is {}; read the objects anew, then follow new events",
@@ -173,7 +173,7 @@ async fn server_sent(
 ) -> Result<Sse<impl Stream<Item = Result<Sent, Infallible>>>, RestError> {
     let gone = |message| RestError::http(StatusCode::GONE, "gone", message);
     let (last, events) = follow(call, last).await?.map_err(gone)?;
-    // An id without data is no event, but lets a client resume that is interrupted before the first one.
+    // Send an id without data, so that a client can resume even if it disconnects before the first event.
     let position = iter([Ok(Sent::default().id(last.to_string()))]);
     let sent = events.filter_map(|event| async move {
         let id = event.seq.to_string();
@@ -192,8 +192,8 @@ fn is_gone(last: u64, answer: &ListEventsResponse) -> bool {
     last.saturating_add(1) < answer.first_seq
 }
 
-/// Waits for events, and gives the number up to which the caller has all that it sees. `None` ends the stream; the client
-/// learns why when it connects again.
+/// Waits for events, and returns them with the sequence number to continue from. `None` ends the stream; the client
+/// gets the error when it reconnects.
 async fn next_events(call: &Call, mut last: u64) -> Option<(Vec<Event>, u64)> {
     loop {
         let request = ListEventsRequest {

@@ -1,4 +1,4 @@
-//! Files as bodies of requests. Unlike JSON, they are not collected before the handler runs and have no overall time
+//! Files as bodies of requests. Unlike JSON, they are not buffered before the handler runs and have no overall time
 //! limit, so the handler must check the caller's role before it reads.
 
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::error::RestError;
 use super::{PREFIX, Rest};
 
 const MEDIA_TYPE: &str = "application/octet-stream";
-/// How long the client may send nothing.
+/// Idle timeout of an upload.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the request is for a route that takes a [`FileBody`].
@@ -27,7 +27,7 @@ pub(super) fn is_upload(request: &Request) -> bool {
     request.method() == Method::POST && (is_image || path == "/cluster/restore")
 }
 
-/// A file that is still arriving.
+/// A file upload that is streamed from the request body.
 pub(super) struct FileBody {
     chunks: BodyDataStream,
     /// The rest of the last chunk.
@@ -41,7 +41,7 @@ impl FromRequest<Rest> for FileBody {
 
     async fn from_request(request: Request, _: &Rest) -> Result<Self, RestError> {
         let headers = request.headers();
-        // Otherwise a form would be stored with its encoding.
+        // Reject other content types, because a form upload would be stored with its form encoding.
         if let Some(given) = headers.get(CONTENT_TYPE)
             && !given.as_bytes().eq_ignore_ascii_case(MEDIA_TYPE.as_bytes())
         {
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pieces_do_not_depend_on_how_the_body_arrives() {
+    async fn read_results_do_not_depend_on_body_chunking() {
         for chunks in [vec!["abcdefg"], vec!["a", "", "bcdef", "g"]] {
             let mut file = file(7, chunks);
             for piece in ["abc", "def", "g", ""] {

@@ -73,7 +73,7 @@ async fn create_firewall_policy(
 
 /// Replace the selector and all rules of a firewall policy
 ///
-/// Connections that are no longer allowed end.
+/// Existing connections that the new rules do not allow are dropped.
 #[utoipa::path(post, path = "/firewall-policies/{firewall}/replace", request_body = FirewallPolicyReplacement, responses((status = 200, body = FirewallPolicyView)))]
 async fn replace_firewall_policy(
     call: Call,
@@ -86,7 +86,7 @@ async fn replace_firewall_policy(
         .map_err(in_body)
 }
 
-/// The bodies have the policy's fields directly.
+/// Strips the `policy.` prefix from an error's field, because REST bodies have these fields at the top level.
 fn in_body(error: RestError) -> RestError {
     let fields = ["name", "vms", "inbound", "outbound", "revision"].into_iter();
     fields.fold(error, |error, field| {

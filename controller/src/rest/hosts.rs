@@ -1,4 +1,4 @@
-//! Hosts, and emptying them for maintenance.
+//! Routes for hosts, including draining them for maintenance.
 
 use std::collections::BTreeMap;
 
@@ -147,7 +147,7 @@ async fn set_host_bandwidth(
 #[serde(deny_unknown_fields)]
 #[schema(example = json!({"bridges": {"lan": "br0", "old": null}}))]
 struct HostBridgesChange {
-    /// By the name of a network: an existing bridge or an interface without addresses, or null to remove it. Other
+    /// Maps a network name to an existing bridge, an interface without addresses, or null to remove the mapping. Other
     /// networks stay unchanged.
     bridges: BTreeMap<String, Option<String>>,
 }

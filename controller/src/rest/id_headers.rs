@@ -1,20 +1,20 @@
-//! The headers in which a client names its change, and the operation that the change belongs to.
+//! Parses the headers `Idempotency-Key` and `Drover-Operation`.
 
 use axum::http::HeaderMap;
 use drover_proto::{ApiError, Code};
 
-/// The header with a client's own id of a change.
+/// The header with a client-chosen request id, which makes retries safe.
 const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 /// The header with the id of an operation that the client has begun.
 pub(super) const OPERATION: &str = "Drover-Operation";
-/// Longest id in a header. The API takes 128 bytes for that of a change, and some changes have several steps.
+/// Maximum length of an id in bytes. Request ids may have 128 bytes, and multi-step changes append a suffix.
 const ID_BYTES_MAX: usize = 120;
 
 pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     id_in(headers, IDEMPOTENCY_KEY)
 }
 
-/// The ID of the operation that a request is a step of. The metadata of a gRPC call is a header too.
+/// The id of the operation that a request belongs to, from HTTP headers or gRPC metadata.
 pub(super) fn operation_in(headers: &HeaderMap) -> Result<Option<String>, ApiError> {
     id_in(headers, OPERATION)
 }

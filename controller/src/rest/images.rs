@@ -1,4 +1,4 @@
-//! Images.
+//! Routes for images.
 
 use axum::Json;
 use axum::extract::{MatchedPath, Request, State};
@@ -69,14 +69,14 @@ struct ImportQuery {
     #[param(required = false)]
     replace: bool,
     /// Expected BLAKE3 digest of the file, as 64 hexadecimal digits. A file with another digest is discarded. If all
-    /// hosts already have the file, the answer comes without reading the body.
+    /// hosts already have the file, the server responds without reading the body.
     blake3: Option<String>,
 }
 
 /// Upload an image to all hosts that are up
 ///
 /// The body is the file. An interrupted upload leaves nothing on the hosts. The request is refused if it fails on every
-/// host; otherwise check `hosts` and `down` in the answer, and repeat the request for the hosts that lack the image.
+/// host; otherwise check `hosts` and `down` in the response, and repeat the request for the hosts that lack the image.
 /// `Idempotency-Key` is ignored, because a repetition changes nothing on hosts that have the file.
 #[utoipa::path(post, path = "/images/{image}", params(ImportQuery), request_body(content = inline(FileBody), content_type = "application/octet-stream"), responses((status = 200, body = ImageChangeView)))]
 async fn import_image(
@@ -128,9 +128,9 @@ fn outcome(name: String, imported: ImportImageResponse) -> Answer<ImageChangeVie
     Ok(Json(ImageChangeView::new(name, imported.hosts, imported.down)))
 }
 
-/// Turns a body into the messages of an import. It reads only when the hosts can take more.
+/// Turns a body into the messages of an import. It reads only as fast as the hosts accept data.
 struct Upload {
-    /// `None` after it was sent.
+    /// The import's first message; `None` once it has been sent.
     first: Option<ImportImageRequest>,
     file: FileBody,
     hasher: blake3::Hasher,
@@ -160,7 +160,7 @@ impl Upload {
         })
     }
 
-    /// For `unfold`. The import stops reading at an error, or at the message with `finished`.
+    /// Step function for `unfold`. The import stops reading at an error, or at the message with `finished`.
     async fn step(mut self) -> Option<(Result<ImportImageRequest, Status>, Self)> {
         let next = self.next_message().await;
         Some((next, self))

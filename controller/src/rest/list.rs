@@ -1,5 +1,5 @@
-//! Lists in pages. A page's token names the last item of the page before, so that items which come and go meanwhile neither
-//! repeat others nor hide them.
+//! Pagination. A page token holds the key of the previous page's last item, so concurrent insertions and deletions do
+//! not cause other items to be repeated or skipped.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -9,7 +9,7 @@ use utoipa::openapi::{Array, ArrayBuilder, Ref};
 
 use super::error::RestError;
 
-/// Items of a page.
+/// Default and maximum number of items per page.
 const LIMIT_DEFAULT: usize = 100;
 const LIMIT_MAX: u64 = 1_000;
 
@@ -31,17 +31,17 @@ fn items_schema<T: ToSchema>() -> Array {
         .build()
 }
 
-/// Which part of a list is asked for.
+/// The pagination parameters of a list request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Part<'a> {
-    /// The list's name, which its tokens hold.
+    /// The list's name, which is embedded in its page tokens.
     pub(super) list: &'static str,
     pub(super) limit: Option<u64>,
     pub(super) page_token: Option<&'a str>,
 }
 
 impl Part<'_> {
-    /// How many items to answer with.
+    /// The validated page size.
     pub(super) fn limit(&self) -> Result<usize, RestError> {
         match self.limit {
             None => Ok(LIMIT_DEFAULT),
@@ -53,7 +53,7 @@ impl Part<'_> {
         }
     }
 
-    /// How many items to ask the API for: one more says whether there is a next page.
+    /// The page size plus one. The extra item shows whether there is a next page.
     pub(super) fn limit_with_next(&self) -> Result<u32, RestError> {
         Ok(u32::try_from(self.limit()? + 1).unwrap_or(u32::MAX))
     }
@@ -79,7 +79,7 @@ impl Part<'_> {
         URL_SAFE_NO_PAD.encode(format!("{} {last}", self.list))
     }
 
-    /// The part of `all`, which is in the order of the texts that `key` gives. Only its items are turned into views.
+    /// Returns the requested page of `all`, which must be sorted by `key`. Only the page's items are passed to `view`.
     pub(super) fn of<T, V>(
         &self,
         mut all: Vec<T>,
@@ -108,26 +108,26 @@ pub(super) fn number_in(id: &str) -> u64 {
         .unwrap_or_default()
 }
 
-/// The key of a list whose highest numbers come first.
+/// A string key that sorts numbers in descending order.
 pub(super) fn descending(number: u64) -> String {
     format!("{:020}", u64::MAX - number)
 }
 
-/// The key of a list in the order of numbers.
+/// A string key that sorts numbers in ascending order.
 pub(super) fn ascending(number: u64) -> String {
     format!("{number:020}")
 }
 
 /// The parameters that all lists have.
 pub(super) trait ListQuery {
-    /// Which part is asked for.
+    /// The pagination parameters.
     fn part(&self) -> Part<'_>;
 
     /// Whether this controller may answer from its own state.
     fn allow_stale(&self) -> bool;
 }
 
-/// The parameters of a list: its own, and those of [`ListQuery`].
+/// Defines the query struct of a list route, with the given fields and the common [`ListQuery`] parameters.
 macro_rules! list_query {
     ($(#[$meta:meta])* $query:ident of $list:literal { $($(#[$field_meta:meta])* $field:ident: $type:ty,)* }) => {
         $(#[$meta])*
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_go_on_after_the_last_item_also_when_it_is_gone() {
+    fn pagination_continues_after_a_deleted_item() {
         let first = page(2, None, &["a", "b", "c"]).unwrap();
         assert_eq!(first.items, ["a", "b"]);
         let token = first.next_page.unwrap();
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_of_numbers_are_in_their_order() {
+    fn numeric_keys_sort_numerically() {
         assert!(descending(10) < descending(9));
         assert!(ascending(9) < ascending(10));
     }

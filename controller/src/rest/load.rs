@@ -30,7 +30,7 @@ list_query! { HostLoadQuery of "host-loads" {} }
 
 /// List the current load of the VMs
 ///
-/// VMs without a recent report are omitted. The leader always answers.
+/// VMs without a recent report are omitted. The data always comes from the leader.
 #[utoipa::path(get, path = "/load/vms", params(VmLoadQuery), responses((status = 200, body = Page<VmLoadView>)))]
 async fn list_vm_loads(call: Call, Params(query): Params<VmLoadQuery>) -> Answer<Page<VmLoadView>> {
     let part = query.part();
@@ -39,7 +39,7 @@ async fn list_vm_loads(call: Call, Params(query): Params<VmLoadQuery>) -> Answer
         names: names.map(str::to_owned).collect(),
         host: query.host.clone().unwrap_or_default(),
         after: part.after()?.unwrap_or_default(),
-        // One more says whether there is a next page.
+        // Request one extra item to detect whether there is a next page.
         limit: u32::try_from(part.limit()? + 1).unwrap_or(u32::MAX),
     };
     let loads = message(call.api.list_vm_loads(call.with(request))).await?.loads;
@@ -48,7 +48,7 @@ async fn list_vm_loads(call: Call, Params(query): Params<VmLoadQuery>) -> Answer
 
 /// List the current load of the hosts
 ///
-/// Hosts without a recent report are omitted. The leader always answers.
+/// Hosts without a recent report are omitted. The data always comes from the leader.
 #[utoipa::path(get, path = "/load/hosts", params(HostLoadQuery), responses((status = 200, body = Page<HostLoadView>)))]
 async fn list_host_loads(call: Call, Params(query): Params<HostLoadQuery>) -> Answer<Page<HostLoadView>> {
     let request = call.with(ListHostLoadsRequest {});

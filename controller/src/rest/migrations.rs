@@ -19,7 +19,7 @@ use super::error::RestError;
 use super::list::{ListQuery, Page, descending, list_query, number_in};
 use super::request::{Answer, At, Call, Input, Nothing, Params, answer, message};
 
-/// Hosts in one answer about all of them: a guest is watched for a second for each, one after the other.
+/// Maximum number of target hosts per page of forecasts. They are measured sequentially, for one second each.
 const FORECASTS_MAX: u64 = 5;
 /// How long a watch waits for a change.
 const WAIT_MS: u32 = 20_000;
@@ -45,7 +45,7 @@ list_query! { MigrationQuery of "migrations" {
 async fn list_migrations(call: Call, Params(query): Params<MigrationQuery>) -> Answer<Page<MigrationView>> {
     let request = ListMigrationsRequest {
         vm: query.vm.clone().unwrap_or_default(),
-        // Only the leader knows how far they are.
+        // Only the leader knows the progress of migrations.
         allow_stale: false,
     };
     let migrations = message(call.api.list_migrations(call.with(request)))
@@ -71,7 +71,7 @@ async fn migrate_vm(call: Call, Input(new): Input<MigrationRequest>) -> Answer<M
 struct VmDestination {
     /// Name of the target host. If absent, placement chooses one.
     to: Option<String>,
-    /// Name of the pool into which the volumes move. If absent, only those move that the target cannot reach.
+    /// Name of the pool into which the volumes move. If absent, only volumes that the target cannot reach move.
     pool: Option<String>,
 }
 
@@ -103,13 +103,13 @@ async fn get_migration(call: Call, At(id): At<String>) -> Answer<MigrationView> 
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct WatchQuery {
-    /// Value of `seen` from the previous answer. If absent, the request returns immediately.
+    /// Value of `seen` from the previous response. If absent, the request returns immediately.
     #[serde(default, deserialize_with = "super::request::number")]
     #[param(value_type = Option<String>)]
     seen: Option<u64>,
 }
 
-/// A migration, with the value to wait for its next change.
+/// A migration, with a fingerprint to use when waiting for its next change.
 #[derive(Debug, Serialize, ToSchema)]
 struct WatchedMigration {
     /// The migration with its progress or receipt.
@@ -157,7 +157,7 @@ async fn continue_by_postcopy(call: Call, At(id): At<String>, _: Input<Nothing>)
 }
 
 list_query! { ForecastQuery of "forecasts" {
-    /// Name of the target host. If given, the answer is a single dry run instead of a page.
+    /// Name of the target host. If given, the response is a single dry run instead of a page.
     to: Option<String>,
     /// Name of the pool into which the volumes would move.
     pool: Option<String>,
@@ -173,7 +173,7 @@ enum Forecasts {
 
 /// Check whether a VM can migrate, and estimate duration and blackout
 ///
-/// The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the answer has a dry run
+/// The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the response has a dry run
 /// for each other host, at most five in a page.
 #[utoipa::path(get, path = "/vms/{vm}/forecast", params(ForecastQuery), responses((status = 200, body = Forecasts)))]
 async fn forecast_migration(

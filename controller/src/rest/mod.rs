@@ -9,22 +9,22 @@
 //!        └ everything else         ─ web console
 //! ```
 //!
-//! No rule lives here: a handler makes the gRPC request from the body, calls the handler of the API in this process, and turns
-//! its answer into what `ctl -o json` prints. So whoever may do what, and what is valid, is decided in `api` and `apply`.
+//! This module has no business logic: a handler builds a gRPC request, calls the API in this process, and converts the
+//! response to the JSON that `ctl -o json` prints. Authorization and validation happen in `api` and `apply`.
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `port` | the port: TLS, connections; `open_requests` says which are in use |
+//! | `port` | the API port: TLS and connections; `open_requests` detects idle connections |
 //! | `proxied` | the limit of each client behind a proxy |
 //! | `observe` | the id, log, metrics and headers of each request |
-//! | `auth` | who calls |
+//! | `auth` | authentication |
 //! | `sso` | single sign-on of browsers |
-//! | `request`, `list`, `etag`, `id_headers`, `error` | what handlers take and answer |
+//! | `request`, `list`, `etag`, `id_headers`, `error` | request extractors and response types |
 //! | `file_body`, `unread_body`, `socket` | uploads; WebSockets |
 //! | `openapi` | the description of all routes |
-//! | `redfish` | what the Redfish service needs of the controller |
+//! | `redfish` | adapter for the Redfish service |
 //! | `web` | the files of the web console |
-//! | others | the routes of a subject |
+//! | others | the routes of one resource type each |
 
 mod access;
 mod auth;
@@ -88,12 +88,12 @@ use crate::api::{Api, Downloads};
 use crate::metrics::HttpMetrics;
 use crate::request_limits::{self, RequestLimits};
 
-/// Where the REST interface begins.
+/// The path prefix of the REST API.
 const PREFIX: &str = "/api/v1";
-/// The calls of the service `Controller`.
+/// The route pattern for calls to the service `Controller`.
 const GRPC_CALLS: &str = "/drover.v1.Controller/{*call}";
 
-/// What all requests share.
+/// State shared by all request handlers.
 #[derive(Clone)]
 struct Rest {
     api: Api,
@@ -101,13 +101,13 @@ struct Rest {
     metrics: HttpMetrics,
     /// The open requests of clients behind proxies.
     proxied: Arc<Places>,
-    /// Origins of this server's pages, beside the one that `Host` names.
+    /// Public origins that pass the same-origin check, in addition to the origin in `Host`.
     origins: Arc<[String]>,
     /// The value of `Strict-Transport-Security`.
     hsts: Option<HeaderValue>,
     downloads: Arc<Downloads>,
     sso: Option<Arc<sso::Sso>>,
-    /// Held while a backup is restored: it is in memory, and the chunks of two backups must not alternate.
+    /// Held during a restore, because the backup is kept in memory and the chunks of two backups must not interleave.
     restoring: Arc<Mutex<()>>,
     /// Changes when the controller stops.
     stopping: watch::Receiver<bool>,

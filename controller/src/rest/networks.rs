@@ -1,4 +1,4 @@
-//! Networks.
+//! Routes for networks.
 
 use axum::Json;
 use axum::response::IntoResponse;
@@ -50,7 +50,7 @@ async fn get_network(call: Call, At(name): At<String>) -> Result<impl IntoRespon
     Ok(tagged(&network.revision(), view(network)))
 }
 
-/// All networks, and how users see one of them.
+/// Returns all networks and a function that converts a network to its view.
 async fn networks(
     call: &Call,
     allow_stale: bool,

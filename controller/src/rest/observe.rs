@@ -1,5 +1,5 @@
-//! What every request gets: an id, a line in the log, a place in the metrics, a time limit, and headers that keep browsers
-//! safe.
+//! Middleware for every request: assigns a request id, logs, records metrics, applies a timeout and sets
+//! browser security headers.
 
 use std::time::{Duration, Instant};
 
@@ -22,19 +22,19 @@ use super::unread_body::run_discarding;
 use super::volume_export::is_export;
 use crate::request_id;
 
-/// How long an answer may take to begin; streams go on after that.
+/// Timeout until a response starts. Streamed bodies may take longer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a path and of a query.
+/// Maximum lengths of a request's path and query, in bytes.
 const PATH_BYTES_MAX: usize = 1024;
 const QUERY_BYTES_MAX: usize = 4096;
 
-/// Of pages: they load only what this server has. xterm.js sizes its cells by style elements.
+/// Content Security Policy for pages: same-origin resources only. xterm.js needs inline styles to size its cells.
 const PAGE_POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; object-src 'none'; base-uri 'none'; \
      form-action 'self'; frame-ancestors 'none'";
-/// Of everything else: it is no page.
+/// Content Security Policy for API responses, which may load nothing.
 const DATA_POLICY: &str = "default-src 'none'; frame-ancestors 'none'";
 
-/// Middleware: see the module.
+/// Middleware that applies the request id, logging, metrics, timeout and security headers.
 pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Next) -> Response {
     let begun = Instant::now();
     let id = rest.api.new_request_id();

@@ -1,4 +1,4 @@
-//! Counts the open requests of a connection, to close one that nobody uses.
+//! Counts the open requests of a connection, so that idle connections can be closed.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -16,11 +16,11 @@ use super::proxied::Counted;
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenRequests(watch::Sender<usize>);
 
-/// A request from its head until its answer was sent, or is not wanted any more.
+/// Guard that counts a request as open until its response has been sent or dropped.
 #[derive(Debug)]
 pub(super) struct OpenRequest(watch::Sender<usize>);
 
-/// The body of an answer.
+/// A response body that keeps its request counted as open.
 #[derive(Debug)]
 pub(super) struct Sent {
     body: Body,
@@ -34,11 +34,11 @@ impl OpenRequests {
         OpenRequest(self.0.clone())
     }
 
-    /// Returns when there has been none for this long.
+    /// Waits until no request has been open for `period`.
     pub(super) async fn none_for(&self, period: Duration) {
         let mut count = self.0.subscribe();
         loop {
-            // Neither fails: the sender is here.
+            // Neither wait can fail, because `self` owns the channel's sender.
             let _ = count.wait_for(|count| *count == 0).await;
             if timeout(period, count.changed()).await.is_err() {
                 return;
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_connection_is_in_use_until_its_answers_were_sent() {
+    async fn connection_is_in_use_until_its_responses_are_sent() {
         let requests = OpenRequests::default();
         let is_unused = || requests.none_for(Duration::ZERO).now_or_never().is_some();
         let answer = requests.begin().answered(Response::new(Body::from("text")));

@@ -1,5 +1,5 @@
-//! The description of all routes, OpenAPI 3.1, made from the routes themselves. What many have in common is added here: the
-//! names in paths, headers, refusals.
+//! Generates the OpenAPI 3.1 document from the routes, and adds their common parts:
+//! path parameters, headers and error responses.
 
 use std::sync::LazyLock;
 
@@ -20,7 +20,7 @@ use super::auth::SESSION_COOKIE;
 use super::error::Refusal;
 use super::id_headers::OPERATION;
 
-/// The only route for those who have no token yet.
+/// The operation id of the only route that needs no token.
 const LOG_IN: &str = "log_in";
 /// The routes that take `Drover-Operation`.
 const OPERATION_STEPS: [&str; 6] = [
@@ -34,7 +34,7 @@ const OPERATION_STEPS: [&str; 6] = [
 const ABOUT: &str = "The operations of a Drover cluster, in JSON. Objects have the same keys as with `ctl -o json`; a missing value is \
      `null`. Send a token in the header `Authorization: Bearer TOKEN`.";
 
-/// What the names in paths are.
+/// Descriptions of the path parameters.
 const NAMES: [(&str, &str); 18] = [
     ("vm", "Name of the VM"),
     ("host", "Name of the host"),
@@ -71,7 +71,7 @@ async fn get_description() -> impl IntoResponse {
     ([(CONTENT_TYPE, "application/json")], DOCUMENT.as_str())
 }
 
-/// The same routes, all with this tag.
+/// Sets the OpenAPI tag of all `routes`.
 pub(super) fn tagged(mut routes: OpenApiRouter<Rest>, tag: &str) -> OpenApiRouter<Rest> {
     let paths = &mut routes.get_openapi_mut().paths.paths;
     for (_, operation) in paths.values_mut().flat_map(operations) {

@@ -44,7 +44,7 @@ async fn list_operations(call: Call, Params(query): Params<OperationQuery>) -> A
         subject: query.subject.clone().unwrap_or_default(),
         active: query.active,
         limit: 0,
-        // Only the leader knows their progress.
+        // Only the leader knows the progress of operations.
         allow_stale: false,
     };
     let mut operations = message(call.api.list_operations(call.with(request)))
@@ -58,7 +58,7 @@ async fn list_operations(call: Call, Params(query): Params<OperationQuery>) -> A
     )?))
 }
 
-/// The ID orders the operations that began in the same millisecond.
+/// The pagination key: active operations first, then newest first, with ties broken by id.
 fn page_key(operation: &OperationRecord) -> String {
     let is_active = matches!(
         operation.state(),
@@ -115,7 +115,7 @@ async fn renew_operation(call: Call, At(id): At<String>, _: Input<Nothing>) -> A
 
 /// End an operation that a client has begun
 ///
-/// Only the user who began the operation may end it. The request changes nothing if it is no longer running.
+/// Only the user who began the operation may end it. The request changes nothing if the operation is no longer running.
 #[utoipa::path(post, path = "/operations/{id}/end", request_body = Option<OperationOutcome>, responses((status = 200, body = OperationView)))]
 async fn end_operation(
     call: Call,

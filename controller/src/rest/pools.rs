@@ -50,7 +50,7 @@ async fn scan_pool(call: Call, At(pool): At<String>) -> Answer<PoolScanView> {
     answer(call.api.scan_pool(call.with(ScanPoolRequest { pool }))).await
 }
 
-/// Data in a pool, and the volume that gets it.
+/// A request to adopt existing data in a pool as a volume.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 struct NewAdoption {
@@ -60,7 +60,7 @@ struct NewAdoption {
     name: Option<String>,
     /// Label of the team that gets the volume, such as `team=web`.
     team: Option<String>,
-    /// Whether an existing volume gets the data. Its previous data stays in its pool. Default: false.
+    /// Whether to replace the data of an existing volume. The old data stays in its pool. Default: false.
     replace: Option<bool>,
     /// Name of a stopped VM that gets the volume as its UEFI variables.
     variables_of: Option<String>,

@@ -36,20 +36,20 @@ use crate::trusted_proxies::TrustedProxies;
 const OWN_CERTIFICATE: &str = "api";
 /// How long a client may take to send a request's head, or stay idle on HTTP/1.1.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// A connection without a request for this long is closed: anybody can open one.
+/// Idle timeout of a connection, needed because unauthenticated clients can open connections.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
-/// nginx stops reading for a slow client, so a ping waits behind the data. TCP notices a dead proxy by the unacknowledged ping.
+/// Ping timeout for proxies. It is long as nginx stops reading for slow clients, delaying pings; TCP detects dead proxies.
 const PROXY_PING_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Bytes of a request's head.
+/// Maximum size of a request's headers, in bytes.
 const HEAD_BYTES_MAX: usize = 32 << 10;
-/// Concurrent requests on one connection; a browser opens some streams per page.
+/// Maximum concurrent requests on one connection; a browser opens some streams per page.
 const STREAMS_PER_CONNECTION_MAX: u32 = 128;
 
 /// The address of a request's client, also behind trusted proxies.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Peer(pub(crate) IpAddr);
 
-/// The open port.
+/// The listening API port.
 pub(crate) struct Port {
     addr: SocketAddr,
     stop: watch::Sender<bool>,
@@ -103,7 +103,7 @@ impl Port {
         };
         let credentials = api.credentials();
         let proxies = Arc::new(config.trusted_proxies.clone());
-        // A port that is limited to any other address, such as that of a proxy's network, stays limited.
+        // Add `second_ip` only if the port is on the advertised address, not if it is restricted to another network.
         let second_ip = config.second_ip.filter(|_| named.ip() == config.advertise.ip());
         let incoming = Incoming::new(listener, API_CONNECTIONS).also_at(second_ip);
         let incoming = incoming.context("cannot listen on second_ip at the port of api_listen")?;
@@ -118,12 +118,12 @@ impl Port {
         Ok(Some(Self { addr, stop, serving }))
     }
 
-    /// Where it listens.
+    /// The address on which the port listens.
     pub(crate) fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Closes it after open requests; streams are cut off.
+    /// Closes the port after waiting briefly for open requests. Streams are aborted.
     pub(crate) async fn close(mut self) {
         let _ = self.stop.send(true);
         if timeout(DRAIN_TIMEOUT, &mut self.serving).await.is_err() {
@@ -242,7 +242,7 @@ async fn connection(
     }
 }
 
-/// Serves a connection; when the controller stops, only its open requests.
+/// Serves a connection until it closes, and shuts it down gracefully when the controller stops.
 async fn until_ended<C: Future>(
     connection: C,
     finish: fn(Pin<&mut C>),

@@ -1,5 +1,5 @@
 //! Limits each client behind a trusted proxy. The proxy opens a connection for each request, so a client may have as many
-//! open requests as a direct one may have connections.
+//! open requests as a direct client may have connections.
 
 use std::sync::Arc;
 
@@ -18,10 +18,10 @@ use crate::connection_limits::API_CONNECTIONS;
 #[derive(Clone, Copy)]
 pub(super) struct Proxied;
 
-/// Counts a request for as long as its answer or its WebSocket holds this extension.
+/// Counts a request for as long as its response or its WebSocket holds this extension.
 pub(super) type Counted = Arc<Place>;
 
-/// Middleware: see the module.
+/// Middleware that limits the open requests of each client behind a trusted proxy.
 pub(super) async fn limit(State(places): State<Arc<Places>>, mut request: Request, next: Next) -> Response {
     if request.extensions().get::<Proxied>().is_none() {
         return next.run(request).await;

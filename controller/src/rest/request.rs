@@ -1,4 +1,4 @@
-//! What handlers take out of a request: who calls, names in the path, parameters of the query, and the body.
+//! Request extractors for the caller, path parameters, query parameters and body.
 
 use axum::Json;
 use axum::body::Bytes;
@@ -25,7 +25,7 @@ use crate::request_id;
 
 pub(super) type Answer<T> = Result<Json<T>, RestError>;
 
-/// A request to the API's handlers, in the caller's name.
+/// Context for calling the API's handlers on behalf of the authenticated caller.
 #[derive(Clone)]
 pub(super) struct Call {
     pub(super) api: Api,
@@ -46,14 +46,14 @@ impl Call {
         }
     }
 
-    /// The message with its caller, for a handler.
+    /// Wraps `message` in a gRPC request that carries the caller.
     pub(super) fn with<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         request.extensions_mut().insert(self.caller.clone());
         request
     }
 
-    /// Like [`Call::with`], and fills in the id of this change.
+    /// Like [`Call::with`], and fills in the request id.
     pub(super) fn change<R: Rpc>(&self, mut request: R::Request) -> tonic::Request<R::Request> {
         if let Some(id) = R::request_id(&mut request) {
             id.clone_from(&self.id);
@@ -61,12 +61,12 @@ impl Call {
         self.with(request)
     }
 
-    /// The id of this change: the same one again gets the first answer.
+    /// The idempotent request id. A retry with the same id gets the original response.
     pub(super) fn id(&self) -> String {
         self.id.clone()
     }
 
-    /// The next step of a change that the API makes in several. What `If-Match` named has changed with the first.
+    /// Prepares the next step of a multi-step change: derives a new id and drops `If-Match`, as the revision has changed.
     pub(super) fn next_step(&mut self) {
         self.id.push('+');
         self.caller.if_match = None;
@@ -91,21 +91,21 @@ impl FromRequestParts<Rest> for Call {
     }
 }
 
-/// A handler's answer as users see it.
+/// Awaits an API handler and converts its response to the JSON view.
 pub(super) async fn answer<M, V: From<M>>(
     handled: impl Future<Output = Result<Response<M>, Status>>,
 ) -> Answer<V> {
     Ok(Json(V::from(message(handled).await?)))
 }
 
-/// A handler's answer as it is on the wire.
+/// Awaits an API handler and returns its protobuf response.
 pub(super) async fn message<M>(
     handled: impl Future<Output = Result<Response<M>, Status>>,
 ) -> Result<M, RestError> {
     Ok(handled.await?.into_inner())
 }
 
-/// The names in the path.
+/// Extractor for path parameters.
 pub(super) struct At<T>(pub(super) T);
 
 impl<T: DeserializeOwned + Send> FromRequestParts<Rest> for At<T> {
@@ -120,7 +120,7 @@ impl<T: DeserializeOwned + Send> FromRequestParts<Rest> for At<T> {
     }
 }
 
-/// The parameters of the query.
+/// Extractor for query parameters.
 pub(super) struct Params<T>(pub(super) T);
 
 impl<T: DeserializeOwned> FromRequestParts<Rest> for Params<T> {
@@ -140,7 +140,7 @@ impl<T: DeserializeOwned> FromRequestParts<Rest> for Params<T> {
     }
 }
 
-/// The body, JSON. An empty one counts as `{}`.
+/// Extractor for a JSON body. An empty body is treated as `{}`.
 pub(super) struct Input<T>(pub(super) T);
 
 impl<T: DeserializeOwned> FromRequest<Rest> for Input<T> {
@@ -171,7 +171,7 @@ fn is_json(headers: &HeaderMap) -> bool {
     kind.trim().eq_ignore_ascii_case("application/json")
 }
 
-/// Names the field, what it is, what is expected, and the place.
+/// Parses a JSON body. Errors give the field, the actual and expected value, and the position.
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
     let mut json = serde_json::Deserializer::from_slice(body);
     let parsed = serde_path_to_error::deserialize(&mut json).map_err(|error| {
@@ -191,7 +191,7 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, RestError> {
     Ok(parsed)
 }
 
-/// Where the wrong value is: `disks[0].volume`. Broken JSON is about no field.
+/// The path of the invalid field, such as `disks[0].volume`. Empty for syntax errors.
 fn field_of(error: &serde_path_to_error::Error<serde_json::Error>) -> String {
     let segments = error.path().iter().filter(|_| error.inner().is_data());
     segments.fold(String::new(), |field, segment| match segment {
@@ -208,7 +208,7 @@ fn joined(field: String, name: &str) -> String {
     field + "." + name
 }
 
-/// serde names Rust's types.
+/// Replaces the Rust type names in a serde error with plain descriptions.
 fn in_words(problem: &str) -> String {
     problem
         .replace("expected u32", "expected a number from 0 to 4294967295")
@@ -216,12 +216,12 @@ fn in_words(problem: &str) -> String {
         .replace("expected struct", "expected an object for")
 }
 
-/// The body of an action that takes nothing.
+/// The body of an action that has no parameters.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Nothing {}
 
-/// For parameters of a query, which are texts.
+/// Deserializes a numeric query parameter from its string form.
 pub(super) fn number<'de, D: Deserializer<'de>>(input: D) -> Result<Option<u64>, D::Error> {
     let text = String::deserialize(input)?;
     let parsed = text.parse().map(Some);

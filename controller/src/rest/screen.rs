@@ -109,7 +109,7 @@ async fn take_input(client: &Client, requests: mpsc::Sender<ConnectScreenRequest
             }
             Err(end) => return end,
         };
-        // If the session has ended, the responses give the reason.
+        // Ignore a send error: the response stream reports why the session ended.
         let _ = requests.send(request).await;
     }
 }
@@ -130,8 +130,8 @@ struct KeysSent {
 
 /// Type text and press keys on the keyboard of a VM with firmware
 ///
-/// Nothing is typed if the layout lacks a character or a key is unknown. The answer comes after the last keystroke. A
-/// retry with the same `Idempotency-Key` within a minute types only what is missing, unless the VM has rebooted or
+/// Nothing is typed if the layout lacks a character or a key is unknown. The response comes after the last keystroke. A
+/// retry with the same `Idempotency-Key` within a minute types only the remaining keys, unless the VM has rebooted or
 /// failed over since the first attempt: then it types everything again.
 #[utoipa::path(post, path = "/vms/{vm}/keys", request_body = Keys, responses((status = 200, body = KeysSent)))]
 async fn send_keys(call: Call, At(vm): At<String>, Input(keys): Input<Keys>) -> Answer<KeysSent> {

@@ -38,7 +38,7 @@ list_query! { SnapshotQuery of "snapshots" {
 async fn list_snapshots(call: Call, Params(query): Params<SnapshotQuery>) -> Answer<Page<SnapshotView>> {
     let request = ListSnapshotsRequest {
         vm: query.vm.clone().unwrap_or_default(),
-        // Only the leader knows how far they are.
+        // Only the leader knows the progress of snapshots.
         allow_stale: false,
     };
     let snapshots = message(call.api.list_snapshots(call.with(request)))
@@ -146,7 +146,7 @@ struct Restoration {
     clone: Option<String>,
     /// Give the clone NICs with new MAC and IP addresses, and ask its guest to release the old NICs.
     new_addresses: bool,
-    /// Pool for the clone's volumes. Default: their original pools, as far as a host that is up has them.
+    /// Pool for the clone's volumes. Default: their original pools, if available on a host that is up.
     pool: Option<String>,
 }
 
@@ -166,7 +166,7 @@ async fn restore_snapshot(call: Call, At(id): At<String>, Input(how): Input<Rest
     answer(call.api.restore_vm(call.with(request))).await
 }
 
-/// The VM that a snapshot is of, which never changes. So an answer of this controller will do, if it knows the snapshot.
+/// The name of the VM that owns a snapshot. The owner never changes, so a stale local read is tried first.
 async fn vm_of(call: &Call, id: &str) -> Result<String, RestError> {
     for allow_stale in [true, false] {
         let request = ListSnapshotsRequest {

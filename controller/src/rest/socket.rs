@@ -1,5 +1,5 @@
-//! WebSockets: the handshake, pings, and closing with a reason. A socket ends with its token, and when this controller
-//! stops or is cut off.
+//! WebSockets: the handshake, pings, and closing with a reason. A socket closes when its token becomes invalid, or when
+//! this controller stops or loses contact with the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +20,15 @@ use super::proxied::Counted;
 use super::request::Call;
 use crate::request_id;
 
-/// Pings are also sent while there is output, because a client that only reads sends nothing but their answers.
+/// Pings are also sent while there is output, because a client that only reads sends nothing but pongs.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// A client that sends nothing for this long, not even an answer to a ping, is gone.
+/// A client that sends nothing for this long, not even a pong, is disconnected.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
 /// How long a client may take to read the close frame and to answer it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes of one frame from the client: as much as a guest is offered at once.
+/// Maximum size of a client frame in bytes, equal to the largest single write to a guest.
 const INPUT_BYTES_MAX: usize = 64 << 10;
-/// Bytes of the reason in a close frame (RFC 6455 §5.5).
+/// Maximum bytes of the reason in a close frame (RFC 6455 §5.5).
 const REASON_BYTES_MAX: usize = 123;
 
 /// A request for a WebSocket that can still be refused with an HTTP status.
@@ -120,7 +120,7 @@ impl Client {
         }
     }
 
-    /// Reads until the client has answered. Unread input would reset the connection, and with it the last output.
+    /// Sends the close frame and drains the input. Unread input would reset the connection and lose the last output.
     async fn close(&self, end: End) {
         let _ = self.send(Message::Close(Some(end.0))).await;
         while self.receive().await.is_ok() {}

@@ -4,7 +4,7 @@
 //!   /sso/start ── cookie with the attempt ──> identity provider ── code ──> /sso/callback ── session's cookie ──> /
 //! ```
 //!
-//! The attempt is kept by the browser, so strangers cost no memory, and any controller behind one name can finish it.
+//! The browser stores the login state, so anonymous clients use no memory and any controller at the same URL can finish.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -33,10 +33,10 @@ use super::{Peer, Rest};
 
 const START_PATH: &str = "/sso/start";
 const ATTEMPT_COOKIE: &str = "__Host-drover-sso";
-/// How long a user may take at the provider, seconds.
+/// Time that a user has to log in at the identity provider, in seconds.
 const ATTEMPT_S: u32 = 600;
-/// Threads that wait for the provider, and how long a log-in waits for its turn. An address always gets the same one, so a
-/// stranger holds up few others.
+/// Number of slots for blocking calls to the provider, and the timeout for getting a slot. Each client address hashes to
+/// one slot, so an abusive client delays few others.
 const CALLS_MAX: usize = 32;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -51,7 +51,7 @@ pub(super) struct Sso {
 }
 
 impl Sso {
-    /// Checks the configuration. The provider is not asked yet: it may be a VM of this cluster.
+    /// Checks the configuration. The provider is not contacted yet: it may be a VM of this cluster.
     pub(super) fn new(config: &Config<NewRole>) -> anyhow::Result<Self> {
         let mut roles = Vec::new();
         for (group, given) in &config.roles {
@@ -107,7 +107,7 @@ impl Sso {
     }
 }
 
-/// A page of plain text: parts of it come from the provider.
+/// An error response. It is plain text rather than HTML because parts of it come from the provider.
 struct Refusal(StatusCode, String);
 
 impl IntoResponse for Refusal {
@@ -134,7 +134,7 @@ fn configured(rest: &Rest) -> Result<&Arc<Sso>, Refusal> {
         .ok_or_else(|| Refusal(StatusCode::NOT_FOUND, message.to_owned()))
 }
 
-/// `Lax`, because the browser returns from the provider's site.
+/// The login attempt's cookie. It is `SameSite=Lax` because the browser returns from the provider's site.
 fn attempt_cookie(attempt: &str, valid_s: u32) -> String {
     format!("{ATTEMPT_COOKIE}={attempt}; Path=/; Max-Age={valid_s}; Secure; HttpOnly; SameSite=Lax")
 }
@@ -146,7 +146,7 @@ async fn start(
     uri: Uri,
 ) -> Result<Response, Refusal> {
     let sso = configured(&rest)?;
-    // The cookie must be set under the name to which the browser returns. Only once, since a proxy may hide that name.
+    // Redirect to the callback's origin to set the cookie there. Do so only once, since a proxy may rewrite `Host`.
     let origin = sso.provider.own_origin();
     if host_in(&headers, &uri) != origin.strip_prefix("https://") && uri.query().is_none() {
         return Ok(Redirect::to(&format!("{origin}{START_PATH}?redirected")).into_response());

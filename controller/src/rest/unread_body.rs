@@ -2,7 +2,7 @@
 //!
 //! Dropping such a body resets its HTTP/2 stream or its HTTP/1.1 connection. curl and proxies then report the reset instead of
 //! the answer that came before it, so the body is read until the client has had time to read the answer and stop sending.
-//! nginx would also take the reset for a failure of the controller, and avoid that for all its clients.
+//! nginx would also treat the reset as a controller failure, and stop sending any client's requests to that controller.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use axum::response::Response;
 use futures_util::{Stream, StreamExt};
 use tokio::time::timeout;
 
-/// How long the rest of a body is discarded.
+/// Maximum time spent reading and discarding the rest of a body.
 const DISCARD_TIME: Duration = Duration::from_secs(2);
 
-/// Runs the handler with a body that discards its rest when it is dropped.
+/// Runs the handler with a body that drains its unread data when it is dropped.
 pub(super) async fn run_discarding<F: Future<Output = Response>>(
     request: Request,
     handle: impl FnOnce(Request) -> F,

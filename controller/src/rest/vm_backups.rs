@@ -1,4 +1,4 @@
-//! Backups of VMs. `backup` has the file with the controllers' state.
+//! Routes for VM backups. Backups of the controllers' state are in the module `backup`.
 
 use std::collections::BTreeMap;
 
@@ -37,7 +37,7 @@ list_query! { BackupStatusQuery of "backup-status" {
 
 /// List each VM's last good backup in each store, and the VMs that have none
 ///
-/// The request reads no store.
+/// The request does not contact the backup stores.
 #[utoipa::path(get, path = "/backup-status", params(BackupStatusQuery), responses((status = 200, body = Page<BackupStatusView>)))]
 async fn list_backup_status(
     call: Call,

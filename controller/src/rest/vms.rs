@@ -1,4 +1,4 @@
-//! VMs.
+//! Routes for VMs.
 
 use axum::Json;
 use axum::response::IntoResponse;
@@ -47,7 +47,7 @@ list_query! { VmQuery of "vms" {
     /// List only VMs in this state.
     #[param(value_type = Option<VmState>)]
     state: Option<String>,
-    /// List only VMs whose current or last host is this one.
+    /// List only VMs that run or last ran on this host.
     host: Option<String>,
     /// List only VMs with this label, such as `team=web`.
     label: Option<String>,
@@ -69,7 +69,7 @@ async fn list_vms(call: Call, Params(query): Params<VmQuery>) -> Answer<Page<VmV
         search: query.search.clone(),
     };
     let mut vms = message(call.api.list_vms(call.with(request.clone()))).await?.vms;
-    // An older leader answers with all.
+    // Filter again, because a leader with an older version ignores the filters.
     vms.retain(|vm| is_asked_for(&request, vm, vm.state()));
     let name = |vm: &Vm| vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
     Ok(Json(part.of(vms, name, VmView::from)?))
@@ -104,7 +104,7 @@ async fn get_vm(call: Call, At(name): At<String>) -> Result<impl IntoResponse, R
             name: host.clone(),
             allow_stale: true,
         };
-        // Shown without, should the host be gone by now.
+        // If the host lookup fails, return the VM without comparing VMM versions.
         let host = message(call.api.get_host(call.with(request))).await;
         view.compare(host.ok().and_then(|host| host.spec?.vmm));
     }
@@ -225,7 +225,7 @@ struct Restart {
 
 /// Shut the guest down and start the VM again
 ///
-/// The restart is complete when the VM is `running` in a later epoch than in the answer, and `restarting` is false. It
+/// The restart is complete when the VM is `running` in a later epoch than in the response, and `restarting` is false. It
 /// was cancelled if `wanted_running` is false, or if the VM runs in the same epoch and `restarting` is false.
 #[utoipa::path(post, path = "/vms/{vm}/restart", request_body = Option<Restart>, responses((status = 200, body = VmView)))]
 async fn restart_vm(call: Call, At(name): At<String>, Input(how): Input<Restart>) -> Answer<VmView> {

@@ -39,7 +39,7 @@ struct ContentQuery {
 
 /// Download a volume as a qcow2 file
 ///
-/// The request is refused while a VM may write to the volume. The answer begins after a host has scanned the volume for
+/// The request is refused while a VM may write to the volume. The response begins after a host has scanned the volume for
 /// data. If the volume changes during the download, the body ends before `Content-Length` is reached.
 #[utoipa::path(get, path = "/volumes/{volume}/content", params(ContentQuery), responses((status = 200, body = inline(FileBody), content_type = "application/octet-stream")))]
 async fn export_volume(
@@ -68,7 +68,7 @@ async fn export_volume(
             format!("attachment; filename=\"{volume}.qcow2\""),
         ),
     ];
-    // The client sees only that the body is incomplete.
+    // Log the error, because the client sees only a truncated body.
     let rest = responses
         .inspect_err(move |status| tracing::warn!(volume, "an export failed: {}", status.message()))
         .map_ok(|response| response.data);

@@ -36,7 +36,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
 list_query! { VolumeQuery of "volumes" {
     /// List only the volumes in this pool.
     pool: Option<String>,
-    /// List only the volumes that have this text in their name, or in that of their pool or of one of their VMs.
+    /// List only volumes whose name, pool name or VM names contain this text.
     search: Option<String>,
 } }
 
@@ -56,7 +56,7 @@ async fn list_volumes(call: Call, Params(query): Params<VolumeQuery>) -> Answer<
     let mut volumes = message(call.api.list_volumes(call.with(request.clone())))
         .await?
         .volumes;
-    // An older leader answers with all.
+    // Filter again, because a leader with an older version ignores the filters.
     volumes.retain(|volume| volume_matches(&request, volume));
     let hosts = match call
         .api
@@ -64,7 +64,7 @@ async fn list_volumes(call: Call, Params(query): Params<VolumeQuery>) -> Answer<
         .await
     {
         Ok(listed) => listed.into_inner().hosts,
-        // Whose roles are for some VMs sees their volumes, but not how much space the pools have.
+        // Callers whose roles cover only some VMs may see those VMs' volumes, but not the pools' free space.
         Err(refused) if refused.code() == tonic::Code::PermissionDenied => Vec::new(),
         Err(refused) => return Err(refused.into()),
     };
@@ -112,14 +112,14 @@ async fn read_volume(call: &Call, name: &str) -> Result<Volume, RestError> {
 #[serde(deny_unknown_fields)]
 struct VolumeChange {
     /// New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink, unless it was created too large for its
-    /// pool. The current size cancels a resize that waits.
+    /// pool. Passing the current size cancels a pending resize.
     size_bytes: u64,
 }
 
 /// Grow a volume
 ///
-/// A host first tries the size in the pool. If that takes more than a moment, the response has `requested_size_bytes`. The
-/// resize has ended when that is null; if it has failed, `resize_failure` says why.
+/// A host first checks that the pool supports the size. If the check is still running, the response has
+/// `requested_size_bytes`, which becomes null when the resize ends. If the resize fails, `resize_failure` says why.
 #[utoipa::path(patch, path = "/volumes/{volume}", request_body = VolumeChange, responses((status = 200, body = VolumeView, headers(("ETag" = String, description = "Revision, for `If-Match`")))))]
 async fn resize_volume(
     call: Call,
@@ -175,7 +175,7 @@ struct NewVolumeName {
 
 /// Rename a volume
 ///
-/// Its VMs must be stopped. They keep the disk and its serial number.
+/// VMs that use the volume must be stopped. They keep the disk and its serial number.
 #[utoipa::path(post, path = "/volumes/{volume}/rename", request_body = NewVolumeName, responses((status = 200, body = VolumeView)))]
 async fn rename_volume(
     call: Call,
@@ -200,8 +200,8 @@ struct NewVolumeMove {
 
 /// Move a volume to another pool
 ///
-/// A running VM stays on its host; starting a stopped one ends the move. The move has ended when `moving` is null; if it has
-/// failed, `move_failure` says why.
+/// A running VM stays on its host; starting a stopped VM aborts the move. The move has ended when `moving` is null;
+/// if it has failed, `move_failure` says why.
 #[utoipa::path(post, path = "/volumes/{volume}/move", request_body = NewVolumeMove, responses((status = 200, body = VolumeView)))]
 async fn move_volume(
     call: Call,

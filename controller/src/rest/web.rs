@@ -1,4 +1,4 @@
-//! The web console. Its files are built into this program (build.rs), if there were any.
+//! Serves the web console. build.rs embeds its files if the console has been built.
 
 use axum::extract::Request;
 use axum::http::header::{ACCEPT_ENCODING, ALLOW, CACHE_CONTROL, CONTENT_ENCODING, CONTENT_TYPE, VARY};
@@ -8,9 +8,9 @@ use axum::response::{Html, IntoResponse, Response};
 // `FILES`: paths and contents, sorted by path.
 include!(concat!(env!("OUT_DIR"), "/web_console.rs"));
 
-/// The page that shows all paths of the console.
+/// The single-page app's entry page, which is served for every console route.
 const INDEX: &str = "index.html";
-/// The patterns of those paths, one per line (controller/web/scripts/addresses.ts).
+/// The file with the console's route patterns, one per line (controller/web/scripts/addresses.ts).
 const ADDRESSES: &str = "addresses.txt";
 /// The folder of files whose names change with their content.
 const HASHED: &str = "assets/";
@@ -23,7 +23,7 @@ const NOT_BUILT: &str = "<!doctype html>
 <p>The REST interface at <code>/api/v1</code> works without it.</p>
 ";
 
-/// The file at the path of `request`; paths of the console itself get its page.
+/// Serves the embedded file at the request's path, or the index page for a console route.
 pub(super) fn file(request: &Request) -> Response {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return (StatusCode::METHOD_NOT_ALLOWED, [(ALLOW, "GET, HEAD")]).into_response();
@@ -82,7 +82,7 @@ fn find(path: &str) -> Option<&'static [u8]> {
     Some(FILES[at].1)
 }
 
-/// The smallest variant that the build made and the browser takes.
+/// The smallest precompressed variant of the file that the browser accepts, with its encoding.
 fn compressed(path: &str, headers: &HeaderMap) -> Option<(&'static str, &'static [u8])> {
     let accepted = headers.get(ACCEPT_ENCODING)?.to_str().ok()?;
     let takes = |encoding: &str| {

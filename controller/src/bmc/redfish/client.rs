@@ -26,19 +26,19 @@ use url::Url;
 
 use crate::bmc::driver::BmcError;
 
-/// The usual variables do not apply: BMCs are on a management network, and fencing must not depend on a proxy by accident.
+/// Standard proxy variables are ignored: BMCs are on a management network, and fencing must not be proxied by accident.
 const PROXY_VARIABLE: &str = "DROVER_BMC_PROXY";
 const ROOT: &str = "/redfish/v1/";
-/// If the root names no other path.
+/// Default path of the session collection, used if the service root has no link to it.
 const SESSIONS: &str = "/redfish/v1/SessionService/Sessions";
 const SESSION_HEADER: &str = "x-auth-token";
 /// The shortest timeout of a session that the standard allows.
 const SESSION_LIFETIME_MIN: Duration = Duration::from_secs(30);
 /// Timeout of one request. BMCs are slow.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
-/// The description of a system has a few KiB.
+/// Maximum response size in bytes. A system resource takes only a few KiB.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Characters of a BMC's text in a message.
+/// Maximum number of characters of BMC-supplied text in an error message.
 const TEXT_CHARS_MAX: usize = 200;
 
 pub(super) struct Client {
@@ -50,7 +50,7 @@ pub(super) struct Client {
 }
 
 enum Login {
-    /// A session is needed.
+    /// Not logged in; the next request creates a session.
     None,
     Basic,
     Session {
@@ -61,7 +61,7 @@ enum Login {
     Rejected,
 }
 
-/// Text from a BMC or a user, for a message.
+/// Strips control characters from untrusted text and truncates it for use in a message.
 pub(super) fn printable(text: &str) -> String {
     text.chars()
         .filter(|char| !char.is_control())
@@ -117,7 +117,7 @@ impl Client {
         })
     }
 
-    /// An error whose message continues after the BMC's address.
+    /// Builds an error whose message is the BMC's address followed by `problem`.
     pub(super) fn error(&self, problem: &str) -> BmcError {
         BmcError::Other(self.about(problem))
     }
@@ -139,7 +139,7 @@ impl Client {
                 *login = self.log_in().await?;
             }
             let answer = self.send(&login, &method, path, body).await?;
-            // For a new session, 401 is about this resource.
+            // A new session cannot have expired yet, so 401 means that access to this resource is denied.
             let is_new =
                 matches!(*login, Login::Session { began, .. } if began.elapsed() < SESSION_LIFETIME_MIN);
             if answer.status() != StatusCode::UNAUTHORIZED || is_new {
@@ -157,7 +157,7 @@ impl Client {
         serde_json::from_slice(answer.body()).map_err(invalid)
     }
 
-    /// The BMC has rejected Basic authentication, which it may have disabled, or has ended the session.
+    /// Creates a session, after the BMC has rejected Basic authentication (it may be disabled) or ended a session.
     async fn log_in(&self) -> Result<Login, BmcError> {
         let json =
             |answer: &Response<Bytes>| serde_json::from_slice::<Value>(answer.body()).unwrap_or_default();
@@ -176,7 +176,7 @@ impl Client {
                 path: header(&answer, LOCATION.as_str()).or_else(own_link),
                 began: Instant::now(),
             }),
-            // With the last three it has no sessions, so the rejection of Basic stands.
+            // 404, 405 and 501 mean that the BMC has no session support, so the Basic rejection is final.
             (_, 400 | 401 | 403 | 404 | 405 | 501) => Ok(Login::Rejected),
             _ => Err(self.error(&self.status_text(sessions, &answer))),
         }
@@ -236,8 +236,8 @@ impl Client {
         }
     }
 
-    /// The URL of a link from the BMC. Credentials go to no other server; a BMC behind a port forwarding names its own
-    /// address, so only path and query count.
+    /// Resolves a link from the BMC using only its path and query. Credentials must not reach another server, and a
+    /// BMC behind port forwarding reports its internal address.
     fn resolve(&self, base: &Url, link: &str) -> Result<Url, BmcError> {
         let invalid = |_| self.error(&format!("returned the invalid link {:?}", printable(link)));
         let named = base.join(link).map_err(invalid)?;
@@ -306,7 +306,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_bmc_is_reached_through_a_tunnel_of_its_own_proxy() {
+    async fn client_tunnels_through_the_bmc_proxy() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let proxy = ForwardProxy::start(listener.local_addr().unwrap());
         let routes = axum::Router::new().route(ROOT, axum::routing::get(|| async { r#"{"Id": "a"}"# }));

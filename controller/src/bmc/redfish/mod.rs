@@ -24,7 +24,7 @@ const ROLES: &str = "/redfish/v1/AccountService/Roles";
 const RESET_PRIVILEGE: &str = "ConfigureComponents";
 /// BMCs have up to 16 accounts.
 const ACCOUNTS_MAX: usize = 16;
-/// After this time the role counts as unknown: a slow BMC can still switch the power.
+/// Timeout of the role lookup. On expiry the role is treated as unknown, because a slow BMC can still switch the power.
 const ROLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reaches BMCs by Redfish.
@@ -46,7 +46,7 @@ pub struct Redfish {
 
 struct System {
     power: Power,
-    /// The path of the action.
+    /// The path of the `ComputerSystem.Reset` action.
     reset: String,
     /// False if the BMC lists its kinds of reset without `ForceOff`.
     may_force_off: bool,
@@ -122,7 +122,7 @@ impl Redfish {
         })
     }
 
-    /// The role of our account, if the BMC shows that it may not reset the system. An account of a directory is not listed.
+    /// The account's role, if that role is not allowed to reset the system. Directory service accounts are not listed.
     async fn insufficient_role(&self) -> Option<String> {
         let accounts = self.get(ACCOUNTS).await.ok()?;
         for link in links(&accounts).take(ACCOUNTS_MAX) {
@@ -139,7 +139,7 @@ impl Redfish {
                 .get(&link.map_or_else(|| format!("{ROLES}/{name}"), str::to_owned))
                 .await;
             let is_insufficient = role.map_or(name == "ReadOnly", |role| {
-                // Lenovo grants the power control as a privilege of its own.
+                // Lenovo grants power control through an OEM privilege.
                 let mut of_vendor = role["OemPrivileges"].as_array().into_iter().flatten();
                 lacks(&role["AssignedPrivileges"], RESET_PRIVILEGE)
                     && (name == "ReadOnly" || of_vendor.all(|privilege| privilege == "ReadOnly"))
@@ -161,7 +161,7 @@ impl Bmc for Redfish {
             Reset::ForceOff => "ForceOff",
             Reset::On => "On",
         };
-        // Only an answer to the command itself is a refusal of it.
+        // Only a rejection of the reset request itself may be reported as `Refused`.
         let system = self.system().await.map_err(|error| match error {
             BmcError::Refused(message) => BmcError::Other(message),
             other => other,
@@ -189,7 +189,7 @@ impl Bmc for Redfish {
     }
 }
 
-/// A BMC allows only a few sessions.
+/// Logs out, because a BMC allows only a few sessions.
 impl Drop for Redfish {
     fn drop(&mut self) {
         if let Ok(runtime) = Handle::try_current() {
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_bmc_is_refused_by_field() {
+    fn invalid_bmc_settings_are_rejected_with_the_field_name() {
         let cases = [
             ("10.0.1.11", "", "url"),
             ("ftp://10.0.1.11", "", "url"),

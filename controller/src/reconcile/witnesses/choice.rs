@@ -3,18 +3,18 @@
 use drover_proto::v1::WitnessRef;
 use drover_witness::{WITNESSES_MAX, majority};
 
-/// The fewest witnesses that survive the loss of one.
+/// The minimum number of witnesses that tolerates one failure.
 pub(super) const WITNESSES_MIN: usize = 3;
 /// Keys of the host labels that name failure domains, largest first.
 pub(super) const DOMAIN_KEYS: [&str; 3] = ["zone", "room", "rack"];
 
-/// How well a machine suits the role, best first.
+/// How suitable a machine is as a witness, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rank {
     Host,
-    /// Cordoned, drained or quarantined: it may soon be switched off.
+    /// A cordoned, drained or quarantined host, which may soon be switched off.
     HostInMaintenance,
-    /// Last, because witnesses are needed when the controllers fail.
+    /// A controller ranks last, because witnesses are needed when the controllers fail.
     Controller,
 }
 
@@ -23,12 +23,12 @@ pub(super) enum Rank {
 pub(super) struct Machine<'a> {
     pub(super) witness: WitnessRef,
     pub(super) rank: Rank,
-    /// Its values of [`DOMAIN_KEYS`].
+    /// The machine's label values for [`DOMAIN_KEYS`].
     pub(super) domains: [Option<&'a str>; 3],
     pub(super) is_usable: bool,
 }
 
-/// Whether these machines can have witnesses once they all work.
+/// Whether there are enough machines for a witness set, counting those that are currently unusable.
 pub(super) fn are_enough(machines: &[Machine<'_>]) -> bool {
     machines.len() >= WITNESSES_MIN && machines.iter().any(|machine| machine.rank != Rank::Controller)
 }
@@ -74,7 +74,7 @@ pub(super) fn choose(current: &[WitnessRef], machines: &[Machine<'_>]) -> Vec<Wi
     chosen
 }
 
-/// Up to `size` of the machines: by rank, then from the least used failure domains, then the current witnesses.
+/// Picks up to `size` machines, preferring better ranks, then less used failure domains, then current witnesses.
 fn pick<'m, 'a>(current: &[WitnessRef], mut rest: Vec<&'m Machine<'a>>, size: usize) -> Vec<&'m Machine<'a>> {
     let mut picked = Vec::new();
     while picked.len() < size {
@@ -91,7 +91,7 @@ fn pick<'m, 'a>(current: &[WitnessRef], mut rest: Vec<&'m Machine<'a>>, size: us
     picked
 }
 
-/// For each kind of failure domain, how many of `others` share the machine's.
+/// For each kind of failure domain, the number of `others` in the same domain as `machine`.
 fn neighbours(machine: &Machine<'_>, others: &[&Machine<'_>]) -> [usize; 3] {
     std::array::from_fn(|kind| {
         let own = machine.domains[kind];
@@ -120,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    /// The letters from `x` on are controllers.
+    /// Creates a witness. The names `x`, `y` and `z` denote controllers.
     fn witness(name: char) -> WitnessRef {
         WitnessRef {
             name: name.to_string(),
@@ -129,7 +129,7 @@ mod tests {
         }
     }
 
-    /// Capital letters are machines that have failed.
+    /// Creates one machine per letter. An uppercase letter denotes a failed machine.
     fn machines(names: &str) -> Vec<Machine<'static>> {
         let machine = |name: char| {
             let witness = witness(name.to_ascii_lowercase());
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn the_set_follows_the_usable_machines() {
+    fn witnesses_are_chosen_from_usable_machines() {
         for (current, all, expected) in [
             ("", "ab", ""),
             ("", "xyz", ""),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_in_maintenance_gives_up_the_role_to_another_host() {
+    fn witness_in_maintenance_is_replaced_by_another_host() {
         for (all, expected) in [("abcd", "bcd"), ("abcx", "abc")] {
             let mut machines = machines(all);
             machines[0].rank = Rank::HostInMaintenance;
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_address_replaces_the_old_one() {
+    fn witness_address_change_updates_the_set() {
         let mut machines = machines("abcd");
         machines[3].witness.addrs = vec!["10.0.1.1:7102".to_owned()];
         let current = ['b', 'c', 'd'].map(witness);
@@ -207,7 +207,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_choice_settles_on_a_set_with_a_usable_majority(
+        fn witness_selection_converges_on_a_set_with_a_usable_majority(
             traits in prop::collection::vec((any::<bool>(), any::<bool>(), 0..2_usize, 0..3_usize), 8),
         ) {
             let mut machines = machines("abcdefgh");

@@ -1,4 +1,4 @@
-//! Chooses the witnesses and changes the hosts' terms.
+//! Chooses the witnesses and updates each host's keeper terms (witness set and lease duration).
 //!
 //! | file | what |
 //! | --- | --- |
@@ -6,7 +6,7 @@
 //! | `selection` | which machines are usable, and the survey before a change |
 //! | `terms` | offers and confirmations of terms |
 //!
-//! This file is their shell. It probes the witnesses, which also keeps the connections open for the task `leases`.
+//! This file does their I/O. It probes the witnesses, which also keeps the connections open for the task `leases`.
 
 mod choice;
 mod selection;
@@ -30,7 +30,7 @@ use super::{Clock, Reconciler, starts};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
-/// While all is well, witnesses are probed once per lease, but at least this often.
+/// In a steady state, witnesses are probed once per lease, but at least this often.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 pub(super) struct Witnesses {
@@ -41,11 +41,11 @@ pub(super) struct Witnesses {
     runtime: Handle,
     selection: Selection,
     terms: TermChanges,
-    /// Each returns whether all addresses have answered.
+    /// Probes in flight. Each returns whether the witness responded at all of its addresses.
     probes: JoinSet<bool>,
     /// When the last probes began, and the id of the survey at that time.
     probed: Option<(Instant, Option<u64>)>,
-    /// The time of the next probes, if the last run found nothing to wait for.
+    /// When the next probes are due, if the task is idle until then.
     rests_until: Option<Instant>,
 }
 
@@ -107,7 +107,7 @@ fn lease(state: &State) -> Duration {
 impl Reconciler for Witnesses {
     const NAME: &'static str = "witnesses";
     const PERIOD: Duration = Duration::from_millis(250);
-    /// It then only probes.
+    /// During a recovery the task only probes the witnesses.
     const IN_RECOVERY: bool = true;
 
     fn begin(&mut self, _term: u64) {
@@ -135,7 +135,7 @@ impl Reconciler for Witnesses {
             now: now.instant,
         };
         let (survey, obstacle) = match self.selection.step(&situation) {
-            // Alone, so that no host is offered the set that it replaces.
+            // Propose only this command, so that no host is offered terms with the old witness set.
             Step::Activate(witnesses) => return vec![Kind::SetWitnesses(SetWitnesses { witnesses })],
             Step::Keep(obstacle) => (None, obstacle),
             Step::Survey(survey) => {
@@ -164,7 +164,7 @@ impl Reconciler for Witnesses {
         let interval = interval.max(probe_timeout(lease(state)));
         self.probe(state, survey.as_ref(), interval, now.instant);
         self.rests_until = self.probed.filter(|_| is_settled).map(|(at, _)| at + interval);
-        // Each survey makes every host open connections, so one that fails for the leader is not sent.
+        // A survey makes every host open connections, so publish it only if the leader reaches all candidates.
         let is_reached = |witness: &WitnessRef| observed.leader_reaches(witness) == Some(true);
         let survey = survey.filter(|survey| survey.candidates.iter().all(is_reached));
         memory.witnesses.publish(survey, obstacle);

@@ -23,16 +23,16 @@ use crate::machine_ip::machine_ip;
 
 /// How long a witness may be out of reach before it is replaced. Longer than a restart and the keepers' next probe.
 const OUTAGE_MAX: Duration = Duration::from_secs(15);
-/// Bounds of the time for which a candidate is passed over. It doubles with each failed survey.
+/// Minimum and maximum backoff for a rejected candidate. The backoff doubles with each failed survey.
 const PAUSE_MIN: Duration = Duration::from_secs(3);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// A survey makes all hosts connect at once. A candidate gets a second for the TLS handshakes of this many. Passing it over
-/// sooner would only send them all to the next one.
+/// TLS handshakes per second assumed of a candidate, to which all hosts connect at once in a survey. Rejecting a busy
+/// candidate too early would only move the load to the next candidate.
 const HOSTS_PER_SECOND: usize = 8;
 const HANDSHAKES_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// What a selection depends on.
+/// The inputs to witness selection.
 pub(super) struct Situation<'a> {
     pub(super) state: &'a State,
     pub(super) controllers: &'a [Peer],
@@ -45,18 +45,18 @@ pub(super) struct Situation<'a> {
 /// The result of one step.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
-    /// With the reason, if the cluster has no witnesses.
+    /// Keep the current set. Contains the reason if the cluster has no witnesses.
     Keep(Option<String>),
     Survey(WitnessSurvey),
     Activate(Vec<WitnessRef>),
 }
 
-/// Whether it is a controller, and its name.
+/// Identifies a witness: (is a controller, name).
 type Key = (bool, String);
 
 #[derive(Default)]
 pub(super) struct Selection {
-    /// Since when each chosen witness has been out of reach.
+    /// When each unreachable witness became unreachable.
     outages: BTreeMap<Key, Instant>,
     rejections: BTreeMap<Key, Rejection>,
     /// The id of the survey in progress, and its start.
@@ -70,7 +70,7 @@ struct Rejection {
 }
 
 impl Selection {
-    /// Whether a witness is not reached, so that time alone may replace it.
+    /// Whether any witness is unreachable, and so may be replaced when a timeout expires.
     pub(super) fn has_outages(&self) -> bool {
         !self.outages.is_empty()
     }
@@ -207,7 +207,7 @@ impl Selection {
         has_passed
     }
 
-    /// Why no set can be chosen.
+    /// Explains why no witness set can be chosen.
     fn explain(&self, machines: &[Machine<'_>]) -> String {
         let mut why = format!(
             "witnesses need {WITNESSES_MIN} working machines: hosts with keepers, or controllers on machines of their own"
@@ -257,7 +257,7 @@ fn host_machine(host: &Host) -> Option<Machine<'_>> {
     })
 }
 
-/// A leader that has not heard the controller's second address keeps the one that an earlier leader has chosen.
+/// The witness entry for a controller. Keeps the recorded second address until this leader receives a link report.
 fn controller_witness(situation: &Situation<'_>, controller: &Peer) -> WitnessRef {
     let mut witness = WitnessRef {
         name: controller.name.clone(),
@@ -353,7 +353,7 @@ mod tests {
             })
         }
 
-        /// Expects a survey. The leader reaches all candidates, and the first `hosts` all but those at `unreached`.
+        /// Answers a survey: the leader reaches all candidates, and the first `hosts` hosts reach all except `unreached`.
         fn survey(&mut self, second: u64, hosts: usize, unreached: &[&str]) {
             let Step::Survey(survey) = self.step(second) else {
                 panic!("no survey");
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_that_hosts_cannot_reach_is_passed_over_and_tried_again() {
+    fn unreachable_candidate_is_skipped_and_retried_later() {
         let mut leader = Leader::new(3);
         leader.survey(0, 3, &["10.0.0.2:7102"]);
         leader.step(0);
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_controller_on_a_machine_of_its_own_fills_the_set() {
+    fn only_a_controller_on_a_separate_machine_can_be_a_witness() {
         let mut leader = Leader::new(2);
         let controller = |id: u64| Peer {
             id,
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_with_a_hosts_address_as_its_second_is_no_machine_of_its_own() {
+    fn controller_sharing_its_second_address_with_a_host_is_not_a_witness() {
         assert!(matches!(with_second_ip("10.0.0.1").step(0), Step::Keep(Some(_))));
     }
 

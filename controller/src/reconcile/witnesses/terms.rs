@@ -17,7 +17,7 @@ const VACANCY_MAX: Duration = Duration::from_secs(10);
 #[derive(Default)]
 pub(super) struct TermChanges {
     planned: Option<Instant>,
-    /// Since when no witnesses are chosen, outside a recovery.
+    /// When the witness set was first found empty outside a recovery.
     vacant: Option<Instant>,
 }
 
@@ -31,7 +31,7 @@ impl TermChanges {
         }
         let is_settled = self.vacant.is_none_or(|since| now >= since + VACANCY_MAX);
         let (mut offers, mut confirmations) = (Vec::new(), Vec::new());
-        // Further terms would only make it harder to declare a silent host down.
+        // Skip silent hosts: offering them new terms would only make it harder to declare them down.
         for (name, host) in up_with_keepers(state).filter(|(name, _)| (situation.is_responsive)(name)) {
             let reported = situation.observed.reports.get(name);
             let (number, since) = reported.map_or((0, now), |(report, since)| (report.terms_number, *since));
@@ -60,7 +60,7 @@ impl TermChanges {
     }
 }
 
-/// Whether every keeper has reported the terms that it should have, and its host has no others.
+/// Whether every keeper has reported its latest terms, and no host has old or outdated terms.
 pub(super) fn are_current(situation: &Situation<'_>) -> bool {
     up_with_keepers(situation.state).all(|(name, host)| {
         let reported = situation.observed.report(name).map(|report| report.terms_number);
@@ -70,7 +70,7 @@ pub(super) fn are_current(situation: &Situation<'_>) -> bool {
     })
 }
 
-/// How long after the keeper's switch an earlier extension can outlast the timeout of the latest terms.
+/// Delay before new terms are confirmed, so that longer lease extensions granted under the old terms can expire.
 fn wait(host: &Host) -> Duration {
     let longest_ms = host.terms.iter().map(extension_ms).max();
     let longer_ms = longest_ms.filter(|ms| Some(*ms) > host.terms.last().map(extension_ms));
@@ -86,7 +86,7 @@ mod tests {
     use crate::api::memory::witnesses::Witnesses;
     use crate::reconcile::tests_support::{apply, cluster_with_keepers};
 
-    /// A leader whose only host has its first terms.
+    /// Test fixture: a leader with one host, which has its initial keeper terms.
     struct Leader {
         changes: TermChanges,
         state: State,
@@ -125,7 +125,7 @@ mod tests {
                 .note_report("host1", Some(report), self.start + Duration::from_secs(second));
         }
 
-        /// Returns how many terms the host has afterwards.
+        /// Applies the commands planned at `second`, and returns the host's number of keeper terms.
         fn run(&mut self, second: u64) -> usize {
             let commands = self.changes.plan(&Situation {
                 state: &self.state,
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shorter_lease_is_confirmed_one_old_timeout_after_the_report() {
+    fn shorter_lease_is_confirmed_after_the_old_timeout_elapses() {
         let mut leader = Leader::new();
         let shorten = UpdateSettingsRequest {
             lease_ms: Some(2_000),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_keep_their_witnesses_during_a_short_vacancy() {
+    fn hosts_keep_their_witnesses_while_the_set_is_briefly_empty() {
         let mut leader = Leader::new();
         leader.choose("");
         assert_eq!([leader.run(1), leader.run(10), leader.run(11)], [1, 1, 2]);
