@@ -1,4 +1,4 @@
-//! Who may do what: roles, tokens and passwords, at every controller, and the record of it.
+//! Access control at every controller: roles, tokens, passwords and the audit log.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -25,7 +25,7 @@ use crate::support::http::Http;
 use crate::support::{Cluster, name, patient, soon, until};
 
 const PASSWORD: &str = "correct horse battery";
-/// Where programs with a token call from; controllers forward from 127.0.0.1.
+/// Source address of token clients. Controllers forward calls from 127.0.0.1.
 const FROM: &str = "127.0.0.7";
 
 struct Bearer(MetadataValue<Ascii>);
@@ -39,7 +39,7 @@ impl Interceptor for Bearer {
 
 type Program = ControllerClient<InterceptedService<Channel, Bearer>>;
 
-/// A cluster that knows users, and its leader.
+/// Starts a cluster whose feature level supports users. Also returns the leader's index.
 async fn start(count: usize) -> (Cluster, usize) {
     let cluster = Cluster::start(count, &patient()).await;
     let leader = cluster.leader().await;
@@ -54,7 +54,7 @@ async fn dial(addr: SocketAddr) -> std::io::Result<TcpStream> {
     socket.connect(addr).await
 }
 
-/// A program with this token that takes this many bytes of an answer before it reads them.
+/// A client with this token. `window` is its HTTP/2 stream receive window, in bytes.
 fn program_with_window(cluster: &Cluster, at: usize, token: &str, window: Option<u32>) -> Program {
     let certificate = std::fs::read(cluster.files.home(at).join("data/api/cert.pem")).unwrap();
     let addr = cluster.api_addr(at);
@@ -68,7 +68,7 @@ fn program_with_window(cluster: &Cluster, at: usize, token: &str, window: Option
     ControllerClient::with_interceptor(channel, bearer)
 }
 
-/// A program with this token, once the controller knows it.
+/// Returns a client with this token, once the controller accepts the token.
 async fn program(cluster: &Cluster, at: usize, token: &str) -> Program {
     let mut program = program_with_window(cluster, at, token, None);
     soon("the controller knows the token", async {
@@ -84,7 +84,7 @@ async fn program(cluster: &Cluster, at: usize, token: &str) -> Program {
     program
 }
 
-/// Creates a user with these roles and a token; the token and its secret text.
+/// Creates a user with these roles and a token. Returns the token and its secret text.
 async fn token_of(
     admin: &mut ControllerClient<Channel>,
     name: &str,
@@ -146,7 +146,7 @@ async fn create_labelled(admin: &mut ControllerClient<Channel>, vm: &str, label:
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_role_for_some_vms_shows_these_and_no_others_at_every_controller() {
+async fn scoped_role_sees_only_its_vms_at_every_controller() {
     let (cluster, leader) = start(3).await;
     let mut admin = user(&cluster, (leader + 1) % 3);
     register(&mut agent(&cluster, leader, "host1"), "host1", "127.0.0.1:1").await;
@@ -197,7 +197,7 @@ async fn a_role_for_some_vms_shows_these_and_no_others_at_every_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_token_is_refused_by_the_next_call_at_every_controller() {
+async fn revoked_token_is_rejected_at_once_by_every_controller() {
     let (cluster, leader) = start(3).await;
     let mut admin = user(&cluster, (leader + 1) % 3);
     let (revoked, by_revoked) = token_of(&mut admin, "ada", &[(Role::Viewer, "")]).await;
@@ -228,7 +228,7 @@ async fn a_revoked_token_is_refused_by_the_next_call_at_every_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_to_a_guest_ends_with_the_token_that_opened_it() {
+async fn guest_connection_closes_when_its_token_is_revoked() {
     let (cluster, leader) = start(3).await;
     let addr = serve_console(&cluster, "host1").await;
     let mut host1 = agent(&cluster, leader, "host1");
@@ -262,7 +262,7 @@ async fn a_connection_to_a_guest_ends_with_the_token_that_opened_it() {
         .unwrap()
         .into_inner();
     assert_eq!(answers.message().await.unwrap().unwrap().data, b"vm1 22 1");
-    // One that reads no answers could still type.
+    // A client that reads no responses must lose its input stream too.
     let mut deaf = program_with_window(&cluster, (leader + 1) % 3, &text, Some(0));
     let (typed, receiver) = mpsc::channel(1);
     let wanted = v1::ConnectPortRequest {
@@ -284,7 +284,7 @@ async fn a_connection_to_a_guest_ends_with_the_token_that_opened_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_address_does_not_take_all_places_of_the_open_port() {
+async fn api_port_limits_connections_per_address() {
     let (cluster, leader) = start(1).await;
     let addr = cluster.api_addr(leader);
     let mut open = Vec::new();
@@ -292,7 +292,7 @@ async fn one_address_does_not_take_all_places_of_the_open_port() {
         open.push(dial(addr).await.unwrap());
     }
     let mut refused = dial(addr).await.unwrap();
-    // Whether it is closed or reset depends on the moment.
+    // The connection is either closed or reset, depending on timing.
     let read = soon("its end", refused.read(&mut [0])).await;
     assert!(read.is_err() || read.is_ok_and(|bytes| bytes == 0));
     let elsewhere = Http::anonymous(&cluster, leader);
@@ -300,7 +300,7 @@ async fn one_address_does_not_take_all_places_of_the_open_port() {
     drop(open);
 }
 
-/// Frames of RFC 9113, 6. No client can be made to write calls and their cancellations in one piece.
+/// Writes raw frames (RFC 9113, section 6), because no client sends calls and their cancellations in one write.
 #[tokio::test(flavor = "multi_thread")]
 async fn many_cancelled_calls_do_not_close_a_connection() {
     const HEADERS: u8 = 1;
@@ -319,7 +319,7 @@ async fn many_cancelled_calls_do_not_close_a_connection() {
     let mut sent = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     sent.extend(frame(SETTINGS, 0, 0, &[]));
     for stream in (1..2000).step_by(2) {
-        // POST https /
+        // HPACK for method POST, scheme https and path /.
         sent.extend(frame(HEADERS, 4, stream, &[0x83, 0x87, 0x84]));
         sent.extend(frame(RESET, 0, stream, &[0, 0, 0, 8]));
     }
@@ -344,7 +344,7 @@ async fn many_cancelled_calls_do_not_close_a_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_makes_none_that_may_do_more_and_revokes_none_either() {
+async fn token_cannot_create_or_revoke_a_more_privileged_token() {
     let (cluster, leader) = start(1).await;
     let mut admin = user(&cluster, leader);
     let (by_admin, text) = token_of(&mut admin, "ada", &[(Role::Operator, "")]).await;
@@ -401,7 +401,7 @@ async fn a_token_makes_none_that_may_do_more_and_revokes_none_either() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn passwords_are_not_guessed_fast_and_only_controllers_pass_them_on() {
+async fn log_in_is_rate_limited_and_callable_only_by_controllers() {
     let (cluster, leader) = start(3).await;
     let near = (leader + 1) % 3;
     let mut admin = user(&cluster, near);
@@ -423,7 +423,7 @@ async fn passwords_are_not_guessed_fast_and_only_controllers_pass_them_on() {
     let mut failures = 0;
     let refused = soon("a pause", async {
         loop {
-            // A name that nobody has is no different.
+            // An unknown user name is treated like a known one.
             let name = if failures % 2 == 0 { "ada" } else { "eve" };
             let refused = fault(
                 controller
@@ -450,7 +450,7 @@ async fn passwords_are_not_guessed_fast_and_only_controllers_pass_them_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_audit_log_says_who_did_what_from_where_and_holds_no_secret() {
+async fn audit_log_records_caller_action_and_address_but_no_secret() {
     let (cluster, leader) = start(3).await;
     let near = (leader + 1) % 3;
     let mut admin = user(&cluster, near);
@@ -526,7 +526,7 @@ async fn the_audit_log_says_who_did_what_from_where_and_holds_no_secret() {
         ]
     );
 
-    // All that is written down is in a backup.
+    // A backup contains the whole stored state, so search it for the secrets.
     let backup = admin.get_backup(v1::GetBackupRequest::default()).await.unwrap();
     let state = backup.into_inner().state;
     let secret = text.rsplit(&token.id).next().unwrap().trim_start_matches('_');

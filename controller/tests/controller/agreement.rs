@@ -1,4 +1,4 @@
-//! What keeps controllers together: a member that was cut off deposes nobody, and one whose state differs ends.
+//! Consensus safeguards: a returning member does not depose the leader, and a member with diverged state stops.
 
 use std::process::{Child, Command, Stdio};
 use std::thread::sleep;
@@ -12,10 +12,10 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use prost::Message;
 
-/// So long a leader may be silent, with [`patient`] settings, and far more.
+/// Duration of the partition: well above the election timeout of the [`patient`] settings.
 const CUT_OFF: Duration = Duration::from_secs(2);
 
-/// Several heartbeats.
+/// Time allowed for members to compare their states: several heartbeats.
 const COMPARED_IN: Duration = Duration::from_millis(500);
 
 struct Process(Child);
@@ -34,7 +34,7 @@ impl Drop for Process {
 }
 
 #[tokio::test]
-async fn a_member_that_was_cut_off_follows_the_leader_that_there_is() {
+async fn returning_member_follows_the_current_leader() {
     let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let start = |at: usize| {
@@ -64,10 +64,10 @@ async fn a_member_that_was_cut_off_follows_the_leader_that_there_is() {
         .find(|at| crate::support::name(*at) != before.leader)
         .unwrap();
     processes[follower].signal(Signal::SIGSTOP);
-    // Nothing tells that its time is over but the time.
+    // The election timeout of a stopped process cannot be observed, so sleep.
     sleep(CUT_OFF);
     processes[follower].signal(Signal::SIGCONT);
-    // Through it: it has heard of the leader by the answer.
+    // Call through the follower: once it responds, it has had contact with the leader.
     let created = user(&cluster, follower).create_vm(create("vm1")).await;
     assert!(created.is_err(), "there is no host that could run it");
     let after = status(follower).await;
@@ -75,7 +75,7 @@ async fn a_member_that_was_cut_off_follows_the_leader_that_there_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_state_differs_from_the_others_ends_and_says_so() {
+async fn member_with_diverged_state_stops_with_an_error() {
     let mut cluster = Cluster::start(3, &small_log()).await;
     for number in 0..40 {
         cluster.propose(register(&format!("host{number}"))).await;
@@ -84,7 +84,7 @@ async fn a_member_whose_state_differs_from_the_others_ends_and_says_so() {
     cluster.knows(wrong, "host39").await;
     cluster.stop(wrong).await;
 
-    // A flip that no checksum sees: it was written so.
+    // Corrupt the state and save it normally, so that no checksum detects the change.
     let folder = cluster.files.home(wrong).join("data/raft");
     let store = until("the folder is let go of", || RocksStore::open(&folder).ok()).await;
     let mut snapshot = store.snapshot().unwrap().expect("one every 20 entries");
@@ -102,11 +102,11 @@ async fn a_member_whose_state_differs_from_the_others_ends_and_says_so() {
     let mut number = 100;
     let fault = soon("somebody notices", async {
         loop {
-            // Up to the next entry after which they compare, which they tell each other with the heartbeats that follow.
+            // Advance to the next entry at which members compare their states, using the following heartbeats.
             for _ in 0..20 {
                 let host = format!("host{number}");
                 cluster.propose(register(&host)).await;
-                // One that lags gets the leader's state whole, and differs no more.
+                // Wait for the member: if it lagged, the leader's snapshot would replace its diverged state.
                 cluster.knows(wrong, &host).await;
                 number += 1;
             }

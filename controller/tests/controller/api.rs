@@ -1,5 +1,5 @@
-//! What clients and agents get: any controller takes any call, roles are kept apart, a VM is created, run and handed over,
-//! and a silent host is declared down. The agents here are this test; everything else is real.
+//! The gRPC API: call forwarding, separation of roles, the VM lifecycle with hand-over, and declaring a silent host
+//! down. The tests simulate the agents; everything else is real.
 
 use std::pin::Pin;
 
@@ -213,7 +213,7 @@ async fn a_vm_is_created_run_and_handed_over_through_any_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn roles_are_kept_apart_and_a_host_speaks_for_itself() {
+async fn identity_kinds_are_separated_and_a_host_acts_only_for_itself() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let host1 = credentials(&cluster, IdentityKind::Host, "host1");
@@ -321,7 +321,7 @@ async fn bad_requests_get_a_code_and_a_field_and_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_outlives_the_leader_and_its_id_gets_the_first_answer() {
+async fn retry_after_a_leader_change_returns_the_original_response() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
@@ -353,7 +353,7 @@ async fn a_request_outlives_the_leader_and_its_id_gets_the_first_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_host_is_declared_down_and_its_next_heartbeat_raises_it() {
+async fn silent_host_is_declared_down_and_recovers_with_a_heartbeat() {
     let cluster = Cluster::start(1, &usual()).await;
     cluster.leader().await;
     let mut client = user(&cluster, 0);
@@ -395,14 +395,14 @@ async fn a_silent_host_is_declared_down_and_its_next_heartbeat_raises_it() {
     );
 }
 
-/// An agent that knows one console.
+/// A fake agent with one console.
 struct Console;
 
 #[tonic::async_trait]
 impl Agent for Console {
     type ConnectPortStream = Pin<Box<dyn Stream<Item = Result<v1::ConnectPortResponse, Status>> + Send>>;
 
-    /// Says who is meant, and then sends back what it gets, until the client has finished. The guest's port 9 moves away at once.
+    /// Responds with the VM, port and epoch, then echoes input until the client finishes. Port 9 fails with `VmMoved`.
     async fn connect_port(
         &self,
         request: Request<Streaming<v1::ConnectPortRequest>>,
@@ -565,7 +565,7 @@ impl Agent for Console {
         Ok(Response::new(Box::pin(tokio_stream::iter(parts).then(respond))))
     }
 
-    /// Takes everything, but knows no image `full`.
+    /// Accepts every image, except that the name `full` fails with "no space left".
     async fn store_image(
         &self,
         request: Request<Streaming<v1::ImportImageRequest>>,
@@ -612,14 +612,14 @@ impl Agent for Console {
     }
 }
 
-/// The agents here tell when the input of a connection to this port has ended.
+/// The fake agent notifies `INPUT_ENDED` when the input of a connection to this port ends.
 pub const NOTED_PORT: u32 = 8;
 pub static INPUT_ENDED: Notify = Notify::const_new();
 pub static EXPORT_MAY_END: Notify = Notify::const_new();
 /// Each open export of the volume `endless` holds a permit.
 pub static ENDLESS_EXPORTS: Semaphore = Semaphore::const_new(8);
 
-/// Serves [`Console`] with the certificate of `host`; the address.
+/// Serves [`Console`] with the certificate of `host`, and returns the address.
 pub async fn serve_console(cluster: &Cluster, host: &str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();
@@ -633,7 +633,7 @@ pub async fn serve_console(cluster: &Cluster, host: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_export_is_a_hosts_agent_says_before_it_is_a_volume() {
+async fn agent_probes_an_nbd_export_before_the_volume_is_created() {
     let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, leader);
@@ -671,7 +671,7 @@ async fn a_console_is_read_through_the_agent_of_the_vms_host() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
-    // Where host2 says it is, somebody answers as host3.
+    // The server at host2's address presents host3's certificate.
     for (host, answers_as) in [("host1", "host1"), ("host2", "host3")] {
         let addr = serve_console(&cluster, answers_as).await;
         let mut agent = agent(&cluster, leader, host);
@@ -780,7 +780,7 @@ async fn any_controller_connects_a_user_to_a_guest_through_the_agent_of_its_host
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_changes_nothing_and_what_it_expected_goes_along_with_the_migration() {
+async fn dry_run_changes_nothing_and_the_migration_keeps_its_forecast() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, (leader + 1) % 3);
@@ -861,7 +861,7 @@ async fn a_dry_run_changes_nothing_and_what_it_expected_goes_along_with_the_migr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_call_is_refused_before_the_message_has_come() {
+async fn unauthorized_caller_is_rejected_before_its_message_arrives() {
     let cluster = Cluster::start(1, &patient()).await;
     for (role, path) in [
         (IdentityKind::Monitor, "/drover.v1.Controller/ListVms"),
@@ -899,7 +899,7 @@ async fn malformed_and_oversized_requests_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_removed_is_believed_of_the_host_that_was_to_remove_it() {
+async fn removal_report_is_accepted_only_from_the_assigned_host() {
     let cluster = Cluster::start(1, &patient()).await;
     let mut client = user(&cluster, 0);
     let mut agents = Vec::new();

@@ -1,4 +1,4 @@
-//! Backups through the API of a controller whose store is in this process.
+//! Backups through the controller's API, with an in-process fake store.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,11 +16,11 @@ use crate::support::{Cluster, patient, soon, until};
 
 #[derive(Default)]
 struct Contents {
-    /// The password of the key check.
+    /// The password of the store's key-check repository.
     password: Option<String>,
     backups: Vec<v1::BackupSource>,
     files: Vec<Vec<u8>>,
-    /// The attempts to save a file in the store named `hung`, which never end.
+    /// Number of attempts to save a file in the store named `hung`. They never complete.
     hung_saves: usize,
 }
 
@@ -89,7 +89,7 @@ fn add_store(key_digit: &str, cluster_backup_minutes: u32) -> v1::AddBackupStore
     }
 }
 
-/// One controller and host1.
+/// Starts one controller that uses `store`, and registers host1.
 async fn cluster_with(store: &Arc<Store>) -> Cluster {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.set_backup_workers(0, store.clone());
@@ -205,7 +205,7 @@ async fn a_new_cluster_restores_a_vm_by_its_name_with_only_the_store_and_the_key
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_saves_the_cluster_and_begins_the_run_of_a_policy() {
+async fn leader_backs_up_the_cluster_state_and_starts_a_policy_run() {
     let store = Arc::new(Store::default());
     let cluster = cluster_with(&store).await;
     let mut admin = user(&cluster, 0);
@@ -238,7 +238,7 @@ async fn the_leader_saves_the_cluster_and_begins_the_run_of_a_policy() {
         .into_inner();
     assert!(nightly.next_run_ms > nightly.created_ms);
 
-    // The run is proposed here, because its time is hours away.
+    // The test proposes the run itself, because the scheduled time is hours away.
     let run = v1::AdvanceBackupPolicy {
         name: nightly.name,
         since_ms: nightly.created_ms,
@@ -266,7 +266,7 @@ async fn the_leader_saves_the_cluster_and_begins_the_run_of_a_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hung_store_does_not_delay_saving_the_cluster_in_another() {
+async fn hung_store_does_not_delay_the_cluster_backup_to_another_store() {
     let store = Arc::new(Store::default());
     let cluster = cluster_with(&store).await;
     let mut admin = user(&cluster, 0);
@@ -287,7 +287,7 @@ async fn a_hung_store_does_not_delay_saving_the_cluster_in_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn undelete_continues_with_the_same_settings_and_reports_a_failed_file_at_its_end() {
+async fn undelete_resumes_with_same_settings_and_reports_failures_last() {
     let cluster = cluster_with(&Arc::default()).await;
     let mut add = add_store("a", 0);
     user(&cluster, 0).add_backup_store(add.clone()).await.unwrap();

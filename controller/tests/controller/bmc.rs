@@ -1,4 +1,4 @@
-//! A host with a BMC is lost: it is switched off before a VM that storage does not fence starts elsewhere. The BMC is OpenStack's Redfish emulator, sushy-tools.
+//! BMC fencing: a lost host is powered off before VMs without storage fencing fail over. Uses OpenStack's Redfish emulator, sushy-tools.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -39,7 +39,7 @@ struct Bmc {
     _process: Child,
 }
 
-/// One machine that is on, whose BMC knows root with the password calvin.
+/// Starts an emulated BMC of one powered-on machine, with user root and password calvin.
 async fn start(programs: &Path, folder: &Path, shown: IssuedCert) -> Bmc {
     let hash = "import bcrypt; print('root:' + bcrypt.hashpw(b'calvin', bcrypt.gensalt(4)).decode())";
     let login = Command::new(programs.join("python"))
@@ -91,7 +91,7 @@ async fn join(cluster: &Cluster, host: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_host_is_switched_off_before_a_vm_that_writes_to_a_folder_starts_elsewhere() {
+async fn lost_host_is_powered_off_before_a_vm_with_a_folder_disk_fails_over() {
     if !require(&[Capability::Python]) {
         return;
     }
@@ -172,7 +172,7 @@ async fn a_lost_host_is_switched_off_before_a_vm_that_writes_to_a_folder_starts_
         "a password is shown: {host:?}"
     );
 
-    // host1 is not heard of any more, host2 is.
+    // From here on only host2 sends heartbeats.
     join(&cluster, "host2").await;
     soon("the VM starts on host2", async {
         loop {
@@ -197,7 +197,7 @@ async fn a_lost_host_is_switched_off_before_a_vm_that_writes_to_a_folder_starts_
         "{events:?}"
     );
     assert!(at("host.confirmed_off") < at("vm.failover"), "{events:?}");
-    // Then it has power again, so that it can come back.
+    // After the failover the host is powered on again, so that it can rejoin.
     let redfish = Redfish::new(&bmc.url, "root", "calvin", &bmc.shown.cert_pem).unwrap();
     soon("it is on again", async {
         while redfish.power().await.unwrap() == Power::Off {

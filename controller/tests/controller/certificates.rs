@@ -22,14 +22,14 @@ pub fn entrusted(ca: &ClusterCa) -> v1::SetAuthorityRequest {
     }
 }
 
-/// What a controller has in its folder by now.
+/// Loads the newest credentials from the controller's data folder.
 pub fn own(cluster: &Cluster, at: usize) -> Credentials {
     let config = cluster.files.config(at);
     Credentials::load_newest(&config.tls, &config.data_dir.join("identity"), CLUSTER).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_without_a_restart() {
+async fn controllers_and_hosts_switch_to_a_new_ca_without_a_restart() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut admin = user(&cluster, (leader + 1) % 3);
@@ -51,7 +51,7 @@ async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_wi
         .await;
     }
 
-    // Who believes the new authority alone sees that the controller shows it, on a new connection and without a restart.
+    // A client that trusts only the new CA verifies that each controller presents its new certificate.
     let alone = next
         .cert_pem()
         .split_inclusive("-----END CERTIFICATE-----\n")
@@ -71,7 +71,7 @@ async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_wi
             .channel(&endpoint, &dns, move || dial(addr.clone()))
             .unwrap();
         let mut client = ControllerClient::new(channel);
-        // It is in the folder a moment before it is shown.
+        // The certificate is written to disk shortly before it is served.
         soon("the new certificate", async {
             while client
                 .get_cluster(v1::GetClusterRequest::default())
@@ -83,7 +83,7 @@ async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_wi
         })
         .await;
     }
-    // And who believes the old one alone is let in as before.
+    // A client that trusts only the old CA can still connect.
     let mut old = user(&cluster, leader);
     old.get_cluster(v1::GetClusterRequest::default()).await.unwrap();
 
@@ -124,7 +124,7 @@ async fn controllers_and_hosts_get_certificates_of_the_authority_that_follows_wi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_member_gets_a_certificate_of_admin() {
+async fn only_a_member_controller_gets_an_admin_certificate() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     until("all is in use", || {
@@ -163,13 +163,13 @@ async fn only_a_member_gets_a_certificate_of_admin() {
     let folder = tempfile::tempdir().unwrap();
     let configured = credentials(&cluster, IdentityKind::User, "admin").files();
     let root = Credentials::load_newest(&configured, folder.path(), CLUSTER).unwrap();
-    // This refuses a certificate for another key or identity.
+    // `renew` rejects a certificate for another key or identity.
     root.renew(&request, &given.certificate, &given.authorities)
         .unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_authority_that_nobody_believes_is_refused_and_a_host_cannot_entrust_any() {
+async fn set_authority_rejects_an_untrusted_ca_and_host_callers() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut admin = user(&cluster, 0);

@@ -1,4 +1,4 @@
-//! A cluster whose log has entries from the future.
+//! A cluster whose log has entries with future timestamps.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -13,7 +13,7 @@ use crate::support::{Cluster, patient, until};
 
 const DAY_MS: u64 = 86_400_000;
 
-/// Appends what a leader writes at its election if its clock is a day ahead and it trusts that clock.
+/// Appends the entry that a new leader would write if it trusted a clock that is a day ahead.
 fn append_future_entry(cluster: &Cluster) {
     let store = RocksStore::open(&cluster.files.home(0).join("data/raft")).unwrap();
     let last = store.last().unwrap().unwrap();

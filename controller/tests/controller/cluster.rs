@@ -1,4 +1,4 @@
-//! Three controllers agree: through elections, restarts, snapshots, and the loss of a majority.
+//! Consensus among controllers: elections, restarts, snapshots, and the loss of a majority.
 
 use crate::support::{Cluster, Files, name, no_leader, patient, register, small_log, until};
 use drover_controller::server::Controller;
@@ -8,7 +8,7 @@ use drover_proto::{ApiError, Code, v1};
 use tonic::transport::Endpoint;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_controllers_elect_one_and_replicate() {
+async fn three_controllers_elect_a_leader_and_replicate() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let answer = cluster.propose(register("host1")).await;
@@ -56,7 +56,7 @@ async fn a_follower_neither_writes_nor_confirms_reads_and_names_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_of_apply_comes_back_with_code_and_field() {
+async fn apply_error_is_returned_with_code_and_field() {
     let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let nobody = v1::Command {
@@ -76,7 +76,7 @@ async fn a_refusal_of_apply_comes_back_with_code_and_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_survives_its_leader_and_takes_it_back() {
+async fn cluster_survives_leader_loss_and_the_old_leader_rejoins() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let first = cluster.leader().await;
@@ -93,7 +93,7 @@ async fn the_cluster_survives_its_leader_and_takes_it_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_cluster_remembers_everything() {
+async fn state_survives_a_restart_of_all_controllers() {
     let mut cluster = Cluster::start(3, &patient()).await;
     for number in 0..10 {
         cluster.propose(register(&format!("host{number}"))).await;
@@ -107,7 +107,7 @@ async fn a_stopped_cluster_remembers_everything() {
     }
     let leader = cluster.leader().await;
     assert_eq!(cluster.node(leader).read(drover_state::State::encode), before);
-    // The answer to a request that was carried out before is the first answer.
+    // A retry of an applied request returns the original response.
     let again = cluster.propose(register("host3")).await;
     assert_eq!(again.host.unwrap().spec.unwrap().name, "host3");
     assert_eq!(cluster.node(leader).read(drover_state::State::encode), before);
@@ -133,7 +133,7 @@ async fn a_member_that_missed_more_than_the_log_holds_catches_up_by_snapshot() {
     cluster.knows(late, "host99").await;
     assert!(cluster.node(late).read(|state| state.host("host7").is_some()));
 
-    // What it received is durable: it comes back with it, alone.
+    // The received snapshot is durable: the member still has it after restarting alone.
     let state = cluster.node(late).read(drover_state::State::encode);
     cluster.stop_all().await;
     cluster.start_again(late).await;
@@ -185,7 +185,7 @@ async fn a_minority_neither_commits_nor_confirms_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged() {
     let mut timing = patient();
-    // It must not resign before it has logged the entry.
+    // The leader must not resign before it has logged the entry.
     timing["raft"]["election_max_ms"] = 15_000.into();
     let mut cluster = Cluster::start(3, &timing).await;
     cluster.propose(register("host1")).await;
@@ -203,7 +203,7 @@ async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_controllers_survive_two() {
+async fn five_controllers_tolerate_two_failures() {
     let mut cluster = Cluster::start(5, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
@@ -216,11 +216,11 @@ async fn five_controllers_survive_two() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_another_clusters_certificate_stays_outside() {
+async fn member_with_a_foreign_certificate_receives_no_entries() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let outside = (cluster.leader().await + 1) % 3;
     cluster.stop(outside).await;
-    // Another CA, the same cluster id and names: only the chain gives it away.
+    // Same cluster ID and names, but another CA: only the certificate chain differs.
     let foreign = ClusterCa::create(crate::support::CLUSTER).unwrap();
     let name = crate::support::name(outside);
     foreign
@@ -265,7 +265,7 @@ async fn ask_for_a_vote(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_members_may_speak_raft() {
+async fn only_members_may_call_the_raft_service() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let term = cluster.node(0).status().term;
@@ -295,7 +295,7 @@ async fn only_members_may_speak_raft() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_refuses_to_start_with_what_is_not_its_own() {
+async fn controller_does_not_start_with_a_foreign_certificate_or_data_dir() {
     let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let refusal = async |config: &drover_controller::config::Config| {
@@ -304,7 +304,7 @@ async fn a_controller_refuses_to_start_with_what_is_not_its_own() {
             Controller::start(config).await.err().expect("it must not start")
         )
     };
-    // Somebody else's certificate.
+    // Another controller's certificate.
     let mut config = files.config(0);
     config.tls = files.config(1).tls;
     let refused = refusal(&config).await;
@@ -312,21 +312,21 @@ async fn a_controller_refuses_to_start_with_what_is_not_its_own() {
         refused.contains("/controller/c2, expected a certificate of controller c1"),
         "{refused}"
     );
-    // Another cluster's.
+    // Another cluster's certificate.
     let other = ClusterCa::create("other").unwrap();
     config.tls = other
         .issue_to(&files.home(0).join("other"), IdentityKind::Controller, "c1")
         .unwrap();
     let refused = refusal(&config).await;
     assert!(refused.contains("other") && refused.contains("test"), "{refused}");
-    // Another member's memory.
+    // Another member's data folder.
     let started = Controller::start(&files.config(1)).await.unwrap();
     started.stop().await;
     let mut config = files.config(0);
     config.data_dir = files.config(1).data_dir;
     let refused = refusal(&config).await;
     assert!(refused.contains("belongs to controller 2"), "{refused}");
-    // A memory in use.
+    // A data folder that is already in use.
     let started = Controller::start(&files.config(2)).await.unwrap();
     let mut config = files.config(2);
     config.listen.set_port(0);

@@ -1,4 +1,4 @@
-//! A copy of a host's machine: the same name and certificate, another boot.
+//! A clone of a host's machine, with the same name and certificate but another boot ID.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use drover_proto::{ApiError, Code, v1};
 use crate::support::callers::{agent, beat, host_spec, register, user};
 use crate::support::{Cluster, soon, until, usual};
 
-/// Far more often than a lease needs.
+/// Much shorter than needed to keep a lease.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,7 +41,7 @@ async fn heartbeats_of_a_copy_do_not_keep_a_lost_host_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_messages_of_a_boot_that_never_registered_do_not_replace_the_next_boot() {
+async fn late_messages_of_an_old_boot_do_not_replace_the_current_boot() {
     let cluster = Cluster::start(1, &usual()).await;
     cluster.leader().await;
     let mut host1 = agent(&cluster, 0, "host1");

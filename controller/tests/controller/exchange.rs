@@ -1,4 +1,4 @@
-//! Controllers are exchanged, added, taken out and relieved of the lead while the others go on.
+//! Replacing, adding and removing controllers, and transferring leadership, while the cluster runs.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ fn add(name: &str, addr: impl ToString, replaces: &str) -> AddControllerRequest 
     }
 }
 
-/// Lets `name` in in place of `replaces`.
+/// Adds the controller `name` as a replacement for `replaces`.
 pub async fn let_in(cluster: &Cluster, at: usize, name: &str, replaces: &str) -> Shown {
     let request = add(name, cluster.files.addrs[at], replaces);
     let through = cluster.running().find(|running| *running != at).unwrap();
@@ -27,7 +27,7 @@ pub async fn let_in(cluster: &Cluster, at: usize, name: &str, replaces: &str) ->
     shown.unwrap().into_inner()
 }
 
-/// Waits until these vote, by the numbers that they have, and nobody else is or will be a member.
+/// Waits until the members are exactly the voters with these IDs, and no controller is waiting to join.
 pub async fn settled(cluster: &Cluster, voters: &[u64]) {
     let expected: BTreeSet<u64> = voters.iter().copied().collect();
     until("the membership is as it is wanted", || {
@@ -46,7 +46,7 @@ pub async fn settled(cluster: &Cluster, voters: &[u64]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_that_has_lost_its_disk_votes_again_once_somebody_lets_it_in() {
+async fn controller_that_lost_its_disk_votes_again_after_being_re_added() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let lost = (cluster.leader().await + 1) % 3;
@@ -69,12 +69,12 @@ async fn a_controller_that_has_lost_its_disk_votes_again_once_somebody_lets_it_i
     cluster.knows(lost, "host2").await;
     let others = (1..=3).filter(|id| *id != lost as u64 + 1);
     settled(&cluster, &others.chain([4]).collect::<Vec<_>>()).await;
-    // One of the others may go now: it is one of the two that are needed.
+    // Stop another member, so that the quorum depends on the re-added controller.
     cluster.stop((lost + 1) % 3).await;
     cluster.propose(register("host3")).await;
     cluster.knows(lost, "host3").await;
 
-    // It knows its number from its folder.
+    // After a restart, the controller reads its new ID from its data folder.
     cluster.stop(lost).await;
     cluster.start_again(lost).await;
     cluster.propose(register("host4")).await;
@@ -82,7 +82,7 @@ async fn a_controller_that_has_lost_its_disk_votes_again_once_somebody_lets_it_i
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_was_replaced_by_one_of_its_name_and_address_does_not_answer_in_its_place() {
+async fn replaced_controller_cannot_act_as_its_successor() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let replaced = (cluster.leader().await + 1) % 3;
@@ -96,7 +96,7 @@ async fn who_was_replaced_by_one_of_its_name_and_address_does_not_answer_in_its_
     let others = (1..=3).filter(|id| *id != replaced as u64 + 1);
     settled(&cluster, &others.chain([4]).collect::<Vec<_>>()).await;
 
-    // The old machine is back from the dead, with all that it knew, where the new one is expected.
+    // The old controller returns with its old data, at the address of its replacement.
     cluster.stop(replaced).await;
     std::fs::rename(&data, &new).unwrap();
     std::fs::rename(&old, &data).unwrap();
@@ -111,7 +111,7 @@ async fn who_was_replaced_by_one_of_its_name_and_address_does_not_answer_in_its_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_machine_takes_the_leaders_place_and_agents_hear_of_it() {
+async fn new_controller_replaces_the_leader_and_agents_learn_its_address() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut host = agent(&cluster, (leader + 1) % 3, "host1");
@@ -164,7 +164,7 @@ async fn a_new_machine_takes_the_leaders_place_and_agents_hear_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn controllers_are_taken_out_down_to_the_last_and_not_while_a_majority_would_be_missing() {
+async fn controller_removal_keeps_a_quorum_and_the_last_member() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
@@ -184,7 +184,7 @@ async fn controllers_are_taken_out_down_to_the_last_and_not_while_a_majority_wou
     let refused = fault(admin.remove_controller(remove("c9".into())).await);
     assert_eq!(refused.code, Code::ControllerNotFound, "{refused}");
     admin.remove_controller(remove(name(third))).await.unwrap();
-    // The leader itself: it hands over first, and the next one takes it out.
+    // Removing the leader transfers leadership first; the new leader then removes it.
     admin.remove_controller(remove(name(leader))).await.unwrap();
     settled(&cluster, &[second as u64 + 1]).await;
     let refused = fault(
@@ -229,7 +229,7 @@ async fn a_leader_steps_down_and_a_controller_moves_to_another_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_is_let_in_is_checked() {
+async fn add_controller_validates_its_arguments() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut admin = user(&cluster, 0);

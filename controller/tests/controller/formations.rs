@@ -1,4 +1,4 @@
-//! A cluster that was formed again, and the controllers and hosts of the one before it.
+//! Isolation of a re-formed cluster from the controllers and hosts of its previous formation.
 
 use crate::support::callers::{agent, channel, credentials, fault, host_spec, user};
 use crate::support::{Cluster, name, patient, register, soon, until};
@@ -16,7 +16,7 @@ use prost::Message;
 use tonic::Request;
 use tonic::transport::Channel;
 
-/// A vote above all that a test reaches.
+/// A vote with a higher term than any test reaches.
 const HIGH_VOTE: v1::RaftVote = v1::RaftVote {
     term: 1_000,
     node: 1,
@@ -79,7 +79,7 @@ async fn formation_of(cluster: &Cluster, at: usize) -> u64 {
     formation.to_str().unwrap().parse().unwrap()
 }
 
-/// Sends `state` as a backup, in pieces that fill an entry.
+/// Restores `state` as a backup, in chunks that each fill a log entry.
 async fn restore(cluster: &Cluster, state: &[u8]) {
     const PIECE_BYTES: usize = 1_000 << 10;
     for (number, data) in state.chunks(PIECE_BYTES).enumerate() {
@@ -118,7 +118,7 @@ async fn controllers_of_two_formations_do_not_mix() {
     all_know(&cluster, "new").await;
     cluster.stop_all().await;
 
-    // Two old controllers elect a leader, and the third address is a new one's.
+    // Two old controllers elect a leader, while a new controller runs at the third address.
     for at in 0..2 {
         swap(&cluster, at, "new", "old");
     }
@@ -131,7 +131,7 @@ async fn controllers_of_two_formations_do_not_mix() {
         .await;
     assert_eq!(fault(through_new).code, Code::NoLeader);
 
-    // Now the new ones are the majority.
+    // Now the new controllers are the majority.
     cluster.stop(1).await;
     cluster.stop(0).await;
     swap(&cluster, 1, "old", "new");
@@ -303,7 +303,7 @@ async fn a_snapshot_that_cannot_be_installed_leaves_the_log_in_place() {
     cluster.start_again(0).await;
     cluster.knows(0, "host1").await;
 
-    // What an earlier version left in that case.
+    // Recreate the purged log that older versions left after a failed snapshot installation.
     cluster.stop(0).await;
     let store = RocksStore::open(&cluster.files.home(0).join("data/raft")).unwrap();
     let (done, purged) = std::sync::mpsc::channel();

@@ -1,4 +1,4 @@
-//! After an outage every VM says that it stood still, and that it goes on: that must not hold up the entries that let them.
+//! After an outage every VM reports that it froze and resumed. These reports must not delay lease renewals.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const VMS_OF_HOST: usize = 8;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn vms_that_stood_still_are_shown_so_and_cost_no_entry() {
+async fn frozen_vms_are_shown_as_paused_without_log_entries() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut client = user(&cluster, leader);
@@ -69,12 +69,12 @@ async fn vms_that_stood_still_are_shown_so_and_cost_no_entry() {
 type User = ControllerClient<Channel>;
 type Agent = FleetClient<Channel>;
 
-/// Between a host's heartbeats.
+/// Interval between a host's heartbeats.
 const BEAT: Duration = Duration::from_millis(500);
 const MANY_HOSTS: usize = 20;
 const MANY_OF_HOST: usize = 100;
 
-/// Registers a host with room for all its VMs.
+/// Registers a host with capacity for all its VMs.
 async fn register_large(cluster: &Cluster, leader: usize, host: &str) {
     let mut spec = host_spec(host, "127.0.0.1:1");
     spec.capacity = Some(HostCapacity {
@@ -88,7 +88,7 @@ async fn register_large(cluster: &Cluster, leader: usize, host: &str) {
     agent(cluster, leader, host).register_host(request).await.unwrap();
 }
 
-/// Creates the VMs of a host and says that they run.
+/// Creates the VMs of a host and reports them as running.
 async fn run_many(mut client: User, mut host_agent: Agent, host: String) {
     for number in 0..MANY_OF_HOST {
         let name = format!("{host}-{number}");
@@ -98,7 +98,7 @@ async fn run_many(mut client: User, mut host_agent: Agent, host: String) {
         spec.set_restart(RestartPolicy::OnFailure);
         client.create_vm(vm).await.unwrap();
     }
-    // A host starts a few at a time, and may wait until all others have theirs: only the runner limits that.
+    // Starts are throttled, so a host may wait for all other hosts. Only the test runner's timeout limits this loop.
     let (mut run, mut seen_revision) = (BTreeSet::new(), 0);
     while run.len() < MANY_OF_HOST {
         let watch = v1::WatchDesiredRequest {
@@ -117,7 +117,7 @@ async fn run_many(mut client: User, mut host_agent: Agent, host: String) {
     }
 }
 
-/// Says for ever that a host lives.
+/// Sends heartbeats for a host forever.
 async fn live(mut host_agent: Agent, host: String) {
     let mut due = tokio::time::interval(BEAT);
     loop {
@@ -126,7 +126,7 @@ async fn live(mut host_agent: Agent, host: String) {
     }
 }
 
-/// All VMs of a host say at once that they stood still, and that they go on.
+/// Reports all VMs of a host concurrently as frozen, and then as running.
 async fn all_report(host_agent: Agent, host: String) {
     let mut reports = JoinSet::new();
     for number in 0..MANY_OF_HOST {
@@ -141,7 +141,7 @@ async fn all_report(host_agent: Agent, host: String) {
     reports.join_all().await;
 }
 
-/// Renews a host's lease until `over`: each answer has all its grants.
+/// Renews a host's lease until `over` is true, and asserts that each response has all grants.
 async fn keep_leases(mut host_agent: Agent, host: String, mut over: watch::Receiver<bool>) {
     loop {
         let last = *over.borrow_and_update();
@@ -150,13 +150,13 @@ async fn keep_leases(mut host_agent: Agent, host: String, mut over: watch::Recei
         if last {
             return;
         }
-        // The next beat is due then, or all is said.
+        // Wait until the next heartbeat is due or all reports are done.
         let _ = tokio::time::timeout(BEAT, over.changed()).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_vms_that_report_at_once_after_an_outage_cost_no_lease() {
+async fn thousands_of_vms_reporting_after_an_outage_keep_their_leases() {
     // The load must not depose the leader on a slow machine.
     let mut timing = patient();
     timing["raft"] =
@@ -190,7 +190,7 @@ async fn thousands_of_vms_that_report_at_once_after_an_outage_cost_no_lease() {
     soon("all have reported", reports.join_all()).await;
     over.send_replace(true);
     soon("the last grants", beats.join_all()).await;
-    // Heartbeats would wait behind these entries, and leases expire.
+    // Log entries for the reports would delay heartbeats and let leases expire.
     let entries = cluster.node(leader).status().applied - before;
     assert!(entries < MANY_HOSTS as u64, "the reports took {entries} entries");
 }

@@ -1,4 +1,4 @@
-//! Images go to the agents of all hosts that are up, through any controller. The agents are those of `api`.
+//! Images go to the agents of all hosts that are up, through any controller. Uses the fake agents from `api`.
 
 use std::time::Duration;
 
@@ -39,10 +39,10 @@ fn outcomes(hosts: &[v1::ImageOnHost]) -> Vec<(&str, &str)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_reaches_every_host_that_answers_and_the_others_are_named() {
+async fn image_import_reaches_all_reachable_hosts_and_lists_failed_hosts() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
-    // Where host2 says it is, somebody answers as host3.
+    // The server at host2's address presents host3's certificate.
     for (host, answers_as) in [("host1", "host1"), ("host2", "host3")] {
         let addr = serve_console(&cluster, answers_as).await;
         register(&mut agent(&cluster, leader, host), host, &addr).await;
@@ -72,7 +72,7 @@ async fn an_image_reaches_every_host_that_answers_and_the_others_are_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_has_the_file_gets_nothing_and_another_file_is_not_replaced_unasked() {
+async fn import_skips_an_identical_file_and_replaces_only_on_request() {
     let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let image = |name: &str, kind: &str, blake3: &str| v1::Image {
@@ -121,7 +121,7 @@ async fn a_host_that_has_the_file_gets_nothing_and_another_file_is_not_replaced_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_volume_waits_for_the_digest_of_its_image_but_not_for_ever() {
+async fn new_volume_waits_for_its_image_digest_with_a_timeout() {
     let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let registration = |digest_of_small: &str| {
@@ -154,7 +154,7 @@ async fn a_new_volume_waits_for_the_digest_of_its_image_but_not_for_ever() {
     host.register_host(registration("")).await.unwrap();
     let mut client = user(&cluster, leader);
     let mut creating = Box::pin(client.create_volume(volume_of("small")));
-    // Nothing shows that the controller waits, except that it does not answer.
+    // The only sign that the controller is waiting is that it does not respond.
     let early = tokio::time::timeout(Duration::from_millis(100), &mut creating).await;
     assert!(early.is_err(), "{early:?}");
     host.register_host(registration("aa")).await.unwrap();

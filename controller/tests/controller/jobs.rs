@@ -1,4 +1,4 @@
-//! Jobs of hosts, for agents that know them and for older ones.
+//! Host jobs, with current agents and with older agents that lack job support.
 
 use drover_proto::Code;
 use drover_proto::v1::job::Work;
@@ -134,7 +134,7 @@ async fn an_import_can_fail_and_a_removal_cannot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_agent_gets_lists_with_the_same_revision_and_reports_by_its_own_call() {
+async fn older_agent_uses_legacy_job_lists_and_report_calls() {
     let (cluster, mut host1) = importing().await;
     let older = desired(&mut host1, "host1", |_| true).await;
     let volume = older.image_imports[0].clone();

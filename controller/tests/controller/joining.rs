@@ -1,4 +1,4 @@
-//! Machines that have nothing but a join token.
+//! Joining the cluster with only a join token.
 
 use drover_pki::{ClusterCa, JoinText, SigningRequest, controller_dns, dial, tls_fault};
 use drover_proto::v1::controller_client::ControllerClient;
@@ -9,7 +9,7 @@ use crate::certificates::entrusted;
 use crate::support::callers::{fault, user};
 use crate::support::{CLUSTER, Cluster, name, patient, until};
 
-/// A cluster, and a token that leads to one of its followers.
+/// Starts a cluster, and creates a join token with a follower's address.
 async fn cluster_and_token(controller: bool) -> (Cluster, JoinText) {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
@@ -50,7 +50,7 @@ fn request(token: &JoinText, name: &str) -> v1::JoinClusterRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_for_a_host_gives_one_machine_the_certificate_of_a_host_and_nothing_else() {
+async fn host_join_token_grants_only_one_host_certificate() {
     let (_cluster, token) = cluster_and_token(false).await;
     let (mut client, asked) = (newcomer(&token), request(&token, "new"));
     assert_eq!(
@@ -73,7 +73,7 @@ async fn a_token_for_a_host_gives_one_machine_the_certificate_of_a_host_and_noth
         fault(client.join_cluster(damaged).await).code,
         Code::InvalidArgument
     );
-    // The second time as after a lost answer.
+    // The second call is a retry after a lost response.
     for _ in 0..2 {
         let joined = client.join_cluster(asked.clone()).await.unwrap().into_inner();
         assert!(token.is_of(&joined.authorities) && !joined.host_certificate.is_empty());

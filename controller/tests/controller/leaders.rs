@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// The slow link passes a chunk in this time: 1 MB/s.
+/// The slow link forwards `CHUNK_BYTES` per `CHUNK_TIME`: 1 MB/s.
 const CHUNK_BYTES: usize = 16 << 10;
 const CHUNK_TIME: Duration = Duration::from_millis(16);
 
@@ -33,7 +33,7 @@ async fn make_leader(cluster: &Cluster, at: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_quorum_resigns_and_leads_again_when_one_returns() {
+async fn leader_resigns_without_a_quorum_and_recovers_with_it() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     cluster.stop((leader + 1) % 3).await;
@@ -104,7 +104,7 @@ async fn a_former_leader_that_caught_up_by_snapshot_can_lead_again() {
     let mut cluster = Cluster::start(3, &small_log()).await;
     cluster.propose(register("early")).await;
     cluster.knows(FORMER, "early").await;
-    // It runs on a thread of its own, which can be paused. A runtime cannot be dropped in a test that is async.
+    // Run this controller on its own thread, to pause it. The runtime is leaked: async tests cannot drop one.
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let own = Box::leak(Box::new(builder.worker_threads(1).enable_all().build().unwrap()));
     cluster.stop(FORMER).await;
@@ -116,7 +116,7 @@ async fn a_former_leader_that_caught_up_by_snapshot_can_lead_again() {
     cluster.stop(0).await;
     cluster.stop(1).await;
     let former = cluster.node(FORMER).clone();
-    // One after the other, so that each gets an entry.
+    // Propose sequentially, so that each command gets its own log entry.
     for host in ["lost1", "lost2"] {
         let proposed = timeout(Duration::from_millis(100), former.propose(register(host))).await;
         assert!(!matches!(proposed, Ok(Ok(_))));
@@ -196,7 +196,7 @@ async fn a_quorum_of_a_joint_configuration_elects_without_a_majority_of_all_memb
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_at_a_new_address_records_it() {
+async fn leader_records_its_new_address() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("early")).await;
     let leader = cluster.leader().await;
@@ -220,7 +220,7 @@ async fn a_leader_at_a_new_address_records_it() {
     .await;
 }
 
-/// Passes the connections of `listener` on to `to`, slowly in that direction.
+/// Proxies connections from `listener` to `to`, and throttles the data sent to `to`.
 async fn slow_link(listener: TcpListener, to: std::net::SocketAddr) {
     let mut connections = JoinSet::new();
     loop {
@@ -247,7 +247,7 @@ async fn slow_link(listener: TcpListener, to: std::net::SocketAddr) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_behind_a_slow_link_catches_up_on_large_entries() {
     let mut timing = patient();
-    // A ping waits behind the entries.
+    // Use a longer timeout, because pings queue behind the large entries.
     timing["raft"]["election_max_ms"] = 5_000.into();
     let mut cluster = Cluster::start(3, &timing).await;
     cluster.propose(register("early")).await;

@@ -1,5 +1,5 @@
-//! Controllers as servers: what they agree on, what they answer, and what becomes of them. One program, since each would be built with all of the
-//! controller again.
+//! Integration tests of controllers: consensus, APIs and lifecycle. They share one test binary, because each separate
+//! binary would link the whole controller again.
 #![allow(clippy::unwrap_used, reason = "in a test, unwrap is the check")]
 
 mod access;

@@ -13,7 +13,7 @@ use crate::support::{Cluster, soon, until, usual};
 
 const TIMEOUT: Duration = Duration::from_millis(5_500);
 const HOSTS: [&str; 5] = ["host1", "host2", "host3", "host4", "host5"];
-/// Far more often than a lease needs.
+/// Much shorter than needed to keep a lease.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A leader that has just checked its hosts for the first time.
@@ -53,7 +53,7 @@ impl Leader {
             .begin_host_down(1, self.hosts.clone(), TIMEOUT, self.at(ms))
     }
 
-    /// How many of how many hosts are lost, if that is a mass loss.
+    /// Returns (lost hosts, total hosts) if there is a mass loss at time `ms`.
     fn lost(&self, ms: u64) -> Option<(u32, u32)> {
         let silence = self
             .leases
@@ -65,7 +65,7 @@ impl Leader {
 #[test]
 fn a_mass_loss_is_more_than_half_of_the_live_hosts_and_at_least_two() {
     let cases = [
-        // Up, down before, lost.
+        // Columns: hosts up, hosts already down, hosts lost, expected result.
         (1, 0, 1, None),
         (2, 0, 1, None),
         (2, 0, 2, Some((2, 2))),
@@ -94,7 +94,7 @@ fn a_mass_loss_is_noticed_at_the_first_expired_lease() {
 }
 
 #[test]
-fn hosts_that_returned_just_in_time_count_for_that_loss_only() {
+fn recovered_hosts_count_only_towards_the_current_mass_loss() {
     let leader = Leader::new(5, 0);
     leader.hears(&HOSTS[1..], 4..=5);
     assert_eq!(leader.lost(5_501), Some((5, 5)));
@@ -114,7 +114,7 @@ fn a_removed_host_that_joins_again_gets_a_full_lease() {
     assert_eq!(leader.expired(65_501), ["host1"]);
 }
 
-/// Three hosts that send no heartbeats. Each has a highly available VM with its name.
+/// Three hosts that send no heartbeats. Each has a highly available VM named after the host.
 async fn populate(cluster: &Cluster) {
     let mut kinds = Vec::new();
     for host in &HOSTS[..3] {

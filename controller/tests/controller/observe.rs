@@ -1,5 +1,5 @@
-//! What watchers get: a migration as it changes, through any controller and across a change of leader, and its figures as metrics for
-//! those who may read them. The agents here are this test; everything else is real.
+//! Observability: watching a migration through any controller and across a leader change, and metrics with their access
+//! control. The tests simulate the agents; everything else is real.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::codegen::Service;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
 
-/// How long a look is held: longer than anything awaited takes.
+/// Long-poll timeout, in ms. Longer than any awaited change takes.
 const WAIT_MS: u32 = 30_000;
 
 pub async fn scrape(channel: Channel) -> Result<(StatusCode, String), tonic::transport::Error> {
@@ -68,7 +68,7 @@ async fn migration_in_pre_copy(cluster: &Cluster, at: usize) {
                     boot_id: "boot-1".into(),
                     ..Default::default()
                 };
-                // Without a leader the next one comes soon.
+                // Ignore errors during an election; the next heartbeat follows soon.
                 let _ = host_agent.heartbeat(request).await;
                 tokio::time::sleep(Duration::from_millis(500)).await;
             }
@@ -131,7 +131,7 @@ fn progress() -> v1::ReportMigrationRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_measures_hosts_and_counts_a_frozen_vm_as_paused() {
+async fn leader_exports_host_metrics_and_counts_a_frozen_vm_as_paused() {
     let cluster = Cluster::start(1, &patient()).await;
     let leader = cluster.leader().await;
     let mut host1 = agent(&cluster, leader, "host1");
@@ -158,7 +158,7 @@ async fn the_leader_measures_hosts_and_counts_a_frozen_vm_as_paused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_migration_is_watched_and_measured_through_a_change_of_leader_to_its_end() {
+async fn migration_watch_and_metrics_survive_a_leader_change() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let far = (leader + 1) % 3;
@@ -282,7 +282,7 @@ async fn a_migration_is_watched_and_measured_through_a_change_of_leader_to_its_e
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_are_for_those_with_a_certificate_that_may_read_them_and_a_monitor_may_nothing_else() {
+async fn metrics_need_an_authorized_certificate_and_monitors_get_only_metrics() {
     let mut cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     for role in [
@@ -324,7 +324,7 @@ async fn metrics_are_for_those_with_a_certificate_that_may_read_them_and_a_monit
         .await
         .unwrap();
     let mut answer = Vec::new();
-    // A reset is as good as an end.
+    // A connection reset also counts as closed.
     let _ = soon("the end of the connection", plain.read_to_end(&mut answer)).await;
     assert!(
         !String::from_utf8_lossy(&answer).contains("drover_"),
@@ -352,7 +352,7 @@ async fn metrics_are_for_those_with_a_certificate_that_may_read_them_and_a_monit
     cluster.stop_all().await;
 }
 
-/// Reports all figures of loads, pools and the migration, and calls the REST API. A metric without a value is not shown.
+/// Reports loads, pools and migration progress, and calls the REST API, because metrics without a value are omitted.
 async fn report_every_figure(cluster: &Cluster) {
     let load = Some(v1::Load {
         cpus: 1,

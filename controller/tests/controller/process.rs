@@ -1,4 +1,4 @@
-//! The program itself: three processes that are killed, started again, and told to stop.
+//! The controller binary: three processes that are killed, restarted and stopped.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -22,11 +22,11 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_drover-controller");
-/// Of one caller.
+/// Number of incomplete calls per connection.
 const CALLS: usize = 1_000;
 const READS: usize = 200;
 
-/// One controller's process, and what it says.
+/// A controller process and its log output.
 struct Process {
     child: Child,
     says: Receiver<String>,
@@ -38,7 +38,7 @@ impl Process {
         Self::run(Command::new(PROGRAM), config)
     }
 
-    /// One that gets no more memory than a gibibyte.
+    /// Starts a controller with a memory limit of 1 GiB.
     fn start_small(config: &Path) -> Self {
         let mut command = Command::new("prlimit");
         command.arg(format!("--data={}", 1 << 30)).arg(PROGRAM);
@@ -64,7 +64,7 @@ impl Process {
         }
     }
 
-    /// Whether it has said, since the last time, that it leads.
+    /// Whether the process has logged that it leads since the last call.
     fn leads(&self) -> bool {
         self.says.try_iter().any(|line| {
             self.note(&line);
@@ -72,7 +72,7 @@ impl Process {
         })
     }
 
-    /// Waits until it handles signals.
+    /// Waits until the process has installed its signal handlers.
     fn await_start(&self) {
         while !self.has_started.get() {
             self.note(&self.says.recv_timeout(PATIENCE).unwrap());
@@ -111,7 +111,7 @@ fn says_leading(line: &str) -> bool {
     serde_json::from_str::<serde_json::Value>(line).is_ok_and(|said| said["fields"]["message"] == "leading")
 }
 
-/// Which of them is the next to say that it leads.
+/// Returns the index of the next process to log that it leads.
 fn next_leader(processes: &[Option<Process>]) -> usize {
     let started = std::time::Instant::now();
     while started.elapsed() < PATIENCE {
@@ -141,7 +141,7 @@ async fn three_processes_survive_kill_9_of_their_leader_and_end_on_sigterm() {
         let next = next_leader(&processes);
         assert_ne!(next, leader);
         processes[leader] = start(leader);
-        // Whoever comes back follows: to make it say who leads, the present leader must go, too.
+        // The restarted process becomes a follower, so kill the current leader too, to get a new "leading" log line.
         processes[next].take().unwrap().signal(Signal::SIGKILL);
         processes[next] = start(next);
     }
@@ -156,7 +156,7 @@ async fn three_processes_survive_kill_9_of_their_leader_and_end_on_sigterm() {
     }
 }
 
-/// 1,000 calls of one caller, which send a part of their message and no more.
+/// Starts 1,000 calls that each send only part of their message.
 fn never_end(channel: &Channel, calls: &mut JoinSet<Code>) {
     for _ in 0..CALLS {
         calls.spawn(half_a_call(channel.clone()));
@@ -164,7 +164,7 @@ fn never_end(channel: &Channel, calls: &mut JoinSet<Code>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_with_a_gibibyte_outlives_thousands_of_calls_that_never_end() {
+async fn controller_with_1_gib_survives_thousands_of_incomplete_calls() {
     let (files, listeners) = Files::new(3, &patient()).await;
     drop(listeners);
     let start = |at: usize| Some(Process::start_small(&files.config_file(at)));
@@ -226,7 +226,7 @@ async fn a_controller_with_a_gibibyte_outlives_thousands_of_calls_that_never_end
 }
 
 #[tokio::test]
-async fn a_process_says_why_it_does_not_start() {
+async fn startup_failure_is_reported_with_its_cause() {
     let (files, listeners) = Files::new(1, &patient()).await;
     let fails = |config: &Path| {
         let (status, said) = Process::start(config).end();
@@ -248,7 +248,7 @@ async fn a_process_says_why_it_does_not_start() {
 }
 
 #[test]
-fn what_a_leader_says_is_recognised() {
+fn leadership_log_line_is_recognised() {
     let (sender, says) = channel();
     sender
         .send(r#"{"fields":{"message":"leading","term":"Some(1)"}}"#.to_owned())

@@ -6,7 +6,7 @@ use drover_state::levels::WITNESSES;
 use crate::support::callers::{agent, create, host_spec, register, user};
 use crate::support::{Cluster, patient, until};
 
-/// Registers host1, and restores a backup of that.
+/// Registers host1, takes a backup, and restores it in the same cluster.
 async fn restore_own_backup(cluster: &Cluster) {
     cluster.leader().await;
     let level = || cluster.node(0).read(|state| state.feature_level());
@@ -31,7 +31,7 @@ fn confirmation() -> v1::EndRecoveryRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_recovery_with_a_missing_host_ends_only_by_the_confirmation_and_waits_for_no_lease() {
+async fn recovery_with_a_missing_host_needs_confirmation_but_no_lease_wait() {
     let cluster = Cluster::start(1, &patient()).await;
     restore_own_backup(&cluster).await;
     let mut admin = user(&cluster, 0);

@@ -230,7 +230,7 @@ async fn a_removed_controller_and_its_root_are_refused_even_when_the_name_is_use
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_heartbeat_brings_revoked_controllers_once_and_their_servers_are_refused() {
+async fn heartbeat_delivers_revocations_once_and_revoked_servers_are_rejected() {
     let (cluster, _) = start(1).await;
     let mut admin = user(&cluster, 0);
     register(&mut agent(&cluster, 0, "host1"), "host1", "127.0.0.1:1").await;
@@ -275,7 +275,7 @@ async fn a_heartbeat_brings_revoked_controllers_once_and_their_servers_are_refus
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replaced_ca_is_revoked_once_nobody_needs_it() {
+async fn replaced_ca_can_be_revoked_once_it_is_unused() {
     let (cluster, leader) = start(3).await;
     let (first, next) = (&cluster.files.ca, cluster.files.ca.successor().unwrap());
     let mut old = user(&cluster, leader);

@@ -1,4 +1,4 @@
-//! Callers that begin many calls and do not end them: nobody else waits for them.
+//! Callers with many incomplete calls must not block other callers.
 
 use crate::support::callers::{agent, beat, channel, credentials, half_a_call, register, user};
 use crate::support::{Cluster, patient, soon};
@@ -8,11 +8,11 @@ use drover_proto::v1::controller_client::ControllerClient;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-/// More than a caller may have on their way at a time.
+/// More than the per-caller limit of in-flight calls.
 const CALLS: usize = 1100;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_thousand_calls_that_never_end_keep_nobody_else_from_answers() {
+async fn thousand_incomplete_calls_do_not_block_other_callers() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let mut host = agent(&cluster, leader, "host1");
@@ -26,7 +26,7 @@ async fn a_thousand_calls_that_never_end_keep_nobody_else_from_answers() {
     for _ in 0..CALLS {
         calls.spawn(half_a_call(slow.clone()));
     }
-    // All that may be are under way once one is refused.
+    // The first rejection shows that the caller has reached its limit.
     let refused = soon("a refusal", calls.join_next()).await.unwrap().unwrap();
     assert_eq!(refused, Code::ResourceExhausted);
     let request = ListVmsRequest::default();

@@ -18,7 +18,7 @@ use crate::support::http::{Http, token_of};
 use crate::support::{Cluster, PATIENCE, name, patient, register, soon, until};
 
 const SLOW: Duration = Duration::from_secs(1);
-/// Longer than a test waits. It ends, so that the store of a failed test can close.
+/// Sync delay of a hung disk. Longer than any test waits, but finite so that a failed test's store can close.
 const HUNG: Duration = PATIENCE.saturating_mul(2);
 
 /// A formed cluster with `host1`, and its leader.
@@ -56,7 +56,7 @@ async fn while_leading(cluster: &Cluster, leader: usize, work: impl Future) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_syncs_under_continuous_writes_cost_no_term_write_or_read() {
+async fn slow_syncs_under_load_cause_no_election_or_failed_request() {
     let (cluster, leader) = start().await;
     delay_all(&cluster, SLOW);
     let write = async |writer: u32| {
@@ -72,7 +72,7 @@ async fn slow_syncs_under_continuous_writes_cost_no_term_write_or_read() {
 async fn a_candidate_is_elected_although_its_only_voter_is_much_slower() {
     let (mut cluster, leader) = start().await;
     let (fast, slow) = ((leader + 1) % 3, (leader + 2) % 3);
-    // The slow one cannot win without this entry.
+    // The slow controller misses this entry, so it cannot win the election.
     cluster.stop(slow).await;
     cluster.propose(register("host2")).await;
     cluster.stop(fast).await;
@@ -129,7 +129,7 @@ async fn assert_outdated_until_the_disk_returns(cluster: &Cluster, hung: usize) 
         while admin.revoke_token(revoke.clone()).await.is_err() {}
     })
     .await;
-    // It forwards to the leader.
+    // The hung controller still forwards heartbeats to the leader.
     beat(&mut agent(cluster, hung, "host1"), "host1").await;
 
     soon("it is not ready", readiness(503)).await;
@@ -149,7 +149,7 @@ async fn assert_outdated_until_the_disk_returns(cluster: &Cluster, hung: usize) 
 async fn a_leader_with_a_hung_disk_resigns_and_refuses_tokens() {
     let (mut cluster, leader) = start().await;
     assert_outdated_until_the_disk_returns(&cluster, leader).await;
-    // The stores open after their probes.
+    // Stopping reopens each store, which checks that the disk probes left it usable.
     cluster.stop_all().await;
 }
 
@@ -172,7 +172,7 @@ async fn a_member_that_is_writing_a_higher_vote_confirms_no_older_leader() {
         .unwrap();
     let formation = seen.metadata().get(FORMATION_KEY).unwrap().to_str().unwrap();
     let target = format!("{}/{formation}", member + 1);
-    // In this order nobody takes over.
+    // Stop the leader last, so that no other member takes over.
     cluster.stop(member).await;
     cluster.stop((leader + 2) % 3).await;
     cluster.stop(leader).await;

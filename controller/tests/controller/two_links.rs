@@ -1,4 +1,4 @@
-//! Controllers with two addresses. A proxy at each first address stands for the first link.
+//! Controllers with two addresses. A proxy at each first address simulates the first link.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -12,7 +12,7 @@ fn second_ip(at: usize) -> IpAddr {
     IpAddr::from([127, 0, 1, u8::try_from(at + 1).unwrap()])
 }
 
-/// Three controllers that know each other's second addresses, and the cable of all first links.
+/// Starts three controllers that know each other's second addresses. The returned `Cable` can cut all first links.
 async fn cluster() -> (Cluster, Cable) {
     let mut timing = patient();
     // A slow machine must not cause an election.

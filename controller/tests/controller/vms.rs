@@ -8,7 +8,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use crate::support::callers::{agent, beat, create, desired, fault, register, report, user};
 use crate::support::{Cluster, Files, patient, until};
 
-/// Three controllers with all commands available, host1, and the leader.
+/// Starts three controllers at the newest feature level and registers host1. Also returns the leader's index.
 pub async fn start() -> (Cluster, usize) {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
@@ -21,7 +21,7 @@ pub async fn start() -> (Cluster, usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_checks_and_cleans_new_user_data_as_for_a_new_vm() {
+async fn updated_user_data_is_validated_and_normalized_as_on_creation() {
     let (cluster, leader) = start().await;
     let mut admin = user(&cluster, (leader + 1) % 3);
     let request = v1::CreateVmRequest {
@@ -90,8 +90,8 @@ async fn the_next_leader_completes_a_restart() {
 
 /// An older leader would attach the device without its limits.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_with_limits_is_not_forwarded_below_their_feature_level() {
-    // One controller of three stays at level 0.
+async fn io_limits_are_rejected_before_forwarding_at_an_older_feature_level() {
+    // With only one of three controllers running, the feature level stays 0.
     let (files, mut listeners) = Files::new(3, &patient()).await;
     drop(listeners.remove(0));
     let mut cluster = Cluster::outside(files);

@@ -6,7 +6,7 @@ use crate::support::callers::{WAIT_MS, agent, beat, create, desired, granted, ho
 use crate::support::register;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_peer_reaches_new_agents_alone_and_older_ones_with_the_whole_state() {
+async fn peer_change_sends_only_peers_to_new_agents_and_full_state_to_old() {
     let (cluster, leader) = crate::vms::start().await;
     for number in 0..50 {
         cluster.propose(register(&format!("idle{number}"))).await;

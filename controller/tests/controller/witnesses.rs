@@ -1,4 +1,4 @@
-//! The leader and real witnesses: activation, and the way of a silent host.
+//! The leader with real witnesses: their activation, and the handling of a silent host.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ struct Host {
     report: KeeperReport,
     sends_heartbeats: bool,
     calls_witnesses: bool,
-    /// Dropping it closes the witness's port.
+    /// The witness server. Dropping it closes the port.
     server: JoinSet<Result<(), tonic::transport::Error>>,
 }
 
@@ -86,7 +86,7 @@ impl Host {
             return;
         };
         let answer = answer.into_inner();
-        // A keeper never goes back to a lower number.
+        // A keeper never accepts terms with a lower number.
         if let Some(terms) = answer.terms.filter(|terms| terms.number > self.terms.number) {
             self.terms = terms;
         }
@@ -165,7 +165,7 @@ fn unreachable_code(state: &State) -> Option<Code> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_only_witnesses_hear_stays_up_until_they_do_not() {
+async fn silent_host_stays_up_while_it_reaches_witnesses() {
     let (cluster, mut hosts) = with_witnesses(&usual()).await;
     (hosts[0].sends_heartbeats, hosts[0].calls_witnesses) = (false, true);
     work_until(&cluster, &mut hosts, "host1 is unreachable", |state, _| {
@@ -211,7 +211,7 @@ async fn the_status_shows_the_witnesses_and_warns_of_a_single_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keeper_that_has_lost_its_terms_or_has_unknown_ones_gets_the_latest() {
+async fn keeper_with_lost_or_unknown_terms_gets_the_latest_terms() {
     let (cluster, mut hosts) = with_witnesses(&patient()).await;
     for number in [0, 1 << 40] {
         hosts[0].terms = v1::KeeperTerms {
@@ -233,7 +233,7 @@ async fn a_keeper_that_has_lost_its_terms_or_has_unknown_ones_gets_the_latest() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_keeper_with_unknown_terms_stops_grants_even_before_it_is_registered() {
+async fn unknown_keeper_terms_block_grants_even_for_an_unregistered_keeper() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut host1 = agent(&cluster, 0, "host1");
@@ -323,7 +323,7 @@ async fn an_unknown_host_cannot_register_while_its_keeper_may_have_terms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_without_a_quorum_is_a_witness_for_hosts_only() {
+async fn controller_without_a_quorum_serves_as_witness_only_to_hosts() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.leader().await;
     cluster.stop(1).await;

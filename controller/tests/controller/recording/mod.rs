@@ -21,7 +21,7 @@ use crate::support::scripted_host::{Host, ROUND};
 
 const LEASE_MS: u64 = 1_500;
 
-/// A cluster of one controller of the release.
+/// A single-controller cluster that runs the released binary.
 struct Release {
     files: Files,
     controller: Child,

@@ -1,4 +1,4 @@
-//! What users and hosts do while a log is recorded.
+//! Scripted actions of users and hosts for recording logs.
 
 use drover_proto::v1::{self, NetworkKind, OnStuck, RestartPolicy, Role};
 
@@ -66,7 +66,7 @@ impl Release {
         ask!(r.create_volume(CreateVolumeRequest { volume }));
     }
 
-    /// These hosts are silent until they are declared down.
+    /// Silences these hosts until they are declared down.
     async fn lose(&mut self, hosts: &[usize]) {
         for at in hosts {
             self.hosts[*at].is_silent = true;
@@ -82,7 +82,7 @@ impl Release {
         }
     }
 
-    /// The hosts complete their jobs, and those that follow from them.
+    /// Lets the hosts complete their jobs, including follow-up jobs.
     async fn finish_jobs(&mut self) {
         for _ in 0..3 {
             for host in &mut self.hosts {
@@ -336,7 +336,7 @@ pub async fn lost_hosts(r: &mut Release) {
     ask!(r.remove_host(RemoveHostRequest { name: "host1" }));
 }
 
-/// A backup in which VM "one" has the volume that "two" has by now. None if the release makes no backups.
+/// Takes a backup, then moves the volume of VM "one" to VM "two". `None` if the release has no backups.
 pub async fn outdated_backup(r: &mut Release) -> Option<Vec<u8>> {
     r.run(2_000).await;
     r.create_volume("db").await;
@@ -350,7 +350,7 @@ pub async fn outdated_backup(r: &mut Release) -> Option<Vec<u8>> {
     Some(backup.into_inner().state)
 }
 
-/// One host misses the recovery.
+/// Restores the backup. One host stays silent until the recovery has ended.
 pub async fn restore(r: &mut Release, backup: Vec<u8>) {
     r.hosts.iter_mut().for_each(|host| host.is_silent = true);
     r.run(2_000).await;
@@ -553,7 +553,7 @@ async fn firewall(r: &mut Release) {
     }));
 }
 
-/// The controller opens the store with the `drover-backup` in its own folder.
+/// Runs the backup commands. The controller needs `drover-backup` in the folder of its binary.
 async fn vm_backups(r: &mut Release) {
     let folder = tempfile::tempdir().unwrap();
     let store = v1::BackupStore {

@@ -1,4 +1,4 @@
-//! Browsers that log in, pages that try to use their session, and tokens that are revoked.
+//! Browser sessions, cross-site request protection, and token revocation.
 
 use axum::http::{Method, StatusCode};
 use drover_proto::v1::controller_client::ControllerClient;
@@ -73,7 +73,7 @@ async fn a_browser_logs_in_and_other_pages_cannot_use_its_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_service_of_ctl_takes_a_token_at_the_same_port() {
+async fn grpc_service_accepts_a_token_on_the_rest_port() {
     let cluster = Cluster::start(1, &patient()).await;
     let token = token_of(&cluster, 0, Role::Viewer).await;
     let http = Http::with_token(&cluster, 0, &token).await;

@@ -14,7 +14,7 @@ use super::log::Log;
 use crate::support::http::Http;
 use crate::support::{CLUSTER, Cluster, patient};
 
-/// Serves a machine that is on, to root with the password calvin. Returns the body that sets this BMC.
+/// Serves a fake BMC of a powered-on machine (user root, password calvin). Returns the request body that sets it.
 pub async fn serve_bmc() -> Value {
     async fn system(headers: HeaderMap) -> Result<Json<Value>, StatusCode> {
         if headers[AUTHORIZATION] != "Basic cm9vdDpjYWx2aW4=" {
@@ -30,7 +30,7 @@ pub async fn serve_bmc() -> Value {
     json!({"url": url, "user": "root", "password": "calvin"})
 }
 
-/// The body that sets this authority.
+/// The request body that sets `ca` as the cluster's certificate authority.
 pub fn authority(ca: &ClusterCa) -> Value {
     json!({"certificate": ca.cert_pem(), "chain": ca.chain_pem(), "key": ca.key_pem()})
 }
@@ -115,7 +115,7 @@ async fn invalid_settings_and_shutdowns_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repeated_removal_of_a_controller_gets_the_first_answer() {
+async fn retried_controller_removal_returns_the_original_response() {
     let (_cluster, admin) = cluster_with_host().await;
     let new = json!({"name": "c2", "addr": reserved_addr()});
     admin.post("/controllers", new.clone()).await.done();

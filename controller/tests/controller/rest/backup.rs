@@ -26,7 +26,7 @@ async fn new_cluster() -> (Cluster, String) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_of_several_chunks_is_restored_once_in_a_new_cluster() {
-    // With their command lines they fill more than a chunk, and more than a JSON body.
+    // Enough VMs with long command lines to exceed both one chunk and the JSON body limit.
     const VMS: usize = 140;
     let (old, old_token) = new_cluster().await;
     host(&old, 0, "host1", "127.0.0.1:1").await;
@@ -61,7 +61,7 @@ async fn a_backup_of_several_chunks_is_restored_once_in_a_new_cluster() {
         upload(&admin, RESTORE, file).await.refusal(409).0,
         "cluster_in_use"
     );
-    // host1 has not reported.
+    // The recovery cannot end yet, because host1 has not reported its VMs.
     let ended = admin.post("/cluster/end-recovery", Value::Null).await;
     assert_eq!(ended.refusal(409).0, "recovering");
     assert_eq!(

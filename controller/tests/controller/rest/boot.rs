@@ -12,7 +12,7 @@ use crate::support::http::Http;
 use crate::support::{Cluster, patient, until};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_of_some_vms_creates_one_with_uefi_and_changes_its_cd_and_boot_order() {
+async fn scoped_operator_creates_a_uefi_vm_and_changes_cd_and_boot_order() {
     let cluster = Cluster::start(1, &patient()).await;
     let has_level = || (cluster.node(0).read(State::feature_level) >= BOOT_CHOICES).then_some(());
     until("all controllers know the boot options", has_level).await;

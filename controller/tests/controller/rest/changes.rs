@@ -1,4 +1,4 @@
-//! Changes that are repeated or overtake one another, long lists, and the traces that requests leave.
+//! Retried and concurrent changes, pagination, and the logs and audit records of requests.
 
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
@@ -36,7 +36,7 @@ pub(super) async fn member_of_web(cluster: &Cluster, admin: &Http) -> Http {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_changes_decided_on_the_same_specification_one_is_made() {
+async fn only_one_of_two_changes_with_the_same_etag_succeeds() {
     let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
     let program = with_vms(&cluster, near, &["web"]).await;
@@ -185,7 +185,7 @@ async fn a_vm_that_boots_from_its_disk_gets_a_seed_disk_unless_it_is_declined() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn users_networks_and_the_policy_are_changed_only_as_they_were_read() {
+async fn if_match_guards_changes_of_users_networks_and_the_policy() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;
     let ada = json!({"name": "ada", "roles": [{"role": "viewer"}]});
@@ -307,7 +307,7 @@ async fn changes_outside_the_replicated_state_are_audited_and_made_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_step_down_that_has_failed_is_audited_so_and_refused_again() {
+async fn failed_step_down_is_audited_and_its_retry_fails_too() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = Http::with_role(&cluster, 0, Role::Admin).await;
     let keyed = admin.and("idempotency-key", "alone");
@@ -321,7 +321,7 @@ async fn a_step_down_that_has_failed_is_audited_so_and_refused_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_is_sent_again_is_made_once() {
+async fn retried_change_is_applied_once() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = with_vms(&cluster, 0, &[]).await;
     let keyed = program.and("idempotency-key", "6f1c");
@@ -339,7 +339,7 @@ async fn a_change_that_is_sent_again_is_made_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deletion_that_is_sent_again_gets_the_first_answer() {
+async fn retried_deletion_returns_the_original_response() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;
     for (name, start) in [("web", true), ("old", false)] {
@@ -378,7 +378,7 @@ async fn a_deletion_that_is_sent_again_gets_the_first_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_roles_for_some_vms_lists_their_volumes() {
+async fn scoped_role_lists_the_volumes_of_its_vms() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = with_vms(&cluster, 0, &[]).await;
     let shared = json!({"name": "shared", "size_bytes": 1 << 20});
@@ -438,7 +438,7 @@ async fn a_list_is_read_in_pages_at_any_controller() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came() {
+async fn request_is_logged_by_id_and_counted_at_the_receiving_controller() {
     let log = Log::capture();
     let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
@@ -451,7 +451,7 @@ async fn all_controllers_log_a_request_under_its_id_and_count_it_where_it_came()
     assert!(has("/drover.v1.Controller/GetVm"), "the leader: {of_request:#?}");
     assert!(has("/api/v1/vms/{vm}") && has("404"), "{of_request:#?}");
 
-    // A call by gRPC gets an id too, and the leader says what has come of it.
+    // A gRPC call also gets a request ID, and the leader logs its outcome.
     let created = user(&cluster, near).create_vm(create("web")).await.unwrap();
     let id = created.metadata().get("x-request-id").unwrap().to_str().unwrap();
     let written = log.text();
@@ -522,7 +522,7 @@ async fn invalid_placement_rules_are_refused_with_their_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn if_match_takes_weak_and_listed_tags() {
+async fn if_match_accepts_weak_etags_and_etag_lists() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = with_vms(&cluster, 0, &["web"]).await;
     let mut reply = program.get("/vms/web").await;

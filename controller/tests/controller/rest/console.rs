@@ -1,4 +1,4 @@
-//! A console by WebSocket, while everything around it changes.
+//! The WebSocket console during controller failures, VM changes and token revocation.
 
 use drover_proto::v1::{self, Role, VmState};
 use futures_util::{SinkExt, StreamExt};
@@ -12,7 +12,7 @@ use crate::support::http::Http;
 use crate::support::{Cluster, patient, soon};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_console_is_resumed_at_another_controller_after_the_serving_one_has_ended() {
+async fn console_resumes_at_another_controller_after_the_first_stops() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let (serving, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -34,7 +34,7 @@ async fn a_console_is_resumed_at_another_controller_after_the_serving_one_has_en
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_agent_is_called_under_the_id_of_the_request() {
+async fn call_to_an_agent_carries_the_request_id() {
     let cluster = Cluster::start(1, &patient()).await;
     let (_, program) = running_vm(&cluster, 0).await;
     let reply = program.delete("/images/a.raw").await;
@@ -43,7 +43,7 @@ async fn an_agent_is_called_under_the_id_of_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_console_outlives_the_leader_and_ends_with_the_vm_or_the_token() {
+async fn console_survives_leader_loss_and_closes_with_its_vm_or_token() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;
@@ -94,7 +94,7 @@ async fn a_console_outlives_the_leader_and_ends_with_the_vm_or_the_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_may_not_read_a_console_is_refused_before_it_opens() {
+async fn invalid_console_request_is_rejected_before_the_upgrade() {
     let cluster = Cluster::start(1, &patient()).await;
     let viewer = Http::with_role(&cluster, 0, Role::Viewer).await;
     let Err(Error::Http(refused)) = open(&viewer, "/vms/none/console").await else {

@@ -1,4 +1,4 @@
-//! A controller that has lost the others.
+//! A controller that is cut off from the other controllers.
 
 use axum::http::Method;
 use drover_proto::v1::{self, Role};
@@ -50,7 +50,7 @@ async fn tokens_and_streams_end_without_a_quorum_but_certificates_work() {
     let seen = user(&cluster, alone).get_cluster(stale).await.unwrap();
     assert_eq!(seen.into_inner().members.len(), 3);
 
-    // A restart does not make the old state new.
+    // The state still counts as stale after a restart.
     cluster.stop(alone).await;
     cluster.start_again(alone).await;
     let program = Http {

@@ -16,17 +16,17 @@ pub const HEIGHT: usize = 128;
 /// The state that migrates with the VM.
 #[derive(Default)]
 pub struct Devices {
-    /// The only run that answers; 0: none, as during a hand-over.
+    /// Epoch of the only run that responds. 0 means none, as during a hand-over.
     pub epoch: u64,
     /// The grey level of the first tile. The others are black.
     pub grey: u8,
-    /// Whether the picture's size is a lie.
+    /// Whether responses report a false picture size.
     pub is_hostile: bool,
     /// Whether input takes effect but its answer is lost.
     pub loses_answers: bool,
     /// The input so far: `+1e` is a press, `-1e` a release.
     pub input: Vec<String>,
-    /// Calls of `WriteScreen` with events, and without.
+    /// Number of `WriteScreen` calls with events. `keep_alives` counts the calls without events.
     pub writes: usize,
     pub keep_alives: usize,
     pub next_events: BTreeMap<u64, u64>,

@@ -1,4 +1,4 @@
-//! Events as a stream that is interrupted.
+//! The event stream, and resuming it after an interruption.
 
 use axum::body::Body;
 use axum::http::{Method, Response, StatusCode};
@@ -11,7 +11,7 @@ use crate::support::callers::user;
 use crate::support::http::{Http, token_of};
 use crate::support::{Cluster, patient, soon};
 
-/// Reads a stream until it has a complete event of this kind; its number.
+/// Reads a stream until it has a complete event of this kind, and returns the event's ID.
 async fn until_kind(stream: &mut axum::body::BodyDataStream, kind: &str) -> u64 {
     let mut text = String::new();
     let found = async {
@@ -39,7 +39,7 @@ pub async fn follow(program: &Http, path: &str) -> Response<Body> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_goes_on_behind_the_last_event_also_at_another_controller_and_without_the_leader() {
+async fn event_stream_survives_leader_loss_and_resumes_at_another_controller() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let (near, far) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -73,7 +73,7 @@ async fn a_stream_goes_on_behind_the_last_event_also_at_another_controller_and_w
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_ends_with_its_token() {
+async fn event_stream_closes_when_its_token_is_revoked() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Viewer).await;
     let mut stream = follow(&program, "").await.into_body().into_data_stream();
@@ -90,7 +90,7 @@ async fn a_stream_ends_with_its_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_is_interrupted_before_its_first_event_misses_none() {
+async fn stream_interrupted_before_its_first_event_resumes_without_loss() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Admin).await;
     let mut stream = follow(&program, "").await.into_body().into_data_stream();

@@ -37,7 +37,7 @@ pub async fn begin_upload(program: &Http, path: &str, size_bytes: usize) -> TlsS
     stream
 }
 
-/// The status of the first answer.
+/// Reads the HTTP status code of the first response.
 pub async fn status(stream: &mut TlsStream<TcpStream>) -> u16 {
     let mut line = [0; "HTTP/1.1 200".len()];
     soon("an answer", stream.read_exact(&mut line)).await.unwrap();

@@ -26,9 +26,9 @@ use crate::support::http::Http;
 
 /// The only port on which the guest listens.
 pub const ECHO_PORT: u32 = 7;
-/// The name of an image while it arrives.
+/// Temporary name of an image during its upload.
 pub const ARRIVING: &str = ".import";
-/// How long the guest is waited for.
+/// Poll interval for the guest's console output.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// The log of each run, by its epoch.
@@ -45,7 +45,7 @@ pub struct Guest {
     pub display: Display,
 }
 
-/// Removes an incomplete image, however its call ends.
+/// Guard that removes an incomplete image when its import call ends.
 struct Arriving(Guest);
 
 impl Drop for Arriving {
@@ -59,7 +59,7 @@ impl Guest {
         self.images.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a piece to the image that is arriving, and gives it its name after the last one.
+    /// Appends a piece to the incoming image, and stores the image as `name` after the last piece.
     fn store(&self, name: &str, piece: &v1::ImportImageRequest) {
         let mut images = self.images();
         let content = images.entry(ARRIVING.to_owned()).or_default();
@@ -128,7 +128,7 @@ impl Agent for Guest {
         request: Request<v1::WriteConsoleRequest>,
     ) -> Result<Response<v1::WriteConsoleResponse>, Status> {
         let v1::WriteConsoleRequest { data, epoch, .. } = request.into_inner();
-        // It takes three bytes at a time.
+        // The fake console accepts at most three bytes per call.
         let taken = &data[..data.len().min(3)];
         self.write(epoch, taken);
         let accepted = u32::try_from(taken.len()).unwrap();
@@ -251,7 +251,7 @@ impl Agent for Guest {
         &self,
         request: Request<v1::RemoveImageRequest>,
     ) -> Result<Response<v1::RemoveImageResponse>, Status> {
-        // Shows which request the controller has named.
+        // Return the forwarded request ID in the error, so that tests can check it.
         let id = request.metadata().get("x-request-id");
         Err(ApiError::new(Code::Internal, format!("asked for {id:?}")).into())
     }

@@ -1,4 +1,4 @@
-//! Imports of images from a web server, which is this test.
+//! Image imports from a web server that the tests run.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,7 @@ const ROUTE: &str = "/images/a.raw/from-url";
 /// The digest of `abc`, from FIPS 180-2.
 const SHA256: &str = "BA7816BF8F01CFEA414140DE5DAE2223B00361A396177A9CB410FF61F20015AD";
 
-/// A cluster that may download from a server's folder `/public`; the server's URL; the paths requested from it.
+/// Returns a cluster that may download from a server's `/public`, the server's URL, and the paths requested so far.
 async fn cluster_with_mirror() -> (Cluster, String, Arc<Mutex<Vec<String>>>) {
     let requested = Arc::<Mutex<Vec<String>>>::default();
     let paths = requested.clone();

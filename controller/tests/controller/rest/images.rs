@@ -19,7 +19,7 @@ async fn an_image_arrives_unchanged_and_is_replaced_only_on_request() {
     let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
     let (guest, program) = running_vm(&cluster, near).await;
-    // More than a JSON body may have, and not a multiple of a message's size.
+    // Larger than the JSON body limit, and not a multiple of the message size.
     let content: Vec<u8> = (0..=250).cycle().take(MIB + 5).collect();
     let path = format!("/images/a.raw?blake3={}", blake3::hash(&content));
     let imported = upload(&program, &path, content.clone()).await.done();

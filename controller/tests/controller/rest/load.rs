@@ -76,7 +76,7 @@ async fn cpu(http: &Http, path: &str) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reports_count_for_the_hosts_own_runs_and_stay_out_of_the_log() {
+async fn load_reports_apply_only_to_own_runs_and_are_not_replicated() {
     let (cluster, leader, admin) = two_vms(3).await;
     let applied = cluster.node(leader).status().applied;
     for _ in 0..10 {
@@ -126,7 +126,7 @@ async fn reports_count_for_the_hosts_own_runs_and_stay_out_of_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_outlives_a_stop_but_not_the_vm() {
+async fn load_history_survives_a_vm_stop_but_not_deletion() {
     let (cluster, at, admin) = two_vms(1).await;
     send(&cluster, at, "host1", &[("web", 1)], 500).await;
     admin.post("/vms/web/stop", json!({})).await.done();
@@ -151,7 +151,7 @@ async fn history_outlives_a_stop_but_not_the_vm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_balance_plan_spares_a_host_that_reports_busy_cpus() {
+async fn balance_plan_avoids_a_target_with_busy_cpus() {
     let cluster = Cluster::start(1, &patient()).await;
     let admin = Http::with_role(&cluster, cluster.leader().await, Role::Admin).await;
     host(&cluster, 0, "host1", "127.0.0.1:1").await;

@@ -20,7 +20,7 @@ fn limits(of: &Value) -> Value {
     json!(keys.map(|key| of[key].clone()))
 }
 
-/// The limits of a migration, which is then cancelled.
+/// Plans a migration, cancels it, and returns its limits.
 async fn planned(caller: &Http, new: Value) -> Value {
     let migration = caller.post("/migrations", new).await.done();
     let cancel = format!("/migrations/{}/cancel", migration["id"].as_str().unwrap());

@@ -1,4 +1,4 @@
-//! The REST interface as programs and browsers use it: real controllers, HTTPS, tokens. The agents here are this test.
+//! The REST interface as programs and browsers use it: real controllers, HTTPS, tokens. The tests simulate the agents.
 
 mod access;
 mod administration;
@@ -36,7 +36,7 @@ use drover_proto::v1;
 use crate::support::Cluster;
 use crate::support::callers::{agent, host_spec};
 
-/// Registers a host that can do everything, and keeps it up for as long as the test lasts.
+/// Registers a host with all features, and keeps it up for as long as the test lasts.
 async fn host(cluster: &Cluster, at: usize, name: &'static str, agent_addr: &str) {
     let spec = v1::HostSpec {
         pools: vec!["default".into(), "fast".into()],
@@ -68,7 +68,7 @@ async fn keep_up(cluster: &Cluster, at: usize, name: &'static str, spec: v1::Hos
                 boot_id: "boot-1".into(),
                 ..Default::default()
             };
-            // Without a leader the next one comes soon.
+            // Ignore errors during an election; the next heartbeat follows soon.
             let _ = host.heartbeat(request).await;
             tokio::time::sleep(Duration::from_millis(500)).await;
         }

@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use crate::support::http::Http;
 use crate::support::{Cluster, patient};
 
-/// Set to write the file anew.
+/// Environment variable that makes the test regenerate `docs/openapi.json`.
 const RENEW: &str = "DROVER_RENEW_OPENAPI";
 
 fn file() -> PathBuf {
@@ -29,7 +29,7 @@ fn schemas() -> Map<String, Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_committed_description_is_that_of_the_code() {
+async fn committed_openapi_document_matches_the_served_one() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Viewer).await;
     let served = format!("{}\n", program.get("/openapi.json").await.text);
@@ -94,7 +94,7 @@ fn every_referenced_schema_exists() {
     }
 }
 
-/// Generators drop underscores from class names, and some change the case of letters.
+/// Client generators drop underscores from class names, and some change the case of letters.
 #[test]
 fn schema_names_give_distinct_class_names() {
     let mut classes = BTreeSet::new();

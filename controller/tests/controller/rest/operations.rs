@@ -1,4 +1,4 @@
-//! Long-running operations: those of the cluster, and those whose steps are a client's requests.
+//! Long-running operations, both cluster-driven and client-driven.
 
 use drover_proto::v1::Role;
 use serde_json::{Value, json};
@@ -35,7 +35,7 @@ fn path_of(operation: &Value) -> String {
     format!("/operations/{}", operation["id"].as_str().unwrap())
 }
 
-/// The IDs in the list, read in pages of one.
+/// Lists the IDs of the matching operations, with a page size of 1.
 async fn listed(program: &Http, filter: &str) -> Value {
     let path = format!("/operations?limit=1&{filter}");
     let mut page = program.get(&path).await.done();

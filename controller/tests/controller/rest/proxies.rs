@@ -1,4 +1,4 @@
-//! The options for proxies. The proxy here is this test; real ones are in chaos-tests/operators.
+//! Reverse proxy options. The tests simulate the proxy; real proxies are tested in chaos-tests/operators.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use super::socket::{open, upgrading};
 use crate::support::http::{Http, PASSWORD, token_of};
 use crate::support::{Cluster, Files, patient, soon};
 
-/// `API_CONNECTIONS` of the controller.
+/// Per-address connection limit, as in the controller's `API_CONNECTIONS`.
 const PER_ADDRESS_MAX: usize = 256;
 
 fn config_with(key: &str, value: Value) -> Value {
@@ -24,7 +24,7 @@ fn config_with(key: &str, value: Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn typos_pause_only_their_client_for_as_long_as_retry_after_says() {
+async fn failed_logins_delay_only_their_client_and_set_retry_after() {
     let cluster = Cluster::start(3, &config_with("trusted_proxies", json!(["127.0.0.0/8"]))).await;
     token_of(&cluster, 0, Role::Viewer).await;
     let proxy =
@@ -111,7 +111,7 @@ async fn hsts_has_the_configured_age() {
 }
 
 #[tokio::test]
-async fn a_wrong_option_is_named_with_its_value() {
+async fn invalid_option_error_names_the_key_and_value() {
     for (key, value) in [
         ("trusted_proxies", "proxy.example.org"),
         ("public_origins", "drover.example.org"),

@@ -1,4 +1,4 @@
-//! What is refused, and how: always in JSON, with a code, and never as an error of the server.
+//! Rejected requests. Errors are always JSON with a code, and never server errors.
 
 use axum::http::{Method, StatusCode};
 use drover_proto::v1::Role;
@@ -36,7 +36,7 @@ async fn no_route_answers_without_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wrong_request_is_told_what_is_wrong() {
+async fn invalid_request_gets_an_error_that_names_the_problem() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = Http::with_role(&cluster, 0, Role::Admin).await;
     let json = program.and("content-type", "application/json");
@@ -129,7 +129,7 @@ async fn a_wrong_request_is_told_what_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_no_http_ends_the_connection_and_nothing_else() {
+async fn non_http_input_closes_only_its_connection() {
     let cluster = Cluster::start(1, &patient()).await;
     let anonymous = Http::anonymous(&cluster, 0);
     for garbage in [
@@ -138,7 +138,7 @@ async fn what_is_no_http_ends_the_connection_and_nothing_else() {
         &[b'x'; 100_000],
     ] {
         let mut stream = anonymous.stream().await;
-        // The server may close the connection before it has all.
+        // The server may close the connection before it has read all input.
         let _ = stream.write_all(garbage).await;
         let mut answer = Vec::new();
         let _ = soon("the end of the connection", stream.read_to_end(&mut answer)).await;
@@ -153,7 +153,7 @@ async fn what_is_no_http_ends_the_connection_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_may_load_nothing_from_elsewhere_and_not_be_framed() {
+async fn pages_forbid_external_resources_and_framing() {
     let cluster = Cluster::start(1, &patient()).await;
     let anonymous = Http::anonymous(&cluster, 0);
     for path in ["/", "/vms/web"] {

@@ -1,4 +1,4 @@
-//! Each route once, in the order of a day's work. Together they must reach every RPC for users.
+//! Calls each route once, in a realistic order. Together the routes must cover every user-facing RPC.
 
 use std::collections::BTreeSet;
 
@@ -30,9 +30,9 @@ const WITHOUT_ROUTE: [&str; 3] = [
 struct Program {
     http: Http,
     log: Log,
-    /// `POST /vms/{vm}/start`, …
+    /// Routes called so far, such as `POST /vms/{vm}/start`.
     used: BTreeSet<String>,
-    /// The ids of its requests. The test's own gRPC calls have others.
+    /// IDs of this client's REST requests, to distinguish them from the test's direct gRPC calls.
     requests: BTreeSet<String>,
 }
 
@@ -44,7 +44,7 @@ impl Program {
         self.requests.insert(id.to_owned());
     }
 
-    /// The RPCs that its requests have reached, according to the controllers' log.
+    /// The RPCs that this client's requests have reached, according to the controllers' log.
     fn reached(&self) -> BTreeSet<String> {
         let quoted_after = |line: &str, key: &str| {
             let (value, _) = line.split_once(key)?.1.split_once('"')?;
@@ -59,7 +59,7 @@ impl Program {
             .collect()
     }
 
-    /// Calls a route as the description writes it, with names in place of `{…}`.
+    /// Calls a route given as an OpenAPI path template, substituting `names` for the `{…}` parameters.
     async fn call(&mut self, route: &str, names: &[&str], body: Value) -> Reply {
         let (route, query) = route.split_once('?').unwrap_or((route, ""));
         let (method, template) = route.split_once(' ').unwrap();
@@ -91,7 +91,7 @@ impl Program {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_route_works_and_every_rpc_for_users_has_one() {
+async fn every_route_works_and_every_user_rpc_has_a_route() {
     let log = Log::capture();
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
@@ -143,7 +143,7 @@ async fn every_route_works_and_every_rpc_for_users_has_one() {
     );
 }
 
-/// The cluster has a volume, so it is not new.
+/// Calls the upload and download routes. The restore fails, because the cluster already has a volume.
 async fn files(program: &mut Program) {
     let imported = upload(&program.http, "/images/a.raw", "content").await;
     program.note("POST /images/{image}", &imported.headers);
@@ -165,7 +165,7 @@ async fn files(program: &mut Program) {
     assert_eq!(cluster["awaited_hosts"], Value::Null);
 }
 
-/// The VM web runs, and has neither a vsock device nor a screen.
+/// Calls the WebSocket and screen routes. The running VM web has neither a vsock device nor a screen.
 async fn sockets(program: &mut Program) {
     let refused = upgrading(&program.http).get("/vms/web/ports/22").await;
     program.note("GET /vms/{vm}/ports/{port}", &refused.headers);
@@ -183,7 +183,7 @@ async fn sockets(program: &mut Program) {
     let (mut console, headers) = opened.unwrap();
     program.note("GET /vms/{vm}/console", &headers);
     console.send(Message::Text("ls\n".into())).await.unwrap();
-    // This agent does not echo.
+    // This fake agent does not echo input, so check the log instead.
     let written = || program.reached().contains("WriteConsole").then_some(());
     until("`Shared::admit` logs rpc=\"WriteConsole\"", written).await;
 }
@@ -405,7 +405,7 @@ async fn vms(program: &mut Program, cluster: &Cluster, at: usize) {
     program.read("DELETE /networks/{network}", &["lan"]).await;
 }
 
-/// Leaves the stopped VM db1 for [`firewall`].
+/// Calls the routes for network options. Leaves the stopped VM db1 for [`firewall`].
 async fn network_options(program: &mut Program) {
     let new = json!({"name": "lan", "kind": "bridge", "nat": true, "subnet": "10.2.0.0/24", "isolate": true});
     assert_eq!(program.done("POST /networks", &[], new).await["isolate"], true);
@@ -501,7 +501,7 @@ async fn operations(program: &mut Program) {
     }
 }
 
-/// The cluster has no store, because these controllers have no `drover-backup`.
+/// Calls the backup routes. The cluster has no store, because these controllers have no `drover-backup`.
 async fn backups(program: &mut Program) {
     for route in [
         "GET /backup-stores",

@@ -1,4 +1,4 @@
-//! A VM's screen and keyboard, while everything around them changes.
+//! A VM's screen and keyboard during migrations, reboots, leader changes and loss of access.
 
 use drover_proto::Code;
 use drover_proto::v1::{self, MigrationPhase, Role, VmState};
@@ -145,7 +145,7 @@ impl Rig {
             .unwrap();
     }
 
-    /// Waits for the last of the `expected` events, and compares all.
+    /// Waits for as many input events as `expected` has, then asserts that they match.
     async fn assert_input(&self, expected: &str) {
         let count = expected.split(' ').count();
         self.wait_for(expected, |devices| devices.input.len() >= count)
@@ -210,7 +210,7 @@ impl Viewer {
         self.update().await
     }
 
-    /// Width, height and first byte of each rectangle of the next update. A new size has no bytes.
+    /// Width, height and first byte of each rectangle of the next update. A resize has no pixel data.
     async fn update(&mut self) -> Vec<(usize, usize, Option<u8>)> {
         let mut rectangles = Vec::new();
         for _ in 0..self.take(4).await[3] {
@@ -232,10 +232,10 @@ fn key_event(keysym: u16, down: bool) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_outlives_a_migration_and_the_leader_and_no_key_is_lost_or_doubled() {
+async fn session_survives_migration_and_leader_loss_with_each_key_sent_once() {
     let mut rig = Rig::start(3).await;
     let mut viewer = Viewer::open(&rig.admin).await;
-    // Input passes this request, which stays open.
+    // This update request stays pending, and must not block input.
     viewer.send(&CHANGES_REQUEST).await;
     rig.change(|devices| devices.loses_answers = true);
     viewer.key(b'a'.into(), true).await;
@@ -252,7 +252,7 @@ async fn a_session_outlives_a_migration_and_the_leader_and_no_key_is_lost_or_dou
     );
 
     let leader = rig.cluster.leader().await;
-    // The lead may have moved to the viewer's controller.
+    // Leadership may have moved to the viewer's controller.
     rig.cluster
         .stop(if leader == rig.at {
             (leader + 1) % 3
@@ -267,7 +267,7 @@ async fn a_session_outlives_a_migration_and_the_leader_and_no_key_is_lost_or_dou
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_outlives_a_reboot_without_its_unread_input_and_ends_with_the_vm() {
+async fn reboot_drops_pending_input_and_vm_stop_closes_the_session() {
     let rig = Rig::start(1).await;
     let mut viewer = Viewer::open(&rig.admin).await;
     let mut host1 = agent(&rig.cluster, rig.at, "host1");
@@ -320,7 +320,7 @@ async fn a_session_ends_when_its_vm_is_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn held_keys_are_kept_alive_and_released_when_the_viewer_goes() {
+async fn held_keys_are_kept_alive_and_released_on_disconnect() {
     let rig = Rig::start(1).await;
     let mut viewer = Viewer::open(&rig.admin).await;
     viewer.key(SHIFT, true).await;
@@ -377,7 +377,7 @@ async fn a_viewer_that_does_not_read_delays_neither_others_nor_its_own_input() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_screen_needs_the_role_of_the_console_for_as_long_as_it_is_open() {
+async fn screen_requires_the_console_role_throughout_the_session() {
     let rig = Rig::start(1).await;
     let only_reads = Http::with_role(&rig.cluster, rig.at, Role::Viewer).await;
     let ada = member_of_web(&rig.cluster, &rig.admin).await;
@@ -420,7 +420,7 @@ async fn a_screenshot_is_a_png_and_an_invalid_picture_is_an_error() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_are_typed_once_across_a_migration_and_a_retry_and_not_at_all_if_one_is_invalid() {
+async fn keys_are_validated_and_typed_once_despite_migration_and_retry() {
     let rig = Rig::start(1).await;
     for (body, field) in [
         (json!({"text": "aü"}), "text"),

@@ -13,7 +13,7 @@ use crate::support::soon;
 
 pub type Socket = WebSocketStream<TlsStream<TcpStream>>;
 
-/// A program that asks for a WebSocket and reads the refusal.
+/// Adds WebSocket upgrade headers to a plain HTTP client, so that tests can read the rejection.
 pub fn upgrading(program: &Http) -> Http {
     program
         .and("connection", "upgrade")
@@ -26,7 +26,7 @@ pub async fn open(program: &Http, path: &str) -> Result<Socket, Error> {
     Ok(open_with_headers(program, path).await?.0)
 }
 
-/// The socket, and the headers of the answer.
+/// Opens a WebSocket, and also returns the response headers.
 pub async fn open_with_headers(program: &Http, path: &str) -> Result<(Socket, HeaderMap), Error> {
     let url = format!("wss://{}/api/v1{path}", program.addr);
     let mut request = url.into_client_request().unwrap();
@@ -38,7 +38,7 @@ pub async fn open_with_headers(program: &Http, path: &str) -> Result<(Socket, He
     Ok((socket, answer.headers().clone()))
 }
 
-/// Everything until the output ends with `end`: texts as they are, output in between.
+/// Concatenates text and binary frames until the result ends with `end`.
 pub async fn until(socket: &mut Socket, end: &str) -> String {
     let mut seen = String::new();
     soon(end, async {
@@ -54,7 +54,7 @@ pub async fn until(socket: &mut Socket, end: &str) -> String {
     seen
 }
 
-/// The code and the reason with which the server closes it.
+/// Waits until the server closes the socket, and returns the close code and reason.
 pub async fn closed(socket: &mut Socket) -> (u16, String) {
     soon("the end", async {
         loop {

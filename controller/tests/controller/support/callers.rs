@@ -1,4 +1,4 @@
-//! Those who call a cluster of controllers: users and agents, each with a certificate of its own.
+//! gRPC clients for tests: users and agents, each with its own certificate.
 
 use axum::body::Bytes;
 use drover_pki::{Credentials, IdentityKind, controller_dns};
@@ -14,9 +14,9 @@ use tonic::{Code, Status};
 
 use super::{CLUSTER, Cluster, Files, LEASE_MS, PATIENT_MS, soon};
 
-/// How long a poll is held: longer than anything awaited takes.
+/// Long-poll timeout, in ms. Longer than any awaited change takes.
 pub const WAIT_MS: u32 = 30_000;
-/// Of a message that is begun and never ended.
+/// Number of bytes that an incomplete call sends.
 const SENT_BYTES: usize = 8 << 10;
 
 pub fn credentials(cluster: &Cluster, role: IdentityKind, name: &str) -> Credentials {
@@ -41,7 +41,7 @@ pub fn channel_to(files: &Files, at: usize, credentials: &Credentials) -> Channe
         .connect_lazy()
 }
 
-/// A call that sends a part of its message, and no more. Gives how it is refused.
+/// Makes a call that sends only part of its message. Returns the status code of the rejection.
 pub async fn half_a_call(mut channel: Channel) -> Code {
     let mut data = vec![0, 0, 2, 0, 0];
     data.resize(SENT_BYTES, 0);

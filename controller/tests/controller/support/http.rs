@@ -1,4 +1,4 @@
-//! Programs and browsers: they call a controller by HTTPS, with a token or a cookie.
+//! HTTPS clients for tests, which authenticate with a token or a cookie.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use super::{Cluster, name, soon, until};
 
 pub const PASSWORD: &str = "correct horse battery";
 
-/// A program that calls one controller.
+/// An HTTPS client for one controller.
 #[derive(Clone)]
 pub struct Http {
     pub addr: SocketAddr,
@@ -31,7 +31,7 @@ pub struct Http {
     pub headers: Vec<(&'static str, String)>,
 }
 
-/// An answer that has come completely.
+/// A fully received HTTP response.
 #[derive(Debug)]
 pub struct Reply {
     pub status: StatusCode,
@@ -44,13 +44,13 @@ impl Reply {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {self:?}"))
     }
 
-    /// The answer to what was done.
+    /// Asserts status 200 and returns the JSON body.
     pub fn done(&self) -> Value {
         assert_eq!(self.status, StatusCode::OK, "{self:?}");
         self.json()
     }
 
-    /// The code and the field of a refusal, which has all that refusals have.
+    /// Asserts a well-formed error response with this status, and returns its code and field.
     pub fn refusal(&self, status: u16) -> (String, String) {
         assert_eq!(self.status.as_u16(), status, "{self:?}");
         let error = &self.json()["error"];
@@ -65,7 +65,7 @@ impl Reply {
 }
 
 impl Http {
-    /// Somebody without a token, who trusts the controller's own certificate.
+    /// A client without a token that trusts the controller's certificate.
     pub fn anonymous(cluster: &Cluster, at: usize) -> Self {
         let path = cluster.files.home(at).join("data/api/cert.pem");
         let mut roots = RootCertStore::empty();
@@ -80,7 +80,7 @@ impl Http {
         }
     }
 
-    /// A program with a token of the user `name`.
+    /// Returns a client with this token, once the controller accepts the token.
     pub async fn with_token(cluster: &Cluster, at: usize, token: &str) -> Self {
         let anonymous = Self::anonymous(cluster, at);
         let http = anonymous.and("authorization", format!("Bearer {token}"));
@@ -93,13 +93,13 @@ impl Http {
         http
     }
 
-    /// A program whose user has `role`, at the controller `at`.
+    /// A client whose user has `role`, at the controller `at`.
     pub async fn with_role(cluster: &Cluster, at: usize, role: Role) -> Self {
         let token = token_of(cluster, at, role).await;
         Self::with_token(cluster, at, &token).await
     }
 
-    /// The same with one more header.
+    /// Returns a copy of this client with an additional header.
     pub fn and(&self, header: &'static str, value: impl Into<String>) -> Self {
         let mut more = self.clone();
         more.headers.push((header, value.into()));
@@ -112,7 +112,7 @@ impl Http {
         self.tls.connect(name, tcp).await.unwrap()
     }
 
-    /// The path as it is, on a connection of its own.
+    /// Sends a request on a new connection, without adding the API prefix to `path`.
     pub async fn send(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Response<Body> {
         let stream = TokioIo::new(self.stream().await);
         let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.unwrap();
@@ -145,7 +145,7 @@ impl Http {
         self.call(Method::GET, &api(path), "").await
     }
 
-    /// `method` and path of the REST interface, with a JSON body unless it is null.
+    /// Sends a REST request to `path` below the API prefix, with a JSON body unless `body` is null.
     pub async fn change(&self, method: Method, path: &str, body: Value) -> Reply {
         if body.is_null() {
             return self.call(method, &api(path), "").await;

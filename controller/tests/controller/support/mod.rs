@@ -1,4 +1,4 @@
-//! A cluster of controllers on loopback, with real TLS and real disks. States are awaited, never slept for.
+//! A cluster of controllers on loopback, with real TLS and real disks. Tests wait for conditions, not fixed times.
 #![allow(dead_code, reason = "each test binary uses a part")]
 
 pub mod callers;
@@ -24,15 +24,15 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-/// Far longer than anything awaited takes: a test that waits so long has failed.
+/// Timeout after which a waiting test fails. Far longer than any expected wait.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Between two looks at a state that announces no changes.
+/// Poll interval for conditions that have no change notification.
 const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 pub const CLUSTER: &str = "test";
 
-/// Awaits `what`, which must come.
+/// Awaits `future`, and panics with the description `what` on timeout.
 pub fn soon<T>(what: &str, future: impl Future<Output = T>) -> impl Future<Output = T> {
     // Unoptimised code keeps several copies of a nested future on the stack, and those with commands are large.
     let future = Box::pin(future);
@@ -42,7 +42,7 @@ pub fn soon<T>(what: &str, future: impl Future<Output = T>) -> impl Future<Outpu
     }
 }
 
-/// Awaits what can only be looked at: looks again after a moment.
+/// Polls `look` until it returns a value, and panics on timeout.
 pub async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     soon(what, async {
         loop {
@@ -86,7 +86,7 @@ pub fn small_log() -> Value {
     timing
 }
 
-/// The files of `count` controllers: certificates and configurations; and their addresses.
+/// Certificates, configuration files and addresses of a cluster's controllers.
 pub struct Files {
     pub folder: TempDir,
     pub ca: ClusterCa,
@@ -94,7 +94,7 @@ pub struct Files {
 }
 
 impl Files {
-    /// `listeners` keep the ports until the controllers take them.
+    /// Creates the files for `count` controllers. The returned listeners reserve their ports.
     pub async fn new(count: usize, timing: &Value) -> (Self, Vec<TcpListener>) {
         let folder = tempfile::tempdir().unwrap();
         let ca = ClusterCa::create(CLUSTER).unwrap();
@@ -134,7 +134,7 @@ impl Files {
         Config::load(&self.config_file(at)).unwrap()
     }
 
-    /// The files of one more controller, whose configuration names all others but one.
+    /// Creates the files of one more controller, whose member list omits the controller `without`.
     pub async fn add(&mut self, timing: &Value, without: usize) -> usize {
         let at = self.addrs.len();
         self.addrs.push(reserved_addr());
@@ -188,7 +188,7 @@ impl Cluster {
         Self { files, nodes }
     }
 
-    /// Whose controllers are processes of their own.
+    /// A cluster with no in-process controllers, for tests that start the controllers themselves.
     pub fn outside(files: Files) -> Self {
         Self {
             files,
@@ -207,7 +207,7 @@ impl Cluster {
             .set_backup_workers(workers);
     }
 
-    /// Where browsers and programs without a certificate reach it.
+    /// The controller's HTTPS address, for clients without a certificate.
     pub fn api_addr(&self, at: usize) -> SocketAddr {
         let node = self.nodes[at].as_ref().expect("it runs");
         node.api_addr().expect("the configuration has api_listen")
@@ -223,12 +223,12 @@ impl Cluster {
 
     pub async fn stop(&mut self, at: usize) {
         self.nodes[at].take().expect("it runs").stop().await;
-        // A thread may still be closing it: a test may move the folder next.
+        // Wait until the store is closed, because the test may move its folder next.
         let store = self.files.home(at).join("data/raft");
         until("the store is closed", || RocksStore::open(&store).ok()).await;
     }
 
-    /// Waits until the cluster has let in a controller that has nothing of it, which begins again then, as its process does.
+    /// Waits until the cluster admits a controller with no data, then restarts it, as the real process would.
     pub async fn join(&mut self, at: usize) {
         let node = self.nodes[at].as_ref().expect("it runs");
         soon("it is let in", node.interrupted()).await.unwrap();
@@ -254,7 +254,7 @@ impl Cluster {
         self.nodes[at] = Some(started.await);
     }
 
-    /// The one that leads, once one does among those that run.
+    /// Waits until a running controller leads, and returns its index.
     pub async fn leader(&self) -> usize {
         let leads = self.running().map(|at| {
             let mut leadership = self.node(at).leadership();
@@ -276,7 +276,7 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Proposes at whoever leads, again after each election, as a client would.
+    /// Proposes the command at the current leader, and retries on errors as a client would.
     pub async fn propose(&self, command: v1::Command) -> v1::CommandResponse {
         soon("the command is committed", async {
             loop {
@@ -331,7 +331,7 @@ pub fn register(host: &str) -> v1::Command {
     }
 }
 
-/// Whether a fault is a `no_leader`, with its words.
+/// Asserts that the result is a `no_leader` error, and returns its message.
 pub fn no_leader<T: std::fmt::Debug>(result: Result<T, ApiError>) -> String {
     let fault = result.expect_err("it does not lead");
     assert_eq!(fault.code, drover_proto::Code::NoLeader);

@@ -17,9 +17,9 @@ pub const ROUND: Duration = Duration::from_millis(100);
 pub struct Host {
     pub spec: v1::HostSpec,
     pub is_silent: bool,
-    /// Whether it commits migrations and begins restores.
+    /// Whether the host commits migrations and begins restores.
     pub completes: bool,
-    /// What it runs.
+    /// The desired state that the host last received.
     pub desired: v1::HostDesired,
     fleet: FleetClient<Channel>,
     /// The runs that were reported as running.
@@ -145,7 +145,7 @@ impl Host {
         }
     }
 
-    /// The target's part of a migration.
+    /// Performs the target host's next step of a migration.
     async fn migrate(&mut self, vm: &v1::VmDesired) {
         let host = self.spec.name.clone();
         let Some(migration) = vm.migration.as_ref().filter(|migration| migration.to == host) else {
@@ -175,7 +175,7 @@ impl Host {
         let _ = self.fleet.report_migration(report).await;
     }
 
-    /// Reports that all its jobs are done.
+    /// Reports that all of the host's jobs are done.
     pub async fn finish_jobs(&mut self) {
         for job in &self.desired.jobs {
             let backup = v1::BackupJobResult {

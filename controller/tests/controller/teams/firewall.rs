@@ -7,7 +7,7 @@ use super::{OTHER, Teams, spec};
 use crate::observe::scrape_path;
 use crate::support::callers::{agent, channel, credentials};
 
-/// `web` has `tier=db`. That label and each team have a policy.
+/// Labels the VM `web` with `tier=db`, and creates a firewall policy for that label and for each team.
 async fn with_policies() -> Teams {
     let t = Teams::start().await;
     t.admin::<rpc::UpdateVm>(message!(UpdateVmRequest {
@@ -32,7 +32,7 @@ async fn with_policies() -> Teams {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_neither_enters_nor_leaves_a_selector() {
+async fn team_cannot_change_which_firewall_selectors_match_its_vms() {
     let t = with_policies().await;
     let relabel = |label: &str| {
         message!(UpdateVmRequest {
@@ -70,7 +70,7 @@ async fn a_team_neither_enters_nor_leaves_a_selector() {
     };
     let copy = t.ada::<rpc::RestoreVm>(clone("web-3")).await.unwrap();
     assert!(copy.spec.unwrap().labels.contains(&"tier=db".to_owned()));
-    // A team's clone does not get a label with a quota, and would be without its policy.
+    // A team's clone does not inherit a label that has a quota, so it would escape that label's firewall policy.
     t.admin::<rpc::SetQuota>(message!(SetQuotaRequest {
         label: "tier=db",
         vcpus: 99u64

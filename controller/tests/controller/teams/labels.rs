@@ -1,4 +1,4 @@
-//! A team cannot give its VMs a label by which another role would get them.
+//! A team cannot give its VMs a label that would grant another role access to them.
 
 use drover_proto::v1::{self, Role};
 use drover_proto::{Code, rpc};
@@ -34,7 +34,7 @@ impl Teams {
             .text
     }
 
-    /// The fields that are refused when ada gives the label by `CreateVm`, `ChangeVm` and `UpdateVm`.
+    /// Sets the label as ada through `CreateVm`, `ChangeVm` and `UpdateVm`, and returns the rejected fields.
     async fn give(&self, label: &str) -> Vec<String> {
         let mut spec = spec(&format!("web-{}", label.replace('=', "-")));
         spec.labels.push(label.to_owned());
@@ -66,10 +66,10 @@ impl Teams {
     }
 }
 
-/// `project=b` is in the role of a user, `ci=b` in that of an operator's token, and `group=b` in that of a sign-on group.
+/// Adds roles scoped to `project=b` (a user), `ci=b` (an operator's token) and `group=b` (a sign-on group).
 async fn with_other_roles() -> Teams {
     let mut config = patient();
-    // Nobody logs in, so the provider is never called.
+    // No user logs in, so the provider is never called.
     config["oidc"] = json!({
         "issuer": "https://provider.invalid", "client_id": "drover", "url": "https://drover.invalid", "ca": "ca.pem",
         "roles": {"b": [{"role": "viewer", "vms": "group=b"}]},
@@ -82,7 +82,7 @@ async fn with_other_roles() -> Teams {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_adds_only_labels_that_are_its_own_or_in_no_role() {
+async fn team_cannot_add_labels_used_by_other_roles() {
     let mut teams = with_other_roles().await;
     for label in ["project=b", "ci=b", "group=b"] {
         assert_eq!(
@@ -106,7 +106,7 @@ async fn a_team_adds_only_labels_that_are_its_own_or_in_no_role() {
         .await;
     assert!(teams.give("project=b").await.is_empty());
 
-    // This token reaches only VMs that have both its label and one of its user's.
+    // This token covers only VMs that have both the token's label and a label of its user's roles.
     teams
         .admin::<rpc::UpdateVm>(message!(UpdateVmRequest {
             vm: "web",
@@ -152,7 +152,7 @@ async fn a_shared_vm_keeps_its_labels_but_a_teams_clone_is_not_shared() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_that_names_another_roles_label_does_not_make_it_the_teams_own() {
+async fn team_cannot_claim_another_roles_label_through_a_token() {
     let mut teams = with_other_roles().await;
     teams.token = teams.add_token("ada", "project=b").await;
     let mut spec = spec("web-2");

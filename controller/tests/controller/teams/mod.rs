@@ -49,7 +49,7 @@ fn set<T>(field: &mut T, value: impl Into<T>) {
     *field = value.into();
 }
 
-/// A VM of the team with which its name begins.
+/// The spec of a VM whose team label is the first part of its name.
 fn spec(name: &str) -> v1::VmSpec {
     let label = format!("team={}", name.split('-').next().unwrap());
     message!(VmSpec {
@@ -92,7 +92,7 @@ fn assert_private(what: &str, text: &str) {
     }
 }
 
-/// Calls any method. On the wire, a single message is a stream of one.
+/// Calls any method, unary or streaming: on the wire, a unary call is a stream with one message.
 async fn call<R: Rpc>(
     channel: &Channel,
     token: Option<&str>,
@@ -212,7 +212,7 @@ impl Teams {
             .await;
     }
 
-    /// Returns the token of its operator.
+    /// Creates a team's objects and its operator, and returns the operator's token.
     async fn add_team(&mut self, team: &str, user: &str, host: &str, memory_mib: u64) -> String {
         let data = format!("{team}-data");
         self.add_volume(&data).await;
@@ -317,7 +317,7 @@ impl Teams {
         call::<R>(&self.admin, None, request).await.expect(R::METHOD.name)
     }
 
-    /// ada's call. It must change nothing foreign, and a refusal may repeat only the names in the request.
+    /// Calls as ada. Asserts that no foreign object changes, and that errors reveal only names from the request.
     async fn ada<R: Rpc<Request: Debug, Response: Debug>>(
         &self,
         request: R::Request,

@@ -14,8 +14,8 @@ struct Tour {
     called: BTreeSet<&'static str>,
 }
 
-/// Each row is a method and its request for the objects of `$team`. The other team's must be refused as unknown or denied.
-/// For the own ones the call must succeed, or fail with the code after `=>`.
+/// Each row is a method and its request for the objects of `$team`. For the other team's objects, the call must fail as
+/// not found or denied. For ada's own objects it must succeed, or fail with the code after `=>`.
 macro_rules! both_teams {
     ($tour:ident, $team:ident: $($method:ident $request:ident $fields:tt $(=> $code:ident)?;)*) => {$(
         let name = rpc::$method::METHOD.name;
@@ -186,7 +186,7 @@ impl Tour {
         }
     }
 
-    /// The cluster has no store.
+    /// Calls the backup methods. The cluster has no backup store.
     async fn backups(&mut self) {
         both_teams! { self, team:
             CreateVmBackup CreateVmBackupRequest { vm: team } => BackupNotFound;
@@ -204,7 +204,7 @@ impl Tour {
         }
     }
 
-    /// o1 and o2 are the teams' first snapshots.
+    /// Calls the methods for operations. The operations o1 and o2 took the teams' first snapshots.
     async fn operations(&mut self) {
         let begin = |vm: &str| {
             message!(BeginOperationRequest {
@@ -328,7 +328,7 @@ impl Tour {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_operation_names_or_changes_the_objects_of_another_team() {
+async fn no_method_reveals_or_changes_the_objects_of_another_team() {
     let mut tour = Tour {
         teams: Teams::start().await,
         called: BTreeSet::new(),

@@ -13,7 +13,7 @@ const BACKLOG: usize = 600;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_with_too_many_changes_blocks_neither_other_callers_nor_stops() {
-    // Without a majority, each accepted change keeps its place for seconds, and then fails with `no_leader`.
+    // Without a majority, each accepted change holds its slot for seconds, and then fails with `no_leader`.
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.leader().await;
     cluster.stop(1).await;

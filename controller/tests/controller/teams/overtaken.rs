@@ -1,4 +1,4 @@
-//! Requests that pass the leader's check, and are then overtaken by a change of the caller's access.
+//! Races in which a request passes the leader's access check, but the caller loses access before it is applied.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,7 +20,7 @@ struct Accepted {
 }
 
 impl Accepted {
-    /// The refusal that the command gets if `changes` are committed just before it.
+    /// The error code that the command gets if `changes` are committed just before it.
     fn after(&self, changes: impl IntoIterator<Item = Kind>) -> Option<Code> {
         let mut state = self.before.clone();
         for kind in changes {
@@ -124,7 +124,7 @@ pub(super) async fn assert_each_command_is_checked_again(teams: &mut Teams) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_vm_is_either_handed_over_or_deleted_by_its_former_team() {
+async fn vm_transfer_and_deletion_by_the_old_team_never_both_succeed() {
     let teams = Teams::start().await;
     // Both requests pass the leader's check before either is committed.
     teams.cluster.files.delay_syncs(0, Duration::from_millis(50));
@@ -171,7 +171,7 @@ async fn a_new_vm_gets_no_volume_or_label_that_has_just_become_another_teams() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_demoted_administrator_changes_no_tokens_of_others_and_no_machines() {
+async fn demoted_admin_cannot_change_others_tokens_hosts_or_controllers() {
     let mut teams = Teams::start().await;
     teams.admin::<rpc::ChangeUser>(give_ada(Role::Admin)).await;
     let (channel, shown) = (&teams.ada, Some(teams.token.as_str()));
@@ -202,7 +202,7 @@ async fn a_demoted_administrator_changes_no_tokens_of_others_and_no_machines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_certificate_completes_no_command() {
+async fn pending_command_fails_if_its_certificate_is_revoked() {
     let mut teams = Teams::start().await;
     let last = accepted(&mut teams, "user/admin").await.pop().unwrap();
     let revoke = message!(RevokeCertificates {

@@ -1,4 +1,4 @@
-//! What two teams share: volumes, networks, placement groups, images and hosts.
+//! Resources that two teams share: volumes, networks, placement groups, images and hosts.
 
 use axum::http::Method;
 use drover_proto::v1::command::Kind;
@@ -25,7 +25,7 @@ fn detach(vm: &str, volume: &str) -> v1::DetachDiskFromVmRequest {
     message!(DetachDiskFromVmRequest { vm, volume })
 }
 
-/// In place if `clone` is empty.
+/// A request to restore `web-snap` as the VM `clone`, or in place if `clone` is empty.
 fn restore(clone: &str) -> v1::RestoreVmRequest {
     message!(RestoreVmRequest {
         vm: "web",
@@ -50,7 +50,7 @@ async fn a_volume_that_others_read_is_neither_resized_nor_written() {
         t.refused::<rpc::AttachDisk>(attach("web-2", "tools")).await,
         Code::VolumeInUse
     );
-    // The other team's snapshot still reads it.
+    // The other team's snapshot still uses the volume.
     t.stop(OTHER).await;
     t.admin::<rpc::DetachDisk>(detach(OTHER, "tools")).await;
     assert_eq!(t.refused::<rpc::ResizeVolume>(resize()).await, Code::Denied);
@@ -61,7 +61,7 @@ async fn a_volume_that_others_read_is_neither_resized_nor_written() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_migration_takes_no_volume_of_others_along() {
+async fn team_migration_cannot_move_a_volume_that_another_team_uses() {
     let mut t = Teams::start().await;
     t.add_volume("base").await;
     let reader = |name| VmSpec {
@@ -82,7 +82,7 @@ async fn a_migration_takes_no_volume_of_others_along() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restore_brings_back_nothing_that_was_taken_away() {
+async fn restore_cannot_regain_devices_that_an_admin_detached() {
     let mut t = Teams::start().await;
     t.stop("web").await;
     t.admin::<rpc::DetachDisk>(detach("web", "web-data")).await;
@@ -112,7 +112,7 @@ async fn a_restore_brings_back_nothing_that_was_taken_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_keeps_the_volumes_that_it_wrote_until_an_administrator_takes_them() {
+async fn team_keeps_its_written_volumes_until_an_admin_reassigns_them() {
     let mut t = Teams::start().await;
     t.stop("web").await;
     t.create(spec("web-2")).await;
@@ -143,7 +143,7 @@ async fn a_team_keeps_the_volumes_that_it_wrote_until_an_administrator_takes_the
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_cannot_claim_a_volume_that_is_being_taken_away() {
+async fn team_cannot_claim_a_volume_that_an_admin_is_detaching() {
     let mut t = Teams::start().await;
     t.admin::<rpc::DetachDisk>(detach("web", "web-data")).await;
     t.ada::<rpc::DetachDisk>(detach("web", "web-data")).await.unwrap();
@@ -155,7 +155,7 @@ async fn a_team_cannot_claim_a_volume_that_is_being_taken_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_device_that_is_being_taken_away_is_not_passed_on() {
+async fn device_being_detached_by_an_admin_cannot_be_given_to_another_vm() {
     let t = Teams::start().await;
     t.create(spec("web-2")).await;
     t.admin::<rpc::DetachDisk>(detach("web", "tools")).await;
@@ -182,7 +182,7 @@ async fn a_device_that_is_being_taken_away_is_not_passed_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_administrators_token_for_one_team_keeps_its_volumes() {
+async fn team_scoped_admin_token_keeps_access_to_detached_volumes() {
     let mut t = Teams::start().await;
     let user = message!(User {
         name: "ci",
@@ -210,7 +210,7 @@ async fn an_administrators_token_for_one_team_keeps_its_volumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_joins_no_placement_group_of_another() {
+async fn team_cannot_join_another_teams_placement_group() {
     let mut t = Teams::start().await;
     let member = |name| VmSpec {
         rules: vec![apart("db")],
@@ -268,7 +268,7 @@ async fn a_team_joins_no_placement_group_of_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guest_gets_no_disk_image_and_no_download_of_others() {
+async fn team_cannot_load_disk_images_or_others_downloads_into_a_guest() {
     let t = Teams::start().await;
     let with_initrd = |name, image: &str| VmSpec {
         initrd: image.into(),
@@ -326,7 +326,7 @@ async fn a_guest_gets_no_disk_image_and_no_download_of_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_give_their_cause_without_the_other_team() {
+async fn errors_state_their_cause_without_revealing_the_other_team() {
     let t = Teams::start().await;
     let refusal = async |spec: VmSpec, cause: &str| {
         let request = message!(CreateVmRequest { spec, start: true });
@@ -399,7 +399,7 @@ async fn refusals_give_their_cause_without_the_other_team() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn placements_give_their_causes_without_the_other_team() {
+async fn placement_results_do_not_reveal_the_other_team() {
     let mut t = Teams::start().await;
     let together = message!(PlacementRule {
         kind: PlacementRuleKind::Affinity,

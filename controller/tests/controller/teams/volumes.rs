@@ -31,7 +31,7 @@ fn attach(vm: &str, volume: &str) -> v1::AttachDiskToVmRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_reaches_only_the_volumes_that_were_created_for_it() {
+async fn team_can_access_only_volumes_created_for_it() {
     let t = Teams::start().await;
     t.create(spec("web-2")).await;
     t.add_volume("spare").await;
@@ -78,7 +78,7 @@ async fn a_team_reaches_only_the_volumes_that_were_created_for_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_reuses_the_name_of_a_clone_and_deletes_the_volume_that_it_left() {
+async fn team_reuses_a_clone_name_and_deletes_the_leftover_volume() {
     let mut t = Teams::start().await;
     let clone = || {
         message!(RestoreVmRequest {
@@ -91,7 +91,7 @@ async fn a_team_reuses_the_name_of_a_clone_and_deletes_the_volume_that_it_left()
     t.ada::<rpc::RestoreVm>(clone()).await.unwrap();
     t.settle(|state| state.vm("web-2").unwrap().state() == VmState::Running)
         .await;
-    // The team keeps the volume whoever deletes the VM.
+    // The team keeps the volume even if an administrator deletes the VM.
     t.admin::<rpc::DeleteVm>(message!(DeleteVmRequest { name: "web-2" }))
         .await;
     t.settle(|state| state.vm("web-2").is_none()).await;
@@ -103,7 +103,7 @@ async fn a_team_reuses_the_name_of_a_clone_and_deletes_the_volume_that_it_left()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_shows_only_the_figures_of_the_own_quota() {
+async fn quota_error_shows_only_the_teams_own_quota() {
     let t = Teams::start().await;
     for label in ["team=web", "project=b"] {
         t.admin::<rpc::SetQuota>(message!(SetQuotaRequest {
