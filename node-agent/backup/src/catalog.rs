@@ -31,9 +31,9 @@ const THREADS: usize = 16;
 /// The snapshots of one generation.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// The backups, the last one that was taken first.
+    /// The backups, most recently taken first.
     pub backups: Vec<ListedBackup>,
-    /// What unfinished jobs have saved, the last one first. The next good backup deletes them.
+    /// Checkpoints of unfinished jobs, newest first. The next successful backup deletes them.
     pub checkpoints: Vec<ListedBackup>,
     /// A `backup_damaged` for each snapshot that cannot be read.
     pub problems: Vec<ApiError>,
@@ -56,7 +56,7 @@ pub fn path(access: &RepositoryAccess, generation: u32) -> String {
     repository::path(access, generation)
 }
 
-/// The numbers of the generations that exist, in ascending order. All but the last have been given up.
+/// The numbers of the generations that exist, in ascending order. All but the last are abandoned.
 pub fn generations(store: &Arc<dyn Store>, access: &RepositoryAccess) -> Result<Vec<u32>, ApiError> {
     let (mut found, mut probed) = (Vec::new(), 0);
     loop {
@@ -75,7 +75,7 @@ pub fn generations(store: &Arc<dyn Store>, access: &RepositoryAccess) -> Result<
 /// Lists one generation. Writes nothing. Snapshots of other programs are left out.
 ///
 /// # Errors
-/// Those of the store, `wrong_recovery_key`, and `backup_damaged` if the generation has no intact key.
+/// Store errors, `wrong_recovery_key`, and `backup_damaged` if the generation has no intact key.
 pub fn backups(
     store: &Arc<dyn Store>,
     access: &RepositoryAccess,
@@ -84,7 +84,7 @@ pub fn backups(
     list(&*Repository::open(store, access, generation)?)
 }
 
-/// Gives a generation up, so that the next backup reads everything into a new one. Its backups stay. May be repeated.
+/// Abandons a generation, so that the next backup is a full backup into a new one. Its backups stay. Idempotent.
 pub fn mark_damaged(
     store: &Arc<dyn Store>,
     access: &RepositoryAccess,
@@ -183,7 +183,7 @@ pub(crate) fn find(repository: &Repository, backup: &str) -> Result<Option<Snaps
     Ok(None)
 }
 
-/// Fills in what follows from a snapshot's place. Access is granted by UUID, so a snapshot cannot claim another.
+/// Sets the fields derived from a snapshot's path. Access is granted by UUID, so a snapshot must not claim another UUID.
 pub(crate) fn locate(backup: &mut VmBackup, repository: &Repository, id: Id) {
     backup.id = id.short();
     backup.uuid = repository.path.split('/').nth(1).unwrap_or_default().into();

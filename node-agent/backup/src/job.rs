@@ -1,4 +1,4 @@
-//! What all work of one request shares.
+//! State shared by all steps of one request.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,10 +10,10 @@ use crate::lock::LockTiming;
 use crate::store::Store;
 use crate::tasks::Progress;
 
-/// The waits and intervals of a job. Tests shorten them.
+/// The timeouts and intervals of a job. Tests shorten them.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
-    /// Those of the repository's lock.
+    /// Timing of the repository lock.
     pub lock: LockTiming,
     /// The time between two checkpoints of a backup.
     pub checkpoint: Duration,

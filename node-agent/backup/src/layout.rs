@@ -17,9 +17,9 @@ use crate::reader::Reader;
 
 const SEGMENT_BYTES: u64 = 16 << 20;
 const GROUP_BYTES: u64 = 256 * SEGMENT_BYTES;
-/// The largest tree of a segment, a group or a backup's root, in bytes. They have up to 34 KiB.
+/// Size limit for the tree of a segment, a group or a backup's root, in bytes. Real trees reach 34 KiB.
 pub const TREE_BYTES_MAX: usize = 64 << 10;
-/// The largest tree of a disk, in bytes. That of 64 TiB has 2 MiB.
+/// Size limit for the tree of a disk, in bytes. A 64 TiB disk needs 2 MiB.
 const DISK_TREE_BYTES_MAX: usize = 4 << 20;
 const SEGMENT_FILE: &str = "data";
 
@@ -64,7 +64,7 @@ pub fn segment_tree(bytes: u64, blocks: Vec<Id>) -> Vec<u8> {
     tree::encode(vec![Node::file(SEGMENT_FILE, bytes, blocks)])
 }
 
-/// The tree of a group's segments or of a disk's groups. Only a checkpoint lacks some.
+/// The tree of a group's segments or of a disk's groups. Children may be missing only in a checkpoint.
 pub fn folder_tree(level: Level, children: impl IntoIterator<Item = Option<Id>>) -> Vec<u8> {
     let digits = if level == Level::Group { 5 } else { 3 };
     let node =
@@ -102,7 +102,7 @@ pub fn parse_folder(json: &[u8], count: u64) -> Result<Vec<Option<Id>>, ApiError
     Ok(children)
 }
 
-/// The tree of each disk that a backup's root has, by name.
+/// Reads a backup's root and returns the tree ID of each disk, by name.
 pub fn read_root(reader: &Reader, root: Id) -> Result<HashMap<String, Id>, ApiError> {
     let nodes = reader
         .request_one(root, TREE_BYTES_MAX)?
@@ -169,7 +169,7 @@ impl Zeros {
         }
     }
 
-    /// The ID that the part at `offset` has if it is zero. Each blob of it goes to `sink` once.
+    /// The ID of an all-zero part at `offset`. Each of its blobs is passed to `sink` once.
     pub fn id(&mut self, level: Level, offset: u64, sink: &mut Sink) -> Result<Id, ApiError> {
         let length = self.geometry.length(level, offset);
         if let Some(id) = self.ids.get(&(level, length)) {
@@ -204,7 +204,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_folder_has_each_part_at_most_once(names in prop::collection::vec("0?[0-9]|\\.\\.|-1|", 0..5), count in 0..12u64) {
+        fn parse_folder_rejects_duplicate_parts(names in prop::collection::vec("0?[0-9]|\\.\\.|-1|", 0..5), count in 0..12u64) {
             let nodes = names.iter().map(|name| Node::folder(name.clone(), Id::of(name.as_bytes())));
             if let Ok(children) = parse_folder(&tree::encode(nodes.collect()), count) {
                 prop_assert_eq!(children.len() as u64, count);
@@ -213,7 +213,7 @@ mod tests {
         }
 
         #[test]
-        fn a_segment_has_exactly_its_blocks(size in 1..300_000u64, count in 0..6usize, claims_more: bool) {
+        fn parse_segment_requires_the_exact_block_count(size in 1..300_000u64, count in 0..6usize, claims_more: bool) {
             let json = segment_tree(size + u64::from(claims_more), vec![Id::of(b""); count]);
             let is_right = !claims_more && count as u64 == size.div_ceil(64 << 10);
             prop_assert_eq!(parse_segment(&json, Geometry(size), 0).is_ok(), is_right);

@@ -7,7 +7,7 @@
 //!              └── catalog, lock ──> repository ──> store
 //! ```
 //!
-//! All of them use `format`, which has the bytes and does no IO.
+//! All of them use `format`, which encodes and decodes the files and does no IO.
 
 mod backup;
 pub mod catalog;

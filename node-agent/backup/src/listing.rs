@@ -1,4 +1,4 @@
-//! What controllers ask of a store: its key check, its VMs and their backups.
+//! Store queries of the controllers: the key check, and listing VMs and their backups.
 
 use std::cmp::Reverse;
 
@@ -14,14 +14,14 @@ use crate::lock::Lock;
 use crate::repository::{self, Repository};
 use crate::tasks::map_in_parallel;
 
-/// Repositories that are listed at a time.
+/// Number of repositories listed concurrently.
 const THREADS: usize = 8;
 const PROBLEMS_MAX: usize = 1000;
 
 /// Checks the recovery key, and returns the UUIDs of the store's VMs.
 pub fn open_store(job: &Job, key_check: &RepositoryAccess, create: bool) -> Result<Vec<String>, ApiError> {
     if create {
-        // The lock shows that files can be written.
+        // Taking a lock proves that the store is writable.
         Lock::acquire(&Repository::create(&job.store, key_check, 1)?, job.timing.lock)?;
     } else if repository::exists(&*job.store, &catalog::path(key_check, 1))? {
         Repository::open(&job.store, key_check, 1)?;
@@ -75,7 +75,7 @@ pub fn list(job: &Job, request: &WorkerList) -> Result<WorkerResult, ApiError> {
     })
 }
 
-/// The backups of one VM with the last one that was taken first, and the damage that may hide others.
+/// The backups of one VM, most recently taken first, and errors for damage that may hide other backups.
 fn backups(
     job: &Job,
     access: &RepositoryAccess,

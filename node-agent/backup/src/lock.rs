@@ -1,6 +1,6 @@
 //! restic's locks. Backups and restores hold a shared one, which keeps `restic prune` out.
 //!
-//! Each party writes its lock and then looks for the others, so at least one of two sees the other. A lock can still be
+//! Each process writes its lock and then lists all locks, so at least one of two sees the other. A lock can still be
 //! removed by a person, or while its process is suspended. So a writer [checks](Lock::check) it around each snapshot.
 
 use std::sync::{Arc, Mutex, PoisonError, mpsc};
@@ -39,7 +39,7 @@ struct LockFile {
     pid_scope: Option<String>,
 }
 
-/// The process behind a lock.
+/// The process that holds a lock.
 struct Holder {
     file: LockFile,
     is_stale: bool,
@@ -70,7 +70,7 @@ impl Holder {
             && nix::sys::signal::kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH)
     }
 
-    /// A silent prune on another machine may go on deleting files, so its lock stays.
+    /// A prune on another machine may still be deleting files, so even its stale lock is kept.
     fn can_be_removed(&self) -> bool {
         self.is_dead() || (self.is_stale && !self.file.exclusive)
     }
@@ -101,7 +101,7 @@ fn pid_scope() -> Option<String> {
 #[derive(Default)]
 struct Survey {
     holders: Vec<Holder>,
-    /// They are damaged, or still being written.
+    /// Lock files that are damaged or still being written.
     unreadable: Vec<Id>,
     has_own: bool,
 }
@@ -140,7 +140,7 @@ pub fn remove_stale(repository: &Repository) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Removes the locks of a restic that this process has run, and that has just ended.
+/// Removes the locks of a restic child process that has just exited.
 pub fn remove_of_child(repository: &Repository, pid: i32) -> Result<(), ApiError> {
     for (id, _) in repository.list(FileKind::Lock)? {
         match repository.load(FileKind::Lock, id, JSON_BYTES_MAX, Holder::parse) {
@@ -154,7 +154,7 @@ pub fn remove_of_child(repository: &Repository, pid: i32) -> Result<(), ApiError
     Ok(())
 }
 
-/// How locks wait and are refreshed.
+/// Timeout and refresh interval of a lock.
 #[derive(Clone, Copy, Debug)]
 pub struct LockTiming {
     /// How long to wait for the end of an exclusive lock.
@@ -201,13 +201,13 @@ impl OwnFile {
 impl Drop for OwnFile {
     fn drop(&mut self) {
         let id = *self.id.get_mut().unwrap_or_else(PoisonError::into_inner);
-        // A lock that stays becomes stale.
+        // If the deletion fails, the lock eventually becomes stale.
         let _ = self.repository.delete(FileKind::Lock, id);
     }
 }
 
 impl Lock {
-    /// Takes a lock. `None`: a prune has abandoned the repository, and only a person can tell whether it has ended.
+    /// Acquires a lock. `None`: a prune left a stale lock, and only an operator can tell whether it has ended.
     ///
     /// # Errors
     /// `repository_locked` if an exclusive lock outlasts the wait.
@@ -231,7 +231,7 @@ impl Lock {
         let refreshed = file.clone();
         let refresher = thread::spawn(move || {
             while stopped.recv_timeout(timing.refresh) == Err(mpsc::RecvTimeoutError::Timeout) {
-                // The old file is still valid after a failure.
+                // If the refresh fails, the old lock file is still valid.
                 let _ = refreshed.refresh();
             }
         });
@@ -264,7 +264,7 @@ mod tests {
     use crate::testing::TestVm;
 
     #[test]
-    fn a_fresh_lock_with_this_host_name_is_removed_only_if_it_is_known_to_be_local() {
+    fn fresh_lock_with_our_host_name_is_removed_only_if_local() {
         let folder = tempfile::tempdir().unwrap();
         let vm = TestVm::in_folder(folder.path()).unwrap();
         let store = crate::store::open(&vm.store).unwrap();

@@ -25,7 +25,7 @@ Usage: drover-backup [--help | --version]
 
 It reads one request from its standard input. To manage backups, use `ctl backup`.";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Longer than a store's retries, and than a source needs for a long range of zeros that it leaves out.
+/// Exceeds both a store's retry time and the time that a source needs to skip a long range of zeros.
 const STALL_MAX: Duration = Duration::from_secs(3600);
 
 fn main() -> ExitCode {
@@ -54,7 +54,7 @@ fn run() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    // Maintenance counts no steps, and bounds its runs of restic itself.
+    // Maintenance reports no progress and has its own timeout for restic.
     let can_stall = !matches!(request.work, Some(Work::Maintain(_)));
     let (sender, events) = mpsc::channel();
     let progress = Arc::new(Progress::default());

@@ -29,7 +29,7 @@ pub struct Blob {
     repository: Arc<Repository>,
     id: Id,
     location: Location,
-    /// The sealed blobs of the request, and this one's position among them.
+    /// The sealed blobs of the request, and this blob's index among them.
     request: Task<Vec<Vec<u8>>>,
     position: usize,
 }
@@ -61,7 +61,7 @@ impl Reader {
         }
     }
 
-    /// Finds a blob whose content may have `bytes_max` bytes.
+    /// Finds a blob whose content may have at most `bytes_max` bytes.
     pub fn locate(&self, id: Id, bytes_max: usize) -> Result<(Id, Location), ApiError> {
         let cause = match self.index.get(id)? {
             None => "no index lists it".into(),
@@ -102,7 +102,7 @@ impl Reader {
                 _ => requests.push((blob, vec![index])),
             }
         }
-        // What the caller needs first is fetched first.
+        // Fetch in the order in which the caller needs the blobs.
         requests.sort_by_cached_key(|(_, members)| members.iter().min().copied());
         let mut blobs = vec![None; wanted.len()];
         for (span, members) in requests {

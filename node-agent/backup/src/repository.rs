@@ -12,7 +12,7 @@ use crate::format::key::{self, MasterKey};
 use crate::format::seal::{Cipher, sealed_bytes_max};
 use crate::store::{FileKind, KEY_CHECK, Store};
 
-/// The most key files that are tried, as in restic.
+/// Maximum number of key files to try, as in restic.
 const KEYS_MAX: usize = 20;
 
 /// The path of a generation in its store.
@@ -93,7 +93,7 @@ impl Repository {
             .put(&self.path, FileKind::Config, "config", config.clone())
         {
             Ok(()) => Ok(config),
-            // Another worker may have been faster.
+            // Another worker may have written `config` first.
             Err(error) if error.code == Code::StoreRefused => {
                 read_config(&*self.store, &self.path)?.ok_or(error)
             }
@@ -101,7 +101,7 @@ impl Repository {
         }
     }
 
-    /// Adds the place to an error about damage.
+    /// Adds the repository path and `what` to a damage error.
     pub fn blame(&self, what: &str, error: ApiError) -> ApiError {
         blame(&self.path, what, error)
     }

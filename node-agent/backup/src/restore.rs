@@ -25,12 +25,12 @@ use crate::repository::Repository;
 use crate::store::FileKind;
 use crate::tasks::{Pool, Progress, Task};
 
-/// Bounds of a window: its stored bytes, and its blocks.
+/// Limits on a window's stored bytes and number of blocks.
 const WINDOW_BYTES: u64 = 40 << 20;
 const WINDOW_BLOCKS_MAX: usize = 16_384;
-/// The data of one frame, unless a block is larger.
+/// Bytes per frame, unless a block is larger.
 const FRAME_BYTES: u64 = 1 << 20;
-/// The data that is decoded ahead of the stream's reader.
+/// Maximum number of bytes decoded ahead of the stream's reader.
 const DECODED_BYTES_MAX: u64 = 16 << 20;
 
 pub fn restore(
@@ -43,7 +43,7 @@ pub fn restore(
         return Err(catalog::not_found(access, &request.backup));
     }
     let repository = Repository::open(&job.store, access, request.generation)?;
-    // A store that is full or read-only can still be read. A prune could then only make the restore fail.
+    // A full or read-only store is read without a lock. At worst, a concurrent prune fails the restore.
     let lock = match Lock::acquire(&repository, job.timing.lock) {
         Err(error) if matches!(error.code, Code::StoreFull | Code::StoreRefused) => None,
         lock => lock?,
@@ -145,10 +145,10 @@ struct DiskReader<'a, W> {
     progress: &'a Progress,
     output: &'a mut W,
     geometry: Geometry,
-    /// The sizes of the stream's earlier disks.
+    /// Total size of the preceding disks in the stream, in bytes.
     bytes_before: u64,
     zeros: Zeros,
-    /// The blocks on their way, with their offsets: not yet requested, requested, and being joined to frames.
+    /// The blocks in the pipeline, with their offsets: not yet requested, requested, and being joined to frames.
     window: Window,
     fetching: Vec<(u64, Blob)>,
     decoding: VecDeque<(u64, Task<Vec<u8>>)>,
@@ -176,7 +176,7 @@ impl<W: Write> DiskReader<'_, W> {
         self.write_decoded(0)
     }
 
-    /// The offsets and IDs of those consecutive parts that are not zero.
+    /// The offsets and IDs of the non-zero parts among consecutive parts that start at `first`.
     fn with_data(
         &mut self,
         level: Level,

@@ -8,9 +8,9 @@ use std::thread;
 use drover_proto::v1::SnapshotProgress;
 use drover_proto::{ApiError, Code};
 
-/// Requests to a store that are under way at a time. It hides the latency of small reads.
+/// Maximum number of concurrent store requests. Concurrency hides the latency of small reads.
 pub(crate) const REQUESTS_MAX: usize = 32;
-/// A job shares its host with guests.
+/// Limited because a job shares its host with guests.
 const COMPUTING_THREADS_MAX: usize = 8;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -110,7 +110,7 @@ pub(crate) fn map_in_parallel<I: Sync, T: Send>(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// How far a request has come.
+/// Progress of a request.
 #[derive(Debug, Default)]
 pub struct Progress {
     bytes_done: AtomicU64,
@@ -119,7 +119,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// The position in the disks, for users.
+    /// Bytes done and total bytes, as shown to users.
     pub fn bytes(&self) -> SnapshotProgress {
         SnapshotProgress {
             bytes_done: self.bytes_done.load(Ordering::Relaxed),
@@ -127,7 +127,7 @@ impl Progress {
         }
     }
 
-    /// A number that grows while the work has not stalled.
+    /// A step counter, used to detect stalls.
     pub fn steps(&self) -> u64 {
         self.steps.load(Ordering::Relaxed)
     }

@@ -30,7 +30,7 @@ pub struct TestVm {
     pub timing: Timing,
 }
 
-/// What a request has produced.
+/// The results of a request.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The last event.
@@ -75,7 +75,7 @@ impl TestVm {
         Ok(vm)
     }
 
-    /// Makes a store of an existing folder.
+    /// Creates a store in an existing folder.
     pub fn in_folder(folder: &Path) -> Result<Self, ApiError> {
         Self::new(StoreAccess {
             store: Some(BackupStore {
@@ -115,7 +115,7 @@ impl TestVm {
         })
     }
 
-    /// The work of a backup of the disk in [`SLOT`].
+    /// A request to back up the disk in [`SLOT`].
     pub fn backup_work(&self, policy: &str, time_ms: u64) -> WorkerBackup {
         let spec = VmSpec {
             name: "web".into(),
@@ -139,7 +139,7 @@ impl TestVm {
         }
     }
 
-    /// The work of a restore of all disks.
+    /// A request to restore all disks.
     pub fn restore_work(&self, backup: &VmBackup) -> WorkerRestore {
         WorkerRestore {
             repository: Some(self.repository.clone()),

@@ -14,7 +14,7 @@ use crate::{backup, listing, maintain, restore, store};
 /// Does the work of a request. `socket` carries the disk stream or file, and `ready` is called before a backup reads it.
 ///
 /// # Errors
-/// Those that the worker reports as its failure.
+/// The worker reports any returned error as its failure.
 pub fn serve(
     request: &WorkerRequest,
     socket: &mut (impl Read + Write),

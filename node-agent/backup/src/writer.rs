@@ -2,7 +2,7 @@
 //!
 //! Packs are stored before the index files that list them, and those before the snapshot. So a writer that dies leaves only
 //! data that nothing refers to. A prune that has ignored or removed the lock may have deleted anything that no snapshot
-//! refers to; the writer then takes back what it has written since its last snapshot.
+//! refers to; the writer then deletes the index files and snapshot that it has written since its last snapshot.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::mem;
@@ -23,11 +23,11 @@ use crate::repository::Repository;
 use crate::store::FileKind;
 use crate::tasks::{Pool, Task};
 
-/// Packs that are uploaded at a time, each with 16 MiB of memory.
+/// Maximum number of concurrent pack uploads. Each uses 16 MiB of memory.
 const UPLOADS_MAX: usize = 4;
 /// Keeps an index file below restic's 8 MiB.
 const INDEX_BLOBS: usize = 40_000;
-/// The number of blobs that are remembered, in 8 MiB. A block that repeats after more is stored again.
+/// Number of blob IDs cached for deduplication, in 8 MiB. A block that repeats after eviction is stored again.
 const RECENT_BLOBS_MAX: usize = 200_000;
 /// Bounds a snapshot's hints to 150 KiB, which cover 20 TiB.
 const HINTS_MAX: usize = 8192;
@@ -35,7 +35,7 @@ const HINTS_MAX: usize = 8192;
 #[derive(Default)]
 struct Packs {
     open: OpenPack,
-    /// Stored, but in no index file yet.
+    /// Packs that are stored but not yet listed in an index file.
     unlisted: Vec<IndexedPack>,
 }
 
@@ -49,7 +49,7 @@ pub struct Writer {
     repository: Arc<Repository>,
     lock: Lock,
     pool: Pool,
-    /// By [`BlobKind`].
+    /// Indexed by [`BlobKind`].
     packs: [Packs; 2],
     uploads: VecDeque<(BlobKind, Task<(IndexedPack, u64)>)>,
     recent: HashSet<(BlobKind, Id)>,

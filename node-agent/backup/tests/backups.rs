@@ -37,7 +37,7 @@ fn an_increment_builds_on_the_last_backup_and_stores_only_its_changes() {
 }
 
 #[test]
-fn the_latest_backup_is_the_last_one_even_if_the_clock_went_back() {
+fn latest_backup_follows_creation_order_if_the_clock_goes_back() {
     let Fixture { folder: _folder, vm } = Fixture::new();
     vm.write_backup(&[1], "", 2000).unwrap();
     let last = vm.write_backup(&[2], "", 1000).unwrap();
@@ -70,7 +70,7 @@ fn a_repeated_job_returns_its_backup() {
 }
 
 #[test]
-fn an_audit_counts_and_stores_changes_without_a_mark() {
+fn audit_counts_and_stores_untracked_changes() {
     let (fixture, mut disk) = (Fixture::new(), sample(1, 6 * BLOCK));
     fixture.vm.write_backup(&disk, "", 1).unwrap();
     change(&mut disk, 2, &[0, 1]);
@@ -101,7 +101,7 @@ fn a_retry_reuses_a_checkpoint_that_listings_do_not_show() {
     let (size, blocks) = (2 * SEGMENT as u64, sample(1, 8 * BLOCK));
     let pieces = [data(0, &blocks, false), data(SEGMENT, &[1; BLOCK], false)];
     let stream = testing::stream(size, Extent::Whole, pieces);
-    // The second attempt fails earlier than the first, and must keep what that has saved.
+    // The second attempt fails earlier than the first, and must keep the first attempt's data.
     for length in [stream.len() - 1, 30] {
         assert_eq!(code(fixture.take(&stream[..length])), Code::BackupInterrupted);
         assert_eq!(fixture.files("snapshots").len(), 1);
@@ -187,7 +187,7 @@ fn changes_without_a_base_are_refused() {
 }
 
 #[test]
-fn a_store_opens_only_with_its_key_and_its_folder() {
+fn opening_a_store_requires_its_key_and_folder() {
     let Fixture { folder, mut vm } = Fixture::new();
     vm.write_backup(&[1], "", 1).unwrap();
     let open = |vm: &TestVm, password: &str, create| {

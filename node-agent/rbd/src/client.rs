@@ -33,7 +33,7 @@ use crate::library::{ConfigOption, Functions, Handle, Watcher, functions};
 
 /// Longer than any host is paused.
 const BLOCKLIST_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
-/// Time limit for reaching a monitor, seconds: shorter than that of the VMM's handshake, so that it learns the reason.
+/// Monitor connection timeout, in seconds. Shorter than the VMM's handshake timeout, so that the VMM learns the reason.
 const CONNECT_TIMEOUT_S: &str = "4";
 /// Layering, exclusive lock, object map, fast diff and deep flatten. Fencing needs the lock, whatever the site's default is.
 const FEATURES: u64 = 0x3d;
@@ -81,11 +81,11 @@ pub struct Pool {
 unsafe impl Sync for Pool {}
 
 impl Pool {
-    /// Connects. Without a `timeout`, it is for a disk's writer, and later calls wait for Ceph as long as it takes. With one,
-    /// it is for managing images.
+    /// Connects. A disk's writer passes no `timeout`, and its later calls wait for Ceph indefinitely. Image management
+    /// passes a timeout.
     ///
     /// # Errors
-    /// Each says what is wrong and what to do.
+    /// Each error states the problem and its remedy.
     pub fn connect(settings: &Settings, timeout: Option<Duration>) -> io::Result<Self> {
         Self::connect_in(settings, &Layout::default(), timeout)
     }
@@ -181,7 +181,7 @@ impl Pool {
         let options = [
             ("keyring", self.settings.keyring.as_str()),
             ("rbd_blocklist_expire_seconds", &blocklist_seconds),
-            // A snapshot can be removed while it has clones, and goes with the last of them.
+            // A snapshot can be removed while it has clones, and is freed with its last clone.
             ("rbd_default_clone_format", "2"),
             ("rbd_move_to_trash_on_remove", "false"),
             ("rbd_move_parent_to_trash_on_remove", "false"),
@@ -190,7 +190,7 @@ impl Pool {
             ("rbd_plugins", ""),
             // Otherwise a read of a clone takes the lock, without fencing.
             ("rbd_clone_copy_on_read", "false"),
-            // Saves each request a change of threads. A call then blocks at librados' limit of 100 MiB in flight.
+            // Avoids a thread switch per request. A call then blocks at librados' limit of 100 MiB in flight.
             ("rbd_non_blocking_aio", "false"),
             (
                 "rbd_blocklist_on_break_lock",
@@ -200,12 +200,12 @@ impl Pool {
                     "true"
                 },
             ),
-            // An operation that was passed to the lock's owner is sent again after this time, in case that has ended.
+            // An operation forwarded to the lock's owner is resent after this time, in case the owner has exited.
             ("rbd_request_timed_out_seconds", "5"),
             ("client_mount_timeout", CONNECT_TIMEOUT_S),
             ("rados_mon_op_timeout", &timeout),
             ("rados_osd_op_timeout", &timeout),
-            // Ceph's messages about a malformed keyring quote it.
+            // Disable logging, because Ceph's messages about a malformed keyring quote its content.
             ("log_file", ""),
             ("log_to_stderr", "false"),
             ("err_to_stderr", "false"),
@@ -222,7 +222,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Fences the owner of the image's lock if Ceph has lost it. If it is still a VM's writer, its VMM connects again.
+    /// Fences the owner of the image's lock if it is disconnected. If it is still a VM's writer, its VMM connects again.
     fn fence_lost_owner(&self, name: &str) -> io::Result<()> {
         let Some(image) = self.open(name, true)? else {
             return Ok(());
@@ -233,7 +233,7 @@ impl Pool {
         image.fence_if_lost(name, &owner).map(drop)
     }
 
-    /// Makes the OSDs refuse the client at `address` for this long, and waits for the map that says so.
+    /// Blocklists the client at `address` for `duration`, and waits for the updated OSD map.
     pub(crate) fn blocklist(&self, address: &str, duration: Duration) -> io::Result<()> {
         let command = serde_json::json!({
             "prefix": "osd blocklist", "blocklistop": "add", "addr": address, "expire": duration.as_secs_f64(),
@@ -357,14 +357,14 @@ pub struct Image<'a> {
 unsafe impl Sync for Image<'_> {}
 
 impl Image<'_> {
-    /// Its size.
+    /// The image size in bytes.
     pub fn bytes(&self) -> io::Result<u64> {
         let mut bytes = 0;
         // SAFETY: the handle is valid.
         check(unsafe { (self.pool.ceph.rbd_get_size)(self.handle, &mut bytes) }).map(|_| bytes)
     }
 
-    /// Grows it to at least this size. This takes its lock without fencing.
+    /// Grows the image to at least this size. Acquires its lock without fencing.
     pub fn grow(&self, bytes: u64) -> io::Result<()> {
         if self.bytes()? >= bytes {
             return Ok(());
@@ -419,7 +419,7 @@ impl Image<'_> {
     ) -> io::Result<Vec<Range<u64>>> {
         extern "C" fn collect(at: u64, len: usize, exists: c_int, extents: *mut c_void) -> c_int {
             if exists != 0 {
-                // SAFETY: it is the vector below, and librbd calls this on the calling thread.
+                // SAFETY: `extents` points to the vector below, and librbd calls this on the calling thread.
                 unsafe { &mut *extents.cast::<Vec<Range<u64>>>() }.push(at..at + len as u64);
             }
             0
@@ -483,7 +483,7 @@ impl Image<'_> {
         }
     }
 
-    /// The addresses of the clients that have it open for writing. Ceph drops a client after 30 s of silence.
+    /// The addresses of the clients that have the image open for writing. Ceph drops a client after 30 s of silence.
     pub fn watchers(&self) -> io::Result<Vec<String>> {
         let (ceph, mut count) = (self.pool.ceph, 8);
         let empty = Watcher {
@@ -496,7 +496,7 @@ impl Image<'_> {
             // SAFETY: there is room for `count` watchers, whose addresses are terminated strings until they are freed.
             unsafe {
                 let result = (ceph.rbd_watchers_list)(self.handle, watchers.as_mut_ptr(), &mut count);
-                // Otherwise `count` is the needed number now.
+                // On `ERANGE`, `count` holds the required capacity.
                 if result != -libc::ERANGE {
                     check(result)?;
                     let addresses = watchers[..count]
@@ -520,12 +520,12 @@ impl Image<'_> {
         check(unsafe { (self.pool.ceph.rbd_lock_release)(self.handle) }).map(drop)
     }
 
-    /// Fences `owner` if it has the lock and Ceph has lost it. Returns false if it is still connected.
+    /// Fences `owner` if it has the lock and is disconnected. Returns false if it is still connected.
     pub(crate) fn fence_if_lost(&self, name: &str, owner: &str) -> io::Result<bool> {
         if self.watchers()?.iter().any(|watcher| watcher == owner) {
             return Ok(false);
         }
-        // A client that has released the lock and ended in between is no watcher either.
+        // Recheck the owner: a client that has since released the lock and exited is not a watcher either.
         if self.lock_owner()?.as_deref() == Some(owner) {
             let fencing = self.pool.connect_for_fencing()?;
             if let Some(image) = fencing.open(name, true)? {
@@ -558,7 +558,7 @@ impl Image<'_> {
     }
 }
 
-/// The names and values of the options of an image or a pool, by librbd's two functions for that kind of `handle`.
+/// Lists the options of an image or a pool. `list` and `cleanup` are librbd's functions for that kind of `handle`.
 fn list_options(
     handle: Handle,
     list: unsafe extern "C" fn(Handle, *mut ConfigOption, *mut c_int) -> c_int,
@@ -575,7 +575,7 @@ fn list_options(
         // SAFETY: there is room for `count` options, whose strings are terminated until they are freed.
         unsafe {
             let result = list(handle, options.as_mut_ptr(), &mut count);
-            // Otherwise `count` is the needed number now.
+            // On `ERANGE`, `count` holds the required capacity.
             if result != -libc::ERANGE {
                 check(result)?;
                 let filled = check(count)?.min(options.len());
@@ -598,7 +598,7 @@ fn encode(text: &str) -> Vec<u8> {
 /// # Safety
 /// `string` must be terminated.
 unsafe fn text(string: *const c_char) -> String {
-    // SAFETY: the caller guarantees it.
+    // SAFETY: the caller guarantees that the string is terminated.
     unsafe { CStr::from_ptr(string) }.to_string_lossy().into_owned()
 }
 

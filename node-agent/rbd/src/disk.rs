@@ -13,13 +13,13 @@ use crate::client::{Holes, Image, Transfer};
 use crate::fencing::{self, Token};
 
 const NOT_POISONED: &str = "a panic ends the process";
-/// No transfer starts while this much is in flight.
+/// No transfer starts while this many bytes are in flight.
 const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
-/// A shorter transfer counts as this long. That allows 512 in flight; librados blocks at 1024 requests.
+/// Minimum size charged per transfer. It allows 512 transfers in flight; librados blocks at 1024 requests.
 const TRANSFER_BYTES_MIN: usize = 64 << 10;
 /// Polling interval for the end of all transfers. A VMM normally has none in flight when the owner changes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(1);
-/// How much is written between two checks whether the pool is full, bytes.
+/// Bytes written between two checks for a full pool.
 const SPACE_CHECK_BYTES: u64 = 64 << 20;
 
 /// Counts a transfer as in flight until it is dropped.
@@ -49,14 +49,14 @@ pub struct Disk<'a> {
     /// Whether this process has the image's lock. Requests hold it for reading, so none runs while the owner changes.
     owned: RwLock<bool>,
     in_flight_bytes: Arc<AtomicUsize>,
-    /// A size that the image has at least. Asking librbd may wait for Ceph.
+    /// Cached lower bound on the image size. Querying librbd may block.
     known_bytes: AtomicU64,
-    /// How much may be written before the next check whether the pool is full.
+    /// Bytes that may be written before the next check for a full pool.
     allowed_bytes: AtomicU64,
     holes: Holes,
     /// Held while a snapshot is taken, and while the image is separated from its parent.
     layers: Mutex<()>,
-    /// Number of requests that wait for `owned` or `layers`. The separation gives way to them.
+    /// Number of requests that wait for `owned` or `layers`. They interrupt flattening.
     waiting: AtomicUsize,
 }
 
@@ -101,7 +101,7 @@ impl<'a> Disk<'a> {
         image.write(data, at)
     }
 
-    /// Waits until no request is in progress, and keeps further ones out.
+    /// Waits until no request is in progress, and blocks new requests.
     fn exclusive(&self) -> RwLockWriteGuard<'_, bool> {
         let owned = self.urgently(|| self.owned.write().expect(NOT_POISONED));
         while self.in_flight_bytes.load(Ordering::SeqCst) > 0 {
@@ -110,7 +110,7 @@ impl<'a> Disk<'a> {
         owned
     }
 
-    /// Starts a transfer if that needs no wait. Otherwise returns it, for [`Self::transfer`].
+    /// Starts a transfer if it would not block. Otherwise returns it, for [`Self::transfer`].
     pub fn try_start(
         &self,
         transfer: Transfer,
@@ -152,7 +152,7 @@ impl<'a> Disk<'a> {
     }
 
     /// Takes the disk over, unless a higher token is stored. `answer` gets the stored token and its predecessor before the
-    /// lock is taken, so a hand-over does not wait for that. Requests do, also reads: until then the previous writer can change
+    /// lock is taken, so a hand-over does not wait for the lock. Reads and writes do: until then the previous writer can change
     /// the data.
     pub fn acquire(
         &self,
@@ -208,7 +208,7 @@ impl<'a> Disk<'a> {
     pub fn grow(&self, bytes: u64) -> io::Result<()> {
         self.change(|image| {
             if image.bytes()? < bytes {
-                // In a full pool librbd would succeed, but give up the object map for good.
+                // In a full pool librbd would succeed, but permanently invalidate the object map.
                 image.pool.check_metadata_space()?;
             }
             image.grow(bytes)
@@ -224,7 +224,7 @@ impl<'a> Disk<'a> {
         })
     }
 
-    /// Separates the image from its parent. Returns false if it has a snapshot, or if a request could not wait.
+    /// Separates the image from its parent. Returns false if it has a snapshot, or if a request interrupted the flattening.
     pub fn separate(&self) -> io::Result<bool> {
         self.change(|image| {
             let _layers = self.layers.lock().expect(NOT_POISONED);

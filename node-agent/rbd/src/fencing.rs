@@ -86,10 +86,10 @@ pub fn remove_token(pool: &Pool, image: &str) -> io::Result<()> {
     pool.remove_object(&object(image))
 }
 
-/// Step 1. Returns the stored claim, which is another's if its token is not `token`, and the token that was stored
+/// Step 1. Returns the stored claim, which is another writer's if its token is not `token`, and the token stored
 /// before, or zeros.
 pub fn raise(pool: &Pool, image: &str, token: Token) -> io::Result<(Claim, Token)> {
-    // Each repetition means that another process has succeeded.
+    // Each retry means that another process has won the compare-and-swap.
     loop {
         let text = pool.value(&object(image))?;
         let last = text.as_deref().map(Claim::decode).transpose()?;
@@ -128,7 +128,7 @@ pub enum Holder {
     Connected(String),
 }
 
-/// Fences the owner of the lock if Ceph has lost it and it is of no later writer generation than `generation`. Returns who
+/// Fences the lock's owner if it is disconnected and its writer generation is at most `generation`. Returns who
 /// still has the lock.
 pub fn free_lock(pool: &Pool, name: &str, generation: u64) -> io::Result<Option<Holder>> {
     let Some(image) = pool.open(name, true)? else {

@@ -11,7 +11,7 @@
 //!   the object, and the inherited data would be lost. So each object is copied by a write of its own first.
 //! - It unregisters the clone at its parent before it removes the clone's link. After a crash in between, the parent could be
 //!   removed while the clone cannot be opened without it. So a second, empty clone, the *pin*, keeps the parent until the link
-//!   is gone. The pin is also the order to flatten.
+//!   is gone. The pin also serves as the request to flatten.
 //! - Clients that have a snapshot of the image open, such as the writers of its clones, do not notice the change, and read zeros
 //!   once the ancestors are removed. So an image is flattened only while it has no snapshots.
 
@@ -23,9 +23,9 @@ use tracing::{info, warn};
 
 use crate::disk::Disk;
 
-/// Ends the name of an image's pin.
+/// Name suffix of an image's pin.
 pub const PIN: &str = ".pin";
-/// How often it is checked whether the disk is acquired and has no snapshots.
+/// Interval for polling whether the disk is acquired and has no snapshots.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(300);
@@ -91,7 +91,7 @@ fn copy_inherited(disk: &Disk<'_>, ending: &Receiver<()>) -> io::Result<bool> {
         for at in (first..range.end.min(bytes)).step_by(object_bytes as usize) {
             let began = Instant::now();
             disk.change(|image| image.copy_up(at))?;
-            // Leaves at least half of the time to the guest.
+            // Pause as long as the copy took, to leave at least half of the I/O time to the guest.
             if !pause(ending, began.elapsed()) || !image.snapshots()?.is_empty() {
                 return Ok(false);
             }

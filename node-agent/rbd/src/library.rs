@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use libloading::Library;
 
-/// librados is one of its dependencies, so its symbols are found too.
+/// librbd depends on librados, so the symbols of both are found.
 const FILE: &str = "librbd.so.1";
 
 /// A cluster, a pool, an image or a compound operation.
@@ -168,7 +168,7 @@ functions! {
     rbd_lock_break(Handle, c_int, Text) -> c_int;
 }
 
-/// Loads the library once. A failure is not remembered: the package may be installed meanwhile.
+/// Loads the library once. A failure is not cached: the package may be installed meanwhile.
 pub fn functions() -> io::Result<&'static Functions> {
     static LOADED: OnceLock<Functions> = OnceLock::new();
     if let Some(functions) = LOADED.get() {

@@ -7,7 +7,7 @@
 //!                    └─► control: acquire and release, in order
 //! ```
 //!
-//! The process ends with its connection, and at any doubt about its lock, without a reply. Then the VMM connects again, and its
+//! The process exits without a reply if its connection closes or its lock is in doubt. The VMM then reconnects, and its
 //! token decides whether the next process fences this one or the run ends.
 
 use std::io::{self, BufReader, IoSlice, Read, Write};
@@ -33,17 +33,17 @@ use crate::flattening;
 
 /// Threads for requests that block.
 const WORKERS: usize = 8;
-/// Most bytes of a request's data; the VMM splits longer ones.
+/// Maximum payload of a request, in bytes. The VMM splits longer requests.
 const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
 /// Holds many small writes, so that one system call reads them.
 const READ_BUFFER_BYTES: usize = 64 << 10;
-/// Most bytes of an option's data.
+/// Maximum payload of an option, in bytes.
 const OPTION_BYTES_MAX: u32 = 4096;
 /// The announced size, which is that of the largest volume plus the reserve that the VMM expects of an export.
 const EXPORT_BYTES: u64 = (64 << 40) + (64 << 10);
 /// How long the process may try to release its lock after the VMM has gone.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pause before a VMM without [`HOLDS_WRITES`] is made to repeat a write to a full pool.
+/// Pause before a VMM without [`HOLDS_WRITES`] is made to retry a write to a full pool.
 const FULL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 const OPT_GO: u32 = 7;
@@ -52,7 +52,7 @@ const REP_ACK: u32 = 1;
 const REP_INFO: u32 = 3;
 /// An error whose reason is in its message.
 const REP_ERR_PLATFORM: u32 = (1 << 31) | 4;
-/// Has flags, trim, write zeroes, several connections. No flush: every write is durable.
+/// NBD flags: has-flags, trim, write-zeroes, multi-conn. No flush: every write is durable.
 const EXPORT_FLAGS: u16 = 1 | (1 << 5) | (1 << 6) | (1 << 8);
 const FLAG_READ_ONLY: u16 = 1 << 1;
 const REQUEST: u32 = 0x2560_9513;
@@ -154,7 +154,7 @@ struct Replies {
     sending: Mutex<()>,
     /// Whether the VMM has sent [`HOLDS_WRITES`].
     holds_writes: AtomicBool,
-    /// The pause of [`FULL_RETRY_INTERVAL`].
+    /// Ensures that the [`FULL_RETRY_INTERVAL`] pause happens only once.
     full_pause: Once,
 }
 
@@ -186,7 +186,7 @@ impl Replies {
             Err(error) if is_full(&error) => match kind {
                 // A discard is only a hint. In a clone it needs a new object.
                 TRIM => self.send(cookie, 0, &[]),
-                // This VMM would pass an error on to its guest, but it repeats requests on a new connection.
+                // This VMM would pass an error on to its guest, but it retries requests on a new connection.
                 WRITE | WRITE_ZEROES | GROW if !self.holds_writes.load(Ordering::SeqCst) => {
                     self.full_pause.call_once(|| thread::sleep(FULL_RETRY_INTERVAL));
                     Err(error)
@@ -203,7 +203,7 @@ impl Replies {
     fn close_on_error(&self, result: io::Result<()>) {
         if let Err(error) = result {
             warn!("closing the connection of a disk: {error}");
-            // It fails only if the connection is closed already.
+            // `shutdown` fails only if the connection is closed already.
             let _ = self.stream.shutdown(Shutdown::Both);
         }
     }
@@ -216,7 +216,7 @@ struct Server<'a> {
 }
 
 impl Server<'_> {
-    /// Starts a read or a write if that needs no wait; returns whether it did.
+    /// Starts a read or a write if it would not block; returns whether it did.
     fn try_start(&self, request: &mut Request) -> io::Result<bool> {
         let Request {
             kind,
@@ -319,7 +319,7 @@ impl Server<'_> {
         let ((work, work_queue), (control, control_queue)) = (sync_channel(WORKERS), sync_channel(WORKERS));
         let (work_queue, control_queue) = (Mutex::new(work_queue), Mutex::new(control_queue));
         let served = thread::scope(|scope| {
-            // Dropped before the threads are joined, which ends them.
+            // The senders are dropped before the join, which makes the threads exit.
             let (work, control) = (work, control);
             for queue in [&work_queue; WORKERS].into_iter().chain([&control_queue]) {
                 thread::Builder::new().spawn_scoped(scope, || self.work(queue))?;
@@ -343,14 +343,14 @@ fn exit_after_hangup(stream: &UnixStream, removing: &Mutex<()>) {
     thread::sleep(EXIT_TIMEOUT);
     // An interrupted removal would leave data behind. Its requests have a time limit.
     let _removing = removing.lock();
-    // SAFETY: it has no preconditions. Unlike `exit`, it runs no destructors under librbd's threads.
+    // SAFETY: `_exit` has no preconditions. Unlike `exit`, it runs no destructors under librbd's threads.
     unsafe { libc::_exit(1) }
 }
 
-/// Serves the image `name` on `stream` until that is closed. Call it in a process of its own: it may end the process.
+/// Serves the image `name` on `stream` until the stream closes. Call it in a process of its own: it may end the process.
 ///
 /// # Errors
-/// The image cannot be opened, which the VMM is told; or the VMM breaks the protocol.
+/// The image cannot be opened, which is reported to the VMM; or the VMM breaks the protocol.
 pub fn serve(stream: &UnixStream, settings: &Settings, name: &str, writable: bool) -> io::Result<()> {
     serve_in(stream, (settings, &Layout::default()), name, writable, &|| Ok(()))
 }
@@ -368,7 +368,7 @@ pub fn serve_in(
     thread::Builder::new().spawn(move || exit_after_hangup(&watched, &awaited))?;
     begin_handshake(stream)?;
     let refuse = |error: io::Error| {
-        // The VMM may have given up by now.
+        // The VMM may have disconnected by now.
         let _ = reply_to_option(stream, REP_ERR_PLATFORM, error.to_string().as_bytes());
         error
     };
@@ -398,7 +398,7 @@ pub fn serve_in(
         unpin()
     };
     thread::scope(|scope| {
-        // Dropped before the thread is joined, which ends it.
+        // The sender is dropped before the join, which makes the thread exit.
         let (_serving, ending) = channel();
         if writable {
             let (disk, unpin) = (&server.disk, &unpin);
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn only_writes_and_tokens_have_data() {
+    fn only_write_and_token_requests_have_a_payload() {
         assert_eq!(request(WRITE, 0, 512).unwrap().data, [1; 512]);
         assert_eq!(request(ACQUIRE, 0, TOKEN_BYTES).unwrap().data, [1; 16]);
         assert!(request(TRIM, 0, 1 << 30).unwrap().data.is_empty());

@@ -109,7 +109,7 @@ impl Digests {
         }
     }
 
-    /// Adds digests and forgets the files that `exists` denies. Stores the result if it differs.
+    /// Adds digests and drops those of files for which `exists` is false. Saves the cache if it changed.
     pub fn update(&self, new: Vec<(String, Stamp, String)>, exists: impl Fn(&str) -> bool) {
         let mut known = self.known();
         let count = known.len();
@@ -145,7 +145,7 @@ impl Digests {
 /// The digest of the file at `path`.
 ///
 /// # Errors
-/// `Interrupted` if it is not, or no longer, the file of `stamp`; else what prevents reading it.
+/// `Interrupted` if the file does not, or no longer, match `stamp`; otherwise the I/O error.
 pub fn compute(path: &Path, stamp: Stamp) -> io::Result<String> {
     let mut file = File::open(path)?;
     let mut hasher = blake3::Hasher::new();

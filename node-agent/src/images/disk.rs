@@ -18,9 +18,9 @@ pub enum ImageDisk {
     Foreign(ForeignDisk),
 }
 
-/// What is needed to open an image.
+/// Settings for opening an image.
 pub struct Opener<'a> {
-    /// For the programs that read it.
+    /// Confinement of the programs that read the image.
     pub confinement: Confinement,
     /// A compressed image is unpacked into a file without a name, in the first of these folders that can be written to.
     pub scratch: &'a [&'a Path],
@@ -32,7 +32,7 @@ impl Opener<'_> {
     /// Opens the image `name`. This reads all of a compressed image, and only the tables of others.
     ///
     /// # Errors
-    /// Why no volume can be created from it. `Interrupted`: it was cancelled.
+    /// The image is unusable for a volume. `Interrupted`: the call was cancelled.
     pub fn open(&self, file: File, name: &str) -> io::Result<ImageDisk> {
         match kind_of(file.try_clone()?, name)?.conversion {
             None => Disk::open(file).map(ImageDisk::Native),
@@ -84,7 +84,7 @@ impl ImageDisk {
     /// See [`Disk::copy_to`].
     ///
     /// # Errors
-    /// What cannot be read or written.
+    /// A read or write fails.
     pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
         match self {
             Self::Native(disk) => disk.copy_to(to, may_continue),
@@ -109,7 +109,7 @@ pub(super) mod tests {
     const MIB: usize = 1 << 20;
     pub const DISK_BYTES: usize = 9 * MIB;
 
-    /// Names of images, and the commands that make them of `disk.raw`.
+    /// Names of images, and the commands that create them from `disk.raw`.
     const IMAGES: [(&str, &str); 14] = [
         ("a.vmdk", "qemu-img convert -O vmdk disk.raw a.vmdk"),
         (
@@ -214,7 +214,7 @@ pub(super) mod tests {
             // The end of some formats is unused.
             let lengths = match name {
                 "a.vhdx" | "a.vhd" => vec![bytes / 2],
-                // The last one cuts off an L2 table.
+                // The last length cuts off an L2 table.
                 "z.qcow2" | "e.qcow2" => vec![bytes - 70_000, bytes / 2, 256 << 10],
                 _ => vec![bytes - 70_000, bytes / 2],
             };
@@ -238,7 +238,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_vhd_that_is_larger_than_its_geometry_keeps_its_end() {
+    fn vhd_larger_than_its_geometry_is_not_truncated() {
         let script = "qemu-img convert -O vpc -o force_size disk.raw a.vhd";
         let Some(dir) = folder(script) else { return };
         let path = dir.path().join("a.vhd");
@@ -250,7 +250,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_extent_of_a_split_vmdk_is_named_as_a_part() {
+    fn split_vmdk_extent_is_reported_as_partial() {
         let script = "qemu-img convert -O vmdk -o subformat=twoGbMaxExtentSparse disk.raw a.vmdk";
         let Some(dir) = folder(script) else { return };
         let kind = super::super::kind::detect(&dir.path().join("a-s001.vmdk"), "a-s001.vmdk");
@@ -266,7 +266,7 @@ pub(super) mod tests {
         let Some(dir) = folder(script) else { return };
         // QEMU makes no differencing VHDs.
         edit_vhd(&dir.path().join("child.vhd"), 63, &[4]);
-        // A sparse header without a capacity makes its descriptor count. Landlock allows the file that this one names.
+        // With zero capacity in the sparse header, QEMU uses the descriptor. Landlock allows the file named here.
         let mut vmdk = fs::read(dir.path().join("base.vmdk")).unwrap();
         vmdk[12..20].fill(0);
         let descriptor = b"version=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n\
@@ -279,7 +279,7 @@ pub(super) mod tests {
         }
     }
 
-    /// Compresses a disk that has no partition table, which would reveal a missing end, in each format.
+    /// Compresses a disk in each format. The disk has no partition table, so only decompression can detect truncation.
     const COMPRESS: &str = "tail -c 1M disk.raw > a
         gzip -1 < a > a.gz; xz -0 < a > a.xz; zstd < a > a.zst";
 
@@ -301,7 +301,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn damage_is_not_taken_for_a_signature() {
+    fn corruption_is_not_mistaken_for_a_signature() {
         let script = format!(
             "{COMPRESS}; for e in gz xz zst; do
                 (head -c -4 a.$e; echo 'bad!# signature of the publisher') > end.img.$e

@@ -1,7 +1,7 @@
-//! The images folder: what is in it, and the files' digests.
+//! Scans the images folder and computes the files' digests.
 //!
 //! A scan detects each file's kind from its headers, so a host is registered at once. Digests take longer: a thread computes
-//! them one after the other, and the next scan reports what has come. They are kept in the agent's data folder with each
+//! them one after the other, and the next scan reports the results. They are kept in the agent's data folder with each
 //! file's size and times, so that only new and changed files are read. An image without a digest is listed, but not as the
 //! content of a disk, because a volume must get the same bytes on every host.
 //!
@@ -25,13 +25,13 @@ use super::disk::Opener;
 use super::kind::{ImageKind, detect, quoted};
 use crate::host::priority;
 
-/// Most images that are reported, in alphabetical order.
+/// Maximum number of images reported; the first in alphabetical order are kept.
 const IMAGES_MAX: usize = 1024;
 /// Longest name of an image, bytes.
 const NAME_BYTES_MAX: usize = 128;
 /// Longest command that converts an image, bytes. The controllers refuse a host that reports a longer one.
 const REMEDY_BYTES_MAX: usize = 1_024;
-/// Longest problem that another program has caused, characters. It fits into as many bytes as a command.
+/// Maximum length of an external program's error, in characters, so that it fits into `REMEDY_BYTES_MAX` bytes.
 const PROBLEM_CHARS_MAX: usize = REMEDY_BYTES_MAX / 4;
 /// A scan computes digests itself for files of up to this total size, so that small images are complete at once.
 const HASHED_AT_ONCE: u64 = 16 << 20;
@@ -58,15 +58,15 @@ pub struct Images {
 struct Known {
     stamp: Stamp,
     kind: ImageKind,
-    /// Why no digest could be computed; tried again when the file changes.
+    /// Why no digest could be computed; retried when the file changes.
     unreadable: Option<String>,
-    /// Why its disk could not be measured, and when that is tried again.
+    /// Why the disk size could not be measured, and when to retry.
     unmeasured: Option<(String, Instant)>,
     /// The time between the last failed measurement and the next one.
     retry_pause: Duration,
 }
 
-/// What a thread finds out about a file.
+/// A background task that hashes or measures a file.
 struct Task<T> {
     name: String,
     stamp: Stamp,
@@ -82,7 +82,7 @@ impl<T: Send + 'static> Task<T> {
     ) -> Option<Self> {
         let (sender, result) = mpsc::channel();
         let thread = std::thread::Builder::new().name("image-reader".to_owned());
-        // Nobody waits for it when the agent ends.
+        // The thread is detached, so it does not delay the agent's exit.
         if let Err(error) = thread.spawn(move || drop(sender.send(priority::as_normal(work)))) {
             tracing::warn!("cannot start a thread to read image {name}: {error}");
             return None;
@@ -128,10 +128,10 @@ impl Images {
         self.listed.clone()
     }
 
-    /// Whether the next scan can have another result only if the folder changes.
+    /// Whether no work is pending, so that only a change to the folder can change the next scan's result.
     pub(crate) fn is_settled(&self) -> bool {
         let may_retry = |file: &Known| file.unmeasured.is_some();
-        // Its thread may have failed to start.
+        // An image can be pending without a task if its thread failed to start.
         let is_pending = |image: &Image| image.blake3.is_empty() && image.problem.is_empty();
         !self.has_failed
             && self.hashing.is_none()
@@ -229,7 +229,7 @@ impl Images {
         Ok(found.into_iter().take(IMAGES_MAX).collect())
     }
 
-    /// Takes the thread's result, computes small digests, and starts the thread for the next large one.
+    /// Collects the hashing thread's result, hashes small files, and starts a thread for the next large file.
     fn update_digests(&mut self) {
         let mut new: Vec<_> = self.finished_hashing().into_iter().collect();
         let (mut left, mut next) = (HASHED_AT_ONCE, None);
@@ -264,7 +264,7 @@ impl Images {
         file.take_result(&hashing.name, result)
     }
 
-    /// Takes the thread's result, and starts it for the next image that needs a conversion.
+    /// Collects the measuring thread's result, and starts a thread for the next image that needs a conversion.
     fn update_disk_sizes(&mut self) {
         if let Some((task, result)) = Task::finished(&mut self.measuring)
             && let Some(file) = self.known.get_mut(&task.name)
@@ -302,7 +302,7 @@ impl Images {
         }
     }
 
-    /// The work that finds the size of an image's disk. It is cancelled when the file changes or is removed.
+    /// A closure that measures the size of an image's disk. It is cancelled when the file changes or is removed.
     fn measurement(&self, name: String, stamp: Stamp) -> impl FnOnce() -> io::Result<u64> + use<> {
         let (dir, data_dir, confinement) = (self.dir.clone(), self.data_dir.clone(), self.confinement);
         move || {
@@ -318,7 +318,7 @@ impl Images {
 }
 
 impl Known {
-    /// The new digest; an error is kept, unless the file has changed, which the next scan sees.
+    /// Returns the new digest. Records an error, unless the file has changed, which the next scan handles.
     fn take_result(&mut self, name: &str, result: io::Result<String>) -> Option<(String, Stamp, String)> {
         match result {
             Ok(blake3) => return Some((name.to_owned(), self.stamp, blake3)),
@@ -346,7 +346,7 @@ pub fn is_image_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
 }
 
-/// What a file is; one whose name cannot be used in commands and specifications comes with the command that renames it.
+/// Detects a file's kind. If its name is not a valid image name, the result includes a command that renames it.
 fn inspect(path: &Path, name: &str) -> ImageKind {
     let kind = detect(path, name);
     if is_image_name(name) {
@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_image_is_listed_at_once_and_its_digest_is_kept() {
+    fn large_image_is_listed_immediately_and_its_digest_is_cached() {
         let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path = dir.path().join("large.raw");
         let file = fs::File::create(&path).unwrap();
@@ -430,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_needs_a_conversion_is_pending_until_it_is_measured_and_its_size_is_kept() {
+    fn converted_image_is_pending_until_measured_and_its_size_is_cached() {
         let script = "qemu-img convert -O vmdk disk.raw a.vmdk; head -c 1M a.vmdk > cut.vmdk; xz -0 disk.raw";
         let Some(dir) = folder(script) else { return };
         let data = tempfile::tempdir().unwrap();
@@ -464,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_a_blank_is_listed_with_the_command_that_renames_it() {
+    fn name_with_a_space_is_listed_with_a_rename_command() {
         let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         fs::write(dir.path().join("my disk.vmdk"), "KDMV").unwrap();
         let mut found = images(dir.path(), data.path());
@@ -475,7 +475,7 @@ mod tests {
             ("my disk.vmdk", "vmdk")
         );
         assert_eq!(image.remedy, "mv 'my disk.vmdk' my-disk.vmdk");
-        // The controllers would refuse the whole host.
+        // An overlong rename command would make the controllers reject the whole host.
         let quotes = "'".repeat(250);
         fs::rename(dir.path().join("my disk.vmdk"), dir.path().join(&quotes)).unwrap();
         found.scan().unwrap();

@@ -1,8 +1,8 @@
 //! Detects what an image file is and how its disk is read; for a file that cannot be used, the command that converts it.
 //!
 //! The first bytes decide: ELF, Linux bzImage, disk or ISO image, archive, or anything else, which may be an initial RAM
-//! disk. A compressed file is one too, unless its name says that a disk image or an archive is in it. A raw disk needs
-//! no signature, so its name suffices. Files that are damaged, named like a kernel but none, or web pages, are
+//! disk. So may a compressed file, unless its name says that it contains a disk image or an archive. A raw disk needs
+//! no signature, so its name suffices. Files that are damaged, wrongly named like a kernel, or web pages, are
 //! `invalid`.
 
 use std::fs::File;
@@ -18,7 +18,7 @@ use super::raw_disk::{iso_bytes, read_at};
 use super::reader::{Disk, Obstacle, QCOW2_MAGIC};
 use super::web_page;
 
-/// Most program headers that are read; a kernel has a handful.
+/// Maximum number of program headers to read; a kernel has a handful.
 const PROGRAM_HEADERS_MAX: u16 = 64;
 /// Largest note segment that is read, bytes.
 const NOTES_BYTES_MAX: u64 = 64 * 1024;
@@ -61,11 +61,11 @@ const FOREIGN_DISKS: [(usize, &[u8], &str, &str); 8] = [
     (0, b"QED\0", "qed", "qed"),
     (0, b"LUKS\xba\xbe", "luks", "luks"),
 ];
-/// Signatures of VMDK files that are no whole disk: the changes since a snapshot, and a list of other files.
+/// Signatures of VMDK files that are not a complete disk: the changes since a snapshot, and a list of other files.
 const VMDK_PARTS: [&[u8]; 2] = [b"COWD", b"# Disk DescriptorFile"];
 /// Offset of the descriptor's sector number in the header of a sparse VMDK.
 const VMDK_DESCRIPTOR_AT: usize = 28;
-/// A VHD of fixed size has this only in its last sector.
+/// A VHD of fixed size has this signature only in its last sector.
 const VHD_MAGIC: &[u8] = b"conectix";
 const SECTOR: u64 = 512;
 /// Signatures of archives, with the command that unpacks each.
@@ -90,19 +90,19 @@ const COMPRESSED: [(&[u8], &str, &str, &str); 7] = [
 ];
 /// The kinds of compressed files that the agent unpacks itself.
 const UNPACKERS: [(&str, Program); 3] = [("gz", GZIP), ("xz", XZ), ("zst", ZSTD)];
-/// Endings of names, without that of the compression, that stand for disk images.
+/// File extensions of disk images, excluding any compression suffix.
 const DISK_ENDINGS: [&str; 12] = [
     ".raw", ".img", ".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi", ".qed", ".iso", ".disk", ".dd",
 ];
-/// Those of them that promise a format with a signature.
+/// Extensions of the disk formats that have a signature.
 const FORMAT_ENDINGS: [&str; 6] = [".qcow2", ".qcow", ".vmdk", ".vhdx", ".vhd", ".vdi"];
 
 /// How another program reads the disk in an image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Conversion {
-    /// `qemu-img` reads it, as this format.
+    /// `qemu-img` reads the image in this format.
     Foreign(&'static str),
-    /// This program unpacks it into another image.
+    /// This program unpacks the file into another image.
     Unpack(Program),
 }
 
@@ -116,18 +116,18 @@ impl Conversion {
     }
 }
 
-/// What a file is.
+/// The detected type and usability of an image file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageKind {
     /// See `Image.kind`.
     pub kind: &'static str,
-    /// The size of the disk that volumes get from it; 0 if it is not a usable disk image, or needs a conversion.
+    /// The virtual disk size in bytes; 0 if the file is not a usable disk image or needs a conversion.
     pub disk_bytes: u64,
-    /// Set if only another program can tell the size and the problems of its disk.
+    /// Set if an external program is needed to measure and validate the disk.
     pub conversion: Option<Conversion>,
-    /// Why it cannot be used; empty if it can.
+    /// Why the image cannot be used; empty if it can.
     pub problem: String,
-    /// The command that makes a usable image of it; empty if there is none.
+    /// The command that converts the file into a usable image; empty if there is none.
     pub remedy: String,
 }
 
@@ -167,7 +167,7 @@ impl From<Detected> for ImageKind {
 /// A kernel's kind, or what is wrong with it.
 type Detected = Result<&'static str, String>;
 
-/// What the image at `path` is. Reads only its headers and tables.
+/// Detects the kind of the image at `path`. Reads only its headers and tables.
 pub fn detect(path: &Path, name: &str) -> ImageKind {
     let detected = File::open(path).and_then(|file| kind_of(file, name));
     detected.unwrap_or_else(|error| ImageKind::invalid(format!("cannot be read: {error}")))
@@ -222,7 +222,7 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
                 ..ImageKind::usable(ISO_KIND)
             });
         }
-        // A volume can be made of a CD too, which a hybrid image can boot from.
+        // A volume can also be created from an ISO image, and is bootable if the image is hybrid.
         let kind = iso_bytes(&file)?.map_or("disk", |_| ISO_KIND);
         return Ok(disk(file, kind));
     }
@@ -244,7 +244,7 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
     if head.starts_with(CPIO) || !is_named_like_disk(&lower) {
         return Ok(ImageKind::usable("initrd"));
     }
-    // Raw disks of such names have been found by their signatures.
+    // Raw disks with these extensions were already detected by their signatures.
     if let Some(ending) = FORMAT_ENDINGS.iter().find(|ending| lower.ends_with(**ending)) {
         return Ok(ImageKind::invalid(format!(
             "named like a {ending} image, but the content is something else; copy it again, or end its name in .raw if it is a raw disk"
@@ -253,7 +253,7 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
     Ok(disk(file, "disk"))
 }
 
-/// The problem of an ISO image whose end is missing, as after an interrupted download; `None` for any other file.
+/// The error text for a truncated ISO image, as after an interrupted download; `None` for any other file.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -264,7 +264,7 @@ pub fn cut_short_iso(file: &File) -> io::Result<Option<String>> {
     }))
 }
 
-/// The problem of a web page, or of another answer that a server has sent in place of the image `name`.
+/// The error text if the file is a web page or another server response instead of the image `name`.
 pub(super) fn no_image(file: &File, name: &str) -> io::Result<Option<String>> {
     let lower = name.to_ascii_lowercase();
     let inner = COMPRESSED
@@ -292,7 +292,7 @@ fn is_raw_disk(file: &File) -> io::Result<bool> {
     Ok(false)
 }
 
-/// A disk image that is read here, or what is wrong with it.
+/// The kind of a natively supported disk image, or the reason why it is invalid.
 fn disk(file: File, kind: &'static str) -> ImageKind {
     // An image on which the library panics must not prevent the host's registration.
     let size = std::panic::catch_unwind(|| Disk::open(file).and_then(|disk| disk.bytes()));
@@ -355,7 +355,7 @@ fn foreign_disk(file: &File, head: &[u8], name: &str) -> io::Result<Option<Image
     }))
 }
 
-/// Whether a file is no whole VMDK. A sparse extent of a split disk has no descriptor in its second sector.
+/// Whether a file is only part of a VMDK. A sparse extent of a split disk has no descriptor in its second sector.
 fn is_part_of_vmdk(head: &[u8]) -> bool {
     let lacks_descriptor =
         u64_at(head, VMDK_DESCRIPTOR_AT).is_some_and(|sector| sector <= 1) && head.get(512) == Some(&0);
@@ -364,7 +364,7 @@ fn is_part_of_vmdk(head: &[u8]) -> bool {
 
 /// The command that decrypts an image whose passphrase is in a file.
 fn decrypt(driver: &str, key: &str, name: &str, to: &str) -> String {
-    // In this option a comma is written twice.
+    // This option escapes a comma by doubling it.
     let source = shell_word(&format!(
         "driver={driver},file.filename={},{key}=key",
         name.replace(',', ",,")
@@ -406,15 +406,15 @@ fn compressed_file((_, kind, ending, command): &(&[u8], &'static str, &str, &str
     }
 }
 
-/// `name` with another ending.
+/// `name` with another extension.
 fn renamed(name: &str, ending: &str) -> String {
     let stem = name.rsplit_once('.').map_or(name, |(stem, _)| stem);
     format!("{stem}{ending}")
 }
 
-/// A file's name as a word for a shell.
+/// A file name, quoted for a shell.
 pub(super) fn quoted(name: &str) -> String {
-    // Otherwise programs take it for an option or, with a colon, for an address.
+    // Otherwise programs parse the name as an option or, with a colon, as an address.
     if name.starts_with('-') || name.contains(':') {
         return shell_word(&format!("./{name}"));
     }
@@ -594,7 +594,7 @@ mod tests {
     }
 
     #[test]
-    fn every_kernel_ram_disk_and_disk_is_told_apart() {
+    fn detects_every_kind_of_kernel_initrd_and_disk() {
         let xen = [note(b"GNU\0", 3), note(b"Xen\0", NOTE_PHYS32_ENTRY)].concat();
         let other = [note(b"GNU\0", NOTE_PHYS32_ENTRY), note(b"Xen\0", 1)].concat();
         let cases: [(&str, Vec<u8>, &str, &str); 40] = [
@@ -686,7 +686,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_read_here_comes_with_the_command_that_converts_it() {
+    fn unsupported_file_is_reported_with_a_conversion_command() {
         let qcow2 = |at: usize, byte: u8| {
             let mut head = vec![0; 112];
             head[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
@@ -734,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn this_test_itself_is_no_kernel() {
+    fn test_executable_is_not_detected_as_a_kernel() {
         let found = detect(&std::env::current_exe().unwrap(), "test");
         assert_eq!(found.kind, "invalid");
         assert!(found.problem.contains("dynamic loader"), "{}", found.problem);

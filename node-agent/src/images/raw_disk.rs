@@ -5,16 +5,16 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-/// Bytes of a sector; partition tables of GPT may also count in larger ones.
+/// Sector size in bytes. A GPT may also use larger sectors.
 const SECTOR: u64 = 512;
 const GPT_SECTORS: [u64; 2] = [SECTOR, 4096];
-/// Most entries of a GPT that are read, and the largest entry. The usual table has 128 of 128 bytes.
+/// Limits on the number and size of GPT entries. The usual table has 128 entries of 128 bytes.
 const GPT_ENTRIES_MAX: u32 = 1024;
 const GPT_ENTRY_BYTES: std::ops::RangeInclusive<u32> = 128..=4096;
 /// The partition table in the first sector: four entries of 16 bytes, then the signature.
 const MBR_TABLE: std::ops::Range<usize> = 446..510;
 const MBR_SIGNATURE: [u8; 2] = [0x55, 0xaa];
-/// The entry's type that stands for a GPT.
+/// The MBR partition type that indicates a GPT.
 const PROTECTIVE: u8 = 0xee;
 /// The superblock of ext2, ext3 and ext4 (Linux, Documentation/filesystems/ext4/super.rst).
 const EXT_AT: u64 = 1024;
@@ -80,7 +80,7 @@ fn gpt_end(file: &File, sector: u64) -> io::Result<Option<u64>> {
     let end = |entry: &[u8]| Some(u64_at(entry, 40)?.saturating_add(1).saturating_mul(sector));
     let ends = entries.chunks(size as usize).filter(used).filter_map(end);
     // The backup header is in the disk's last sector. It counts only without partitions, because people shrink images by
-    // cutting them behind the last one.
+    // truncating them after the last partition.
     let backup = u64_at(&header, 32).filter(|backup| *backup > 1);
     let disk_end = backup.map(|backup| backup.saturating_add(1).saturating_mul(sector));
     Ok(Some(ends.max().or(disk_end).unwrap_or(0)))
@@ -174,7 +174,7 @@ pub(crate) mod tests {
         iso
     }
 
-    /// The same with a GPT.
+    /// A disk of `bytes` with a GPT and one partition that ends at byte `end`.
     fn with_gpt(bytes: usize, end: u64, sector: usize) -> Vec<u8> {
         let mut disk = vec![0; bytes];
         disk[446 + 4] = PROTECTIVE;
@@ -197,7 +197,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_end_of_the_last_partition_counts_in_every_kind_of_table() {
+    fn needed_size_is_the_last_partition_end_in_mbr_and_gpt() {
         const END: u64 = 64 << 20;
         assert_eq!(needed(&with_mbr(4096, END)), END);
         assert_eq!(needed(&with_gpt(64 << 10, END, 512)), END);
@@ -246,14 +246,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_image_that_was_cut_behind_its_last_partition_is_whole() {
+    fn image_truncated_after_its_last_partition_is_complete() {
         let mut shrunk = with_gpt(64 << 10, 64 << 10, 512);
         shrunk[512 + 32..512 + 40].copy_from_slice(&(1u64 << 20).to_le_bytes());
         assert_eq!(needed(&shrunk), 64 << 10);
     }
 
     #[test]
-    fn a_bootable_iso_image_needs_more_than_its_partitions() {
+    fn bootable_iso_size_includes_data_beyond_its_partitions() {
         let [.., mut iso] = without_partitions(64 << 20);
         iso[..4096].copy_from_slice(&with_gpt(4096, 1 << 20, 512));
         assert_eq!(needed(&iso), 64 << 20);
@@ -262,7 +262,7 @@ pub(crate) mod tests {
     proptest::proptest! {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(64))]
         #[test]
-        fn a_disk_without_partitions_has_its_size_and_no_damage_makes_reading_it_fail(
+        fn unpartitioned_disk_size_is_detected_and_corruption_is_tolerated(
             pages in 32u64..1 << 30,
             harm in proptest::collection::vec((0usize..256, proptest::num::u8::ANY), 1..64),
             kept in 0usize..512,
@@ -273,7 +273,7 @@ pub(crate) mod tests {
                 for (at, byte) in &harm {
                     disk[header + at] = *byte;
                 }
-                // These panic on an error or an overflow.
+                // These calls panic on an error or an overflow.
                 needed(&disk);
                 needed(&disk[..header + kept]);
             }
@@ -281,7 +281,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_has_no_partition_table_needs_nothing() {
+    fn unrecognized_content_has_no_minimum_size() {
         assert_eq!(needed(b""), 0);
         assert_eq!(needed(&[0; 4096]), 0);
         let mut boot_sector = with_mbr(4096, 64 << 20);

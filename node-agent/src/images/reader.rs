@@ -5,7 +5,7 @@
 //! library does not know, see [`Obstacle`].
 //!
 //! Guests never write to qcow2 files: the library (`imago` 0.2.6) does not sync between updates of an image's tables, so
-//! after a power failure two blocks of the guest could share one place.
+//! after a power failure two blocks of the guest could map to the same cluster.
 
 use std::fs::File;
 use std::io;
@@ -24,7 +24,7 @@ const HEAD_BYTES: usize = 48;
 const CLUSTER_BITS_AT: usize = 20;
 const TABLE_ENTRIES_AT: usize = 36;
 const TABLE_AT: usize = 40;
-/// The rest of the header, as far as it names features. Version 2 ends before the incompatible features.
+/// End of the header's feature fields. A version 2 header ends before the incompatible features.
 const FEATURES_END: u64 = 112;
 const VERSION_AT: usize = 4;
 const BACKING_AT: usize = 8;
@@ -39,23 +39,23 @@ const INCOMPATIBLE: [(u64, Obstacle); 5] = [
     (1 << 3, Obstacle::Compression),
     (1 << 4, Obstacle::ExtendedL2),
 ];
-/// Most entries of the L1 table: 32 MiB, QEMU's limit.
+/// Maximum number of L1 table entries: 32 MiB, QEMU's limit.
 const TABLE_ENTRIES_MAX: u32 = 4 << 20;
 /// The bits of an L1 entry with the offset of an L2 table; 0 if there is none.
 const PLACE: u64 = 0x00ff_ffff_ffff_fe00;
 /// Bytes read at once.
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// Why an intact qcow2 image cannot be read here, although QEMU can.
+/// Why the agent cannot read an intact qcow2 image that QEMU can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// Its content is encrypted; guests would get the ciphertext.
     Encrypted,
-    /// It contains only what differs from another file.
+    /// The image holds only the differences from a backing file.
     BackingFile,
-    /// Its content is in another file.
+    /// The image's data is in an external file.
     DataFile,
-    /// It was not closed properly, or QEMU has found damage.
+    /// The image was not closed properly, or QEMU has found damage.
     Unclean,
     /// Its clusters are compressed by Zstandard.
     Compression,
@@ -64,7 +64,7 @@ pub enum Obstacle {
 }
 
 impl Obstacle {
-    /// The obstacle in words that follow "the image".
+    /// A description that completes the sentence "the image …".
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Encrypted => "is encrypted",
@@ -76,7 +76,7 @@ impl Obstacle {
         }
     }
 
-    /// What keeps the qcow2 image `file` from being read here, if anything does.
+    /// The feature that prevents the agent from reading the qcow2 image `file`, if any.
     ///
     /// # Errors
     /// The file cannot be read.
@@ -119,7 +119,7 @@ impl Disk {
     /// Opens an image; reads only its header and tables.
     ///
     /// # Errors
-    /// It is damaged, truncated, has an [`Obstacle`], or cannot be read.
+    /// The image is damaged, truncated, has an [`Obstacle`], or cannot be read.
     pub fn open(file: File) -> io::Result<Self> {
         if raw_disk::read_at(&file, 0, QCOW2_MAGIC.len() as u64)? != QCOW2_MAGIC {
             check_content_fits(&file, file.metadata()?.len())?;
@@ -153,7 +153,7 @@ impl Disk {
     /// processed bytes and returns false to cancel, which is an error.
     ///
     /// # Errors
-    /// What cannot be read or written.
+    /// A read or write fails.
     pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
         match self {
             Self::Raw(file) => copy::copy(file, to, may_continue),
@@ -165,7 +165,7 @@ impl Disk {
 /// Checks that the partitions or the file system of the raw disk in `file` end within its first `has` bytes.
 ///
 /// # Errors
-/// They do not, or the file cannot be read.
+/// The content extends beyond `has`, or the file cannot be read.
 pub(super) fn check_content_fits(file: &File, has: u64) -> io::Result<()> {
     match raw_disk::needed_bytes(file)? {
         needed if needed > has => Err(shorter_than_content(needed, has)),
@@ -273,7 +273,7 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// A raw file with some data, and `qemu-img`'s conversion of it; `None` if that is not installed.
+    /// A raw file with some data, and `qemu-img`'s conversion of it; `None` if `qemu-img` is not installed.
     fn converted(dir: &Path, words: &[&str]) -> Option<(Vec<u8>, PathBuf)> {
         if !require(&[Capability::QemuUtils]) {
             return None;
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_qemu_img_writes_is_read_as_it_was_in_every_form() {
+    fn reads_every_supported_qemu_img_variant_correctly() {
         for words in [
             &["-f", "raw", "-O", "raw"][..],
             &["-f", "raw", "-O", "qcow2"],
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn every_obstacle_is_found_in_what_qemu_img_writes() {
+    fn detects_every_unsupported_qcow2_feature() {
         let cases: [(&[&str], Option<Obstacle>); 5] = [
             (&["-o", "compat=1.1"], None),
             (&["-o", "compat=0.10"], None),
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_image_is_an_error_and_one_that_is_cut_short_too() {
+    fn corrupt_or_truncated_image_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let Some((_, image)) = converted(dir.path(), &["-f", "raw", "-O", "qcow2", "-c"]) else {
             return;
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_raw_image_that_is_cut_short_is_refused_with_both_sizes() {
+    fn truncated_raw_image_error_states_both_sizes() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&raw_disk::tests::with_mbr(512, 64 << 20), 0)
             .unwrap();
@@ -451,7 +451,7 @@ mod tests {
     proptest::proptest! {
         #![proptest_config(proptest::prelude::ProptestConfig::with_cases(64))]
         #[test]
-        fn whatever_bytes_are_harmed_it_ends_and_nobody_panics(
+        fn corrupt_image_causes_no_hang_or_panic(
             harm in proptest::collection::vec((0usize..0x5_0000, proptest::num::u8::ANY), 1..6),
         ) {
             let dir = tempfile::tempdir().unwrap();

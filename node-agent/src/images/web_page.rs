@@ -1,4 +1,4 @@
-//! Recognizes what servers send in place of an image. A raw disk needs no signature, so its name alone would let these pass.
+//! Detects error pages saved in place of an image. A raw disk has no signature, so they would be accepted by name.
 
 use std::fs::File;
 use std::io;
@@ -10,7 +10,7 @@ const HEAD_BYTES: u64 = 1024;
 const SECTOR: u64 = 512;
 /// One of these is near the beginning of every HTML document.
 const HTML_MARKS: [&str; 4] = ["<!doctype html", "<html", "<head", "<body"];
-/// Beginnings of other files that stand for an image, in lower case.
+/// Lower-case prefixes of other files that servers send instead of an image.
 const STAND_INS: [(&str, &str); 4] = [
     ("<", "an XML document, such as a server's error message"),
     ("{", "a JSON document, such as a server's error message"),
@@ -20,7 +20,7 @@ const STAND_INS: [(&str, &str); 4] = [
 /// Words of error messages in plain text.
 const ERROR_WORDS: [&str; 5] = ["not found", "forbidden", "denied", "unauthorized", "error"];
 
-/// The problem of a file that is a web page, or that is named like a disk and only stands for one.
+/// The error text for a web page, or for a placeholder file that is named like a disk.
 ///
 /// # Errors
 /// The file cannot be read.
@@ -50,7 +50,7 @@ fn classify(head: &[u8], file_bytes: u64, is_named_like_disk: bool) -> Option<&'
         return Some("a server's error message");
     }
     let (start, what) = STAND_INS.into_iter().find(|(start, _)| text.starts_with(start))?;
-    // One byte is no signature of a binary file.
+    // A one-byte prefix is too weak to identify a binary file.
     (is_text || start.len() > 1).then_some(what)
 }
 
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn other_answers_of_servers_are_recognized_in_place_of_a_disk() {
+    fn other_server_responses_named_like_a_disk_are_detected() {
         for (content, words) in [
             ("404: Not Found", "error message"),
             ("<Error><Code>NoSuchKey</Code></Error>", "error message"),
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_begins_with_text_is_no_web_page() {
+    fn disk_starting_with_text_is_not_detected_as_a_web_page() {
         let configuration = format!("{:512}", "{\"error\": false}");
         for disk in ["data", "1\n2\n3\n", "<html>\0\0", configuration.as_str()] {
             assert_eq!(of(disk, true), None, "{disk}");

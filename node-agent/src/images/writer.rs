@@ -1,11 +1,11 @@
-//! Writes and removes files in the images folder by order of the controllers.
+//! Writes and removes files in the images folder on request of the controllers.
 //!
 //! ```text
 //! .NAME.HOST.import   while it arrives; synced, and checked against size and digest
 //! NAME                renamed once it is complete
 //! ```
 //!
-//! Hosts may share the folder, so the temporary name contains the host's. An agent that starts removes what it left behind.
+//! Hosts may share the folder, so the temporary name contains the host name. An agent removes its leftovers at startup.
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, ErrorKind};
@@ -23,10 +23,10 @@ use crate::host::copy::GuardedWriter;
 
 /// Written data is synced at least this often, so that the last sync is short and the host's memory is not filled.
 const SYNC_BYTES: u64 = 64 << 20;
-/// How often an existing file is read again because it changed meanwhile.
+/// Maximum number of attempts to read an existing file that keeps changing.
 const READINGS_MAX: usize = 16;
 
-/// A file while it arrives; removed when dropped.
+/// A file being received; removed when dropped.
 struct Incoming {
     path: PathBuf,
     file: File,
@@ -47,7 +47,7 @@ impl Drop for Incoming {
     }
 }
 
-/// The ending of this host's temporary files.
+/// The suffix of this host's temporary files.
 fn temp_ending(host: &str) -> String {
     format!(".{host}.import")
 }
@@ -72,7 +72,7 @@ pub fn remove_leftovers(dir: &Path, host: &str) -> io::Result<()> {
 /// storage. Returns whether the same file existed already.
 ///
 /// # Errors
-/// `image_unusable`: another file has the name, what arrived is not what was sent, or it is only a part of an ISO image.
+/// `image_unusable`: another file has the name, the size or digest does not match, or it is a truncated ISO image.
 /// `cancelled`: the pieces ended early. `internal`: the folder cannot be written to.
 pub fn store(
     dir: &Path,
@@ -210,7 +210,7 @@ fn begin(dir: &Path, host: &str, name: &str) -> Result<Incoming, ApiError> {
     }
 }
 
-/// The digest of the file at `path`, if there is one. It is empty if the file has not `bytes`, and thus other content.
+/// The digest of the file at `path`, if there is one. It is empty if the file's size differs from `bytes`.
 ///
 /// Hosts that share the folder get an image at the same time, so another one may replace the file while it is read.
 fn existing_digest(path: &Path, name: &str, digests: &Digests, bytes: u64) -> io::Result<Option<String>> {
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_is_there_when_it_is_complete_and_no_other_file_is_replaced_unasked() {
+    fn image_appears_when_complete_and_overwrites_only_on_request() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         let all = || vec![piece(b"one "), piece(b"two"), last(b"one two")];
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_another_host_replaces_while_it_is_read_is_read_again() {
+    fn read_is_retried_if_another_host_replaces_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("a"), dir.path().join(".a.host2.import"));
         // Opening a pipe waits for its other end, so the replacement comes after the file's times were read.
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_incomplete_damaged_or_named_wrongly_leaves_nothing() {
+    fn incomplete_corrupt_or_misnamed_upload_leaves_no_file() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert_eq!(put(dir, "a", false, vec![piece(b"one")]), Err(Code::Cancelled));
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_removes_what_it_left_behind_and_nothing_else() {
+    fn agent_removes_only_its_own_temporary_files() {
         let dir = tempfile::tempdir().unwrap();
         for name in [".a.host1.import", ".a.host2.import", "a.host1.import"] {
             fs::write(dir.path().join(name), "x").unwrap();

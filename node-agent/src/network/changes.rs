@@ -1,4 +1,4 @@
-//! Brings the NICs of an existing VMM up to its VM's desired state. Pure.
+//! Updates the NICs of an existing VMM to match its VM's desired state. Pure.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{VmDesired, VmRole};
@@ -7,15 +7,15 @@ use super::nic::{self, Names, Nic};
 use super::policy::Policy;
 use crate::vmm::id::VmmId;
 
-/// The desired state of a running or incoming VMM. One without it keeps its NICs as they are until it ends.
+/// The desired state of a running or incoming VMM. If `None`, the VMM keeps its current NICs until it exits.
 pub(crate) fn desired_for<'a>(vms: &'a [VmDesired], key: &VmmId) -> Option<&'a VmDesired> {
     vms.iter().find(|vm| {
         vm.vm == key.vm && vm.epoch == key.epoch && matches!(vm.role(), VmRole::Run | VmRole::Incoming)
     })
 }
 
-/// Updates the NICs. Those that have left the specification get only the policy. An invalid value changes nothing that depends
-/// on it, and is returned.
+/// Updates the NICs. A NIC that is no longer in the specification gets only policy updates. An invalid value leaves the
+/// settings that depend on it unchanged, and is returned as an error.
 pub(super) fn update(
     names: &Names,
     key: &VmmId,
@@ -59,7 +59,7 @@ mod tests {
 
     use super::*;
 
-    /// As the first release wrote it.
+    /// A NIC list as stored by the first release.
     const STORED: &str = r#"[{"tap":"dvt","mac":[82,84,0,0,0,1],"ip":null,"network":"lan","vxlan":null,"mtu":1500,"allow_spoofing":false}]"#;
 
     fn change(nics: &mut [Nic], address: &str, service: &str) -> Result<(), ApiError> {
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_value_keeps_the_former_one() {
+    fn invalid_update_keeps_the_previous_value() {
         let mut nics: Vec<Nic> = serde_json::from_str(STORED).unwrap();
         change(&mut nics, "10.0.0.9", "tcp/22").unwrap();
         let before = nics.clone();

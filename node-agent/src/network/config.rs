@@ -7,9 +7,9 @@ use serde::Deserialize;
 
 use crate::vmm::id::is_name;
 
-/// Most networks of a host.
+/// Maximum number of networks per host.
 const NETWORKS_MAX: usize = 64;
-/// Longest name of a network device: IFNAMSIZ less the closing zero.
+/// Longest name of a network device: IFNAMSIZ minus the terminating NUL.
 const DEVICE_NAME_MAX: usize = 15;
 
 /// Which networks the host offers.
@@ -19,7 +19,7 @@ pub struct NetworksConfig {
     /// Networks of kind bridge, by name.
     #[serde(default)]
     pub bridges: BTreeMap<String, BridgeConfig>,
-    /// Where networks of kind VXLAN have their tunnels; none without.
+    /// The tunnel endpoint for VXLAN networks. `None`: the host does not offer VXLAN.
     #[serde(default)]
     pub vxlan: Option<VxlanConfig>,
 }
@@ -31,29 +31,29 @@ pub struct BridgeConfig {
     /// An existing bridge, which the agent never removes.
     #[serde(default)]
     pub bridge: Option<String>,
-    /// An interface that the agent's bridge gets as a port; one without addresses of the host.
+    /// An interface to add to the agent's bridge as a port. It must have no host addresses.
     #[serde(default)]
     pub uplink: Option<String>,
 }
 
-/// Where tunnels begin.
+/// The local VXLAN tunnel endpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VxlanConfig {
     /// This host's address, which the other hosts' tunnels lead to.
     pub address: IpAddr,
-    /// The device that packets leave by; else as the routes say.
+    /// The outgoing device. `None`: the routing table decides.
     #[serde(default)]
     pub dev: Option<String>,
 }
 
 impl NetworksConfig {
-    /// Whether anything is offered.
+    /// Whether no network is configured.
     pub fn is_empty(&self) -> bool {
         self.bridges.is_empty() && self.vxlan.is_none()
     }
 
-    /// Checks what serde cannot; says what is wrong.
+    /// Validates the constraints that serde cannot check.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.bridges.len() > NETWORKS_MAX {
             return Err(format!(

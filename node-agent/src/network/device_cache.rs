@@ -15,13 +15,13 @@ const GROUPS: u32 = (libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP
 /// Some settings of a device that is down change without an event.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
-/// The devices, and the addresses with their devices' numbers.
+/// The devices, and the addresses with their interface indexes.
 pub(super) type Devices = (Vec<Link>, Vec<(u32, IpAddr)>);
 
 /// The latest list of devices.
 #[derive(Default)]
 pub(super) struct DeviceCache {
-    /// With its time, and a socket that has received all events since then.
+    /// The cached list, its time, and a socket that has received all events since then.
     listed: Option<(Devices, Instant, OwnedFd)>,
 }
 

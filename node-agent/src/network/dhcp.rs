@@ -19,7 +19,7 @@ const OPTION_DNS: u8 = 6;
 const OPTION_HOST_NAME: u8 = 12;
 const OPTION_DOMAIN: u8 = 15;
 const OPTION_MTU: u8 = 26;
-/// As many name servers as resolvers ask (resolv.conf(5)).
+/// Maximum number of name servers that resolvers use (resolv.conf(5)).
 pub const DNS_MAX: usize = 3;
 const HOPS: u8 = 64;
 
@@ -32,7 +32,7 @@ pub struct DhcpOptions {
     pub gateway: Ipv4Addr,
     /// Name servers.
     pub dns: Vec<Ipv4Addr>,
-    /// The domain in which guests search for names; empty: none.
+    /// The DNS search domain; empty: none.
     #[serde(default)]
     pub domain: String,
 }
@@ -80,7 +80,7 @@ pub struct Lease<'a> {
     pub host_name: &'a str,
 }
 
-/// The answer to a frame; `None` if it is no DHCP request or asks another server.
+/// The answer to a frame; `None` if it is not a DHCP request or is for another server.
 pub fn answer(frame: &[u8], lease: &Lease<'_>) -> Option<Vec<u8>> {
     let client = EthernetAddress(lease.mac);
     let ethernet = EthernetFrame::new_checked(frame).ok()?;
@@ -294,12 +294,12 @@ mod tests {
             Ipv4Addr::BROADCAST,
         )
         .unwrap();
-        // `wrap` speaks as a server: the ports change places, and the sum stays the same.
+        // `wrap` builds a server's frame, so swap the ports. The checksum stays the same.
         frame[34..38].rotate_left(2);
         frame
     }
 
-    /// The answer's type, the address that it gives, and for whom it is.
+    /// The reply's type, assigned address and destination MAC.
     fn answered(frame: &[u8]) -> Option<(DhcpMessageType, Ipv4Addr, [u8; 6])> {
         let options = dhcp_options();
         let answer = answer(frame, &lease(&options))?;
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_is_offered_and_given_the_address_of_its_nic_and_no_other() {
+    fn guest_is_offered_and_leased_only_its_nic_address() {
         let offer = answered(&request(DhcpMessageType::Discover, |_| ()));
         assert_eq!(offer, Some((DhcpMessageType::Offer, IP, MAC)));
         let ack = answered(&request(DhcpMessageType::Request, |r| r.requested_ip = Some(IP)));
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_for_another_server_or_from_another_client_is_not_answered() {
+    fn ignores_requests_for_other_servers_or_from_other_clients() {
         let other = [10, 70, 0, 9].into();
         let elsewhere = request(DhcpMessageType::Request, |r| r.server_identifier = Some(other));
         assert_eq!(answered(&elsewhere), None);
@@ -357,7 +357,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_frame_of_a_guest_harms(
+        fn arbitrary_guest_frame_causes_no_panic(
             frame in proptest::collection::vec(any::<u8>(), 0..600),
             flips in proptest::collection::vec((0usize..300, any::<u8>()), 0..8),
             length in 0usize..400,

@@ -17,10 +17,10 @@ use tokio::time::timeout;
 
 use super::plan::Names;
 
-/// The longest run of `nft`; usually it takes milliseconds.
+/// Timeout for `nft`, which usually takes milliseconds.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Beginnings of the names of the bridges that containers and other hypervisors are on.
+/// Name prefixes of the bridges used by containers and other hypervisors.
 const FOREIGN_BRIDGES: [&str; 5] = ["docker", "virbr", "lxc", "lxd", "incus"];
 
 /// Packets that must pass.
@@ -30,13 +30,13 @@ pub enum Traffic<'a> {
     Tcp(u16, u16),
     /// From other hosts to the tunnels' port.
     Tunnels,
-    /// What a gateway routes.
+    /// Traffic routed by a gateway.
     Nat,
     /// From outside through a port forward.
     Forwards,
     /// From guests to this port of their gateway's name server.
     Names(u16),
-    /// What the bridge of this name forwards, if the kernel shows it to the rules for IP.
+    /// Traffic forwarded by the named bridge, if the kernel passes bridged packets to the IP rules.
     Bridged(&'a str),
 }
 
@@ -272,7 +272,7 @@ fn subnet_of(own: IpAddr) -> Option<String> {
     })
 }
 
-/// The words of a rule without its comment; braces are words, too.
+/// Splits a rule into tokens, without its comment. Braces are tokens too.
 fn words(rule: &str) -> Vec<&str> {
     let rule = rule.split_once(" comment ").map_or(rule, |(rule, _)| rule);
     let words = rule.split([' ', ',', '"']);

@@ -59,7 +59,7 @@ pub async fn support(names: &Names) -> String {
 /// Whether this host can have gateways.
 ///
 /// # Errors
-/// Why not, with the remedy.
+/// The reason why gateways are unsupported, with the remedy.
 async fn check_support(names: &Names) -> io::Result<()> {
     PacketSocket::open(0).map_err(|error| {
         let message = format!(
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn name_servers_are_those_that_others_reach_too() {
+    fn name_servers_exclude_host_local_addresses() {
         let text = "# by hand\nsearch example.org\nnameserver 127.0.0.53\n nameserver\t10.0.0.53 \nnameserver fe80::1%eth0\nnameserver 2001:db8::53\noptions edns0\n";
         let expected: [IpAddr; 2] = ["10.0.0.53".parse().unwrap(), "2001:db8::53".parse().unwrap()];
         assert_eq!(name_servers(text), expected);

@@ -8,7 +8,7 @@ use smoltcp::wire::{
     ArpPacket, ArpRepr, EthernetFrame, EthernetProtocol, Icmpv6Message, Icmpv6Packet, Ipv6Packet,
 };
 
-/// Addresses of a NIC that are kept; of more the last seen.
+/// Maximum number of addresses per NIC. The most recently seen are kept.
 pub const ADDRESSES_MAX: usize = 8;
 
 /// The address that the sender of the frame uses, or is about to.
@@ -39,7 +39,7 @@ pub fn sender(frame: &[u8]) -> Option<IpAddr> {
     (!ip.is_unspecified() && !ip.is_multicast() && !ip.is_loopback()).then_some(ip)
 }
 
-/// A NIC's addresses, the last seen last.
+/// A NIC's addresses, from least to most recently seen.
 #[derive(Clone, Debug, Default)]
 pub struct Addresses(VecDeque<IpAddr>);
 
@@ -56,7 +56,7 @@ impl Addresses {
         known.is_none()
     }
 
-    /// The addresses in order, so that the time at which each was seen changes nothing.
+    /// The addresses, sorted so that the result does not depend on when each was seen.
     pub fn sorted(&self) -> Vec<String> {
         let mut sorted: Vec<IpAddr> = self.0.iter().copied().collect();
         sorted.sort_unstable();
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_uses_what_it_asks_from_or_answers_for() {
+    fn addresses_are_learned_from_arp_and_neighbour_discovery() {
         let seen = |frame: Vec<u8>| sender(&frame).map(|ip| ip.to_string());
         assert_eq!(seen(arp([10, 0, 0, 7])).unwrap(), "10.0.0.7");
         assert_eq!(seen(arp([0; 4])), None, "it asks whether it may");
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_ones_are_kept_and_told_in_order() {
+    fn most_recent_addresses_are_kept_and_reported_sorted() {
         let mut addresses = Addresses::default();
         let ip = |last: u8| IpAddr::from([10, 0, 0, last]);
         for last in (1..=9).rev() {
@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_frame_of_a_guest_harms(
+        fn arbitrary_guest_frame_causes_no_panic(
             flips in proptest::collection::vec((0usize..100, any::<u8>()), 0..6),
             length in 0usize..90,
             of_ipv6 in any::<bool>(),

@@ -1,4 +1,4 @@
-//! Adds the bridges of `ctl host set --bridge` to the agent's configuration, if the host can spare their interfaces. Pure.
+//! Adds the bridges of `ctl host set --bridge` to the agent's configuration, if their interfaces are available. Pure.
 
 use drover_proto::v1::HostBridge;
 

@@ -39,7 +39,7 @@ pub(super) fn netlink_socket(protocol: SockProtocol, groups: u32) -> io::Result<
 /// A connection to the kernel, in the network namespace of the thread that made it.
 pub struct Kernel {
     handle: Handle,
-    /// The task that reads the kernel's answers; it ends with this value.
+    /// The task that reads the kernel's answers; it is aborted on drop.
     _reader: JoinSet<()>,
     tap_owner: u32,
 }
@@ -70,7 +70,7 @@ impl Kernel {
         Ok(dump.iter().map(link).collect())
     }
 
-    /// The host's addresses, each with its device's number. Those that belong to a link by itself are left out.
+    /// The host's addresses, each with its interface index. IPv6 link-local addresses are omitted.
     pub async fn addresses(&self) -> io::Result<Vec<(u32, IpAddr)>> {
         let dump = self.handle.address().get().execute().try_collect::<Vec<_>>();
         let mut found = Vec::new();
@@ -78,7 +78,7 @@ impl Kernel {
             let is_local = |attribute: &AddressAttribute| matches!(attribute, AddressAttribute::Local(_));
             let has_local = message.attributes.iter().any(is_local);
             for attribute in &message.attributes {
-                // Of a point-to-point connection the other attribute is the other end's.
+                // On a point-to-point link, `Address` is the peer's address.
                 let ip = match attribute {
                     AddressAttribute::Local(ip) => ip,
                     AddressAttribute::Address(ip) if !has_local => ip,
@@ -182,7 +182,7 @@ impl Kernel {
         self.finish_numbered(name, taken).await
     }
 
-    /// Finishes a device with a number. If another device has the number, the kernel gives the same answer as if this one existed.
+    /// Finishes a VXLAN or VLAN device. The kernel gives the same error for an ID that is taken as for an existing name.
     async fn finish_numbered(&self, name: &str, taken: impl FnOnce() -> String) -> io::Result<()> {
         if !self.links().await?.iter().any(|link| link.name == name) {
             return Err(io::Error::new(ErrorKind::AlreadyExists, taken()));
@@ -190,7 +190,7 @@ impl Kernel {
         self.remove_unfinished(name, self.disable_ipv6(name).await).await
     }
 
-    /// The number of the interface that something is made on.
+    /// The index of the named parent interface.
     async fn index_of(&self, name: &str) -> io::Result<u32> {
         let links = self.links().await?;
         let found = links.iter().find(|link| link.name == name).map(|link| link.index);
@@ -216,7 +216,7 @@ impl Kernel {
     }
 
     async fn make_gateway(&self, name: &str, gateway: &Gateway) -> io::Result<()> {
-        // udev leaves a MAC alone that a device has from its creation on.
+        // udev does not change a MAC that was set when the device was created.
         let pair = LinkVeth::new(name, &gateway.port).address(gateway.mac.to_vec());
         self.make(pair.build()).await?;
         let finish = async {
@@ -247,7 +247,7 @@ impl Kernel {
 
     /// Sets a device up.
     pub async fn raise(&self, link: &Link) -> io::Result<()> {
-        // A router of the LAN could otherwise give it an address, and it could not be an uplink.
+        // A router of the LAN could otherwise give the device an address, and it could not be an uplink.
         self.disable_ipv6(&link.name).await?;
         self.change(LinkUnspec::new_with_index(link.index).up().build())
             .await
@@ -359,7 +359,7 @@ fn link(message: &LinkMessage) -> Link {
     link
 }
 
-/// Of a bridge that keeps to a spanning tree.
+/// The forward delay of a bridge with STP enabled.
 fn forward_delay(info: &LinkInfo) -> Option<Duration> {
     let LinkInfo::Data(InfoData::Bridge(bridge)) = info else {
         return None;
@@ -400,7 +400,7 @@ fn peer(entry: &NeighbourMessage) -> Option<IpAddr> {
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-        // Of a bridge's table the crate does not know which it is.
+        // For a bridge's forwarding table, the crate does not know the address family.
         NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
             let v4 = <[u8; 4]>::try_from(bytes.as_slice()).map(|ip| IpAddr::V4(Ipv4Addr::from(ip)));
             let v6 = <[u8; 16]>::try_from(bytes.as_slice()).map(|ip| IpAddr::V6(Ipv6Addr::from(ip)));
@@ -410,7 +410,7 @@ fn peer(entry: &NeighbourMessage) -> Option<IpAddr> {
     })
 }
 
-/// Whether [`Kernel::apply`] can have the host take no part in guests' networks.
+/// Checks that [`Kernel::apply`] can disable IPv6 on devices, which keeps the host out of guests' networks.
 pub fn can_disable_ipv6() -> io::Result<()> {
     let all = std::fs::File::options()
         .write(true)
@@ -421,7 +421,7 @@ pub fn can_disable_ipv6() -> io::Result<()> {
     }
 }
 
-/// The kernel's own words where it answered.
+/// Converts a netlink error, preserving the kernel's errno if there is one.
 fn io_error(error: Error) -> io::Error {
     match error {
         Error::NetlinkError(message) => message.to_io(),
@@ -429,7 +429,7 @@ fn io_error(error: Error) -> io::Error {
     }
 }
 
-/// `outcome`, unless it is the error `code`, which means that it was so already.
+/// Treats the error `code`, which means that the change was already made, as success.
 fn unless(outcome: io::Result<()>, code: i32) -> io::Result<()> {
     match outcome {
         Err(error) if error.raw_os_error() == Some(code) => Ok(()),
@@ -437,7 +437,7 @@ fn unless(outcome: io::Result<()>, code: i32) -> io::Result<()> {
     }
 }
 
-/// On a thread that may wait.
+/// Runs `what` on a thread for blocking work.
 pub(super) async fn spawn_blocking<T: Send + 'static>(
     what: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

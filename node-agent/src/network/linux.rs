@@ -26,9 +26,9 @@ use crate::vmm::sandbox::{self, SandboxMode};
 
 /// Unchanged rules for gateways are written again after this time: a reloaded firewall may have flushed them.
 const RULES_INTERVAL: Duration = Duration::from_secs(10);
-/// Between two checks that start processes, such as that of the host's own firewall.
+/// Interval between checks that start processes, such as that of the host's own firewall.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Rounds of one pass: unfinished devices are removed, then come devices, ports, and steps that need a removal.
+/// Maximum rounds per pass: remove unfinished devices, add devices, add ports, then steps that waited for a removal.
 const ROUNDS_MAX: usize = 5;
 /// How long the tunnels' device must lack a carrier before they count as lost. That moves NAT gateways to other hosts, which
 /// breaks the guests' connections.
@@ -72,7 +72,7 @@ struct KernelAccess {
 struct AppliedRules(Option<(String, Instant)>);
 
 impl AppliedRules {
-    /// Whether they only removed the tables.
+    /// Whether the last script only removed the tables.
     fn are_gone(&self) -> bool {
         self.0
             .as_ref()
@@ -103,7 +103,7 @@ impl AppliedRules {
     }
 }
 
-/// The result of a check that starts processes, and is therefore only repeated now and then.
+/// The cached result of a check that starts processes and is therefore repeated only periodically.
 struct Recent<T>(Option<(T, Instant)>);
 
 impl<T: Clone> Recent<T> {
@@ -267,7 +267,7 @@ impl LinuxDevices {
         }
     }
 
-    /// What the host's firewall drops, with the remedies: of bridges, and of tunnels.
+    /// Problems and remedies for traffic that the host's firewall drops: first for bridges, then for tunnels.
     async fn firewall_problems(&self, config: &NetworksConfig) -> [Option<String>; 2] {
         let called = std::fs::read_to_string("/proc/sys/net/bridge/bridge-nf-call-iptables");
         let mut problems = [None, None];
@@ -300,7 +300,7 @@ impl LinuxDevices {
     /// The host's devices and addresses.
     ///
     /// # Errors
-    /// The agent cannot make any network, and why.
+    /// The reason why the agent cannot create any network.
     async fn existing_devices(&self, access: &mut KernelAccess) -> io::Result<Devices> {
         if !capabilities::has(capabilities::NET_ADMIN)? {
             return Err(io::Error::other("the agent has no CAP_NET_ADMIN"));
@@ -424,7 +424,7 @@ impl LinuxDevices {
                 "the stored desired state is outdated, so the networks stay as they are until a controller answers",
             ));
         }
-        // The guard holds the gateways' frames back until the filter's rules are restored.
+        // The guard drops the gateways' frames until the filter's rules are restored.
         if self.filter.detect_damage().await {
             access.nat_rules.restore().await;
         }
@@ -575,7 +575,7 @@ fn device_of(step: &plan::Step) -> &str {
     }
 }
 
-/// The name servers of this host. If a local resolver forwards to them, those behind it.
+/// The name servers of this host, or the upstream servers of its local resolver.
 fn name_servers() -> Vec<IpAddr> {
     let files = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
     let texts = files.iter().filter_map(|file| std::fs::read_to_string(file).ok());

@@ -107,7 +107,7 @@ impl Listeners {
             .map_or_else(Vec::new, |known| known.reported.clone())
     }
 
-    /// Reports changes that came too early before.
+    /// Reports address changes that the rate limit has delayed.
     pub fn report_due(&self) {
         let mut changed = false;
         self.known()
@@ -144,7 +144,7 @@ impl KnownAddresses {
     }
 }
 
-/// What the task of one TAP works with.
+/// The state of one TAP's listener task.
 struct ListenerTask {
     nic: Nic,
     host_name: String,

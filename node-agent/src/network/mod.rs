@@ -61,7 +61,7 @@ use linux::LinuxDevices;
 use plan::{Names, Nic};
 use support::NetworkSupport;
 
-/// Between two passes without a change.
+/// Interval between passes when nothing changes.
 const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// The NICs of a VMM, in its folder.
 pub const NICS_FILE: &str = "nics.json";
@@ -82,14 +82,14 @@ pub struct Networks {
     desired: Mutex<DesiredNetworks>,
     support: watch::Sender<NetworkSupport>,
     again: Notify,
-    /// The callers of [`Networks::next_pass`], which go on when their sender is dropped.
+    /// The callers of [`Networks::next_pass`], which resume when their sender is dropped.
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
     /// Locked during a pass, so that none applies an older desired state after a newer one.
     pass: tokio::sync::Mutex<()>,
     devices: Box<dyn NetworkDevices>,
 }
 
-/// What the host's network devices must provide.
+/// The desired state of the host's networks.
 #[derive(Clone, Default)]
 pub struct DesiredNetworks {
     /// The NICs of all VMMs that run or will start, by VMM; also those without any NIC.
@@ -140,7 +140,7 @@ impl DesiredNetworks {
         replace(self.nics.entry(key.clone()).or_default(), nics)
     }
 
-    /// Returns whether they have changed. That can join the segments of NICs, or part them.
+    /// Sets the added bridges and returns whether they changed. A change can merge or split the NICs' segments.
     fn set_bridges(&mut self, config: &NetworksConfig, bridges: &[HostBridge]) -> bool {
         let has_changed = replace(&mut self.bridges, bridges.to_vec());
         if has_changed {
@@ -181,16 +181,16 @@ fn replace<T: PartialEq>(known: &mut T, new: T) -> bool {
 /// The network devices and rules of a machine.
 #[tonic::async_trait]
 pub trait NetworkDevices: Send + Sync {
-    /// Checks which of the configured networks work. Without `anew`, slow checks may give a recent result.
+    /// Checks which of the configured networks work. Unless `anew` is set, slow checks may use a cached result.
     async fn support(&self, anew: bool) -> NetworkSupport;
 
-    /// Changes rules, devices and peers to the desired ones. Returns the problem of each device, and under "" one that concerns all.
+    /// Applies the desired rules, devices and peers. Returns errors by device; the key "" holds a host-wide error.
     async fn reconcile(&self, desired: &DesiredNetworks) -> BTreeMap<String, String>;
 
     /// The addresses that the NIC's guest uses.
     fn guest_addresses(&self, nic: &Nic) -> Vec<String>;
 
-    /// Waits until a guest uses other addresses.
+    /// Waits until a guest's addresses change.
     async fn guest_addresses_changed(&self);
 
     /// Sets the networks that the host offers in addition to the configured ones, for the following calls.
@@ -239,7 +239,7 @@ impl Networks {
         networks
     }
 
-    /// Waits until the host supports other networks than `known`.
+    /// Waits until the host's network support differs from `known`.
     pub async fn wait_for_change(&self, known: &NetworkSupport) {
         // This cannot fail: `self` owns the sender.
         let _ = self
@@ -278,7 +278,7 @@ impl Networks {
     /// Makes the devices and rules for the VMM's first NICs. They exist when this returns. Returns the NICs. `several`: see [`Nic::several`].
     ///
     /// # Errors
-    /// `network_unavailable`, with what could not be made.
+    /// `network_unavailable`, with the cause.
     pub async fn attach(
         &self,
         key: &VmmId,
@@ -309,7 +309,7 @@ impl Networks {
             config.bridges.entry(bridge.network.clone()).or_default();
         }
         let of_vmm = plan::desired_devices(&self.names, &config, &of_vmm);
-        // Uplinks among them.
+        // The ports include uplinks.
         let ports = of_vmm.ports.iter().flat_map(|(port, bridge)| [port, bridge]);
         let mut needed = of_vmm.taps.keys().chain(ports).chain(of_vmm.vxlans.keys());
         let problem = needed.find_map(|device| {
@@ -325,7 +325,7 @@ impl Networks {
     /// Makes the devices for a NIC that is hot-plugged, unless they exist. The VMM's folder lists the NIC before anything is made.
     ///
     /// # Errors
-    /// `network_unavailable`, with what could not be made; all of it is removed again. `host_unreachable`: the VMM has ended.
+    /// `network_unavailable`, with the cause; the NIC's devices are removed again. `host_unreachable`: the VMM has ended.
     pub async fn add(
         &self,
         key: &VmmId,
@@ -393,7 +393,7 @@ impl Networks {
             ));
         };
         let mut changed = nics.clone();
-        // The disk may hang. The supervisor runs one action at a time for a VMM, so no NIC comes or goes meanwhile.
+        // Unlock, as the disk may hang. The supervisor runs one action per VMM at a time, so no NIC is added or removed.
         drop(vmms);
         change(&mut changed);
         let written = serde_json::to_vec(&changed)
@@ -445,7 +445,7 @@ impl Networks {
         let mut known = self.desired();
         (known.revision, known.is_stored) = (stored.revision, true);
         if stored.peers.is_empty() {
-            // Older agents stored none, so the tunnels keep theirs.
+            // Older agents did not store peers, so the tunnels keep their current peers.
             known.peers = None;
         }
     }
@@ -529,12 +529,12 @@ impl Networks {
             .collect()
     }
 
-    /// Waits until a guest uses other addresses.
+    /// Waits until a guest's addresses change.
     pub async fn guest_addresses_changed(&self) {
         self.devices.guest_addresses_changed().await;
     }
 
-    /// Reconciles again and again, without end.
+    /// Runs the reconcile loop forever.
     pub async fn run(&self) {
         let mut before = BTreeMap::new();
         loop {
@@ -550,7 +550,7 @@ impl Networks {
             }
             tokio::select! {
                 () = self.again.notified() => {}
-                // Repair them before the checks of the next round, which may be slow.
+                // Repair the rules before the checks of the next round, which may be slow.
                 () = self.devices.rules_changed() => drop(self.reconcile().await),
                 () = tokio::time::sleep(RECONCILE_INTERVAL) => {}
             }

@@ -11,9 +11,9 @@ use super::dhcp::DhcpOptions;
 use super::policy::Policy;
 use crate::vmm::id::{VmmId, is_name};
 
-/// NICs of a VM at most: as many as the controllers allow, and those that a clone's guest has yet to release.
+/// Maximum number of NICs per VM: the controllers' limit plus those that a clone's guest has yet to release.
 pub const NICS_MAX: usize = 8;
-/// Bytes of a MAC.
+/// Length of a MAC address, in bytes.
 pub(super) const MAC_BYTES: usize = 6;
 
 /// One NIC of one VMM: enough to make its devices again, also for an agent that has no desired state yet.
@@ -27,28 +27,28 @@ pub struct Nic {
     pub ip: Option<Ipv4Addr>,
     /// The network's name.
     pub network: String,
-    /// VXLAN: number and port of its tunnels.
+    /// The VNI and UDP port, for a VXLAN network.
     pub vxlan: Option<(u32, u16)>,
     /// The network's MTU, bytes.
     pub mtu: u32,
     /// Whether the guest may send with any source address.
     pub allow_spoofing: bool,
-    /// The revision of the specification that added it; 0: created with the VM.
+    /// The revision of the specification that added the NIC; 0: created with the VM.
     #[serde(default)]
     pub revision: u64,
-    /// Its slot; 0: counted.
+    /// The NIC's slot; 0: assigned by position.
     #[serde(default)]
     pub slot: u32,
-    /// Its TAP has several queues: its VMM and its guest can use more than one.
+    /// Whether the TAP is multi-queue, so that the VMM and the guest can use more than one queue.
     #[serde(default)]
     pub several: bool,
-    /// It is connected to no bridge: a clone's guest still has it, but its addresses belong to the original VM.
+    /// Whether the NIC is on no bridge: a clone's guest still has it, but its addresses belong to the original VM.
     #[serde(default)]
     pub unplugged: bool,
-    /// Its network is a VLAN: of which one of this host's networks, and its number.
+    /// The parent network on this host and the VLAN ID, for a VLAN network.
     #[serde(default)]
     pub vlan: Option<(String, u16)>,
-    /// The guest may send neither VLAN tags nor answers to DHCP requests, unless the next two allow it.
+    /// Whether the guest's VLAN tags and DHCP replies are dropped, unless the next two fields allow them.
     #[serde(default)]
     pub guarded: bool,
     /// See [`Nic::guarded`].
@@ -60,7 +60,7 @@ pub struct Nic {
     /// The DHCP options of its guest; absent: the guest gets no answer.
     #[serde(default)]
     pub dhcp: Option<DhcpOptions>,
-    /// Its TAP is down, so that no frame passes.
+    /// Whether the TAP is down, so that no frame passes.
     #[serde(default)]
     pub link_down: bool,
     /// Further addresses that the guest may send from.
@@ -84,7 +84,7 @@ pub struct Nic {
 }
 
 impl Nic {
-    /// A NIC without a VM, which only stands for its network.
+    /// A placeholder NIC that represents a network and belongs to no VM.
     pub(super) fn placeholder(network: &str, vxlan: Option<(u32, u16)>, mtu: u32) -> Self {
         Self {
             tap: String::new(),
@@ -119,7 +119,7 @@ impl Nic {
     }
 }
 
-/// The names of this agent's devices. Names end at 15 characters (IFNAMSIZ), so the rest is a digest.
+/// The names of this agent's devices. Names are limited to 15 characters (IFNAMSIZ), so they use digests.
 #[derive(Clone, Debug)]
 pub struct Names {
     prefix: String,
@@ -172,7 +172,7 @@ impl Names {
         ['g', 'p'].map(|kind| self.name(kind, &what))
     }
 
-    /// The MAC of the network's gateway: the same on all hosts, and none that a VM is given.
+    /// The MAC of the network's gateway: the same on all hosts, and never assigned to a VM.
     pub fn gateway_mac(&self, network: &str) -> [u8; MAC_BYTES] {
         let hash = blake3::hash(format!("{}/{network}", self.cluster).as_bytes());
         let [a, b, c, d, ..] = *hash.as_bytes();
@@ -199,7 +199,7 @@ impl Names {
     }
 }
 
-/// `chars` of a digest, five bits each.
+/// The first `chars` characters of a digest, five bits each.
 fn digest(text: &str, chars: usize) -> String {
     const DIGITS: &[u8; 32] = b"abcdefghijklmnopqrstuvwxyz234567";
     let hash = blake3::hash(text.as_bytes());
@@ -288,7 +288,7 @@ fn mac(text: &str) -> Option<[u8; MAC_BYTES]> {
     (mac[0] & 1 == 0).then_some(mac)
 }
 
-/// Stores addresses as texts.
+/// Serializes addresses as strings.
 mod texts {
     use drover_proto::firewall::Cidr;
     use serde::{Deserialize, Deserializer, Serializer};

@@ -13,18 +13,18 @@ use tokio::io::unix::AsyncFd;
 /// The longest frame that is read, bytes: all frames that pass the filter are far shorter.
 pub const FRAME_MAX: usize = 1_514;
 
-/// The socket.
+/// A non-blocking packet socket bound to one device.
 pub struct PacketSocket(AsyncFd<OwnedFd>);
 
 impl PacketSocket {
-    /// Opens a socket for the device with this number; with 0 for none, to test whether that is allowed.
+    /// Opens a socket for the device with this index. Pass 0 for no device, to test for permission.
     ///
     /// # Errors
     /// The kernel's error, EPERM without CAP_NET_RAW.
     pub fn open(device: u32) -> io::Result<Self> {
         let kind = libc::SOCK_RAW | libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK;
-        // With protocol 0 it receives nothing before it is bound.
-        // SAFETY: makes a descriptor, no more.
+        // With protocol 0 the socket receives nothing before it is bound.
+        // SAFETY: the call takes no pointers and only creates a descriptor.
         let made = check(unsafe { libc::socket(libc::AF_PACKET, kind, 0) })?;
         // SAFETY: the descriptor was just made and is owned by nothing else.
         let socket = unsafe { OwnedFd::from_raw_fd(made) };
@@ -38,7 +38,7 @@ impl PacketSocket {
         option(&socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, &on)?;
         if device != 0 {
             let all = u16::try_from(libc::ETH_P_ALL).map_err(io::Error::other)?;
-            // SAFETY: integers and arrays of them, for which zero is a value.
+            // SAFETY: the struct holds only integers and integer arrays, so all zeros is valid.
             let mut address: libc::sockaddr_ll = unsafe { zeroed() };
             address.sll_family = u16::try_from(libc::AF_PACKET).map_err(io::Error::other)?;
             address.sll_protocol = all.to_be();
@@ -52,12 +52,12 @@ impl PacketSocket {
                 )
             })?;
         }
-        // SAFETY: the socket is this one's alone, and stays open and the same until it is dropped.
+        // SAFETY: the descriptor has no other owner, and stays open and unchanged until it is dropped.
         let registered = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
         Ok(Self(registered?))
     }
 
-    /// The next frame that came in by the device.
+    /// Receives the next incoming frame of the device.
     ///
     /// # Errors
     /// The device is gone or down.
@@ -125,8 +125,8 @@ fn program() -> [libc::sock_filter; 18] {
     };
     [
         step(LOAD_HALF, 12, 0, 0),
-        step(EQUALS, 0x0806, 14, 0), // ARP: taken
-        step(EQUALS, 0x0800, 0, 7),  // IPv4, or on to IPv6
+        step(EQUALS, 0x0806, 14, 0), // ARP: accept
+        step(EQUALS, 0x0800, 0, 7),  // IPv4, else try IPv6
         step(LOAD_BYTE, 23, 0, 0),
         step(EQUALS, 17, 0, 12), // UDP
         step(LOAD_HALF, 20, 0, 0),

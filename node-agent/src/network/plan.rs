@@ -7,8 +7,8 @@
 //!   another's ─── tap ──┴ bridge ── vxlan ))) other hosts  a network of kind vxlan: both made here
 //! ```
 //!
-//! All that is made here is named by [`Names`]; nothing else is ever removed. A device's name holds what it is made of, so a device
-//! of a name is the wanted one, or is not wanted.
+//! The agent names its devices with [`Names`] and never removes any other. A name is derived from the device's settings,
+//! so comparing names is enough to tell whether a device is still desired.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -25,27 +25,27 @@ use crate::vmm::id::VmmId;
 /// A device as the kernel reports it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Its number.
+    /// The interface index.
     pub index: u32,
     /// Its name.
     pub name: String,
     /// Whether it is a bridge.
     pub is_bridge: bool,
-    /// The bridge that it is a port of.
+    /// The index of the bridge that the device is a port of.
     pub master: Option<u32>,
-    /// Whether it is set up.
+    /// Whether the device is administratively up.
     pub up: bool,
-    /// Bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
     /// Its MAC, if it has one.
     pub mac: Option<[u8; MAC_BYTES]>,
-    /// Whether it has an alias, which a TAP that is made here gets last.
+    /// Whether the device has an alias. The agent sets a TAP's alias as the last step of creating it.
     pub has_alias: bool,
     /// Whether its cable is connected, and the other end is up.
     pub has_carrier: bool,
-    /// A virtual device, such as the end of another VM or container: it never has a cable.
+    /// Whether the device is virtual, such as the interface of another VM or container.
     pub is_virtual: bool,
-    /// Only of a bridge with a spanning tree: how long its ports listen, and learn, before they forward.
+    /// The STP forward delay: the time that a port spends listening, and again learning. `None` without STP.
     pub forward_delay: Option<Duration>,
 }
 
@@ -56,24 +56,24 @@ pub struct DesiredDevices {
     pub bridges: BTreeMap<String, u32>,
     /// Tunnels to be made.
     pub vxlans: BTreeMap<String, Vxlan>,
-    /// VLANs to be made, of which each is a bridge's uplink.
+    /// VLAN devices to create. Each is a bridge's uplink.
     pub vlans: BTreeMap<String, Vlan>,
     /// TAPs to be made.
     pub taps: BTreeMap<String, Tap>,
     /// Gateways of networks with NAT to be made.
     pub gateways: BTreeMap<String, Gateway>,
-    /// What is to be a port of which bridge: TAPs, tunnels, uplinks.
+    /// The desired bridge of each TAP, tunnel and uplink.
     pub ports: BTreeMap<String, String>,
     /// TAPs that are connected to no bridge.
     pub unplugged: BTreeSet<String>,
-    /// TAPs that stay down, because their links are.
+    /// TAPs that stay down because their NIC's link is set down.
     pub down: BTreeSet<String>,
-    /// Removes no TAP: of some it is unknown whether a VMM uses them.
+    /// Whether to keep all TAPs, because some VMM's TAPs are unknown.
     pub keep_all_taps: bool,
 }
 
 impl DesiredDevices {
-    /// Keeps those of the TAPs down that have yet to join their bridges: their rules are not those for that network.
+    /// Keeps these TAPs down if they have not joined their bridge yet, because they lack the rules for that network.
     pub(super) fn hold_back<'a>(&mut self, taps: impl Iterator<Item = &'a String>, links: &[Link]) {
         let find = |name: &String| links.iter().find(|link| link.name == *name);
         for tap in taps {
@@ -84,7 +84,7 @@ impl DesiredDevices {
         }
     }
 
-    /// The ports of bridges made here. The host itself receives nothing from them.
+    /// The ports of bridges that the agent creates. The host itself receives nothing from them.
     pub fn isolated_ports(&self, names: &Names) -> BTreeSet<String> {
         let ports = self.ports.iter().filter(|(_, bridge)| names.owns(bridge));
         ports.map(|(port, _)| port.clone()).collect()
@@ -96,15 +96,15 @@ impl DesiredDevices {
 pub struct Vxlan {
     /// The network.
     pub network: String,
-    /// Its number.
+    /// The VXLAN network identifier.
     pub vni: u32,
     /// Its UDP port.
     pub port: u16,
     /// This host's address.
     pub local: IpAddr,
-    /// The device that its packets leave by; else as the routes say.
+    /// The outgoing device. `None`: the routing table decides.
     pub dev: Option<String>,
-    /// Bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
 }
 
@@ -113,29 +113,29 @@ pub struct Vxlan {
 pub struct Vlan {
     /// The interface: a bridge, or an uplink.
     pub trunk: String,
-    /// Its number.
+    /// The VLAN ID.
     pub number: u16,
 }
 
 /// A TAP.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tap {
-    /// Its own MAC, which is not the guest's: a bridge takes frames for its ports' own MACs as for itself.
+    /// The TAP's own MAC. It differs from the guest's, because a bridge delivers frames for a port's MAC to the host.
     pub mac: [u8; MAC_BYTES],
-    /// Bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
-    /// The VMM and network that it belongs to, for people.
+    /// A human-readable label that names the TAP's VMM and network.
     pub alias: String,
-    /// It has several queues.
+    /// Whether the TAP is multi-queue.
     pub several: bool,
 }
 
-/// A gateway that this host is to have.
+/// A desired gateway on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Gateway {
     /// The other end of its veth pair, a port of the network's bridge.
     pub port: String,
-    /// That bridge.
+    /// The network's bridge.
     pub bridge: String,
     /// Its MAC.
     pub mac: [u8; 6],
@@ -143,7 +143,7 @@ pub struct Gateway {
     pub address: Ipv4Addr,
     /// Length of the subnet's prefix, bits.
     pub prefix: u8,
-    /// Bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
 }
 
@@ -260,8 +260,8 @@ fn add_segment(
     Some(own)
 }
 
-/// The MAC of a TAP whose guest has `mac`: high, since a bridge without a MAC of its own takes its ports' lowest, and an existing one
-/// must keep its uplink's.
+/// The MAC of a TAP whose guest has `mac`. It is high, because a bridge without a fixed MAC takes the lowest MAC of its
+/// ports, and an existing bridge must keep its uplink's MAC.
 fn port_mac(mac: [u8; MAC_BYTES]) -> [u8; MAC_BYTES] {
     let first = if mac[0] == 0xfe { 0xfa } else { 0xfe };
     [first, mac[1], mac[2], mac[3], mac[4], mac[5]]
@@ -272,22 +272,22 @@ fn port_mac(mac: [u8; MAC_BYTES]) -> [u8; MAC_BYTES] {
 pub enum Step {
     /// Make a bridge and set it up.
     MakeBridge(String, u32),
-    /// Make a tunnel, down.
+    /// Create a tunnel and leave it down.
     MakeVxlan(String, Vxlan),
-    /// Make a VLAN, down.
+    /// Create a VLAN device and leave it down.
     MakeVlan(String, Vlan),
-    /// Make a TAP, down.
+    /// Create a TAP and leave it down.
     MakeTap(String, Tap),
-    /// Make a gateway with its port, the port down.
+    /// Create a gateway's veth pair and leave its bridge port down.
     MakeGateway(String, Gateway),
     /// Make a device a port of a bridge and set it up.
     Attach {
         /// The device.
         port: Link,
-        /// The bridge's number.
+        /// The bridge's interface index.
         bridge: u32,
     },
-    /// Give a device its MAC again: udev replaces that of a new device, and may do so after the agent has set it.
+    /// Restore a device's MAC. udev replaces the MAC of a new device, possibly after the agent has set it.
     SetMac(Link, [u8; MAC_BYTES]),
     /// Take a device out of its bridge.
     Detach(Link),
@@ -297,7 +297,7 @@ pub enum Step {
     Down(Link),
     /// Give a TAP the MTU of the bridge that it moves to.
     SetMtu(Link, u32),
-    /// Remove a device that was made here.
+    /// Remove a device that the agent created.
     Remove(Link),
 }
 
@@ -349,7 +349,7 @@ pub fn steps(
             .ports
             .get(name)
             .and_then(|bridge| by_name.get(bridge.as_str()));
-        // A bridge that is there has the least MTU of its ports: the host itself would lose its own.
+        // A bridge takes the lowest MTU of its ports, so a TAP must not lower the MTU of one of the host's own bridges.
         let mtu = || {
             let existing = bridge.filter(|bridge| !names.owns(&bridge.name));
             existing.map_or(tap.mtu, |bridge| mtu_of(names, bridge, links).max(tap.mtu))
@@ -362,7 +362,7 @@ pub fn steps(
                     ..tap.clone()
                 },
             )),
-            // An earlier agent did not finish it, and it was never up: no VMM has it.
+            // An earlier agent did not finish this TAP and it was never up, so no VMM uses it.
             Some(half) if !half.has_alias && !half.up => steps.push(Step::Remove((*half).clone())),
             Some(link) => {
                 let moves =
@@ -375,7 +375,7 @@ pub fn steps(
                 }
             }
         }
-        // It stays down: a TAP that is up and on no bridge leads to the host itself.
+        // An unplugged TAP stays down: if it were up and on no bridge, its frames would reach the host.
         if wanted.unplugged.contains(name) {
             continue;
         }
@@ -437,7 +437,7 @@ pub fn steps(
     (steps, problems)
 }
 
-/// The MTU that an existing bridge would have without the ports that were made here.
+/// The MTU that an existing bridge would have without the ports that the agent created.
 fn mtu_of(names: &Names, bridge: &Link, links: &[Link]) -> u32 {
     let of_others = links
         .iter()
@@ -445,7 +445,7 @@ fn mtu_of(names: &Names, bridge: &Link, links: &[Link]) -> u32 {
     of_others.map(|link| link.mtu).min().unwrap_or(bridge.mtu)
 }
 
-/// Foreign devices that are ports of bridges made here and should not be. Own devices are moved or removed by other steps.
+/// Foreign devices that are unwanted ports of the agent's bridges. Other steps move or remove the agent's own devices.
 fn strays<'a>(names: &Names, wanted: &DesiredDevices, links: &'a [Link]) -> Vec<&'a Link> {
     let bridge_of = |link: &Link| {
         let bridge = links.iter().find(|bridge| link.master == Some(bridge.index))?;
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nic_that_is_unplugged_has_a_tap_that_is_down_and_on_no_bridge_also_where_its_network_is_not() {
+    fn unplugged_tap_is_down_and_unbridged_even_without_its_network() {
         let names = Names::new("c", "host1");
         let key = VmmId::start("vm1", 1);
         let unplugged = |network| Nic {
@@ -607,7 +607,7 @@ mod tests {
     }
 
     #[test]
-    fn an_uplink_that_was_changed_leaves_its_bridge_before_the_next_one_comes() {
+    fn old_uplink_is_detached_before_the_new_uplink_is_attached() {
         let names = Names::new("c", "host1");
         let key = VmmId::start("vm1", 1);
         let runs = BTreeMap::from([(key.clone(), vec![nic(&names, &key, 0, "dmz")])]);
@@ -667,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn names_fit_and_differ_by_agent_run_mac_and_time() {
+    fn device_names_fit_and_differ_by_agent_run_mac_and_revision() {
         let (one, other) = (Names::new("c", "host1"), Names::new("c", "host2"));
         let key = VmmId::start(&"v".repeat(63), u64::MAX);
         let of = |key: &VmmId, at: u8, revision| one.tap(key, [0x52, 0x54, 0, 0, 0, at], revision);
@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_network_is_made_of_comes_with_its_first_nic_and_goes_with_its_last() {
+    fn network_devices_exist_only_while_the_network_has_nics() {
         let names = Names::new("c", "host1");
         let (one, other) = (VmmId::start("vm1", 1), VmmId::start("vm2", 1));
         let mut links = vec![
@@ -733,7 +733,7 @@ mod tests {
     }
 
     #[test]
-    fn what_stands_in_the_way_is_told_by_device_and_nothing_of_others_is_taken() {
+    fn conflicts_are_reported_per_device_and_foreign_devices_are_kept() {
         let names = Names::new("c", "host1");
         let key = VmmId::start("vm1", 1);
         let all = ["lan", "dmz", "none"];
@@ -761,9 +761,9 @@ mod tests {
     }
 
     proptest! {
-        /// From whatever an agent that was killed left behind.
+        /// Starts from arbitrary devices that a killed agent could have left.
         #[test]
-        fn any_devices_settle_and_those_of_others_stay(
+        fn any_initial_devices_converge_and_foreign_devices_are_kept(
             runs in proptest::collection::btree_map((1_u64..4, any::<bool>()), proptest::collection::vec(0_usize..7, 0..4), 0..4),
             there in proptest::collection::vec((0_usize..4, 0_usize..7, any::<bool>()), 0..6),
             strange in proptest::collection::btree_set("dv[a-z]{1,4}|tap[0-9]", 0..3),

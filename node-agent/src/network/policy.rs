@@ -22,7 +22,7 @@ pub struct Policy {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Rule {
     pub service: Text<Service>,
-    /// Empty: everybody.
+    /// The allowed peers. Empty: any peer.
     pub peers: Vec<Text<Peer>>,
 }
 
@@ -74,7 +74,7 @@ impl Groups {
     }
 }
 
-/// A value that is stored as its text.
+/// A value that is serialized as a string.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Text<T>(pub T);
 

@@ -1,17 +1,17 @@
-//! What guests may send: an nftables table of family bridge, by the program `nft`.
+//! Anti-spoofing rules for guests' frames: an nftables table of the bridge family, applied with `nft`.
 //!
 //! ```text
 //!   frame from a TAP of ours ── its own chain: source MAC; ARP and IPv4 of its own address ──► the bridge learns and forwards
-//!                            └─ a TAP that has none: dropped
+//!                            └─ a TAP without a chain: dropped
 //! ```
 //!
-//! The module `filter` adds the firewall and writes all rules in one transaction, so there is no moment without them. Rules accept what
-//! is known to be right and drop the rest: what cannot be looked into (a VLAN tag, another hardware type of ARP) does not pass where
-//! an address is to be kept. They stand before the bridge learns where a MAC is (prerouting).
+//! The module `filter` adds the firewall and writes all rules in one transaction, so there is no moment without them. Rules accept
+//! known-good frames and drop the rest. If a NIC's address is enforced, frames that cannot be inspected (VLAN tags,
+//! other ARP hardware types) are dropped. The rules run in prerouting, before the bridge learns MACs.
 //!
 //! The host itself receives nothing from the bridges that the agent makes: it would answer for its own addresses there.
 //!
-//! `nft` and not netlink by hand: what it compiles a rule to is a language of its own, and it is tested by more people.
+//! This uses `nft` rather than raw netlink, because rules compile to a complex bytecode and `nft` is better tested.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 use super::plan::{Names, Nic, Vxlan};
 
-/// The longest run of `nft`; usually it takes milliseconds.
+/// Timeout for `nft`, which usually takes milliseconds.
 const NFT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest part of an error message of `nft` that is reported, characters.
 const MESSAGE_MAX: usize = 200;
@@ -37,7 +37,7 @@ const MESSAGE_MAX: usize = 200;
 /// A tunnel's end on this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tunnel {
-    /// Its network's number.
+    /// The VXLAN network identifier.
     pub vni: u32,
     /// Its UDP port.
     pub port: u16,
@@ -58,7 +58,7 @@ impl Tunnel {
         }
     }
 
-    /// IP's word for its kind of address, and the addresses as a set.
+    /// The nftables keyword for the tunnel's address family, and the set of `addresses` in that family.
     fn of_kind(&self, addresses: impl Iterator<Item = IpAddr>) -> (&'static str, String) {
         let same = addresses.filter(|ip| ip.is_ipv4() == self.local.is_ipv4());
         let addresses: BTreeSet<IpAddr> = same.collect();
@@ -67,7 +67,7 @@ impl Tunnel {
         (ip, addresses.join(", "))
     }
 
-    /// Drops what comes from hosts that do not belong to the tunnel's network. The number stands 12 bytes behind the UDP header's beginning (RFC 7348, 5).
+    /// Drops tunnel packets from hosts that are not peers. The VNI is at byte 12 from the UDP header (RFC 7348, 5).
     fn drop_strangers(&self) -> String {
         let Some(peers) = &self.peers else {
             return String::new();
@@ -84,7 +84,7 @@ impl Tunnel {
         )
     }
 
-    /// Drops what a guest sends to an end of the tunnel: it would reach a network in which it has no NIC.
+    /// Drops a guest's packets to a tunnel endpoint, which could reach a network in which the guest has no NIC.
     fn drop_guests(&self) -> String {
         let ends = self.peers.iter().flatten().copied().chain([self.local]);
         let (ip, ends) = self.of_kind(ends);
@@ -111,7 +111,7 @@ pub fn script<'a>(
     removals + &tables(names, nics, isolated_ports, tunnels)
 }
 
-/// Refuses the name of a device that a rule cannot contain.
+/// Rejects a device name that cannot be written in an nftables rule.
 pub(super) fn check_device(name: &str) -> io::Result<()> {
     if name.contains(['"', '\\', '*']) {
         let message = format!("nftables cannot match the device {name}: rename it without \", \\ and *");
@@ -155,7 +155,7 @@ pub(super) fn tables<'a>(
 ) -> String {
     let table = table(names);
     let chains: String = nics.clone().map(chain).collect();
-    // By the ports' names, and not the bridges': for those a kernel may have no word.
+    // Match port names, because some kernels cannot match bridge names.
     let isolated: Vec<String> = isolated_ports.iter().map(|port| format!("\"{port}\"")).collect();
     let to_host = if isolated.is_empty() {
         String::new()
@@ -331,7 +331,7 @@ fn chain(nic: &Nic) -> String {
     format!("\tchain {} {{\n{first}\t\t{rules}\n\t}}\n", nic.tap)
 }
 
-/// The rule, where it holds.
+/// Returns `rule`, or an empty string if `allowed`.
 fn unless(allowed: bool, rule: &str) -> String {
     if allowed {
         String::new()

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::config::{BridgeConfig, NetworksConfig, VxlanConfig};
 use super::plan::{Link, Names};
 
-/// What a tunnel adds to a packet, bytes: Ethernet, UDP and VXLAN headers, and that of IPv4 or IPv6.
+/// VXLAN overhead in bytes: the Ethernet, UDP and VXLAN headers, plus the IPv4 or IPv6 header.
 const TUNNEL_OVER_IPV4: u32 = 50;
 const TUNNEL_OVER_IPV6: u32 = 70;
 
@@ -16,17 +16,17 @@ const TUNNEL_OVER_IPV6: u32 = 70;
 pub struct NetworkSupport {
     /// Networks of kind bridge.
     pub networks: Vec<String>,
-    /// Its address in tunnels.
+    /// The host's VXLAN endpoint address.
     pub vxlan: Option<IpAddr>,
-    /// Bytes of the largest packet that its tunnels carry.
+    /// The MTU inside the host's tunnels, in bytes.
     pub tunnel_mtu: u32,
-    /// "ok", or why it cannot be the gateway host of networks with NAT; empty: without tunnels it has none.
+    /// "ok", or why the host cannot be a NAT gateway; empty if it has no tunnels.
     pub nat: String,
-    /// "ok", or why it cannot enforce firewall policies.
+    /// "ok", or why the host cannot enforce firewall policies.
     pub firewall: String,
-    /// Its name servers that guests can reach too.
+    /// The host's name servers that guests can reach too.
     pub name_servers: Vec<IpAddr>,
-    /// By network: how long a VM's port there forwards nothing after a start or a move.
+    /// How long STP blocks a VM's port after a start or migration, by network.
     pub forward_delays: BTreeMap<String, Duration>,
     /// "ok", or the problems with what is configured; empty: nothing is configured.
     pub networking: String,
@@ -36,7 +36,7 @@ pub struct NetworkSupport {
 pub(super) struct HostDevices<'a> {
     pub names: &'a Names,
     pub links: &'a [Link],
-    /// Each with its device's number.
+    /// The host's addresses, each with its interface index.
     pub addresses: &'a [(u32, IpAddr)],
 }
 
@@ -78,7 +78,7 @@ impl HostDevices<'_> {
         support
     }
 
-    /// Whether the network works. Returns a bridge that forwards nothing at first, and for how long.
+    /// Checks that the network works. If its bridge uses STP, returns the bridge's name and the time until a port forwards.
     fn bridge<'a>(&self, config: &'a BridgeConfig) -> Result<Option<(&'a str, Duration)>, String> {
         match (&config.bridge, &config.uplink) {
             (Some(bridge), _) => Ok(self.existing(bridge)?.map(|delay| (bridge.as_str(), delay))),
@@ -137,7 +137,7 @@ impl HostDevices<'_> {
 
     fn tunnels(&self, config: &VxlanConfig) -> Result<(IpAddr, u32), String> {
         let below = self.tunnel_link(config)?;
-        // A bridge without ports has no carrier either, and is the host's own.
+        // Ignore a bridge's carrier, because a bridge without ports has none.
         if let Some(link) = below.filter(|link| !link.has_carrier && !link.is_bridge) {
             return Err(format!(
                 "the cable of {} is not in, or its other end is off",
@@ -196,8 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bridge_that_is_down_or_has_no_cable_is_not_offered_and_one_with_a_spanning_tree_says_what_it_costs()
-    {
+    fn bridge_without_link_is_not_offered_and_stp_delay_is_reported() {
         let lan = r#"{"bridges": {"lan": {"bridge": "br0"}}}"#;
         let mut links = vec![link(1, "br0"), link(2, "eth0"), link(3, "eth1")];
         assert_eq!(
@@ -254,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn tunnels_carry_what_the_interface_below_them_does_without_their_headers() {
+    fn tunnel_mtu_is_the_underlay_mtu_minus_headers() {
         let links = [link(4, "eth0"), link(5, "eth1")];
         let over =
             |address: &str| support_with(&links, &format!(r#"{{"vxlan": {{"address": "{address}"}}}}"#));

@@ -1,4 +1,4 @@
-//! TAPs: made persistent, so that a VMM opens one by its name (tuntap, Documentation/networking of the kernel). Deleted as any device.
+//! Creates persistent TAPs, which a VMM opens by name (Linux, Documentation/networking/tuntap). Netlink deletes them.
 #![allow(unsafe_code, reason = "ioctls that no crate wraps")]
 
 use std::fs::{File, OpenOptions};
@@ -6,23 +6,23 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 
-/// Where TAPs are made and opened.
+/// The device node for creating and opening TAPs.
 const TUN: &str = "/dev/net/tun";
-/// Ethernet frames, each after the header of a virtio-net device, and nothing else before it.
+/// Ethernet frames with a virtio-net header and no packet information header.
 const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 
-/// Makes the TAP, down, of one queue or of several; it stays when this returns. Its owner is the VMMs' user, so that a VMM may open it
+/// Creates a persistent TAP that is down, multi-queue if `several`. Its owner is the VMMs' user, so that a VMM may open it
 /// without any privilege.
 ///
 /// # Errors
-/// The kernel's error, EBUSY for one that is open.
+/// The kernel's error, EBUSY if the TAP is already open.
 pub fn make(name: &str, owner: u32, several: bool) -> io::Result<()> {
     let tap = open(name, several)?;
     set(&tap, libc::TUNSETOWNER, owner.into())?;
     set(&tap, libc::TUNSETPERSIST, 1)
 }
 
-/// Opens the TAP, which is made when it is not there and is gone when this is dropped, unless it was made persistent.
+/// Opens the TAP, creating it if needed. Unless it is persistent, it is deleted when the file is closed.
 ///
 /// # Errors
 /// The kernel's error.
@@ -47,7 +47,7 @@ pub fn open(name: &str, several: bool) -> io::Result<File> {
     Ok(tap)
 }
 
-/// Opens the device that TAPs are made with.
+/// Opens `/dev/net/tun`.
 ///
 /// # Errors
 /// The device does not exist, or this user may not open it.

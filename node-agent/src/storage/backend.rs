@@ -1,4 +1,4 @@
-//! What the agent needs from a pool for its volumes and snapshots, whether it is a folder or on Ceph ([`super::ceph`]). All calls block on
+//! The interface to a pool's volumes and snapshots, in a folder or on Ceph ([`super::ceph`]). All calls block on
 //! storage.
 
 use std::fs::File;
@@ -55,7 +55,7 @@ pub trait Backend: Send + Sync {
         Err(no_adoption())
     }
 
-    /// What a VMM opens for the volume. Creates its content if the VMM `creator` may. Stores its identity, unless the source of
+    /// The volume's files for a VMM. Creates its content if `creator` is allowed to. Stores its identity, unless the source of
     /// a migration has done that.
     fn files(
         &self,
@@ -73,10 +73,10 @@ pub trait Backend: Send + Sync {
     /// Creates the empty content into which a migration mirrors the volume, with its identity. It is not listed until it is complete.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
 
-    /// Marks that content as complete, durably; may be repeated. Fails if it was removed.
+    /// Durably marks the mirrored content as complete; idempotent. Fails if it was removed.
     fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
 
-    /// Removes that content unless it is complete.
+    /// Removes the mirrored content unless it is complete.
     fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
 
     /// Creates the volume's content from its image, unless it exists.
@@ -107,7 +107,7 @@ pub trait Backend: Send + Sync {
     /// The space that the volume's content takes, if it is known.
     fn used_bytes(&self, volume: &Volume) -> Option<u64>;
 
-    /// A text that changes when a VM gets the volume for writing.
+    /// A version string that changes when a VM gets the volume for writing.
     fn content_version(&self, _volume: &Volume) -> Result<String, ApiError> {
         Err(no_backups())
     }
@@ -115,7 +115,7 @@ pub trait Backend: Send + Sync {
     /// Reads the data of a volume that has no writer.
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError>;
 
-    /// Creates the volume's content, unless it exists: complete or not at all.
+    /// Atomically creates the volume's content, unless it exists.
     fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError>;
 
     /// See [`super::Storage::open_part`].
@@ -146,7 +146,7 @@ pub trait Backend: Send + Sync {
     /// Creates the folder to which a VMM writes the snapshot, unless it exists.
     fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
 
-    /// Adds a volume without a writer, which is in the pool `source.0`, to a snapshot in this pool; may be repeated.
+    /// Adds a volume without a writer, which is in the pool `source.0`, to a snapshot in this pool; idempotent.
     fn save_disk(
         &self,
         config: &Config,
@@ -155,7 +155,7 @@ pub trait Backend: Send + Sync {
         may_continue: &dyn Fn(u64) -> bool,
     ) -> Result<(), ApiError>;
 
-    /// Makes the files that the VMM has written a complete snapshot; may be repeated.
+    /// Completes a snapshot from the files that the VMM has written; idempotent.
     fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
 
     /// The folder from which a VMM reads the snapshot, for the restore with this number.
@@ -240,7 +240,7 @@ pub fn restore_by_copy(
     RestoreTarget { pool, volume, .. }: RestoreTarget<'_>,
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
-    // The storage finds its own snapshot of a volume by the content that this had then.
+    // A storage-level snapshot is found by the content ID that the volume had when the snapshot was taken.
     let kept = kept_volumes(snapshot).find(|(kept, _)| *kept == slot);
     let content = VolumeContent {
         volume: Some(kept.map_or(volume, |(_, then)| then).clone()),
@@ -420,7 +420,7 @@ impl Backend for Pool {
     }
 
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
-        // Without its storage everything would seem to be removed already.
+        // If the pool is not mounted, every file would appear to be removed already.
         let folder = self.claim(Code::Internal)?;
         volumes::remove_content(folder, volume, content_id).map_err(internal(folder))
     }

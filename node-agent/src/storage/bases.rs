@@ -34,15 +34,15 @@ pub(super) const FOLDER: &str = ".bases";
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// How often unwanted bases are looked for.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// How often an import checks whether it is its turn.
+/// How often a waiting import polls for its lock.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Identifies the disk in an image. The name counts beside the digest, because its ending can decide the format.
+/// Identifies the disk in an image. The name is hashed with the digest, because its extension can decide the format.
 pub(super) fn key(image: &str, digest: &str) -> String {
     blake3::hash(format!("{digest}/{image}").as_bytes()).to_hex()[..32].to_owned()
 }
 
-/// Makes this host's other imports of an image into a pool wait, so that they find the base and do not convert it too.
+/// A lock that serializes this host's imports of one image into a pool, so that later imports reuse the base.
 pub(super) struct Turn(String);
 
 fn turns() -> MutexGuard<'static, BTreeSet<String>> {
@@ -51,7 +51,7 @@ fn turns() -> MutexGuard<'static, BTreeSet<String>> {
 }
 
 impl Turn {
-    /// Blocks until it is the caller's turn; `None` if the wait was cancelled.
+    /// Blocks until the lock is acquired; `None` if the wait was cancelled.
     pub(super) fn wait(pool: &str, key: &str, may_continue: &dyn Fn(u64) -> bool) -> Option<Self> {
         let name = format!("{pool}/{key}");
         while !turns().insert(name.clone()) {
@@ -95,7 +95,7 @@ pub(super) fn open(pool: &Path, key: &str) -> Option<File> {
     let bases = list(pool).ok()?;
     let (_, _, path) = bases.iter().find(|(other, ..)| other == key)?;
     let base = File::open(path).ok()?;
-    // After a failure it only expires early.
+    // If this fails, the base only expires early.
     let _ = base.set_modified(SystemTime::now());
     Some(base)
 }

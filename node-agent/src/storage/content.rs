@@ -11,17 +11,17 @@ use crate::host::copy;
 /// Length of a piece, bytes: one object of an RBD image.
 pub const PIECE_BYTES: u64 = 4 << 20;
 
-/// Takes a piece of a volume's data, with its offset. Pieces that it never gets are zero.
+/// Receives a piece of a volume's data and its offset. Omitted ranges are zero.
 pub type Sink<'a> = &'a dyn Fn(&[u8], u64) -> io::Result<()>;
 /// Writes all data of a volume to a sink.
 pub type Fill<'a> = &'a dyn Fn(Sink<'_>) -> Result<(), ApiError>;
 
-/// Open data that does not change.
+/// A reader for immutable data.
 pub trait Content: Send {
-    /// Its size.
+    /// The size in bytes.
     fn bytes(&self) -> io::Result<u64>;
 
-    /// The space that it takes; 0 if that is unknown.
+    /// The allocated size in bytes; 0 if unknown.
     fn allocated_bytes(&self) -> u64 {
         0
     }

@@ -1,4 +1,4 @@
-//! Saves the file of a volume that has no writer into a snapshot's folder: complete or not at all.
+//! Atomically saves the file of a volume that has no writer into a snapshot's folder.
 //!
 //! The controllers discard the snapshot if a VM gets the volume meanwhile. The temporary snapshot of a clone is discarded then
 //! even if it is complete, so its file can be a hard link, and the clone's data is copied only once.
@@ -47,7 +47,7 @@ fn create_copy(
     may_continue: &dyn Fn(u64) -> bool,
 ) -> io::Result<()> {
     let temp = path.with_extension("part");
-    // An agent that was killed may have left one.
+    // An agent that was killed may have left a temporary file.
     match fs::remove_file(&temp) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}

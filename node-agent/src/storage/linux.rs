@@ -38,10 +38,10 @@ use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
 
-/// The images may be on the storage of a pool that hangs, whose loss must still be registered.
+/// Timeout of an image scan. The images may be on a hung pool, and the host must still report that pool's loss.
 const IMAGES_SCAN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The folders that the configuration names.
+/// Storage in the configured folders and Ceph pools.
 pub struct LinuxStorage {
     config: Arc<Config>,
     confinement: Confinement,
@@ -49,14 +49,14 @@ pub struct LinuxStorage {
     ceph: CephPools,
     /// The local files of snapshots on Ceph that must be kept.
     staged: watch::Sender<staging::InUse>,
-    /// Accept the connections of served disks, and remove unused staged files and bases.
+    /// Tasks that accept connections for served disks, and remove unused staged files and bases.
     tasks: JoinSet<()>,
     images: Arc<Mutex<(Images, ErrorLogger)>>,
     digests: Arc<Digests>,
     /// Set once incomplete images of an earlier agent are removed; imports wait for it.
     images_cleaned: Arc<OnceCell<()>>,
     backups: Backups,
-    /// Both watches start on their first use, which a simulation never makes.
+    /// Both watches start on first use, so they never start in a simulation.
     image_files: OnceLock<FileWatch>,
     software_files: OnceLock<FileWatch>,
 }
@@ -98,7 +98,7 @@ impl LinuxStorage {
         }
     }
 
-    /// Also serves disks to VMMs. The caller must hold the data folder.
+    /// Also serves disks to VMMs. The caller must have locked the data folder.
     pub fn serving_disks(mut self) -> Self {
         match ceph::disks::listen(&self.config.data_dir, self.ceph.clone()) {
             Ok(accept) => drop(self.tasks.spawn(accept)),
@@ -179,7 +179,7 @@ impl LinuxStorage {
         let files = self
             .image_files
             .get_or_init(|| FileWatch::start(move || scanned_paths(&dir)));
-        // A file that is being written differs at every scan, and each registration is a log entry.
+        // Rate-limit scans: a file being written differs at every scan, and each registration adds a log entry.
         sleep(POLL_INTERVAL).await;
         loop {
             let change = files.next_change();
@@ -214,7 +214,7 @@ impl LinuxStorage {
         files.until(differs).await;
     }
 
-    /// The images; those of the last scan if their folder cannot be read. `None` if it does not answer.
+    /// The images; those of the last scan if their folder cannot be read. `None` if the scan times out.
     async fn scan_images(&self) -> Option<Vec<Image>> {
         let (config, deadline) = (self.config.clone(), Instant::now() + IMAGES_SCAN_TIMEOUT);
         // A scan that hangs keeps the lock, so it blocks only one thread.
@@ -262,7 +262,7 @@ impl Storage for LinuxStorage {
     }
 
     fn set_ceph_pools(&self, pools: &[v1::CephPool]) {
-        // A folder of the same name may have volumes.
+        // A folder pool of the same name takes precedence, because it may already hold volumes.
         let pools = pools
             .iter()
             .filter(|pool| !self.config.pools.contains_key(&pool.name));
@@ -373,7 +373,7 @@ impl Storage for LinuxStorage {
                 }
             };
             let (Some(from), Some(to)) = (from.as_folder(), to.as_folder()) else {
-                // Only if the copy does not exist yet.
+                // Called only if the copy does not exist yet.
                 let read = |sink: Sink<'_>| {
                     if let Some((space, needed)) = to.space_for_copies().zip(from.used_bytes(&volume)) {
                         let checked = space.check(needed);
@@ -416,7 +416,7 @@ impl Storage for LinuxStorage {
 
     async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
         let (pool, volume) = (self.backend_of(volume)?, volume.clone());
-        // With the agent's priority, because the guest is paused.
+        // Run with the agent's priority, because the guest is paused.
         let completed = spawn_blocking(move || pool.complete_mirror(&volume)).await;
         completed.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
     }
@@ -523,7 +523,7 @@ impl Storage for LinuxStorage {
         let (config, snapshot) = (self.config.clone(), snapshot.clone());
         blocking(move || {
             let saved = to.save_disk(&config, (&snapshot, slot), (&*from, &volume), &*may_continue);
-            // After a cancellation the error may be any.
+            // A cancellation can surface as any error.
             saved.map_err(|fault| {
                 if may_continue(0) {
                     fault

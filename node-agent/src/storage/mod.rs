@@ -50,7 +50,7 @@ pub type Observer<'a> = &'a (dyn Fn(SnapshotProgress) -> bool + Sync);
 /// The pools with their volumes and snapshots, and the images.
 #[tonic::async_trait]
 pub trait Storage: Send + Sync {
-    /// Enters the images, the firmware and the usable pools. Leaves out pools that have not answered by `complete_by`.
+    /// Adds the images, firmware and usable pools to `spec`. Omits pools that have not answered by `complete_by`.
     async fn describe(&self, spec: &mut HostSpec, complete_by: Instant);
 
     /// Waits until [`Storage::describe`] would change `spec`.
@@ -59,7 +59,7 @@ pub trait Storage: Send + Sync {
     /// Sets the cluster's pools on Ceph. Storage that cannot use Ceph ignores them.
     fn set_ceph_pools(&self, _pools: &[drover_proto::v1::CephPool]) {}
 
-    /// Says which snapshots and restores may still need temporary files; `None`: that is uncertain.
+    /// Sets the desired state whose snapshots and restores may still need temporary files; `None`: unknown.
     fn keep_files_for(&self, _desired: Option<&HostDesired>) {}
 
     /// Awaited before each durable write to the data folder. A simulated disk hangs or fails here.
@@ -86,7 +86,7 @@ pub trait Storage: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// The snapshots that moves have brought into this pool.
+    /// The snapshots that were moved into this pool.
     async fn list_snapshot_copies(&self, _pool: &str) -> Result<Vec<SnapshotCopy>, ApiError> {
         Ok(Vec::new())
     }
@@ -96,7 +96,7 @@ pub trait Storage: Send + Sync {
         Err(backend::no_adoption())
     }
 
-    /// The volume's files; creates or grows them if the VMM `creator` may. See [`volumes::files`].
+    /// The volume's files; creates or grows them if the VMM `creator` is allowed to. See [`volumes::files`].
     async fn volume_files(&self, volume: &Volume, creator: &VmmId, writes: bool) -> Result<Files, ApiError>;
 
     /// Fails if the volume's pool would not let it grow to `bytes`. Does not change the volume.
@@ -133,7 +133,7 @@ pub trait Storage: Send + Sync {
     /// Creates the files into which an incoming VMM receives the volume.
     async fn begin_mirror(&self, volume: &Volume, writes: bool) -> Result<Files, ApiError>;
 
-    /// Makes the received copy the volume's content, durably; may be repeated.
+    /// Makes the received copy the volume's content, durably; idempotent.
     async fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError>;
 
     /// Removes the received copy, unless it was completed.
@@ -158,7 +158,7 @@ pub trait Storage: Send + Sync {
         None
     }
 
-    /// Keeps the changed blocks from the volume's last writer.
+    /// Stores the changed blocks from the volume's last writer.
     async fn store_tracking(&self, _volume: &Volume, _record: Record) -> Result<(), ApiError> {
         Ok(())
     }
@@ -189,7 +189,7 @@ pub trait Storage: Send + Sync {
     /// Creates the snapshot's folder unless it exists.
     async fn create_snapshot(&self, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
 
-    /// Adds a volume of a stopped VM to the snapshot as the disk in a slot, unless it has that; fails with `vm_stopped` if it is
+    /// Saves a stopped VM's volume to a slot of the snapshot, unless already saved; fails with `vm_stopped` if it is
     /// cancelled.
     async fn save_disk(
         &self,
@@ -201,10 +201,10 @@ pub trait Storage: Send + Sync {
         Err(ApiError::new(drover_proto::Code::ProtocolVersion, message))
     }
 
-    /// Makes the files that a VMM has written a complete snapshot; may be repeated.
+    /// Completes a snapshot from the files that a VMM has written; idempotent.
     async fn complete_snapshot(&self, snapshot: &Snapshot) -> Result<(), ApiError>;
 
-    /// Does all work of a backup job once; may be repeated. `vmm`: for the backup of a running VM, its VMM if the host has it.
+    /// Runs one attempt at a backup job; safe to retry. `vmm`: for the backup of a running VM, its VMM if the host has it.
     async fn run_backup_job(
         &self,
         _job: &BackupJob,

@@ -2,9 +2,9 @@
 //!
 //! In a folder it is `.<file>.<host>.transfer`, and `.<file>.<host>.checkpoint` has the offset before which its data is
 //! durable. The source never changes during a move, so writing again from there gives the same bytes. The complete copy is
-//! linked to its name like any [other content](super::volumes), and the removal of that content takes both files along.
+//! linked to its name like any [other content](super::volumes), and the removal of that content also deletes both files.
 //!
-//! On Ceph a thread writes the pieces to a new image. After a restart of the agent that file begins again.
+//! On Ceph a thread writes the pieces to a new image. After a restart of the agent the copy starts over.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -32,7 +32,7 @@ pub trait Partial: Send + Sync {
         0
     }
 
-    /// Checks that the rest of a file that takes `needed_bytes` leaves the reserve.
+    /// Checks that the remainder of a file of `needed_bytes` fits without using the free-space reserve.
     fn check_space(&self, _needed_bytes: u64) -> Result<(), Shortage> {
         Ok(())
     }
@@ -48,7 +48,7 @@ pub trait Partial: Send + Sync {
         Ok(())
     }
 
-    /// Gives the copy its name, durably, unless another host was faster.
+    /// Durably gives the copy its final name, unless another host has already completed the file.
     fn finish(&self) -> Result<(), ApiError>;
 }
 
@@ -58,8 +58,8 @@ pub(super) struct PartialFile {
     path: PathBuf,
     temp: PathBuf,
     data: File,
-    /// The same file, opened again for checkpoints. Linux reports lost data once to each opening, and the writer's own syncs
-    /// must not take that report away.
+    /// A second descriptor of the file, for checkpoints. Linux reports a write-back error once per open file, and the
+    /// writer's own syncs must not consume that error.
     data_to_sync: File,
     writer: Mutex<GuardedWriter>,
     checkpoint: File,
@@ -119,7 +119,7 @@ impl PartialFile {
         let temp = folder.join(format!("{prefix}{host}.transfer"));
         let checkpoint = open(&folder.join(format!("{prefix}{host}.checkpoint")))?;
         if !temp.try_exists()? {
-            // It must not describe the new file.
+            // Clear a stale checkpoint, which does not apply to the new file.
             checkpoint.set_len(0)?;
             checkpoint.sync_all()?;
         }
@@ -177,7 +177,7 @@ impl Partial for PartialFile {
 
     fn finish(&self) -> Result<(), ApiError> {
         let linked = (self.data.sync_all()).and_then(|()| fs::hard_link(&self.temp, &self.path));
-        // A host that was faster removes this one's files.
+        // A host that finished first removes this host's temporary files.
         match linked {
             Err(error) if !self.path.exists() => Err(error),
             _ => tidy(&self.path),
@@ -228,7 +228,7 @@ impl Piped {
         }
     }
 
-    /// Makes it refuse a file that does not fit into `space`.
+    /// Makes the copy reject a file that does not fit into `space`.
     pub(super) fn within(self, space: Option<Space>) -> Self {
         Self { space, ..self }
     }
@@ -295,11 +295,11 @@ mod tests {
     }
 
     #[test]
-    fn data_that_cannot_be_synced_gets_no_checkpoint_and_no_name() {
+    fn sync_failure_prevents_checkpoint_and_completion() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("memory");
         let mut partial = PartialFile::open(&path, "host1").unwrap().unwrap();
-        // It refuses every sync.
+        // Syncing `/dev/null` always fails.
         partial.data = File::open("/dev/null").unwrap();
         partial.data_to_sync = File::open("/dev/null").unwrap();
         partial.checkpoint(4096).unwrap_err();
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_host_leaves_the_complete_file_alone() {
+    fn slower_host_does_not_overwrite_the_completed_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
         let [late, first] = ["host1", "host2"].map(|host| PartialFile::open(&path, host).unwrap().unwrap());

@@ -18,7 +18,7 @@ use super::pools::explained;
 use super::snapshots::disk_name;
 use crate::host::priority;
 
-/// Most data in a piece, bytes.
+/// Maximum data per piece, in bytes.
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Zeros at the end of a piece are left out in blocks of this size.
 const BLOCK_BYTES: usize = 4096;
@@ -61,7 +61,7 @@ pub(crate) struct FileCopy {
     pub(crate) name: String,
     pub(crate) source: Part,
     pub(crate) target: Part,
-    /// The sizes that it may have.
+    /// The valid range of file sizes, in bytes.
     pub(crate) bytes: RangeInclusive<u64>,
     /// Its share of the job's progress, bytes.
     pub(crate) share: u64,
@@ -115,7 +115,7 @@ pub(crate) fn files_of(transfer: &Transfer) -> Vec<FileCopy> {
 /// The pieces of a file.
 pub(crate) type Pieces = Pin<Box<dyn Stream<Item = Result<TransferPiece, ApiError>> + Send>>;
 
-/// Reads the data of `part` from `offset` on. A thread reads one piece ahead, so a slow peer holds none.
+/// Reads the data of `part` from `offset` on. A thread reads one piece ahead, so a slow peer blocks no thread.
 pub(crate) fn pieces(part: &Part, content: Option<Box<dyn Content>>, offset: u64) -> Pieces {
     let reader = Reader {
         content,
@@ -152,7 +152,7 @@ struct Reader {
     /// The size of `content`, once it is known.
     stored: Option<u64>,
     at: u64,
-    /// The end of the data that was found last. Finding it may take as long as the extent is.
+    /// The end of the last data extent found. Cached, because the lookup time can grow with the extent's length.
     extent_end: u64,
 }
 

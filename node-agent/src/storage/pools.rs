@@ -58,9 +58,9 @@ enum Content {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Offer,
-    /// It is the pool, but lacks the mark.
+    /// The folder belongs to the pool, but lacks the mark.
     WriteMark,
-    /// It must not be used, with the reason and the remedy.
+    /// The folder must not be used, with the reason and the remedy.
     Refuse(String),
 }
 
@@ -146,8 +146,8 @@ fn content_of(folder: &Path, cluster: &str) -> io::Result<Content> {
     Ok(content)
 }
 
-/// Whether an entry of the folder is a volume's; see [`super::volumes`]. Of a deleted one an empty folder or the record of its
-/// last writer may be left.
+/// Whether an entry of the folder belongs to a volume; see [`super::volumes`]. A deleted volume may leave an empty folder
+/// or its fencing token behind.
 fn content_of_entry(path: &Path) -> Content {
     let is_of_volume = |name: &str| name == "writer" || (name.starts_with("data") && name.ends_with(".raw"));
     let Ok(entries) = fs::read_dir(path) else {
@@ -173,10 +173,10 @@ fn is_mounted(folder: &Path) -> io::Result<bool> {
     Ok(is_shared || fs::metadata(&folder)?.dev() != fs::metadata(parent)?.dev())
 }
 
-/// A pool that this host has by its configuration.
+/// A folder pool from this host's configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pool {
-    /// Its folder. [`Pool::claim`] comes before anything that creates or removes files there.
+    /// The pool's folder. Call [`Pool::claim`] before creating or removing files in it.
     pub folder: PathBuf,
     own: Mark,
 }
@@ -197,17 +197,17 @@ impl Pool {
     /// moment ago may be unmounted by now, and files would land on the host's own disk.
     ///
     /// # Errors
-    /// `code`: it must not be used; with the reason and the remedy.
+    /// `code` if the folder must not be used, with the reason and the remedy.
     pub fn claim(&self, code: Code) -> Result<&Path, ApiError> {
         claim(&self.folder, &self.own).map_err(|problem| ApiError::new(code, problem))?;
         Ok(&self.folder)
     }
 }
 
-/// Checks that the folder is this pool, and marks it if that is certain.
+/// Checks that the folder belongs to this pool, and writes a missing mark if the folder clearly does.
 ///
 /// # Errors
-/// Why it must not be used, with the remedy.
+/// Why the folder must not be used, with the remedy.
 fn claim(folder: &Path, own: &Mark) -> Result<(), String> {
     let failed = |error: io::Error| format!("{}: {}", folder.display(), explained(&error));
     let found = read_mark(folder).map_err(failed)?;
@@ -226,7 +226,7 @@ fn claim(folder: &Path, own: &Mark) -> Result<(), String> {
                 Ok(()) => {
                     info!(pool = own.pool, folder = %folder.display(), ?content, "first use of this folder as a pool: marked it");
                 }
-                // It was used without a mark before.
+                // The pool was already in use without a mark, so only warn.
                 Err(error) => {
                     warn!(pool = own.pool, folder = %folder.display(), "cannot mark this pool: {}", explained(&error));
                 }
@@ -239,7 +239,7 @@ fn claim(folder: &Path, own: &Mark) -> Result<(), String> {
 /// Checks that the folder is not marked as another pool: other storage may be mounted there by now.
 ///
 /// # Errors
-/// Which pool it is, with the remedy.
+/// The folder is marked as another pool. The message names that pool and the remedy.
 fn check_mark(folder: &Path, own: &Mark) -> Result<(), String> {
     let found = read_mark(folder).map_err(|error| format!("{}: {}", folder.display(), explained(&error)))?;
     match judge(folder, own, found.as_ref(), Content::Volumes, true) {
@@ -267,7 +267,7 @@ fn measure(folder: &Path, own: &Mark) -> PoolStatus {
     status
 }
 
-/// Adds the size of the largest file to the status of a usable pool. It is probed only if it is not `known`.
+/// Adds the maximum file size to the status of a usable pool. It is probed only if it is not `known`.
 fn with_limit(mut status: PoolStatus, folder: &Path, known: u64) -> PoolStatus {
     if status.problem.is_empty() {
         status.file_bytes_max = match known {
@@ -286,7 +286,7 @@ fn with_cloning(mut status: PoolStatus, folder: &Path, known: Option<bool>) -> P
     status
 }
 
-/// Checks the pools again and again, each in a task of its own: storage that hangs delays nothing else. Dropping it ends that.
+/// Checks the pools periodically, each in its own task, so that hung storage delays nothing else. Stops when dropped.
 pub struct PoolMonitor {
     pools: Vec<watch::Receiver<Option<PoolStatus>>>,
     updates: watch::Sender<()>,
@@ -381,7 +381,7 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>, updat
 /// Whether the pool can be written to: creates a file in its folder and removes it.
 ///
 /// # Errors
-/// Why that failed, with a hint.
+/// The cause of the failure, with a hint.
 pub fn check(folder: &Path) -> Result<(), String> {
     // Other hosts, and other checks of this one, may do the same at this moment.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -431,7 +431,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_that_can_be_written_stays_as_it_was_and_another_is_explained() {
+    fn write_check_leaves_no_file_and_explains_failures() {
         let dir = tempfile::tempdir().unwrap();
         check(dir.path()).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_a_mark_is_used_only_if_it_is_certainly_the_pool() {
+    fn unmarked_folder_is_used_only_if_identified_as_the_pool() {
         let (folder, own) = (Path::new("/srv/pool"), mark("default"));
         let verdict = |found, content, is_mounted| judge(folder, &own, found, content, is_mounted);
         assert_eq!(verdict(Some(&own), Content::Volumes, true), Verdict::Offer);
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_of_a_version_without_marks_gets_one_and_an_empty_folder_does_not() {
+    fn legacy_pool_is_marked_but_an_empty_folder_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let own = mark("default");
         let problem = claim(dir.path(), &own).unwrap_err();
@@ -493,7 +493,7 @@ mod tests {
         fs::write(dir.path().join("data/data-7.raw"), "content").unwrap();
         claim(dir.path(), &own).unwrap();
         assert_eq!(read_mark(dir.path()).unwrap(), Some(own.clone()));
-        // From now on the mark alone counts.
+        // From now on the mark alone identifies the pool.
         fs::remove_dir_all(dir.path().join("data")).unwrap();
         claim(dir.path(), &own).unwrap();
         let problem = claim(dir.path(), &mark("fast")).unwrap_err();
@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_hosts_that_mark_a_pool_the_first_one_wins() {
+    fn first_host_to_mark_a_pool_wins() {
         let dir = tempfile::tempdir().unwrap();
         write_mark(dir.path(), &mark("default")).unwrap();
         write_mark(dir.path(), &mark("fast")).unwrap();
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_file_system_becomes_a_pool_and_its_mount_point_does_not() {
+    fn empty_folder_becomes_a_pool_only_while_mounted() {
         let dir = tempfile::tempdir().unwrap();
         claim(dir.path(), &mark("default")).unwrap_err();
         if !mount_small(dir.path()) {
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_monitor_offers_the_pools_without_a_problem() {
+    async fn monitor_offers_only_healthy_pools() {
         let dir = tempfile::tempdir().unwrap();
         let folders = ["good", "missing"].map(|name| (name.to_owned(), dir.path().join(name)));
         fs::create_dir(dir.path().join("good")).unwrap();

@@ -133,7 +133,7 @@ pub struct Qcow2Export {
 }
 
 impl Qcow2Export {
-    /// The export of a disk of `size_bytes`. All that `file` lacks of that size is zeros.
+    /// The export of a disk of `size_bytes`. A shorter `file` is padded with zeros.
     ///
     /// # Errors
     /// The file's size cannot be read, or qcow2 cannot hold a disk of this size.
@@ -380,7 +380,7 @@ mod tests {
             (2 * REGION_BYTES, 1 << 20, 0),
             (size - 1, 1, 3),
         ];
-        // Four of metadata, four of data, and three L2 tables.
+        // Four metadata clusters, four data clusters and three L2 tables.
         assert_eq!(checked(size, size, &runs), 11);
     }
 
@@ -391,7 +391,7 @@ mod tests {
         }
         let size = 64 << 40;
         let dir = tempfile::tempdir().unwrap();
-        // Sixteen clusters are the L1 table.
+        // The L1 table takes sixteen clusters.
         assert_eq!(save(None, size, &dir.path().join("empty.qcow2")), 19 * CLUSTER);
         qemu_img(dir.path(), "check empty.qcow2");
         // This data is in the second cluster of the L1 table.
@@ -461,7 +461,7 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 16, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn qemu_reads_what_the_disk_has(
+        fn qemu_reads_the_export_as_the_original_disk(
             runs in prop::collection::vec((0..3_u64, 0..4 * MIB, 1..1_500_000_usize, 0..3_u8), 0..6),
             sectors in 1..4096_u64,
             grown_mib in 0..1024_u64,

@@ -15,7 +15,7 @@ const MIB: u64 = 1 << 20;
 /// The size of the largest volume, MiB. A higher limit makes no difference.
 const VOLUME_MIB_MAX: u64 = 64 << 20;
 
-/// The size of the largest file in the pool's folder, in whole MiB and at most that of the largest volume.
+/// The maximum file size in the pool's folder, in whole MiB and at most that of the largest volume.
 ///
 /// Linux refuses to seek beyond the file system's limit (lseek(2)), so no data is written. NFS and CephFS apply their
 /// server's limit in the same way.
@@ -65,7 +65,7 @@ pub(super) fn allocate_last_block(file: &File, bytes: u64) -> io::Result<bool> {
 
 /// Grows a scratch file in the pool's folder to `bytes`, as a volume's file would be grown.
 pub(super) fn try_file_size(folder: &Path, host: &str, bytes: u64) -> io::Result<()> {
-    // Trials of one host may overlap, so each has its own name. The file loses it before it grows.
+    // Concurrent trials on one host need unique names. The file is unlinked before it grows.
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
     let path = folder.join(format!(".trial.{host}.{:x}", u64::from_le_bytes(random)));
@@ -81,7 +81,7 @@ pub(super) fn try_file_size(folder: &Path, host: &str, bytes: u64) -> io::Result
     file.sync_all()
 }
 
-/// The error of a trial.
+/// The error for a failed file size trial.
 pub fn refusal(volume: &Volume, bytes: u64, error: &io::Error) -> ApiError {
     let message = format!(
         "pool {} cannot hold a volume of {} MiB: {error}; choose a smaller size, make room, or move the volume",
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_the_largest_size_that_a_trial_accepts_and_neither_leaves_a_file() {
+    fn probed_limit_matches_size_trials_and_no_file_is_left() {
         let pool = tempfile::tempdir().unwrap();
         fs::write(pool.path().join(MARK_FILE), "").unwrap();
         let limit = file_bytes_max(pool.path()).unwrap();

@@ -147,7 +147,7 @@ pub fn last_number(pool: &Path, cluster: &str) -> io::Result<u64> {
     Ok(numbers(pool, cluster)?.into_iter().max().unwrap_or(0))
 }
 
-/// The start of a manifest that contains the snapshot's id, bytes. The digests behind it can be long.
+/// Bytes to read from a manifest to find the snapshot's id. The digests that follow can be long.
 pub(crate) const MANIFEST_HEAD_BYTES: u64 = 128;
 
 /// The id of the snapshot whose manifest starts like this.
@@ -158,7 +158,7 @@ pub(crate) fn id_in_manifest(head: &[u8]) -> Option<String> {
     is_id(id).then(|| id.to_owned())
 }
 
-/// The complete snapshots that moves have brought into the pool: their ids, and the numbers of their folders.
+/// The complete snapshots that were moved into the pool: their ids, and the numbers of their folders.
 pub fn copies(pool: &Path, cluster: &str) -> io::Result<Vec<(String, u64)>> {
     let copy = |number: u64| {
         let (files_id, mut head) = (format!("s{number}"), Vec::new());
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_complete_snapshots_under_another_number_are_copies() {
+    fn copies_lists_only_complete_moved_snapshots() {
         let pool = tempfile::tempdir().unwrap();
         for (files_id, name) in [
             ("s1", SNAPSHOT_MANIFEST),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_made_left_as_it_is_and_removed_with_all_that_is_in_it() {
+    fn folder_creation_is_idempotent_and_removal_is_recursive() {
         let pool = tempfile::tempdir().unwrap();
         let made = make(pool.path(), "dev-1", "s7").unwrap();
         assert_eq!(made, pool.path().join(".snapshots/dev-1/s7"));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_made_once_and_left_as_they_are_and_the_manifest_is_named_once() {
+    fn file_creation_and_manifest_rename_are_idempotent() {
         let pool = tempfile::tempdir().unwrap();
         let folder = make(pool.path(), "dev-1", "s7").unwrap();
         name_manifest(pool.path(), "dev-1", "s7").unwrap_err();
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outside_a_pool_is_made_or_removed_and_a_pool_that_is_missing_is_no_success() {
+    fn paths_outside_the_pool_and_missing_pools_are_rejected() {
         let pool = tempfile::tempdir().unwrap();
         for (cluster, id) in [
             ("dev-1", "../s1"),

@@ -1,7 +1,7 @@
 //! The [records](drover_backup_protocol::tracking::Record) of the changed blocks of volumes that no VMM runs with. All calls
 //! block on storage.
 //!
-//! A record counts only while its content has the same fencing token and stamp. So a failure to store one is harmless, and so
+//! A record is valid only while its content keeps its fencing token and stamp. So a failed write is harmless, and so
 //! is a late write of an older one.
 
 use std::io;
@@ -9,7 +9,7 @@ use std::io;
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record, Token, Tracking};
 use drover_proto::v1::Volume;
 
-/// What a pool has stored for a content.
+/// The change-tracking state that a pool stores for a content.
 pub struct Stored {
     /// The current fencing token.
     pub token: Token,
@@ -20,7 +20,7 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// The record for the current token and stamp. It has sets only if the stored ones are valid.
+    /// The record for the current token and stamp. Its changed-block sets are kept only if still valid.
     fn validated(self) -> Record {
         let Self { token, stamp, record } = self;
         match record {
@@ -94,7 +94,7 @@ pub(super) fn begin_instant(
     changed
 }
 
-/// Gives the complete copy of an idle volume the sets of its original.
+/// Copies the changed-block sets of an idle volume to its completed copy.
 pub(super) fn copy(
     (from, original): (&dyn RecordStore, &Volume),
     (to, copy): (&dyn RecordStore, &Volume),

@@ -21,7 +21,7 @@ use crate::world::{World, run, run_spec};
 
 const SIZE: usize = 4 << 20;
 const PASSWORD: &str = "the-repository-password";
-/// What the worker does after it has read its request.
+/// Scripts that the fake worker runs after reading its request.
 const TAKES: &str = "cat ready; cat >stream; cat result";
 const RESTORES: &str = "cat stream >&0; cat result";
 
@@ -188,7 +188,7 @@ fn received(world: &World) -> (BTreeMap<u32, Vec<u8>>, Option<BackupConsistency>
     }
 }
 
-pub async fn a_stopped_vm_is_sent_with_its_kernel_to_a_worker_of_low_priority() {
+pub async fn stopped_vm_backup_includes_kernel_and_runs_at_low_priority() {
     let world = World::new().await;
     let _agent = world.agent().await;
     install_worker(&world, &format!("nice >nice; {TAKES}"));
@@ -242,7 +242,7 @@ pub async fn a_volume_that_changes_during_its_backup_leaves_the_stream_incomplet
     assert_eq!(received(&world).1, None);
 }
 
-pub async fn every_failure_of_the_worker_is_reported_and_a_finished_backup_is_not_sent_again() {
+pub async fn worker_failures_are_reported_and_finished_backups_are_not_resent() {
     let world = World::new().await;
     let _agent = world.agent().await;
     let volumes = [used_volume(&world)];
@@ -266,7 +266,7 @@ pub async fn every_failure_of_the_worker_is_reported_and_a_finished_backup_is_no
     fails(&world, &id, Code::BackupUnsupported, "install the package").await;
 }
 
-pub async fn a_running_vm_is_sent_by_its_vmm_and_the_first_failure_is_reported() {
+pub async fn vmm_streams_a_live_backup_and_the_first_failure_is_reported() {
     let world = World::new().await;
     let volumes = [used_volume(&world)];
     world.fleet.say(|script| {
@@ -355,7 +355,7 @@ fn backup_in_store(world: &World, size: usize) -> backup_job::Work {
             disk(1, Some(volume("first", false)), ""),
             disk(2, Some(volume("second", false)), ""),
             disk(KERNEL_SLOT, None, "restored"),
-            // The host has this one.
+            // The host already has this image.
             disk(KERNEL_SLOT + 1, None, "kernel"),
         ],
     })

@@ -76,12 +76,12 @@ pub async fn firmware_that_is_installed_later_is_registered_and_boots_the_vm() {
         .map(|disk| json!([disk["slot"], disk["uefi_variables"]]))
         .collect();
     assert_eq!(disks, [json!([1, null]), json!([2, true])]);
-    // It does not depend on the volume's name, which differs in a clone.
+    // The serial number does not depend on the volume's name, which differs in a clone.
     assert_eq!(config["disks"][1]["serial"], "uefi-variables");
     assert_eq!(config["suggest_firmware"], Value::Null);
 }
 
-pub async fn a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it_comes_first() {
+pub async fn auto_boot_mode_requests_firmware_detection_and_passes_boot_order() {
     for (first, cd_first) in [(BootDevice::Disk, Value::Null), (BootDevice::Cdrom, json!(true))] {
         let world = World::new().await;
         std::fs::write(world.config.images_dir.join("setup.iso"), "a CD").unwrap();
@@ -99,7 +99,7 @@ pub async fn a_vm_that_has_not_chosen_asks_for_firmware_and_its_cd_decides_if_it
     }
 }
 
-pub async fn a_cd_is_passed_to_a_sandboxed_vmm_and_a_missing_one_is_reported_until_it_is_there() {
+pub async fn cd_is_passed_to_a_sandboxed_vmm_or_reported_while_missing() {
     let world = World::caged(INSIDE).await;
     let _agent = world.agent().await;
     let set_cd = |image: &str, revision| {

@@ -41,7 +41,7 @@ pub async fn heartbeats_report_a_data_folder_that_hangs_or_fails() {
     );
 }
 
-pub async fn a_start_that_hangs_is_stopped_and_never_runs_while_other_leases_are_renewed() {
+pub async fn hung_start_is_stopped_without_blocking_other_lease_renewals() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(started);
@@ -106,7 +106,7 @@ pub async fn a_vmm_that_hangs_before_its_first_answer_is_stopped_and_killed() {
         script.desired.vms[0].spec.as_mut().unwrap().cmdline = "hang".into();
     });
     world.until_file("e1-start", "hangs").await;
-    // The agent removes the VMM's own name of the lock.
+    // Keep a hard link, because the agent removes the VMM's lock file.
     let lock = world.dir.path().join("lock");
     fs::hard_link(world.folder("e1-start/lock"), &lock).unwrap();
     assert!(Flock::lock(fs::File::open(lock).unwrap(), FlockArg::LockSharedNonblock).is_err());

@@ -21,10 +21,10 @@ use crate::PATIENCE;
 /// The answer to `ReportJob`.
 #[derive(Clone, Copy, Default)]
 pub enum JobAnswer {
-    /// As from an older controller.
+    /// Answer like an older controller that lacks the call.
     #[default]
     Unimplemented,
-    /// As from a controller that forwards to an older leader.
+    /// Answer like a controller that forwards to an older leader.
     LeaderTooOld,
     /// Whether the report is current.
     Current(bool),

@@ -34,9 +34,9 @@ pub const CAGE: &str = "DROVER_FAKE_CAGE";
 pub const INSIDE: &str = "inside";
 /// While the file with this name exists, the VMM does not report its sandbox support.
 pub const SLOW: &str = "DROVER_FAKE_SLOW";
-/// The device model that it reports.
+/// The device model that the fake VMM reports.
 pub const DEVICE_MODEL: u32 = 23;
-/// The CPU features that it can show beyond a profile.
+/// The optional CPU features that the fake VMM supports beyond a profile.
 pub const CPU_FEATURES: [&str; 2] = ["md_clear", "pcid"];
 /// Longer than the agent waits for a VMM without tracked disks.
 const FLUSH_TIME: Duration = Duration::from_secs(4);
@@ -108,9 +108,9 @@ impl Handed {
 }
 
 struct Fake {
-    /// Passed descriptors, if it is sandboxed.
+    /// Passed descriptors, if the VMM is sandboxed.
     handed: Option<Arc<Handed>>,
-    /// The descriptors for backups, if it is not sandboxed.
+    /// The descriptors for backups, if the VMM is not sandboxed.
     streams: Arc<Handed>,
     /// The folder of the newest snapshot.
     folder: Mutex<PathBuf>,
@@ -602,7 +602,7 @@ impl Vmm for Fake {
         })))
     }
 
-    /// Sends each disk as one sector of zeros. A word ends the backup.
+    /// Sends each disk as one sector of zeros. A console command ends the backup.
     async fn begin_backup(&self, request: Request<BeginBackupRequest>) -> Result<Response<VmmInfo>, Status> {
         let BeginBackupRequest {
             instant,

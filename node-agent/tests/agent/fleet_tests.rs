@@ -23,7 +23,7 @@ fn registered(call: &Call) -> Option<HostSpec> {
     }
 }
 
-pub async fn a_host_registers_what_it_has_and_again_when_an_image_is_added() {
+pub async fn host_registers_its_spec_and_again_after_an_image_is_added() {
     let world = World::new().await;
     let agent = world.agent().await;
     let spec = world.fleet.until("register", registered).await;
@@ -79,7 +79,7 @@ pub async fn calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_an
     world.fleet.until_heartbeats(10).await;
 }
 
-pub async fn a_desired_state_that_is_slower_than_heartbeats_arrives() {
+pub async fn desired_state_arrives_even_if_watches_are_slower_than_heartbeats() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(|script| {
@@ -90,7 +90,7 @@ pub async fn a_desired_state_that_is_slower_than_heartbeats_arrives() {
     world.until_state("e1-start", VmmState::Running).await;
 }
 
-pub async fn dead_silent_and_leaderless_controllers_are_passed_over() {
+pub async fn dead_silent_and_leaderless_controllers_are_skipped() {
     let mut world = World::new().await;
     // One controller is down, one accepts connections but never answers, one has no leader.
     let dead = drover_capabilities::reserved_addr();
@@ -114,7 +114,7 @@ pub async fn dead_silent_and_leaderless_controllers_are_passed_over() {
     leaderless.until_heartbeats(10).await;
 }
 
-pub async fn a_host_names_its_lineage_and_changes_over_to_a_new_cluster() {
+pub async fn host_reports_its_lineage_and_switches_to_a_new_cluster() {
     let world = World::new().await;
     let _agent = world.agent().await;
     for formed_ms in [1, 2] {
@@ -128,7 +128,7 @@ pub async fn a_host_names_its_lineage_and_changes_over_to_a_new_cluster() {
     }
 }
 
-pub async fn a_host_with_a_vm_does_not_change_over_even_if_the_new_cluster_accepts_it() {
+pub async fn host_with_a_vm_does_not_switch_to_a_new_cluster() {
     let world = World::new().await;
     let lineage = |formed_ms| Lineage {
         formed_ms,
@@ -148,7 +148,7 @@ pub async fn a_host_with_a_vm_does_not_change_over_even_if_the_new_cluster_accep
     assert_eq!(stored.lineage(), lineage(1));
 }
 
-pub async fn a_host_leaves_the_lost_controllers_before_it_reports_to_the_restored_cluster() {
+pub async fn host_drops_old_controllers_before_reporting_to_a_restored_cluster() {
     let world = World::new().await;
     world.fleet.say(|script| {
         script.restored = true;
@@ -185,7 +185,7 @@ pub async fn a_controller_of_an_older_version_is_not_obeyed_after_a_restore() {
     world.config.controllers.insert(0, addr);
     world.fleet.forget_calls();
     let _agent = world.agent().await;
-    // The old one is asked first, and answers everything.
+    // The old controller is asked first, and answers everything.
     world.fleet.until("register", registered).await;
     world.fleet.say(|_| {});
     world.fleet.until_heartbeats(10).await;
@@ -319,7 +319,7 @@ pub async fn consoles_are_for_controllers_only() {
     }
 }
 
-pub async fn a_connection_to_a_guest_is_passed_on_and_ends_when_its_client_is_gone() {
+pub async fn guest_connection_is_forwarded_and_closes_with_its_client() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(|script| script.desired = run(1, None));
@@ -373,7 +373,7 @@ pub async fn a_connection_to_a_guest_is_passed_on_and_ends_when_its_client_is_go
     }
 }
 
-pub async fn an_agent_with_anothers_certificate_does_not_start() {
+pub async fn agent_does_not_start_with_another_hosts_certificate() {
     let mut world = World::new().await;
     world.config.tls = world
         .ca
@@ -451,7 +451,7 @@ pub async fn a_revoked_controller_is_refused_on_its_open_connection_and_after_a_
     }
 }
 
-pub async fn heartbeats_follow_a_lease_that_is_shorter_than_at_the_registration() {
+pub async fn heartbeat_interval_adapts_to_a_shortened_lease() {
     const HOUR_MS: u64 = 3_600_000;
     let world = World::new().await;
     world.fleet.say(|script| {

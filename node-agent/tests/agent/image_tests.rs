@@ -27,7 +27,7 @@ fn upload(name: &str, content: &[u8]) -> Vec<ImportImageRequest> {
     [first].into_iter().chain(pieces).chain([last]).collect()
 }
 
-pub async fn an_image_is_stored_registered_with_its_digest_and_removed_for_controllers_only() {
+pub async fn only_controllers_store_and_remove_images_and_digests_are_registered() {
     let world = World::new().await;
     let leftover = world.config.images_dir.join(".old.host1.import");
     std::fs::write(&leftover, "half").unwrap();

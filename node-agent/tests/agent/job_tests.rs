@@ -1,4 +1,4 @@
-//! Tests of jobs and their reports. The tests of volumes and snapshots cover a controller that knows no jobs.
+//! Tests of jobs and their reports. The tests of volumes and snapshots cover a controller that does not support jobs.
 
 use drover_proto::Code;
 use drover_proto::v1::job::Work;
@@ -92,7 +92,7 @@ pub async fn a_job_from_a_newer_leader_is_reported_to_an_older_one() {
     assert_eq!(report.removal, Some(removal()));
 }
 
-pub async fn a_job_from_an_older_leader_is_reported_to_a_newer_one_again_if_that_ignores_it() {
+pub async fn job_from_an_older_leader_is_reported_until_a_newer_leader_accepts() {
     let world = World::new().await;
     world.fleet.say(|script| {
         script.job_answer = JobAnswer::Current(false);

@@ -82,7 +82,7 @@ pub async fn a_running_keeper_uses_the_certificate_that_its_agent_has_renewed() 
     let agent = start_agent(&world, "1").await;
     let witness = witness(&world).await;
     let before = until_keeper(&world, "answers", |_| true).await;
-    // Not a successor, so that its controller accepts only the renewed certificate.
+    // An unrelated CA, so that its controller accepts only the renewed certificate.
     let issuer = Arc::new(ClusterCa::create("test").unwrap());
     let caller = controller(&world, &issuer, "c9");
     assert_ne!(query(&caller, &witness).await, Ok(()));

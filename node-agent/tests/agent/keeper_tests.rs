@@ -20,7 +20,7 @@ use crate::fake_fleet::{Call, LEASE_MS};
 use crate::vm_tests::started;
 use crate::world::{World, kill_9, until_ended};
 
-/// So long that the fake controller's grants always run low.
+/// Long enough that the fake controller's grants always count as close to expiry.
 const TERMS_LEASE_MS: u64 = 10 * LEASE_MS;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -92,7 +92,7 @@ fn process(status: &KeeperStatus) -> VmmInfo {
     }
 }
 
-/// The agent must have ended.
+/// Stops the keeper. The agent must have exited first.
 pub async fn end_keeper(world: &World) {
     let status = until_keeper(world, "answers", |_| true).await;
     fs::remove_file(world.config.data_dir.join("keeper/lock")).unwrap();
@@ -133,7 +133,7 @@ pub async fn the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers
     end_keeper(&world).await;
 }
 
-pub async fn a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_without_controllers() {
+pub async fn replaced_keeper_retains_terms_and_port_without_controllers() {
     let mut world = world().await;
     world.config.second_ip = Some([127, 0, 0, 4].into());
     let agent = start_agent(&world, "1").await;
@@ -173,7 +173,7 @@ pub async fn a_dead_or_outdated_keeper_is_replaced_with_its_terms_and_port_witho
     end_keeper(&world).await;
 }
 
-pub async fn terms_are_reported_to_a_restored_cluster_and_dropped_for_a_new_one() {
+pub async fn keeper_terms_survive_a_cluster_restore_but_not_a_new_cluster() {
     let world = world().await;
     let agent = start_agent(&world, "1").await;
     let (_listener, first) = offer_terms(&world).await;

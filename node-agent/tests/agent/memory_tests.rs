@@ -30,7 +30,7 @@ async fn until_reported(world: &World, revision: u64, actual_mib: u64) {
         .await;
 }
 
-pub async fn what_the_guest_is_to_have_is_configured_and_told_and_what_it_has_is_reported() {
+pub async fn memory_target_reaches_the_vmm_and_actual_size_is_reported() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(|script| {

@@ -10,7 +10,7 @@ const TARGET: &str = "e2-m1";
 
 fn prepare(script: &mut crate::fake_fleet::Script) {
     script.desired = incoming(2, migration("m1", "host2", "host1", 2, MigrationPhase::Preparing));
-    // Controllers never grant this before the commit. The fake VMM exits if the agent forwards it.
+    // Controllers never grant the new epoch before the commit. The fake VMM exits if the agent forwards it.
     script.grants = vec![("vm1".into(), 2)];
 }
 
@@ -33,7 +33,7 @@ async fn paused_source(world: &World) -> VmmInfo {
     world.until_state("e1-start", VmmState::HandedOver).await
 }
 
-pub async fn a_target_prepares_commits_and_runs_by_the_commits_lease() {
+pub async fn target_prepares_commits_and_runs_with_the_lease_from_the_commit() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(prepare);
@@ -91,7 +91,7 @@ pub async fn a_target_prepares_commits_and_runs_by_the_commits_lease() {
     world.fleet.until("progress", progress).await;
 }
 
-pub async fn a_commit_is_asked_for_until_it_is_answered_also_by_the_next_agent() {
+pub async fn commit_is_retried_until_answered_even_after_an_agent_restart() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(prepare);
@@ -159,7 +159,7 @@ pub async fn a_target_that_dies_aborts_its_migration() {
         (abort.migration.as_str(), abort.reason.unwrap().code.as_str()),
         ("m1", Code::VmmDied.as_str())
     );
-    // It is not started again while it is still desired, not even by the next agent.
+    // The target VMM is not started again while it is still desired, not even by the next agent.
     drop(agent);
     world.fleet.forget_calls();
     let _agent = world.agent().await;
@@ -171,7 +171,7 @@ pub async fn a_target_that_dies_aborts_its_migration() {
     world.until_state("e2-m2", VmmState::Incoming).await;
 }
 
-pub async fn a_source_connects_pauses_and_resumes_by_the_abort_in_the_log() {
+pub async fn paused_source_resumes_once_the_abort_is_committed() {
     let world = World::new().await;
     let agent = world.agent().await;
     let paused = paused_source(&world).await;
@@ -227,7 +227,7 @@ pub async fn a_source_that_ignores_the_commit_is_killed() {
     until_ended(&paused).await;
 }
 
-pub async fn a_vm_that_arrived_and_died_with_its_agent_is_never_booted() {
+pub async fn migrated_vm_that_died_with_its_agent_is_not_booted_again() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(prepare);
@@ -303,7 +303,7 @@ pub async fn a_committed_target_runs_although_its_folder_cannot_be_written() {
     assert!(!granted.exists());
 }
 
-pub async fn a_source_follows_its_bandwidth_limit_also_under_the_next_agent() {
+pub async fn source_applies_its_bandwidth_limit_even_after_an_agent_restart() {
     let world = World::new().await;
     for limits in [[100, 50], [25, 0]] {
         let _agent = world.agent().await;

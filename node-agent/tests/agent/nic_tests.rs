@@ -149,7 +149,7 @@ async fn until_reported(world: &World, macs: &[&str]) -> VmDevices {
         .await
 }
 
-pub async fn a_tap_is_there_before_its_nic_and_goes_after_the_guest_has_given_it_up() {
+pub async fn tap_is_created_before_hot_plug_and_removed_after_release() {
     let world = world().await;
     let _agent = world.agent().await;
     say(&world, wanted(0, &[nic(FIRST, 0, 0)], "lan"));
@@ -221,7 +221,7 @@ pub async fn the_link_drops_when_a_nic_changes_its_network_even_if_the_agent_res
     until_link(&world, "dmz", true).await;
 }
 
-pub async fn an_agent_that_is_killed_between_any_two_steps_leaves_what_the_next_makes_good() {
+pub async fn nic_hot_plug_recovers_from_an_agent_crash_at_any_step() {
     let world = world().await;
     let agent = world.agent().await;
     say(&world, wanted(1, &[nic(FIRST, 0, 0)], "lan"));
@@ -266,7 +266,7 @@ pub async fn an_agent_that_is_killed_between_any_two_steps_leaves_what_the_next_
     assert_eq!(info.devices.unwrap().revision, 5, "what comes late is refused");
 }
 
-pub async fn a_network_that_is_not_there_gives_no_nic_and_is_reported() {
+pub async fn missing_network_prevents_hot_plug_and_is_reported() {
     let world = world().await;
     let _agent = world.agent().await;
     say(&world, wanted(0, &[], "lan"));

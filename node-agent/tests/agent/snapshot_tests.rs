@@ -84,7 +84,7 @@ async fn times_asked(world: &World) -> usize {
         .count()
 }
 
-pub async fn a_snapshot_is_taken_once_followed_and_its_end_reported() {
+pub async fn snapshot_is_taken_once_and_its_progress_and_result_are_reported() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(taken);
@@ -115,7 +115,7 @@ pub async fn a_snapshot_is_taken_once_followed_and_its_end_reported() {
     assert_eq!(times_asked(&world).await, 1);
 }
 
-pub async fn what_a_vmm_has_done_while_no_agent_watched_the_next_one_reports() {
+pub async fn snapshot_finished_during_agent_downtime_is_reported_after_restart() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(taken);
@@ -150,7 +150,7 @@ pub async fn a_snapshot_that_fails_or_is_refused_is_reported_with_its_reason() {
     );
 }
 
-pub async fn a_snapshot_that_nobody_waits_for_is_cancelled_and_then_removed() {
+pub async fn withdrawn_snapshot_is_cancelled_and_then_removed() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(taken);
@@ -174,7 +174,7 @@ fn is_named(world: &World) -> bool {
     folder(world).join("manifest").exists()
 }
 
-pub async fn what_a_vmm_in_its_sandbox_has_sealed_is_named_before_it_is_reported() {
+pub async fn sandboxed_snapshot_manifest_is_renamed_before_the_report() {
     let Some(world) = caged().await else { return };
     let _agent = world.agent().await;
     world.fleet.say(taken);
@@ -194,7 +194,7 @@ pub async fn what_a_vmm_in_its_sandbox_has_sealed_is_named_before_it_is_reported
     assert_eq!(times_asked(&world).await, 1);
 }
 
-pub async fn an_agent_that_dies_before_or_after_the_manifest_is_named_leaves_the_rest_to_the_next() {
+pub async fn snapshot_completes_after_an_agent_crash_around_the_manifest_rename() {
     for named_before in [false, true] {
         let Some(world) = caged().await else { return };
         let agent = world.agent().await;
@@ -217,7 +217,7 @@ pub async fn an_agent_that_dies_before_or_after_the_manifest_is_named_leaves_the
     }
 }
 
-pub async fn what_cannot_be_named_is_no_snapshot() {
+pub async fn failed_manifest_rename_fails_the_snapshot() {
     let Some(world) = caged().await else { return };
     let _agent = world.agent().await;
     world.fleet.say(taken);
@@ -239,7 +239,7 @@ pub async fn what_cannot_be_named_is_no_snapshot() {
     );
 }
 
-pub async fn a_vmm_in_its_sandbox_of_an_older_build_takes_no_snapshot_and_the_reason_says_what_helps() {
+pub async fn snapshot_of_an_older_sandboxed_vmm_fails_with_a_remedy() {
     let world = World::caged("older").await;
     let _agent = world.agent().await;
     world.fleet.say(taken);
@@ -284,7 +284,7 @@ fn times_begun(world: &World) -> usize {
     calls.iter().filter(|call| matches!(call, Call::Begin(_))).count()
 }
 
-pub async fn a_restored_run_has_its_disks_content_and_does_not_run_before_it_may() {
+pub async fn restored_vm_gets_its_disk_content_and_waits_for_run_permission() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(restored(&world));
@@ -307,7 +307,7 @@ pub async fn a_restored_run_has_its_disks_content_and_does_not_run_before_it_may
         world.fleet.until("asked", asked).await,
         ("host1".to_owned(), 1, 9)
     );
-    // Heartbeats grant it, but the log does not contain its start yet.
+    // Heartbeats grant the run, but the log does not contain its start yet.
     world
         .fleet
         .until_calls("asked again and again", |calls| {
@@ -331,7 +331,7 @@ pub async fn a_restored_run_has_its_disks_content_and_does_not_run_before_it_may
     );
 }
 
-pub async fn an_agent_that_dies_before_the_beginning_leaves_it_to_the_next() {
+pub async fn restore_continues_after_an_agent_crash_before_the_vm_runs() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(restored(&world));
@@ -354,7 +354,7 @@ pub async fn an_agent_that_dies_before_the_beginning_leaves_it_to_the_next() {
     world.fleet.until_heartbeats(5).await;
     world.until_state("e1-start", VmmState::Waiting).await;
     drop(agent);
-    // The log contains its start, but the answer was lost.
+    // The log contains the run's start, but the answer was lost.
     world.fleet.say(|script| script.desired.vms[0].restore = None);
     let agent = world.agent().await;
     let now = world.until_state("e1-start", VmmState::Running).await;
@@ -367,7 +367,7 @@ pub async fn an_agent_that_dies_before_the_beginning_leaves_it_to_the_next() {
     assert_eq!(times_begun(&world), 0, "what runs is not begun again");
 }
 
-pub async fn a_restored_run_that_ends_before_its_beginning_is_reported_and_nothing_was_written_over() {
+pub async fn failed_restore_is_reported_and_overwrites_no_data() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(restored(&world));
@@ -389,7 +389,7 @@ pub async fn a_restored_run_that_ends_before_its_beginning_is_reported_and_nothi
     }
 }
 
-pub async fn what_a_restore_has_replaced_is_removed_when_the_controllers_order_it() {
+pub async fn content_replaced_by_a_restore_is_removed_on_request() {
     let world = World::new().await;
     let restored = restored(&world);
     world.fleet.say(restored);

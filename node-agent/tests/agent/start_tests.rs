@@ -43,7 +43,7 @@ pub async fn a_second_agent_for_a_folder_gives_up_and_says_why() {
     assert_eq!(last.matches("is in use by another agent").count(), 1, "{log}");
 }
 
-pub async fn a_port_of_another_program_is_reported_without_a_wait() {
+pub async fn port_used_by_another_program_is_reported_immediately() {
     let mut world = World::new().await;
     let port = TcpListener::bind(world.config.listen).unwrap();
     world.config.listen = port.local_addr().unwrap();

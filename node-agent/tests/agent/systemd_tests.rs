@@ -31,7 +31,7 @@ pub async fn the_agent_notifies_the_watchdog_and_its_vmms_cannot() {
     assert!(environment.contains("DROVER_WITHOUT_KVM="));
     assert!(!environment.contains("NOTIFY_SOCKET=") && !environment.contains("WATCHDOG_USEC="));
 
-    // Those of the start do not count.
+    // Discard the notifications sent during startup.
     let mut buffer = [0; 64];
     while systemd.try_recv(&mut buffer).is_ok() {}
     for _ in 0..2 {

@@ -232,7 +232,7 @@ pub async fn a_source_serves_only_offered_files_and_only_to_the_named_host() {
 pub async fn a_source_ends_a_stream_when_its_offer_is_withdrawn() {
     let world = World::new().await;
     let source = source(&world).await;
-    // More than the connection buffers.
+    // Write more data than the connection can buffer.
     let file = File::options()
         .write(true)
         .open(source.pool.join("data/data-1.raw"));

@@ -1,4 +1,4 @@
-//! Tests of a host and a controller with two addresses. A proxy stands for each link.
+//! Tests of a host and a controller with two addresses. A proxy simulates each link.
 
 use std::net::{SocketAddr, TcpListener};
 

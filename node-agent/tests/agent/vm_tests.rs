@@ -72,7 +72,7 @@ pub async fn a_vm_is_started_granted_and_reported_running() {
         .await;
 }
 
-pub async fn a_vm_waits_for_the_installed_vmm_to_say_what_sandbox_it_has_and_starts_in_it() {
+pub async fn vm_waits_for_the_sandbox_probe_and_starts_sandboxed() {
     let mut world = World::new().await;
     let slow = world.dir.path().join("slow");
     std::fs::write(&slow, "").unwrap();
@@ -104,7 +104,7 @@ pub async fn a_vm_waits_for_the_installed_vmm_to_say_what_sandbox_it_has_and_sta
 }
 
 /// The fake VMM ignores revisions, as those of earlier versions do.
-pub async fn older_terms_with_a_later_deadline_do_not_take_a_lease_away() {
+pub async fn older_terms_with_a_later_deadline_do_not_revoke_a_lease() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(started);
@@ -128,7 +128,7 @@ pub async fn older_terms_with_a_later_deadline_do_not_take_a_lease_away() {
     assert!(runs_without_lease(true, 4).await);
 }
 
-pub async fn a_vm_runs_on_while_its_agent_is_restarted() {
+pub async fn vm_keeps_running_during_an_agent_restart() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(started);
@@ -284,7 +284,7 @@ pub async fn a_missing_image_fails_the_vm_and_names_it() {
     }
 }
 
-pub async fn silence_destroys_nothing_and_neither_does_an_unconfirmed_absence() {
+pub async fn vm_survives_controller_silence_and_an_unconfirmed_removal() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(started);
@@ -317,7 +317,7 @@ fn kill_report(call: &Call) -> Option<(String, u64)> {
     }
 }
 
-pub async fn a_vmm_that_hangs_is_killed_when_it_is_to_end() {
+pub async fn hung_vmm_is_killed_on_stop() {
     let world = World::new().await;
     world.fleet.say(|script| script.feature_level = 3);
     let _agent = world.agent().await;
@@ -377,7 +377,7 @@ pub async fn without_a_lease_only_a_vmm_that_hangs_is_killed() {
     kill(runs[0].0, None).expect("the VMM that answers is left alone");
 }
 
-pub async fn a_vmm_that_ignores_its_end_is_killed_also_by_the_next_agent() {
+pub async fn vmm_that_ignores_destroy_is_killed_even_after_an_agent_restart() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(|script| {

@@ -77,7 +77,7 @@ pub async fn a_vm_gets_its_volumes_as_disks_and_their_files_are_made_once() {
     assert_eq!(std::fs::read(&base).unwrap(), content, "what was there stays");
 }
 
-pub async fn a_volume_that_cannot_be_had_fails_the_start_with_its_code_and_starts_nothing() {
+pub async fn unavailable_volume_fails_the_start_before_a_vmm_is_spawned() {
     for (bad, code) in [
         (volume("data", "tape", false), Code::PoolNotFound),
         (volume("data", "default", true), Code::DiskUnusable),
@@ -98,7 +98,7 @@ pub async fn a_volume_that_cannot_be_had_fails_the_start_with_its_code_and_start
     }
 }
 
-pub async fn a_vm_with_a_seed_gets_it_as_a_disk_beside_its_volumes_and_for_the_agents_eyes_only() {
+pub async fn seed_is_attached_as_an_extra_disk_with_private_permissions() {
     let world = World::new().await;
     let _agent = world.agent().await;
     let mut desired = with_disks(vec![volume("data", "default", false)]);
@@ -132,7 +132,7 @@ pub async fn a_vm_with_a_seed_gets_it_as_a_disk_beside_its_volumes_and_for_the_a
     );
 }
 
-pub async fn a_volume_is_filled_from_its_image_and_reported_and_what_does_not_work_too() {
+pub async fn image_import_success_and_failure_are_reported() {
     let world = World::new().await;
     let image = vec![7; 3 << 20];
     std::fs::write(world.config.images_dir.join("root.raw"), &image).unwrap();
@@ -176,7 +176,7 @@ pub async fn a_volume_is_filled_from_its_image_and_reported_and_what_does_not_wo
     world.fleet.until_calls("one report", reports).await;
 }
 
-pub async fn a_restored_cluster_is_told_what_the_pools_hold() {
+pub async fn pool_contents_are_reported_to_a_restored_cluster() {
     let world = World::new().await;
     let pool = &world.config.pools["default"];
     let mut token = [*b"DROVERWR", 77_u64.to_le_bytes(), 3_u64.to_le_bytes()].concat();

@@ -76,7 +76,7 @@ fn a_nic_changes_its_link_and_network_also_after_an_agent_restart() {
 }
 
 #[test]
-fn an_outdated_stored_state_undoes_no_change_unless_the_rules_are_gone() {
+fn stale_stored_state_is_applied_only_if_the_rules_are_missing() {
     for is_flushed in [false, true] {
         in_namespace(async move || {
             let (networks, vm) = (agent().await, desired(1, &["lan"], true));
@@ -105,7 +105,7 @@ fn an_outdated_stored_state_undoes_no_change_unless_the_rules_are_gone() {
 }
 
 #[test]
-fn a_vmm_that_ends_during_adoption_takes_no_device_from_the_others() {
+fn vmm_exit_during_adoption_keeps_the_devices_of_other_vmms() {
     in_namespace(async || {
         let (networks, mut nics) = (agent().await, Vec::new());
         for number in [1, 2] {
@@ -136,7 +136,7 @@ fn a_vmm_that_ends_during_adoption_takes_no_device_from_the_others() {
 }
 
 #[test]
-fn a_change_of_names_gives_the_table_a_new_revision_and_replaces_no_rule() {
+fn dns_name_change_bumps_the_revision_without_rewriting_rules() {
     in_namespace(async || {
         let (networks, mut host) = (agent().await, host_with("lan", false));
         let mut listings = Vec::new();
@@ -188,7 +188,7 @@ fn networks_get_one_zone_when_they_come_to_share_a_bridge() {
 }
 
 #[test]
-fn a_slow_start_gets_the_changes_that_came_meanwhile() {
+fn slow_start_applies_changes_made_during_the_start() {
     in_namespace(async || {
         let networks = Networks::new(&config("host1", &json!({"bridges": {"lan": {}}}))).await;
         networks.set_desired(&host_with("lan", true));

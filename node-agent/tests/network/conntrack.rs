@@ -15,7 +15,7 @@ const ZONE: u16 = 7;
 const ESTABLISHED: u32 = 3;
 const TIME_WAIT: u32 = 7;
 
-/// TCP, UDP and echo requests take turns, over IPv4 and IPv6.
+/// A test entry. Entries cycle through TCP, UDP and echo requests, over IPv4 and IPv6.
 fn entry(number: usize) -> TrackedConnection {
     let kinds = [
         (6, 4, 80),
@@ -39,7 +39,7 @@ fn entry(number: usize) -> TrackedConnection {
     }
 }
 
-/// Sorted, and with the timeouts rounded up.
+/// The zone's entries, sorted and with their timeouts rounded up.
 fn entries_of(zone: u16) -> Vec<TrackedConnection> {
     let mut entries = table::read(zone, |_| true).unwrap();
     for entry in &mut entries {
@@ -82,7 +82,7 @@ fn deleting_spares_other_connections_and_zones() {
 }
 
 #[test]
-fn a_copy_advances_an_entry_but_never_takes_it_back() {
+fn a_copy_advances_tcp_state_but_never_reverts_it() {
     in_namespace(async || {
         let closed = || TrackedConnection {
             tcp_state: TIME_WAIT,
@@ -96,7 +96,7 @@ fn a_copy_advances_an_entry_but_never_takes_it_back() {
 }
 
 #[test]
-fn a_copy_replaces_a_reversed_entry_and_carries_the_servers_data() {
+fn a_copy_replaces_a_reversed_entry_and_lets_server_data_pass() {
     in_namespace(async || {
         let nft = |words: &str| tool("nft", words);
         nft("add table ip test");
@@ -135,7 +135,7 @@ async fn three_nics() -> [Nic; 3] {
     nics.try_into().unwrap()
 }
 
-/// A connection for five days between two addresses of 10.1.0.0/24.
+/// A connection with a five-day timeout between two addresses of 10.1.0.0/24.
 fn between(from: u8, to: u8) -> TrackedConnection {
     TrackedConnection {
         source: vec![10, 1, 0, from],
@@ -169,7 +169,7 @@ fn each_copy_removes_the_connections_that_have_ended_since_the_previous_one() {
 }
 
 #[test]
-fn a_copy_that_may_be_of_another_vm_expires_after_hours() {
+fn a_copy_of_an_entry_with_uncertain_owner_expires_within_hours() {
     in_namespace(async || {
         let [assigned, _, unknown] = three_nics().await;
         for (nic, entry) in [(&assigned, between(5, 1)), (&unknown, between(6, 7))] {
@@ -184,7 +184,7 @@ fn a_copy_that_may_be_of_another_vm_expires_after_hours() {
 }
 
 #[test]
-fn the_connections_of_a_vm_are_deleted_unless_a_neighbour_has_them_too() {
+fn vm_connections_are_deleted_unless_shared_with_another_vm() {
     in_namespace(async || {
         let [nic, neighbour, _] = three_nics().await;
         let zone = nic.zone;

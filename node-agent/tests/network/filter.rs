@@ -58,7 +58,7 @@ fn a_nic_uses_only_its_declared_addresses_macs_and_vlans() {
     });
 }
 
-/// Whether the VM can send from the address, and whether it can tell its neighbours that it has it.
+/// Whether the VM can send from the address, and whether it can advertise the address to its neighbours.
 fn may_claim(pair: &mut Pair, source: &str) -> [bool; 2] {
     match source.parse().unwrap() {
         IpAddr::V4(address) => {

@@ -184,7 +184,7 @@ fn a_policy_applies_to_the_forwards_of_its_vm_and_breaks_no_others() {
     check_policies_and_forwards();
 }
 
-/// Docker and Kubernetes show bridged packets to the rules for IP.
+/// Docker and Kubernetes enable `br_netfilter`, which passes bridged packets to the IP rules.
 #[test]
 fn a_policy_applies_to_forwards_beside_br_netfilter() {
     if std::env::var_os("DROVER_EMULATED_HOST").is_some() {
@@ -237,7 +237,7 @@ fn a_policy_of_another_agent_does_not_break_nat() {
 }
 
 #[test]
-fn a_udp_flow_follows_its_forward_although_it_began_earlier() {
+fn new_forward_applies_to_an_existing_udp_flow() {
     in_namespace(async || {
         let site = Site::new(nat()).await;
         let client = udp_socket(&site.outside, "10.0.0.100:0");
@@ -525,7 +525,7 @@ fn queries_go_to_the_upstream_server_when_the_agent_stops_renewing_its_rules() {
 }
 
 #[test]
-fn queries_go_to_the_upstream_server_after_names_were_switched_off() {
+fn queries_go_upstream_after_name_resolution_is_disabled() {
     in_namespace(async || {
         let site = Site::new(Network {
             resolves_names: true,
@@ -546,7 +546,7 @@ fn assert_upstream_answers(site: &Site) {
     assert_eq!(next_datagram(&client).0, b"answer");
 }
 
-/// What the host reports to the controllers.
+/// The network problems that the host reports to the controllers.
 async fn problems(site: &Site) -> String {
     site.networks.update_support(false).await;
     site.networks.support().networking
@@ -672,7 +672,7 @@ fn a_floating_address_outlives_the_agent_until_another_host_claims_it() {
                 .unwrap();
             next
         };
-        // Both expire when the agent has been away for half a minute.
+        // The set entry and the address expire when the agent has been down for half a minute.
         let leave = |agent: Networks| {
             tool(
                 "nft",

@@ -1,5 +1,5 @@
-//! Networks against the kernel: each test in network namespaces of its own, which are gone with its threads. Frames are sent and
-//! received through TAPs opened as a VMM opens them. That a frame is dropped is known by the next one that passes.
+//! Tests networks against the real kernel. Each test has its own network namespaces, which end with its threads. Frames
+//! go through TAPs opened as a VMM opens them. A frame counts as dropped if a later frame arrives without it.
 #![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
 
 use drover_capabilities::{Capability, require};
@@ -25,14 +25,14 @@ fn bridges() -> serde_json::Value {
 }
 
 #[test]
-fn a_firewall_that_drops_what_the_host_bridges_or_forwards_is_named_with_the_line_that_helps() {
+fn blocking_host_firewall_is_reported_with_a_remedy() {
     if !require(&[Capability::BridgeNetfilter]) {
         return;
     }
     in_namespace(async || {
         let before = Networks::new(&config("host1", &bridges())).await.support();
         assert_eq!((before.networking.as_str(), before.nat.as_str()), ("ok", "ok"));
-        // As Docker leaves it.
+        // The rules that Docker installs.
         tool("nft", "add table ip filter");
         tool(
             "nft",
@@ -48,7 +48,7 @@ fn a_firewall_that_drops_what_the_host_bridges_or_forwards_is_named_with_the_lin
 }
 
 #[test]
-fn two_vms_of_a_host_reach_each_other_and_a_forged_frame_passes_nowhere() {
+fn local_vms_reach_each_other_and_spoofed_frames_are_dropped() {
     in_namespace(async || {
         let networks = Networks::new(&config("host1", &bridges())).await;
         assert_eq!(networks.support().networks, ["free", "lan"]);
@@ -81,9 +81,9 @@ fn two_vms_of_a_host_reach_each_other_and_a_forged_frame_passes_nowhere() {
         one.send_from(mac(2), EVERYBODY, ARP, &arp(1, mac(1), own));
         one.send(EVERYBODY, ARP, &arp(1, mac(2), own));
         one.send(EVERYBODY, ARP, &arp(1, mac(1), stolen));
-        one.send(EVERYBODY, ARP, &arp(6, mac(1), stolen)); // IEEE 802, which Linux takes for Ethernet.
+        one.send(EVERYBODY, ARP, &arp(6, mac(1), stolen)); // IEEE 802, which Linux treats as Ethernet.
         one.send(mac(2), IPV4, &udp(stolen, 4, 4));
-        one.send(mac(2), IPV4, &udp(own, 67, 68)); // As a DHCP server.
+        one.send(mac(2), IPV4, &udp(own, 67, 68)); // A DHCP server reply.
         one.send(EVERYBODY, IPV4, &udp([0; 4], 68, 69));
         let mut tagged = vec![0, 5, 8, 0];
         tagged.extend(udp(stolen, 5, 5));
@@ -104,7 +104,7 @@ fn two_vms_of_a_host_reach_each_other_and_a_forged_frame_passes_nowhere() {
 }
 
 #[test]
-fn without_an_address_the_mac_alone_is_kept_and_a_network_may_allow_any() {
+fn nic_without_ip_has_only_a_mac_check_unless_spoofing_is_allowed() {
     in_namespace(async || {
         let networks = Networks::new(&config("host1", &bridges())).await;
         let one = networks
@@ -122,8 +122,8 @@ fn without_an_address_the_mac_alone_is_kept_and_a_network_may_allow_any() {
         let mut tagged = vec![0, 5, 8, 0];
         tagged.extend(udp([10, 9, 9, 9], 5, 5));
         from.send(EVERYBODY, 0x8100, &tagged);
-        from.send(EVERYBODY, IPV4, &udp([10, 9, 9, 9], 67, 68)); // As a DHCP server.
-        // Spanning tree, which a bridge without one passes on.
+        from.send(EVERYBODY, IPV4, &udp([10, 9, 9, 9], 67, 68)); // A DHCP server reply.
+        // An STP frame, which a bridge without STP forwards.
         from.send([1, 0x80, 0xc2, 0, 0, 0], 38, b"\x42\x42\x03");
         from.send(EVERYBODY, ARP, &arp(1, mac(1), [10, 9, 9, 9]));
         from.send(EVERYBODY, LOCAL, b"end");
@@ -137,7 +137,7 @@ fn without_an_address_the_mac_alone_is_kept_and_a_network_may_allow_any() {
 }
 
 #[test]
-fn what_is_made_is_gone_with_the_last_vm_and_what_is_others_stays() {
+fn last_detach_removes_own_devices_and_keeps_foreign_devices() {
     in_namespace(async || {
         ip("link add br0 type bridge");
         ip("link add jumbo mtu 9000 type veth peer name jumbo1");
@@ -165,7 +165,7 @@ fn what_is_made_is_gone_with_the_last_vm_and_what_is_others_stays() {
         let shown = ip(&format!("-d link show dev {}", lan[0].tap));
         for part in [
             "master br0",
-            // The bridge's own, which it would lose by a lower one.
+            // The bridge's MTU, which a TAP with a lower MTU would reduce.
             "mtu 9000",
             "persist on",
             "vnet_hdr on",
@@ -192,7 +192,7 @@ fn what_is_made_is_gone_with_the_last_vm_and_what_is_others_stays() {
 }
 
 #[test]
-fn a_vlan_of_a_trunk_reaches_the_same_vlan_on_the_other_host_and_nobody_else() {
+fn a_vlan_of_a_trunk_reaches_only_the_same_vlan_on_the_other_host() {
     if !require(&[Capability::Vlan]) {
         return;
     }
@@ -203,7 +203,7 @@ fn a_vlan_of_a_trunk_reaches_the_same_vlan_on_the_other_host_and_nobody_else() {
             Networks::new(&on("host1", "up0")).await,
             Networks::new(&on("host2", "up1")).await,
         );
-        // They set their uplinks up, and by that see each other's.
+        // Both hosts set their uplinks up, which gives each a carrier.
         settled(&here, || here.support().networks == ["lan"]).await;
         let attach = async |networks: &Networks, number: u8, network: &str| {
             let nics = networks
@@ -229,7 +229,7 @@ fn a_vlan_of_a_trunk_reaches_the_same_vlan_on_the_other_host_and_nobody_else() {
                 heard.iter().all(|(source, ..)| *source == mac(number)),
                 "{heard:02x?}"
             );
-            // Nor does who is in the trunk itself see what is for its VLANs.
+            // A guest on the trunk network does not see its VLANs' frames either.
             one.send(EVERYBODY, LOCAL, b"in 20 again");
             own.send(EVERYBODY, LOCAL, b"end again");
             let heard = other.until(b"end again");
@@ -248,7 +248,7 @@ fn master_of(device: &str) -> Option<String> {
 }
 
 #[test]
-fn an_uplink_that_was_changed_and_one_that_was_taken_away_leave_the_bridge() {
+fn replaced_or_removed_uplink_leaves_the_bridge() {
     in_namespace(async || {
         ip("link add up0 type veth peer name up1");
         ip("link add up2 type veth peer name up3");
@@ -273,7 +273,7 @@ fn an_uplink_that_was_changed_and_one_that_was_taken_away_leave_the_bridge() {
 }
 
 #[test]
-fn a_tunnel_whose_number_another_device_has_fails_the_start_and_a_half_made_tap_is_made_anew() {
+fn vni_conflict_fails_the_start_and_unfinished_tap_is_recreated() {
     in_namespace(async || {
         let wide = json!({"bridges": {"lan": {}}, "vxlan": {"address": "127.0.0.1"}});
         let networks = Networks::new(&config("host1", &wide)).await;
@@ -341,7 +341,7 @@ fn the_host_does_not_answer_for_its_own_addresses_in_guests_networks() {
 }
 
 #[test]
-fn what_an_agent_left_that_was_killed_is_cleared_and_what_lives_stays() {
+fn restarted_agent_removes_leftovers_and_keeps_devices_in_use() {
     in_namespace(async || {
         let before = devices();
         let folder = tempfile::tempdir().unwrap();
@@ -370,7 +370,7 @@ fn what_an_agent_left_that_was_killed_is_cleared_and_what_lives_stays() {
             "{rules}"
         );
         drop(next);
-        // One whose file cannot be read keeps its TAP; what it may send is not known, so it sends nothing.
+        // A VMM with an unreadable NIC file keeps its TAP. Its rules are unknown, so all its frames are dropped.
         std::fs::write(folder.path().join(NICS_FILE), b"{").unwrap();
         let next = Networks::new(&config("host1", &wide)).await;
         next.add_vmm(&key(1), folder.path());
@@ -379,7 +379,7 @@ fn what_an_agent_left_that_was_killed_is_cleared_and_what_lives_stays() {
             .unwrap();
         assert!(devices().contains(&lives[0].tap));
         drop(next);
-        // An agent that offers nothing any more clears up too; one of another name does not.
+        // An agent with no configured networks still removes its old devices; an agent with another host name does not.
         let other = Networks::new(&config("host2", &json!({}))).await;
         other
             .attach(&key(9), &desired(9, &[], false), false)
@@ -392,7 +392,7 @@ fn what_an_agent_left_that_was_killed_is_cleared_and_what_lives_stays() {
 }
 
 #[test]
-fn rules_that_were_flushed_are_there_again_with_the_next_change() {
+fn flushed_rules_are_restored_by_the_next_change() {
     in_namespace(async || {
         let networks = Networks::new(&config("host1", &bridges())).await;
         let one = networks
@@ -405,10 +405,10 @@ fn rules_that_were_flushed_are_there_again_with_the_next_change() {
 }
 
 #[test]
-fn an_existing_bridge_keeps_its_mac_and_a_missing_one_fails_the_start_with_its_code() {
+fn existing_bridge_keeps_its_mac_and_missing_bridge_fails_the_start() {
     in_namespace(async || {
         ip("link add br0 type bridge");
-        // A bridge has the lowest address of its ports; a real cable's is below every TAP's, one that the kernel draws may not be.
+        // A bridge takes the lowest MAC of its ports. A physical NIC's MAC is below every TAP's; a random MAC may not be.
         ip("link add up0 address 02:00:00:00:00:01 type veth peer name up1");
         ip("link set up0 master br0");
         for device in ["br0", "up0", "up1"] {
@@ -458,9 +458,9 @@ fn an_existing_bridge_keeps_its_mac_and_a_missing_one_fails_the_start_with_its_c
 }
 
 #[test]
-fn an_agent_without_the_privilege_offers_nothing_and_says_so() {
+fn unprivileged_agent_offers_no_networks_and_reports_why() {
     in_namespace(async || {
-        // SAFETY: a plain system call, for this thread only, which ends with the test; glibc's would change all threads.
+        // SAFETY: the raw system call affects only this test's thread; glibc's wrapper would change all threads.
         #[allow(unsafe_code)]
         let outcome = unsafe { libc::syscall(libc::SYS_setresuid, 65_534, 65_534, 65_534) };
         assert_eq!(outcome, 0);
@@ -479,7 +479,7 @@ fn an_agent_without_the_privilege_offers_nothing_and_says_so() {
 }
 
 #[test]
-fn a_tunnel_carries_frames_between_two_hosts_and_only_to_those_that_are_peers() {
+fn tunnel_carries_frames_only_between_peer_hosts() {
     in_namespace(async || {
         // This namespace is host1; another, held by a sleeping process, is host2.
         let other = Namespace::new();
@@ -516,14 +516,14 @@ fn a_tunnel_carries_frames_between_two_hosts_and_only_to_those_that_are_peers() 
             mac(2),
             IPV4,
             &udp_to([10, 1, 0, 1], [10, 0, 0, 2].into(), 5, 4789),
-        ); // Into another tunnel.
+        ); // Tries to inject a frame into another tunnel.
         one.send(
             mac(2),
             IPV4,
             &udp_to([10, 1, 0, 1], [10, 0, 0, 2].into(), 6, 4790),
         );
         assert_eq!(two.next().2[20..22], [0, 6], "a guest reached a tunnel's end");
-        // No longer a peer: what is for everybody stays here; what the tunnel has learned the way of goes on.
+        // After host2 is removed as a peer, it gets no broadcasts, but still gets unicast frames for learned MACs.
         networks.set_peers(&[peers("10.0.0.3")]);
         let tunnel = devices()
             .into_iter()
@@ -542,7 +542,7 @@ fn a_tunnel_carries_frames_between_two_hosts_and_only_to_those_that_are_peers() 
             [0, 4, 0, 4],
             "what was for everybody is not there"
         );
-        // Nor is a stranger heard, whose frames have the network's number.
+        // Frames from a host that is not a peer are dropped, even with the right VNI.
         two.send(mac(1), IPV4, &udp([10, 1, 0, 2], 7, 7));
         networks.set_peers(&[peers("10.0.0.2")]);
         settled(&networks, || flood().contains("00:00:00:00:00:00 dst 10.0.0.2")).await;
@@ -551,7 +551,7 @@ fn a_tunnel_carries_frames_between_two_hosts_and_only_to_those_that_are_peers() 
     });
 }
 
-/// host2 in the namespace of a process: its guest's end, once it is there. It lives on until the test ends.
+/// Runs host2 in the namespace of `pid` until the test ends. The channel delivers its guest once it is ready.
 fn other_host(pid: u32) -> std::sync::mpsc::Receiver<Guest> {
     let (tell, told) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

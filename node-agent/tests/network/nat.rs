@@ -1,5 +1,5 @@
-//! A network with NAT between two hosts, and a guest whose kernel is this machine's: its frames are carried between its own TAP and the one that an agent
-//! made for it, as a VMM does it; a move carries them to another host's.
+//! Tests a NAT network across two hosts. The guest is a network namespace. Like a VMM, a relay copies frames between the
+//! guest's TAP and the agent's TAP. A simulated migration switches the relay to the other host's TAP.
 //!
 //! ```text
 //!   guest's namespace ── relay ──┬─ host1: the gateway host ─┐
@@ -30,9 +30,9 @@ use super::support::*;
 const SERVER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 100);
 const GUEST: &str = "10.70.0.5";
 const MOVES: u64 = 10;
-/// Echoes after each move, by which the connection is known to live.
+/// Number of echoes awaited after each migration, to prove that the connection is alive.
 const ECHOES: u64 = 20;
-/// Until the relay looks for another host again, if no frame comes.
+/// Poll timeout after which the relay checks whether the NIC has moved to another host.
 const GLANCE: Duration = Duration::from_millis(20);
 
 pub fn nat() -> Network {
@@ -69,17 +69,17 @@ fn vm5() -> VmDesired {
     }
 }
 
-/// What a host is asked to do.
+/// A command for a test host.
 enum Order {
-    /// The VM's run of this epoch comes: its TAP, opened.
+    /// Attach the VM's run with this epoch, and return its open TAP.
     Attach(u64, mpsc::Sender<File>),
-    /// It is gone.
+    /// Detach the run with this epoch.
     Detach(u64),
-    /// Which addresses its guest was seen to use.
+    /// Return the addresses that the run's guest was seen to use.
     Seen(u64, mpsc::Sender<BTreeMap<String, Vec<String>>>),
 }
 
-/// An agent's networks in the namespace of a process, for as long as the test runs.
+/// Runs an agent's networks in the namespace of `pid` until the test ends.
 fn host(pid: u32, number: u8) -> UnboundedSender<Order> {
     let (orders, mut inbox) = unbounded_channel();
     std::thread::spawn(move || {
@@ -132,12 +132,12 @@ fn ask<T>(host: &UnboundedSender<Order>, order: impl FnOnce(mpsc::Sender<T>) -> 
     answered.recv_timeout(PATIENCE).expect("the host does not answer")
 }
 
-/// Carries frames between the guest's own device and its NIC, wherever that is at the moment.
+/// Relays frames between the guest's own device and the TAP on its current host.
 pub fn relay(guest: File, nic: Arc<Mutex<File>>) {
     let carry = |mut from: &File, mut to: &File| {
         let mut frame = [0; 2048];
         while let Ok(bytes @ 1..) = from.read(&mut frame) {
-            // What a device takes no more of is lost, as on a cable.
+            // Frames that the device cannot accept are dropped.
             let _ = to.write(&frame[..bytes]);
         }
     };
@@ -153,7 +153,7 @@ pub fn relay(guest: File, nic: Arc<Mutex<File>>) {
     });
 }
 
-/// What a DHCP client is told, once it has set it up.
+/// Runs a DHCP client that configures the interface, and returns the settings that it received.
 fn ask_for_an_address() -> String {
     let folder = tempfile::tempdir().unwrap();
     let script = folder.path().join("script");
@@ -193,7 +193,7 @@ fn talk(to: (Ipv4Addr, u16), echoes: &AtomicU64) {
     }
 }
 
-/// Waits for so many more echoes.
+/// Waits for `more` further echoes.
 fn heard(echoes: &AtomicU64, more: u64, when: &str) {
     let (wanted, deadline) = (echoes.load(Ordering::SeqCst) + more, Instant::now() + PATIENCE);
     while echoes.load(Ordering::SeqCst) < wanted {
@@ -225,7 +225,7 @@ fn a_gateway_and_a_tap_get_their_macs_back_after_udev_has_replaced_them() {
 }
 
 #[test]
-fn a_guest_gets_its_address_by_dhcp_and_its_connection_to_the_outside_outlives_ten_moves() {
+fn dhcp_guest_keeps_its_outbound_connection_across_ten_migrations() {
     if !require(&[Capability::Busybox]) {
         return;
     }
@@ -245,7 +245,7 @@ fn a_guest_gets_its_address_by_dhcp_and_its_connection_to_the_outside_outlives_t
         let server = TcpListener::bind((SERVER, 0)).unwrap();
         let address = (SERVER, server.local_addr().unwrap().port());
 
-        // It begins on host2, so that its packets go through the tunnel at once.
+        // The guest starts on host2, so that its packets go through the tunnel at once.
         let nic = Arc::new(Mutex::new(ask(&hosts[1], |answer| Order::Attach(1, answer))));
         let (guest, echoes) = (places[2].pid(), Arc::new(AtomicU64::new(0)));
         let (counted, end) = (echoes.clone(), nic.clone());
@@ -292,7 +292,7 @@ fn a_guest_gets_its_address_by_dhcp_and_its_connection_to_the_outside_outlives_t
             heard(&echoes, ECHOES, "before its move");
             let (from, to) = (&hosts[usize::from(at % 2 == 1)], &hosts[usize::from(at % 2 == 0)]);
             let there = ask(to, |answer| Order::Attach(at + 1, answer));
-            // As its VMM does: by reverse ARP it says where the guest's MAC is now.
+            // Announce the new location of the guest's MAC by reverse ARP, as a VMM does.
             let mut announcement = vec![0; VNET_HEADER];
             announcement.extend(everybody.iter().chain(&mac));
             announcement.extend([0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3]);

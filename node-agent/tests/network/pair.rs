@@ -54,7 +54,7 @@ pub fn add_stored(networks: &Networks, number: u8, nic: &Nic) {
 pub struct Packet {
     pub protocol: u8,
     pub addresses: [IpAddr; 2],
-    /// ICMP: the identifier, and the type.
+    /// Source and destination port. For ICMP: the identifier and the type.
     pub ports: [u16; 2],
     pub flags: u8,
     /// TCP: the bytes that were sent before, in units of 16 MiB.

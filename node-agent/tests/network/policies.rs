@@ -157,7 +157,7 @@ fn overlapping_ipv4_peers_work_and_allow_no_ipv6() {
 }
 
 #[test]
-fn a_closed_vm_keeps_arp_and_dhcp_and_tags_bypass_nothing() {
+fn deny_all_policy_allows_arp_and_dhcp_but_no_vlan_bypass() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.desired.networks[0].allow_vlan_tags = true;
         pair.set(&networks, closed()).await;
@@ -184,7 +184,7 @@ fn a_closed_vm_keeps_arp_and_dhcp_and_tags_bypass_nothing() {
 }
 
 #[test]
-fn a_closed_vm_joins_multicast_groups_and_its_exceptions_cross_no_router() {
+fn deny_all_policy_allows_multicast_joins_but_no_routable_exception() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, closed()).await;
         for (protocol, from, to, hops, passes) in [
@@ -207,7 +207,7 @@ fn a_closed_vm_joins_multicast_groups_and_its_exceptions_cross_no_router() {
     });
 }
 
-/// That is what a packet finds which passes while the rules are rewritten.
+/// A packet can miss the map while the rules are being rewritten.
 #[test]
 fn a_packet_that_misses_the_map_of_nics_is_dropped() {
     with_pair(async |networks: Networks, mut pair: Pair| {
@@ -231,9 +231,9 @@ fn a_packet_that_misses_the_map_of_nics_is_dropped() {
 }
 
 #[test]
-fn a_connection_survives_a_time_without_its_policy() {
+fn connection_survives_temporary_removal_of_its_policy() {
     with_pair(async |networks: Networks, mut pair: Pair| {
-        // Its policy keeps the tracking on.
+        // This second VM's policy keeps connection tracking enabled.
         let mut other = Pair::new(&networks, 3, "dmz").await;
         other.set(&networks, inbound(&[])).await;
         pair.set(&networks, inbound(&["tcp/80"])).await;
@@ -252,7 +252,7 @@ fn a_connection_survives_a_time_without_its_policy() {
 }
 
 #[test]
-fn a_neighbour_of_a_vm_that_may_spoof_has_a_connection_limit_of_its_own() {
+fn neighbour_of_a_spoofing_vm_has_its_own_connection_limit() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.desired.networks[0].allow_spoofing = true;
         pair.set(&networks, inbound(&[])).await;
@@ -331,7 +331,7 @@ fn only_allowed_connections_survive_the_first_policy() {
         pair.set(&networks, inbound(&["tcp/80"])).await;
         let [allowed, forbidden] = [80, 22].map(|port| to_vm(TCP, port).later());
         let download = packet(TCP, (VM, 40_000), (PEER, 443)).later();
-        // In each, the server sends first.
+        // In each connection, the server sends first.
         assert!(pair.sends(allowed.reply()) && pair.receives(allowed));
         assert!(pair.receives(download.reply()) && pair.sends(download));
         assert!(!pair.sends(forbidden.reply()) && !pair.receives(forbidden));
@@ -342,7 +342,7 @@ fn only_allowed_connections_survive_the_first_policy() {
 }
 
 #[test]
-fn equal_subnets_share_no_state_and_a_vm_without_a_policy_has_none() {
+fn equal_subnets_share_no_conntrack_and_unfiltered_vms_are_untracked() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         let mut other = Pair::new(&networks, 3, "dmz").await;
         pair.set(&networks, inbound(&[])).await;

@@ -1,4 +1,4 @@
-//! What the tests of networks share: namespaces, a host's configuration, and a guest's end of a TAP.
+//! Helpers for the network tests: namespaces, a host's configuration, and a guest's end of a TAP.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -19,14 +19,14 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{SigSet, Signal};
 use serde_json::json;
 
-/// How long a test waits for what is to come.
+/// Timeout for every wait in a test.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 /// The header of a virtio-net device, before each frame.
 pub const VNET_HEADER: usize = 10;
 pub const EVERYBODY: [u8; 6] = [0xff; 6];
 pub const ARP: u16 = 0x0806;
 pub const IPV4: u16 = 0x0800;
-/// For local experiments (IEEE 802): nothing in the kernel sends it.
+/// The Ethernet type for local experiments (IEEE 802), which the kernel never sends.
 pub const LOCAL: u16 = 0x88b5;
 
 /// Runs `test` on a thread in a network namespace of its own.
@@ -116,7 +116,7 @@ pub fn mac(number: u8) -> [u8; 6] {
     [0x52, 0x54, 0, 0, 0, number]
 }
 
-/// A VM with a NIC in each of `networks`; the first has MAC and address of `number`.
+/// A VM with a NIC in each of `networks`; `number` determines the first NIC's MAC and address.
 pub fn desired(number: u8, networks: &[&str], with_ip: bool) -> VmDesired {
     let nic = |(at, name): (usize, &&str)| VmNic {
         network: (*name).to_owned(),
@@ -156,7 +156,7 @@ impl Guest {
         }
     }
 
-    /// Says hello until it is heard: a bridge forwards some time after its port was opened.
+    /// Sends ARP requests until `other` receives one, because a newly opened bridge port does not forward at once.
     pub fn meet(&mut self, other: &mut Self, ip: [u8; 4]) {
         let deadline = Instant::now() + PATIENCE;
         let mut hello = arp(1, self.mac, ip);
@@ -200,18 +200,18 @@ impl Guest {
         (source, kind, frame[14..].to_vec())
     }
 
-    /// The next one of another guest.
+    /// The next frame from another guest.
     pub fn next(&mut self) -> ([u8; 6], u16, Vec<u8>) {
         loop {
             let frame = self.any();
-            // What the host's kernel says of a TAP by itself is not a guest's.
+            // Skip frames that the host's kernel itself sends on the TAP.
             if frame.0[0] == mac(0)[0] {
                 return frame;
             }
         }
     }
 
-    /// All frames up to one of which the payload holds `mark`.
+    /// All frames up to the first whose payload contains `mark`.
     pub fn until(&mut self, mark: &[u8]) -> Vec<([u8; 6], u16, Vec<u8>)> {
         let mut frames = Vec::new();
         loop {
@@ -235,7 +235,7 @@ pub fn arp(hardware: u16, mac: [u8; 6], ip: [u8; 4]) -> Vec<u8> {
     arp
 }
 
-/// An IPv4 packet with a UDP datagram; whole, since a host's bridge may look into it (br_netfilter).
+/// An IPv4 packet with a UDP datagram. It is well-formed, because a bridge may inspect it (br_netfilter).
 pub fn udp(source: [u8; 4], from: u16, to: u16) -> Vec<u8> {
     udp_to(source, Ipv4Addr::BROADCAST, from, to)
 }
@@ -256,7 +256,7 @@ pub fn udp_to(source: [u8; 4], destination: Ipv4Addr, from: u16, to: u16) -> Vec
     packet
 }
 
-/// Waits for something that needs no pass.
+/// Waits until `done`, without running the reconcile loop.
 pub async fn until(what: &str, done: impl Fn() -> bool) {
     let deadline = Instant::now() + PATIENCE;
     while !done() {
@@ -265,7 +265,7 @@ pub async fn until(what: &str, done: impl Fn() -> bool) {
     }
 }
 
-/// Until it is so, while the agent keeps its networks.
+/// Runs the reconcile loop until `done`.
 pub async fn settled(networks: &Networks, done: impl Fn() -> bool) {
     let wait = async {
         while !done() {

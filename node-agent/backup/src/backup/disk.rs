@@ -1,4 +1,4 @@
-//! Stores the pieces of one disk: several threads hash and seal them, and they join the trees in their order.
+//! Stores one disk: several threads hash and seal its pieces, which are then added to the trees in order.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -16,15 +16,15 @@ use crate::layout::Level;
 use crate::tasks::Task;
 use crate::writer::Writer;
 
-/// The data of one task, unless a block is larger. It divides a segment.
+/// Bytes per task, unless a block is larger. The segment size is a multiple of it.
 const TASK_BYTES: u64 = 512 << 10;
-/// Bounds of the pieces that wait. While they do, the earlier trees of their segments arrive.
+/// Limits on queued pieces. The earlier trees of their segments are fetched while they are queued.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const PENDING_PIECES_MAX: usize = 256;
 
 enum Block {
     Zero,
-    /// An earlier snapshot has it.
+    /// The blob is already in an earlier snapshot.
     Known(Id),
     New(SealedBlob),
 }
@@ -159,7 +159,7 @@ impl DiskWriter {
         }
     }
 
-    /// Stores a tree of what has arrived so far.
+    /// Stores a tree for the data received so far.
     pub fn store(&mut self, writer: &mut Writer) -> Result<(BackupDisk, Id), ApiError> {
         self.build_pending(writer, 0)?;
         self.description.untracked_blocks = self.builder.untracked_blocks;

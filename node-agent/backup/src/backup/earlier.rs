@@ -1,4 +1,4 @@
-//! A disk as an earlier snapshot has it. Its trees are read only where the new backup needs them.
+//! A disk in an earlier snapshot. Its trees are read only where the new backup needs them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,13 +16,13 @@ pub struct Trees {
     pub computing: Pool,
 }
 
-/// A disk of the base or of a checkpoint. The default is a disk without any part.
+/// A disk of the base or of a checkpoint. The default is an empty disk.
 #[derive(Default)]
 pub struct EarlierDisk {
     pub geometry: Geometry,
     trees: Option<Rc<Trees>>,
     groups: Vec<Option<Id>>,
-    /// The segments of groups and the blocks of segments that are in use, by their offsets.
+    /// Cached segment IDs per group and block IDs per segment, keyed by offset.
     segments: BTreeMap<u64, Vec<Option<Id>>>,
     blocks: BTreeMap<u64, Option<Task<Vec<Id>>>>,
 }

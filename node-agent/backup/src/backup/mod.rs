@@ -77,7 +77,7 @@ pub fn take(
             has_full_read: false,
         };
         let consistency = backup.read_stream(job, input)?;
-        // This comes after the stream, so that the guest does not wait for it.
+        // Check the packs after the stream has ended, so that the guest does not wait for the check.
         if backup.has_full_read {
             backup.parents.check_all_packs(job, &backup.session)?;
         }
@@ -116,7 +116,7 @@ impl Backup<'_> {
         job.progress
             .expect_at_least(announced.fold(0, u64::saturating_add));
         let (mut stream, mut last_checkpoint) = (StreamReader::new(input), Instant::now());
-        // The sizes of the finished disks, without and with the current one.
+        // Total disk size so far in bytes, excluding and including the current disk.
         let (mut before, mut total) = (0, 0);
         loop {
             let writer = &mut self.session.writer;
@@ -233,7 +233,7 @@ impl Backup<'_> {
         self.session.commit(snapshot)
     }
 
-    /// The request's disks.
+    /// The stored disks in the order of the request.
     fn in_order(&self, disks: &StoredDisks) -> impl Iterator<Item = Option<(BackupDisk, Id)>> {
         self.request
             .disks

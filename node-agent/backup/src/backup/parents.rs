@@ -1,4 +1,4 @@
-//! The snapshots that a backup builds on: its base, and the checkpoint of an unfinished job after that.
+//! The snapshots that a backup builds on: its base, and the checkpoint of a later unfinished job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -29,16 +29,16 @@ pub type StoredDisks = BTreeMap<u32, (BackupDisk, Id)>;
 
 pub struct Parents {
     pub trees: Rc<Trees>,
-    /// The base's instant. Empty: there is no base.
+    /// Name of the base backup's change-tracking point. Empty: there is no base.
     pub instant: String,
     base: BTreeMap<u32, EarlierDisk>,
     pub checkpoint: StoredDisks,
-    /// The index files whose packs have not been looked for.
+    /// The index files whose packs have not been checked for existence.
     unchecked: Vec<(Id, u64)>,
 }
 
 impl Parents {
-    /// Reads their upper trees, so that most damage is found before the source chooses what to send.
+    /// Reads the parents' upper trees, so that most damage is found before the source chooses what to send.
     pub fn load(job: &Job, session: &mut Session) -> Result<Self, ApiError> {
         let repository = &session.repository;
         let load = |listed: Option<&ListedBackup>| {
@@ -88,7 +88,7 @@ impl Parents {
         })
     }
 
-    /// Looks for the packs that [`Self::load`] has not looked for. That may read the whole index.
+    /// Checks that the packs skipped by [`Self::load`] exist. May read the whole index.
     pub fn check_all_packs(&self, job: &Job, session: &Session) -> Result<(), ApiError> {
         if self.unchecked.is_empty() {
             return Ok(());
@@ -111,7 +111,7 @@ impl Parents {
         let base = self.base.remove(&slot);
         let base = base.filter(|base| base.geometry.span(Level::Block) == geometry.span(Level::Block));
         if header.extent == Extent::Changes && base.is_none() {
-            // As damage, this cannot repeat: the next generation offers no base.
+            // Reporting damage keeps the error from recurring: the next generation has no base.
             let code = if self.instant.is_empty() {
                 Code::InvalidArgument
             } else {

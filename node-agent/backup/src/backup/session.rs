@@ -19,10 +19,10 @@ use crate::writer::Writer;
 pub struct Session {
     pub repository: Arc<Repository>,
     pub writer: Writer,
-    /// The snapshots and index files at the beginning.
+    /// The snapshots and index files that existed when the session began.
     pub listing: Listing,
     pub indexes: Vec<(Id, u64)>,
-    /// Why this job has begun a new generation, if it has.
+    /// The damage that made this job start a new generation, if any.
     pub damage: Option<String>,
     sequence: u64,
     checkpoints: Vec<Id>,
@@ -111,7 +111,7 @@ impl Session {
         let is_checkpoint = snapshot.record.is_checkpoint;
         let (id, backup) = self.writer.commit(snapshot)?;
         for checkpoint in self.checkpoints.drain(..) {
-            // An append-only store refuses, and its owner prunes.
+            // An append-only store rejects the deletion; its owner prunes it instead.
             if self.repository.delete(FileKind::Snapshot, checkpoint).is_err() {
                 break;
             }

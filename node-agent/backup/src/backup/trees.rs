@@ -21,7 +21,7 @@ pub struct TreeBuilder {
     pub extent: Extent,
     pub base: EarlierDisk,
     pub checkpoint: EarlierDisk,
-    /// The blocks that differ from the base without a mark. Only an audit counts them.
+    /// Number of blocks that differ from the base but were not marked as changed. Counted only in an audit.
     pub untracked_blocks: u64,
     /// The first byte that is not built yet.
     pub offset: u64,
@@ -38,7 +38,7 @@ enum Filling {
 }
 
 impl TreeBuilder {
-    /// The earlier disks have blocks of the same size, and the checkpoint also has the same size.
+    /// `base` and `checkpoint` must have this disk's block size, and `checkpoint` also its total size.
     pub fn new(geometry: Geometry, extent: Extent, base: EarlierDisk, checkpoint: EarlierDisk) -> Self {
         Self {
             geometry,
@@ -52,7 +52,7 @@ impl TreeBuilder {
         }
     }
 
-    /// Appends a block that the repository has.
+    /// Appends a block that is already in the repository.
     pub fn add_block(&mut self, writer: &mut Writer, id: Id, marked: bool) -> Result<(), ApiError> {
         if self.is_untracked(Level::Block, id, marked)? {
             self.untracked_blocks += 1;
@@ -158,7 +158,7 @@ impl TreeBuilder {
         Ok(())
     }
 
-    /// Stores the disk's tree. Before the disk's end, it has the finished segments and then those of the checkpoint, so
+    /// Stores the disk's tree. For an unfinished disk, the finished segments are followed by the checkpoint's, so
     /// that a retry which fails early loses nothing.
     pub fn store(&mut self, writer: &mut Writer) -> Result<Id, ApiError> {
         let geometry = self.geometry;

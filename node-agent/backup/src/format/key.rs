@@ -12,7 +12,7 @@ use super::{base64_bytes, damaged, from_json, to_json};
 pub const FILE_BYTES_MAX: usize = 16 << 10;
 /// Passwords are 256 random bits, so scrypt need not slow down guessing.
 const SCRYPT_N: u64 = 1024;
-/// Bounds of the keys that are tried. They admit those of `restic key add`.
+/// Limits on the scrypt cost of a key file. Keys from `restic key add` are within them.
 const SCRYPT_BYTES_MAX: u64 = 64 << 20;
 const SCRYPT_FACTOR_MAX: u32 = 64;
 /// An irreducible polynomial of degree 53. restic requires one, but blocks have a fixed size.
@@ -85,7 +85,7 @@ impl MasterKey {
         Self(key)
     }
 
-    /// Opens a key file. `None`: it has another password.
+    /// Opens a key file. `None`: the password does not match.
     pub fn from_file(json: &[u8], password: &str) -> Result<Option<Self>, ApiError> {
         let mut file: KeyFile = from_json(json)?;
         let Ok(json) = file.cipher(password)?.decrypt(&mut file.data) else {

@@ -1,4 +1,4 @@
-//! The bytes of restic's repository format, version 2. Nothing here reaches a store.
+//! Encodes and decodes restic's repository format, version 2. Does no I/O.
 //!
 //! The source is the chapter "References" of restic's manual. Each decoder takes hostile input, is bounded, and fails with
 //! `backup_damaged`.
@@ -23,7 +23,7 @@ pub fn to_json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the format's types have only strings as keys")
 }
 
-/// Parses JSON. The error quotes nothing of it.
+/// Parses JSON. The error never quotes the input.
 pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
     serde_json::from_slice(json).map_err(|error| {
         damaged(format!(
@@ -34,7 +34,7 @@ pub fn from_json<T: DeserializeOwned>(json: &[u8]) -> Result<T, ApiError> {
     })
 }
 
-/// Bytes that JSON has in Base64.
+/// Serializes bytes as Base64 in JSON.
 mod base64_bytes {
     use base64::prelude::{BASE64_STANDARD, Engine};
     use serde::{Deserialize, Deserializer, Serializer, de};

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::id::Id;
 use super::seal::{Cipher, SealedBlob, sealed_bytes_max};
 
-/// A pack is full from this size on, like restic's own.
+/// Size at which a pack is full, the same as in restic.
 const PACK_BYTES: usize = 16 << 20;
 /// Keeps index files small if blobs are tiny.
 const PACK_BLOBS_MAX: usize = 8192;
@@ -22,7 +22,7 @@ pub enum BlobKind {
 
 #[derive(Serialize, Deserialize)]
 pub struct IndexFile {
-    /// restic writes `null` for none.
+    /// restic writes an empty list as `null`.
     pub packs: Option<Vec<IndexedPack>>,
 }
 

@@ -22,12 +22,12 @@ thread_local! {
     static DECOMPRESSOR: RefCell<DCtx<'static>> = RefCell::new(DCtx::create());
 }
 
-/// The most sealed bytes that any writer makes of this many plain bytes.
+/// Upper bound on the sealed size of `plain_bytes` bytes, for any writer.
 pub fn sealed_bytes_max(plain_bytes: usize) -> usize {
     plain_bytes + plain_bytes / 128 + 256
 }
 
-/// A blob as a pack has it.
+/// A blob as stored in a pack.
 pub struct SealedBlob {
     pub id: Id,
     pub bytes: Vec<u8>,
@@ -70,7 +70,7 @@ impl Cipher {
         Ok(text)
     }
 
-    /// Seals a blob with the hash `id`. Opens it again, because later backups would inherit a bit that has flipped here.
+    /// Seals a blob with the hash `id`. Verifies the result, because later backups would inherit a bit flip.
     pub fn seal_blob(&self, id: Id, content: &[u8]) -> Result<SealedBlob, ApiError> {
         let compressed = compress(content)?;
         let (stored, uncompressed_length) = if compressed.len() < content.len() {

@@ -21,25 +21,25 @@ const REASON_CHARACTERS_MAX: usize = 512;
 /// Bounds of the encoded messages, which can be a hundred times as large once they are decoded.
 const BACKUP_BYTES_MAX: usize = 64 << 10;
 pub const VM_BYTES_MAX: usize = 256 << 10;
-/// restic and the listings reach no further than the year 9999.
+/// restic and the listings support dates up to the year 9999.
 const TIME_MS_MAX: u64 = 253_000_000_000_000;
 
 /// A backup or a checkpoint.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     pub tree: Id,
-    /// Without `id`, `store`, `uuid` and `generation`, which follow from the file's place.
+    /// Without `id`, `store`, `uuid` and `generation`, which are derived from the file's path.
     pub backup: VmBackup,
     pub record: Record,
 }
 
-/// What Drover knows about a snapshot.
+/// Drover's metadata of a snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// Orders the snapshots of a repository, whatever the clocks have done.
+    /// Orders the snapshots of a repository independently of clocks.
     pub sequence: u64,
-    /// Whether it has only what an unfinished job had stored.
+    /// Whether the snapshot holds only the partial data of an unfinished job.
     pub is_checkpoint: bool,
     pub job: String,
     /// The name under which disks track their changes since this backup.
@@ -145,7 +145,7 @@ pub fn time_text(time_ms: u64) -> String {
     time.unwrap_or_default().to_string()
 }
 
-/// Shortens the text, and replaces all but printable ASCII, which is all that Drover's names and reasons have.
+/// Truncates the text and replaces characters other than printable ASCII, which Drover's own texts never contain.
 pub fn make_printable(text: &mut String, characters_max: usize) {
     let printable = |character| match character {
         ' '..='~' => character,

@@ -1,4 +1,4 @@
-//! The decoders with hostile input.
+//! Tests the decoders with hostile input.
 
 use drover_proto::Code;
 use drover_proto::v1::{BackupDisk, VmBackup};
@@ -96,7 +96,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
     #[test]
-    fn an_id_has_exactly_one_spelling(bytes: [u8; 32], at in 0..64usize, character: char) {
+    fn id_parser_accepts_only_the_canonical_form(bytes: [u8; 32], at in 0..64usize, character: char) {
         let mut text = Id(bytes).to_string();
         prop_assert_eq!(Id::parse(&text), Some(Id(bytes)));
         text.replace_range(at..=at, &character.to_string());
@@ -104,7 +104,7 @@ proptest! {
     }
 
     #[test]
-    fn a_blob_opens_only_unchanged_and_under_its_hash(byte: u8, length in 1..300usize, at: prop::sample::Index, bit in 0..8u8) {
+    fn open_blob_rejects_modified_data_and_a_wrong_hash(byte: u8, length in 1..300usize, at: prop::sample::Index, bit in 0..8u8) {
         let (cipher, content) = (cipher(), vec![byte; length]);
         let mut blob = cipher.seal_blob(Id::of(&content), &content).unwrap();
         let open = |id, bytes: &[u8]| cipher.open_blob(id, bytes, blob.uncompressed_length);
@@ -126,7 +126,7 @@ proptest! {
     }
 
     #[test]
-    fn damaged_json_is_accepted_or_refused_as_damage(at: prop::sample::Index, byte: u8) {
+    fn corrupt_json_either_parses_or_is_reported_as_damage(at: prop::sample::Index, byte: u8) {
         let id = Id::of(b"");
         let damage = |mut json: Vec<u8>| {
             let at = at.index(json.len());

@@ -14,7 +14,7 @@ struct Tree {
     nodes: Vec<Node>,
 }
 
-/// A file or folder. Its name is only ever compared.
+/// A file or folder. Its name is used only for comparisons.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub name: String,

@@ -1,6 +1,6 @@
 //! Finds blobs in packs, from a repository's index files.
 //!
-//! A backup needs only trees, which are few. It skips the large index files in which its parent has seen none. Files never
+//! A backup needs only trees, which are few. It skips the large index files in which its parent found no trees. Files never
 //! change, so that knowledge cannot be wrong; after a prune has replaced them, one backup reads them all.
 
 mod packs;
@@ -27,7 +27,7 @@ pub const LARGE_FILE_BLOBS: usize = 2048;
 /// restic's index files have about 20 MiB of JSON, and up to 70 MiB with a pack of tiny blobs.
 const JSON_BYTES_MAX: usize = 80 << 20;
 const FILE_BYTES_MAX: u64 = 24 << 20;
-/// The bytes of the files that are fetched at a time.
+/// Total size of the index files fetched in one batch, in bytes.
 const BATCH_BYTES: u64 = 8 << 20;
 /// Sixteen full disks of 1 TiB. The table then keeps 32 MiB in memory.
 const BLOBS_MAX: usize = 1 << 28;
@@ -37,9 +37,9 @@ const ENTRY_BYTES_MIN: usize = 4;
 /// Which blobs an index must find.
 #[derive(Clone, Copy)]
 pub enum Scope<'a> {
-    /// All that intact files list. A damaged file fails only the lookups that need it.
+    /// All blobs in intact index files. A damaged file fails only the lookups that need it.
     All,
-    /// Only trees, of which the files with these [hints](hint) have none.
+    /// Only trees. The index files with these [hints](hint) list no trees and are skipped.
     Trees(&'a BTreeSet<String>),
 }
 
@@ -52,7 +52,7 @@ pub struct Index {
     damage: Option<ApiError>,
 }
 
-/// What a snapshot records of an index file's name.
+/// The prefix of an index file's name that a snapshot records.
 pub fn hint(file: Id) -> String {
     file.to_string()[..16].to_owned()
 }

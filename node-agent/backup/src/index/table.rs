@@ -68,7 +68,7 @@ pub struct TableBuilder {
     scratch: PathBuf,
     run_entries: usize,
     entries: Vec<Entry>,
-    /// The sorted runs so far, each of `run_entries` entries, and the number of all their entries.
+    /// The file of sorted runs, each of `run_entries` entries, and its total number of entries.
     runs: Option<(File, usize)>,
 }
 
@@ -105,7 +105,7 @@ impl TableBuilder {
             None => (tempfile::tempfile_in(&self.scratch)?, 0),
         };
         let entries = before + self.entries.len();
-        // This run and the merged table must leave the reserve, because guests may have their disks on this storage.
+        // This run and the merged table must leave the reserve free, because guests may have their disks on this storage.
         let needed_bytes = ((self.entries.len() + entries) * ENTRY_BYTES) as u64;
         if Space::of_file(&file).is_some_and(|space| space.spare_bytes() < needed_bytes) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_finds_exactly_its_entries_in_memory_and_in_a_file() {
+    fn lookups_are_exact_in_memory_and_in_the_scratch_file() {
         let id = |number: u32| Id::of(&number.to_le_bytes());
         let location = |number: u32| Location {
             pack: id(number / 7),

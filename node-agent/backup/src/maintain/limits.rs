@@ -1,4 +1,4 @@
-//! The memory and the scratch space that restic may take on a host with guests. Both grow with what a repository contains.
+//! Limits restic's memory and scratch space to protect the host's guests. Its use of both grows with the repository.
 
 use std::path::Path;
 
@@ -28,7 +28,7 @@ pub(super) struct SpaceFloor<'a> {
 }
 
 impl<'a> SpaceFloor<'a> {
-    /// Most of the reserve, or of what is left of it, so that small repositories are maintained on a full host too.
+    /// The floor is most of the remaining free-space reserve, so small repositories are maintained on a full host too.
     pub(super) fn of(folder: &'a Path) -> Self {
         let reserve = Space::of_folder(folder).map_or(0, |space| space.free_bytes() - space.spare_bytes());
         Self {

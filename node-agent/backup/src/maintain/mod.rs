@@ -1,7 +1,7 @@
 //! Deletes backups, frees their space, extends Object Lock, and verifies.
 //!
 //! Only the newest generation is pruned. An older one may be damaged or locked for ever, so its snapshots are deleted without
-//! restic, and its data goes with the last of them. Its key stays, because generations are found by counting.
+//! restic, and its data with its last snapshot. Its key stays, because generations are found by probing their numbers.
 
 mod limits;
 mod restic;
@@ -23,9 +23,9 @@ use crate::repository::Repository;
 use crate::store::{self, FileKind, Store};
 use crate::tasks::map_in_parallel;
 
-/// Clocks that differ by less than this are both right.
+/// Tolerated clock skew.
 const CLOCK_TOLERANCE_MS: u64 = 5 * 60_000;
-/// An older checkpoint is not worth its space.
+/// Older checkpoints are deleted to free their space.
 const CHECKPOINT_AGE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const SNAPSHOTS_PER_COMMAND: usize = 1000;
 const THREADS: usize = 8;
@@ -37,7 +37,7 @@ const PRUNE_FULL_STORE: [&str; 2] = ["prune", "--max-repack-size=0"];
 /// Does a job's work in the generations of one VM. `scratch` is a folder for restic's cache.
 ///
 /// # Errors
-/// Those of the store, `backup_not_found`, `repository_locked`, `backup_unsupported` without restic, and `backup_damaged`,
+/// Store errors, `backup_not_found`, `repository_locked`, `backup_unsupported` without restic, and `backup_damaged`,
 /// after which the next backup begins a new generation.
 pub fn run(
     access: &StoreAccess,
@@ -57,7 +57,7 @@ pub fn run(
         return Err(ApiError::new(Code::InvalidArgument, message).field("verify_part"));
     }
     let cleaned = job.clean();
-    // The locks must not run out because pruning keeps failing.
+    // Extend Object Lock even if pruning failed, so that it does not expire.
     let extended = store::extend_object_lock(access, &job.repository.folder);
     let (generations, deleted) = cleaned.map_err(|error| job.verify_despite(error))?;
     job.verify(&generations)?;
@@ -84,7 +84,7 @@ struct Generation {
     listing: Listing,
 }
 
-/// All backups, the last one that was taken first.
+/// All backups, most recently taken first.
 fn backups(generations: &[Generation]) -> impl Iterator<Item = &ListedBackup> {
     generations
         .iter()
@@ -109,7 +109,7 @@ impl Job<'_> {
         }
     }
 
-    /// Whether the controllers keep restores away from this job. They do not for a mere verification.
+    /// Whether the job may delete data. The controllers block restores during such a job, but not during verification.
     fn may_delete(&self) -> bool {
         !self.work.retention.is_empty() || !self.work.delete.is_empty()
     }
@@ -176,7 +176,7 @@ impl Job<'_> {
         self.work.time_ms.min(own_ms) + CLOCK_TOLERANCE_MS
     }
 
-    /// Returns what is left, and the number of deleted backups.
+    /// Returns the generations after the cleanup, and the number of deleted backups.
     fn clean(&self) -> Result<(Vec<Generation>, usize), ApiError> {
         let mut generations = self.survey()?;
         if self.access.store.as_ref().is_some_and(|store| store.append_only) {
@@ -226,7 +226,7 @@ impl Job<'_> {
                 found => doomed.push(found?),
             }
         }
-        // What a user deletes must not count as kept.
+        // Backups that the user deletes must not count towards the retention.
         let others: Vec<_> = backups(generations)
             .filter(|listed| !self.work.delete.contains(&listed.backup.id))
             .collect();
@@ -245,7 +245,7 @@ impl Job<'_> {
         Ok(doomed)
     }
 
-    /// Goes by the files' names, so that a backup whose snapshot is damaged can be deleted too.
+    /// Searches by file name, so that a backup whose snapshot is damaged can be deleted too.
     fn find(&self, generations: &[Generation], backup: &str) -> Result<(u32, String), ApiError> {
         for generation in generations {
             let files = self.store.list(
@@ -314,7 +314,7 @@ impl Job<'_> {
         }
     }
 
-    /// Deletes snapshots of a generation that has been given up, and its data if no snapshot is left.
+    /// Deletes snapshots of an abandoned generation, and its data if no snapshot is left.
     fn dismantle(&self, generation: u32, snapshots: &[&str]) -> Result<(), ApiError> {
         let path = catalog::path(&self.repository, generation);
         for snapshot in snapshots {
@@ -330,7 +330,7 @@ impl Job<'_> {
                 break;
             }
             let files = self.store.list(&path, kind)?;
-            // Some REST servers list nothing while their own storage fails. So ask again after one has listed something.
+            // Some REST servers list nothing while their own storage fails. So recheck after a non-empty listing.
             if !files.is_empty() && is_empty()? {
                 map_in_parallel(&files, THREADS, |file| self.store.delete(&path, kind, &file.name))?;
             }

@@ -34,7 +34,7 @@ const TIMEOUT: [&str; 3] = ["--signal=INT", "--kill-after=20s", "48h"];
 /// A shell script that records restic's process ID, which its lock names, and limits its memory. `ulimit` fails only if a
 /// lower limit is in force.
 const LAUNCHER: &str = r#"echo $$ > "$HOME/pid"; ulimit -d "$MEMORY_KIB" 2>/dev/null; exec restic "$@""#;
-/// restic is stopped when it has written this much. A healthy run writes a few lines.
+/// Output size at which restic is stopped. A healthy run writes a few lines.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// restic would wait for ever for a hung mount, so the worker probes the store.
@@ -50,7 +50,7 @@ const INHERITED: [&str; 9] = [
     "HTTPS_PROXY",
     "NO_PROXY",
 ];
-/// Words of restic's messages in lower case, with their code and remedy. The first that occurs decides.
+/// Lower-case phrases of restic's messages, with their error code and remedy. The first match wins.
 const CAUSES: [(&[&str], Code, &str); 4] = [
     (
         &["out of memory", "cannot allocate memory", "pthread_create failed"],
@@ -85,11 +85,11 @@ pub(super) struct Restic<'a> {
     pub(super) scratch: &'a Path,
 }
 
-/// A run that has not succeeded.
+/// A failed run of restic.
 pub(super) struct Failure {
-    /// All that restic has written. It may contain secrets.
+    /// restic's full output. It may contain secrets.
     pub(super) output: String,
-    /// Never `backup_damaged`: restic's word is not enough for that.
+    /// Never `backup_damaged`: restic's output alone does not prove damage.
     pub(super) error: ApiError,
     /// The process ID that restic had.
     pub(super) pid: Option<i32>,
@@ -131,7 +131,7 @@ fn pass_file(command: &mut Command, name: &str, content: &str) -> io::Result<()>
 }
 
 impl Restic<'_> {
-    /// Runs a subcommand. It is stopped early when `is_hopeless` says so of its output.
+    /// Runs a subcommand. Stops it early if `is_hopeless` returns true for its output.
     pub(super) fn run(&self, arguments: &[&str], is_hopeless: fn(&str) -> bool) -> Result<(), Failure> {
         let folder = tempfile::Builder::new()
             .prefix("restic-")
@@ -209,7 +209,7 @@ impl Restic<'_> {
                 command.env("AWS_CONTAINER_CREDENTIALS_FULL_URI", "none");
             }
             Location::Rest(_) if credentials.user.is_empty() => {}
-            // restic 0.14 takes them only in the URL.
+            // restic 0.14 accepts credentials only in the URL.
             Location::Rest(_) => {
                 let login = format!(
                     "://{}:{}@",
@@ -317,7 +317,7 @@ impl Restic<'_> {
                 line = line.replace(secret, "***");
             }
         }
-        // A URL may spell its password in other ways.
+        // Redact whole URLs, because they may contain the password in an encoded form.
         let words = line
             .split(' ')
             .map(|word| if word.contains("://") { "URL" } else { word });

@@ -1,7 +1,7 @@
 //! Which backups a policy no longer keeps.
 //!
 //! The rules count backups, and periods that have a backup. They never measure an age, so a pause or a wrong clock does not
-//! expire anything. The present time only protects: a backup that is dated later is kept, and displaces no other.
+//! expire anything. The current time only identifies future-dated backups, which are kept and not counted.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -41,9 +41,9 @@ fn year(time: &ZonedDateTime) -> Period {
     (time.year(), 0, 0, 0)
 }
 
-/// The positions of the backups to delete. `backups` has the last one that was taken first, whatever its date.
+/// The indices of the backups to delete. `backups` is ordered most recently taken first, regardless of dates.
 ///
-/// That one stays, and so does the backup with the ID `verified`. A backup stays too unless `policies` has rules for it.
+/// Keeps the first backup, the backup with the ID `verified`, and backups for which `policies` has no rules.
 ///
 /// # Errors
 /// A time zone is unknown.
@@ -94,7 +94,7 @@ fn zone_of(policy: &PolicyRetention) -> Result<TimeZone, ApiError> {
     })
 }
 
-/// The positions that one of the rules keeps.
+/// The indices of the backups that at least one rule keeps.
 fn selected(mut dated: Vec<(usize, ZonedDateTime)>, keep: &BackupRetention) -> Vec<usize> {
     let last = dated.iter().take(keep.last.max(1) as usize);
     let mut kept: Vec<usize> = last.map(|(position, _)| *position).collect();
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn days_are_those_of_the_policys_time_zone() {
+    fn day_boundaries_follow_the_policy_time_zone() {
         let times = ["2026-06-02T01:00Z", "2026-06-01T23:00Z", "2026-06-01T21:00Z"];
         assert_eq!(deleted_of(&times, &policy("UTC", [0, 0, 2, 0, 0, 0])), [2]);
         assert_eq!(
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!(error.field, "time_zone");
     }
 
-    /// Their dates are in no order, as after steps of the clock.
+    /// Backup histories with unordered dates, as after clock jumps.
     fn histories() -> impl Strategy<Value = Vec<VmBackup>> {
         let age_ms = prop_oneof![0..100 * HOUR_MS, 0..30_000 * HOUR_MS];
         let policies = select(vec!["nightly", "nightly", "nightly", "other", ""]);
@@ -237,7 +237,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::with_cases(64) })]
 
         #[test]
-        fn the_newest_the_verified_and_foreign_backups_stay(backups in histories(), policy in policies(), pick: usize) {
+        fn newest_verified_and_other_policy_backups_are_kept(backups in histories(), policy in policies(), pick: usize) {
             let verified = &backups[pick % backups.len()].id;
             for position in deleted(&backups, &policy, verified, NOW_MS) {
                 prop_assert!(position > 0 && backups[position].policy == "nightly" && backups[position].id != *verified);
@@ -253,7 +253,7 @@ mod tests {
         }
 
         #[test]
-        fn backups_from_the_future_stay_and_displace_none(backups in histories(), policy in policies(), ahead in vec(1..u64::MAX - NOW_MS, 1..5)) {
+        fn future_dated_backups_are_kept_and_not_counted(backups in histories(), policy in policies(), ahead in vec(1..u64::MAX - NOW_MS, 1..5)) {
             let future = ahead.iter().map(|ahead_ms| backup("nightly", NOW_MS + ahead_ms));
             let all: Vec<_> = future.chain(backups.clone()).collect();
             let expected: Vec<_> = deleted(&backups, &policy, "", NOW_MS).iter().map(|position| position + ahead.len()).collect();
@@ -261,7 +261,7 @@ mod tests {
         }
 
         #[test]
-        fn a_wrong_present_time_deletes_no_more(backups in histories(), policy in policies(), now_ms in NOW_MS - 30_000 * HOUR_MS..NOW_MS + 30_000 * HOUR_MS) {
+        fn wrong_clock_deletes_no_additional_backups(backups in histories(), policy in policies(), now_ms in NOW_MS - 30_000 * HOUR_MS..NOW_MS + 30_000 * HOUR_MS) {
             let right = deleted(&backups, &policy, "", NOW_MS);
             prop_assert!(deleted(&backups, &policy, "", now_ms).iter().all(|position| right.contains(position)));
         }

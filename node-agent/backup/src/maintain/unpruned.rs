@@ -1,7 +1,7 @@
 //! Records in the store that a prune is due.
 //!
 //! Once `restic forget` has run, the snapshots no longer show that space is left to free. The marker is outside the
-//! repository, where restic does not see it. It is stored as a lock, because Object Lock leaves those out.
+//! repository, where restic does not see it. It is stored as a lock, because Object Lock does not cover lock files.
 
 use drover_proto::{ApiError, Code};
 
@@ -32,7 +32,7 @@ impl Marker<'_> {
         let content = self.folder.as_bytes().to_vec();
         let created = self.store.create(MARKERS);
         match created.and_then(|()| self.store.put(MARKERS, FileKind::Lock, &self.name(), content)) {
-            // The marker must not stand in the way of freeing space.
+            // A failure to write the marker must not prevent freeing space.
             Err(error) if error.code == Code::StoreFull => Ok(()),
             stored => stored,
         }

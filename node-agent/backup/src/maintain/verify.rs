@@ -1,4 +1,4 @@
-//! Runs `restic check`, and tells damage from a store that has failed.
+//! Runs `restic check`, and distinguishes repository damage from a store failure.
 //!
 //! restic ends in the same way for both. So the worker reads the files that restic complains about, and believes a
 //! complaint about their contents only if the store has answered all requests.
@@ -13,12 +13,12 @@ use crate::store::{FileKind, sha256_hex};
 
 /// restic divides the packs by the first byte of their names.
 const PARTS_MAX: u64 = 256;
-/// The files of each kind that are read to confirm damage.
+/// Maximum number of files of each kind that are read to confirm damage.
 const SUSPECTS_MAX: usize = 16;
 const FILE_BYTES_MAX: u64 = 160 << 20;
 const MISSING: &str = ": does not exist";
 const WRONG_SIZE: &str = ": unexpected file size";
-/// What restic says about intact files that do not make a whole backup.
+/// restic's messages for files that are intact but do not form a complete backup.
 const INCONSISTENT: [&str; 4] = [
     "not found in repository",
     "not found in index",
@@ -43,7 +43,7 @@ pub(super) fn check(restic: &Restic<'_>, subset: Option<&str>) -> Result<(), Api
         return Ok(());
     };
     let damage = confirm(restic, &failure.output)?;
-    // Everything is missing from a store that has lost its own storage.
+    // A store that has lost its backing storage reports all files as missing, so rule that out.
     restic.probe()?;
     Err(damage.map_or(failure.error, |damage| {
         damaged(format!(
@@ -102,14 +102,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_parts_together_read_everything() {
+    fn subsets_together_cover_all_packs() {
         assert_eq!(subset(3, 30), "--read-data-subset=3/30");
         let subsets: BTreeSet<_> = (1..=365).map(|part| subset(part, 365)).collect();
         assert_eq!(subsets, (1..=256).map(|part| subset(part, 256)).collect());
     }
 
     #[test]
-    fn only_complaints_name_suspects() {
+    fn suspect_ids_come_only_from_error_lines() {
         let output = "pack 171202c5b843: not referenced in any index\nerror: load <snapshot/d199e3e7f8>: invalid data returned";
         assert_eq!(mentioned(output), BTreeSet::from(["d199e3e7"]));
     }

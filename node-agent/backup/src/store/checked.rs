@@ -1,4 +1,4 @@
-//! What all kinds of store have in common: the check of names, and the bandwidth limit.
+//! Name validation and bandwidth limiting for all kinds of store.
 
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError};
@@ -10,9 +10,9 @@ use drover_proto::{ApiError, Code};
 use super::layout::{check_repository, is_component, is_hash};
 use super::{FileKind, ListedFile, Store, Title};
 
-/// The most that one read returns, in bytes. restic's largest packs have half of this.
+/// Maximum size of one read, in bytes: twice the size of restic's largest packs.
 const READ_BYTES_MAX: u64 = 256 << 20;
-/// Time that a transfer has taken counts towards its share of the bandwidth, up to this much.
+/// Maximum elapsed time that is credited to a transfer when throttling.
 const CREDIT_MAX: Duration = Duration::from_secs(1);
 
 /// Passes only valid names and ranges that are not empty to a store, and lists no [`FileKind::Config`].
@@ -20,7 +20,7 @@ pub(super) struct Checked {
     store: Box<dyn Store>,
     title: Title,
     bandwidth_mib_s: u64,
-    /// When the bytes so far will have been transferred at the limit.
+    /// When the transfers so far would finish if they ran at the bandwidth limit.
     paid_until: Mutex<Instant>,
 }
 
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transfers_share_the_bandwidth_and_a_pause_earns_one_second() {
+    fn transfers_share_the_bandwidth_with_one_second_of_burst() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         assert_eq!(pay(start, start, 16 << 20, 4), at(4));

@@ -18,9 +18,9 @@ use drover_proto::{ApiError, Code};
 use super::layout::{self, ENTRIES_MAX, KEY_CHECK, VMS};
 use super::{FileKind, ListedFile, Store, Title};
 
-/// A file system that takes longer for one call has hung.
+/// Timeout of one call, after which the file system counts as hung.
 const CALL_TIME_MAX: Duration = Duration::from_secs(180);
-/// Starts the name of a file that is being written.
+/// Name prefix of a file that is being written.
 const TEMPORARY: &str = ".drover-tmp-";
 /// A temporary file of this age was left by a worker that has died.
 const TEMPORARY_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -34,7 +34,7 @@ pub(super) struct Folder {
     has_hung: AtomicBool,
 }
 
-/// The store's folder, which was just found to be there.
+/// The store's root folder, whose existence was just checked.
 struct Root {
     path: PathBuf,
     metadata: Metadata,
@@ -50,7 +50,7 @@ impl Folder {
         }
     }
 
-    /// Runs `work` on `path` in a thread, which a hung mount may keep.
+    /// Runs `work` on `path` in a separate thread, because a hung mount may block it forever.
     fn call<T: Send + 'static>(
         &self,
         path: String,
@@ -121,7 +121,7 @@ impl Root {
         let _ = file.set_permissions(Permissions::from_mode(mode));
     }
 
-    /// Creates a folder below the root, and those between them.
+    /// Creates a folder below the root, including missing parents.
     fn create_folder(&self, folder: &Path) -> io::Result<()> {
         let Some(parent) = folder
             .parent()
@@ -155,7 +155,7 @@ impl Root {
 
 fn sync_folder(folder: &Path) -> io::Result<()> {
     match File::open(folder)?.sync_all() {
-        // SMB and some FUSE file systems cannot do this.
+        // SMB and some FUSE file systems cannot sync a folder.
         Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => Ok(()),
         outcome => outcome,
     }

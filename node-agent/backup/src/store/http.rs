@@ -17,17 +17,17 @@ use url::Url;
 
 use super::Title;
 
-/// The time for a request without data. Data adds the time that it takes at [`BYTES_PER_SECOND_MIN`].
+/// Timeout of a request without data. The transfer time at [`BYTES_PER_SECOND_MIN`] is added for data.
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
 const BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(600);
 /// How long a request is retried after its first failure. This outlasts the restart of a server.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
-/// The same for a server that has never answered, whose address is probably wrong.
+/// Retry time for a server that has never answered, whose address is probably wrong.
 const FIRST_RETRY_TIME_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// Any answer may have this many bytes, which is enough for the description of an error.
+/// Response size that is always allowed, enough for an error description.
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
 /// A request, apart from its URL.
@@ -144,7 +144,7 @@ impl Server {
             if first_failure.get_or_insert_with(Instant::now).elapsed() >= patience {
                 break outcome;
             }
-            // Hosts that were throttled together must not return together.
+            // Add jitter, so that throttled hosts do not all retry at once.
             let percent = 50 + RandomState::new().hash_one(()) % 51;
             let jittered = pause * percent as u32 / 100;
             std::thread::sleep(jittered.max(wished.unwrap_or_default()).min(PAUSE_MAX));
@@ -201,7 +201,7 @@ impl Server {
         )
     }
 
-    /// The error for a successful answer that makes no sense.
+    /// The error for a successful response with invalid content.
     pub(super) fn nonsense(&self, what: &str) -> ApiError {
         self.title
             .error(Code::StoreRefused, format!("sent {what}; check its URL"))

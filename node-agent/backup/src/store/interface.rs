@@ -1,4 +1,4 @@
-//! What a repository needs of a store.
+//! The interface between a repository and its store.
 
 use std::ops::Range;
 
@@ -32,13 +32,13 @@ pub struct ListedFile {
 
 /// A store. `repository` is a path such as `vms/UUID/1`.
 ///
-/// Calls block, may be made by several threads at a time, retry what is temporary, and end within a bounded time. They fail
+/// Calls block, may be concurrent, retry temporary failures, and end within a bounded time. They fail
 /// with `store_unreachable`, `store_refused` or `store_full`.
 pub trait Store: Send + Sync {
-    /// Prepares an empty repository. May be repeated.
+    /// Prepares an empty repository. Idempotent.
     fn create(&self, repository: &str) -> Result<(), ApiError>;
 
-    /// Stores a whole file durably, or nothing. Succeeds if the file exists with this content.
+    /// Stores a file atomically and durably. Succeeds if the file exists with this content.
     fn put(&self, repository: &str, kind: FileKind, name: &str, content: Vec<u8>) -> Result<(), ApiError>;
 
     /// Reads at most this range of a file; the result is shorter if the file is. `None`: there is no such file.
@@ -56,7 +56,7 @@ pub trait Store: Send + Sync {
     /// Deletes a file, if it exists.
     fn delete(&self, repository: &str, kind: FileKind, name: &str) -> Result<(), ApiError>;
 
-    /// Records that `vms/UUID` exists, where the store cannot list its folders. May be repeated.
+    /// Records that `vms/UUID` exists, where the store cannot list its folders. Idempotent.
     fn register_vm(&self, uuid: &str) -> Result<(), ApiError>;
 
     /// Lists the UUIDs under `vms`.

@@ -5,11 +5,11 @@ use ring::digest::{SHA256, digest};
 
 use super::FileKind;
 
-/// The folder of the repository that proves the recovery key.
+/// The folder of the repository used to verify the recovery key.
 pub(crate) const KEY_CHECK: &str = "key-check";
 /// The folder of the VMs' repositories.
 pub(super) const VMS: &str = "vms";
-/// The most entries of a listing. A million packs hold 16 TiB.
+/// Maximum number of entries in a listing. A million packs hold 16 TiB.
 pub(super) const ENTRIES_MAX: usize = 4_000_000;
 
 /// The name of a file with this content.
@@ -40,7 +40,7 @@ pub(super) fn check_repository(repository: &str) -> Result<(), ApiError> {
     Err(ApiError::new(Code::InvalidArgument, message))
 }
 
-/// The entry of a repository's folder that holds this kind.
+/// Name of the file or subfolder of a repository that holds files of this kind.
 pub(super) fn entry(kind: FileKind) -> &'static str {
     match kind {
         FileKind::Config => "config",

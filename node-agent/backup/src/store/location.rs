@@ -16,7 +16,7 @@ pub enum Location {
     Folder(PathBuf),
     /// A bucket, or a part of one.
     S3(BucketLocation),
-    /// The URL above the repositories. It ends with a slash.
+    /// The base URL of the repositories. It ends with a slash.
     Rest(Url),
 }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_url_names_its_repositories() {
+    fn each_url_kind_yields_a_restic_repository_location() {
         for (url, repository) in [
             ("/mnt/far/", "/mnt/far/vms/a/1"),
             ("s3:https://s3.test/bucket", "s3:https://s3.test/bucket/vms/a/1"),
@@ -168,7 +168,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn any_url_is_refused_or_leads_to_the_repository(url in "(s3|rest):https?://[a-c:@/%.?#é2F]{0,16}") {
+        fn arbitrary_url_is_rejected_or_resolves_to_the_repository(url in "(s3|rest):https?://[a-c:@/%.?#é2F]{0,16}") {
             if let Ok(repository) = locate(&url, "key") {
                 prop_assert!(repository.ends_with("/vms/a/1") || repository.ends_with("/vms-a-1/"));
             }

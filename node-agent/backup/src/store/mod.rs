@@ -24,7 +24,7 @@ pub use location::{BucketLocation, Location};
 use rest::Rest;
 use s3::S3;
 
-/// Opens a store, without reaching it yet.
+/// Opens a store, without connecting to it yet.
 ///
 /// A folder counts as a store only if it contains the folder `key-check`, because an empty one may be a mount point whose
 /// file system is missing. Until a repository is created in `key-check`, all calls for other repositories fail.
@@ -43,7 +43,7 @@ pub fn open(access: &StoreAccess) -> Result<Arc<dyn Store>, ApiError> {
 /// Locks all files in `folder` and in the key check for the store's `object_lock_days` from now. Does nothing if that is 0.
 ///
 /// # Errors
-/// Those of a [`Store`].
+/// Any [`Store`] error.
 pub fn extend_object_lock(access: &StoreAccess, folder: &str) -> Result<(), ApiError> {
     layout::check_repository(folder)?;
     match Location::of(access)? {
@@ -55,7 +55,7 @@ pub fn extend_object_lock(access: &StoreAccess, folder: &str) -> Result<(), ApiE
 /// Deletes the partial files that dead workers have left in `folder`. Only a store in a folder has any.
 ///
 /// # Errors
-/// Those of a [`Store`].
+/// Any [`Store`] error.
 pub fn remove_leftovers(access: &StoreAccess, folder: &str) -> Result<(), ApiError> {
     layout::check_repository(folder)?;
     match Location::of(access)? {
@@ -65,10 +65,10 @@ pub fn remove_leftovers(access: &StoreAccess, folder: &str) -> Result<(), ApiErr
 }
 
 /// Makes the deleted and overwritten files of an S3 store current again. Begins no further file after `limit`.
-/// It continues at `cursor` and advances it. The failure of a single file is only noted there.
+/// It continues at `cursor` and advances it. The failure of a single file is only recorded in `cursor`.
 ///
 /// # Errors
-/// Those of a [`Store`], and `invalid_argument` for another kind of store.
+/// Any [`Store`] error, and `invalid_argument` for another kind of store.
 pub fn undelete(
     access: &StoreAccess,
     limit: Duration,
@@ -83,7 +83,7 @@ pub fn undelete(
     }
 }
 
-/// The subject of a store's error messages.
+/// The store's name as it appears at the start of error messages.
 #[derive(Clone)]
 pub(crate) struct Title(String);
 

@@ -21,7 +21,7 @@ use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 const VM_LIST: &str = "vm-list";
 const UUID_BYTES_MAX: u64 = 128;
 const VMS_MAX: usize = 100_000;
-/// A listing has no pages. This is enough for 700,000 packs, or 10 TiB.
+/// Listings are not paginated. This is enough for 700,000 packs, or 10 TiB.
 const PACK_LISTING_BYTES_MAX: usize = 64 << 20;
 const LISTING_BYTES_MAX: usize = 8 << 20;
 
@@ -94,10 +94,10 @@ impl Store for Rest {
         let sent = self.send(call.body(content.clone()), &path, None);
         let error = match sent.map(|answer| answer.status()) {
             Ok(status) if status.is_success() => return Ok(()),
-            // Servers refuse to overwrite a file, also one that an attempt without an answer has stored.
+            // Servers refuse to overwrite a file, even one stored by an earlier attempt whose response was lost.
             Ok(status @ StatusCode::FORBIDDEN) => self.refusal(status, "write", &path),
             Ok(status) => return Err(self.refusal(status, "write", &path)),
-            // They may refuse by closing the connection in the middle of the upload.
+            // Servers may refuse by closing the connection in the middle of the upload.
             Err(error) => error,
         };
         match self.get(repository, kind, name, 0..content.len() as u64 + 1) {

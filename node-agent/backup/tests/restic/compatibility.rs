@@ -133,7 +133,7 @@ fn a_checkpoint_survives_a_prune() {
 }
 
 #[test]
-fn an_increment_reads_no_large_index_of_data() {
+fn incremental_backup_skips_large_data_indexes() {
     if !require(&[Capability::Restic]) {
         return;
     }

@@ -105,7 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), cases: 16, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
-    fn each_backup_of_a_growing_disk_has_its_instant(steps in prop::collection::vec(step(), 2..7)) {
+    fn each_backup_of_a_growing_disk_restores_its_content(steps in prop::collection::vec(step(), 2..7)) {
         if !require(&[Capability::Restic]) {
             return Ok(());
         }

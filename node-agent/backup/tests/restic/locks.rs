@@ -128,7 +128,7 @@ fn an_exclusive_lock_refuses_jobs_but_not_listings() {
 }
 
 #[test]
-fn an_abandoned_exclusive_lock_stays_but_stops_neither_backups_nor_restores() {
+fn stale_exclusive_lock_is_kept_and_blocks_no_backup_or_restore() {
     if !require(&[Capability::Restic]) {
         return;
     }

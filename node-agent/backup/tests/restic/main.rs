@@ -1,4 +1,4 @@
-//! The format beside the real restic, the program `drover-backup`, and large disks.
+//! Tests compatibility with the real restic, the program `drover-backup`, and large disks.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../common/mod.rs"]
@@ -15,7 +15,7 @@ use common::Fixture;
 use drover_proto::v1::VmBackup;
 
 impl Fixture {
-    /// restic for the first generation.
+    /// A restic command for the first generation.
     fn restic(&self, arguments: &str) -> Command {
         let mut command = Command::new("restic");
         command.arg("--no-cache").arg("--repo").arg(self.repository());
@@ -46,7 +46,7 @@ impl Fixture {
         tar.wait_with_output().unwrap().stdout
     }
 
-    /// Both programs must restore these bytes.
+    /// Asserts that both restic and `drover-backup` restore these bytes.
     fn assert_restores(&self, backup: &VmBackup, disk: &[u8]) {
         assert!(
             self.vm.read_backup(backup).unwrap() == disk,

@@ -1,4 +1,4 @@
-//! The program as agents run it: its end, and its memory.
+//! Tests the termination and memory use of `drover-backup`, run as agents run it.
 
 use std::io::Write;
 use std::os::fd::OwnedFd;
@@ -61,7 +61,7 @@ impl Worker {
         }
     }
 
-    /// The most memory that the process has used so far must be within the documented limit.
+    /// Asserts that the process's peak memory is within the documented limit.
     fn assert_memory_is_bounded(&self) {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let peak = status

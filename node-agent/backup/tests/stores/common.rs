@@ -1,4 +1,4 @@
-//! What all stores must do.
+//! Checks shared by all kinds of store.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 
 pub const USER: &str = "access-key";
-/// It needs escaping in a URL.
+/// A secret that needs escaping in a URL.
 pub const SECRET: &str = "s3cr/et+@:key";
 pub const REPOSITORY: &str = "vms/one/1";
 const DAY_MS: u64 = 86_400_000;
@@ -34,7 +34,7 @@ pub fn access(url: &str) -> StoreAccess {
     }
 }
 
-/// Stores a file under its hash, and returns that.
+/// Stores a file under its hash, and returns the hash.
 pub fn put(store: &dyn Store, kind: FileKind, content: &[u8]) -> Result<String, ApiError> {
     let name = sha256_hex(content);
     store.put(REPOSITORY, kind, &name, content.to_vec())?;
@@ -52,7 +52,7 @@ pub fn assert_fails<T>(outcome: Result<T, ApiError>, code: Code, words: &str) {
     }
 }
 
-/// Uses an empty store in all ways.
+/// Exercises all operations on an empty store.
 pub fn check_files(access: &StoreAccess) -> Result<(), ApiError> {
     let store = store::open(access)?;
     store.create("key-check/1")?;
@@ -173,7 +173,7 @@ pub fn maintain(vm: &TestVm, work: MaintainBackups) -> Result<BackupJobResult, A
         .unwrap_or_default())
 }
 
-/// Prunes and verifies a VM's backups in an empty store, and builds on what is left.
+/// Prunes and verifies a VM's backups in an empty store, then takes another backup.
 pub fn check_maintenance(access: &StoreAccess) -> Result<(), ApiError> {
     let (vm, store) = (TestVm::new(access.clone())?, store::open(access)?);
     let stored_bytes = || -> Result<u64, ApiError> {

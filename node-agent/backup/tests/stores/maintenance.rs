@@ -63,7 +63,7 @@ impl Site {
         files
     }
 
-    /// Starts a worker that verifies, and finds this shell script as restic.
+    /// Starts a verification worker with this shell script in place of restic.
     fn start_worker(&self, script: &str) -> Child {
         let programs = self.folder.path().display().to_string();
         let restic = self.folder.path().join("restic");
@@ -130,7 +130,7 @@ fn await_file(file: &Path) {
 }
 
 #[test]
-fn a_user_may_delete_the_last_backup_and_the_deletion_may_be_repeated() {
+fn deleting_the_last_backup_is_allowed_and_idempotent() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -168,7 +168,7 @@ fn a_failing_prune_does_not_hide_damage() {
 }
 
 #[test]
-fn an_interrupted_prune_is_repeated_by_the_next_job_that_may_delete() {
+fn next_deleting_job_retries_an_interrupted_prune() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -196,7 +196,7 @@ fn an_interrupted_prune_is_repeated_by_the_next_job_that_may_delete() {
 }
 
 #[test]
-fn a_verification_leaves_an_old_checkpoint_to_a_job_that_may_delete() {
+fn verification_does_not_delete_an_old_checkpoint() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -237,7 +237,7 @@ fn a_full_store_is_pruned_without_repacking() {
 }
 
 #[test]
-fn a_store_that_fills_the_file_system_of_the_scratch_folder_is_pruned_without_repacking() {
+fn full_store_shared_with_scratch_is_pruned_without_repacking() {
     if !require(&[Capability::Namespaces]) {
         return;
     }
@@ -252,7 +252,7 @@ fn a_store_that_fills_the_file_system_of_the_scratch_folder_is_pruned_without_re
     run("mount", &["-t", "tmpfs", "-o", "size=64m", "tmpfs", &path]);
     let site = Site::at(folder);
     back_up(&site.vm, 1).unwrap();
-    // Like restic, which retries a write, it keeps the file system full for several checks of the free space.
+    // Like restic, which retries a write, the script keeps the file system full for several checks of the free space.
     let failure = site.failure_with(
         "case \"$*\" in *forget*|*read-data*) exit 0;; esac
          echo \"$*\" >> seen; cat /dev/zero > pack 2>/dev/null; sleep 0.3; rm pack
@@ -265,7 +265,7 @@ fn a_store_that_fills_the_file_system_of_the_scratch_folder_is_pruned_without_re
 }
 
 #[test]
-fn each_kind_of_damage_begins_a_generation_and_the_old_one_goes_with_its_last_backup() {
+fn damaged_generation_is_replaced_and_deleted_with_its_last_backup() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -310,7 +310,7 @@ fn an_empty_new_generation_does_not_hide_the_damage() {
 }
 
 #[test]
-fn complaints_about_intact_files_are_no_damage() {
+fn restic_errors_about_intact_files_are_not_reported_as_damage() {
     let site = Site::new();
     let pack = site.files("data").pop().unwrap();
     let pack = pack.file_name().unwrap().to_str().unwrap();
@@ -356,14 +356,14 @@ fn a_stores_credentials_are_only_in_files_that_restic_inherits() {
         );
         let read = |name: &str| fs::read_to_string(site.folder.path().join(name)).unwrap();
         let (seen, passed) = (read("seen"), read("passed"));
-        // A URL spells the rest of the secret differently.
+        // Match only the prefix, because a URL escapes the rest of the secret.
         assert!(!seen.contains("s3cr") && !seen.contains(USER), "{seen}");
         assert!(passed.contains("s3cr"), "{passed}");
     }
 }
 
 #[test]
-fn restic_has_a_memory_limit_and_exceeding_it_is_no_damage() {
+fn exceeding_the_restic_memory_limit_is_not_reported_as_damage() {
     let site = Site::new();
     let failure = site.failure_with("ulimit -d > seen; echo 'fatal error: runtime: out of memory'; exit 2");
     assert_eq!(failure.code, "backup_interrupted", "{failure:?}");

@@ -39,7 +39,7 @@ fn many_files_are_listed() {
 }
 
 #[test]
-fn an_append_only_server_accepts_a_repeated_upload_and_nothing_else() {
+fn append_only_server_allows_reupload_but_no_modification() {
     if !require(&[Capability::Rclone]) {
         return;
     }
@@ -55,7 +55,7 @@ fn an_append_only_server_accepts_a_repeated_upload_and_nothing_else() {
         Code::StoreRefused,
         "append-only",
     );
-    // The server refuses this one before it has arrived.
+    // The server rejects the repeated large upload before it completes.
     for _ in 0..2 {
         put(&*store, FileKind::Pack, &sample(1, 16 << 20)).unwrap();
     }

@@ -46,7 +46,7 @@ fn backups_under_object_lock_are_pruned_and_verified() {
 }
 
 #[test]
-fn throttled_requests_are_repeated_and_listings_have_all_pages() {
+fn throttled_requests_are_retried_and_listings_read_all_pages() {
     if !require(&[Capability::S3Server]) {
         return;
     }
@@ -90,7 +90,7 @@ fn a_server_that_does_not_listen_is_unreachable() {
 }
 
 #[test]
-fn files_are_locked_and_their_locks_only_grow() {
+fn object_locks_are_set_and_never_shortened() {
     if !require(&[Capability::S3Server]) {
         return;
     }
@@ -154,12 +154,12 @@ fn recovery_reads_all_pages_of_versions() {
     let (_server, access) = Server::s3(1);
     let store = store::open(&access).unwrap();
     let stored = put_many(&*store).unwrap();
-    // The first page ends between the delete marker and the version of the middle one.
+    // The first page ends between the delete marker and the version of the second deleted pack.
     for name in [&stored[1], &stored[998], &stored[1099]] {
         store.delete(REPOSITORY, FileKind::Pack, name).unwrap();
     }
     assert_eq!(undelete(&access, Duration::MAX).unwrap(), [3]);
-    // Without time, a call ends after one page, even if nothing is hidden there.
+    // With a zero time limit, a call ends after one page, even if nothing is hidden there.
     store.delete(REPOSITORY, FileKind::Pack, &stored[1099]).unwrap();
     assert_eq!(undelete(&access, Duration::ZERO).unwrap(), [0, 0, 1]);
     assert_eq!(names(&*store, REPOSITORY, FileKind::Pack).unwrap(), stored);
@@ -200,7 +200,7 @@ fn recovery_continues_after_a_refused_file_and_one_with_many_versions() {
 }
 
 #[test]
-fn recovery_passes_a_file_whose_versions_outlast_a_call() {
+fn recovery_skips_a_file_with_too_many_versions_for_one_call() {
     let [endless, deleted] = ["a", "b"].map(|digit| format!("{REPOSITORY}/index/{}", digit.repeat(64)));
     let entry = |tag: &str, key: &str| format!("<{tag}><Key>{key}</Key><Size>4</Size></{tag}>");
     let (sender, requests) = mpsc::channel();

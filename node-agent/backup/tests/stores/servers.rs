@@ -25,7 +25,7 @@ pub struct Server {
     child: Child,
     pub addr: SocketAddr,
     folder: TempDir,
-    /// Sockets that it creates outside of its folder.
+    /// Sockets that the server creates outside of its folder.
     sockets: Vec<String>,
 }
 

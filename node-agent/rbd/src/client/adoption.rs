@@ -1,4 +1,4 @@
-//! What an existing image needs before it becomes a volume's content.
+//! Checks and metadata for adopting an existing image as a volume.
 
 use std::io;
 
@@ -20,7 +20,7 @@ impl Pool {
         self.value(&identity_object(image))
     }
 
-    /// Stores that text, of at most 256 bytes, or removes it.
+    /// Stores the identity text, of at most 256 bytes, or removes it.
     pub fn set_identity(&self, image: &str, text: Option<&str>) -> io::Result<()> {
         let object = identity_object(image);
         let Some(text) = text else {
@@ -34,7 +34,7 @@ impl Pool {
 }
 
 impl Image<'_> {
-    /// Fails if a client has it open for writing.
+    /// Fails if a client has the image open for writing.
     pub fn check_unwatched(&self) -> io::Result<()> {
         match self.watchers()?.first() {
             None => Ok(()),
@@ -45,7 +45,7 @@ impl Image<'_> {
         }
     }
 
-    /// Fails unless it is like an image that [`Pool::create`] makes, and depends on no other.
+    /// Fails unless the image has features compatible with [`Pool::create`] and depends on no other image.
     pub fn check_standalone(&self) -> io::Result<()> {
         let mut features = 0;
         // SAFETY: the handle is valid, and there is room for the result.

@@ -7,7 +7,7 @@ use super::{Pool, check, encode};
 
 /// Entries of the directory that are read at once.
 const PAGE_ENTRIES: usize = 64;
-/// Room for one entry, bytes. Ceph limits the names of objects to half of it.
+/// Buffer size for one entry, in bytes: twice Ceph's limit on object names.
 const ENTRY_BYTES_MAX: usize = 4096;
 /// `CEPH_NOSNAP`: the image itself.
 const NO_SNAPSHOT: u64 = u64::MAX - 1;
@@ -99,7 +99,7 @@ impl Pool {
             .transpose()
     }
 
-    /// The names and ids of the images whose names continue `prefix`, sorted. The work does not grow with other images.
+    /// The names and ids of the images whose names extend `prefix`, sorted. Other images add no cost.
     pub fn find_images(&self, prefix: &str) -> io::Result<Vec<(String, String)>> {
         let mut found: Vec<(String, String)> = Vec::new();
         loop {
@@ -119,7 +119,7 @@ impl Pool {
         Ok(self.find_images("")?.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// The names that continue `prefix` of images whose removal was given up. librbd moves an image from the directory to the
+    /// Names that extend `prefix` of images whose removal was interrupted. librbd moves an image from the directory to the
     /// trash before it removes the data; [`Self::remove`] finds it there, unless another image has the name now.
     pub fn interrupted_removals(&self, prefix: &str) -> io::Result<Vec<String>> {
         // A client that removes the data has the image open. Late in a removal it cannot be opened any more.
@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn trash_entries_are_decoded_whatever_follows_their_names() {
+    fn trash_decoder_ignores_fields_after_the_name() {
         let entry = b"\x02\0\0\0a7\x02\x01\x0b\0\0\0\x03\x04\0\0\0diskxy";
         let page = [&b"\x02\0\0\0"[..], entry, entry].concat();
         let expected = ("a7".to_owned(), REMOVING, "disk".to_owned());

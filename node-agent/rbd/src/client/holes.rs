@@ -14,7 +14,7 @@ use super::Image;
 const OBJECT_BYTES_MAX: u64 = 32 << 20;
 /// The range whose objects are listed at once, bytes. If an object map is invalid, librbd needs a second for it.
 const MAP_RANGE_BYTES: u64 = 16 << 30;
-/// The first range of an exact search, bytes; and the most searches for one hole.
+/// Initial range of an exact search in bytes, and the maximum number of searches per hole.
 const SEARCH_BYTES: u64 = 4 << 20;
 const SEARCHES_MAX: usize = 9;
 
@@ -38,7 +38,7 @@ fn first_in(ranges: &[Range<u64>], at: u64) -> u64 {
 }
 
 impl Image<'_> {
-    /// Its own objects in the [`MAP_RANGE_BYTES`] from `start` on, which begins an object.
+    /// The image's own objects in the [`MAP_RANGE_BYTES`] from `start`, which must be object-aligned.
     fn own_objects(&self, start: u64) -> io::Result<Vec<Range<u64>>> {
         self.object_bytes()?;
         let end = self.bytes()?.min(start + MAP_RANGE_BYTES);
@@ -48,7 +48,7 @@ impl Image<'_> {
         }
     }
 
-    /// The ranges in which its ancestors may have data, sorted.
+    /// The ranges in which the image's ancestors may have data, sorted.
     pub(crate) fn inherited(&self) -> io::Result<Vec<Range<u64>>> {
         let mut ranges = Vec::new();
         for ancestor in self.ancestors()? {
@@ -81,12 +81,12 @@ impl Image<'_> {
 /// Skips the holes of one image by its object maps.
 #[derive(Default)]
 pub struct Holes {
-    /// The ancestors never change. `None`: their objects could not be listed.
+    /// The ancestors' data ranges, cached because they never change. `None`: they could not be listed.
     inherited: OnceLock<Option<Vec<Range<u64>>>>,
 }
 
 impl Holes {
-    /// An offset up to which the image is zero from `at` on; `at` itself in any doubt.
+    /// The end of a zero range that starts at `at`, or `at` if none is known.
     ///
     /// The image must be read-only or locked: later releases of Ceph take the lock for this, without fencing.
     pub fn skip(&self, image: &Image<'_>, at: u64) -> u64 {

@@ -16,7 +16,7 @@ struct Parent {
     name: String,
     id: String,
     snapshot_id: u64,
-    /// Whether it is in the clone's pool and namespace.
+    /// Whether the parent is in the clone's pool and namespace.
     is_local: bool,
 }
 
@@ -65,12 +65,12 @@ impl<'a> Image<'a> {
         }
     }
 
-    /// The name of the image of which it is a clone.
+    /// The name of the parent image, if this image is a clone.
     pub fn parent_name(&self) -> io::Result<Option<String>> {
         Ok(self.parent()?.map(|parent| parent.name))
     }
 
-    /// Opens the snapshots that it reads from, the nearest first. Fails with `Unsupported` if one is in another pool or
+    /// Opens the ancestor snapshots, the nearest first. Fails with `Unsupported` if one is in another pool or
     /// namespace.
     pub fn ancestors(&self) -> io::Result<Vec<Image<'a>>> {
         let (pool, mut ancestors, mut next) = (self.pool, Vec::new(), self.parent()?);
@@ -88,7 +88,7 @@ impl<'a> Image<'a> {
         Ok(ancestors)
     }
 
-    /// The size of each of its objects. Fails with `Unsupported` if it is striped, so that an object is not one range.
+    /// The image's object size in bytes. Fails with `Unsupported` for a striped image, whose objects are not contiguous.
     pub(crate) fn object_bytes(&self) -> io::Result<u64> {
         let (ceph, mut stripes) = (self.pool.ceph, 0);
         let mut info = ImageInfo {
@@ -107,7 +107,7 @@ impl<'a> Image<'a> {
         }
     }
 
-    /// Makes the object at `at` exist in this image, with the ancestors' data. It changes no content, even beside other writes.
+    /// Copies the object at `at` from the ancestors into this image. Changes no content, even with concurrent writes.
     pub(crate) fn copy_up(&self, at: u64) -> io::Result<()> {
         let (mut sector, mut mismatch_at) = ([0_u8; SECTOR_BYTES], 0);
         self.read(&mut sector, at)?;
@@ -131,10 +131,10 @@ impl<'a> Image<'a> {
         }
     }
 
-    /// Removes the link to its parent. Returns false if it gave up because `interruptions` was above 0.
+    /// Detaches the image from its parent. Returns false if cancelled because `interruptions` was above 0.
     pub(crate) fn flatten(&self, interruptions: &AtomicUsize) -> io::Result<bool> {
         extern "C" fn progress(_: u64, _: u64, interruptions: *mut c_void) -> c_int {
-            // SAFETY: it is the reference below, which outlives the call.
+            // SAFETY: the pointer comes from the reference below, which outlives the call.
             match unsafe { &*interruptions.cast::<AtomicUsize>() }.load(Ordering::SeqCst) {
                 0 => 0,
                 _ => -libc::ECANCELED,

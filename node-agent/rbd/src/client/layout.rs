@@ -1,4 +1,4 @@
-//! Where in Ceph a pool's images and their data are, and whether RBD works there.
+//! Namespace and data pool settings, and checks that RBD can use them.
 
 use std::io;
 
@@ -21,7 +21,7 @@ pub struct Layout {
 /// The answer to `ceph osd pool get POOL all`.
 #[derive(Deserialize)]
 struct Properties {
-    /// Only erasure-coded pools have it.
+    /// Present only for erasure-coded pools.
     allow_ec_overwrites: Option<bool>,
 }
 

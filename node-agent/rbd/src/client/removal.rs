@@ -27,7 +27,7 @@ impl Pool {
     /// Removes an image; succeeds if it does not exist, and fails while a client has it open for writing. Fails with
     /// `DirectoryNotEmpty` if it has snapshots or clones.
     pub fn remove(&self, name: &str) -> io::Result<()> {
-        // Two removals of one image at once can fail with `ESTALE`, and leave objects that no name leads to.
+        // Two removals of one image at once can fail with `ESTALE`, and leave orphaned objects.
         static REMOVING: Mutex<()> = Mutex::new(());
         let _removing = REMOVING.lock().unwrap_or_else(PoisonError::into_inner);
         self.fence_lost_owner(name)?;
@@ -44,7 +44,7 @@ impl Pool {
             (removed, _) => return unless_missing(removed),
         };
         unless_missing(self.change_directory(c"dir_remove_image", &entry))?;
-        // It ends with `ENOENT` even if it succeeds, because it misses the entry.
+        // The removal returns `ENOENT` even on success, because the directory entry is gone.
         let removed = unless_missing(remove());
         if !is_left()? {
             return removed;

@@ -2,7 +2,7 @@
 //!
 //! librbd takes three steps: it copies the object `rbd_id.<old>` to `rbd_id.<new>`, changes the entry in `rbd_directory`, and
 //! removes the old object. After the first step it refuses to start again, so the other two are repeated here. If the
-//! image was removed in between, the new object leads nowhere and would block its name for good, so it is removed here.
+//! image was removed in between, the new object is dangling and would block its name forever, so it is removed here.
 
 use std::ffi::{CStr, CString};
 use std::io::{self, ErrorKind};
@@ -20,7 +20,7 @@ fn id_object(image: &str) -> String {
 impl Pool {
     /// Renames an image; fails with `AlreadyExists` if the name is taken.
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        // librbd may take the lock for it.
+        // librbd may acquire the image's lock for the rename.
         self.fence_lost_owner(from)?;
         self.free_name(to)?;
         let (old, new) = (CString::new(from)?, CString::new(to)?);
@@ -28,7 +28,7 @@ impl Pool {
         check(unsafe { (self.ceph.rbd_rename)(self.io, old.as_ptr(), new.as_ptr()) }).map(drop)
     }
 
-    /// Removes the object of a name that leads to no image.
+    /// Removes a name's ID object if it refers to no image.
     fn free_name(&self, name: &str) -> io::Result<()> {
         let Some(id) = self.encoded_id(name)? else {
             return Ok(());
@@ -56,7 +56,7 @@ impl Pool {
         }
     }
 
-    /// Completes a rename if both names lead to one image.
+    /// Completes a rename if both names refer to the same image.
     pub fn finish_rename(&self, from: &str, to: &str) -> io::Result<()> {
         let (old_id, new_id) = (self.encoded_id(from)?, self.encoded_id(to)?);
         let Some(id) = old_id.filter(|id| Some(id) == new_id.as_ref()) else {

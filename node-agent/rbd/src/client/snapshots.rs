@@ -45,7 +45,7 @@ impl Pool {
         }
     }
 
-    /// Removes a snapshot; succeeds if it does not exist. If the image has a writer, librbd asks that to do it.
+    /// Removes a snapshot; succeeds if it does not exist. If the image has a writer, librbd forwards the request to it.
     pub fn remove_snapshot(&self, image: &str, snapshot: &str) -> io::Result<()> {
         self.fence_lost_owner(image)?;
         let (Some(image), snapshot) = (self.open(image, true)?, CString::new(snapshot)?) else {
@@ -57,7 +57,7 @@ impl Pool {
         }))
     }
 
-    /// Opens the first of these images that exists, each with the name of a snapshot or without.
+    /// Opens the first of these images that exists, at the given snapshot if any.
     pub fn into_reader(self, images: &[(&str, Option<&str>)]) -> io::Result<Option<Reader>> {
         for (name, snapshot) in images {
             let (name, snapshot) = (CString::new(*name)?, snapshot.map(CString::new).transpose()?);
@@ -92,7 +92,7 @@ impl Image<'_> {
         .map(drop)
     }
 
-    /// The names of its snapshots. A removed one that still has clones has a random name.
+    /// The names of the image's snapshots. A removed snapshot that still has clones has a random name.
     pub fn snapshots(&self) -> io::Result<Vec<String>> {
         let (ceph, mut room) = (self.pool.ceph, 16);
         let empty = SnapshotInfo {
@@ -102,10 +102,10 @@ impl Image<'_> {
         };
         loop {
             let mut snapshots = vec![empty; check(room)?];
-            // SAFETY: there is room for so many entries, whose names are terminated strings until they are freed.
+            // SAFETY: the buffer holds `room` entries, whose names are terminated strings until they are freed.
             unsafe {
                 let result = (ceph.rbd_snap_list)(self.handle, snapshots.as_mut_ptr(), &mut room);
-                // Otherwise `room` is the needed number now.
+                // On `ERANGE`, `room` holds the required capacity.
                 if result != -libc::ERANGE {
                     let names = snapshots[..check(result)?]
                         .iter()

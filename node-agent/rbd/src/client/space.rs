@@ -36,7 +36,7 @@ struct PoolUsage {
 struct Stats {
     stored: u64,
     max_avail: u64,
-    /// 0: none.
+    /// 0: no quota.
     #[serde(default)]
     quota_bytes: u64,
 }
@@ -118,14 +118,14 @@ impl Pool {
 }
 
 impl Image<'_> {
-    /// Fails if the pool that has its data [is full](is_full).
+    /// Fails if the pool that holds the image's data [is full](is_full).
     pub(crate) fn check_data_space(&self) -> io::Result<()> {
         // SAFETY: the handle is valid.
         self.pool
             .check_space_in(unsafe { (self.pool.ceph.rbd_get_data_pool_id)(self.handle) })
     }
 
-    /// The size of its objects that exist, bytes: at least that of its data.
+    /// Total size of the image's allocated objects, in bytes. An upper bound on its data.
     pub fn used_bytes(&self) -> io::Result<u64> {
         let (bytes, mut used) = (self.bytes()?, 0);
         for start in (0..bytes).step_by(OBJECTS_RANGE_BYTES as usize) {

@@ -13,7 +13,7 @@ fn object(image: &str) -> String {
 }
 
 impl Pool {
-    /// Bytes that differ between two images that had this name; `None` if there is no such image.
+    /// An ID that distinguishes successive images of this name; `None` if there is no such image.
     pub fn image_stamp(&self, image: &str) -> io::Result<Option<Vec<u8>>> {
         self.encoded_id(image)
     }

@@ -1,4 +1,4 @@
-//! Reads and writes that no thread waits for.
+//! Asynchronous reads and writes.
 
 use std::ffi::{c_char, c_void};
 use std::io;

@@ -35,7 +35,7 @@ use crate::vmm::sandbox::Ids;
 pub const INPUT: &str = "/proc/self/fd/0";
 
 const LANDLOCK: ABI = ABI::V5;
-/// What a program needs to start.
+/// Paths that a program needs in order to start.
 const SYSTEM_FILES: [&str; 6] = [
     "/usr",
     "/bin",
@@ -70,13 +70,13 @@ const REFUSED_CALLS: [libc::c_long; 23] = [
     libc::SYS_setsid,
     libc::SYS_setpgid,
 ];
-/// System calls that kill the program. `xz` ends by them after a signal, and would exit with status 0 if they failed.
+/// System calls that kill the program. `xz` uses them to re-raise a signal, and would exit with status 0 if they failed.
 const FATAL_CALLS: [libc::c_long; 2] = [libc::SYS_tkill, libc::SYS_tgkill];
-/// Most memory that a program may allocate, bytes. `xz -9` needs 65 MiB, and each thread of `qemu-img` has a stack of 8 MiB.
+/// Memory limit of a program, in bytes. `xz -9` needs 65 MiB, and each thread of `qemu-img` has a stack of 8 MiB.
 const MEMORY_BYTES_MAX: u64 = 2 << 30;
-/// The beginning of a program's error output that is read, bytes.
+/// Maximum number of bytes kept from a program's stderr.
 const ERROR_BYTES_MAX: u64 = 1024;
-/// The part of it that is shown, characters.
+/// Maximum number of stderr characters shown in an error.
 const REASON_CHARS_MAX: usize = 140;
 /// Errors of the host, as programs print them, with their remedies. The image is not their cause.
 const HOST_ERRORS: [(&str, &str); 5] = [
@@ -92,15 +92,15 @@ const HOST_ERRORS: [(&str, &str); 5] = [
         "free some memory on this host, or convert the image elsewhere",
     ),
 ];
-/// Interval at which a running program is checked for its end, its time limit and a cancel.
+/// Interval for polling a running program for exit, timeout and cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How programs are confined on this host.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Confinement {
-    /// The user that runs them; `None`: the agent's.
+    /// The user that runs the programs; `None`: the agent's.
     pub user: Option<Ids>,
-    /// Whether no program may run on a kernel without Landlock.
+    /// Whether to refuse to run programs on a kernel without Landlock.
     pub needs_landlock: bool,
 }
 
@@ -112,9 +112,9 @@ pub struct Job<'a> {
     pub args: &'a [&'a str],
     /// Its standard input, which it may also open as [`INPUT`].
     pub input: &'a File,
-    /// The only file that it may write to, by the name [`output_path`]. It cannot enlarge the file.
+    /// The only file that the program may write to, by the name [`output_path`]. It cannot enlarge the file.
     pub output: Option<&'a File>,
-    /// It is killed after this time.
+    /// The program is killed after this time.
     pub time_limit: Duration,
 }
 
@@ -124,7 +124,7 @@ pub fn output_path(output: &File) -> String {
 }
 
 impl Confinement {
-    /// Runs the job, and returns what `read` makes of its standard output. `may_continue` returns false to cancel.
+    /// Runs the job, passes its stdout to `read`, and returns the result. `may_continue` returns false to cancel.
     ///
     /// # Errors
     /// The program cannot be started, fails, exceeds its time limit or is cancelled; or the error of `read`.
@@ -147,7 +147,7 @@ impl Confinement {
         if status.code().is_some_and(|code| code != 0) {
             return Err(io::Error::other(explain(name, &message)));
         }
-        // A reader that gives up closes the pipe, which ends the program by a signal.
+        // Report the reader's error first: a failed reader closes the pipe, which kills the program.
         let read = read.map_err(|_| io::Error::other(format!("the reader of {name} has failed")))??;
         if !status.success() {
             return Err(io::Error::other(format!("{name} has crashed ({status})")));
@@ -195,7 +195,7 @@ impl Confinement {
     }
 }
 
-/// What the child applies to itself before it executes the program.
+/// Restrictions that the child process applies to itself before `exec`.
 struct ChildLimits {
     ruleset: Option<OwnedFd>,
     filters: [BpfProgram; 2],
@@ -211,7 +211,7 @@ impl ChildLimits {
             (libc::RLIMIT_FSIZE, self.output_bytes),
             (libc::RLIMIT_CORE, 0),
         ];
-        // Another user could not change the score.
+        // Reset the OOM score first, because that is not permitted after switching users.
         reset_oom_score();
         priority::reset();
         // A process group of its own, outside the scheduling group of the agent's session.
@@ -299,7 +299,7 @@ fn supervise(mut child: Child, job: &Job, may_continue: &dyn Fn() -> bool) -> io
 /// The beginning of a program's error output, as one line of printable ASCII: it may quote the image.
 fn error_message(mut stderr: impl Read) -> String {
     let mut bytes = Vec::new();
-    // What was read before an error is all there is to report.
+    // After a read error, report the output read so far.
     let _ = (&mut stderr).take(ERROR_BYTES_MAX).read_to_end(&mut bytes);
     let _ = io::copy(&mut stderr, &mut io::sink());
     let words = bytes.split(|byte| !byte.is_ascii_graphic());
@@ -329,7 +329,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// As the agent confines programs with its default configuration.
+    /// The confinement of an agent with the default configuration.
     pub fn confinement() -> Confinement {
         Confinement {
             user: crate::vmm::sandbox::user(None).unwrap(),
@@ -356,7 +356,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_program_is_no_root_and_reaches_no_socket_and_no_other_process() {
+    fn program_runs_unprivileged_without_socket_or_process_access() {
         assert_ne!(shell("id -u", 60, &|| true).unwrap(), "0\n");
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -370,7 +370,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_program_cannot_open_a_file_that_its_user_could() {
+    fn program_cannot_open_files_outside_its_allowlist() {
         if !require(&[Capability::Landlock]) {
             return;
         }
@@ -392,7 +392,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_program_that_is_told_to_end_does_not_count_as_finished() {
+    fn terminated_program_is_reported_as_failed() {
         let mut packed = tempfile::tempfile().unwrap();
         let mut pack = Command::new("sh");
         pack.args(["-c", "head -c 8M /dev/zero | xz -0"]);

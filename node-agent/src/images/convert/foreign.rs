@@ -1,6 +1,6 @@
 //! Disk images that `qemu-img` reads: VMDK, VHDX, VHD, VDI, QED, and qcow2 with Zstandard or extended L2 entries.
 //!
-//! `qemu-img` converts some images without an error although the result is wrong. These are refused before:
+//! `qemu-img` converts some images without an error although the result is wrong. These images are rejected first:
 //!
 //! - An image that names another file, as its parent or as an extent. Its author could read that file of the host.
 //! - A truncated image, whose missing part would be read as zeros.
@@ -35,13 +35,13 @@ pub const QEMU_IMG: Program = Program {
 const INFO_TIME_LIMIT: Duration = Duration::from_secs(60);
 /// The time limit for a pass over an image grows by a second for this many bytes of its disk.
 const EMPTY_BYTES_PER_SECOND_MIN: u64 = 512 << 20;
-/// The data that `qemu-img` is assumed to leave in the page cache at most.
+/// Assumed upper bound on the dirty data that `qemu-img` leaves in the page cache.
 const UNSYNCED_BYTES_MAX: u64 = 16 << 30;
 /// Longest answer of `qemu-img info`, bytes.
 const INFO_BYTES_MAX: u64 = 1 << 20;
 /// Longest line of `qemu-img map` and of the progress, bytes.
 const LINE_BYTES_MAX: u64 = 1024;
-/// The type of a VHD is at this byte of its footer, of which a dynamic VHD has a copy at its beginning.
+/// Offset of the disk type in a VHD footer. A dynamic VHD has a copy of the footer at its start.
 const VHD_TYPE_AT: u64 = 60;
 const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
 
@@ -49,7 +49,7 @@ const VHD_DIFFERENCING: [u8; 4] = [0, 0, 0, 4];
 pub struct ForeignDisk {
     confinement: Confinement,
     file: File,
-    /// The options with which `qemu-img` opens it. The format is never guessed: a raw disk could begin with any header.
+    /// The image options for `qemu-img`. The format is never guessed: a raw disk could begin with any header.
     source: String,
     bytes: u64,
 }
@@ -67,7 +67,7 @@ impl ForeignDisk {
     /// Checks the image's header and tables. `may_continue` returns false to cancel.
     ///
     /// # Errors
-    /// It is damaged, truncated or names another file, or `qemu-img` is not installed.
+    /// The image is damaged, truncated or names another file, or `qemu-img` is not installed.
     pub fn open(
         confinement: Confinement,
         file: File,
@@ -78,7 +78,7 @@ impl ForeignDisk {
         match format {
             // Otherwise QEMU takes the size of Azure's and VirtualBox's disks from their geometry, and cuts off their end.
             "vpc" => source.push_str(",force_size_calc=current_size"),
-            // QEMU takes tables beyond the file's end for empty.
+            // QEMU treats tables beyond the end of the file as empty.
             "qcow2" => _ = check_tables(&file)?,
             _ => {}
         }
@@ -114,7 +114,7 @@ impl ForeignDisk {
     /// Like [`Disk::copy_to`](crate::images::reader::Disk::copy_to). Other users must not be able to enter the folder of `to`.
     ///
     /// # Errors
-    /// What cannot be read or written.
+    /// A read or write fails.
     pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
         copy::check_space(to)?;
         let target = output_path(to);
@@ -223,7 +223,7 @@ fn names_another_file(info: &Value) -> bool {
         || extents.any(|extent| extent["filename"] != INPUT)
 }
 
-/// Calls `take` with each line that is not blank, without the blanks around it.
+/// Calls `take` with each non-blank line, trimmed.
 fn each_line(output: impl Read, end: u8, mut take: impl FnMut(&str) -> io::Result<()>) -> io::Result<()> {
     let (mut output, mut line) = (BufReader::new(output), Vec::new());
     while (&mut output).take(LINE_BYTES_MAX).read_until(end, &mut line)? > 0 {

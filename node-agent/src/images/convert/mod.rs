@@ -1,4 +1,4 @@
-//! Reads images that the agent has no code for, through the distribution's programs: `qemu-img` for disks of other
+//! Reads images that the agent cannot parse, through the distribution's programs: `qemu-img` for disks of other
 //! hypervisors ([`foreign`]), and `gzip`, `xz` or `zstd` for compressed files ([`unpack`]).
 //!
 //! An image is hostile input for these programs, so they run [`confined`].
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Where programs are searched. The agent's `PATH` may name folders that a confined program cannot read.
 pub(super) const PROGRAM_FOLDERS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
-/// The time limit for a pass over the smallest file, which may unpack into hundreds of GiB of zeros.
+/// Minimum time limit for reading a file. Even a small file may unpack into hundreds of GiB of zeros.
 const TIME_LIMIT_MIN: Duration = Duration::from_secs(3600);
 /// The time limit grows by a second for this many bytes of the file.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
@@ -22,7 +22,7 @@ const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 /// A program of the distribution.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Program {
-    /// The name of its file.
+    /// The executable's name.
     pub name: &'static str,
     /// Its package in Debian.
     pub package: &'static str,
@@ -32,7 +32,7 @@ impl Program {
     /// Where the program is installed.
     ///
     /// # Errors
-    /// It is not installed; the message names its package.
+    /// The program is not installed; the message names its package.
     pub fn path(self) -> io::Result<PathBuf> {
         let mut paths = PROGRAM_FOLDERS
             .iter()

@@ -1,7 +1,7 @@
 //! Unpacks a compressed image into a sparse file.
 //!
 //! Some publishers, such as OpenWrt, append a signature to a gzip file. `gzip` fails on it after it has written and verified
-//! all content. It says the same of a further stream with a damaged header, so the signature itself must be recognized.
+//! all content. A further stream with a damaged header gives the same error, so the signature must be recognized.
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read};
@@ -32,7 +32,7 @@ pub const ZSTD: Program = Program {
 const BLOCK_BYTES: u64 = 4 << 20;
 /// Longest signature, bytes.
 const SIGNATURE_BYTES_MAX: u64 = 64 << 10;
-/// The beginning of the 16 bytes with which OpenWrt's `fwtool` ends its metadata and signatures.
+/// Magic of the 16-byte trailer with which OpenWrt's `fwtool` ends its metadata and signatures.
 const FWTOOL_MAGIC: &[u8] = b"FWx0";
 
 /// Unpacks `packed` into `to`, an empty file without a name. `may_continue` returns false to cancel.
@@ -46,7 +46,7 @@ pub fn unpack(
     may_continue: &dyn Fn() -> bool,
 ) -> io::Result<()> {
     let args: &[&str] = match program {
-        // By default it refuses files that were made with --long=28 or more.
+        // By default `zstd` rejects files that were made with --long=28 or more.
         ZSTD => &["--decompress", "--stdout", "--memory=1024MB"],
         _ => &["--decompress", "--stdout"],
     };
@@ -62,7 +62,7 @@ pub fn unpack(
         write_error = write_sparse(content, to).err();
         Ok(())
     });
-    // The program fails too then, because its pipe is closed.
+    // Report a write error first: it closes the pipe, which also makes the program fail.
     if let Some(error) = write_error {
         return Err(io::Error::other(format!("the image cannot be unpacked: {error}")));
     }
@@ -72,7 +72,7 @@ pub fn unpack(
             return Err(error);
         }
     }
-    // `qemu-img` may have to read it as another user.
+    // `qemu-img` may have to read the file as another user.
     to.set_permissions(Permissions::from_mode(0o644))
 }
 

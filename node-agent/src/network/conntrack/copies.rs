@@ -9,10 +9,10 @@ use super::ownership::{is_declared, may_belong_to, provisional};
 use super::table::{self, tuple};
 use crate::network::nic::Nic;
 
-/// Lifetime of a copy that may be another VM's entry, whose end this host would never see. TCP's keep-alive comes sooner.
+/// Timeout of a copied entry that may belong to another VM, whose close this host would miss. Exceeds TCP's keep-alive.
 const UNCERTAIN_TIMEOUT_S: u32 = 3 * 3600;
 
-/// The copies of one migration.
+/// The conntrack entries copied by one migration.
 #[derive(Default)]
 pub struct Copies {
     /// The entries that were copied last, by the NIC's TAP.
@@ -34,8 +34,8 @@ impl Copies {
         }
         self.is_complete = is_last;
         let previous = self.previous.entry(nic.tap.clone()).or_default();
-        // No limit counts copies, so those of ended connections would fill the table during a long pre-copy.
-        // Entries of other protocols soon expire, on the source also those of a neighbour that has already moved here.
+        // Copied entries are not limited, so closed connections would fill the table during a long pre-copy.
+        // Non-TCP entries are left to expire: the source also expires those of another VM that has already moved here.
         let of_tcp = previous.iter().filter(|entry| entry.tcp_state != 0);
         let mut ended: HashSet<_> = of_tcp.map(tuple).collect();
         for entry in &entries {
@@ -65,7 +65,7 @@ pub fn forget(nics: &[Nic], others: &[Nic]) -> io::Result<()> {
     })
 }
 
-/// Stops the checks of TCP's windows for the zone's entries. An entry that has missed packets would reject all further ones.
+/// Disables TCP window checks in the zone. An entry that has missed packets would otherwise reject all later ones.
 pub fn resume(zone: u16) -> io::Result<()> {
     table::merge(zone, &table::read(zone, |entry| entry.tcp_state != 0)?)
 }

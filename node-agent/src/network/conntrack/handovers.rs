@@ -11,21 +11,21 @@ use drover_proto::v1::{Migration, MigrationPhase, VmDesired, VmRole};
 use crate::network::nic::Nic;
 use crate::vmm::id::VmmId;
 
-/// By the id of the migration.
+/// Hand-overs by migration ID.
 pub(crate) type Handovers = BTreeMap<String, Handover>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The guest runs on the source.
     PreCopy,
-    /// The guest runs on the target. A source also assumes that if the VM has stopped.
+    /// The guest runs on the target. A source also enters this stage if the VM has stopped.
     Committed,
     Aborted,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Handover {
-    /// As it was last seen before its commit or abort.
+    /// The migration as last seen before its commit or abort.
     pub(crate) migration: Migration,
     /// The address of the source's agent. Absent: this host is the source.
     pub(crate) source_addr: Option<String>,
@@ -46,12 +46,12 @@ impl Handover {
             && self.migration.to == host
     }
 
-    /// Whether the target has yet to pull anything.
+    /// Whether the target's first pull of connections is still pending.
     pub(crate) fn awaits_first_pull(&self) -> bool {
         self.stage == Stage::PreCopy && !self.has_pulled && !self.nics.is_empty()
     }
 
-    /// Whether both hosts may have the same table, as in a development cluster.
+    /// Whether both hosts may share one conntrack table, as in a development cluster.
     pub(crate) fn may_share_table(&self) -> bool {
         let target = self.migration.target_addr.parse::<SocketAddr>();
         target.ok().is_none_or(|target| target.ip().is_loopback())
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_copied_without_a_policy_within_a_host_or_for_a_past_migration() {
+    fn no_handover_without_a_policy_or_for_a_local_or_past_migration() {
         let mut vms = [PreCopy, PreCopy, Done].map(|phase| desired(VmRole::Run, phase));
         vms[0].firewall = None;
         vms[1].migration.as_mut().unwrap().to = "host1".into();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_target_may_read_and_not_after_an_abort() {
+    fn only_the_target_may_read_connections_until_an_abort() {
         let source = desired(VmRole::Run, PreCopy);
         let committed = after(source.clone(), None).unwrap();
         assert!(committed.is_offered("web", "host2"));

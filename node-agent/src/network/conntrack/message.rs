@@ -10,7 +10,7 @@ pub(super) const TCP: u32 = 6;
 const ICMP: u32 = 1;
 const ICMPV6: u32 = 58;
 
-/// Bytes of `nlmsghdr` and of `nfgenmsg`.
+/// Sizes of `nlmsghdr` and `nfgenmsg`, in bytes.
 const HEADER_BYTES: usize = 16;
 const FAMILY_BYTES: usize = 4;
 const NLMSG_ERROR: u16 = 2;
@@ -33,14 +33,14 @@ const CTA_ZONE: u16 = 18;
 const CTA_MARK_MASK: u16 = 21;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTO: u16 = 2;
-/// Source and destination.
+/// Attribute types of the source and destination address.
 const IP_V4: [u16; 2] = [1, 2];
 const IP_V6: [u16; 2] = [3, 4];
 const PROTO_NUM: u16 = 1;
 const PROTO_PORTS: [u16; 2] = [2, 3];
 const PROTOINFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
-/// Of the original direction, and of the reply.
+/// Attribute types of the TCP flags in the original and the reply direction.
 const TCP_FLAGS: [u16; 2] = [4, 5];
 
 /// `SACK_PERM` and `BE_LIBERAL`: sequence numbers cannot be copied, so the kernel must not check them.

@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nic_has_only_the_connections_of_addresses_that_it_may_use() {
+    fn nic_owns_only_connections_of_its_allowed_addresses() {
         let entries = [
             between(&[1; 4], &[2; 4]),
             between(&[2; 4], &[1; 4]),

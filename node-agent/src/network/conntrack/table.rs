@@ -9,7 +9,7 @@ use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 
 use super::message::{self, Answer};
 
-/// Entries that are read at most: as many as the whole table holds by default.
+/// Maximum number of entries to read: the default size of the whole table.
 pub const ENTRIES_MAX: usize = 262_144;
 /// Requests in one datagram. The errors for all of them must fit into the socket's buffer.
 const BATCH: usize = 64;
@@ -53,7 +53,7 @@ pub fn delete(zone: u16, unwanted: impl Fn(&TrackedConnection) -> bool) -> io::R
 /// then taken a reply for the first packet. A copy whose own direction is uncertain replaces nothing.
 ///
 /// # Errors
-/// The first refusal, such as that of a full table. All other entries are still added.
+/// The first kernel error, such as a full table. All other entries are still added.
 pub fn merge(zone: u16, entries: &[TrackedConnection]) -> io::Result<()> {
     if entries.is_empty() {
         return Ok(());
@@ -73,13 +73,13 @@ pub fn merge(zone: u16, entries: &[TrackedConnection]) -> io::Result<()> {
     send(&missing)
 }
 
-/// What identifies an entry in its zone.
+/// The key that identifies an entry within its zone.
 pub(super) fn tuple(entry: &TrackedConnection) -> (&[u8], &[u8], [u32; 3]) {
     let numbers = [entry.protocol, entry.source_port, entry.destination_port];
     (&entry.source, &entry.destination, numbers)
 }
 
-/// The kernel numbers the states of TCP in the order in which a connection passes them.
+/// Merges two versions of an entry. The kernel numbers TCP states in chronological order, so the higher state wins.
 fn updated(here: &TrackedConnection, copied: &TrackedConnection) -> TrackedConnection {
     let later = std::cmp::max_by_key(here, copied, |entry| (entry.tcp_state, entry.timeout_s));
     TrackedConnection {

@@ -47,7 +47,7 @@ impl Events {
                 .then_some(())
                 .ok_or_else(|| io::ErrorKind::WouldBlock.into())
         };
-        // It fails only when the runtime ends.
+        // The wait fails only when the runtime shuts down.
         if self.socket.async_io(Interest::READABLE, read).await.is_err() {
             std::future::pending::<()>().await;
         }

@@ -16,7 +16,7 @@ use crate::network::rules;
 
 /// The bit in a packet's mark. It is set just before the guard, and cleared just after it.
 const ACCEPTED: u32 = 0x1000_0000;
-/// After all other chains of the ordinary table.
+/// Runs after all other chains of the ordinary table.
 const PRIORITY: i32 = -90;
 /// The name and number of each hook, and those of the `meta` key for its device.
 const HOOKS: [(&str, u32, &str, u32); 2] =
@@ -64,7 +64,7 @@ pub(super) async fn can_be_listed() -> bool {
 /// # Errors
 /// The kernel's error. Tables have owners from Linux 5.12 on.
 pub(super) fn create(names: &Names) -> io::Result<OwnedFd> {
-    // A saved ruleset cannot be loaded while one of its tables has an owner, so no later guard has the same name.
+    // A saved ruleset cannot be loaded while one of its tables has an owner, so each guard gets a unique name.
     let unique = getrandom::u32().map_err(|error| io::Error::other(error.to_string()))?;
     let table = || text(1, &format!("{}_guard_{unique:x}", rules::table(names)));
     let mut batch = message(BATCH_BEGIN, &[]);

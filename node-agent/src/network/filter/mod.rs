@@ -32,17 +32,17 @@ pub(super) use ruleset::Ruleset;
 
 /// Unchanged rules are written again after this time, in case a change went unnoticed.
 const REWRITE_INTERVAL: Duration = Duration::from_secs(300);
-/// The same after a refusal, or without events.
+/// Rewrite interval after rules were rejected, or if change events are unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// One VM may fill the host's connection table to this fraction: a quarter.
+/// One VM may use a quarter of the host's connection table.
 const TABLE_SHARES: u32 = 4;
 
-/// The problem of each refused NIC, by TAP.
+/// The error for each NIC whose rules were rejected, by TAP.
 type Refused = BTreeMap<String, String>;
 
 pub(super) struct Filter {
     names: Names,
-    /// Absent: the agent may not listen to them.
+    /// nftables change events. `None`: the agent cannot subscribe to them.
     events: Option<Events>,
     /// See [`guard::can_be_listed`].
     can_list_guard: OnceCell<bool>,
@@ -54,14 +54,14 @@ pub(super) struct Filter {
 #[derive(Default)]
 struct Written {
     wanted: Ruleset,
-    /// The ports in force. They differ from the wanted ones where those were refused.
+    /// The ports as applied. They differ from the desired ports where the kernel rejected a change.
     ports: Vec<Port>,
     refused: Refused,
-    /// Absent: the rules must be written.
+    /// Time of the last write. `None`: the rules must be written.
     time: Option<Instant>,
     /// The first listing after the write.
     listing: Option<String>,
-    /// Absent: there is no guard. An error is not tried again.
+    /// The socket that owns the guard table, if any. A failed creation is not retried.
     guard: Option<io::Result<OwnedFd>>,
 }
 
@@ -108,7 +108,7 @@ impl Filter {
         written.time.is_some() && written.wanted.is_empty()
     }
 
-    /// Whether the kernel has an earlier agent's rules of a later [`Ruleset::revision`].
+    /// Whether a previous agent left rules in the kernel with a higher [`Ruleset::revision`].
     pub async fn is_newer_than(&self, revision: u64) -> bool {
         let has_written = self.written.lock().await.time.is_some();
         !has_written && ruleset::revision_of(&self.list("bridge").await) > Some(revision)
@@ -128,7 +128,7 @@ impl Filter {
         if !self.events.as_ref().is_some_and(Events::take) || written.wanted.is_empty() {
             return false;
         }
-        // If this call is cancelled, the event is not lost.
+        // Clear the time first, so that the rules are rewritten if this call is cancelled.
         let time = written.time.take();
         let mut listing = self.list("bridge").await;
         let has_rules = listing.contains("jump");
@@ -284,7 +284,7 @@ impl Filter {
         rules::apply(&script, check).await
     }
 
-    /// The table without anything that traffic changes. Empty: it does not exist.
+    /// Lists the table without traffic-dependent state. Empty: the table does not exist.
     async fn list(&self, family: &str) -> String {
         let command = format!("list table {family} {}", rules::table(&self.names));
         let listing = rules::nft(&["--terse", "--stateless", command.as_str()], "")
@@ -296,7 +296,7 @@ impl Filter {
     }
 }
 
-/// The tracked connections that one VM may have.
+/// Maximum number of tracked connections per VM.
 fn connections_max() -> u32 {
     let text = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max").unwrap_or_default();
     match text.trim().parse::<u32>() {

@@ -6,7 +6,7 @@ use crate::network::rules::set;
 pub(super) struct PortMaps {
     /// A map without ranges is a hash table.
     singles: Vec<String>,
-    /// The ranges of one map must not overlap. Each map has its highest port.
+    /// The ranges of one map must not overlap. Each map is stored with its highest port.
     ranges: Vec<(u16, Vec<String>)>,
 }
 

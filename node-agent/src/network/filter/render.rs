@@ -21,7 +21,7 @@ const CLIENT_PORT_MIN: u16 = 32_768;
 /// The kernel walks a limit's whole list for each new connection, so a limit is split into this many lists.
 const LIMIT_LISTS: u32 = 256;
 
-/// A NIC with its place on the host.
+/// A NIC with its VMM and bridge.
 #[derive(Clone, PartialEq)]
 pub struct Port {
     /// The VMM that has the NIC.
@@ -49,7 +49,7 @@ pub(super) fn name_of(kind: &str, content: &str) -> String {
     )
 }
 
-/// The words for the packets that a guest sends, or for those that it receives.
+/// The nftables keywords for one direction: sent or received by a guest.
 struct Side {
     name: &'static str,
     device: &'static str,
@@ -70,7 +70,7 @@ const RECEIVED: Side = Side {
 /// The bodies of a table's objects, by kind and name.
 pub(super) type Objects = BTreeMap<(&'static str, String), String>;
 
-/// The objects that enforce the policies of `ports`, together with `common.nft`. `limit` is the connections of one VM.
+/// The objects that enforce the policies of `ports`, together with `common.nft`. `limit` is the connection limit per VM.
 ///
 /// # Errors
 /// The name of a bridge cannot be written in a rule.
@@ -140,14 +140,14 @@ fn mark_picked_up() -> String {
     format!("ct state new tcp flags & (syn | ack) != syn ct mark set ct mark | {PICKED_UP:#x}")
 }
 
-/// The blocks of each family that has any, with the family's keyword and type.
+/// Groups CIDR blocks by address family, with its nftables keyword and type. Omits empty families.
 pub(super) fn by_family(blocks: Vec<Cidr>) -> impl Iterator<Item = (&'static str, &'static str, Vec<Cidr>)> {
     let (v4, v6): (Vec<Cidr>, Vec<Cidr>) = blocks.into_iter().partition(Cidr::is_ipv4);
     let both = [("ip", "ipv4_addr", v4), ("ip6", "ipv6_addr", v6)];
     both.into_iter().filter(|(_, _, blocks)| !blocks.is_empty())
 }
 
-/// Where a chain of rules looks for the peer and the service.
+/// The packet fields that a chain matches against the peer and the service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Lookup<'a> {
     network: &'a str,
@@ -248,7 +248,7 @@ impl<'a> Renderer<'a> {
         Ok(())
     }
 
-    /// Every packet is judged, by the rules for the direction in which its connection was opened.
+    /// Checks every packet against the rules for the direction in which its connection was opened.
     fn add_policy(&mut self, port: &'a Port, policy: &Policy) {
         let nic = &port.nic;
         let mut outbound = policy.outbound.clone();
@@ -289,7 +289,7 @@ impl<'a> Renderer<'a> {
                 mark_picked_up()
             );
             self.add_chain(&chain, body);
-            // The ports say which end is the client. Only at first may a server's packet create the entry.
+            // Ports identify the client. A server's packet may create the entry only while the TAP is in `@recent`.
             let body = format!(
                 "tcp flags & (syn | ack) == syn {request}\n\
                  tcp flags & (syn | ack) == syn {drop}\n\

@@ -36,7 +36,7 @@ impl Reports {
         }
     }
 
-    /// Adds what the counters in the output of `nft list counters` have gained. A flush resets them.
+    /// Adds the counter increments from the output of `nft list counters`. A flush resets them.
     pub fn count(&mut self, listing: &str) {
         let words: Vec<&str> = listing.split_whitespace().collect();
         let values = words.windows(5).filter_map(|words| match *words {

@@ -31,7 +31,7 @@ pub struct Ruleset {
 }
 
 impl Ruleset {
-    /// Whether it needs no table.
+    /// Whether the ruleset needs no table.
     pub(super) fn is_empty(&self) -> bool {
         self.ports.is_empty() && self.tunnels.is_empty() && self.gateways.is_empty()
     }
@@ -40,7 +40,7 @@ impl Ruleset {
         self.ports.iter().any(|port| port.nic.policy.is_some())
     }
 
-    /// Whether at most the revision differs.
+    /// Whether the rulesets are equal apart from their revision.
     pub(super) fn has_rules_of(&self, other: &Self) -> bool {
         let Self {
             ports,
@@ -64,7 +64,7 @@ impl Ruleset {
     }
 
     /// Replaces all rules. Of the objects in `listing`, the bridge table as `nft` lists it, those that are still needed keep
-    /// their state. `limit` is the connections of one VM.
+    /// their state. `limit` is the connection limit per VM.
     pub(super) fn script(
         &self,
         names: &Names,

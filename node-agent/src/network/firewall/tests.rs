@@ -4,7 +4,7 @@ use super::*;
 
 const MIGRATIONS: Traffic<'_> = Traffic::Tcp(32768, 60999);
 
-/// As on a host whose address is not this machine's (RFC 5737).
+/// Parses a ruleset for a host with a documentation address (RFC 5737), which this machine does not have.
 fn parsed(ruleset: &str) -> Firewall {
     Firewall::parse(ruleset, "dv1234", [192, 0, 2, 255].into())
 }
@@ -82,7 +82,7 @@ fn firewalld_is_reported_until_its_remedies_are_applied() {
 }
 
 #[test]
-fn forwards_and_names_are_reported_until_they_are_allowed() {
+fn blocked_port_forwards_and_dns_are_reported_until_allowed() {
     for (traffic, hook, rule) in [
         (Traffic::Forwards, "forward", r#"oifname "dv1234*" accept"#),
         (Traffic::Forwards, "forward", "ct status dnat accept"),

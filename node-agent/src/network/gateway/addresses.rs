@@ -22,12 +22,12 @@ pub struct Address {
 }
 
 impl Address {
-    /// Whether `other` is in its subnet.
+    /// Whether `other` is in this address's subnet.
     pub fn is_neighbour(&self, other: Ipv4Addr) -> bool {
         (self.ip.to_bits() ^ other.to_bits()).leading_zeros() >= u32::from(self.prefix)
     }
 
-    /// Whether `other` is its subnet's own address or broadcast address. A /31 has neither (RFC 3021).
+    /// Whether `other` is the subnet's network address or broadcast address. A /31 has neither (RFC 3021).
     pub fn is_reserved(&self, other: Ipv4Addr) -> bool {
         let host_bits = u32::MAX.checked_shr(self.prefix.into()).unwrap_or(0);
         self.prefix < 31
@@ -35,7 +35,7 @@ impl Address {
             && [0, host_bits].contains(&(other.to_bits() & host_bits))
     }
 
-    /// Whether it is the floating address `ip` on `device`.
+    /// Whether this is the floating address `ip` on `device`.
     pub fn floats_at(&self, device: u32, ip: Ipv4Addr) -> bool {
         self.is_floating && self.device == device && self.ip == ip
     }
@@ -73,7 +73,7 @@ impl Addresses {
         })
     }
 
-    /// All except loopback addresses.
+    /// Lists all addresses except loopback addresses.
     pub async fn list(&self) -> io::Result<Vec<Address>> {
         let dump = self.handle.address().get().execute().try_collect::<Vec<_>>();
         Ok(dump

@@ -38,7 +38,7 @@ impl Arp {
         })
     }
 
-    /// The frame of a request to everybody.
+    /// Builds a broadcast request frame.
     pub fn request(&self) -> Vec<u8> {
         let arp = ArpRepr::EthernetIpv4 {
             operation: ArpOperation::Request,

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::options::{device, guest_address, port};
 use crate::network::plan::Names;
 
-/// Silence before, and time between, the probes that notice a guest that has stopped.
+/// TCP keep-alive idle time and probe interval, in seconds. Detects a stopped guest.
 const KEEPALIVE_S: u32 = 15;
 
 /// Connects to a guest in one of the networks whose gateway this host is. The socket is bound to the gateway's device, so

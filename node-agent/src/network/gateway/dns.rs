@@ -21,22 +21,22 @@ use crate::network::plan::Link;
 const DNS_PORT: u16 = 53;
 /// Preferred to a random port, because translated connections outlive the agent.
 pub const LOCAL_PORT: u16 = 10_053;
-/// Forwarded queries and TCP connections in progress, of a network and of one guest. Further ones are dropped.
+/// Limits on pending forwarded queries and TCP connections, per network and per guest. The excess is dropped.
 const PENDING_MAX: usize = 256;
 const PENDING_PER_GUEST_MAX: usize = 32;
-/// Forwarded queries of one guest in a period. Each takes an entry of the host's connection table for about that long.
+/// Limit on forwarded queries per guest and period. Each uses a conntrack entry for about one period.
 const FORWARDS_PER_GUEST_MAX: u32 = 8_192;
 const FORWARDS_PERIOD: Duration = Duration::from_secs(30);
 /// The largest datagram in common use (RFC 6891, 6.2.5), bytes.
 const DATAGRAM_MAX: usize = 4_096;
-/// Time for each upstream server. Resolvers wait for 5 s, in which all three are tried.
+/// Timeout for each upstream server. Resolvers wait for 5 s, in which all three are tried.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for one query over TCP, including the wait for it.
+/// Timeout for one TCP query, including the wait for its arrival.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause after an error of a socket, such as a lack of descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
-/// A running server. It ends with this value.
+/// A running server. It stops when dropped.
 pub struct NameServer {
     pub device: u32,
     pub port: u16,
@@ -113,7 +113,7 @@ impl Quota {
     }
 }
 
-/// What the tasks of a server share.
+/// State shared by a server's tasks.
 #[derive(Clone)]
 struct Resolver {
     zone: watch::Receiver<Zone>,
@@ -141,7 +141,7 @@ async fn serve(udp: Arc<UdpSocket>, tcp: TcpListener, zone: watch::Receiver<Zone
     }
 }
 
-/// A response that cannot be sent is lost, and the guest asks again.
+/// A response that cannot be sent is lost, and the guest retries.
 fn serve_datagram(
     udp: &Arc<UdpSocket>,
     guest: SocketAddr,

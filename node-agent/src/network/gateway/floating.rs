@@ -1,7 +1,7 @@
 //! The floating address of a NAT network, in the hosts' LAN.
 //!
 //! A host without a lease cannot tell whether the controllers are down or have chosen another gateway host. But only
-//! the LAN can suffer from two holders, so the host asks there, with an ARP probe in each round. The probes of a host
+//! the LAN is affected by a duplicate address, so the host checks it with an ARP probe in each round. The probes of a host
 //! with a lease are marked as claims.
 //!
 //! | the host | with a lease | without |
@@ -27,12 +27,12 @@ use crate::network::rules::check_device;
 
 /// How long answers to a probe are awaited.
 const ROUND: Duration = Duration::from_secs(1);
-/// Unanswered probes before the address is taken. One could be lost.
+/// Number of unanswered probes before the address is taken. A single probe could be lost.
 const SILENT_ROUNDS: u32 = 2;
 /// The target MAC of a claim. Other machines ignore this field of a request.
 pub const CLAIM: [u8; 6] = *b"drover";
 
-/// Until when the controllers count this host as up.
+/// Expiry of the host's lease, until which the controllers consider the host up.
 #[derive(Clone, Debug, Default)]
 pub struct HostLease(Arc<Mutex<Option<Instant>>>);
 
@@ -53,7 +53,7 @@ impl HostLease {
 pub struct Place {
     pub ip: Ipv4Addr,
     device: u32,
-    /// The name of `device`, which rules can contain.
+    /// The name of `device`, safe for use in nftables rules.
     pub device_name: String,
     pub mac: [u8; 6],
     has_carrier: bool,
@@ -165,18 +165,18 @@ pub struct FloatingAddress {
 }
 
 impl FloatingAddress {
-    /// Whether it keeps an address, or waits for one.
+    /// Whether an address is assigned, either held or still awaited.
     pub fn is_set(&self) -> bool {
         self.place.is_some()
     }
 
-    /// The address, if it is among the host's.
+    /// The floating address, if the host currently holds it.
     pub fn held(&self, own: &[Address]) -> Option<&Place> {
         let is_held = |place: &&Place| own.iter().any(|own| own.floats_at(place.device, place.ip));
         self.place.as_ref().filter(is_held)
     }
 
-    /// Starts to keep this address, and releases another one.
+    /// Starts maintaining this address, and releases the previous address if it differs.
     pub async fn set(&mut self, place: Option<Place>, lease: &HostLease) -> io::Result<()> {
         if self.place == place {
             return Ok(());

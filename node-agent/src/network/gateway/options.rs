@@ -32,7 +32,7 @@ impl Forward {
     }
 }
 
-/// What a gateway does besides NAT.
+/// A gateway's features besides NAT.
 #[derive(Debug)]
 pub struct Options {
     /// The addresses that guests must not reach; empty without isolation.
@@ -58,7 +58,7 @@ impl Options {
                 vm_port: port(forward.vm_port)?,
             })
         };
-        // The gateway must not ask itself.
+        // The gateway must not forward DNS queries to itself.
         let servers = network.dns.iter().filter(|server| **server != network.gateway);
         Self {
             blocked: Cidr::disjoint(blocked.filter(|_| network.isolate)),

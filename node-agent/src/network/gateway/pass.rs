@@ -60,7 +60,7 @@ struct Services {
     floating: FloatingAddress,
 }
 
-/// The rules that not all kernels support.
+/// Optional nftables features that this kernel supports.
 #[derive(Clone, Copy, Default)]
 struct Features {
     sees_sockets: bool,
@@ -71,11 +71,11 @@ struct Features {
 /// The state of the host's gateways between passes.
 #[derive(Default)]
 pub struct Gateways {
-    /// By device.
+    /// Each gateway's tasks, by device name.
     services: BTreeMap<String, Services>,
-    /// The options that did not work in the last pass, by device. Each begins with the name of its network.
+    /// Errors of the options that failed in the last pass, by device. Each begins with the name of its network.
     pub problems: BTreeMap<String, String>,
-    /// `None`: not needed yet.
+    /// `None`: not probed yet.
     features: Option<Features>,
     /// The UDP forwards of the last script, and of the last one that was applied.
     planned: BTreeSet<(Ipv4Addr, Forward)>,
@@ -178,7 +178,7 @@ impl Gateways {
     /// forever, so the flows to the ports of new forwards must begin again.
     pub async fn restart_udp_flows(&mut self) -> io::Result<()> {
         let before = self.applied.replace(self.planned.clone());
-        // A restarted agent finds the flows of its own forwards.
+        // After an agent restart, keep the flows that its forwards have already translated.
         let keeps_translated = before.is_none();
         let new: BTreeSet<(Vec<u8>, u32)> = self
             .planned
@@ -317,7 +317,7 @@ async fn supports(family: &str, (declarations, rule): (&str, &str)) -> bool {
         .is_ok()
 }
 
-/// The connections that a guest may have through its gateway in each direction: at most an eighth of the host's table.
+/// Limit on a guest's gateway connections per direction: at most an eighth of the host's table.
 pub fn connections_max() -> u32 {
     let table = std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_max").unwrap_or_default();
     match table.trim().parse::<u32>() {

@@ -15,7 +15,7 @@ pub struct Plan<'a> {
     pub options: Options,
     /// Each forward with each address at which it accepts connections.
     pub entrances: Vec<(Ipv4Addr, Forward)>,
-    /// Whether those are the host's own addresses, and not a floating one.
+    /// Whether `entrances` uses the host's own addresses rather than a floating address.
     pub shares_addresses: bool,
     /// The floating address, if the host can hold it.
     pub floating: Option<Ipv4Addr>,
@@ -203,7 +203,7 @@ impl Plan<'_> {
             self.device,
             self.subnet()
         );
-        // Guests must not lose all names with the agent, nor while their DHCP lease names a former name server.
+        // Fall back to an upstream server while the agent is down, or a guest's DHCP lease names a former name server.
         if let Some(upstream) = self.options.name_servers.iter().find(|server| server.is_ipv4()) {
             script.insert("arriving", &format!("{query} th dport 53 dnat to {upstream}"));
         }
@@ -298,7 +298,7 @@ impl Plan<'_> {
         script.add("to_host", &format!("ip daddr {address} drop"));
     }
 
-    /// Judges the address that the guest has asked for, whatever a forward or a container's published port makes of it.
+    /// Filters on the original destination, before DNAT by a forward or a container's published port.
     fn isolate(&self, script: &mut Script) {
         let Some(blocked) = set(&self.options.blocked) else {
             return;

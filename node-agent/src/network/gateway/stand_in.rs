@@ -1,4 +1,4 @@
-//! The rules that answer ARP for a floating address while the agent is away.
+//! The rules that answer ARP for a floating address while the agent is not running.
 //!
 //! A host without an agent stays the gateway as long as its witnesses hear it, but the kernel soon removes the address. Forwards
 //! need only that clients find the host's MAC. An address with a long lifetime would do that too, but a flush of the ruleset
@@ -18,7 +18,7 @@ fn table(names: &Names) -> String {
     format!("netdev drover_{}_nat", names.prefix())
 }
 
-/// Whether the rules of an earlier agent still stand in for the address.
+/// Whether the rules of an earlier agent still answer ARP for the address.
 pub async fn has_kept(names: &Names, ip: Ipv4Addr) -> bool {
     let exists = async |command: String| nft(&[command.as_str()], "").await.is_ok();
     let table = table(names);
@@ -26,7 +26,7 @@ pub async fn has_kept(names: &Names, ip: Ipv4Addr) -> bool {
         && !exists(format!("get element {table} claimed {{ {ip} }}")).await
 }
 
-/// Replaces the table. Its rules stop for good at a claim or at another holder. They answer no probe, because a successor without
+/// Replaces the table. Its rules stop once they see a claim or another holder. They ignore probes, because a successor without
 /// a lease would then give the address up.
 pub fn script(names: &Names, held: &[&Place]) -> String {
     let table = table(names);

@@ -31,20 +31,20 @@ const TYPE_PTR: u16 = 12;
 const TYPE_AAAA: u16 = 28;
 const ZONE_TRANSFERS: [u16; 2] = [251, 252];
 
-/// Guests trust whoever has these names, for example as their web proxy, and any team can choose a VM's name.
+/// Names never resolved to VMs: guests trust them, for example as a web proxy, and any team can choose a VM's name.
 const RESERVED_NAMES: [&str; 3] = ["isatap", "localhost", "wpad"];
 
 /// A standard query.
 pub struct Query<'a> {
     /// Its header and question.
     head: &'a [u8],
-    /// In lower case, without the final dot.
+    /// The queried name, in lower case and without the final dot.
     name: String,
     kind: u16,
 }
 
 impl<'a> Query<'a> {
-    /// `None` for everything else, such as responses and updates.
+    /// Parses a standard query. `None` for other messages, such as responses and updates.
     pub fn parse(message: &'a [u8]) -> Option<Self> {
         let (header, mut rest) = message.split_at_checked(HEADER_BYTES)?;
         if header[2] & (RESPONSE | OPCODE) != 0 || header[4..6] != [0, 1] {
@@ -78,7 +78,7 @@ impl<'a> Query<'a> {
             && !matches!(message[3] & RCODE, SERVER_FAILURE | REFUSED)
     }
 
-    /// The response if nobody knows the answer.
+    /// A SERVFAIL response to this query.
     pub fn failure(&self) -> Vec<u8> {
         self.response(SERVER_FAILURE)
     }
@@ -114,11 +114,11 @@ impl<'a> Query<'a> {
     }
 }
 
-/// What a network's name server knows.
+/// The records and upstream servers of a network's name server.
 #[derive(Clone, Debug, Default)]
 pub struct Zone {
     pub domain: String,
-    /// `None`: the controllers have not sent them yet.
+    /// VM addresses by name. `None`: the controllers have not sent them yet.
     pub vms: Option<BTreeMap<String, Ipv4Addr>>,
     /// The servers for all other names.
     pub upstream: Vec<IpAddr>,
@@ -127,7 +127,7 @@ pub struct Zone {
 impl Zone {
     /// The response; `None` if another server must be asked.
     pub fn answer(&self, query: &Query<'_>) -> Option<Vec<u8>> {
-        // Other servers may trust the host's address more than they should trust a guest.
+        // Do not forward these queries: upstream servers may trust the host's address more than a guest's.
         if ZONE_TRANSFERS.contains(&query.kind) || !query.head.ends_with(&[0, CLASS_INTERNET]) {
             return Some(query.response(REFUSED));
         }
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_zone_answers_for_its_vms_and_leaves_other_names() {
+    fn zone_answers_for_its_vms_and_defers_other_names() {
         for (name, kind, expected) in [
             ("web1", TYPE_A, Some((NO_ERROR, vec![10, 70, 0, 5]))),
             ("Web1.NAT0.internal", TYPE_A, Some((NO_ERROR, vec![10, 70, 0, 5]))),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_that_does_not_know_its_vms_yet_denies_none() {
+    fn zone_returns_no_nxdomain_before_its_vms_are_known() {
         let zone = Zone { vms: None, ..zone() };
         assert_eq!(
             ask(&zone, "web1.nat0.internal", TYPE_A),

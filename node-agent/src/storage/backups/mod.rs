@@ -2,7 +2,7 @@
 //!
 //! | file | what |
 //! | --- | --- |
-//! | `session.rs` | one worker with its disk stream; cancellation, and whose error counts |
+//! | `session.rs` | one worker with its disk stream; cancellation, and which error is reported |
 //! | `take.rs` | a backup: its disks, then kernel and initrd |
 //! | `running.rs` | the disks of a running VM, which its VMM sends |
 //! | `stopped.rs` | the disks of a stopped VM |
@@ -138,7 +138,7 @@ fn find_program(config: &Config) -> Result<PathBuf, ApiError> {
     })
 }
 
-/// The worker inherits it.
+/// The `PATH` that the worker inherits.
 fn search_path() -> OsString {
     std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into())
 }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restic_counts_only_as_an_executable_in_the_search_path() {
+    fn restic_is_detected_only_if_executable_and_in_path() {
         let folder = tempfile::tempdir().unwrap();
         let search_path = std::env::join_paths([Path::new("/nonexistent"), folder.path()]).unwrap();
         let program = folder.path().join("restic");

@@ -122,7 +122,7 @@ impl Content for ExportReader {
 
 impl Drop for ExportReader {
     fn drop(&mut self) {
-        // Without it the server only logs a lost client.
+        // Best effort: without a disconnect request, the server only logs a lost client.
         let _ = self.request(COMMAND_DISCONNECT, 0, 0);
     }
 }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_is_read_within_the_limit_of_its_server() {
+    fn reads_respect_the_server_request_size_limit() {
         let data: Vec<u8> = (0..SIZE).map(|at| (at % 251) as u8).collect();
         let (mut reader, mut copy) = (ExportReader::open(&served(data.clone())).unwrap(), vec![0; SIZE]);
         reader.read(&mut copy, 0).unwrap();
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn an_export_of_a_later_writer_or_of_a_smaller_size_is_refused() {
+    fn export_with_a_later_writer_or_smaller_size_is_rejected() {
         let version = |generation: u64, bytes: usize| {
             let fields = [*b"DROVERWR", generation.to_le_bytes(), [0; 8]].concat();
             let digest = blake3::hash(&fields).as_bytes()[..16].to_vec();

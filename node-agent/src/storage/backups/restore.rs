@@ -1,6 +1,6 @@
 //! Creates contents and images from the disk stream of a backup.
 //!
-//! A pool gives a content its name when the function that fills it returns. Here that function goes on with the next disk, and
+//! A pool gives a content its final name when its fill callback returns. Here each callback recurses into the next disk, and
 //! the last one waits for the worker's result. So nothing has a name before the whole backup is verified, and each pool removes
 //! its incomplete file after any failure.
 

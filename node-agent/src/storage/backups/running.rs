@@ -28,7 +28,7 @@ const FIRST_INFO_TIMEOUT: Duration = Duration::from_secs(20);
 const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How often a backup measures the free space beside its scratch file.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// A scratch file may take one part in this many of the space above the reserve. The rest is for other backups, and for guests.
+/// A scratch file may use 1/N of the space above the reserve. The rest is for other backups, and for guests.
 const SCRATCH_SHARE: u64 = 8;
 /// A backup needs this much space above the reserve, and a scratch file of this size, in bytes.
 const SCRATCH_BYTES_MIN: u64 = 4 << 20;
@@ -93,7 +93,7 @@ fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume])
     for &(disk, volume) in disks {
         let device = found.remove(&disk.slot);
         let fits = device.is_some_and(|(name, bytes)| name == volume.name && bytes <= volume.size_bytes);
-        // The variables are not on the bus, and keep their volume while the VM runs.
+        // The UEFI variables are not on the bus, and keep their volume while the VM runs.
         if !fits && !disk.uefi_variables {
             let name = &disk.volume;
             return Err(interrupted(format!(

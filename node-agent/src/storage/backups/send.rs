@@ -13,7 +13,7 @@ use super::session::broken;
 use crate::storage::content::Content;
 use crate::storage::pools::explained;
 
-/// Most data in a frame, unless a block is larger, in bytes.
+/// Maximum data per frame in bytes, unless a block is larger.
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// A disk or an image that has no writer.
@@ -21,7 +21,7 @@ pub(super) struct Source {
     /// Such as "volume root", for messages.
     pub(super) subject: String,
     pub(super) header: DiskHeader,
-    /// It may be shorter than the disk; the rest is zero. `None`: all is zero.
+    /// The data. If it is shorter than the disk, the rest is zero. `None`: the whole disk is zero.
     pub(super) content: Option<Box<dyn Content>>,
     /// With [`Extent::Changes`] and [`Extent::Audit`]: the marked blocks.
     pub(super) changed: Option<ChangedBlocks>,
@@ -65,7 +65,7 @@ struct Sender {
     source: Source,
     /// The size of the content, in bytes.
     stored: u64,
-    /// The data that was found last, extended to whole blocks.
+    /// The most recently found data extent, rounded out to whole blocks.
     data: Range<u64>,
     buffer: Vec<u8>,
 }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_disk_is_zero_beyond_its_file() {
+    fn full_stream_pads_a_short_file_with_zeros() {
         let (disk, copy, marks) = transfer(Extent::Whole);
         assert!(copy == disk && marks.is_empty());
     }

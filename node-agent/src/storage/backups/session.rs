@@ -29,7 +29,7 @@ const OBSERVER_INTERVAL: Duration = Duration::from_millis(100);
 /// Time in which a worker may remove its lock from the repository after its stream was stopped. Then it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
-/// One attempt at a job, with what it needs of the host.
+/// One attempt at a job, with the host resources that it uses.
 pub(super) struct Run<'a> {
     pub(super) config: &'a Arc<Config>,
     pub(super) storage: &'a dyn Storage,
@@ -88,9 +88,9 @@ impl Stream {
         self.socket.try_clone().map(OwnedFd::from)
     }
 
-    /// Tells the worker that nothing follows.
+    /// Signals the end of the stream to the worker.
     pub(super) fn end(&self) {
-        // It fails only if the worker has ended.
+        // `shutdown` fails only if the worker has ended.
         let _ = self.socket.shutdown(Shutdown::Write);
     }
 
@@ -107,7 +107,7 @@ impl Stream {
 
     async fn wait_for(&self, is_reached: fn(State) -> bool) {
         let mut states = self.state.subscribe();
-        // It cannot fail, because `self` has a sender.
+        // The wait cannot fail, because `self` has a sender.
         let _ = states.wait_for(|state| is_reached(*state)).await;
     }
 
@@ -117,13 +117,13 @@ impl Stream {
 
     fn stop(&self) {
         self.state.send_replace(State::Stopped);
-        // It fails only if the worker has ended.
+        // `shutdown` fails only if the worker has ended.
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
     /// Whether the stream was stopped, or the worker has closed its end.
     fn is_closed(&self) -> bool {
-        // Only a hang-up or an error is reported without being asked for.
+        // With no requested events, `poll` reports only a hang-up or an error.
         let mut socket = [PollFd::new(self.socket.as_fd(), PollFlags::empty())];
         poll(&mut socket, PollTimeout::ZERO) == Ok(1)
     }
@@ -181,7 +181,7 @@ impl Session<'_> {
         next_step(&mut self.worker, &self.stream.0, self.observer).await
     }
 
-    /// Runs `transfer` beside the worker until both have ended. It must end soon after the stream is stopped.
+    /// Runs `transfer` beside the worker until both have ended. `transfer` must end soon after the stream is stopped.
     pub(super) async fn finish(
         self,
         transfer: impl Future<Output = Result<(), ApiError>>,
@@ -208,7 +208,7 @@ impl Session<'_> {
         };
         let transferring = async move {
             let outcome = transfer.await;
-            // A worker that has closed its end has yet to say why.
+            // If the worker closed its end first, wait for its error instead.
             let failed_first = outcome.is_err() && !stream.is_closed();
             if failed_first {
                 stream.stop();

@@ -22,7 +22,7 @@ use crate::storage::volumes::not_desired;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
 
-/// Takes the backup, unless the repository has it. `vmm`: the VMM of the order's epoch, if the host has it.
+/// Takes the backup, unless the repository already has it. `vmm`: this host's VMM for the order's epoch, if any.
 pub(super) async fn take(
     run: &Run<'_>,
     order: &TakeBackup,

@@ -36,7 +36,7 @@ impl CephPool {
         Ok(found)
     }
 
-    /// The complete snapshots that moves have brought into the pool: their ids, and the numbers of their images.
+    /// The complete snapshots that were moved into the pool: their ids, and the numbers of their images.
     pub(super) fn list_copies(&self) -> io::Result<Vec<(String, u64)>> {
         let (pool, mut found) = (self.connect()?, Vec::new());
         for (index, id) in pool.find_images(&self.index(""))? {
@@ -88,7 +88,7 @@ impl CephPool {
         {
             let image = pool.open(&name, false)?.ok_or_else(not_found)?;
             image.check_unwatched()?;
-            // Snapshots and clones know an image by its name.
+            // Snapshots and clones refer to an image by its name.
             if is_foreign || rename_to.is_some() {
                 image.check_standalone()?;
             }
@@ -107,7 +107,7 @@ impl CephPool {
             pool.set_identity(&name, None)?;
             pool.set_tracking_record(&name, None)?;
         }
-        // A client may have opened it by its old name until now.
+        // A client may have opened the image by its old name just before the rename.
         pool.open(&target, false)?
             .ok_or_else(not_found)?
             .check_unwatched()?;

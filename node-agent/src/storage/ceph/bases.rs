@@ -27,7 +27,7 @@ use crate::storage::content::{Content, Sink};
 use crate::storage::volumes::not_desired;
 use crate::storage::volumes::source::Source;
 
-/// Begins the name of a base. Names of volumes have no underscore.
+/// Name prefix of a base. Names of volumes have no underscore.
 const BASE: &str = "base_";
 /// The RBD snapshot of a complete base.
 const SNAPSHOT: &str = "base";
@@ -39,7 +39,7 @@ struct Import<'a> {
     volume: &'a Volume,
     /// The name of the volume's RBD image.
     name: String,
-    /// Begins the names of the bases of its image.
+    /// Name prefix of the bases of the imported image.
     prefix: String,
     may_continue: &'a dyn Fn(u64) -> bool,
 }
@@ -73,12 +73,12 @@ impl Import<'_> {
         converted.read_all(u64::MAX, &|data, at| self.check(at).and_then(|()| sink(data, at)))
     }
 
-    /// Makes a base of the converted image, and the volume its clone.
+    /// Creates a base from the converted image, and clones the volume from it.
     fn create_base(&self, converted: &mut File) -> io::Result<()> {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let (prefix, content, host) = (&self.prefix, self.volume.content_id, self.host);
         let name = format!("{prefix}{content}.{host}-{}", since.as_millis());
-        // While it is open, no other host removes it.
+        // Keep the base open, so that no other host removes it.
         let mut opened = None;
         images::write(self.pool, &name, converted.metadata()?.len(), |sink| {
             opened = self.pool.open(&name, true)?;
@@ -155,7 +155,7 @@ impl CephPool {
         let mut converted = tempfile::tempfile_in(&config.data_dir).map_err(failed)?;
         converted.set_len(disk.base_bytes).map_err(failed)?;
         disk.copy_to(&converted, may_continue).map_err(failed)?;
-        // It keeps the unpacked file.
+        // Dropping the disk frees its unpacked file.
         drop(disk);
         match import.create_base(&mut converted) {
             // Another host may have removed the base before it was opened, or the pool's settings may forbid the clone.
@@ -168,7 +168,7 @@ impl CephPool {
     }
 
     /// Removes the bases that have no clones and are not being made. Fails if one is still being made for `content`, so that
-    /// the removal of that content is repeated.
+    /// the removal of that content is retried.
     pub(super) fn release_bases(&self, pool: &Pool, content: Option<u64>) -> io::Result<()> {
         let (prefix, mut released) = (self.bases_prefix(), Ok(()));
         for (base, id) in pool.find_images(&prefix)? {
@@ -178,7 +178,7 @@ impl CephPool {
             let made_for = base[prefix.len()..].split('.').nth(1);
             let is_own = content.is_some() && made_for.and_then(|id| id.parse::<u64>().ok()) == content;
             match remove_base(pool, &base, is_own) {
-                // It has got a clone meanwhile.
+                // The base was cloned in the meantime.
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {}
                 Err(error) if error.kind() == ErrorKind::ResourceBusy && !is_own => {}
                 removed => released = released.and(removed),

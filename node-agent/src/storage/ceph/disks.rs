@@ -35,7 +35,7 @@ struct Order {
     settings: Settings,
     #[serde(default)]
     layout: Layout,
-    /// Begins the names of the cluster's images. Without it the process removes none.
+    /// Name prefix of the cluster's images. `None`: the process removes no images.
     prefix: Option<String>,
     image: String,
     writable: bool,
@@ -61,7 +61,7 @@ pub fn serve(order: &str) -> io::Result<()> {
     drover_rbd::serve_in(&stream, (&settings, &layout), &image, writable, &unpin)
 }
 
-/// Listens in the data folder, which the caller must hold, and returns the task that accepts connections. Also removes the
+/// Listens in the data folder, whose lock the caller must hold, and returns the accept task. Also removes the
 /// unfinished imports of an earlier release.
 pub fn listen(data_dir: &Path, pools: CephPools) -> io::Result<impl Future<Output = ()> + use<>> {
     let unless_missing = |result: io::Result<()>| match result {
@@ -126,7 +126,7 @@ async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io
         .arg0("drover-agent")
         .arg("--serve-disk")
         .arg(serde_json::to_string(&order)?)
-        // Shows in the list of processes which agent and disk it belongs to.
+        // This argument only identifies the agent and disk in process listings.
         .arg(data_dir.join(name.to_string()))
         .stdin(OwnedFd::from(stream))
         .stdout(Stdio::null());
@@ -134,7 +134,7 @@ async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io
     unsafe {
         command.pre_exec(|| {
             priority::reset();
-            // It must not inherit the agent's right to change the host's networks.
+            // The child must not inherit the agent's network capabilities.
             if libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) < 0 {
                 return Err(io::Error::last_os_error());
             }
@@ -142,7 +142,7 @@ async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io
         });
     }
     let mut child = command.spawn()?;
-    // It holds the connection, whose end the VMM must see.
+    // `command` holds a copy of the socket, which would hide the child's exit from the VMM.
     drop(command);
     child.wait().await.map(drop)
 }

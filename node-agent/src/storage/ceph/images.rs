@@ -26,7 +26,7 @@ pub struct ImageContent {
 }
 
 impl ImageContent {
-    /// Opens the first of these images that exists, each with the name of a snapshot or without.
+    /// Opens the first of these images that exists, at the given snapshot if any.
     pub fn open(pool: Pool, images: &[(&str, Option<&str>)]) -> io::Result<Option<Box<dyn Content>>> {
         let Some(reader) = pool.into_reader(images)? else {
             return Ok(None);
@@ -59,7 +59,7 @@ impl Content for ImageContent {
             };
         }
         let (range, extents) = &self.listed;
-        // Without data it names the range's last byte, so that the caller can report progress or stop.
+        // If the range has no data, return its last byte, so that the caller can report progress or stop.
         let next = extents.iter().find(|extent| extent.end > at);
         let next = next.cloned().unwrap_or(range.end - 1..range.end);
         Ok(Some((next.start.max(at), next.end.min(end))))
@@ -83,7 +83,7 @@ impl Content for ImageContent {
     }
 }
 
-/// Creates an image unless it exists: complete or not at all. `create` gets the name of the incomplete one.
+/// Atomically creates an image unless it exists. `create` receives the temporary name.
 pub fn create_once(
     pool: &Pool,
     name: &str,
@@ -91,7 +91,7 @@ pub fn create_once(
     create: impl FnOnce(&str) -> io::Result<()>,
 ) -> io::Result<()> {
     let exists = || pool.open(name, false).map(|image| image.is_some());
-    // The part of a killed agent cannot be removed for 30 s, so each attempt has its own.
+    // A killed agent's temporary image cannot be removed for 30 s, so each attempt uses a unique name.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let (part, mut created) = (format!("{name}.part-{host}-{}", since.as_millis()), Ok(()));
     if !exists()? {
@@ -104,7 +104,7 @@ pub fn create_once(
             .and_then(|()| finish_renames(pool, name));
         remove_parts(pool, name)
     } else {
-        // Another host's part may be complete, and about to become the image.
+        // Another host's temporary image may be complete, and about to become the image.
         pool.remove(&part)
     };
     if let Err(error) = removed {

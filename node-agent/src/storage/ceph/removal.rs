@@ -17,7 +17,7 @@ use crate::storage::snapshots;
 
 /// Longest index, bytes.
 const INDEX_BYTES_MAX: u64 = 64 << 10;
-/// Least time between two sweeps, unless a removal has failed.
+/// Minimum time between two sweeps, unless a removal has failed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The snapshots of VMs that contain this image.
@@ -29,7 +29,7 @@ fn snapshot_ids(pool: &Pool, image: &str) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// The name that the image's parent had before any removal; `None` if there is no such image, or it is no clone.
+/// The name that the image's parent had before any removal; `None` if there is no such image, or it is not a clone.
 fn parent_of(pool: &Pool, image: &str) -> io::Result<Option<String>> {
     let parent = pool
         .open(image, false)?
@@ -150,8 +150,8 @@ impl CephPool {
         }
     }
 
-    /// Whether the image can only be a leftover once its removal has begun. The removal of a content or an index is repeated by
-    /// its name instead, which a new image may have meanwhile.
+    /// Whether only the sweep finishes an interrupted removal of this image. Removals of contents and indexes are retried by
+    /// name instead, because a new image may have reused the name.
     fn is_found_only_by_sweep(&self, image: &str) -> bool {
         image.starts_with(&self.bases_prefix())
             || image.ends_with(REMOVED)
@@ -186,7 +186,7 @@ impl CephPool {
             .keys()
             .filter_map(|image| Some((image, self.snapshot_of(image)?)))
         {
-            // An index that is being created is not there yet.
+            // Keep the temporary image of an index that is still being created.
             let is_file = !image.starts_with(&format!("{}.part-", self.index(id)));
             if is_file && !images.contains_key(&self.index(id)) && !self.has_index(pool, id)? {
                 pool.remove(image)?;
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_sweep_never_takes_the_name_of_a_content_or_an_index_from_the_trash() {
+    fn sweep_skips_trashed_contents_and_indexes() {
         let pool = CephPool::new("prod", &v1::CephPool::default());
         for (name, expected) in [
             ("web.7.removed", true),

@@ -25,14 +25,14 @@ use crate::storage::backend::kept_volumes;
 use crate::storage::content::{Content, Sink};
 use crate::storage::snapshots;
 
-/// Begins the name of an index. Names of volumes have no underscore.
+/// Name prefix of an index. Names of volumes have no underscore.
 const INDEX: &str = "snapshot_";
-/// Ends the name of a removed content.
+/// Name suffix of a removed content.
 pub(super) const REMOVED: &str = ".removed";
 /// A clone with more ancestors is flattened. Each one slows down the reads that pass it, and keeps its space.
 const ANCESTORS_MAX: usize = 4;
 
-/// The names that a content's image may have, in the order in which it has them.
+/// The names of a content's image: before and after its removal.
 pub(super) fn names_of(image: &str) -> [String; 2] {
     [image.to_owned(), format!("{image}{REMOVED}")]
 }
@@ -93,7 +93,7 @@ impl CephPool {
             for entry in fs::read_dir(&folder)? {
                 let entry = entry?;
                 let (mut file, name) = (File::open(entry.path())?, entry.file_name());
-                // Memory and state of a snapshot of only disks.
+                // A disk-only snapshot has empty memory and state files.
                 if file.bytes()? == 0 {
                     continue;
                 }

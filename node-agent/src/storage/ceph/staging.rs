@@ -17,7 +17,7 @@ use crate::storage::snapshots;
 
 /// Shortest time between two searches for unused folders.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest such time. Cancelled work may still create its folder after the last change.
+/// Longest time between two searches. Cancelled work may still create its folder after the last change.
 const CLEAN_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The ids of the folders that are in use; `None` while that is uncertain.
@@ -58,7 +58,7 @@ pub async fn clean(config: Arc<Config>, in_use: watch::Receiver<InUse>) {
         changes.mark_unchanged();
         let (config, in_use) = (config.clone(), in_use.clone());
         let remove = move || {
-            // Listed first: a folder is in use before it is created.
+            // List the folders before reading `in_use`, because a folder is marked as in use before it is created.
             for number in snapshots::numbers(&config.data_dir, &config.cluster_id)? {
                 let id = restore_id(number);
                 let is_unused = in_use.borrow().as_ref().is_some_and(|ids| !ids.contains(&id));

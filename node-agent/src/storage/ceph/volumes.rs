@@ -34,9 +34,9 @@ use crate::vmm::id::VmmId;
 
 /// Time limit for each request of the agent to Ceph.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a copy, which would have to start over. Ceph needs 20 to 30 s to replace an OSD that does not answer.
+/// Longer timeout for copies, which restart on failure. Ceph needs 20 to 30 s to replace an OSD that does not answer.
 const COPY_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a move waits for Ceph to give up a lost writer, which takes 30 s by default.
+/// How long a move waits for Ceph to time out a lost writer, which takes 30 s by default.
 const LOST_WRITER_TIMEOUT: Duration = Duration::from_secs(45);
 /// Threads that read the sizes and tokens of images for a listing.
 const LISTING_THREADS: usize = 16;
@@ -47,7 +47,7 @@ pub struct CephPool {
     pub(super) name: String,
     pub(super) settings: Settings,
     pub(super) layout: Layout,
-    /// Begins the names of this cluster's images.
+    /// Name prefix of this cluster's images.
     pub(super) prefix: String,
 }
 
@@ -135,7 +135,7 @@ impl CephPool {
         }
     }
 
-    /// Opens a volume that has no writer; `None` if it was never used. Waits up to `patience` for a lost writer to be given up.
+    /// Opens a volume that has no writer; `None` if it was never used. Waits up to `patience` for a lost writer to time out.
     pub(super) fn open_volume(
         &self,
         volume: &Volume,
@@ -169,7 +169,7 @@ impl CephPool {
         }
     }
 
-    /// The complete content in the image with this name and id, as a volume of its own; `None` if it is something else.
+    /// Describes the image with this name and id as a volume; `None` if it is not a complete volume content.
     pub(super) fn describe(&self, pool: &Pool, image: &str, id: &str) -> io::Result<Option<PoolVolume>> {
         let content = image
             .strip_prefix(&self.prefix)
@@ -341,7 +341,7 @@ impl Backend for CephPool {
             .map_err(|error| crate::storage::sizes::refusal(volume, bytes, &error))
     }
 
-    /// The VMM opens the image by its name, so the image has that from the start, and its token tells whether it is complete.
+    /// The VMM opens the image by name, so it gets its final name at once, and its token records whether it is complete.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         let image = self.image(&volume.name, volume.content_id);
         let create = |pool: Pool| {
@@ -502,7 +502,7 @@ impl Backend for CephPool {
     ) -> Result<Option<Box<dyn Content>>, ApiError> {
         let volume = content.volume.clone().unwrap_or_default();
         match content.snapshot.as_str() {
-            // The controller does not wait that long for an export.
+            // Do not wait for a lost writer: the controller's export request would time out first.
             "" => self.open_volume(&volume, Duration::ZERO),
             id => self
                 .open_disk(id, content.slot, &volume)

@@ -1,4 +1,4 @@
-//! Backup jobs: their turn, their VMM, and the errors that the controllers get. The work is behind [`Storage::run_backup_job`].
+//! Backup jobs: concurrency limits, VMM lookup and error reporting. [`Storage::run_backup_job`] does the work.
 //!
 //! [`Storage::run_backup_job`]: crate::storage::Storage::run_backup_job
 
@@ -15,7 +15,7 @@ use crate::storage::MayContinue;
 use crate::storage::volumes::not_desired;
 use crate::vmm::handle::VmmHandle;
 
-/// Waits for a permit of the job's kind; `None` if the job with this `id` is cancelled first. Others may keep theirs for hours.
+/// Waits for a permit of the job's kind; `None` if the job with this `id` is cancelled first. The wait can take hours.
 pub(super) async fn permit<'a>(
     context: &'a Context,
     id: &str,
@@ -36,11 +36,11 @@ pub(super) async fn permit<'a>(
 /// Waits until the job with this `id` has left the desired state.
 pub(super) async fn cancelled(context: &Context, id: &str) {
     let mut desired = context.desired_jobs.subscribe();
-    // It cannot fail, because the context has the sender.
+    // The wait cannot fail, because the context has the sender.
     let _ = desired.wait_for(|ids| !ids.contains(id)).await;
 }
 
-/// Does the work once. Fails with `vm_stopped` only if the job was cancelled. Raises `bytes_total` to that of the worker.
+/// Runs one attempt. Fails with `vm_stopped` only if the job was cancelled. Raises `bytes_total` to that of the worker.
 pub(super) async fn run(
     context: &Context,
     job: &BackupJob,

@@ -15,7 +15,7 @@ use crate::storage::{MayContinue, Storage};
 use crate::util::pause::pause_point;
 use crate::vmm::id::VmmId;
 
-/// `may_continue` for a disk that follows `before` bytes of others.
+/// Offsets the progress passed to `may_continue` by `before`, the bytes of the preceding disks.
 fn after(before: u64, may_continue: &MayContinue) -> MayContinue {
     let may_continue = may_continue.clone();
     Arc::new(move |bytes: u64| may_continue(before.saturating_add(bytes)))
@@ -43,7 +43,7 @@ pub(super) async fn restore(
 ) -> Result<(), ApiError> {
     let no_source = || ApiError::new(Code::Internal, "the job does not contain its snapshot");
     let snapshot = restore.source.as_ref().ok_or_else(no_source)?;
-    // It only names temporary files. No run has the epoch 0.
+    // This ID only names temporary files. No run has the epoch 0.
     let creator = VmmId::start(&restore.vm, 0);
     let disks: Vec<(u32, &Volume)> = restore.volumes().collect();
     let mut done = 0_u64;
@@ -86,7 +86,7 @@ pub(super) async fn label_copy(
     .await
 }
 
-/// For the job of a snapshot: the space that its files take, as far as that is known.
+/// The space used by the files of a disk snapshot job, in bytes, if known.
 pub(super) async fn stored_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> {
     let Some(Work::DiskSnapshot(snapshot)) = &job.work else {
         return None;

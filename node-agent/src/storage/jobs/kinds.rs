@@ -53,7 +53,7 @@ async fn try_growth(storage: &dyn Storage, volume: &Volume) -> Result<(), Failur
     let Err(fault) = storage.try_size(volume, bytes).await else {
         return Ok(());
     };
-    // Without its storage the failure says nothing about the size.
+    // If the pool is unavailable, the failure says nothing about the size.
     storage
         .check_pool(&volume.pool)
         .await
@@ -61,7 +61,7 @@ async fn try_growth(storage: &dyn Storage, volume: &Volume) -> Result<(), Failur
     Err(Failure::Permanent(fault))
 }
 
-/// For a failed trial of a volume's own size: the size of its file, or 0 if it has none.
+/// After a failed growth check for a volume's current size: the size of its file, or 0 if it has none.
 pub(super) async fn file_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> {
     let Some(Work::VolumeGrowth(volume)) = &job.work else {
         return None;
@@ -80,7 +80,7 @@ async fn import_image(
     let Err(fault) = storage.import_image(volume, may_continue).await else {
         return Ok(());
     };
-    // Without its storage the failure says nothing about the image.
+    // If the pool is unavailable, the failure says nothing about the image.
     storage
         .check_pool(&volume.pool)
         .await

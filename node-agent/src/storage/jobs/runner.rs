@@ -1,7 +1,7 @@
 //! Runs a job of any kind and reports it. The supervisor starts it, and again after a temporary failure.
 //!
 //! ```text
-//!   a copy: wait for a permit ──► work ──► done, or failed permanently ──► report, until that is current
+//!   a copy: wait for a permit ──► work ──► done, or failed permanently ──► report, until it is accepted
 //!                                  ├─────► no longer desired ────────────► end without a report
 //!                                  └─────► failed temporarily ───────────► error
 //! ```
@@ -29,7 +29,7 @@ const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs the job once.
 ///
 /// # Errors
-/// Temporary ones, after which it has to be run again.
+/// Only temporary errors, after which the job must be retried.
 pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
     let outcome = match job.work.as_ref().map(|work| (work, work.bytes_to_copy())) {
         Some((work, Some(bytes))) => copy(context, job, work, bytes).await,
@@ -72,7 +72,7 @@ async fn report_backup(context: &Context, job: &Job, result: &ReportJobRequest) 
     while report(context, job, result.clone(), REPORT_TIMEOUT).await != Ok(true) && is_desired(context, job) {
         sleep(PROGRESS_INTERVAL).await;
     }
-    // A job that stays is run again.
+    // If the job is not withdrawn in time, it runs again.
     let _ = timeout(WITHDRAWAL_TIMEOUT, backups::cancelled(context, &job.id)).await;
 }
 
@@ -80,7 +80,7 @@ fn is_desired(context: &Context, job: &Job) -> bool {
     context.desired_jobs.borrow().contains(&job.id)
 }
 
-/// Does the work of a job that copies data: these are limited, report their progress, and can be cancelled.
+/// Runs a job that copies data. Such jobs have a concurrency limit, report progress, and can be cancelled.
 async fn copy(
     context: &Context,
     job: &Job,
@@ -130,7 +130,7 @@ fn request(context: &Context, job: &Job, update: JobUpdate) -> ReportJobRequest 
     }
 }
 
-/// Returns whether the report is current.
+/// Returns whether the controllers accepted the report as current.
 async fn report(
     context: &Context,
     job: &Job,

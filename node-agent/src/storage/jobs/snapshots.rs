@@ -41,7 +41,7 @@ fn source(restore: &Restore) -> Result<&Snapshot, ApiError> {
     })
 }
 
-/// Creates the snapshot's folder and starts the snapshot. Returns true if it failed for good, which has been reported then.
+/// Creates the snapshot's folder and starts the snapshot. Returns true if it failed permanently and was reported.
 pub async fn take(
     context: &Context,
     vmm: &VmmHandle,
@@ -396,7 +396,7 @@ mod tests {
         };
         let link = context.processes.link(&dir.path().join("vm1"), None);
         let vmm = VmmHandle::new(VmmId::start("vm1", 1), dir.path().join("vm1"), link);
-        // Its snapshot is in the other pool, which is mounted.
+        // The snapshot to restore is in the other pool, which is mounted.
         mark(dir.path(), "other");
         let kept = snapshots::make(&dir.path().join("other"), "test", "s6").unwrap();
         fs::write(kept.join("disk-1.raw"), vec![7; usize::try_from(BYTES).unwrap()]).unwrap();
@@ -425,7 +425,7 @@ mod tests {
             ..Removal::default()
         };
 
-        // The jobs are not reported as failed, which this controller would not answer: they are tried again.
+        // The jobs return retryable errors. A failure report would hang, because this controller never answers.
         let refused = [
             run(&context, &import_job).await,
             try_to_take(&context, &vmm, &snapshot, &[1]).await,

@@ -26,7 +26,7 @@ use crate::storage::parts::{FileCopy, PIECE_BYTES_MAX, Pieces, files_of, pieces}
 use crate::storage::volumes::not_desired;
 use crate::util::pause::pause_point;
 
-/// Time without progress after which the job fails. A source that is down takes the job away long before.
+/// Time without progress after which the job fails. If the source is down, the job is withdrawn much sooner.
 const STALL_MAX: Duration = Duration::from_secs(300);
 /// Time limit for one piece.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -42,7 +42,7 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
 const WINDOW_BYTES: u32 = 32 << 20;
 /// Largest HTTP/2 frame, bytes.
 const FRAME_BYTES: u32 = 1 << 20;
-/// Data after which a checkpoint begins, bytes.
+/// Bytes written between two checkpoints.
 const CHECKPOINT_BYTES: u64 = 64 << 20;
 
 /// Why an attempt has ended early.
@@ -66,7 +66,7 @@ pub(super) async fn run(
     }
     let mut done_before = 0;
     for file in &files {
-        // Another host may have removed the copy already, and would not do so again.
+        // Do not recreate a cancelled copy: another host may have removed it already, and would not remove it again.
         if !may_continue(done_before) {
             return Err(not_desired());
         }
@@ -134,7 +134,7 @@ impl Receiver<'_> {
                 }
                 Broken::Source(fault) => tracing::debug!(from = self.transfer.from, "no data: {fault}"),
             }
-            // The pauses grow with the stall.
+            // Back off in proportion to the time without progress.
             sleep((RETRY_PAUSE_MIN + progressed.elapsed() / 2).min(RETRY_PAUSE_MAX)).await;
         }
         self.end_checkpoint().await?;
@@ -289,7 +289,7 @@ impl Receiver<'_> {
     }
 }
 
-/// The offset at which a piece ends, or what is wrong with it. `size`: that of the earlier pieces, which ended at `at`.
+/// Validates a piece and returns its end offset. `size` is the file size given by earlier pieces, which ended at `at`.
 fn end_of(piece: &TransferPiece, file: &FileCopy, size: Option<u64>, at: u64) -> Result<u64, String> {
     let (bytes, offset, length) = (piece.size_bytes, piece.offset, piece.data.len());
     let sizes = size.map_or_else(|| file.bytes.clone(), |size| size..=size);

@@ -88,7 +88,7 @@ pub fn prepare_adoption(pool: &Path, request: &PrepareAdoptionRequest) -> Result
         .ok_or_else(not_found)
 }
 
-/// The folder of the content, with that as its first file; `None` if there is no such content.
+/// Describes the content's volume folder, with that content as the first file; `None` if there is no such content.
 fn describe(pool: &Path, pool_name: &str, data: &DataName) -> io::Result<Option<PoolVolume>> {
     let folder = pool.join(&data.stored_name);
     if !is_name(&data.stored_name) || !folder.try_exists()? {

@@ -37,7 +37,7 @@ impl Setup {
         fs::create_dir(&pool).unwrap();
         let content = vec![7; IMAGE_BYTES];
         fs::write(&image, &content).unwrap();
-        // So that a change shows in the file's times, however coarse they are.
+        // Backdate the image, so that a change is visible even with coarse timestamps.
         File::open(&image)
             .unwrap()
             .set_modified(SystemTime::UNIX_EPOCH)
@@ -219,7 +219,7 @@ fn cancelled_killed_and_simultaneous_imports_leave_one_complete_base() {
 }
 
 #[test]
-fn a_base_goes_with_its_image_when_it_is_unused_and_when_the_pool_is_full() {
+fn base_is_removed_on_image_deletion_expiry_or_a_full_pool() {
     let Some(setup) = Setup::on_xfs(true) else { return };
     let last_id = Cell::new(0);
     let import = || {

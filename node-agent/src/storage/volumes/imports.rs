@@ -28,7 +28,7 @@ pub(crate) fn import(
 ) -> Result<(), ApiError> {
     let (path, folder) = (path(pool, volume), pool.join(&volume.name));
     let exists = || content_exists(volume, &path, "it is not created from an image");
-    // A host that was faster removes this one's temporary file.
+    // A host that finished first removes this host's temporary file.
     if !exists()?
         && let Err(fault) = clone_or_convert(pool, volume, (source, host), may_continue)
         && !exists()?

@@ -17,7 +17,7 @@ fn temp_path(pool: &Path, volume: &Volume) -> PathBuf {
     pool.join(&volume.name).join(name)
 }
 
-/// Creates the file, sparse and with the volume's size, and that of the fencing token if the VM `writes`; blocks on storage.
+/// Creates the file, sparse and with the volume's size, and the fencing token's file if the VM `writes`; blocks on storage.
 ///
 /// # Errors
 /// `disk_unusable`, with the reason.
@@ -40,7 +40,7 @@ pub fn begin(pool: &Path, volume: &Volume, writes: bool) -> Result<Files, ApiErr
     })
 }
 
-/// Gives the complete file its final name, durably; may be repeated. Blocks on storage.
+/// Gives the complete file its final name, durably; idempotent. Blocks on storage.
 ///
 /// # Errors
 /// `disk_unusable`, also if the file was removed because the move has ended.
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_listed_only_once_it_is_complete_and_is_not_discarded_then() {
+    fn only_a_complete_mirror_is_listed_and_survives_discard() {
         let pool = tempfile::tempdir().unwrap();
         let files = || list(pool.path(), "fast").unwrap()[0].files.len();
         begin(pool.path(), &volume(), true).unwrap();

@@ -66,7 +66,7 @@ const WRITER: &str = "writer";
 const TOKEN_BYTES: usize = 40;
 /// Locked while a file grows on storage that cannot do that in one step.
 const GROW_LOCK: &str = "grows";
-/// The problem of a volume whose file must exist.
+/// The error text for a missing file of a volume that was used before.
 const MISSING: &str =
     "the file is missing, but the volume was used before: is the pool's storage mounted on this host?";
 
@@ -286,7 +286,7 @@ pub fn open_content(pool: &Path, volume: &Volume) -> Result<Option<File>, ApiErr
 /// The volumes in the folder of the pool `name`, for a cluster that was restored; blocks on storage. Changes nothing.
 ///
 /// # Errors
-/// The pool's folder cannot be read. A volume's folder that cannot is left out.
+/// The pool's folder cannot be read. Unreadable volume folders are skipped.
 pub fn list(pool: &Path, name: &str) -> io::Result<Vec<PoolVolume>> {
     let mut volumes = Vec::new();
     for entry in fs::read_dir(pool)? {
@@ -421,7 +421,7 @@ pub fn ensure(pool: &Path, volume: &Volume, host: &str, creator: &VmmId) -> Resu
     let must_grow =
         |bytes: u64| volume.initial_bytes > 0 && (volume.initial_bytes..volume.size_bytes).contains(&bytes);
     if matches!(found, Some(Found::File(bytes)) if must_grow(bytes)) {
-        // The guest then has the disk as it was, and the growth is retried while it runs.
+        // On failure the disk keeps its old size, and the growth is retried while the guest runs.
         if let Err(error) = grow(&path, volume.size_bytes) {
             tracing::warn!(volume = volume.name, "cannot grow {}: {error}", path.display());
         }
@@ -571,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_grows_alone_and_is_never_made_shorter() {
+    fn growth_never_shrinks_a_file() {
         let pool = tempfile::tempdir().unwrap();
         let path = pool.path().join("data.raw");
         fs::write(&path, [7; 512]).unwrap();
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_made_once_and_what_it_holds_stays() {
+    fn fencing_token_file_is_created_once_and_never_overwritten() {
         let pool = tempfile::tempdir().unwrap();
         fence(pool.path(), &volume(false)).unwrap_err();
         ensure(pool.path(), &volume(false), "host1", &start(1)).unwrap();
@@ -637,7 +637,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_made_anew_is_not_empty_where_a_content_of_the_one_before_it_lies() {
+    fn recreated_volume_is_rejected_if_old_content_remains() {
         let pool = tempfile::tempdir().unwrap();
         let folder = pool.path().join("data");
         fs::create_dir(&folder).unwrap();
@@ -650,7 +650,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_filled_once_and_whole_from_the_image_that_was_meant_and_from_no_other() {
+    fn import_is_atomic_idempotent_and_checks_the_image_digest() {
         let dir = tempfile::tempdir().unwrap();
         let (pool, image) = (dir.path().join("pool"), dir.path().join("image"));
         fs::create_dir(&pool).unwrap();
@@ -702,7 +702,7 @@ mod tests {
     }
 
     #[test]
-    fn a_content_is_removed_with_what_anybody_is_still_making_of_it_and_no_other() {
+    fn removal_deletes_only_the_content_and_its_temporary_files() {
         let pool = tempfile::tempdir().unwrap();
         remove_content(pool.path(), "data", 9).unwrap();
         let folder = pool.path().join("data");
@@ -725,7 +725,7 @@ mod tests {
     }
 
     #[test]
-    fn a_numbered_volume_that_nobody_has_used_gets_a_file_of_its_own_beside_whatever_lies_there() {
+    fn unused_volume_with_a_content_id_gets_its_own_file() {
         let pool = tempfile::tempdir().unwrap();
         let folder = pool.path().join("data");
         fs::create_dir(&folder).unwrap();
@@ -765,7 +765,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_makes_a_file_for_a_volume_that_was_used_nor_for_a_migration_nor_a_pool() {
+    fn no_file_is_created_for_a_used_volume_migration_or_missing_pool() {
         let pool = tempfile::tempdir().unwrap();
         let none = pool.path().join("not-mounted");
         refused(&none, &volume(false), &start(1));
@@ -781,7 +781,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_crash_left_and_what_another_host_made_meanwhile_harm_nothing() {
+    fn creation_tolerates_crash_leftovers_and_a_concurrent_host() {
         let pool = tempfile::tempdir().unwrap();
         let folder = pool.path().join("data");
         fs::create_dir(&folder).unwrap();
@@ -822,7 +822,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restored_content_is_a_file_of_its_own_and_never_put_over_another() {
+    fn restore_creates_a_new_file_and_never_overwrites() {
         let pool = tempfile::tempdir().unwrap();
         let before = ensure(pool.path(), &volume(false), "host1", &start(1)).unwrap();
         let from = source(pool.path(), 4 * MIB);
@@ -857,7 +857,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_is_cut_short_leaves_no_content() {
+    fn interrupted_copy_leaves_no_content() {
         let pool = tempfile::tempdir().unwrap();
         let from = source(pool.path(), 4 * MIB);
         let by = ("host1", &start(2));
@@ -868,7 +868,7 @@ mod tests {
         assert_eq!(fault.code, Code::SnapshotDamaged, "{fault}");
         assert_eq!(fs::read_dir(pool.path().join("data")).unwrap().count(), 0);
         refused(pool.path(), &restored(7), &start(3));
-        // What a crash during the copy left behind is replaced.
+        // The temporary file of a crashed copy is replaced.
         fs::write(pool.path().join("data/.data-7.raw.host1.vm1.2"), b"half").unwrap();
         let from = source(pool.path(), 4 * MIB);
         let path = restore_content(pool.path(), &restored(7), &from, by, &|_| true).unwrap();

@@ -1,5 +1,5 @@
 //! Copies a volume's content into another pool. The controllers ensure that no VM runs with the volume meanwhile, decide
-//! whether the copy counts, and order the removal of the other file.
+//! whether to commit the copy, and order the removal of the other file.
 
 use std::fs::File;
 use std::io;
@@ -33,7 +33,7 @@ pub fn copy_content(
         let temp_name = format!(".{}.{host}.move", data_file(target.content_id));
         if let Some(from) = &from {
             check_no_writer(from, from_pool, source)?;
-            // What interrupted attempts left counts as used space. A host that is still copying loses its file, too.
+            // Free the temporary files of interrupted attempts. This also removes the file of a host that is still copying.
             if Space::of_folder(to_pool).is_some_and(|space| space.check(allocated_bytes(from)).is_err()) {
                 // The copy reports the lack of space, unless it is a reflink.
                 let _ = remove_temp_files(&to_pool.join(&target.name), target.content_id);
@@ -47,12 +47,12 @@ pub fn copy_content(
             may_continue,
             |to, may_continue| from.map_or(Ok(()), |from| copy::copy_thin(&from, to, may_continue)),
         );
-        // A host that was faster removes this one's temporary file.
+        // A host that finished first removes this host's temporary file.
         if !exists()? {
             return copied.and(Err(failed(io::ErrorKind::NotFound.into())));
         }
     }
-    // Whoever linked the file may have died before the link was on the medium.
+    // The host that linked the file may have crashed before the link was durable.
     let folder = to_pool.join(&target.name);
     remove_temp_files(&folder, target.content_id)
         .and_then(|()| File::open(&folder)?.sync_all())
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_is_equal_and_thin_and_has_the_size_after_a_resize() {
+    fn copy_is_identical_sparse_and_has_the_resized_length() {
         let mut moved = Move::new();
         (moved.source.initial_bytes, moved.source.size_bytes) = (64 * MIB, 80 * MIB);
         moved.target.size_bytes = 80 * MIB;
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_late_host_does_not_touch_a_copy_that_counts() {
+    fn slower_host_does_not_overwrite_a_committed_copy() {
         let moved = Move::new();
         let overtaken = std::cell::Cell::new(false);
         let overtake = |_| {

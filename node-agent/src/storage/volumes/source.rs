@@ -1,6 +1,6 @@
 //! The image from which a volume is created, checked against the digest that the volume names.
 //!
-//! The file is read for that only if the scan of the images folder has no digest for its size and times.
+//! The file is hashed only if the scan of the images folder has no digest for its size and times.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -93,7 +93,7 @@ impl Drop for SmallPool {
 fn a_copy_that_would_use_the_reserve_fails_and_gives_its_space_back() {
     let Some(small) = SmallPool::mount() else { return };
     let (source, target) = (volume(1, 8 * MIB), volume(2, 8 * MIB));
-    // It would fit without the reserve.
+    // The data would fit without the reserve.
     let from = pool_with(&source, &vec![7; 1984 << 10], &[MIB]);
     for (what, copy) in COPIES {
         small.assert_refused(what, copy((from.path(), &source), (small.0.path(), &target)));
@@ -115,7 +115,7 @@ fn a_copy_that_would_use_the_reserve_fails_and_gives_its_space_back() {
 }
 
 #[test]
-fn a_small_pool_takes_a_copy_that_leaves_its_reserve() {
+fn small_pool_accepts_a_copy_that_keeps_the_reserve_free() {
     let Some(small) = SmallPool::mount() else { return };
     let (source, target) = (volume(1, 8 * MIB), volume(2, 8 * MIB));
     let from = pool_with(&source, &vec![7; 1 << 20], &[MIB]);
@@ -127,7 +127,7 @@ fn a_small_pool_takes_a_copy_that_leaves_its_reserve() {
 }
 
 #[test]
-fn copies_that_each_fit_alone_leave_the_reserve_together() {
+fn concurrent_copies_keep_the_reserve_free() {
     let Some(small) = SmallPool::mount() else { return };
     let copies = [(); 4].map(|()| {
         let file = tempfile::tempfile_in(small.0.path()).unwrap();

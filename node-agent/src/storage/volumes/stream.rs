@@ -25,7 +25,7 @@ pub(crate) fn open_idle(pool: &Path, volume: &Volume) -> Result<Option<File>, Ap
     Ok(file)
 }
 
-/// A text that changes when a VM takes the volume, or any program writes to its file.
+/// A version string that changes when a VM takes the volume, or any program writes to its file.
 pub(crate) fn version(pool: &Path, volume: &Volume) -> Result<String, ApiError> {
     // Opening the file makes NFS ask its server for the times.
     let Some(file) = open_content(pool, volume)? else {
@@ -77,7 +77,7 @@ pub fn write_content(pool: &Path, volume: &Volume, host: &str, fill: Fill<'_>) -
                 copy::stopped()
             })
         });
-        // A host that was faster removes this one's temporary file.
+        // A host that finished first removes this host's temporary file.
         if !exists()? {
             let error = created.err().unwrap_or_else(|| io::ErrorKind::NotFound.into());
             return Err(fault.take().unwrap_or_else(|| failed(error)));

@@ -17,7 +17,7 @@ use crate::storage::tracking::{RecordStore, Stored};
 use crate::vmm::id::is_name;
 
 const FLAGS: libc::c_int = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-/// More than a fencing token has, in bytes.
+/// Upper bound on the size of a fencing token, in bytes.
 const TOKEN_BYTES_MAX: usize = 64;
 
 pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
@@ -147,7 +147,7 @@ mod tests {
             idle
         }
 
-        /// With a backup at the instant "a".
+        /// An idle volume with a backup at the instant "a".
         fn backed_up() -> Self {
             let idle = Self::new(7);
             idle.back_up("", "a").unwrap_err();
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_record_of_a_run_is_stored_only_while_its_token_is() {
+    fn record_is_stored_only_if_its_token_is_current() {
         let idle = Idle::backed_up();
         let late = load(&idle.pool, &idle.volume).unwrap().unwrap();
         let mut record = late.clone();
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn no_record_is_begun_for_a_volume_with_a_writer() {
+    fn tracking_does_not_start_while_the_volume_has_a_writer() {
         let idle = Idle::new(7);
         let locked = idle.data();
         flock(&locked, FlockOperation::LockExclusive).unwrap();
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_copy_of_a_move_gets_the_sets() {
+    fn moved_volume_keeps_its_changed_block_sets() {
         let (original, moved) = (Idle::backed_up(), Idle::new(8));
         moved.claim((1, 1));
         copy((&original.pool, &original.volume), (&moved.pool, &moved.volume)).unwrap();

@@ -24,7 +24,7 @@ use xml::Page;
 const SIGNATURE_SECONDS: u64 = 3600;
 /// A page has at most 1,000 keys of 1,024 bytes.
 const PAGE_BYTES_MAX: usize = 4 << 20;
-/// Bounds a listing whose pages are empty.
+/// Page limit, which also stops an endless listing of empty pages.
 const PAGES_MAX: usize = 20_000;
 
 pub(super) struct S3 {
@@ -96,12 +96,12 @@ impl S3 {
             Method::DELETE => rusty_s3::Method::Delete,
             _ => rusty_s3::Method::Get,
         };
-        // A signature needs both sorted.
+        // Signing requires sorted parameters and headers.
         let (mut parameters, mut headers) = (Map::new(), Map::new());
         for (name, value) in query {
             parameters.insert(*name, *value);
         }
-        // Caches and gateways may change the range.
+        // The range is not signed, because caches and gateways may change it.
         for (name, value) in call.headers.iter().filter(|(name, _)| *name != "range") {
             headers.insert(*name, value.as_str());
         }

@@ -1,4 +1,4 @@
-//! Object Lock: extends the locks, and recovers what they have protected.
+//! Object Lock: extends the locks, and recovers the protected versions.
 //!
 //! A lock protects one version of an object. Anyone with the credentials can still hide that version behind a delete marker
 //! or a newer version. Some servers change a version's date when its lock is extended, so recovery goes by content.
@@ -21,7 +21,7 @@ pub(super) const MODE: &str = "COMPLIANCE";
 const DAY_SECONDS: i64 = 24 * 3600;
 /// Larger versions were not written by Drover or by its restic.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// The oldest versions of a file that are tried. Nobody can know a file's name before its first version exists.
+/// Number of oldest versions to try. An attacker cannot know a file's name before its first version exists.
 const CANDIDATES_MAX: usize = 3;
 /// A file with more delete markers is uploaded again, which takes fewer requests.
 const MARKERS_MAX: usize = 8;
@@ -32,7 +32,7 @@ struct Recovery<'a> {
     limit: Duration,
     response: UndeleteBackupStoreResponse,
     cursor: &'a mut UndeleteCursor,
-    /// Each call passes at least one key, so that repeated calls finish.
+    /// Each call processes at least one key, so that repeated calls finish.
     has_advanced: bool,
 }
 
@@ -41,7 +41,7 @@ impl Recovery<'_> {
         self.start.elapsed() >= self.limit
     }
 
-    /// A file that fails does not keep the later ones hidden.
+    /// Records the outcome for one key. A failure does not stop the recovery of later files.
     fn pass(&mut self, key: &str, outcome: Result<bool, ApiError>) {
         match outcome {
             Ok(has_changed) => self.response.files += u64::from(has_changed),
@@ -55,14 +55,14 @@ impl Recovery<'_> {
 }
 
 impl S3 {
-    /// The end of a lock that begins now: a midnight, so that hosts whose clocks differ rarely try to shorten a lock.
+    /// Expiry of a new lock, rounded up to midnight, so that hosts whose clocks differ rarely try to shorten a lock.
     pub(super) fn locked_until(&self) -> Option<Timestamp> {
         let day = Timestamp::now().as_second() / DAY_SECONDS + i64::from(self.object_lock_days) + 1;
         let until = Timestamp::from_second(day * DAY_SECONDS).unwrap_or(Timestamp::MAX);
         (self.object_lock_days > 0).then_some(until)
     }
 
-    /// The last component of the key, if that is a repository's file which is worth keeping.
+    /// The last component of the key, if the key is a repository file that Object Lock should protect.
     fn protected_name<'a>(&self, key: &'a str) -> Option<&'a str> {
         let path = key.strip_prefix(&self.prefix)?;
         let (top, _) = path.split_once('/')?;
@@ -71,7 +71,7 @@ impl S3 {
         (is_ours && !folder.ends_with("/locks") && (name == "config" || is_hash(name))).then_some(name)
     }
 
-    /// New backups use old packs, so all files need the lock of the newest.
+    /// New backups reuse old packs, so all files must stay locked as long as the newest backup.
     pub(in crate::store) fn extend_locks(&self, folders: &[&str]) -> Result<(), ApiError> {
         let Some(until) = self.locked_until() else {
             return Ok(());
@@ -104,7 +104,7 @@ impl S3 {
         if answer.status().is_success() || is_missing(&answer) {
             return Ok(());
         }
-        // The lock may already be longer.
+        // The lock may already expire later.
         let current = self.send(&Call::get(0), key, &query)?;
         match xml::field(current.body(), "RetainUntilDate").parse::<Timestamp>() {
             Ok(current) if current >= until => Ok(()),
@@ -138,7 +138,7 @@ impl S3 {
             self.recover_all(complete.collect(), &mut recovery);
             thin_out(&mut pending);
             if let Some(key) = open.filter(|_| recovery.is_late()) {
-                // The next call would get no further in this key's versions.
+                // This key has too many versions for one call, so a retry would make no progress.
                 if was_open && !recovery.has_advanced {
                     let endless = |_| Err(self.server.nonsense(&format!("too many versions of {key}")));
                     recovery.pass(&key, self.protected_name(&key).map_or(Ok(false), endless));
@@ -196,7 +196,7 @@ impl S3 {
         Ok(false)
     }
 
-    /// This spares a download and an upload, but the bucket may forbid it.
+    /// Removing the delete markers saves a download and an upload, but the bucket may forbid it.
     fn remove_markers(&self, markers: &[&Object]) -> Result<bool, ApiError> {
         for marker in markers {
             let query = [("versionId", marker.version.as_str())];
@@ -222,7 +222,7 @@ fn thin_out(versions: &mut Vec<Object>) {
     versions.retain(|version| {
         if version.is_delete_marker {
             markers += 1;
-            // One more shows that there are too many.
+            // Keep one extra marker to show that the limit was exceeded.
             return markers <= MARKERS_MAX + 1;
         }
         older -= 1;
@@ -231,7 +231,7 @@ fn thin_out(versions: &mut Vec<Object>) {
     });
 }
 
-/// Whether the first content that a key has had may differ from its current one.
+/// Whether a key's current content may differ from its original content.
 fn is_hidden(versions: &[Object]) -> bool {
     let Some(oldest) = versions.iter().rfind(|version| !version.is_delete_marker) else {
         return false;

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_word_is_shown_as_an_error_code() {
+    fn only_alphanumeric_error_codes_are_shown() {
         assert_eq!(error_code(b"<Error><Code>SlowDown</Code></Error>"), "SlowDown");
         assert_eq!(error_code(b"<Error><Code>/?X-Amz-Signature=1</Code></Error>"), "");
     }
@@ -132,7 +132,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_byte_adds_no_object(at in 0..PAGE.len(), byte: u8) {
+        fn corrupt_byte_never_adds_an_object_to_a_listing(at in 0..PAGE.len(), byte: u8) {
             let mut body = PAGE.as_bytes().to_vec();
             body[at] = byte;
             prop_assert!(Page::parse(&body).is_none_or(|page| page.objects.len() <= 1));
