@@ -1,6 +1,6 @@
-//! What the fuzzer and the test that replays its corpus do with an input: read it as frames, once as it is and once with
-//! every checksum and sequence number set right (which no fuzzer would guess), and tell both machines what was read.
-//! Nothing may panic, memory stays inside its bounds, and what is decoded must survive being encoded again.
+//! Shared by the fuzzer and the corpus test. Decodes an input twice, unchanged and with repaired checksums and sequence
+//! numbers (which no fuzzer would guess), and feeds the frames to both state machines. Nothing may panic, memory must
+//! stay within its bounds, and every decoded message must survive being encoded again.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use drover_migration::source;
 use drover_migration::target;
 use drover_migration::vm::{PAGE_SIZE, PageSet, Region};
 
-/// Pages of the guest that the machines believe in.
+/// Guest size that both state machines are configured with, in pages.
 pub const PAGES: u64 = 64;
 
-/// See the module. Whether the target, told the input as it is, came to say Ready.
+/// Feeds `bytes` to the codec and both state machines. Returns whether the unchanged input made the target send Ready.
 pub fn exercise(bytes: &[u8]) -> bool {
     read(&repaired(bytes));
     read(bytes)
 }
 
-/// The layout that hellos of the corpus name.
+/// The memory layout in the `Hello` messages of the corpus.
 pub fn layout() -> Vec<Region> {
     vec![Region {
         gpa: 0,
@@ -47,7 +47,7 @@ pub fn hello() -> Hello {
         cpu_vendor: String::new(),
         streams: 0,
         plaintext: false,
-        // The corpus was recorded without these.
+        // The corpus was recorded without these features.
         features: feature::ALL
             & !(feature::PAGE_LISTS | feature::RECONNECT | feature::EARLY_DISCARD | feature::EARLY_STATE),
         local: false,
@@ -111,7 +111,7 @@ fn read(mut bytes: &[u8]) -> bool {
     false
 }
 
-/// The frames as if they came from the target; the rest of the source's world answers at once.
+/// Feeds `frame` to the source as if the target had sent it. All other actions of the source succeed immediately.
 fn tell_source(source: &mut source::SourceProtocol, now: Duration, frame: &Frame<'_>) {
     let Frame::Message(message) = frame else { return };
     let mut event = source::Event::Received(message.clone());
@@ -171,7 +171,7 @@ fn new_target() -> target::TargetProtocol {
     .expect("the layout is sound")
 }
 
-/// The same frames with magic, envelope, sequence and checksum as they should be. What is left over at the end stays.
+/// Returns the frames with correct magic, envelope, sequence number and checksum. Trailing bytes are kept.
 fn repaired(bytes: &[u8]) -> Vec<u8> {
     let mut out = bytes.to_vec();
     let mut at = 0;

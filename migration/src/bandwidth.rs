@@ -6,13 +6,13 @@ use std::time::Duration;
 /// Burst allowed after an idle phase, as time at the full rate.
 const BURST: Duration = Duration::from_millis(50);
 
-/// `bytes` in `time`, as bytes a second.
+/// The rate of transferring `bytes` in `time`, in bytes per second.
 pub fn rate(bytes: u64, time: Duration) -> u64 {
     let nanos = time.as_nanos().max(1);
     u64::try_from(u128::from(bytes) * 1_000_000_000 / nanos).unwrap_or(u64::MAX)
 }
 
-/// Time needed for `bytes` at `rate` bytes a second.
+/// Time needed for `bytes` at `rate` bytes per second.
 pub fn time(bytes: u64, rate: u64) -> Duration {
     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(rate.max(1));
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
@@ -27,7 +27,7 @@ pub struct TokenBucket {
 }
 
 impl TokenBucket {
-    /// A cap of `rate` bytes a second.
+    /// A cap of `rate` bytes per second.
     pub fn new(rate: u64) -> Self {
         Self {
             rate: rate.max(1),
@@ -35,17 +35,17 @@ impl TokenBucket {
         }
     }
 
-    /// The cap, in bytes a second.
+    /// The cap, in bytes per second.
     pub fn rate(&self) -> u64 {
         self.rate
     }
 
-    /// Changes the cap for later bytes. Those that are accounted for keep their time, so a change allows no burst.
+    /// Changes the limit for future bytes. Bytes already charged keep their delay, so a change allows no burst.
     pub fn set_rate(&mut self, rate: u64) {
         self.rate = rate.max(1);
     }
 
-    /// Accounts for `bytes` to be sent, and says how long to wait before they are. `now` never goes back.
+    /// Charges `bytes` and returns the delay before they may be sent. `now` must be monotonic.
     pub fn wait(&mut self, now: Duration, bytes: u64) -> Duration {
         let start = self.idle_at.max(now.saturating_sub(BURST));
         self.idle_at = start + time(bytes, self.rate);
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_rate_applies_after_the_bytes_that_already_wait() {
+    fn a_rate_change_keeps_the_delay_of_charged_bytes() {
         let mut bucket = TokenBucket::new(MIB);
         assert_eq!(bucket.wait(Duration::ZERO, MIB), Duration::ZERO);
         bucket.set_rate(10 * MIB);

@@ -1,5 +1,5 @@
-//! What the VMM's other threads can do with a running migration: cancel it, switch it to post-copy, change its
-//! bandwidth limit, receive its progress.
+//! Lets the VMM's other threads control a running migration: cancel it, switch it to post-copy, change its bandwidth
+//! limit, receive its progress.
 
 use std::fmt;
 use std::sync::OnceLock;
@@ -19,7 +19,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// `on_progress` is called from the engine's thread: at every change of phase or round, and some times a second
+    /// `on_progress` is called from the engine's thread: at every change of phase or round, and several times a second
     /// inside a round. It must not block.
     pub fn new(on_progress: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self {
@@ -53,12 +53,12 @@ impl Control {
         self.post_copy.load(Ordering::Acquire)
     }
 
-    /// Replaces the source's bandwidth limit, also before the engine has started. `rate`: bytes a second, or no limit.
+    /// Sets the source's bandwidth limit in bytes per second (`None`: unlimited). Also works before the engine starts.
     pub fn set_bandwidth(&self, rate: Option<u64>) {
         self.rate_limiter(rate).set_rate(rate);
     }
 
-    /// The current limit of a source that has started.
+    /// The source's current bandwidth limit, in bytes per second; `None` if there is no limit yet.
     pub(crate) fn bandwidth(&self) -> Option<u64> {
         self.rate_limiter.get().and_then(RateLimiter::rate)
     }
@@ -73,7 +73,7 @@ impl Control {
         self.source_ended.load(Ordering::Acquire)
     }
 
-    /// The limit that disks and memory share; the first call sets its `rate`, bytes a second.
+    /// The rate limiter shared by disk and memory transfer. The first call sets `rate`, in bytes per second.
     pub(crate) fn rate_limiter(&self, rate: Option<u64>) -> &RateLimiter {
         self.rate_limiter.get_or_init(|| RateLimiter::new(rate))
     }

@@ -43,38 +43,38 @@ use drover_proto::{ApiError, Code};
 
 use crate::bandwidth::time;
 
-/// Taken when the user names no longest blackout.
+/// Default blackout limit.
 pub const MAX_DOWNTIME_DEFAULT: Duration = Duration::from_millis(100);
 /// Time from Ready until the vCPUs run, used if the cluster has not measured it: the log entry of three controllers
 /// on one machine took 5 to 8 ms, the grant and the resume less than 2 ms.
 pub const COMMIT_DEFAULT: Duration = Duration::from_millis(10);
-/// Rounds spent on making a blackout shorter that would be allowed already.
+/// Maximum number of extra rounds to shorten a blackout that is already within the limit.
 pub const EXTRA_ROUNDS_MAX: u32 = 8;
-/// Most disk flushes of an attempt, a second each, while waiting for one that is short enough.
+/// Maximum number of disk flushes per attempt, up to a second each, while waiting for a fast enough flush.
 pub const FLUSHES_MAX: u32 = 60;
 /// If the remaining pages take less time than this, another round does not shorten the blackout noticeably.
 pub const SHORT_ROUND: Duration = Duration::from_millis(1);
-/// So many rounds without shrinking, in at least [`STUCK_TIME`], are no convergence.
+/// Pre-copy is stuck if the dirty set does not shrink for this many rounds and for at least [`STUCK_TIME`].
 pub const STUCK_ROUNDS: u32 = 5;
-/// See [`STUCK_ROUNDS`]: rounds of a small hot set are short, and a burst of writes should not end a migration.
+/// Minimum duration of the [`STUCK_ROUNDS`]. Rounds may be short, and a write burst should not abort a migration.
 pub const STUCK_TIME: Duration = Duration::from_secs(3);
-/// Most rounds of one attempt, whatever they bring.
+/// Maximum number of rounds per attempt, regardless of progress.
 pub const ROUNDS_MAX: u32 = 60;
-/// Highest throttle, percent: at 100 the vCPUs would not run at all, which no blackout limit would cover.
+/// Highest throttle, in percent: at 100 the vCPUs would not run at all, which no blackout limit would cover.
 pub const THROTTLE_MAX: u32 = 99;
-/// Lowest throttle, percent: less has no noticeable effect.
+/// Lowest throttle, in percent: less has no noticeable effect.
 pub const THROTTLE_FIRST: u32 = 20;
-/// Least by which the throttle rises, percent points.
+/// Minimum throttle increase, in percentage points.
 pub const THROTTLE_STEP: u32 = 10;
 
-/// What the user asked for.
+/// The user's limits and options for the migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Intent {
     /// Longest blackout allowed.
     pub max_downtime: Duration,
     /// The switchover must begin within this time after the connect.
     pub deadline: Option<Duration>,
-    /// Cap in bytes a second.
+    /// Bandwidth limit in bytes per second, if any.
     pub bandwidth: Option<u64>,
     /// Highest throttle of each vCPU, percent of its time; 0: none.
     pub max_throttle: u32,
@@ -118,7 +118,7 @@ pub enum Flush {
     Never,
     /// No flush has completed yet.
     Unknown,
-    /// So long.
+    /// The expected duration of the flush.
     Takes(Duration),
 }
 
@@ -134,15 +134,15 @@ impl Flush {
 /// The parts of a blackout other than page data, as estimated before the switchover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Costs {
-    /// Stopping the vCPUs, and fetching the dirty log once that was measured.
+    /// Time to stop the vCPUs, plus the time to fetch the dirty log if already measured.
     pub pause: Duration,
-    /// Its disks.
+    /// Time to flush the VM's disks.
     pub flush: Flush,
-    /// Saving the state, and restoring it at the other side.
+    /// Time to save the state and to restore it at the target.
     pub state: Duration,
     /// Bytes of the encoded state.
     pub state_bytes: u64,
-    /// From Ready until the vCPUs run.
+    /// Time from Ready until the vCPUs run.
     pub commit: Duration,
 }
 
@@ -208,15 +208,15 @@ impl Costs {
         }
     }
 
-    /// The part that does not depend on the network.
+    /// The part of the blackout that does not depend on the network.
     fn min_blackout(&self) -> Duration {
         let stopped = self.pause.saturating_add(self.flush.known_time());
         stopped.saturating_add(self.state).saturating_add(self.commit)
     }
 }
 
-/// Reduces `times` to a sum of at most `limit`, but none below its value in `least`. Each loses the same share of what
-/// it has above that.
+/// Scales `times` down to a sum of at most `limit`, with `least` as the lower bounds. The excess of each time over its
+/// lower bound shrinks by the same factor.
 fn reduced_to(limit: Duration, times: [Duration; 3], least: [Duration; 3]) -> [Duration; 3] {
     let sum = |times: [Duration; 3]| times.iter().map(Duration::as_nanos).sum::<u128>();
     let (excess, room) = (
@@ -233,7 +233,7 @@ fn reduced_to(limit: Duration, times: [Duration; 3], least: [Duration; 3]) -> [D
 }
 
 impl Default for Costs {
-    /// For a VM without an estimate: above what VMs with a few vCPUs need.
+    /// Costs for a VM without an estimate. They exceed the real costs of a VM with a few vCPUs.
     fn default() -> Self {
         Self {
             pause: Duration::from_millis(2),
@@ -245,30 +245,30 @@ impl Default for Costs {
     }
 }
 
-/// What was measured when a round had ended.
+/// Measurements taken at the end of a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sample {
-    /// Rounds done.
+    /// Number of completed rounds.
     pub round: u32,
-    /// Since the connect.
+    /// Time since the source connected.
     pub elapsed: Duration,
     /// Bytes of the pages that the round carried.
     pub carried: u64,
     /// Bytes known dirty or unsent.
     pub remaining: u64,
-    /// Bytes of distinct pages a second that the guest wrote in the last round.
+    /// The guest's dirty rate in the last round, in bytes of distinct pages per second.
     pub dirty_rate: u64,
-    /// Bandwidth of the network, bytes a second.
+    /// Bandwidth of the network, in bytes per second.
     pub bandwidth: u64,
-    /// The shortest time from a question to its answer.
+    /// The shortest measured round-trip time.
     pub round_trip: Duration,
     /// The parts of the blackout other than pages.
     pub costs: Costs,
-    /// Rounds after the first one that would have fit.
+    /// Number of extra rounds since the expected blackout first met the limit.
     pub extra_rounds: u32,
-    /// How often its disks were flushed for the switchover.
+    /// Number of disk flushes in preparation for the switchover.
     pub flushes: u32,
-    /// Throttle of each vCPU in the round, percent.
+    /// Throttle of each vCPU in the round, in percent.
     pub throttle: u32,
 }
 
@@ -279,13 +279,13 @@ pub enum Decision {
     Switchover,
     /// Send another round while the guest runs.
     NextRound,
-    /// Flush its disks while the guest runs, then send another round.
+    /// Flush the VM's disks while the guest runs, then send another round.
     FlushDisks,
     /// Throttle each vCPU by this percentage, then send another round.
     Throttle(u32),
-    /// Pause, and let the VM run at the target before it has the rest.
+    /// Pause, and run the VM at the target while the remaining pages are sent.
     PostCopy,
-    /// Give up.
+    /// Abort the migration.
     Abort(ApiError),
 }
 
@@ -304,20 +304,20 @@ pub fn expected_blackout(sample: &Sample, intent: &Intent) -> Duration {
         .saturating_add(time(bytes.saturating_add(bytes / 8), bandwidth))
 }
 
-/// Whether the expected blackout is one that the user allows.
+/// Whether the expected blackout is within the user's limit.
 pub fn fits(sample: &Sample, intent: &Intent) -> bool {
     expected_blackout(sample, intent) <= intent.max_downtime
 }
 
-/// Whether the expected blackout is too long, and would not be if its disks had nothing to flush.
+/// Whether the expected blackout exceeds the limit only because of the disk flush.
 fn only_disks_exceed_limit(sample: &Sample, intent: &Intent) -> bool {
     let mut flushed = *sample;
     flushed.costs.flush = Flush::Never;
     !fits(sample, intent) && fits(&flushed, intent)
 }
 
-/// Whether flushing the disks has failed to make them fast enough. Until then a post-copy flushes them before it
-/// pauses.
+/// Whether the disk flush is still too slow after `FLUSHES_MAX` attempts. Below that count, a post-copy retries the
+/// flush before it pauses the VM.
 fn disks_too_slow(sample: &Sample, intent: &Intent) -> bool {
     let is_long = || check_min_blackout(&sample.costs, intent).is_some();
     sample.flushes >= FLUSHES_MAX && (sample.costs.flush == Flush::Unknown || is_long())
@@ -355,14 +355,14 @@ fn throttle(sample: &Sample, intent: &Intent) -> Option<u32> {
 /// sample.
 pub fn decide(sample: &Sample, trend: &Trend, intent: &Intent) -> Decision {
     match pre_copy(sample, trend, intent) {
-        // Its disks would keep the guest standing all the same.
+        // Post-copy does not help with slow disks: their flush is part of its blackout too.
         Decision::Abort(_) if intent.post_copy && !disks_too_slow(sample, intent) => Decision::PostCopy,
         Decision::NextRound if intent.post_copy && is_futile(sample, intent) => Decision::PostCopy,
         decision => decision,
     }
 }
 
-/// Whether another round would bring nothing, or would come too late. One that fits already is worth while for itself.
+/// Whether the blackout exceeds the limit, and another round would not help or would miss the deadline.
 fn is_futile(sample: &Sample, intent: &Intent) -> bool {
     let round = time(sample.remaining, sample.bandwidth);
     let late = |deadline| sample.elapsed.saturating_add(round) >= deadline;
@@ -378,7 +378,7 @@ fn flush_disks(sample: &Sample, intent: &Intent) -> Decision {
     }
 }
 
-/// What pre-copy by itself would do.
+/// The decision if post-copy is not allowed.
 fn pre_copy(sample: &Sample, trend: &Trend, intent: &Intent) -> Decision {
     if fits(sample, intent) {
         return if is_worth_another_round(sample, intent) {
@@ -428,7 +428,7 @@ pub fn check_min_blackout(costs: &Costs, intent: &Intent) -> Option<ApiError> {
     })
 }
 
-/// The fault of a pre-copy that took longer than its deadline.
+/// Returns an error if pre-copy has passed its deadline.
 pub fn past_deadline(elapsed: Duration, intent: &Intent) -> Option<ApiError> {
     let deadline = intent.deadline.filter(|deadline| elapsed >= *deadline)?;
     Some(
@@ -445,7 +445,7 @@ pub fn past_deadline(elapsed: Duration, intent: &Intent) -> Option<ApiError> {
     )
 }
 
-/// The fault of a VM whose disks cannot be flushed quickly enough.
+/// The error for a VM whose disks cannot be flushed quickly enough.
 pub fn slow_disks(sample: &Sample, intent: &Intent) -> ApiError {
     let Flush::Takes(flush) = sample.costs.flush else {
         let message = "the guest's disks cannot be flushed in time: none of several flushes finished within a second. \
@@ -519,7 +519,7 @@ fn no_convergence(sample: &Sample, intent: &Intent) -> ApiError {
     ApiError::new(Code::NoConvergence, message).field("max_downtime_ms")
 }
 
-/// The fault without the advice that follows "… ms are allowed", for a caller that has better remedies.
+/// The error without the advice that follows "… ms are allowed", for a caller that has better remedies.
 pub(crate) fn without_advice(mut fault: ApiError) -> ApiError {
     if let Some(at) = fault.message.find(": allow ") {
         fault.message.truncate(at);
@@ -527,7 +527,7 @@ pub(crate) fn without_advice(mut fault: ApiError) -> ApiError {
     fault
 }
 
-/// The blackout with a quarter to spare, in full 10 ms.
+/// The suggested limit in ms: `blackout` plus 25 % and 10 ms, rounded up to a multiple of 10 ms.
 fn suggestion_ms(blackout: Duration) -> u128 {
     (blackout.as_millis() * 5 / 4 + 10).next_multiple_of(10)
 }

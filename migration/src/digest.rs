@@ -1,10 +1,10 @@
-//! What source and target must agree on after the last page: the saved state byte by byte, and the number of pages
+//! The digest that source and target compare after the last page. It covers the saved state and the number of pages
 //! sent. The pages themselves are protected by each frame's checksum and sequence number, and by TLS.
 
-/// What was sent in all rounds.
+/// Round and page counts of the whole migration.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
-    /// Rounds, the pass after the pause included.
+    /// Number of rounds, including the final round after the pause.
     pub rounds: u32,
     /// Pages with content.
     pub pages: u64,

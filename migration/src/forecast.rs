@@ -17,9 +17,9 @@
 //! The rules are not repeated here: this file only produces the samples. It assumes the bandwidth and the round trip,
 //! that the guest keeps writing as it was sampled, that pages are sent whole, and that no populated page is zero.
 //!
-//! Whether a migration converges is decided as if every round sent all its pages. The reported times also count on a
-//! guest that the migration slows down, and on deferral: a round skips the pages that the guest rewrites before their
-//! turn. The module `range` adds their ranges.
+//! Whether a migration converges is decided as if every round sent all its pages. The reported times also assume that
+//! the migration slows the guest down, and include deferral: a round skips the pages that the guest rewrites before
+//! their turn. The module `range` adds their ranges.
 
 mod range;
 
@@ -35,49 +35,49 @@ use crate::convergence::{
 use crate::meter::Meter;
 use crate::pages::PAGE_SIZE;
 
-/// Assumed bandwidth if no migration has measured it, bytes a second: 1 Gbit/s Ethernet without its frame overhead.
+/// Assumed bandwidth if none was measured, in bytes per second: 1 Gbit/s Ethernet without its frame overhead.
 pub const BANDWIDTH_DEFAULT: u64 = 110 << 20;
-/// A stream that sends this many bytes a second is assumed to keep a processor busy.
+/// A stream that sends this many bytes per second is assumed to keep a processor busy.
 const STREAM_BYTES_PER_S: u64 = 256 << 20;
 /// Assumed round trip, unless a migration has measured a longer one.
 const ROUND_TRIP_MIN: Duration = Duration::from_micros(500);
-/// The lowest speed of a guest during a migration, percent of that in the samples. Every round write-protects its pages
-/// again.
+/// The lowest speed of a guest during a migration, in percent of its sampled speed. Every round write-protects its
+/// pages again.
 const SLOW_GUEST_PERCENT: u32 = 50;
-/// A migration never speeds a guest up, so the sampled speed is the highest, and the reported figures take the middle.
+/// Guest speed for the reported figures, in percent: midway between the lowest speed and the sampled (highest) speed.
 const USUAL_GUEST_PERCENT: u32 = SLOW_GUEST_PERCENT.midpoint(100);
 /// The source defers no pages in a round that is shorter than this.
 const DEFERRAL_ROUND_MIN: Duration = Duration::from_millis(50);
-/// The pages that a guest writes within this time are taken for all that it rewrites.
+/// The pages that a guest writes within this time are assumed to be its whole working set.
 const REWRITE_HORIZON: Duration = Duration::from_secs(2);
 /// Longest blackout that is considered as a suggestion: the most a migration may ask for.
 const MAX_DOWNTIME_LIMIT: Duration = Duration::from_secs(600);
-/// Highest bandwidth that is considered as a suggestion, MiB a second.
+/// Highest bandwidth that is considered as a suggestion, in MiB per second.
 const BANDWIDTH_LIMIT_MIB: u64 = 100 << 10;
-/// Bytes of a page.
+/// Page size in bytes.
 const PAGE: u64 = PAGE_SIZE as u64;
 /// Suggested blackouts are multiples of this.
 const SUGGESTION_STEP_MS: u64 = 10;
 
-/// How much a guest wrote while it was watched for a while.
+/// The amount of memory that a guest wrote during one sampling period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Window {
-    /// How long it was watched.
+    /// Length of the sampling period.
     pub length: Duration,
-    /// Bytes of the distinct pages that it wrote meanwhile.
+    /// Bytes of distinct pages written during the period.
     pub bytes: u64,
 }
 
 /// How much a guest writes in any period, estimated from the sampled ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkingSet {
-    /// Rising in both.
+    /// The samples, ascending in both length and bytes.
     windows: Vec<Window>,
     limit: u64,
 }
 
 impl WorkingSet {
-    /// From windows that all began together, in any order; `limit` is all memory that the guest can write, bytes.
+    /// Builds the estimate from windows with a common start, in any order. `limit`: writable guest memory, in bytes.
     pub fn new(windows: &[Window], limit: u64) -> Self {
         let mut windows: Vec<Window> = windows
             .iter()
@@ -99,14 +99,14 @@ impl WorkingSet {
         &self.windows
     }
 
-    /// Bytes of distinct pages within `length`.
+    /// Estimated bytes of distinct pages that the guest writes within `length`.
     pub fn bytes_within(&self, length: Duration) -> u64 {
         let after = self.windows.partition_point(|window| window.length < length);
         let origin = Window {
             length: Duration::ZERO,
             bytes: 0,
         };
-        // The line through the two points around, or through the last two.
+        // Use the line through the two surrounding points, or through the last two points.
         let right = after.min(self.windows.len().saturating_sub(1));
         let Some(right_point) = self.windows.get(right) else {
             return 0;
@@ -138,36 +138,36 @@ fn power_law(left: &Window, right: &Window, length: Duration) -> u64 {
     (bytes.round() as u64).max(right.bytes)
 }
 
-/// What is known about a VM and the network before a migration.
+/// The properties of the VM and the network that a forecast is based on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ForecastInput {
-    /// The guest's memory, bytes.
+    /// The guest's memory, in bytes.
     pub memory: u64,
-    /// What of it is not a hole, bytes.
+    /// Populated guest memory (without holes), in bytes.
     pub populated: u64,
-    /// What the guest writes.
+    /// The guest's writable working set.
     pub working_set: WorkingSet,
-    /// Who competes for the source's processors.
+    /// The threads that compete for the source's processors.
     pub threads: Threads,
-    /// Estimated bandwidth, bytes a second.
+    /// Estimated bandwidth, in bytes per second.
     pub bandwidth: u64,
     /// The parts of the blackout other than pages.
     pub costs: Costs,
 }
 
-/// The processors of the source, and the threads that share them during a migration. By default the guest loses nothing to the streams.
+/// The source's processors and the threads that share them. With the default, the streams do not slow the guest down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Threads {
     /// Processors that the VMM may use.
     pub processors: u32,
-    /// The guest's vCPUs.
+    /// Number of vCPUs.
     pub vcpus: u32,
-    /// Page streams.
+    /// Number of page streams.
     pub streams: u32,
 }
 
 impl Threads {
-    /// The speed of a busy guest while the streams send `bandwidth` bytes a second, percent of its speed without them.
+    /// A busy guest's speed while the streams send `bandwidth` bytes per second, in percent of its normal speed.
     fn speed_percent(self, bandwidth: u64) -> u32 {
         // In hundredths of a processor. Each busy thread gets a whole processor or an equal share of all.
         let [processors, vcpus, streams] =
@@ -178,42 +178,42 @@ impl Threads {
     }
 }
 
-/// How a migration would go.
+/// The predicted outcome of a migration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Estimate {
-    /// What it would be given up with, if it would be.
+    /// Success, or the predicted abort reason.
     pub ended: Result<(), ApiError>,
-    /// From the connect until the guest runs at the target, or until the attempt is given up.
+    /// Time from the connect until the guest runs at the target or the attempt aborts.
     pub total: Duration,
-    /// When the switchover was allowed first: rounds after it only make the blackout shorter.
+    /// Time at which the blackout first meets the limit. Later rounds only shorten the blackout.
     pub allowed_at: Option<Duration>,
     /// Bytes of pages and state on the wire.
     pub bytes: u64,
-    /// Rounds over the dirty pages, the last pass included.
+    /// Number of rounds, including the final round after the pause.
     pub rounds: u32,
     /// Length of the blackout; for an aborted attempt, if the guest were paused at that point.
     pub blackout: Duration,
-    /// Highest throttle of each vCPU, percent.
+    /// Highest throttle of each vCPU, in percent.
     pub throttle: u32,
-    /// It converges only by post-copy: how long the guest would run at the target before all its pages are there.
+    /// Duration of the post-copy phase, if the migration converges only by post-copy.
     pub post_copy: Option<Duration>,
 }
 
-/// What would make a migration possible that would be given up, each by itself. `None`: nothing that can be had.
+/// Settings that would each prevent a predicted abort. A field is `None` if no allowed value helps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Suggestions {
-    /// So long a blackout.
+    /// Required blackout limit.
     pub max_downtime: Option<Duration>,
-    /// This bandwidth, with no lower limit set, bytes a second.
+    /// Required bandwidth in bytes per second, assuming that no lower bandwidth limit is set.
     pub bandwidth: Option<u64>,
-    /// This throttle, percent.
+    /// Required maximum throttle, in percent.
     pub throttle: Option<u32>,
 }
 
-/// What a simulation assumes beyond its input.
+/// Assumptions of a simulation in addition to its input.
 #[derive(Clone, Copy, Debug)]
 struct Assumptions {
-    /// The guest's speed, percent of that in the samples.
+    /// The guest's speed, in percent of its sampled speed.
     guest_percent: u32,
     /// Whether rewritten pages are deferred.
     defers: bool,
@@ -222,7 +222,7 @@ struct Assumptions {
 }
 
 impl Assumptions {
-    /// For the decision whether a migration converges.
+    /// Assumptions for deciding whether a migration converges.
     fn cautious(round_trip: Duration) -> Self {
         Self {
             guest_percent: 100,
@@ -231,7 +231,7 @@ impl Assumptions {
         }
     }
 
-    /// For the reported figures.
+    /// Assumptions for the reported figures.
     fn usual(round_trip: Duration) -> Self {
         Self {
             guest_percent: USUAL_GUEST_PERCENT,
@@ -241,7 +241,7 @@ impl Assumptions {
     }
 }
 
-/// A migration between two rounds.
+/// The state of a simulated migration between two rounds.
 struct Simulation<'a> {
     input: &'a ForecastInput,
     intent: &'a Intent,
@@ -257,7 +257,7 @@ struct Simulation<'a> {
     trend: Trend,
 }
 
-/// Plays the migration through, without deferring pages. At most [`ROUNDS_MAX`] rounds, whatever the facts.
+/// Simulates the migration without deferring pages. Runs at most [`ROUNDS_MAX`] rounds for any input.
 pub fn simulate(input: &ForecastInput, intent: &Intent) -> Estimate {
     simulate_with(input, intent, Assumptions::cautious(ROUND_TRIP_MIN))
 }
@@ -286,7 +286,7 @@ fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumption
     let (mut carried, mut content) = (input.memory, input.populated.min(input.memory));
     loop {
         let share = (100 - simulation.throttle) * speed_percent;
-        // Whole pages, as the source counts them: at the edge of a rule a part of one would decide.
+        // Round down to whole pages, as the source does: near a threshold, a partial page could change the decision.
         let written = |took: Duration| {
             let running = took.saturating_mul(share) / 10_000;
             input.working_set.bytes_within(running) / PAGE * PAGE
@@ -326,8 +326,8 @@ fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumption
     }
 }
 
-/// The part of a round's `content` that is deferred if the guest writes `written` bytes during the round. Its writes
-/// are taken to be spread evenly over its working set, and half of those that hit the round come before the page's turn.
+/// The part of a round's `content` that is deferred if the guest writes `written` bytes during the round. Its writes are
+/// assumed to be spread evenly over its working set, and half of those that hit the round come before the page is sent.
 fn deferred_bytes(content: u64, written: u64, working_set: &WorkingSet) -> u64 {
     let spread = working_set
         .bytes_within(REWRITE_HORIZON)
@@ -348,7 +348,7 @@ impl Simulation<'_> {
         took
     }
 
-    /// What the source would have measured.
+    /// The sample that the source would have measured.
     fn sample(&self, carried: u64, dirty: u64, took: Duration) -> Sample {
         Sample {
             round: self.round,
@@ -357,7 +357,7 @@ impl Simulation<'_> {
             remaining: dirty,
             dirty_rate: rate(dirty, took),
             bandwidth: self.meter.estimate(self.intent.bandwidth),
-            // The stop rule counts it twice, but the state follows the last pages without waiting for an acknowledgement.
+            // Halved: the stop rule counts two round trips, but the state is sent without waiting for an acknowledgement.
             round_trip: (self.round_trip / 2).max(ROUND_TRIP_MIN),
             costs: self.input.costs,
             extra_rounds: self.extra_rounds,
@@ -379,7 +379,7 @@ impl Simulation<'_> {
         unsent
     }
 
-    /// The guest runs at the target before it has the last `remaining` bytes.
+    /// The estimate for a migration that sends the last `remaining` bytes by post-copy.
     fn with_post_copy(&self, sample: &Sample, remaining: u64) -> Estimate {
         let paused = Sample {
             remaining: 0,
@@ -409,7 +409,7 @@ impl Simulation<'_> {
             post_copy: None,
         };
         if estimate.ended.is_ok() {
-            // The rules add up to a quarter to be safe, except to the round trip. A forecast is for the usual case.
+            // Forecast the typical case: remove the rules' safety margin of up to 25 %, which the round trip lacks.
             estimate.blackout = blackout - blackout.saturating_sub(self.round_trip) / 5;
             estimate.total = estimate.total.saturating_add(estimate.blackout);
             estimate.bytes = estimate
@@ -422,8 +422,8 @@ impl Simulation<'_> {
     }
 }
 
-/// The least of `low..=high` for which `is_enough`, if it does for `high`. Where it does for one and not for some above it, one
-/// for which it does.
+/// Binary search for the smallest value in `low..=high` that satisfies `is_enough`; `None` if `high` does not. If
+/// `is_enough` is not monotonic, the result satisfies it but may not be the smallest such value.
 fn smallest(mut low: u64, mut high: u64, is_enough: impl Fn(u64) -> bool) -> Option<u64> {
     if low > high || !is_enough(high) {
         return None;
@@ -439,7 +439,7 @@ fn smallest(mut low: u64, mut high: u64, is_enough: impl Fn(u64) -> bool) -> Opt
     Some(high)
 }
 
-/// What would do for a migration that would be given up; nothing for one that would not.
+/// Suggests settings that would prevent a predicted abort. Empty if no abort is predicted.
 pub fn suggest(input: &ForecastInput, intent: &Intent) -> Suggestions {
     suggest_with(input, intent, ROUND_TRIP_MIN)
 }
@@ -494,7 +494,7 @@ fn millis(length: Duration) -> u64 {
     u64::try_from(length.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The estimate with deferral if pre-copy converges with and without it, and otherwise the one without.
+/// The estimate with deferral if pre-copy converges both with and without deferral; otherwise the cautious estimate.
 fn likely_estimate(input: &ForecastInput, intent: &Intent, round_trip: Duration) -> Estimate {
     let converges = |estimate: &Estimate| estimate.ended.is_ok() && estimate.post_copy.is_none();
     let cautious = simulate_with(input, intent, Assumptions::cautious(round_trip));
@@ -539,8 +539,8 @@ pub fn forecast(input: &ForecastInput, intent: &Intent) -> v1::Forecast {
     forecast_with_round_trip(input, intent, Duration::ZERO)
 }
 
-/// The complete forecast: what was sampled, what is assumed, how the migration would go, and what would help if it
-/// would fail. A `round_trip` below 0.5 ms is taken as 0.5 ms.
+/// The complete forecast: samples, assumptions, the predicted outcome, and suggestions if an abort is predicted. A
+/// `round_trip` below 0.5 ms is taken as 0.5 ms.
 pub fn forecast_with_round_trip(
     input: &ForecastInput,
     intent: &Intent,
@@ -571,7 +571,7 @@ pub fn forecast_with_round_trip(
         bandwidth_bytes_per_s: input.bandwidth.min(intent.bandwidth.unwrap_or(u64::MAX)),
         max_downtime_ms: millis32(intent.max_downtime),
         converges: estimate.ended.is_ok(),
-        // The rules advise a downtime from one round. The suggestions were tried on the whole migration.
+        // Drop the rules' advice, which is based on one round. The suggestions come from full simulations.
         reason: estimate
             .ended
             .err()

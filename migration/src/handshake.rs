@@ -1,4 +1,4 @@
-//! What source and target must share before a page is sent. Pure functions: the machines call them.
+//! Negotiates and validates the migration parameters before any page is sent. Pure functions for the state machines.
 
 use std::ops::RangeInclusive;
 
@@ -13,17 +13,17 @@ use crate::pages::{Layout, PAGE_SIZE, Region};
 pub const VERSIONS: RangeInclusive<u32> = 1..=2;
 /// The first version with streams.
 const VERSION_STREAMS: u32 = 2;
-/// Most streams for pages.
+/// Maximum number of streams for pages.
 pub const STREAMS_MAX: u32 = 16;
-/// Length of the token that binds a stream to its migration, bytes.
+/// Length of the token that binds a stream to its migration, in bytes.
 pub const TOKEN_BYTES: usize = 32;
 
-/// What two sides of one version may or may not be able to do, a bit each. The source offers, the target keeps what it knows; a bit that
-/// is not agreed on is not used.
+/// Optional features within a protocol version, one bit each. The source offers features, and the target accepts those
+/// that it supports. Only accepted features are used.
 pub mod feature {
-    /// A page may come for the first time in a later round than the first: the target counts them at the end.
+    /// A page may be sent for the first time after round 1. The target checks for completeness at the end.
     pub const LATE_PAGES: u32 = 1;
-    /// The source may let the VM run at the target before all its pages are there. Offered only where the intent allows it.
+    /// The VM may run at the target before all its pages have arrived. Offered only if the user allows post-copy.
     pub const POST_COPY: u32 = 2;
     /// Pages may come on a page stream as a list followed by their content.
     pub const PAGE_LISTS: u32 = 4;
@@ -38,19 +38,19 @@ pub mod feature {
     pub const ALL_POST_COPY: u32 = POST_COPY | RECONNECT | EARLY_DISCARD;
     /// The changed blocks of the disks may come on the control channel. Offered only for a VM that sends them.
     pub const CHANGED_BLOCKS: u32 = 1 << 16;
-    /// All that this build can do with memory and state.
+    /// All features of this build for transferring memory and state.
     pub const ALL: u32 = LATE_PAGES | ALL_POST_COPY | PAGE_LISTS | ENCODED | EARLY_STATE;
     /// Pages may come compressed with LZ4.
     pub const LZ4: u32 = 16;
     /// Pages may come compressed with Zstandard.
     pub const ZSTD: u32 = 32;
-    /// From the second round on pages may come as what changed in them.
+    /// Pages may be sent as deltas from the second round on.
     pub const DELTAS: u32 = 64;
     /// All page encodings other than the plain one.
     pub const ENCODED: u32 = LZ4 | ZSTD | DELTAS;
 }
 
-/// The highest version that both speak.
+/// The highest protocol version that both sides support.
 pub fn negotiate(ours: RangeInclusive<u32>, theirs: RangeInclusive<u32>) -> Result<u32, ApiError> {
     let version = *ours.end().min(theirs.end());
     if ours.contains(&version) && theirs.contains(&version) {
@@ -73,10 +73,10 @@ pub fn negotiate(ours: RangeInclusive<u32>, theirs: RangeInclusive<u32>) -> Resu
     ))
 }
 
-/// What the target was started for.
+/// The target's configuration, against which the source's `Hello` is checked.
 #[derive(Clone, Debug)]
 pub struct Expected {
-    /// Protocol versions spoken.
+    /// Supported protocol versions.
     pub versions: RangeInclusive<u32>,
     /// The migration's id.
     pub migration: String,
@@ -92,28 +92,28 @@ pub struct Expected {
     pub device_model: u32,
     /// The CPU profile's name.
     pub cpu_profile: String,
-    /// Who made this host's CPU, as CPUID has it.
+    /// CPUID vendor string of this host's CPU.
     pub cpu_vendor: String,
     /// Whether pages may come unencrypted.
     pub plaintext: bool,
-    /// Whether the memory itself is handed over, on one host, and no page comes.
+    /// Whether this is a VMM upgrade on one host, which passes the memory instead of sending pages.
     pub local: bool,
-    /// What streams have to show: random, and of this migration alone.
+    /// Random token, unique to this migration, that page streams must present.
     pub token: [u8; TOKEN_BYTES],
     /// Whether the VM can be received by post-copy, or why not.
     pub post_copy: Result<(), ApiError>,
 }
 
-/// How pages travel.
+/// The transfer parameters negotiated in the handshake.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Negotiated {
-    /// The protocol's version.
+    /// The negotiated protocol version.
     pub version: u32,
     /// Number of page streams; 0: pages are sent on the control channel.
     pub streams: u32,
-    /// Whether those streams go without TLS.
+    /// Whether the page streams are unencrypted (no TLS).
     pub plaintext: bool,
-    /// See [`feature`].
+    /// The negotiated feature bits; see [`feature`].
     pub features: u32,
     /// Whether no page is sent, because the target takes over the memory itself.
     pub local: bool,
@@ -170,7 +170,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
         &hello.cpu_profile,
         &expected.cpu_profile,
     )?;
-    // An older source does not say, and an upgrade stays on its host.
+    // Skip the check for older sources, which report no vendor, and for upgrades, which stay on their host.
     if !hello.local && !hello.cpu_vendor.is_empty() && !can_go_on(&hello.cpu_vendor, &expected.cpu_vendor) {
         return Err(refused(
             "cpu_vendor",
@@ -219,7 +219,7 @@ pub fn check(hello: &Hello, expected: &Expected) -> Result<Negotiated, ApiError>
     })
 }
 
-/// The layout as a hello describes it.
+/// Converts a memory layout to the regions of a `Hello`.
 pub fn regions(layout: &[Region]) -> Vec<MemoryRegion> {
     layout
         .iter()
@@ -262,7 +262,7 @@ pub fn total_pages(layout: &[Region]) -> Result<u64, ApiError> {
     Ok(pages)
 }
 
-/// Checks at the source what the target has chosen.
+/// Validates the target's `HelloAck` against the source's offer.
 pub fn check_ack(ack: &HelloAck, hello: &Hello) -> Result<Negotiated, ApiError> {
     let offered = hello.version_min..=hello.version_max;
     if !offered.contains(&ack.version) {
@@ -313,7 +313,7 @@ fn refused(field: &str, message: String) -> ApiError {
     ApiError::new(Code::TargetFailed, message).field(field)
 }
 
-/// At most a few regions in words.
+/// Formats the first few regions for an error message.
 fn sketch(regions: &[MemoryRegion]) -> String {
     const SHOWN: usize = 4;
     let shown: Vec<_> = regions
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn builds_without_a_common_version_refuse_each_other_and_say_who_is_older() {
+    fn a_version_mismatch_names_the_host_to_upgrade() {
         for (ours, theirs, advice) in [
             (2..=3, 1..=1, "upgrade the peer's host"),
             (1..=1, 2..=3, "upgrade this host"),
@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_passed_only_to_a_target_of_an_upgrade_and_then_without_page_streams() {
+    fn a_local_hello_needs_a_local_target_and_uses_no_streams() {
         let hands_over = Hello {
             local: true,
             ..hello()
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ack_with_something_not_offered_is_refused() {
+    fn an_ack_that_exceeds_the_offer_is_rejected() {
         let ack = |version, streams, token| HelloAck {
             version,
             streams,
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hello_that_differs_anywhere_is_refused_with_the_field() {
+    fn a_mismatched_hello_is_rejected_with_the_field_name() {
         type Change = fn(&mut Hello);
         let cases: [(Change, Code, &str); 11] = [
             (|h| h.version_min = 9, Code::ProtocolVersion, ""),

@@ -24,9 +24,9 @@
 //! are the protocol as state machines without IO; [`source::run`] and [`target::run`] drive them over byte streams
 //! ([`transport`]) and a VM ([`vm`]). Disks that move with the VM are copied first, by [`disks`].
 //!
-//! The engine does not decide which side may run. After the pause it resumes the guest on neither side, and Ready
-//! only means that the target could run it: the replicated log decides (ARCHITECTURE.md, section 3), and each
-//! VMM follows it by its [`run_permission`]. That, [`snapshot_stage`] and [`reboot`] are the VMM's other state machines,
+//! The engine does not decide which side may run. After the pause it resumes the guest on neither side, and Ready only
+//! means that the target could run it: the replicated log decides (ARCHITECTURE.md, section 3), and each VMM follows it
+//! by its [`run_permission`]. The run permission, [`snapshot_stage`] and [`reboot`] are the VMM's other state machines,
 //! which the simulator runs without KVM.
 
 pub mod bandwidth;

@@ -1,7 +1,7 @@
 //! Measures the bandwidth by the duration of whole rounds. Time is a parameter; no clock is read here.
 //!
-//! Bytes are guest memory, not what remains of it on the wire after encoding, because a round has to transfer guest
-//! memory. A quarter of what encoding saves is not counted on ([`crate::source::Sent`]).
+//! Bytes are counted as guest memory before encoding, because a round has to transfer guest memory. As a safety margin,
+//! a quarter of the bytes saved by encoding is subtracted ([`crate::source::Sent`]).
 //!
 //! A round lasts from its first byte until the target's acknowledgement, including reading and scanning, since the
 //! last pages will need all of that too. So socket buffers cannot make a short round look fast. The round trip is taken
@@ -17,7 +17,7 @@ use crate::bandwidth::rate;
 const SAMPLE_BYTES_MIN: u64 = 1 << 20;
 /// Number of rounds remembered: few, so that a change of the bandwidth shows soon.
 const ROUNDS_KEPT: usize = 4;
-/// Taken for the bandwidth while no round had enough content to measure it (an idle guest whose memory is zero), bytes/s.
+/// Assumed bandwidth, in bytes/s, until a round is large enough to measure (an idle guest's memory may be all zero).
 const ASSUMED: u64 = 100 << 20;
 
 /// The rate of `bytes` in `took` for a progress report, in bytes per second; 0 if they are too few to measure it.
@@ -29,15 +29,15 @@ pub fn reported_rate(bytes: u64, took: Duration) -> u64 {
     }
 }
 
-/// The measured bandwidth: that of the last round or that of the last few together, whichever is lower. One lucky
-/// round does not raise it, and one slow round lowers it immediately.
+/// The measured bandwidth: the lower of the last round's rate and the average of the last few rounds. One fast round
+/// does not raise it, and one slow round lowers it immediately.
 #[derive(Clone, Debug, Default)]
 pub struct Meter {
     rounds: VecDeque<(u64, Duration)>,
 }
 
 impl Meter {
-    /// A round carried `bytes` of content in `took`.
+    /// Records a round that sent `bytes` of content in the time `took`.
     pub fn round(&mut self, bytes: u64, took: Duration) {
         if bytes < SAMPLE_BYTES_MIN {
             return;
@@ -48,13 +48,13 @@ impl Meter {
         self.rounds.push_back((bytes, took));
     }
 
-    /// As [`Meter::round`], without the wait for the acknowledgement. Half of the time is kept in case `round_trip` is
-    /// overstated.
+    /// Like [`Meter::round`], but subtracts `round_trip`, the wait for the acknowledgement. Subtracts at most half of
+    /// `took`, in case `round_trip` is overestimated.
     pub(crate) fn acknowledged_round(&mut self, bytes: u64, took: Duration, round_trip: Duration) {
         self.round(bytes, took - round_trip.min(took / 2));
     }
 
-    /// Bytes a second as measured, if they were.
+    /// Measured bandwidth in bytes per second; `None` if no round was measured yet.
     pub fn measured(&self) -> Option<u64> {
         let &(bytes, took) = self.rounds.back()?;
         let (all_bytes, all_took) = self
@@ -66,7 +66,7 @@ impl Meter {
         Some(rate(bytes, took).min(rate(all_bytes, all_took)))
     }
 
-    /// Bytes a second to reckon with, never 0. `cap`: the rate that may be used.
+    /// Estimated bandwidth in bytes per second, at most the limit `cap` and never 0.
     pub fn estimate(&self, cap: Option<u64>) -> u64 {
         self.measured()
             .unwrap_or(ASSUMED)
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn small_rounds_leave_the_estimate_alone() {
+    fn small_rounds_do_not_change_the_estimate() {
         let mut meter = Meter::default();
         assert_eq!(meter.estimate(None), ASSUMED);
         meter.round(500 * MIB, Duration::from_secs(1));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lucky_round_does_not_raise_the_estimate_and_a_slow_one_lowers_it() {
+    fn the_estimate_ignores_one_fast_round_but_follows_a_slow_round() {
         let mut meter = Meter::default();
         meter.round(1000 * MIB, Duration::from_secs(10));
         meter.round(2 * MIB, Duration::from_millis(1));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_round_trip_does_not_lower_the_estimate_and_at_most_doubles_it() {
+    fn subtracting_the_round_trip_at_most_doubles_the_estimate() {
         let rate_with = |round_trip_ms| {
             let mut meter = Meter::default();
             meter.acknowledged_round(

@@ -1,6 +1,6 @@
 //! Guest memory as numbered pages: the regions it consists of, runs of neighbouring pages, and sets of pages.
 
-/// Size of a page, bytes. Guest memory is a whole number of pages.
+/// Size of a page, in bytes. Guest memory is a whole number of pages.
 pub const PAGE_SIZE: usize = 4096;
 
 /// One region of guest memory; both fields in bytes, multiples of [`PAGE_SIZE`].
@@ -8,7 +8,7 @@ pub const PAGE_SIZE: usize = 4096;
 pub struct Region {
     /// Guest-physical address of the first byte.
     pub gpa: u64,
-    /// Length.
+    /// Length in bytes.
     pub len: u64,
 }
 
@@ -16,12 +16,12 @@ pub struct Region {
 /// dense and skip the gaps between regions.
 pub type Layout = Vec<Region>;
 
-/// Neighbouring pages.
+/// A range of consecutive pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// Number of the first page.
     pub first: u64,
-    /// How many.
+    /// Number of pages.
     pub count: u64,
 }
 
@@ -32,7 +32,7 @@ impl Run {
     }
 }
 
-/// Adds pages behind ascending runs.
+/// Appends pages to ascending `runs`, extending the last run if they are adjacent.
 pub(crate) fn push_run(runs: &mut Vec<Run>, first: u64, count: u64) {
     match runs.last_mut() {
         Some(last) if last.end() == first => last.count += count,
@@ -40,7 +40,7 @@ pub(crate) fn push_run(runs: &mut Vec<Run>, first: u64, count: u64) {
     }
 }
 
-/// Where the regions end, as page numbers: what cuts runs so that each part lies in one region.
+/// The end of each memory region as a page number. Used to split runs at region boundaries.
 #[derive(Clone, Debug)]
 pub(crate) struct RegionEnds(Vec<u64>);
 
@@ -53,7 +53,7 @@ impl RegionEnds {
         Self(ends.collect())
     }
 
-    /// The parts of `run`, ascending.
+    /// Splits `run` at region boundaries, in ascending order.
     pub(crate) fn split(&self, run: Run) -> impl Iterator<Item = Run> {
         let mut first = run.first;
         std::iter::from_fn(move || {
@@ -103,7 +103,7 @@ impl PageSet {
         }
     }
 
-    /// Every page below `pages`.
+    /// A set with every page below `pages`.
     pub fn full(pages: u64) -> Self {
         let mut set = Self::empty(pages);
         set.words.fill(u64::MAX);
@@ -167,8 +167,8 @@ impl PageSet {
         rest.take_runs(&mut 0, u64::MAX)
     }
 
-    /// The next pages in ascending order, at most `max`, starting at word `*from`, which advances behind them and
-    /// returns to 0 after the last one.
+    /// Returns up to `max` pages in ascending order, starting at word `*from`. Advances `*from` past these pages, and
+    /// resets it to 0 at the end of the set.
     pub fn next_pages(&self, from: &mut usize, max: usize) -> Vec<u64> {
         let mut pages = Vec::new();
         while let Some(word) = self.words.get(*from) {
@@ -278,7 +278,7 @@ mod tests {
         }
 
         #[test]
-        fn merging_moves_every_page_by_the_offset_and_keeps_what_was_there(
+        fn merge_at_applies_the_offset_and_keeps_existing_pages(
             before in proptest::collection::vec(any::<u64>(), 8),
             words in proptest::collection::vec(any::<u64>(), 4),
             first in 0u64..256,

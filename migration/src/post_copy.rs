@@ -26,8 +26,8 @@
 //! memory has a hole there, the page is zero and is placed as zero. A page in the set comes from the source or not at
 //! all: when the source is lost, every access to it fails and never reads zeroes ([`PostCopyVm::fail_missing`]).
 //!
-//! A missing page that arrives as zero may stay a hole ([`PostCopyVm::accept_zeros`]). It leaves the set all the same,
-//! and is placed when it is accessed, so the empty memory of a guest takes none at the target.
+//! A missing page that arrives as zero may stay a hole ([`PostCopyVm::accept_zeros`]). It still leaves the set, and is
+//! placed when it is accessed, so a guest's zero pages use no memory at the target.
 //!
 //! Only the control channel is essential. If a page stream breaks, the target requests the rest over the control
 //! channel, which is slower. If the control channel breaks after Ready, the feature `RECONNECT` replaces it:
@@ -50,8 +50,8 @@ use crate::codec::{BATCH_PAGES, MISSING_BYTES_MAX, Missing, Runs, bad_frame};
 use crate::pages::{PageSet, Run, is_empty, push_run};
 use crate::received::Received;
 
-/// Pages of one background job: few, so that a rate limit or a slow network does not delay the pages around the next
-/// fault.
+/// Number of pages per background job. Kept small, so that a rate limit or a slow network does not delay the pages
+/// around the next fault.
 pub const PUSH_PAGES: u64 = 64;
 /// The target sends a request at least this often, if only as a keepalive.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -70,7 +70,7 @@ pub trait PostCopyVm: Sync {
     /// the page is placed. A further call adds its pages. The set may be shorter than the guest's memory.
     fn register_missing(&self, missing: &PageSet) -> Result<(), ApiError>;
     /// As `register_missing`, for ascending runs, in a time that does not depend on the size of the guest. After the
-    /// first call no page is written but by `place_pages` and `place_zeros`.
+    /// first call pages are written only by `place_pages` and `place_zeros`.
     fn discard(&self, runs: &[Run]) -> Result<(), ApiError> {
         let mut missing = PageSet::empty(runs.last().map_or(0, |run| run.end()));
         runs.iter().for_each(|run| missing.insert(*run));
@@ -83,21 +83,21 @@ pub trait PostCopyVm: Sync {
     fn place_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError>;
     /// As `place_pages`, with zeroes.
     fn place_zeros(&self, first: u64, count: u64) -> Result<(), ApiError>;
-    /// These missing pages, all of one region, are zero. A VM whose discarded pages read as zero after `unregister`
-    /// need not place them, which would take memory: `place_zeros` is called for each one that is accessed before.
+    /// Marks these missing pages, all in one region, as zero. To save memory, a VM whose discarded pages read as zero
+    /// after `unregister` need not place them: `place_zeros` is called for each page that is accessed earlier.
     fn accept_zeros(&self, first: u64, count: u64) -> Result<(), ApiError> {
         self.place_zeros(first, count)
     }
     /// Everything is verified and restored, and Ready was sent: from now on the VM may get a grant.
     fn ready_to_run(&self, received: Received) -> Result<(), ApiError>;
-    /// Nothing is missing any more.
+    /// Ends page fault handling. Called when no page is missing any more.
     fn unregister(&self) -> Result<(), ApiError>;
     /// The missing pages will never arrive. On return no thread waits for a page; an access to one of `missing`
     /// fails, and other pages that memory does not hold read as zero, which is their content.
     fn fail_missing(&self, missing: &PageSet, why: &ApiError);
 }
 
-/// The fault of a VM that knows nothing of post-copy.
+/// The error for a VM that does not support post-copy.
 pub fn unavailable() -> ApiError {
     ApiError::new(
         Code::PostCopyUnavailable,
@@ -105,7 +105,7 @@ pub fn unavailable() -> ApiError {
     )
 }
 
-/// `set` as messages.
+/// Encodes `set` as `Missing` messages.
 pub fn encode_missing(set: &PageSet) -> impl Iterator<Item = Missing> {
     set.words
         .chunks(WORDS_MAX)
@@ -117,8 +117,8 @@ pub fn encode_missing(set: &PageSet) -> impl Iterator<Item = Missing> {
         })
 }
 
-/// Adds `dirty` to `missing`, which is at least as long, in one pass. Returns the pages that were not in it as
-/// messages, and their number.
+/// Adds `dirty` to `missing`, which is at least as long, in one pass. Returns the newly added pages as messages, and
+/// their number.
 pub(crate) fn add_missing(missing: &mut PageSet, dirty: &PageSet) -> (Vec<Missing>, u64) {
     let (mut messages, mut added) = (Vec::new(), 0);
     let chunks = dirty
@@ -151,7 +151,7 @@ pub(crate) fn add_missing(missing: &mut PageSet, dirty: &PageSet) -> (Vec<Missin
 
 /// The pages that a message of the peer declares, for a guest of `total` pages.
 pub(crate) fn missing_runs(missing: &Missing, total: u64) -> Result<Vec<Run>, ApiError> {
-    // With a set that has no space this only checks the message.
+    // Decoding into a zero-sized set only validates the message.
     decode_missing(missing, total, &mut PageSet::default())?;
     let (chunks, _) = missing.bitmap.as_chunks::<8>();
     let words = chunks.iter().map(|chunk| u64::from_le_bytes(*chunk)).collect();
@@ -160,7 +160,7 @@ pub(crate) fn missing_runs(missing: &Missing, total: u64) -> Result<Vec<Run>, Ap
     Ok(runs)
 }
 
-/// Adds what a message of the peer declares to `set`, which is of `total` pages.
+/// Adds the pages in the peer's message to `set`. `total` is the guest's number of pages.
 pub fn decode_missing(missing: &Missing, total: u64, set: &mut PageSet) -> Result<(), ApiError> {
     let (chunks, rest) = missing.bitmap.as_chunks::<8>();
     let is_valid =
@@ -204,15 +204,15 @@ pub struct UnsentPages {
 }
 
 impl UnsentPages {
-    /// All of `unsent` is to be sent.
+    /// Starts with all pages in `unsent` pending.
     pub fn new(unsent: PageSet) -> Self {
         Self { unsent, cursor: 0 }
     }
 
     /// The target has requested these pages, which are sent immediately: they are not sent again, and the background
-    /// continues behind them.
+    /// transfer continues after them.
     pub fn mark_requested(&mut self, runs: &[Run]) {
-        // While the target restores, pages are asked for before any are to be sent in the background.
+        // The target may request pages during its restore, before the background transfer has started.
         if self.unsent.words.is_empty() {
             return;
         }
@@ -224,7 +224,7 @@ impl UnsentPages {
         }
     }
 
-    /// The next pages to be sent, ascending; none: everything was given out.
+    /// Takes the next pages to send, in ascending order. Empty if none are left.
     pub fn take(&mut self) -> Vec<Run> {
         let runs = self.unsent.take_runs(&mut self.cursor, PUSH_PAGES);
         if !runs.is_empty() {
@@ -235,7 +235,7 @@ impl UnsentPages {
     }
 }
 
-/// The pages of a request as runs, if it is one that may be answered.
+/// Validates a page request and converts it to runs.
 pub fn requested_runs(pages: &[u64], total: u64) -> Result<Vec<Run>, ApiError> {
     let ascending = pages.is_sorted_by(|one, next| one < next);
     if !ascending || pages.len() > BATCH_PAGES || pages.last().is_some_and(|last| *last >= total) {
@@ -251,12 +251,12 @@ pub fn requested_runs(pages: &[u64], total: u64) -> Result<Vec<Run>, ApiError> {
     Ok(runs)
 }
 
-/// What is to be done about a fault.
+/// How to handle a page fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultAction {
     /// The page is zero: place it as zero.
     Zero,
-    /// It was asked for, or is about to be.
+    /// Wait for the page, which has been or will be requested from the source.
     Wait,
 }
 
@@ -298,7 +298,7 @@ impl MissingPages {
         }
     }
 
-    /// Before any page is placed: these pages of the guest are missing too.
+    /// Adds `run` to the missing pages. Call only before any page is placed.
     pub(crate) fn declare(&mut self, run: Run) {
         self.declared.insert(run);
         self.left += self.missing.insert_counting(run);
@@ -309,7 +309,7 @@ impl MissingPages {
         self.requested_at = now;
     }
 
-    /// Requests or their answers were lost: no page counts as requested, and those that are awaited go first.
+    /// Resets all requests after a connection loss. Pages with a pending fault are requested first.
     pub(crate) fn request_again(&mut self) {
         self.requested = PageSet {
             words: vec![0; self.missing.words.len()],
@@ -325,12 +325,12 @@ impl MissingPages {
         &self.missing
     }
 
-    /// How many pages that is.
+    /// Number of pages that are still missing.
     pub fn left(&self) -> u64 {
         self.left
     }
 
-    /// Somebody waits for a page.
+    /// Handles a fault on `page`, and queues a request if the page is missing.
     pub fn fault(&mut self, now: Duration, page: u64) -> FaultAction {
         if !self.missing.contains(page) {
             return FaultAction::Zero;
@@ -367,13 +367,13 @@ impl MissingPages {
         }
         self.requested_at = now;
         let mut pages: Vec<u64> = self.queue.drain(..count).collect();
-        // Some may have come by themselves meanwhile.
+        // Some pages may have arrived by the background transfer meanwhile.
         pages.retain(|page| self.missing.contains(*page));
         pages.sort_unstable();
         (keepalive_due || !pages.is_empty()).then_some(pages)
     }
 
-    /// Whether pages that a frame brings may be placed: only ones that were declared missing.
+    /// Rejects `runs` if they contain a page that was never declared missing.
     pub fn check(&self, runs: Runs<'_>) -> Result<(), ApiError> {
         let unexpected = runs
             .iter()
@@ -393,7 +393,7 @@ impl MissingPages {
         waiting.map(|(page, _)| *page).collect()
     }
 
-    /// These pages are in memory now, for the first time or again, or are zero and not awaited.
+    /// Marks pages as arrived: they were placed (maybe repeatedly), or are zero with no pending fault.
     pub fn placed(&mut self, now: Duration, runs: Runs<'_>) {
         for page in runs.iter().flat_map(|run| run.first..run.end()) {
             if !self.missing.contains(page) {
@@ -412,7 +412,7 @@ impl MissingPages {
         }
     }
 
-    /// For the receipt, but for the duration.
+    /// The post-copy statistics for the receipt. The caller fills in the duration.
     pub fn receipt(&self) -> PostCopyReceipt {
         let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         PostCopyReceipt {
@@ -433,7 +433,7 @@ mod tests {
 
     use super::*;
 
-    /// Several messages, and a last word that is not whole.
+    /// A guest size that needs several messages and ends in a partial bitmap word.
     const PAGES: u64 = 200_001;
 
     proptest! {

@@ -16,7 +16,7 @@ pub(crate) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// `rate`: bytes a second, if there is a cap.
+    /// Creates a limiter for `rate` bytes per second; `None` means unlimited.
     pub fn new(rate: Option<u64>) -> Self {
         let bucket = rate.map(TokenBucket::new);
         Self {
@@ -30,7 +30,7 @@ impl RateLimiter {
         self.bucket.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Bytes a second, if there is a cap. Does not take the lock.
+    /// The limit in bytes per second, if any. Does not take the lock.
     pub fn rate(&self) -> Option<u64> {
         Some(self.rate.load(Ordering::Relaxed)).filter(|rate| *rate > 0)
     }
@@ -47,7 +47,7 @@ impl RateLimiter {
         self.rate.store(rate, Ordering::Relaxed);
     }
 
-    /// Accounts for `bytes`, and says how long to wait before they are sent.
+    /// Charges `bytes` and returns the delay before they may be sent.
     pub fn charge(&self, bytes: usize) -> Duration {
         self.bucket().as_mut().map_or(Duration::ZERO, |bucket| {
             bucket.wait(self.origin.elapsed(), bytes as u64)

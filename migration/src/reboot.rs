@@ -1,4 +1,4 @@
-//! Who reboots a guest, as a state machine without IO: the cluster in a new run, or its VMM within this one.
+//! A state machine without IO that decides how a guest reboots: in a new run started by the cluster, or in place.
 //!
 //! ```text
 //!   the guest resets ──► waiting ── a later heartbeat is answered ──► the run ends, and the cluster starts the next
@@ -13,10 +13,10 @@
 use drover_proto::v1::GrantRequest;
 use drover_proto::{ApiError, Code};
 
-/// How long a guest that has reset waits for the controllers, ns. Longer than an election.
+/// How long a guest that has reset waits for the controllers, in ns. Longer than an election.
 pub const WAIT_NS: u64 = 3_000_000_000;
 
-/// For this time after its power button was pressed, a guest that resets is taken to be shutting down, ns.
+/// For this time after its power button was pressed, a guest that resets is taken to be shutting down, in ns.
 const SHUTDOWN_NS: u64 = 600_000_000_000;
 
 #[derive(Clone, Debug, Default)]
@@ -30,29 +30,29 @@ enum Phase {
     Resetting,
 }
 
-/// What the VMM has to do.
+/// The next action for the VMM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
     /// End the run with this reason.
     EndRun(ApiError),
-    /// End the run as if the guest had powered off, which an administrator on its host has asked it to do.
+    /// End the run as if the guest had powered off, because an administrator on the host requested a shutdown.
     PowerOff,
     /// Reset the machine, and call [`Reboots::done`]. If that fails, end the run with this reason.
     Reset(ApiError),
 }
 
-/// The reboots of one VMM.
+/// The reboot state of one VMM.
 #[derive(Clone, Debug, Default)]
 pub struct Reboots {
-    /// When the newest answered heartbeat was sent. None: the agent does not tell, so every reboot is the cluster's.
+    /// Send time of the newest answered heartbeat. `None` if the agent omits it; the cluster then handles all reboots.
     answered_ns: Option<u64>,
-    /// The time of the last request to shut down, and whether it was the cluster's.
+    /// Time of the last shutdown request, in ns, and whether the cluster made it.
     pressed: Option<(u64, bool)>,
     phase: Phase,
 }
 
 impl Reboots {
-    /// Takes note of a grant that the run permission has accepted.
+    /// Records a grant that the run permission has accepted.
     pub fn on_grant(&mut self, grant: &GrantRequest) {
         self.answered_ns = self.answered_ns.max(grant.requested_boottime_ns);
     }
@@ -62,8 +62,8 @@ impl Reboots {
         self.pressed = Some((now_ns, by_cluster));
     }
 
-    /// The guest cannot continue. Returns whether it waits for a reboot now; otherwise its run ends. Only a guest that the
-    /// cluster would start again waits: after a crash, that is one with a lease.
+    /// Handles a guest reset or crash. Returns whether the guest now waits for a reboot; otherwise its run ends. A
+    /// guest waits only if the cluster would restart it, which after a crash requires a lease.
     pub fn on_guest_end(&mut self, cause: &ApiError, has_lease: bool, now_ns: u64) -> bool {
         let starts_again = match cause.code {
             Code::GuestReset => true,
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_answer_to_a_later_heartbeat_leaves_the_reboot_to_the_cluster() {
+    fn the_cluster_reboots_only_after_answering_a_later_heartbeat() {
         let mut reboots = waiting();
         for earlier_or_the_keepers in [Some(99), None] {
             answered(&mut reboots, earlier_or_the_keepers);
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reset_that_has_begun_is_never_reported() {
+    fn an_in_place_reset_is_never_reported_to_the_cluster() {
         let mut reboots = waiting();
         assert_eq!(reboots.next(WAIT_NS + 100, false), None);
         let step = reboots.next(WAIT_NS + 100, true);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_was_asked_to_shut_down_is_not_rebooted_unless_that_was_long_ago() {
+    fn a_recent_shutdown_request_prevents_an_in_place_reboot() {
         let reset = Step::Reset(cause(Code::GuestReset));
         for (pressed_ns, by_cluster, step) in [
             (SHUTDOWN_NS + 1, false, Step::PowerOff),
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_guest_that_the_cluster_would_start_again_waits() {
+    fn only_restartable_guests_wait_for_a_reboot() {
         for (code, with_lease, without_lease) in [
             (Code::GuestReset, true, true),
             (Code::GuestPanicked, true, false),

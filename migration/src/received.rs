@@ -1,4 +1,4 @@
-//! What the target knows once a VM has arrived. Its VMM adds the rest of the receipt when the guest runs.
+//! The target's result after receiving a VM. The VMM completes the receipt once the guest runs.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ pub struct Received {
     pub receipt: Receipt,
     /// When everything was restored: `commit` counts from here.
     pub ready_at: Instant,
-    /// From the source's connect until it began to pause.
+    /// Time from the source's connect to the start of the pause.
     pub before_blackout: Duration,
 }
 
@@ -34,7 +34,7 @@ impl Received {
         receipt.blackout_us = Some(blackout);
         let mut total_us = micros(self.before_blackout).saturating_add(blackout.total);
         if let Some(post_copy) = &mut receipt.post_copy {
-            // So far from Ready on.
+            // The duration was measured from Ready, so subtract the rest of the blackout.
             post_copy.duration_us = post_copy
                 .duration_us
                 .saturating_sub(blackout.commit.saturating_add(blackout.resume));

@@ -37,7 +37,7 @@ enum Phase {
     Destroyed,
 }
 
-/// The right of one VMM to execute its vCPUs.
+/// The permission of one VMM to execute its vCPUs.
 #[derive(Clone, Debug)]
 pub struct RunPermission {
     epoch: u64,
@@ -76,7 +76,7 @@ impl RunPermission {
         self.epoch
     }
 
-    /// Until when the newest grant lasts; 0 before the first, `u64::MAX` of one without a lease.
+    /// The lease deadline in ns; 0 before the first grant, `u64::MAX` if the VM needs no lease.
     pub fn deadline_ns(&self) -> u64 {
         if self.without_lease {
             u64::MAX
@@ -85,7 +85,7 @@ impl RunPermission {
         }
     }
 
-    /// Whether the newest grant has no end.
+    /// Whether the VM may run without a lease.
     pub fn without_lease(&self) -> bool {
         self.without_lease
     }
@@ -105,7 +105,7 @@ impl RunPermission {
         self.phase == Phase::Ready
     }
 
-    /// Whether the VM runs or would with a lease: such a VM can be moved.
+    /// Whether the VM is running or frozen, and so can be migrated.
     pub fn is_live(&self) -> bool {
         self.phase == Phase::Live
     }
@@ -115,7 +115,7 @@ impl RunPermission {
         self.phase == Phase::HandedOver
     }
 
-    /// The state for the agent.
+    /// The state to report to the agent.
     pub fn state(&self, now_ns: u64) -> VmmState {
         match self.phase {
             Phase::Waiting => VmmState::Waiting,
@@ -130,15 +130,15 @@ impl RunPermission {
         }
     }
 
-    /// A lease until the grant's deadline, or `without_lease` a permission without an end. The deadline never moves
-    /// back. Refused are another epoch than this VMM's, and any grant before an incoming VMM is ready, since none can
-    /// exist before the hand-over is committed.
+    /// Applies a grant: a lease until its deadline, or an unlimited permission if `without_lease` is set. The deadline
+    /// never moves back. Rejects a grant for another epoch, and any grant before an incoming VMM is ready, since no
+    /// grant can exist before the hand-over is committed.
     ///
-    /// A higher deadline does not prove newer terms: the leader may have answered that heartbeat first. So a grant with
-    /// a lower revision than an earlier one counts only as a lease. The cluster may already rely on that lease to end.
+    /// A later deadline does not imply a newer lease policy: the leader may have answered that heartbeat first. So a
+    /// grant with an outdated revision only renews the lease, because the cluster may already rely on its expiry.
     ///
-    /// Nor does a lower deadline prove older terms: the cluster may have shortened its lease. So a higher revision that
-    /// requires a lease applies at once, with the deadline that the VMM already has. The cluster waits for that one.
+    /// Nor does an earlier deadline imply an older policy: the lease may have been shortened. So a higher revision that
+    /// requires a lease applies at once, with the VMM's existing deadline. The cluster waits for that deadline.
     pub fn grant(&mut self, grant: &GrantRequest) -> Result<(), ApiError> {
         let epoch = grant.epoch;
         if epoch != self.epoch {
@@ -197,14 +197,14 @@ impl RunPermission {
         )
     }
 
-    /// The log says that the hand-over was aborted: the lease decides again. Nothing to do where there was no pause.
+    /// Handles an aborted hand-over: the VM may run again under its lease. No effect if the VM was not paused.
     pub fn aborted(&mut self) {
         if self.phase == Phase::HandedOver {
             self.phase = Phase::Live;
         }
     }
 
-    /// The hand-over is committed, and the target still needs this VM's pages. It never runs again.
+    /// Handles a committed hand-over when the target has all pages. This VMM never runs the VM again.
     pub fn committed(&mut self) -> Result<(), ApiError> {
         self.step(
             Phase::HandedOver,
@@ -213,7 +213,7 @@ impl RunPermission {
         )
     }
 
-    /// The log says that the hand-over is committed, and the target still needs this one's pages. It never runs again.
+    /// Handles a committed hand-over when the target still needs pages. This VMM never runs the VM again.
     pub fn serve_post_copy(&mut self) -> Result<(), ApiError> {
         self.step(
             Phase::HandedOver,
@@ -227,7 +227,7 @@ impl RunPermission {
         self.phase == Phase::PostCopySource
     }
 
-    /// The guest or its VMM cannot continue. The first end counts; the VM never runs after it.
+    /// Marks the VM as failed, unless it has already ended. The VM never runs again.
     pub fn failed(&mut self) {
         if !matches!(self.phase, Phase::Exited | Phase::Destroyed) {
             self.phase = Phase::Failed;
@@ -241,7 +241,7 @@ impl RunPermission {
         }
     }
 
-    /// The VM is to end, whatever it does.
+    /// Marks the VM as destroyed, in any phase.
     pub fn destroy(&mut self) {
         self.phase = Phase::Destroyed;
     }
@@ -380,7 +380,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_runs_exactly_with_a_valid_grant_and_never_while_handed_over(
+        fn the_vm_runs_only_with_a_valid_grant_outside_a_hand_over(
             incoming in any::<bool>(),
             inputs in proptest::collection::vec(input(), 0..60),
         ) {
@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_while_handed_over_counts_only_after_the_abort() {
+    fn a_grant_during_a_hand_over_applies_only_after_the_abort() {
         let mut permission = RunPermission::new_cold_start(EPOCH);
         permission.grant(&grant(EPOCH, 100, false)).unwrap();
         permission.hand_over().unwrap();
@@ -446,26 +446,26 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_without_a_lease_runs_until_it_gets_one_again() {
+    fn a_vm_without_a_lease_runs_until_a_grant_sets_a_deadline() {
         let mut permission = RunPermission::new_cold_start(EPOCH);
         permission.grant(&grant(EPOCH, 100, true)).unwrap();
         assert!(permission.may_run(1_000_000));
         permission.grant(&grant(EPOCH, 200, false)).unwrap();
         assert!(permission.may_run(199) && !permission.may_run(200));
-        // A grant that was delayed for longer than the lease is not the newest.
+        // A delayed grant with an earlier deadline does not lift the lease requirement.
         permission.grant(&grant(EPOCH, 150, true)).unwrap();
         assert!(!permission.may_run(200));
     }
 
     #[test]
-    fn older_terms_renew_a_lease_but_do_not_take_it_away() {
+    fn an_older_revision_renews_the_lease_but_cannot_waive_it() {
         let revised = |deadline, without_lease, revision| GrantRequest {
             lease_revision: Some(revision),
             ..grant(EPOCH, deadline, without_lease)
         };
         let mut permission = RunPermission::new_cold_start(EPOCH);
         permission.grant(&grant(EPOCH, 150, false)).unwrap();
-        // The revision counts even if the deadline does not.
+        // The revision is recorded even though the earlier deadline is ignored.
         permission.grant(&revised(100, false, 3)).unwrap();
         permission.grant(&revised(200, true, 2)).unwrap();
         assert!(permission.may_run(199) && !permission.may_run(200));
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_terms_impose_a_lease_even_after_the_lease_was_shortened() {
+    fn a_newer_revision_imposes_a_lease_despite_an_earlier_deadline() {
         let revised = |deadline, without_lease, revision| GrantRequest {
             lease_revision: Some(revision),
             ..grant(EPOCH, deadline, without_lease)

@@ -23,9 +23,9 @@ use drover_proto::{ApiError, Code};
 /// A completed snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Completed {
-    /// Its manifest has its final name.
+    /// The manifest has its final file name.
     Named,
-    /// The agent still has to rename its manifest, which a VMM in its sandbox cannot.
+    /// The agent still has to rename the manifest, because a sandboxed VMM cannot rename files.
     Unnamed,
 }
 
@@ -57,7 +57,7 @@ impl Stop {
     }
 }
 
-/// The progress of the copy, bytes.
+/// The progress of the copy, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyProgress {
     /// Bytes of memory and disks read and, if not zero, written.
@@ -81,9 +81,9 @@ struct Snapshot {
 /// Result of [`Snapshots::begin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Began {
-    /// It has begun.
+    /// The snapshot was started by this call.
     Now,
-    /// It is the latest one already, in progress or ended.
+    /// The id is that of the latest snapshot, which is in progress or has ended.
     AlreadyKnown,
 }
 
@@ -109,7 +109,7 @@ impl Snapshots {
         Err(ApiError::new(Code::SnapshotActive, message))
     }
 
-    /// Whether the VM has to be paused for its instant.
+    /// Whether the snapshot currently requires the VM to be paused.
     pub fn is_paused(&self) -> bool {
         self.0
             .as_ref()
@@ -175,7 +175,7 @@ impl Snapshots {
         self.step(&Phase::Preparing, Phase::Paused).map(drop)
     }
 
-    /// The engine no longer needs the VM paused. Also if the snapshot has to stop, which the error tells the engine.
+    /// Ends the snapshot's pause. Returns an error if the snapshot has to stop; the pause ends in that case too.
     pub fn resume(&mut self) -> Result<(), ApiError> {
         if let Some(snapshot) = self.0.as_mut().filter(|snapshot| snapshot.phase == Phase::Paused) {
             snapshot.phase = Phase::Writing;
@@ -204,7 +204,7 @@ impl Snapshots {
         }
     }
 
-    /// Everything is written; `leased`: whether the VM's lease is valid at this moment. False: try again later.
+    /// Starts sealing once all data is written. Returns false if the lease is not valid (`leased`); retry later.
     pub fn seal(&mut self, leased: bool) -> Result<bool, ApiError> {
         if leased {
             return self.step(&Phase::Writing, Phase::Sealing).map(|_| true);

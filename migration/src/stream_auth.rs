@@ -8,15 +8,15 @@ use crate::handshake::TOKEN_BYTES;
 /// Decides which connections are accepted as page streams of this migration.
 #[derive(Clone, PartialEq, Eq)]
 pub struct StreamAuth {
-    /// How many streams, at least 1.
+    /// Number of page streams, at least 1.
     pub streams: u32,
-    /// Whether they come without TLS.
+    /// Whether the page streams are unencrypted (no TLS).
     pub plaintext: bool,
     pub(crate) token: [u8; TOKEN_BYTES],
 }
 
 impl StreamAuth {
-    /// Whether a stream may join that begins with this.
+    /// Whether `join` has the correct token and a valid stream index.
     pub fn accepts(&self, join: &Join) -> bool {
         let length_differs = u8::from(join.token.len() != TOKEN_BYTES);
         // Compares every byte, so that the duration reveals nothing about the token.

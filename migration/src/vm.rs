@@ -1,7 +1,7 @@
-//! What the engine needs from a VM, on either side. The VMM implements these two traits; the engine knows nothing
-//! about KVM.
+//! The engine's interface to the VM at the source and at the target. The VMM implements these two traits; the engine
+//! knows nothing about KVM.
 //!
-//! The contract of [`SourceVm`]: the engine calls `pause` at most once an attempt, and never resumes the VM
+//! The contract of [`SourceVm`]: the engine calls `pause` at most once per attempt, and never resumes the VM
 //! afterwards. Only the outcome in the replicated log does that, and the VMM handles it.
 
 use std::time::{Duration, Instant};
@@ -24,10 +24,10 @@ pub trait SourceVm: Sync {
     /// itself, once the VM runs again.
     fn stop_dirty_log(&self);
     /// Adds to `into` the pages written since the last call, by the guest's vCPUs and by the VMM itself, and re-arms
-    /// tracking for them. Pages are re-armed *before* they are read by `read_page`, so no write is missed.
+    /// tracking for them. Pages are re-armed *before* they are read by `read_pages`, so no write is missed.
     fn fetch_dirty(&self, into: &mut PageSet) -> Result<(), ApiError>;
-    /// Adds to `into` pages written since the last call of `fetch_dirty`, as many as are found at little cost, so that they are not sent
-    /// now and again later. The next `fetch_dirty` may leave them out or not. A VM that cannot finds none.
+    /// Adds to `into` the pages written since the last `fetch_dirty` that are cheap to find, to avoid sending them
+    /// twice. The next `fetch_dirty` may or may not report them again. A VM without support adds no pages.
     fn peek_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
         let _ = into;
         Ok(())
@@ -35,7 +35,7 @@ pub trait SourceVm: Sync {
     /// Copies pages `first..` into `out` (whole pages, all of one region). The guest may be writing meanwhile: a torn page
     /// is dirty again.
     fn read_pages(&self, first: u64, out: &mut [u8]);
-    /// Whether [`SourceVm::borrow_pages`] is supported. The answer stays the same.
+    /// Whether [`SourceVm::borrow_pages`] is supported. The result must never change.
     fn lends_pages(&self) -> bool {
         false
     }
@@ -70,12 +70,12 @@ pub trait SourceVm: Sync {
     fn flush_disks(&self) -> Option<Duration> {
         Some(Duration::ZERO)
     }
-    /// Whether the copy of its moving disks is stalled or still catches up. The switchover then waits for another
+    /// Whether the copy of the VM's moving disks is stalled or still catches up. The switchover then waits for another
     /// [`SourceVm::flush_disks`], which may wait several seconds for the copy.
     fn disks_are_behind(&self) -> bool {
         false
     }
-    /// Stops all vCPUs for the switchover; on return none executes, and what the guest wrote to its disks is on their medium.
+    /// Stops all vCPUs for the switchover. On return no vCPU executes, and the guest's disk writes are flushed.
     fn pause(&self) -> Result<(), ApiError>;
     /// How much of the pause was spent on the disks.
     fn flush_time(&self) -> Duration {
@@ -83,12 +83,12 @@ pub trait SourceVm: Sync {
     }
     /// The encoded `VmSave` of the paused VM.
     fn save(&self) -> Result<Vec<u8>, ApiError>;
-    /// Whether [`SourceVm::changed_blocks`] is supported. The answer stays the same.
+    /// Whether [`SourceVm::changed_blocks`] is supported. The result must never change.
     fn sends_changed_blocks(&self) -> bool {
         false
     }
-    /// Updates for [`TargetVm::apply_changed_blocks`], of at most 25 MiB each: with `is_first` all changed blocks of the disks,
-    /// and otherwise the news since the last call. The last call comes after the pause. Never called if the target is too old.
+    /// Updates for [`TargetVm::apply_changed_blocks`], at most 25 MiB each: all changed blocks if `is_first`, else the
+    /// changes since the last call. The last call follows the pause. Never called if the target is too old.
     fn changed_blocks(&self, is_first: bool) -> Vec<Vec<u8>> {
         let _ = is_first;
         Vec::new()
@@ -111,7 +111,7 @@ pub trait TargetVm: Sync {
         let _ = (first, count, fill);
         false
     }
-    /// Copies pages that were written before, all of one region, into `out`, to change them.
+    /// Reads previously written pages, all in one region, into `out`, so that deltas can be applied.
     fn read_back(&self, first: u64, out: &mut [u8]) -> Result<(), ApiError>;
     /// Makes pages `first..first + count`, all of one region, read as zero, without populating memory that is a hole.
     fn zero_pages(&self, first: u64, count: u64) -> Result<(), ApiError>;
@@ -128,10 +128,10 @@ pub trait TargetVm: Sync {
         let _ = update;
         Ok(())
     }
-    /// Decodes and restores an encoded `VmSave`; refuses whatever it does not know or cannot set. The source saved it between
-    /// these instants.
+    /// Decodes and restores an encoded `VmSave`; refuses unknown or unsupported state. The source saved the state
+    /// between `after` and `before`.
     fn restore(&self, state: &[u8], after: Instant, before: Instant) -> Result<(), ApiError>;
-    /// This VM as one that can run before all its pages are there, or why it cannot. The answer stays the same.
+    /// The VM's post-copy interface, or the reason why it is unavailable. The result must never change.
     fn post_copy(&self) -> Result<&dyn PostCopyVm, ApiError> {
         Err(post_copy::unavailable())
     }

@@ -1,10 +1,10 @@
-//! Whether a page is zero.
+//! Zero page detection.
 
 /// Bytes compared before the first early exit; a multiple of the length of every vector register.
 const STRIDE: usize = 256;
 
-/// Whether every byte is zero. The inner loop has no branch, so that the compiler makes vector instructions of it; most
-/// pages that are not zero are found out by their first stride.
+/// Whether every byte is zero. The inner loop has no branch, so that the compiler vectorises it; most pages that are
+/// not zero are detected in their first stride.
 pub fn is_zero(bytes: &[u8]) -> bool {
     let strides = bytes.chunks_exact(STRIDE);
     strides.remainder().iter().all(|byte| *byte == 0)

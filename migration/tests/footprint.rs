@@ -1,5 +1,5 @@
-//! How much memory an attempt takes beside the guest's own: each side is a process, which looks what it holds, with as many streams as there may be, all
-//! encrypted and compressed, and from that what it comes to for the largest guest.
+//! Measures the memory overhead of a migration. Each side runs in its own process with the maximum number of streams,
+//! all encrypted and compressed. The result is extrapolated to the largest guest.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -25,19 +25,19 @@ use drover_pki::{ClusterCa, Credentials, IdentityKind, TlsFiles, host_dns};
 use drover_proto::ApiError;
 use drover_proto::v1::Compression;
 
-/// What either side may take beside the guest's memory.
+/// Limit for the memory overhead of either side, in bytes.
 const MOST: u64 = 64 << 20;
-/// Streams, as many as there may be.
+/// The maximum number of page streams.
 const STREAMS: u32 = 16;
-/// Pages of the guest that runs here, and of the largest that there may be.
+/// Size of the test guest, in pages. `PAGES_MAX` is the size of the largest supported guest.
 const PAGES: u64 = 1 << 22;
 const PAGES_MAX: u64 = 1 << 28;
-/// Of them, those that have content.
+/// Number of non-zero pages in the test guest.
 const CONTENT: u64 = 16 << 10;
-/// KVM's log and what the VMM itself wrote are read in pieces of 64 GiB.
+/// The dirty logs of KVM and the VMM are read in chunks of this many pages (64 GiB).
 const PIECE_PAGES: u64 = 1 << 24;
 
-/// Memory of this process that is no file's, bytes: what it takes beside the guest's memory.
+/// Anonymous resident memory of this process, in bytes.
 fn anonymous() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status
@@ -47,7 +47,7 @@ fn anonymous() -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-/// Does something, and gives the most memory that it took, looked at often and by whoever calls `look`.
+/// Returns the result of `run` and its peak memory growth in bytes, sampled every 2 ms and on each call of `look`.
 fn watched<T>(run: impl FnOnce() -> T) -> (T, u64) {
     let (before, over) = (anonymous(), AtomicBool::new(false));
     PEAK.store(0, Ordering::Relaxed);
@@ -78,7 +78,7 @@ fn one_region() -> Layout {
     }]
 }
 
-/// A guest of which a part has content, that changes a little in the rounds.
+/// A mostly zero guest whose non-zero pages change in the first rounds.
 struct Sparse {
     taken: AtomicU64,
     noise: Vec<u8>,
@@ -93,7 +93,7 @@ impl SourceVm for Sparse {
     }
     fn stop_dirty_log(&self) {}
     fn fetch_dirty(&self, into: &mut PageSet) -> Result<(), ApiError> {
-        // As the VMM does, which reads KVM's log of a piece.
+        // Allocate one chunk of the dirty log, as the VMM does.
         let log = std::hint::black_box(PageSet::full(PAGES.min(PIECE_PAGES)));
         look();
         drop(log);
@@ -112,7 +112,7 @@ impl SourceVm for Sparse {
     fn read_pages(&self, first: u64, out: &mut [u8]) {
         let round = self.taken.load(Ordering::Relaxed).to_le_bytes()[0];
         for (page, out) in (first..).zip(out.chunks_exact_mut(PAGE_SIZE)) {
-            // Half of it compresses.
+            // Half of each page is compressible.
             let at = usize::try_from(page % 256).unwrap();
             out.fill(round);
             out[..PAGE_SIZE / 2].copy_from_slice(&self.noise[at..at + PAGE_SIZE / 2]);
@@ -129,7 +129,7 @@ impl SourceVm for Sparse {
     }
 }
 
-/// A target that keeps what has content.
+/// A target VM that stores only the non-zero pages.
 struct Kept(Mutex<Vec<u8>>);
 
 impl TargetVm for Kept {
@@ -166,7 +166,7 @@ fn credentials(dir: &Path, host: &str) -> Credentials {
 
 const FOLDER: &str = "DROVER_TEST_FOLDER";
 
-/// The other process of the test below.
+/// The target process, which the test below starts.
 #[test]
 #[ignore = "started by the test below"]
 fn the_target() {
@@ -187,7 +187,7 @@ fn the_target() {
     println!("took {took}");
 }
 
-/// The next line of the other process's that begins with `word`.
+/// Reads the target process's output up to a line containing `word`, and returns the rest of that line.
 fn said(output: &mut impl BufRead, word: &str) -> String {
     loop {
         let mut line = String::new();
@@ -195,14 +195,14 @@ fn said(output: &mut impl BufRead, word: &str) -> String {
             output.read_line(&mut line).unwrap() > 0,
             "it ended without {word:?}"
         );
-        // The harness's own words stand before it on the same line.
+        // The test harness may print its own text before `word` on the same line.
         if let Some((_, rest)) = line.split_once(word) {
             return rest.trim().to_owned();
         }
     }
 }
 
-/// What the two sides of a migration took, bytes: source, target.
+/// Runs a migration and returns the memory overhead of (source, target), in bytes.
 fn attempt(compression: Compression) -> (u64, u64) {
     let dir = tempfile::tempdir().unwrap();
     drover_pki::install_provider();
@@ -237,10 +237,10 @@ fn attempt(compression: Compression) -> (u64, u64) {
 }
 
 #[test]
-fn an_attempt_takes_no_more_than_64_mib_on_either_side_with_all_streams_and_the_largest_guest() {
+fn memory_overhead_is_at_most_64_mib_per_side() {
     for compression in [Compression::Zstd, Compression::Off] {
         let (source, target) = attempt(compression);
-        // Sets of pages: of this guest all that a source has, of the largest what is to be sent and a piece of the log.
+        // Extrapolate: replace this guest's five page sets by the largest guest's pending set and one dirty log chunk.
         let (here, largest) = (PAGES / 8, PAGES_MAX / 8);
         let source_largest = source.saturating_sub(5 * here) + largest + PIECE_PAGES / 8;
         let target_largest = target.saturating_sub(here) + largest;

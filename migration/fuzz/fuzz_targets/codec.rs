@@ -1,4 +1,4 @@
-//! Bytes of a peer, as they come off the wire, into the codec and both machines.
+//! Fuzz target: feeds arbitrary bytes from a peer to the codec and both state machines.
 #![no_main]
 
 #[path = "../exercise.rs"]

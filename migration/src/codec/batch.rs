@@ -1,5 +1,5 @@
-//! The sender's buffer for one batch of pages. Guest memory is copied once, straight to where the frame is sent from;
-//! zero pages found there fall out and become runs. Nothing is allocated a page.
+//! The sender's buffer for one batch of pages. Guest memory is copied once, directly into the frame buffer; zero pages
+//! are removed from the buffer and sent as runs. There is no allocation per page.
 
 use drover_proto::ApiError;
 
@@ -16,9 +16,9 @@ use crate::zero::is_zero;
 /// scanned.
 const STEP_PAGES: usize = 16;
 const DATA_AT: usize = HEADER_BYTES + PAGES_PREFIX;
-/// Where the content lies in `pages_frame`: either kind of frame fits in front of it.
+/// Offset of the page content in `pages_frame`. Leaves space for a `Pages` header or a `PageList` frame.
 const CONTENT_AT: usize = (HEADER_BYTES + PAGE_LIST_PAYLOAD_MAX).next_multiple_of(64);
-/// Shorter runs, on average, are not worth a read each at the target.
+/// Minimum average run length, in pages, that justifies one read per run at the target.
 const LONG_RUN_PAGES: usize = 8;
 
 /// Up to [`BATCH_PAGES`] pages that are being encoded as frames.
@@ -136,28 +136,28 @@ impl Batch {
         );
     }
 
-    /// Pages with content, those that go as deltas among them.
+    /// Number of non-zero pages, including pages sent as deltas.
     pub fn pages(&self) -> u64 {
         (self.pages + self.deltas) as u64
     }
 
-    /// Of them, those that go as deltas.
+    /// Number of pages sent as deltas.
     pub fn delta_pages(&self) -> u64 {
         self.deltas as u64
     }
 
-    /// Zero pages.
+    /// Number of zero pages.
     pub fn zero_pages(&self) -> u64 {
         self.known_zeros + (self.seen - self.pages - self.deltas) as u64
     }
 
-    /// The content of all pages that go neither as zeroes nor as deltas.
+    /// The content of all non-zero pages that are not sent as deltas.
     pub fn content(&self) -> &[u8] {
         &self.pages_frame[CONTENT_AT..CONTENT_AT + self.pages * PAGE_SIZE]
     }
 
-    /// Once all pages were added: those of which `cache` knows an older form, with little changed, go as deltas. Gives how many pages it
-    /// knew, and how many of them go as deltas.
+    /// Encodes pages as deltas if they differ little from their version in `cache`. Call after adding all pages.
+    /// Returns the number of cache hits and the number of deltas.
     pub fn encode_deltas(&mut self, cache: &Cache) -> (u64, u64) {
         for page in self.zeros.iter().flat_map(|run| run.first..run.end()) {
             cache.forget(page);
@@ -230,7 +230,7 @@ impl Batch {
         Ok(Some(&self.deltas_frame))
     }
 
-    /// The frame with the compressed pages, if they were.
+    /// The frame with the compressed pages; `None` if the batch was not compressed.
     pub fn seal_compressed(&mut self, sequence: u64) -> Result<Option<&[u8]>, ApiError> {
         let Some((method, length)) = self.compressed else {
             return Ok(None);
@@ -244,12 +244,12 @@ impl Batch {
         Ok(Some(frame))
     }
 
-    /// The frame with the pages that have content and go as they are, if there are any.
+    /// The frame with the unencoded non-zero pages, if there are any.
     pub fn seal_pages(&mut self, sequence: u64) -> Result<Option<&[u8]>, ApiError> {
         self.seal_pages_as(Kind::Pages, sequence)
     }
 
-    /// The same as [`Kind::PagesWithoutCrc`].
+    /// Like [`Batch::seal_pages`], but builds a [`Kind::PagesWithoutCrc`] frame.
     pub fn seal_pages_without_crc(&mut self, sequence: u64) -> Result<Option<&[u8]>, ApiError> {
         self.seal_pages_as(Kind::PagesWithoutCrc, sequence)
     }
@@ -269,12 +269,12 @@ impl Batch {
         Ok(Some(frame))
     }
 
-    /// Whether the pages with content lie together so that a [`Kind::PageList`] is the faster frame for them.
+    /// Whether the runs of non-zero pages are long enough that a [`Kind::PageList`] is the faster frame.
     pub fn has_long_runs(&self) -> bool {
         self.pages >= self.runs.len() * LONG_RUN_PAGES
     }
 
-    /// The same pages as a [`Kind::PageList`], followed by their content. `with_hash`: the stream does not detect changed bytes.
+    /// The unencoded pages as a [`Kind::PageList`] plus content. Set `with_hash` if the stream has no integrity check.
     pub fn seal_page_list(&mut self, sequence: u64, with_hash: bool) -> Result<Option<&[u8]>, ApiError> {
         if self.runs.is_empty() || self.compressed.is_some() {
             return Ok(None);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn borrowed_pages_become_the_same_bytes_as_copied_ones() {
+    fn borrowed_and_copied_pages_encode_identically() {
         for (first, count) in [(0, 1), (1, 1), (3, 7), (10, 200)] {
             let (mut copied, mut borrowed) = (Batch::default(), Batch::default());
             copied.add(Run { first, count }, read);

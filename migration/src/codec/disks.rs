@@ -3,24 +3,24 @@
 /// A message of the disk connection.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct DiskMessage {
-    /// Absent if this build does not know it.
+    /// The message body; `None` if this build does not know the variant.
     #[prost(oneof = "DiskBody", tags = "1, 2, 3, 4")]
     pub body: Option<DiskBody>,
 }
 
-/// What a [`DiskMessage`] says.
+/// The body of a [`DiskMessage`].
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum DiskBody {
-    /// Source: the disks that it will send. Answered.
+    /// Source: lists the disks to be sent. The target replies with `Done`.
     #[prost(message, tag = "1")]
     Offer(DiskOffer),
     /// Source: ranges of disks. Their data follows the frame, in this order.
     #[prost(message, tag = "2")]
     Extents(Extents),
-    /// Source: the target must flush what it has received. Answered.
+    /// Source: asks the target to flush the received data. The target replies with `Done`.
     #[prost(message, tag = "3")]
     Flush(DiskFlush),
-    /// Target: the answer.
+    /// Target: acknowledges an `Offer` or a `Flush`.
     #[prost(message, tag = "4")]
     Done(()),
 }
@@ -39,13 +39,13 @@ pub struct DiskOffer {
 /// A disk of the source.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct OfferedDisk {
-    /// Its slot.
+    /// The disk's slot.
     #[prost(uint32, tag = "1")]
     pub slot: u32,
-    /// Its size.
+    /// Size of the disk, in bytes.
     #[prost(uint64, tag = "2")]
     pub bytes: u64,
-    /// Its size without holes.
+    /// Size of the disk without holes, in bytes.
     #[prost(uint64, tag = "3")]
     pub data_bytes: u64,
 }
@@ -53,7 +53,7 @@ pub struct OfferedDisk {
 /// Ranges of disks.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Extents {
-    /// To be written in this order.
+    /// The extents, in the order in which they must be written.
     #[prost(message, repeated, tag = "1")]
     pub extents: Vec<Extent>,
 }
@@ -64,13 +64,13 @@ pub struct Extent {
     /// The disk's slot.
     #[prost(uint32, tag = "1")]
     pub slot: u32,
-    /// Its offset, bytes.
+    /// Offset on the disk, in bytes.
     #[prost(uint64, tag = "2")]
     pub at: u64,
-    /// Its length, bytes.
+    /// Length in bytes.
     #[prost(uint64, tag = "3")]
     pub len: u64,
-    /// It is zero, and no data follows for it.
+    /// Whether the range is all zeros. If so, no data follows for it.
     #[prost(bool, tag = "4")]
     pub zero: bool,
 }
@@ -78,7 +78,7 @@ pub struct Extent {
 /// A request to flush.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct DiskFlush {
-    /// The VM is paused, and nothing follows.
+    /// Whether this is the final flush, sent after the VM was paused.
     #[prost(bool, tag = "1")]
     pub last: bool,
 }

@@ -24,22 +24,22 @@ pub(super) const DELTAS_PAYLOAD_MAX: usize =
 /// Pages with content, compressed together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompressedPages<'a> {
-    /// The round it belongs to.
+    /// The round that the frame belongs to.
     pub round: u32,
-    /// Which pages.
+    /// The page numbers, as runs.
     pub runs: Runs<'a>,
-    /// How.
+    /// The compression method.
     pub method: Method,
     /// The compressed content of all pages, in the order of the runs.
     pub data: &'a [u8],
 }
 
-/// Pages as what changed in them.
+/// Pages encoded as deltas against their previously sent content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Deltas<'a> {
-    /// The round it belongs to.
+    /// The round that the frame belongs to.
     pub round: u32,
-    /// Which pages.
+    /// The page numbers, as runs.
     pub runs: Runs<'a>,
     data: &'a [u8],
 }
@@ -99,7 +99,7 @@ impl<'a> CompressedPages<'a> {
         })
     }
 
-    /// Length of the content, bytes.
+    /// Length of the content, in bytes.
     pub fn content_bytes(&self) -> usize {
         usize::try_from(self.runs.pages()).expect("a frame has few pages") * PAGE_SIZE
     }
@@ -138,7 +138,7 @@ impl<'a> Deltas<'a> {
     }
 }
 
-/// The checksum of the delta in front, the delta, and what follows it.
+/// Splits the first delta off `data`. Returns its checksum, the delta and the remaining bytes.
 fn next(data: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     let (prefix, rest) = data.split_at_checked(DELTA_PREFIX)?;
     let (crc, length) = (u32_at(prefix, 0), u32_at(prefix, 4) as usize);

@@ -1,5 +1,5 @@
 //! The small messages, as protobuf: fields are added, never changed or renumbered. An unknown field is skipped, a
-//! missing one is its default, so the machines check what they need.
+//! missing one is its default, so the state machines validate the fields that they need.
 
 use drover_proto::{ApiError, Code};
 use prost::Message as _;
@@ -35,19 +35,19 @@ pub struct Hello {
     /// The source's host.
     #[prost(string, tag = "5")]
     pub from_host: String,
-    /// The epoch the VM runs for at the source.
+    /// The VM's run epoch at the source.
     #[prost(uint64, tag = "6")]
     pub source_epoch: u64,
-    /// The epoch the target would run it for.
+    /// The VM's run epoch at the target after the hand-over.
     #[prost(uint64, tag = "7")]
     pub target_epoch: u64,
-    /// Bytes a page.
+    /// Page size in bytes.
     #[prost(uint32, tag = "8")]
     pub page_size: u32,
     /// Guest memory, in order of address.
     #[prost(message, repeated, tag = "9")]
     pub regions: Vec<MemoryRegion>,
-    /// Version of the save-state that will come.
+    /// Version of the saved state that the source will send.
     #[prost(uint32, tag = "10")]
     pub device_model: u32,
     /// The CPU profile that the guest was started with.
@@ -56,13 +56,13 @@ pub struct Hello {
     /// Number of page streams that the source asks for; 0: pages are sent on the control channel.
     #[prost(uint32, tag = "12")]
     pub streams: u32,
-    /// Whether those streams are to go without TLS.
+    /// Whether the page streams are unencrypted (no TLS).
     #[prost(bool, tag = "13")]
     pub plaintext: bool,
-    /// Who made the CPU that the guest sees, as CPUID has it. Empty: the source does not say.
+    /// CPUID vendor string of the guest's CPU. Empty if the source does not report it.
     #[prost(string, tag = "14")]
     pub cpu_vendor: String,
-    /// What else the source can do, as bits: see [`crate::handshake::feature`].
+    /// Feature bits that the source offers; see [`crate::handshake::feature`].
     #[prost(uint32, tag = "20")]
     pub features: u32,
     /// Whether the target is on the same host and takes over the memory itself: no page is sent.
@@ -70,23 +70,23 @@ pub struct Hello {
     pub local: bool,
 }
 
-/// The target agrees.
+/// The target's reply to an accepted [`Hello`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HelloAck {
-    /// The version that both use from now on.
+    /// The negotiated protocol version.
     #[prost(uint32, tag = "1")]
     pub version: u32,
     /// Number of page streams that the source has to open, at most as many as it asked for; 0: pages are sent on the
     /// control channel.
     #[prost(uint32, tag = "2")]
     pub streams: u32,
-    /// What each of them has to show.
+    /// The token that each page stream must present.
     #[prost(bytes = "vec", tag = "3")]
     pub token: Vec<u8>,
-    /// Those of the hello's features that are agreed on.
+    /// The offered feature bits that the target accepts.
     #[prost(uint32, tag = "20")]
     pub features: u32,
-    /// Post-copy was offered and the target cannot: why, for people.
+    /// Human-readable reason why the target cannot use the offered post-copy; otherwise empty.
     #[prost(string, tag = "21")]
     pub post_copy_unavailable: String,
 }
@@ -97,7 +97,7 @@ pub struct Join {
     /// The token of the target's `HelloAck`.
     #[prost(bytes = "vec", tag = "1")]
     pub token: Vec<u8>,
-    /// Which of the agreed streams this is, from 0.
+    /// Index of this page stream, starting at 0.
     #[prost(uint32, tag = "2")]
     pub stream: u32,
 }
@@ -105,7 +105,7 @@ pub struct Join {
 /// The source has sent all of a round's pages that travel on this stream.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct StreamEnd {
-    /// The round.
+    /// The round number.
     #[prost(uint32, tag = "1")]
     pub round: u32,
     /// Whether this was the pass after the pause: nothing more comes on this stream.
@@ -132,7 +132,7 @@ pub struct RoundEnd {
     /// `last`.
     #[prost(bool, tag = "5")]
     pub post_copy: bool,
-    /// How many they are.
+    /// Number of missing pages.
     #[prost(uint64, tag = "6")]
     pub missing: u64,
 }
@@ -140,10 +140,10 @@ pub struct RoundEnd {
 /// Part of the set of pages that the target is missing, or has in an older version, when the source is paused.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Missing {
-    /// Number of the first page that the bitmap speaks of, a multiple of 64.
+    /// Number of the first page in the bitmap, a multiple of 64.
     #[prost(uint64, tag = "1")]
     pub first: u64,
-    /// A bit a page, the lowest page in the lowest bit of the first byte; at most [`MISSING_BYTES_MAX`] bytes, a multiple of 8.
+    /// One bit per page, least significant bit first. A multiple of 8 bytes, at most [`MISSING_BYTES_MAX`].
     #[prost(bytes = "vec", tag = "2")]
     pub bitmap: Vec<u8>,
 }
@@ -151,26 +151,26 @@ pub struct Missing {
 /// Longest bitmap of a [`Missing`]: 256 MiB of guest memory.
 pub const MISSING_BYTES_MAX: usize = 8 << 10;
 
-/// Post-copy: the target asks for pages that its guest waits for. Without any it only says that it lives.
+/// Post-copy: the target asks for pages that its guest waits for. An empty request is a keepalive.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct PageRequest {
-    /// At most [`super::BATCH_PAGES`], ascending.
+    /// Page numbers in ascending order, at most [`super::BATCH_PAGES`].
     #[prost(uint64, repeated, tag = "1")]
     pub pages: Vec<u64>,
 }
 
-/// Post-copy: the pages that were asked for last have been sent, all of them.
+/// Post-copy: all pages of the last request have been sent.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct PageAnswer {}
 
-/// Post-copy: the target has every page. The source's memory is needed no more.
+/// Post-copy: the target has every page. The source's memory is no longer needed.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Complete {}
 
 /// The target has written the round to its memory.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct RoundAck {
-    /// The round.
+    /// The round number.
     #[prost(uint32, tag = "1")]
     pub round: u32,
 }
@@ -184,7 +184,7 @@ pub struct StateFrame {
     /// See [`crate::digest::digest`].
     #[prost(bytes = "vec", tag = "2")]
     pub digest: Vec<u8>,
-    /// Rounds, the last pass included.
+    /// Number of rounds, including the final round after the pause.
     #[prost(uint32, tag = "3")]
     pub rounds: u32,
     /// Pages with content in all rounds.
@@ -193,16 +193,16 @@ pub struct StateFrame {
     /// Zero pages in all rounds.
     #[prost(uint64, tag = "5")]
     pub zero_pages: u64,
-    /// How long stopping the vCPUs took, µs.
+    /// How long stopping the vCPUs took, in µs.
     #[prost(uint64, tag = "6")]
     pub pause_us: u64,
-    /// From the pause until the last pages were acknowledged, µs. For an early state: until they were sent.
+    /// From the pause until the last pages were acknowledged, in µs. For an early state: until they were sent.
     #[prost(uint64, tag = "7")]
     pub last_pages_us: u64,
-    /// How long saving the state took, µs.
+    /// How long saving the state took, in µs.
     #[prost(uint64, tag = "8")]
     pub save_us: u64,
-    /// From the source's connect until it began to pause, µs.
+    /// Time from the source's connect to the start of the pause, in µs.
     #[prost(uint64, tag = "9")]
     pub before_blackout_us: u64,
     /// How dirty pages were found: "bitmap", or "none" for a VMM upgrade.
@@ -211,10 +211,10 @@ pub struct StateFrame {
     /// Highest throttle of each vCPU before the pause, percent of its time.
     #[prost(uint32, tag = "11")]
     pub throttle_percent: u32,
-    /// How much of the pause was spent on the VM's disks, µs.
+    /// How much of the pause was spent on the VM's disks, in µs.
     #[prost(uint64, tag = "12")]
     pub flush_us: u64,
-    /// The shortest round trip between the two VMMs, µs.
+    /// The shortest round trip between the two VMMs, in µs.
     #[prost(uint64, tag = "13")]
     pub round_trip_us: u64,
 }
@@ -252,13 +252,13 @@ pub struct Ready {
     pub zero_pages: u64,
 }
 
-/// The target cannot carry on.
+/// The target's message that it aborts the migration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Refusal {
-    /// A stable code.
+    /// Stable error code.
     #[prost(string, tag = "1")]
     pub code: String,
-    /// For people.
+    /// Human-readable error message.
     #[prost(string, tag = "2")]
     pub message: String,
 }
@@ -266,15 +266,15 @@ pub struct Refusal {
 /// The source aborts.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Cancel {
-    /// A stable code.
+    /// Stable error code.
     #[prost(string, tag = "1")]
     pub code: String,
-    /// For people.
+    /// Human-readable error message.
     #[prost(string, tag = "2")]
     pub message: String,
 }
 
-/// Longest message of a peer that is passed on, bytes.
+/// Maximum length of a peer's error message, in bytes. Longer messages are truncated.
 const PEER_TEXT_MAX: usize = 1024;
 
 impl From<&ApiError> for Refusal {
@@ -296,7 +296,7 @@ impl From<&ApiError> for Cancel {
 }
 
 impl Refusal {
-    /// The fault as the source reports it. A code that this build does not know becomes `target_failed`.
+    /// Converts to the error that the source reports. A code that this build does not know becomes `target_failed`.
     pub fn fault(&self) -> ApiError {
         let code = Code::parse(&self.code).unwrap_or(Code::TargetFailed);
         ApiError::new(code, format!("the target reports: {}", truncated(&self.message)))
@@ -304,14 +304,14 @@ impl Refusal {
 }
 
 impl Cancel {
-    /// The fault as the target reports it, in the source's words. A code that this build does not know becomes `cancelled`.
+    /// Converts to the error that the target reports, keeping the source's message. An unknown code becomes `cancelled`.
     pub fn fault(&self) -> ApiError {
         let code = Code::parse(&self.code).unwrap_or(Code::Cancelled);
         ApiError::new(code, truncated(&self.message))
     }
 }
 
-/// The beginning of a text for the peer, or from it.
+/// Truncates a text sent to or received from the peer to `PEER_TEXT_MAX` bytes.
 pub(crate) fn truncated(text: &str) -> String {
     let end = (0..=PEER_TEXT_MAX.min(text.len()))
         .rev()
@@ -319,12 +319,12 @@ pub(crate) fn truncated(text: &str) -> String {
     text[..end.unwrap_or(0)].to_owned()
 }
 
-/// Any frame but pages.
+/// A protobuf message: any frame that carries no guest memory.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Message {
     /// Source's first frame.
     Hello(Hello),
-    /// Target's answer to it.
+    /// Target: accepts the `Hello`.
     HelloAck(HelloAck),
     /// Source: end of a round.
     RoundEnd(RoundEnd),
@@ -332,11 +332,11 @@ pub enum Message {
     RoundAck(RoundAck),
     /// Source: the saved state.
     State(StateFrame),
-    /// Target: all is well.
+    /// Target: the VM is verified and restored.
     Ready(Ready),
-    /// Target: it cannot carry on.
+    /// Target: aborts the migration with an error.
     Refusal(Refusal),
-    /// Source: it aborts.
+    /// Source: aborts the migration.
     Cancel(Cancel),
     /// Source: a stream for pages begins.
     Join(Join),
@@ -348,20 +348,20 @@ pub enum Message {
     Discard(Missing),
     /// Target: pages that its guest waits for.
     PageRequest(PageRequest),
-    /// Source: they are sent.
+    /// Source: the requested pages have been sent.
     PageAnswer(PageAnswer),
     /// Target: it has all pages.
     Complete(Complete),
-    /// Either side of the disk connection.
+    /// Source or target: a message on the disk connection.
     Disk(DiskMessage),
     /// Source: changed blocks of a disk. Target: the answer.
     ChangedBlocks(ChangedBlocks),
-    /// Source: bytes without a meaning.
+    /// Source: padding, which the target ignores.
     Padding(Padding),
 }
 
 impl Message {
-    /// The kind of frame it travels as.
+    /// The frame kind of this message.
     pub fn kind(&self) -> Kind {
         match self {
             Self::Hello(_) => Kind::Hello,

@@ -42,31 +42,31 @@ pub use pages::{Pages, Runs, Zeros};
 
 /// The first bytes of every frame.
 pub const MAGIC: [u8; 4] = *b"DRVM";
-/// Form of the header.
+/// Version of the header format.
 pub const ENVELOPE: u8 = 1;
 /// Length of the header.
 pub const HEADER_BYTES: usize = 24;
-/// Most pages with content in one frame: 1 MiB of data.
+/// Maximum number of non-zero pages in one frame (1 MiB of data).
 pub const BATCH_PAGES: usize = 256;
-/// Most runs in one frame.
+/// Maximum number of runs in one frame.
 pub const RUNS_MAX: usize = BATCH_PAGES;
 /// Longest payload of a small message. A hello with the most regions needs less than half.
 pub const MESSAGE_BYTES_MAX: usize = 16 * 1024;
 /// Longest payload of the frame with the saved state: 128 vCPUs need about 2 MiB, the console's scroll-back 256 KiB.
 pub const STATE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Longest payload of a frame with changed blocks. Those of one disk need at most 25 MiB.
+/// Maximum payload of a `ChangedBlocks` frame, in bytes. The update for one disk needs at most 25 MiB.
 const CHANGED_BLOCKS_BYTES_MAX: usize = 26 << 20;
-/// Most regions a hello may name.
+/// Maximum number of memory regions in a `Hello`.
 pub const REGIONS_MAX: usize = 64;
 
 const HEADER_CRC_AT: usize = 20;
 
-/// What a frame is.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Source: its identity and what it sends.
+    /// Source: identifies the migration and describes the VM.
     Hello = 1,
-    /// Target: agreed.
+    /// Target: accepts the `Hello`.
     HelloAck = 2,
     /// Source: pages with content.
     Pages = 3,
@@ -78,23 +78,23 @@ pub enum Kind {
     RoundAck = 6,
     /// Source: the saved state, the last frame.
     State = 7,
-    /// Target: all is verified and restored.
+    /// Target: the VM is verified and restored.
     Ready = 8,
-    /// Target: it cannot carry on.
+    /// Target: aborts the migration with an error.
     Refusal = 9,
-    /// Source: it aborts.
+    /// Source: aborts the migration.
     Cancel = 10,
     /// Source: the first frame of a stream for pages.
     Join = 11,
     /// Source: a stream's part of a round is sent.
     StreamEnd = 12,
-    /// Source: pages with content, which the checksum leaves out. Only where the stream itself notices every byte that changed.
+    /// Source: pages whose content the checksum excludes. Only on streams with their own integrity check.
     PagesWithoutCrc = 13,
     /// Source: pages that the target is missing when the source is paused.
     Missing = 14,
     /// Target: pages that its guest waits for.
     PageRequest = 15,
-    /// Source: those are sent.
+    /// Source: the requested pages have been sent.
     PageAnswer = 16,
     /// Target: it has all pages.
     Complete = 17,
@@ -102,15 +102,15 @@ pub enum Kind {
     Discard = 18,
     /// Source: pages with content, compressed. Only if the target supports the method.
     CompressedPages = 20,
-    /// Source: what changed in pages. The same.
+    /// Source: pages encoded as deltas. Only if the target supports deltas.
     Deltas = 21,
     /// Source: pages whose content follows the frame. Only on a page stream, and if the target supports it.
     PageList = 22,
-    /// Either side, only on the disk connection.
+    /// Source or target: a message on the disk connection.
     Disk = 30,
     /// Source: changed blocks of a disk, only if the target supports them. Target: the answer.
     ChangedBlocks = 40,
-    /// Source: bytes without a meaning. Only if the target supports an early state.
+    /// Source: padding. Only if the target supports the `EARLY_STATE` feature.
     Padding = 60,
 }
 
@@ -169,11 +169,11 @@ pub enum Frame<'a> {
     PageList(PageList<'a>),
     /// Pages with content, compressed.
     CompressedPages(CompressedPages<'a>),
-    /// Pages as what changed in them.
+    /// Pages encoded as deltas against their previously sent content.
     Deltas(Deltas<'a>),
     /// Pages that are zero.
     Zeros(Zeros<'a>),
-    /// Anything else.
+    /// A protobuf message: any frame that carries no guest memory.
     Message(Message),
 }
 
@@ -191,17 +191,17 @@ impl Frame<'_> {
     }
 }
 
-/// A header that was found sound.
+/// A validated frame header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What follows.
+    /// The type of the payload.
     pub kind: Kind,
     /// Length of the payload, within the kind's bound.
     pub length: usize,
     crc: u32,
 }
 
-/// A frame that breaks the protocol.
+/// Builds the error for a frame that violates the protocol.
 pub(crate) fn bad_frame(message: impl Into<String>) -> ApiError {
     ApiError::new(Code::BadFrame, message)
 }
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_or_repeated_frame_shows_in_the_sequence() {
+    fn a_lost_or_repeated_frame_fails_the_sequence_check() {
         let bytes = encoded(&round_end(), 7);
         for due in [6, 8] {
             let fault = decode(&bytes, due).unwrap_err();
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn a_length_beyond_the_kinds_bound_is_refused_before_the_payload_is_read() {
+    fn an_oversized_length_is_rejected_in_the_header() {
         let mut header: [u8; HEADER_BYTES] = encoded(&round_end(), 0)[..HEADER_BYTES].try_into().unwrap();
         header[16..20].copy_from_slice(&u32::MAX.to_le_bytes());
         let fault = decode_header(&header, 0).unwrap_err();
@@ -441,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_too_large_is_refused_by_the_sender_already() {
+    fn encoding_rejects_an_oversized_state() {
         let state = Message::State(StateFrame {
             state: vec![0; STATE_BYTES_MAX + 1],
             ..StateFrame::default()

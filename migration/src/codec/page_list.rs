@@ -23,9 +23,9 @@ pub(super) const PAGE_LIST_PAYLOAD_MAX: usize = PAGE_LIST_PREFIX + RUNS_MAX * RU
 /// Pages whose content comes next on the stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PageList<'a> {
-    /// The round it belongs to.
+    /// The round that the frame belongs to.
     pub round: u32,
-    /// Which pages, at most [`BATCH_PAGES`].
+    /// The page numbers as runs, at most [`BATCH_PAGES`] pages.
     pub runs: Runs<'a>,
     hash: u64,
 }
@@ -57,7 +57,7 @@ impl<'a> PageList<'a> {
         usize::try_from(self.runs.pages()).expect("at most a batch") * PAGE_SIZE
     }
 
-    /// A check to which the content is added as it arrives.
+    /// Returns a hash verifier, to which the caller adds the content as it arrives.
     pub fn content_check(&self) -> ContentCheck {
         ContentCheck {
             hash: PartialHash::Empty(self.content_bytes()),
@@ -74,7 +74,7 @@ pub struct ContentCheck {
 
 /// The hash of the content so far.
 enum PartialHash {
-    /// None of so many bytes was added.
+    /// No content was added yet. Holds the expected length in bytes.
     Empty(usize),
     /// The content came in one part, as it mostly does. Hashing it at once takes half the time.
     Whole(u64),
@@ -98,7 +98,7 @@ impl ContentCheck {
         }
     }
 
-    /// All of the content was added.
+    /// Verifies the hash. Call after adding all content.
     pub fn finish(self) -> Result<(), ApiError> {
         let found = match self.hash {
             PartialHash::Empty(_) => content_hash(&[]),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_single_pages_fits() {
+    fn a_full_batch_of_single_page_runs_fits_one_frame() {
         let runs: Vec<Run> = (0..BATCH_PAGES as u64)
             .map(|index| Run {
                 first: 2 * index,
@@ -192,7 +192,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn the_content_passes_in_parts_of_any_size(runs in any_runs(), part_bytes in 500_usize..100_000) {
+        fn content_verifies_in_chunks_of_any_size(runs in any_runs(), part_bytes in 500_usize..100_000) {
             prop_assert_eq!(check(&listed(&runs), usize::MAX), Ok(runs.clone()));
             prop_assert_eq!(check(&listed(&runs), part_bytes), Ok(runs));
         }

@@ -19,7 +19,7 @@ pub(super) const RUN_BYTES: usize = 16;
 pub(super) const PAGES_PAYLOAD_MAX: usize = PAGES_PREFIX + BATCH_PAGES * PAGE_SIZE + RUNS_MAX * RUN_BYTES;
 pub(super) const ZEROS_PAYLOAD_MAX: usize = ZEROS_PREFIX + RUNS_MAX * RUN_BYTES;
 
-/// The runs of a frame, found sound: each holds a page, they ascend, none overflows.
+/// The validated runs of a frame: non-empty, ascending and free of overflow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Runs<'a> {
     table: &'a [u8],
@@ -63,7 +63,7 @@ impl<'a> Runs<'a> {
         self.pages
     }
 
-    /// The page after the highest one.
+    /// The highest page number plus 1.
     pub fn end(&self) -> u64 {
         self.iter().last().map_or(0, Run::end)
     }
@@ -72,11 +72,11 @@ impl<'a> Runs<'a> {
 /// Pages with content.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pages<'a> {
-    /// The round it belongs to.
+    /// The round that the frame belongs to.
     pub round: u32,
-    /// Which pages.
+    /// The page numbers, as runs.
     pub runs: Runs<'a>,
-    /// Their content, in the order of the runs.
+    /// The content of the pages, in the order of the runs.
     pub data: &'a [u8],
 }
 
@@ -115,8 +115,8 @@ impl<'a> Pages<'a> {
     }
 }
 
-/// The parts of a payload before and after the pages' content; all of it counts as before, if there is less content
-/// than announced.
+/// Returns the parts of a payload before and after the page content. If the content is shorter than announced, the
+/// first part is the whole payload.
 pub(super) fn around_data(payload: &[u8]) -> (&[u8], &[u8]) {
     let Some((prefix, rest)) = payload.split_at_checked(PAGES_PREFIX) else {
         return (payload, &[]);
@@ -129,9 +129,9 @@ pub(super) fn around_data(payload: &[u8]) -> (&[u8], &[u8]) {
 /// Pages that are zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Zeros<'a> {
-    /// The round it belongs to.
+    /// The round that the frame belongs to.
     pub round: u32,
-    /// Which pages.
+    /// The page numbers, as runs.
     pub runs: Runs<'a>,
 }
 
@@ -150,7 +150,7 @@ impl<'a> Zeros<'a> {
     }
 }
 
-/// `bytes` is long enough: its callers split it off at a constant.
+/// Reads a little-endian `u32` at offset `at`. Callers pass a fixed-size slice that is long enough.
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
     u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
 }

@@ -37,8 +37,8 @@ fn sample(remaining: u64, dirty_rate: u64) -> Sample {
     }
 }
 
-/// A guest with a hot set of `hot` bytes that it writes at `write_rate` when nothing holds it back, on a link whose
-/// speed in each round is `bandwidth` times an element of `wobble`, in percent, by turns.
+/// A guest that writes a hot set of `hot` bytes at `write_rate` when unthrottled. The link speed in each round is
+/// `bandwidth` times the next percentage in `wobble`, which repeats.
 #[derive(Clone, Debug)]
 struct Model {
     hot: u64,
@@ -49,12 +49,12 @@ struct Model {
     round_trip: Duration,
 }
 
-/// How a play ended.
+/// The result of a simulated migration.
 #[derive(Debug)]
 struct End {
     decision: Decision,
     sample: Sample,
-    /// The blackout as it came, the link at its slowest and all costs in full.
+    /// The actual blackout, with the slowest link speed and the full costs.
     blackout: Duration,
     throttles: Vec<u32>,
 }
@@ -75,14 +75,14 @@ impl Model {
         self.bandwidth * self.wobble[round as usize % self.wobble.len()] / 100
     }
 
-    /// What becomes dirty in `took` under a throttle.
+    /// Bytes dirtied during `took` with a throttle of `throttle` percent.
     fn dirtied(&self, took: Duration, throttle: u32) -> u64 {
         let rate = u128::from(self.write_rate) * u128::from(100 - throttle) / 100;
         self.hot
             .min(u64::try_from(rate * took.as_nanos() / 1_000_000_000).unwrap())
     }
 
-    /// Plays rounds until the decision.
+    /// Simulates rounds until pre-copy ends.
     fn play(&self, intent: &Intent) -> End {
         let (mut carried, mut throttle) = (1024 * MIB, 0);
         let (mut trend, mut elapsed, mut extra_rounds) = (Trend::default(), Duration::ZERO, 0);
@@ -162,9 +162,9 @@ fn a_hot_set_that_fits_is_switched_over_without_endless_extra_rounds() {
 }
 
 #[test]
-fn every_cost_of_the_switchover_counts() {
+fn the_expected_blackout_includes_every_cost() {
     let plain = expected_blackout(&sample(64 * MIB, 0), &intent(100));
-    // Pages and the state's bytes with their eighth; pause, state and commit; two round trips.
+    // Sum of: pages and state bytes plus 1/8 margin; pause, state and commit; two round trips.
     assert_eq!(plain.as_micros(), 72_000 + 562 + 17_000 + 400);
     let more = [
         Costs {
@@ -209,7 +209,7 @@ fn every_cost_of_the_switchover_counts() {
 }
 
 #[test]
-fn a_limit_that_the_state_alone_exceeds_is_not_blamed_on_the_guests_writes() {
+fn the_abort_message_blames_a_slow_state_transfer() {
     let large_vm = Sample {
         costs: costs_ms(1, 120, 10),
         ..sample(4096, 4096)
@@ -330,7 +330,7 @@ fn a_guest_that_writes_faster_than_the_network_is_throttled_by_the_measured_rate
         max_throttle: 99,
         ..intent(100)
     };
-    // Known at once: the guest dirtied twice what the link carries, so a quarter of its time is left to it.
+    // The guest dirties memory at twice the link's bandwidth, so it is throttled to a quarter of its time.
     let fast = Sample {
         round: 2,
         carried: 64 * MIB,
@@ -362,7 +362,7 @@ fn a_guest_that_writes_faster_than_the_network_is_throttled_by_the_measured_rate
 }
 
 #[test]
-fn a_throttle_that_is_not_enough_is_named_in_the_abort() {
+fn the_abort_message_reports_an_insufficient_throttle() {
     let model = Model::new(64 * MIB, 10_000 * MIB, 100 * MIB);
     let end = model.play(&Intent {
         max_throttle: 50,
@@ -389,7 +389,7 @@ fn a_hot_set_over_a_slow_network_converges_in_few_throttle_steps() {
 }
 
 #[test]
-fn a_passed_deadline_aborts_unless_the_rest_fits() {
+fn a_missed_deadline_aborts_unless_the_blackout_fits() {
     let with = |ms| Intent {
         deadline: Some(Duration::from_millis(ms)),
         max_throttle: 90,
@@ -460,7 +460,7 @@ proptest! {
     }
 
     #[test]
-    fn a_throttle_only_rises_and_never_above_what_is_allowed(
+    fn the_throttle_rises_monotonically_up_to_its_limit(
         model in models(),
         max_downtime_ms in 1_u64..500,
         max_throttle in 0_u32..=99,
@@ -472,7 +472,7 @@ proptest! {
 
     #[test]
     fn with_full_throttle_every_migratable_guest_is_migrated(model in models(), spare_ms in 20_u64..500) {
-        // A hundredth of the writing fits the link twice, and the guest leaves time to send something.
+        // At 99 % throttle the dirty rate must be below half the bandwidth, and the limit must leave time for pages.
         prop_assume!(model.write_rate / 100 < model.bandwidth * 9 / 20);
         let least = model.costs.min_blackout() + time(model.costs.state_bytes * 9 / 8, model.bandwidth * 9 / 10) + model.round_trip * 2;
         let intent = Intent {
@@ -486,7 +486,7 @@ proptest! {
 }
 
 #[test]
-fn disks_are_flushed_before_a_switchover_and_again_while_only_they_exceed_the_limit() {
+fn disks_are_flushed_until_the_blackout_meets_the_limit() {
     let judged = |flush, flushes, remaining, post_copy| {
         let sample = Sample {
             costs: Costs {

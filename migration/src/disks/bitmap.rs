@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use super::BLOCK;
 
-/// Most bits of all disks together: 8 MiB, of which only the pages with marks take memory.
+/// Maximum number of bits for all disks together (8 MiB). Only bitmap pages with set bits use physical memory.
 const BITS_MAX: u64 = 64 << 20;
 const WORD_BITS: u64 = u64::BITS as u64;
 
@@ -33,7 +33,7 @@ impl Bitmap {
         }
     }
 
-    /// The index of each word that `range` touches, with the bits in it.
+    /// The index of each word that `range` touches, with the mask of the range's bits in that word.
     fn masks(&self, range: Range<u64>) -> impl Iterator<Item = (usize, u64)> + use<> {
         let (first, last) = (
             range.start / self.bytes_per_bit,
@@ -96,7 +96,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_behaves_like_a_set_of_blocks(steps in prop::collection::vec((0..320_u64, 1..140_u64, any::<bool>()), 0..20)) {
+        fn the_bitmap_behaves_like_a_set_of_blocks(steps in prop::collection::vec((0..320_u64, 1..140_u64, any::<bool>()), 0..20)) {
             let (mut bitmap, mut set) = (Bitmap::new(320 * BLOCK, 320 * BLOCK), BTreeSet::new());
             for (start, count, takes) in steps {
                 let end = (start + count).min(320);

@@ -4,7 +4,7 @@ use std::ops::{Deref, DerefMut, Range};
 
 use super::{BATCH_BYTES, BLOCK};
 
-/// Bytes that begin at a multiple of 4 KiB in memory.
+/// A buffer aligned to 4 KiB.
 #[derive(Default)]
 pub struct AlignedBuffer {
     memory: Vec<u8>,
@@ -12,7 +12,7 @@ pub struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// `len` zeros.
+    /// Allocates a zeroed buffer of `len` bytes.
     pub fn new(len: usize) -> Self {
         let memory = vec![0_u8; len + BLOCK as usize];
         let start = memory.as_ptr().align_offset(BLOCK as usize);

@@ -1,8 +1,8 @@
-//! What the guest's writes, the flushes and the sending thread share: the ranges that the target lacks.
+//! Tracks the disk ranges that the target lacks. Shared by guest writes, flushes and the sending thread.
 //!
-//! A write is noted in one of two places:
+//! A write is recorded in one of two places:
 //!
-//! - It is **deferred**, which marks it in a bitmap, during the pass and while the sender is stalled. The guest does not wait.
+//! - During the initial pass or a sender stall it is **deferred**: marked in a bitmap. The guest does not wait.
 //! - Otherwise it joins the **backlog**, a short list. The guest waits while that is full.
 //!
 //! **Why the copy converges.** After the pass, the bitmap gets most of the sender's work, and only stalls add to it. A slow
@@ -19,25 +19,25 @@ use super::{BLOCK, Range};
 use crate::codec::OfferedDisk;
 use crate::transport::POLL_INTERVAL;
 
-/// A write waits while more than this has not been sent, bytes. Since a range has at least a block, it also bounds their number.
+/// Backlog size in bytes above which guest writes wait. Also bounds the number of ranges, each at least one block.
 pub(super) const BACKLOG_MAX: u64 = 8 << 20;
 
 /// Limits for the duration of one step of the sender.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
-    /// The guest's writes stop waiting and are deferred. Doubles each time.
+    /// Time after which guest writes are deferred instead of waiting. Doubles with each stall.
     pub defer: Duration,
-    /// The switchover is postponed.
+    /// Time after which the switchover is postponed.
     pub postpone: Duration,
-    /// The mirror fails if the guest is paused or still waits.
+    /// Time after which the mirror fails if the guest is paused or still waiting.
     pub guest: Duration,
-    /// The mirror fails.
+    /// Time after which the mirror fails in any case.
     pub stall: Duration,
 }
 
 pub(super) const TIMEOUTS: Timeouts = Timeouts {
     defer: Duration::from_millis(500),
-    // As long as a migration waits for one flush.
+    // Equal to the migration's timeout for one flush.
     postpone: Duration::from_secs(1),
     guest: Duration::from_secs(10),
     // Ceph needs 20 to 30 s to replace an OSD that does not answer.
@@ -46,9 +46,9 @@ pub(super) const TIMEOUTS: Timeouts = Timeouts {
 
 /// The work that the sender has taken.
 pub(super) struct Work {
-    /// Sorted, and without overlaps.
+    /// The ranges to send, sorted and without overlaps.
     pub ranges: Vec<Range>,
-    /// The number of a flush that must follow them.
+    /// Sequence number of the flush that must follow the ranges, if any.
     pub flush: Option<u64>,
     pub last: bool,
     /// Deferred writes remain, so no flush is due yet.
@@ -57,24 +57,24 @@ pub(super) struct Work {
 
 #[derive(Debug)]
 struct DiskState {
-    /// The pass reads what lies at or after this offset later, so writes there need not be noted.
+    /// Offset of the initial pass. Writes at or after it need no tracking, because the pass reads them later.
     cursor: u64,
     deferred: Bitmap,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// By slot.
+    /// The state of each disk, keyed by slot.
     disks: BTreeMap<u32, DiskState>,
-    /// A bitmap has marks, or the sender is still busy with the last range that it took from one.
+    /// Whether a bitmap has marks, or the sender is still working on the last range taken from a bitmap.
     has_deferred: bool,
     in_pass: bool,
-    /// The guest has stopped waiting for the current step.
+    /// Whether the sender's current step has stalled, so that guest writes are deferred.
     stalled: bool,
-    /// How often that has happened.
+    /// Number of stalls so far.
     stalls: u32,
     changed: Vec<Range>,
-    /// The size of `changed`, and of what the sender has taken and not read yet.
+    /// Bytes in `changed`, plus bytes that the sender has taken but not yet read.
     backlog: u64,
     flushes_wanted: u64,
     flushes_done: u64,
@@ -83,7 +83,7 @@ struct State {
     last: bool,
     paused: bool,
     uncapped_until: Option<Instant>,
-    /// When the sender's current step began; `None` while it has no work or keeps to the bandwidth limit.
+    /// When the sender's current step began; `None` while it has no work or waits for the rate limiter.
     step_began: Option<Instant>,
     end: Option<Result<(), ApiError>>,
 }
@@ -110,9 +110,9 @@ impl State {
 #[derive(Debug)]
 pub struct Mirror {
     state: Mutex<State>,
-    /// For the sender.
+    /// Wakes the sender.
     work: Condvar,
-    /// For those who wait for the sender.
+    /// Wakes the threads that wait for the sender.
     progress: Condvar,
     timeouts: Timeouts,
 }
@@ -137,8 +137,8 @@ impl Mirror {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `len` bytes at offset `at` of the disk in `slot` may have changed; called after the change, also a failed one. Waits
-    /// while the backlog is full, which it never is during the pass.
+    /// Records a write of `len` bytes at offset `at` of the disk in `slot`. Call after the write, even if it failed.
+    /// Blocks while the backlog is full, which never happens during the initial pass.
     pub fn changed(&self, slot: u32, at: u64, len: u64) {
         let mut state = self.state();
         let (defers, has_ended) = (state.in_pass || state.stalled, state.end.is_some());
@@ -166,7 +166,7 @@ impl Mirror {
         drop(self.wait_while(state, self.timeouts.guest, must_wait));
     }
 
-    /// Whether the guest has waited long enough for the sender's current step.
+    /// Marks the sender as stalled if its current step exceeds the defer timeout. Returns whether it is stalled.
     fn detect_stall(&self, state: &mut State) -> bool {
         let patience = self.timeouts.defer * 2_u32.saturating_pow(state.stalls);
         if !state.stalled && patience < self.timeouts.guest && state.step_time() > patience {
@@ -225,7 +225,7 @@ impl Mirror {
         self.state().is_uncapped()
     }
 
-    /// The disks change no more. On success the target has flushed the same content.
+    /// Waits for the final flush; call after the last disk write. On success the target has flushed identical content.
     pub fn finish(&self) -> Result<(), ApiError> {
         let mut state = self.state();
         (state.last, state.paused) = (true, true);
@@ -235,7 +235,7 @@ impl Mirror {
         state.end.clone().expect("that wait lasts until the end")
     }
 
-    /// Ends the mirror, unless it has ended. Nobody waits for it any more.
+    /// Fails the mirror unless it has already ended, and wakes all waiting threads.
     pub fn fail(&self, fault: ApiError) {
         self.end(Err(fault));
     }
@@ -250,7 +250,7 @@ impl Mirror {
         self.state().end.clone()?.err()
     }
 
-    /// Waits for the sender while `waits`, or until the mirror ends. A step that exceeds `timeout` ends it.
+    /// Blocks while `waits` is true and the mirror is active. A sender step longer than `timeout` fails the mirror.
     fn wait_while<'a>(
         &self,
         mut state: MutexGuard<'a, State>,
@@ -288,7 +288,7 @@ impl Mirror {
         }
     }
 
-    /// The pass is about to read the disk up to `end`.
+    /// Records that the initial pass is about to read the disk up to offset `end`.
     pub(super) fn advance(&self, slot: u32, end: u64) {
         let mut state = self.state();
         state.disks.entry(slot).and_modify(|disk| disk.cursor = end);
@@ -352,7 +352,7 @@ impl Mirror {
         }
     }
 
-    /// The sender has started to read this much of the backlog.
+    /// Removes `bytes` from the backlog once the sender has started to read them.
     pub(super) fn read(&self, bytes: u64) {
         let mut state = self.state();
         let was_full = state.backlog > BACKLOG_MAX;
@@ -363,14 +363,14 @@ impl Mirror {
         }
     }
 
-    /// The target has flushed; number 0 is the first flush.
+    /// Records that the target has completed flush `number`. The first flush is 0.
     pub(super) fn flushed(&self, number: u64) {
         let mut state = self.state();
         (state.copied, state.flushes_done) = (true, number);
         self.progress.notify_all();
     }
 
-    /// Keeps to the bandwidth limit: waits towards `until`, at most for [`POLL_INTERVAL`]. Returns whether the wait goes on.
+    /// Rate limiting: sleeps until `until`, at most for [`POLL_INTERVAL`]. Returns whether the caller must call again.
     pub(super) fn delay(&self, until: Instant) -> bool {
         let mut state = self.state();
         let left = until.saturating_duration_since(Instant::now());

@@ -12,15 +12,15 @@
 //!  Extents*, Flush{last} ────────────────────────────▶ only now may it become ready
 //! ```
 //!
-//! A write is noted in the [`Mirror`] *after* it has completed, as a range. The sender reads such ranges from the disk again.
-//! A read that overlaps a later write may be torn, but that write is noted too; so no range is locked, and both sides get the
-//! same bytes whatever the guest does with its buffers.
+//! A write is recorded in the [`Mirror`] *after* it has completed, as a range. The sender reads such ranges from the
+//! disk again. A read that overlaps a later write may be torn, but that write is recorded too; so no range is locked,
+//! and both sides get the same bytes whatever the guest does with its buffers.
 //!
 //! Both sides keep many requests in flight. The newest data of a block still wins: reads are sent in the order in which they
 //! were started, and the receiver starts no write that overlaps one in flight.
 //!
-//! The connection is encrypted or stays on the host, so data has no checksum of its own. Nothing here decides which copy
-//! counts: the log's hand-over does.
+//! The connection is encrypted or stays on the host, so data has no checksum of its own. The hand-over in the
+//! replicated log, not this module, decides which copy the VM uses.
 
 mod bitmap;
 mod buffer;
@@ -45,14 +45,14 @@ pub use sender::DiskSender;
 use crate::codec::{DiskBody, DiskMessage, Frame, Message, bad_frame};
 use crate::transport::StreamError;
 
-/// The unit in which zeros are found and writes are noted, bytes: a block of common file systems.
+/// Granularity of zero detection and write tracking, in bytes: the block size of common file systems.
 const BLOCK: u64 = 4 << 10;
-/// Most data after one message, bytes.
+/// Maximum size of the data that follows one message, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
-/// Most extents in one message.
+/// Maximum number of extents in one message.
 const EXTENTS_MAX: usize = 256;
 
-/// A range of a disk, bytes.
+/// A range of a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Range {
     slot: u32,
@@ -62,9 +62,9 @@ struct Range {
 
 /// A disk that is sent. It may be written at any time.
 pub trait SourceDisk: Sync {
-    /// Its size.
+    /// Size of the disk, in bytes.
     fn bytes(&self) -> u64;
-    /// Its size without holes, about.
+    /// Approximate size of the disk without holes, in bytes.
     fn data_bytes(&self) -> u64;
     /// How many bytes from `at` on are known to be zero.
     fn hole_length(&self, at: u64) -> u64;
@@ -72,13 +72,13 @@ pub trait SourceDisk: Sync {
     fn read_at(&self, out: &mut [u8], at: u64) -> io::Result<()>;
 }
 
-/// A disk that is received. At first it is zero.
+/// A disk at the target. It must initially be all zeros.
 pub trait TargetDisk: Sync {
-    /// Its size.
+    /// Size of the disk, in bytes.
     fn bytes(&self) -> u64;
-    /// The free space of its storage, if that is known.
+    /// Free space in the disk's storage, in bytes, if known.
     fn free_bytes(&self) -> Option<u64>;
-    /// The free space with its reserve, if that is known.
+    /// Free space and required reserve of the disk's storage, if known.
     fn space(&self) -> Option<Space> {
         self.free_bytes().map(Space::with_fixed_reserve)
     }
@@ -94,7 +94,7 @@ fn message(body: DiskBody) -> Message {
     Message::Disk(DiskMessage { body: Some(body) })
 }
 
-/// What the peer says, or why it ends.
+/// Extracts the disk message from `frame`. A refusal, a cancel or any other frame becomes an error.
 fn body_of(frame: Frame<'_>) -> Result<DiskBody, ApiError> {
     match frame {
         Frame::Message(Message::Disk(DiskMessage { body: Some(body) })) => Ok(body),

@@ -10,11 +10,11 @@ use crate::zero::is_zero;
 /// Why a range is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The pass has reached it. The target has only zeros there.
+    /// The range is part of the initial pass. The target has only zeros there.
     Pass,
-    /// It was marked in the bitmap.
+    /// The range was marked in the bitmap.
     Deferred,
-    /// It was in the backlog.
+    /// The range was in the backlog.
     Backlog,
 }
 

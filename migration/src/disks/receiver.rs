@@ -17,7 +17,7 @@ use crate::codec::{DiskBody, DiskOffer, Extent, Message, bad_frame, truncated};
 use crate::control::Control;
 use crate::transport::{FramedStream, Stream, StreamError};
 
-/// The subject of messages about space.
+/// Name of the target pool in out-of-space errors.
 const POOL: &str = "the new pool";
 
 type Writes<'scope, 'a> = Window<'scope, 'a, Result<AlignedBuffer, ApiError>>;
@@ -60,7 +60,7 @@ pub(super) fn flush_all(disks: &[(u32, &dyn TargetDisk)]) -> Result<(), ApiError
 }
 
 impl<'a, S: Stream> DiskReceiver<'a, S> {
-    /// Receives the first pass of `migration` into `disks`, which come with their slots.
+    /// Receives the first pass of `migration` into `disks`, given as (slot, disk) pairs.
     pub fn copy(
         stream: S,
         disks: &'a [(u32, &'a dyn TargetDisk)],
@@ -123,7 +123,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
                 offer.migration
             ))));
         }
-        // All of them go into one pool.
+        // All disks are copied into the same pool.
         let needed = (offer.disks.iter()).fold(0, |sum, disk| disk.data_bytes.saturating_add(sum));
         for offered in &offer.disks {
             let disk = self.disk(offered.slot, offered.bytes)?;
@@ -134,7 +134,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
         Ok(())
     }
 
-    /// The disk in `slot`, if it reaches up to byte `end`.
+    /// The disk in `slot`. Fails if there is none, or if it is shorter than `end` bytes.
     fn disk(&self, slot: u32, end: u64) -> Result<&'a dyn TargetDisk, ApiError> {
         let mut disks = self.disks.iter();
         let disk = disks.find(|(has, disk)| *has == slot && end <= disk.bytes());

@@ -23,12 +23,12 @@ use crate::transport::{FramedStream, Stream, StreamError};
 
 /// Time between two reports of progress.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the source listens for the reason when the target has closed the connection.
+/// Timeout for reading the target's `Refusal` after a connection was closed.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// A request counts as this many more bytes when the backlog and the deferred writes share the sender. By bytes alone, small
-/// writes would take nearly all of the target's time.
+/// Cost added to each request, in bytes, when dividing the sender between backlog and deferred writes. Without it,
+/// small writes would take nearly all of the target's time.
 const REQUEST_COST: u64 = 32 << 10;
-/// Deferred writes get this many shares of the sender, and the backlog one. The sooner they are sent, the less the guest adds.
+/// Weight of deferred writes relative to the backlog. Sending them sooner leaves the guest less time to add more.
 const DEFERRED_SHARES: u64 = 4;
 
 type Reads<'scope, 'a> = Window<'scope, 'a, Result<Piece, ApiError>>;
@@ -38,9 +38,9 @@ struct Meter {
     began: Instant,
     next_report: Instant,
     memory_bytes: u64,
-    /// The data of all disks at the beginning, bytes.
+    /// Initial size of all disks without holes, in bytes.
     data_bytes: u64,
-    /// Bytes read by the pass, and for deferred writes.
+    /// Bytes read by the initial pass. `copied_again` counts the bytes read for deferred writes.
     copied: u64,
     copied_again: u64,
 }
@@ -59,15 +59,15 @@ pub struct DiskSender<'a, S> {
     batch_bytes: usize,
     /// The rest of a range that was taken from the bitmap.
     deferred: Option<Range>,
-    /// The cost that deferred writes may have before it is the backlog's turn again.
+    /// Remaining budget for deferred writes, in bytes of cost, before the backlog is served again.
     credit: i64,
     meter: Option<Meter>,
     sent_bytes: u64,
 }
 
 impl<'a, S: Stream> DiskSender<'a, S> {
-    /// Copies `disks`, which come with their slots, and then what was written meanwhile. `mirror` must be told of all their
-    /// changes that complete from now on. `memory_bytes` is for the estimate of the remaining time.
+    /// Copies `disks`, given as (slot, disk) pairs, and then the ranges written meanwhile. From now on, every completed
+    /// write must be reported to `mirror`. `memory_bytes` is used to estimate the remaining time.
     pub fn copy(
         stream: S,
         disks: &'a [(u32, &'a dyn SourceDisk)],
@@ -156,14 +156,14 @@ impl<'a, S: Stream> DiskSender<'a, S> {
             let end = (at + hole + BATCH_BYTES as u64).min(bytes);
             self.mirror.advance(slot, end);
             while at < end {
-                // Writes into the hole are noted only from here on, so it is looked up again.
+                // Writes into the hole are tracked only from now on, so query the hole again.
                 (at, _) = self.start_read(reads, Range { slot, at, end }, Origin::Pass)?;
             }
         }
         Ok(())
     }
 
-    /// Adds a piece to the progress, and reports that if it is due.
+    /// Adds a piece to the progress counters, and sends a report if one is due.
     fn count(&mut self, piece: &Piece) {
         let Some(mut meter) = self.meter.take() else {
             return;
@@ -175,7 +175,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         }
         if Instant::now() >= meter.next_report {
             let taken = self.deferred.map_or(0, |range| range.end - range.at);
-            // Discards mark far more than there is to read.
+            // Cap at the data size, because discards can mark far more bytes than need reading.
             self.report(&meter, meter.data_bytes.min(self.mirror.deferred_bytes() + taken));
             meter.next_report = Instant::now() + REPORT_INTERVAL;
             pause_point("source.copying_disks");
@@ -217,7 +217,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         }
     }
 
-    /// Sends the backlog, in turns with deferred writes. Reads stay in flight only if the returned work has deferred writes.
+    /// Sends the backlog, alternating with deferred writes. Reads stay in flight only if deferred writes remain.
     fn send_changes(&mut self, reads: &mut Reads<'_, 'a>) -> Result<Work, StreamError> {
         self.check_wanted()?;
         let work = self.mirror.take();
@@ -242,7 +242,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         Ok(work)
     }
 
-    /// Starts reads of deferred writes, which cost `share` on average.
+    /// Starts reads of deferred writes, with a budget of `share` bytes of cost per call on average.
     fn catch_up(&mut self, reads: &mut Reads<'_, 'a>, share: u64) -> Result<(), StreamError> {
         self.credit = self.credit.min(0).saturating_add_unsigned(share);
         while self.credit > 0
@@ -269,7 +269,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
     ) -> Result<(u64, u64), StreamError> {
         self.check_wanted()?;
         let (disk, len) = (self.disk(range.slot), range.end - range.at);
-        // NFS writes a file back before it looks for holes.
+        // Query holes only in long ranges, because NFS writes back the file before each query.
         let is_long = len > BATCH_BYTES as u64;
         let hole = if is_long { disk.hole_length(range.at) } else { 0 };
         let hole = hole.min(len) / BLOCK * BLOCK;
@@ -277,7 +277,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         range.end = range.at + hole + data;
         while let Some(piece) = reads.take_oldest(!reads.has_room(data as usize)) {
             self.add_to_batch(piece?)?;
-            // The disk would be idle while all finished pieces are sent.
+            // Start the next read as soon as possible: sending all finished pieces first would idle the disk.
             if reads.has_room(data as usize) {
                 break;
             }
@@ -312,7 +312,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         }
         let filled: usize = self.pieces.iter().map(|piece| piece.filled).sum();
         let mut until = Instant::now();
-        // Bytes that are charged without waiting would be a debt that holds up the pages, and later the guest's writes.
+        // Do not charge exempt bytes to the rate limiter: that would delay pages, and later the guest's writes.
         if !self.mirror.is_uncapped() {
             until += self.rate_limiter.charge(filled);
         }
@@ -355,7 +355,7 @@ impl<'a, S: Stream> DiskSender<'a, S> {
         self.mirror.failure().map_or(Ok(()), |fault| Err(fault.into()))
     }
 
-    /// Ends the mirror, and exchanges the reason with the target.
+    /// Fails the mirror, reads the target's error if the link was lost, and sends `Cancel`.
     fn fail(&mut self, error: StreamError) -> ApiError {
         let mut fault = self.mirror.failure().unwrap_or_else(|| fault_of(error));
         self.mirror.fail(fault.clone());

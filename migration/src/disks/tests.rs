@@ -30,7 +30,7 @@ struct Memory {
     written: AtomicU64,
     free: u64,
     is_full: AtomicBool,
-    /// Held while the storage hangs.
+    /// A test holds this lock to simulate hanging storage.
     hangs: Mutex<()>,
     hook: Hook,
 }
@@ -79,7 +79,7 @@ fn await_requests(count: usize) -> Hook {
     })
 }
 
-/// Holds all requests from the first one on, until the returned barrier has been passed twice.
+/// Blocks all requests until the returned barrier has been passed twice.
 fn hold_requests(disk: &mut Memory) -> Arc<Barrier> {
     let (barrier, first) = (Arc::new(Barrier::new(2)), Once::new());
     let held = barrier.clone();
@@ -93,7 +93,7 @@ fn hold_requests(disk: &mut Memory) -> Arc<Barrier> {
     barrier
 }
 
-/// The latency of storage that takes longer for data beginning with 1 than for any later request.
+/// Delays requests whose first data byte is 1, so that later requests overtake them.
 fn delay_ones(data: &[u8]) -> io::Result<()> {
     if data[0] == 1 {
         thread::sleep(SOON);
@@ -215,14 +215,14 @@ fn writes(bytes: usize) -> impl Strategy<Value = Vec<(usize, usize, u8)>> {
     prop::collection::vec(write, 0..24)
 }
 
-/// The last block is incomplete.
+/// Disk size, chosen so that the last block is partial.
 const BYTES: usize = 3 * MIB + 512;
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, rng_seed: prop::test_runner::RngSeed::Fixed(37), ..ProptestConfig::default() })]
 
     #[test]
-    fn the_flushed_copy_equals_the_disk_whenever_the_guest_writes(before in writes(BYTES), during in writes(BYTES), after in writes(BYTES)) {
+    fn the_flushed_copy_equals_the_disk_for_any_write_timing(before in writes(BYTES), during in writes(BYTES), after in writes(BYTES)) {
         let (from, to, mirror) = (Memory::new(BYTES), Memory::new(BYTES), Mirror::default());
         let write = |writes: &[(usize, usize, u8)]| {
             for &(at, len, byte) in writes {
@@ -237,7 +237,7 @@ proptest! {
     }
 
     #[test]
-    fn no_extent_of_a_source_is_written_outside_the_disk(slot in 2..4_u32, at: u64, len in prop_oneof![0..2 * MIB as u64, any::<u64>()], zero: bool) {
+    fn extents_outside_the_disk_are_rejected(slot in 2..4_u32, at: u64, len in prop_oneof![0..2 * MIB as u64, any::<u64>()], zero: bool) {
         let (to, control) = (Memory::new(MIB), Control::new(drop));
         let (one, other) = UnixStream::pair().unwrap();
         let mut source = FramedStream::new(one, IDLE_TIMEOUT, &control).unwrap();
@@ -250,8 +250,8 @@ proptest! {
 }
 
 #[test]
-fn a_write_into_a_hole_that_the_pass_is_about_to_skip_is_copied() {
-    /// Its guest writes right after the first look for a hole.
+fn a_write_that_races_with_hole_detection_is_copied() {
+    /// A disk that the guest writes to right after the first hole query.
     struct Racing<'a>(&'a Memory, &'a Mirror, AtomicBool);
     impl SourceDisk for Racing<'_> {
         fn bytes(&self) -> u64 {
@@ -286,7 +286,7 @@ fn a_write_into_a_hole_that_the_pass_is_about_to_skip_is_copied() {
 #[test]
 fn a_flush_covers_the_writes_before_it() {
     let (from, to, mirror) = (Memory::new(MIB), Memory::new(MIB), Mirror::default());
-    // A panic in between would leave the sender waiting.
+    // Assert only afterwards: a panic in the closure would leave the sender waiting.
     let mut is_covered = false;
     let after_pass = || {
         from.fill(&mirror, 512, 512, 1);
@@ -359,7 +359,7 @@ fn a_target_that_becomes_full_ends_the_mirror_and_lets_the_guest_write() {
 }
 
 #[test]
-fn a_stall_of_the_target_neither_holds_the_guest_nor_ends_the_mirror() {
+fn a_target_stall_neither_blocks_the_guest_nor_fails_the_mirror() {
     let guest = 4 * SOON;
     let mirror = Mirror::with_timeouts(Timeouts {
         defer: Duration::ZERO,
@@ -371,7 +371,7 @@ fn a_stall_of_the_target_neither_holds_the_guest_nor_ends_the_mirror() {
     let after_pass = || {
         let hangs = to.hangs.lock().unwrap();
         from.flood(&mirror);
-        // The stall outlasts the limit for a guest that waits.
+        // The stall lasts longer than the `guest` timeout.
         while mirror.await_caught_up(3 * guest) {
             from.flood(&mirror);
         }
@@ -382,7 +382,7 @@ fn a_stall_of_the_target_neither_holds_the_guest_nor_ends_the_mirror() {
         was_behind = mirror.is_behind();
         mirror.flush_with(|| drop(hangs));
         is_covered = *to.flushed.lock().unwrap() == from.content();
-        // The short limit would apply to the last flush.
+        // Skip the final flush, to which the short `guest` timeout would apply.
         mirror.fail(ApiError::new(Code::Cancelled, "the test is over"));
     };
     let [sent, _] = mirror_with((&from, &to, &mirror), || (), after_pass);
@@ -411,7 +411,7 @@ fn assert_stalls(timeouts: Timeouts, wait: impl FnOnce(&Memory, &Mirror)) {
 }
 
 #[test]
-fn a_guest_waits_for_a_target_that_hangs_only_until_the_mirror_has_stalled() {
+fn a_hanging_target_blocks_the_guest_only_until_the_timeout() {
     assert_stalls(
         Timeouts {
             guest: SOON,
@@ -433,7 +433,7 @@ fn a_stall_that_does_not_end_fails_the_mirror() {
 }
 
 #[test]
-fn a_stall_during_the_blackout_has_the_short_limit() {
+fn a_stall_during_the_blackout_uses_the_short_timeout() {
     assert_stalls(
         Timeouts {
             guest: SOON,
@@ -447,7 +447,7 @@ fn a_stall_during_the_blackout_has_the_short_limit() {
 }
 
 #[test]
-fn a_target_that_keeps_stalling_finally_holds_the_guest_back() {
+fn repeated_target_stalls_eventually_block_guest_writes() {
     let mirror = Mirror::with_timeouts(Timeouts {
         defer: SOON / 4,
         guest: SOON,
@@ -470,7 +470,7 @@ fn a_target_that_keeps_stalling_finally_holds_the_guest_back() {
 }
 
 #[test]
-fn no_flush_is_due_until_all_deferred_writes_are_being_read() {
+fn a_flush_waits_for_the_reads_of_all_deferred_writes() {
     let mirror = Mirror::default();
     mirror.begin_pass(&[OfferedDisk {
         slot: SLOT,
@@ -489,12 +489,12 @@ fn no_flush_is_due_until_all_deferred_writes_are_being_read() {
 }
 
 #[test]
-fn the_guest_does_not_wait_for_the_pass() {
+fn the_initial_pass_does_not_block_guest_writes() {
     let mirror = Mirror::with_timeouts(Timeouts {
         defer: TIMEOUTS.guest,
         ..TIMEOUTS
     });
-    // The pass cannot end, because the disk exceeds both windows.
+    // The pass cannot end, because the disk exceeds the read and write windows.
     let (from, mut to) = (Memory::new(24 * MIB), Memory::new(24 * MIB));
     from.fill(&mirror, 0, 24 * MIB, 1);
     let barrier = hold_requests(&mut to);

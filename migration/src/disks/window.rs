@@ -11,11 +11,11 @@ use drover_proto::{ApiError, Code};
 
 use super::Range;
 
-/// Most requests in flight: enough for 64,000 a second on storage with 1 ms of latency.
+/// Maximum number of requests in flight: enough for 64,000 a second on storage with 1 ms of latency.
 pub(super) const THREADS_MAX: usize = 64;
-/// Most requests in the window. They outnumber the threads, so that one slow request does not leave the others idle.
+/// Maximum number of requests in the window. Above the thread count, so that one slow request idles no other thread.
 const REQUESTS_MAX: usize = 4 * THREADS_MAX;
-/// Most bytes in their buffers.
+/// Maximum total size of the buffers in the window, in bytes.
 const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
@@ -91,7 +91,7 @@ impl<'env, T: Send + 'env> Window<'_, 'env, T> {
         ranges.any(|other| other.slot == slot && other.at < end && at < other.end)
     }
 
-    /// Lets another thread call `request`.
+    /// Runs `request` on a worker thread.
     pub fn start(
         &mut self,
         range: Range,
@@ -124,7 +124,7 @@ impl<'env, T: Send + 'env> Window<'_, 'env, T> {
         );
         match thread.spawn_scoped(self.scope, move || shared.work()) {
             Ok(_) => self.threads += 1,
-            // Fewer threads are only slower.
+            // A failed spawn only costs speed if another worker exists.
             Err(_) if self.threads > 0 => {}
             Err(error) => {
                 let message = format!("cannot start a thread that copies the disks: {error}");

@@ -1,10 +1,10 @@
 //! The last sent content of a limited number of pages, from which deltas are computed.
 //!
-//! **Why a delta always matches the target's page.** A page is in one job a round, and no page of a round is sent
+//! **Why a delta always matches the target's page.** A page is in one job per round, and no page of a round is sent
 //! before the target has acknowledged all of the round before. So when a page is sent again, the target holds exactly
 //! the last sent content; so does the cache, because every sender of a page, in any form, updates the cache under one
-//! lock for that page ([`Cache::update`], [`Cache::forget`]). The checksum beside each delta would catch a bug in
-//! this reasoning.
+//! lock for that page ([`Cache::update`], [`Cache::forget`]). The checksum beside each delta would catch a bug in this
+//! reasoning.
 //!
 //! Pages are spread over shards by their number, so that streams rarely contend for a lock. A full shard replaces a
 //! page only if it was not sent for `KEPT_ROUNDS` rounds: with a hot set larger than the cache, a part of it stays
@@ -25,11 +25,11 @@ const KEPT_ROUNDS: u32 = 2;
 /// Result of updating a page in the cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CacheUpdate {
-    /// A delta was appended; the checksum of the new content.
+    /// A delta was appended. Holds the checksum of the new content.
     Delta(u32),
-    /// It was known, but too much of it changed.
+    /// The page was cached, but changed too much for a delta.
     Changed,
-    /// It was not known.
+    /// The page was not cached.
     New,
 }
 
@@ -38,13 +38,13 @@ struct Shard {
     slots: HashMap<u64, usize>,
     content: Vec<u8>,
     owners: Vec<SlotOwner>,
-    /// Where the search for a page that can go begins.
+    /// Slot at which the search for a page to evict starts.
     clock_hand: usize,
 }
 
 #[derive(Clone, Copy)]
 struct SlotOwner {
-    /// `None`: free.
+    /// The cached page; `None` if the slot is free.
     page: Option<u64>,
     round: u32,
 }
@@ -71,7 +71,7 @@ impl Cache {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A page is being sent with this content in this round: appends a delta to `out` if that will do, and keeps the content.
+    /// Caches the `content` that is sent for `page` in `round`. Appends a delta to `out` if the change is small enough.
     pub fn update(&self, page: u64, round: u32, content: &[u8], out: &mut Vec<u8>) -> CacheUpdate {
         let mut shard = self.shard(page);
         let shard = &mut *shard;
@@ -97,7 +97,7 @@ impl Cache {
         CacheUpdate::New
     }
 
-    /// A page is being sent in another form, or is zero: what is kept of it is no longer what the target has.
+    /// Invalidates `page`. Call when it is sent as zero or bypasses the cache, which makes the cached copy stale.
     pub fn forget(&self, page: u64) {
         let mut shard = self.shard(page);
         if let Some(slot) = shard.slots.remove(&page) {
@@ -105,14 +105,14 @@ impl Cache {
         }
     }
 
-    /// Gives all memory back.
+    /// Empties the cache and frees its memory.
     pub fn clear(&self) {
         for shard in &self.shards {
             *shard.lock().unwrap_or_else(PoisonError::into_inner) = Shard::default();
         }
     }
 
-    /// Pages kept.
+    /// Number of cached pages.
     pub fn pages(&self) -> usize {
         let kept = |shard: &Mutex<Shard>| shard.lock().unwrap_or_else(PoisonError::into_inner).slots.len();
         self.shards.iter().map(kept).sum()
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hot_set_larger_than_the_cache_keeps_a_part_that_hits_every_round() {
+    fn an_oversized_hot_set_stays_partly_cached() {
         let cache = Cache::new(SHARDS * 4 * PAGE_SIZE);
         let mut hits = [0; 6];
         for round in 2..8_u32 {
@@ -194,7 +194,7 @@ mod tests {
     }
 
     proptest! {
-        /// The cache against a model of the target: whatever is sent in whichever form, every delta matches.
+        /// Checks against a model of the target that every delta applies, for any mix of encodings.
         #[test]
         fn the_cache_always_equals_the_target(
             steps in prop::collection::vec((0_u64..200, any::<u8>(), 0_usize..PAGE_SIZE, 0_u8..8), 1..400),

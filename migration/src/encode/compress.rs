@@ -1,7 +1,7 @@
-//! Batches of pages through LZ4 or Zstandard. Both sides know how long the content is, so what comes out is bounded before anything is
-//! unpacked, and must be exactly that long.
+//! Compresses batches of pages with LZ4 or Zstandard. Both sides know the uncompressed length, so the output is bounded
+//! before decompression and must have exactly that length.
 //!
-//! LZ4 in its block form (lz4.org, "LZ4 Block Format"), Zstandard (RFC 8878) at level 1: the quickest that each has.
+//! Uses the fastest variants: the LZ4 block format (lz4.org, "LZ4 Block Format") and Zstandard (RFC 8878) at level 1.
 
 use drover_proto::{ApiError, Code};
 use zstd_safe::{CCtx, DCtx};
@@ -19,15 +19,15 @@ pub enum Method {
 }
 
 impl Method {
-    /// Both, quickest first.
+    /// All methods, fastest first.
     pub const ALL: [Self; 2] = [Self::Lz4, Self::Zstd];
 
-    /// By its number on the wire.
+    /// The method with this wire number, if any.
     pub fn from_wire(number: u32) -> Option<Self> {
         Self::ALL.into_iter().find(|method| *method as u32 == number)
     }
 
-    /// How receipts call it.
+    /// The method's name in receipts.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lz4 => "lz4",
@@ -77,7 +77,7 @@ impl Compressor {
     }
 }
 
-/// Takes apart what [`Compressor`] made.
+/// Decompresses the output of [`Compressor`].
 #[derive(Default)]
 pub struct Decompressor {
     zstd: Option<DCtx<'static>>,
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn compressed_content_is_restored_and_only_with_its_exact_length() {
+    fn decompression_restores_content_and_rejects_a_wrong_length() {
         for method in Method::ALL {
             let mut decompressor = Decompressor::default();
             let small = packed(method, &text()).unwrap();

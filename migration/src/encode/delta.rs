@@ -13,7 +13,7 @@ use drover_proto::{ApiError, Code};
 
 use crate::pages::PAGE_SIZE;
 
-/// Above this a page is sent whole: the delta saves too little for the work on both sides.
+/// Maximum delta size in bytes. A larger delta saves too little for its CPU cost, so the whole page is sent.
 pub const DELTA_BYTES_MAX: usize = PAGE_SIZE / 4;
 
 const PIECE_HEADER: usize = 4;
@@ -57,8 +57,8 @@ pub fn diff(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
 
 /// Applies a delta to the page it was made against. `expected`: the checksum that the result must have.
 ///
-/// Errors: `bad_frame` if it leaves the page or is cut off; `digest_mismatch` if the result is another than the sender's, because the
-/// page was not the one that the sender knew. `page` is of no use then.
+/// Errors: `bad_frame` if the delta is truncated or exceeds the page; `digest_mismatch` if the checksum differs because
+/// `page` was not the sender's base version. After an error the content of `page` is invalid.
 pub fn patch(page: &mut [u8], delta: &[u8], expected: u32) -> Result<(), ApiError> {
     let (mut rest, mut at) = (delta, 0_usize);
     while !rest.is_empty() {
@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_delta_turns_the_old_page_into_the_new_one_and_only_that(
+        fn a_delta_applies_only_to_its_base_page(
             seed in any::<u8>(),
             changes in prop::collection::vec((0..PAGE_SIZE, prop::collection::vec(any::<u8>(), 1..200)), 0..12),
         ) {
@@ -127,7 +127,7 @@ mod tests {
                 let mut page = old.clone();
                 patch(&mut page, &delta[3..], checksum(&new)).unwrap();
                 prop_assert!(page == new);
-                // On another page it is refused: one that differs where the delta does not write.
+                // The delta is rejected on a page that differs outside the patched ranges.
                 let mut other = new.iter().map(|byte| !byte).collect::<Vec<_>>();
                 let code = patch(&mut other, &delta[3..], checksum(&new)).unwrap_err().code;
                 prop_assert_eq!(code, Code::DigestMismatch);
@@ -139,7 +139,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_make_it_panic_or_write_elsewhere(delta in prop::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_deltas_are_rejected_without_panic(delta in prop::collection::vec(any::<u8>(), 0..64)) {
             let mut page = vec![1; PAGE_SIZE];
             let result = patch(&mut page, &delta, 0);
             prop_assert!(result.is_err() && page.len() == PAGE_SIZE);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_equal_page_is_an_empty_delta_and_a_completely_new_one_has_no_delta() {
+    fn diff_is_empty_for_equal_pages_and_fails_for_rewritten_pages() {
         let (old, new) = changed(3, &[]);
         let mut out = Vec::new();
         assert!(diff(&old, &new, &mut out) && out.is_empty());
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_piece_that_leaves_the_page_is_refused() {
+    fn a_delta_range_beyond_the_page_is_rejected() {
         let mut page = vec![0; PAGE_SIZE];
         for (gap, length, content) in [
             (4090_u16, 8_u16, 8),

@@ -1,7 +1,7 @@
 //! Decides which batches are compressed, and by which method, from measured values only. No clock is read here.
 //!
 //! With `L` the bandwidth of all streams together for uncompressed pages, `K` the number of streams, and for each
-//! method `m` the speed `v` of one worker and the remaining share `r`, both measured on this guest's pages and under
+//! method `m` the speed `v` of one worker and the compression ratio `r`, both measured on this guest's pages and under
 //! the current load of this host, a byte of the guest costs
 //!
 //! ```text
@@ -23,33 +23,33 @@ use std::time::Duration;
 use super::compress::Method;
 use crate::bandwidth::rate;
 
-/// How pages are to be encoded, as the user asks.
+/// The page encoding requested by the user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum CompressionMode {
-    /// By what is measured.
+    /// Select the encoding from measurements.
     #[default]
     Auto,
-    /// Neither compressed nor as deltas.
+    /// Use neither compression nor deltas.
     Off,
-    /// Always with this method, where it makes a batch smaller.
+    /// Always compress with this method, unless the batch does not shrink.
     Always(Method),
 }
 
-/// What a method does with this guest's pages.
+/// Measured performance of a compression method on this guest's pages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MethodStats {
-    /// Bytes a second that go in, one worker.
+    /// Input bytes per second of one worker.
     pub speed: u64,
-    /// What is left of 1000 bytes.
+    /// Compressed size per 1000 input bytes.
     pub per_mille: u64,
 }
 
-/// Nanoseconds to send a MiB of guest memory uncompressed, with this bandwidth in bytes a second.
+/// Nanoseconds to send a MiB of guest memory uncompressed, with this bandwidth in bytes per second.
 pub fn uncompressed_ns(bandwidth: u64) -> u64 {
     NS_MIB / bandwidth.max(1)
 }
 
-/// The same when it is compressed by `workers` streams.
+/// Nanoseconds to compress and send a MiB of guest memory with `workers` streams.
 pub fn compressed_ns(bandwidth: u64, workers: u32, method_stats: &MethodStats) -> u64 {
     let work = NS_MIB / method_stats.speed.max(1).saturating_mul(workers.max(1).into());
     (work + work / 4).saturating_add(uncompressed_ns(bandwidth).saturating_mul(method_stats.per_mille) / 1000)
@@ -57,7 +57,7 @@ pub fn compressed_ns(bandwidth: u64, workers: u32, method_stats: &MethodStats) -
 
 const NS_MIB: u64 = 1_000_000_000 << 20;
 
-/// The decision. `bandwidth`: bytes a second; `method_stats`: of [`Method::ALL`], if known; `now`: what is done so far.
+/// Selects the compression. `bandwidth`: bytes/s; `method_stats`: ordered as [`Method::ALL`]; `now`: the method in use.
 pub fn select_method(
     bandwidth: Option<u64>,
     workers: u32,
@@ -84,21 +84,21 @@ pub fn select_method(
     }
 }
 
-/// What came of deltas so far.
+/// Delta encoding statistics so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeltaStats {
-    /// Pages that the cache knew when they were sent again.
+    /// Number of resent pages that were found in the cache.
     pub known: u64,
-    /// Of them, those that went as deltas.
+    /// Number of cache hits that were sent as deltas.
     pub deltas: u64,
 }
 
-/// With a higher bandwidth, bytes a second, computing deltas costs more than it saves.
+/// Bandwidth, in bytes per second, above which deltas cost more time than they save.
 const DELTAS_LINK_MAX: u64 = 400 << 20;
-/// Number of pages after which it is known whether the guest changes a small part of each page or rewrites it all.
+/// Number of cache hits needed to judge whether the guest's changes are small enough for deltas.
 const DELTAS_SAMPLE_MIN: u64 = 1024;
 
-/// Whether pages that are sent again are to be sent as what changed in them. `bandwidth`: as for [`select_method`].
+/// Whether to encode resent pages as deltas. `bandwidth` is in bytes per second.
 pub fn use_deltas(mode: CompressionMode, bandwidth: Option<u64>, delta_stats: DeltaStats) -> bool {
     let link_waits = match mode {
         CompressionMode::Off => false,
@@ -112,7 +112,7 @@ pub fn use_deltas(mode: CompressionMode, bandwidth: Option<u64>, delta_stats: De
 /// do not make a slow network look fast for long.
 const WINDOW_BYTES: u64 = 16 << 20;
 const WINDOW_TIME: Duration = Duration::from_millis(250);
-/// Least bytes of a window.
+/// Minimum size of a measuring window, in bytes.
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 /// Interval at which the bandwidth is measured again while pages are compressed.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(2);
@@ -121,35 +121,35 @@ const SAMPLE_BATCHES: u32 = 32;
 /// Sampling takes at most this fraction (1/n) of the sending time, since it would be noticeable on a fast network.
 const SAMPLE_SHARE: u32 = 100;
 
-/// What is to be done with a batch.
+/// The compression plan for one batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Plan {
     /// Compress the batch with this method, if a sample of it gets smaller.
     pub method: Option<Method>,
-    /// Try both methods on a few of its pages, and report the result.
+    /// Whether to measure both methods on a few pages of the batch.
     pub sample: bool,
 }
 
-/// What became of a batch.
+/// Measurements of a sent batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchStats {
-    /// The guest's bytes in it, zero pages and deltas left out.
+    /// Bytes of guest memory in the batch, excluding zero pages and deltas.
     pub content: u64,
-    /// What was written to the stream, all frames.
+    /// Bytes written to the stream for all frames of the batch.
     pub wire: u64,
-    /// Time that writing took, waiting for the cap included.
+    /// Time spent writing, including rate-limit delays.
     pub sending: Duration,
-    /// If it was compressed: how, from how many bytes to how many, and in what time.
+    /// Method, input bytes, output bytes and duration, if the batch was compressed.
     pub compressed: Option<(Method, u64, u64, Duration)>,
-    /// Of samples: the same.
+    /// Input bytes, output bytes and duration of each method's sample, if taken.
     pub samples: [Option<(u64, u64, Duration)>; 2],
 }
 
-/// The record. One for all streams.
+/// Collects measurements and selects the compression method. Shared by all streams.
 #[derive(Clone, Debug)]
 pub struct CompressionSelector {
     mode: CompressionMode,
-    /// Of [`Method::ALL`], which the peer can read.
+    /// Whether the peer supports each method in [`Method::ALL`].
     readable: [bool; 2],
     workers: u32,
     method_stats: [Option<MethodStats>; 2],
@@ -159,7 +159,7 @@ pub struct CompressionSelector {
     window: Window,
     probing: bool,
     probed_at: Duration,
-    /// Time that sampling and sending took so far.
+    /// Total time spent sampling. `sent` is the total time spent sending.
     sampled: Duration,
     sent: Duration,
 }
@@ -174,7 +174,7 @@ struct Window {
 }
 
 impl CompressionSelector {
-    /// For this number of streams to a peer that supports these methods.
+    /// Creates a selector for `workers` streams. `readable` marks the methods that the peer supports.
     pub fn new(mode: CompressionMode, readable: [bool; 2], workers: u32) -> Self {
         Self {
             mode,
@@ -192,7 +192,7 @@ impl CompressionSelector {
         }
     }
 
-    /// What is done with the batch that comes next.
+    /// Returns the plan for the next batch.
     pub fn plan(&mut self) -> Plan {
         match self.mode {
             CompressionMode::Off => Plan {
@@ -215,12 +215,12 @@ impl CompressionSelector {
         }
     }
 
-    /// Bytes a second that the streams carry uncompressed, as far as is known.
+    /// Measured bandwidth of all streams for uncompressed pages, in bytes per second, if known.
     pub fn bandwidth(&self) -> Option<u64> {
         self.bandwidth
     }
 
-    /// What is done as a rule.
+    /// The currently selected method; `None` means no compression.
     pub fn now(&self) -> Option<Method> {
         match self.mode {
             CompressionMode::Always(method) => Some(method).filter(|method| self.can_read(*method)),
@@ -232,7 +232,7 @@ impl CompressionSelector {
         self.readable[method as usize - 1]
     }
 
-    /// Whether any method could be worth its time even if it left nothing over. As long as nothing is known it could.
+    /// Whether any method would save time at a perfect compression ratio. Unmeasured methods are assumed to.
     fn may_save_time(&self) -> bool {
         let Some(bandwidth) = self.bandwidth else {
             return self.readable != [false; 2];
@@ -249,7 +249,7 @@ impl CompressionSelector {
         })
     }
 
-    /// A batch is done. `now`: time since any fixed instant, of whichever worker.
+    /// Records a sent batch. `now` is the time since a fixed instant that all workers share.
     pub fn record(&mut self, now: Duration, batch_stats: &BatchStats) {
         for (method, sample) in Method::ALL.into_iter().zip(batch_stats.samples) {
             if let Some((from, to, took)) = sample {
@@ -275,7 +275,7 @@ impl CompressionSelector {
 
     fn close_window(&mut self, now: Duration) {
         let window = std::mem::take(&mut self.window);
-        // Each stream was waiting for the network for a part of the time: this is the bandwidth if all of them wait.
+        // `sending` is summed over all streams, so scale by their number to get the combined bandwidth.
         let carried = rate(window.wire.saturating_mul(self.workers.into()), window.sending);
         if window.compressed < window.content / 8 {
             self.bandwidth = Some(carried);
@@ -418,7 +418,7 @@ mod tests {
         fn a_whole_migration_is_hardly_slower_than_uncompressed_and_the_selection_is_stable(scenario in scenarios()) {
             let (took, chosen) = simulate(&scenario, 2000);
             let plain = Duration::from_nanos(scenario.ns(None) * 2000);
-            // Samples: 1/32 of each 32nd batch by both methods.
+            // The margin covers sampling: both methods compress 1/32 of every 32nd batch.
             prop_assert!(took <= plain + plain / 20, "{took:?} instead of {plain:?} with {chosen:?}");
             let best = select_method(Some(scenario.bandwidth), scenario.workers, scenario.method_stats.map(Some), chosen);
             prop_assert_eq!(chosen, best, "it would not stay where it is");
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn with_a_gigabit_text_is_compressed_and_random_content_is_not() {
+    fn a_gigabit_link_compresses_text_but_not_random_data() {
         let (lz4, zstd) = (600 * MIB, 250 * MIB);
         let scenario = |per_mille: [u64; 2], bandwidth| Scenario {
             bandwidth,
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn sampling_takes_at_most_a_hundredth_of_the_time_and_continues_if_that_suffices() {
+    fn sampling_takes_at_most_one_percent_of_the_send_time() {
         let quick = Duration::from_micros(200);
         let (taken, sent) = (samples(quick), 2000 * quick);
         let each = Duration::from_micros(310);

@@ -2,8 +2,8 @@
 //!
 //! A forecast rests on one second of the guest's writes and on the bandwidth of earlier migrations, and both vary. So
 //! the migration is also simulated with a favourable and an unfavourable variant of its input. The range spans all
-//! results. If that is more than a factor of 4, its upper end is cut off first: a guest that writes flat out is slowed
-//! down by the migration itself, so results cluster near the lower end.
+//! results. If that is more than a factor of 4, its upper end is cut off first: a guest that writes at full speed is
+//! slowed down by the migration itself, so results cluster near the lower end.
 
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ use crate::convergence::{Costs, Flush, Intent};
 const WIDTH_MAX: u64 = 4;
 /// The bandwidth may be this many times higher or lower than assumed.
 const BANDWIDTH_FACTOR: u64 = 2;
-/// Handshakes and the start of the streams in the unfavourable variant. The simulation leaves them out.
+/// Time for handshakes and stream setup in the unfavourable variant. The simulation leaves them out.
 const SETUP_MAX: Duration = Duration::from_millis(100);
-/// Round trips in addition to that: the page streams' handshakes and TCP's slow start.
+/// Round trips added to `SETUP_MAX`: the page streams' handshakes and TCP's slow start.
 const SETUP_ROUND_TRIPS: u32 = 4;
 /// Round trips by which a blackout may be longer: the last pages may need a second TCP window, and the commit may cross
 /// the same link.
 const EXTRA_ROUND_TRIPS: u32 = 2;
 /// Bounds of the blackout's fixed parts, percent of their estimate. The commit has a long tail on busy hosts.
 const FIXED_PARTS_PERCENT: [u64; 2] = [65, 300];
-/// The same for flushing the disks. The blackout flushes only the writes since the last flush, which may be none. With
-/// a lower share than 1 / [`WIDTH_MAX`], the range would not reach the flush of storage that is always slow.
+/// Bounds of the disk flush, in percent of its estimate. The blackout flushes only the writes since the last flush,
+/// maybe none. With a lower bound under 1 / [`WIDTH_MAX`], the range would exclude storage that is always slow.
 const FLUSH_PERCENT: [u64; 2] = [100 / WIDTH_MAX, 300];
 /// The lower end of the total time is at least this percentage of the estimate.
 const TOTAL_PERCENT_MIN: u64 = 40;
@@ -86,7 +86,7 @@ pub(super) fn around(
     })
 }
 
-/// The blackout without pages, less the margin that the rules add: all except the flush, and the flush.
+/// The fixed parts of the blackout without the rules' safety margin, in µs: (all parts but the flush, the flush).
 fn fixed_parts_us(costs: &Costs) -> (u64, u64) {
     let flush = match costs.flush {
         Flush::Takes(time) => time,
@@ -112,7 +112,7 @@ fn narrowed(low: u64, estimate: u64, high: u64) -> ForecastRange {
     }
 }
 
-/// The range with a further step that takes `length` at the assumed speed. It stays within [`WIDTH_MAX`].
+/// Extends `range` by a step that takes `length` at the assumed speed. The result stays within [`WIDTH_MAX`].
 pub(super) fn extended(range: ForecastRange, length: u64) -> ForecastRange {
     ForecastRange {
         low: range.low.saturating_add(length.div_ceil(BANDWIDTH_FACTOR)),
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wide_range_loses_its_upper_end_but_keeps_the_estimate() {
+    fn narrowing_cuts_the_upper_end_and_keeps_the_estimate() {
         for ((low, estimate, high), expected) in [
             ((10, 15, 30), (10, 30)),
             ((10, 15, 100), (10, 40)),

@@ -9,8 +9,8 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// A guest of 1 GiB that writes `rate` MiB a second into `hot` MiB, sampled for a second, with a bandwidth of 500
-/// MiB a second.
+/// A guest of 1 GiB that writes `rate` MiB per second into `hot` MiB, sampled for a second, with a bandwidth of 500 MiB
+/// per second.
 fn hot(hot: u64, per_s: u64) -> ForecastInput {
     let windows = [30, 100, 400, 1000].map(|length| Window {
         length: ms(length),
@@ -75,7 +75,7 @@ fn ranges_follow_the_bandwidth_unless_it_is_capped() {
             reported.blackout_range_us.unwrap(),
         )
     };
-    // 1 GiB at 1000 and at 250 MiB a second. The fixed parts are 13.6 ms.
+    // 1 GiB at 1000 and at 250 MiB per second. The fixed parts are 13.6 ms.
     let (total, blackout) = ranges(Intent::default());
     assert_eq!((total.low / 100, total.high / 100), (10, 41));
     assert_eq!((blackout.low / 1000, blackout.high / 1000), (10, 40));
@@ -87,12 +87,12 @@ fn ranges_follow_the_bandwidth_unless_it_is_capped() {
 }
 
 #[test]
-fn the_blackout_range_reaches_from_a_quarter_of_the_flush_to_all_of_it() {
+fn the_blackout_range_covers_25_to_100_percent_of_the_flush() {
     let mut input = hot(0, 0);
     input.costs.flush = Flush::Takes(ms(50));
     let reported = forecast(&input, &Intent::default());
     let range = reported.blackout_range_us.unwrap();
-    // Without disks: 15 ms, and from 10 ms on. The flush counts as 40 ms.
+    // Without disks the estimate is 15 ms and the lower bound 10 ms. The flush counts as 40 ms.
     assert_eq!(
         [range.low, reported.blackout_us, range.high].map(|us| us / 1000),
         [20, 55, 80]
@@ -100,8 +100,8 @@ fn the_blackout_range_reaches_from_a_quarter_of_the_flush_to_all_of_it() {
 }
 
 #[test]
-fn a_guest_that_writes_a_little_slower_than_the_link_is_expected_to_get_further_rounds() {
-    // At its sampled speed a round would leave 4/5 of its pages, and the first allowed blackout would be taken.
+fn a_dirty_rate_just_below_the_bandwidth_predicts_extra_rounds() {
+    // At the sampled speed each round would leave 4/5 of its pages dirty, so there would be no extra rounds.
     let (input, intent) = (hot(256, 400), Intent::default());
     assert!(simulate(&input, &intent).blackout > ms(60));
     assert!(forecast(&input, &intent).blackout_us < 30_000);
@@ -119,14 +119,14 @@ fn a_round_trip_counts_once_in_the_blackout_the_handshake_and_each_round() {
 }
 
 #[test]
-fn a_round_trip_above_the_blackout_limit_predicts_an_abort_and_the_limit_that_is_needed() {
+fn a_long_round_trip_predicts_an_abort_and_suggests_a_limit() {
     let reported = forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(150));
     assert!(!reported.converges);
     assert_eq!(reported.max_downtime_ms_needed, 170);
 }
 
 #[test]
-fn an_idle_guest_takes_one_round_and_a_blackout_that_is_all_overhead() {
+fn an_idle_guest_needs_one_round_and_a_minimal_blackout() {
     let input = hot(0, 0);
     let estimate = simulate(&input, &Intent::default());
     assert_eq!(
@@ -356,7 +356,7 @@ proptest! {
                     bytes: (some + if more { *extra } else { 0 }) * MIB,
                 })
                 .collect();
-            // One line beyond the last point for both, so that one lies above the other everywhere.
+            // Extend both curves horizontally beyond the last point, so that they never cross.
             let mut working_set = WorkingSet::new(&windows, 1024 * MIB);
             let last = working_set.windows().last().map_or(0, |window| window.bytes);
             working_set.windows.push(Window { length: ms(3_600_000), bytes: last });
@@ -368,7 +368,7 @@ proptest! {
             prop_assert!(less <= more, "{less:?} {more:?}");
         }
         if less.ended.is_err() && less.rounds < ROUNDS_MAX {
-            // A larger set may shrink for longer before it is given up, and then costs more.
+            // A larger working set may keep shrinking for longer and avoid the abort, but then takes more time.
             prop_assert!(more.ended.is_err() || more.total >= less.total);
         }
     }

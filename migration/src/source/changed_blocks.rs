@@ -1,15 +1,15 @@
 //! Sends the changed blocks of the VM's disks on the control channel. The engine does not interpret them.
 //!
-//! All of them go first, before the first round or the pause of an upgrade. Later updates precede the end of each round, so
-//! the one in the blackout has only the marks of the last round, and arrives before the state. The source waits for the target
-//! to receive a large update before it goes on to the pause.
+//! The full set is sent before the first round or the pause of an upgrade. Later updates precede the end of each round,
+//! so the one in the blackout has only the marks of the last round, and arrives before the state. The source waits for
+//! the target to receive a large update before it goes on to the pause.
 
 use super::events::Action;
 use crate::codec::{ChangedBlocks, Frame, Message, bad_frame};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// Updates up to this size fit into TCP's first window, so they cannot delay a blackout. Bytes.
+/// Maximum update size, in bytes, that fits TCP's initial window and so cannot delay the blackout.
 const UNCONFIRMED_BYTES_MAX: usize = 8 << 10;
 
 /// The progress of the transfer.

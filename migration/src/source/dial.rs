@@ -4,14 +4,14 @@ use std::thread;
 
 use drover_proto::ApiError;
 
-/// What a connection to the target is for.
+/// The purpose of a connection to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionKind {
     /// The control channel between the two VMMs: always encrypted and authenticated.
     Control,
     /// A stream that carries pages.
     Pages {
-        /// Without TLS.
+        /// Whether the stream is unencrypted (no TLS).
         plaintext: bool,
     },
     /// A control channel that replaces a broken one in a post-copy. The broken one is not used again.
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_connection_is_begun_before_the_first_is_complete() {
+    fn connections_are_dialled_concurrently() {
         let (begun, changed) = (Mutex::new(0), Condvar::new());
         let dial = |_| {
             *begun.lock().unwrap() += 1;

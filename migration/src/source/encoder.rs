@@ -19,14 +19,14 @@ use crate::encode::selector::{
 use crate::handshake::feature;
 use crate::pages::PAGE_SIZE;
 
-/// Memory limit for encoding, cache and buffers together, bytes; and the part of each stream besides the cache: the
-/// compressed frame, the working memory of zstd, deltas.
+/// Memory limit for encoding (cache and buffers together), in bytes. `STREAM_BYTES` is the share of each stream, for
+/// the compressed frame, zstd's working memory and deltas.
 const BYTES_MAX: usize = 44 << 20;
 const STREAM_BYTES: usize = 3 << 20;
-/// Most memory for the cache, bytes.
+/// Maximum memory for the cache, in bytes.
 const CACHE_BYTES_MAX: usize = 32 << 20;
-/// Page sets that the source of a small guest holds at the same time; for a large guest they reduce the size of the
-/// cache.
+/// Number of page sets that the source holds at once for a small guest. Their size is subtracted from the memory limit,
+/// so a large guest gets a smaller cache.
 const PAGE_SETS: u64 = 5;
 /// One in this many pages of a batch is compressed as a sample first.
 const SAMPLE_SHARE: usize = 64;
@@ -35,7 +35,7 @@ const TRIAL_PAGES: usize = 8;
 /// A batch whose sample does not shrink below this, per mille, is sent uncompressed.
 const INCOMPRESSIBLE_PER_MILLE: usize = 900;
 
-/// What the user asks for.
+/// Converts the user's `compression` option to a mode.
 pub(super) fn compression_mode(option: i32) -> CompressionMode {
     match Compression::try_from(option) {
         Ok(Compression::Off) => CompressionMode::Off,
@@ -45,7 +45,7 @@ pub(super) fn compression_mode(option: i32) -> CompressionMode {
     }
 }
 
-/// What to offer the target for that.
+/// The feature bits to offer the target in this mode.
 pub(super) fn offered_features(mode: CompressionMode) -> u32 {
     match mode {
         CompressionMode::Off => feature::ALL & !feature::ENCODED,
@@ -66,7 +66,7 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// For the negotiated features, the number of page streams, and the guest's number of pages.
+    /// Creates an encoder for the negotiated features, the number of page streams, and the guest's number of pages.
     pub fn new(mode: CompressionMode, features: u32, streams: u32, pages: u64, origin: Instant) -> Self {
         let workers = streams.max(1);
         let page_set_bytes = usize::try_from(pages / 8 * PAGE_SETS).unwrap_or(usize::MAX);
@@ -89,7 +89,7 @@ impl Encoder {
         }
     }
 
-    /// One that leaves pages as they are.
+    /// Creates an encoder that uses neither compression nor deltas.
     pub fn uncompressed(origin: Instant) -> Self {
         Self::new(CompressionMode::Off, 0, 1, 0, origin)
     }
@@ -112,7 +112,7 @@ impl Encoder {
         self.selector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What to do with the next batch. `None`: its pages are sent as they are, and need not be looked at.
+    /// The plan for the next batch; `None` if its pages are sent unencoded and are not sampled.
     pub fn plan(&self) -> Option<Plan> {
         if self.mode == CompressionMode::Off || self.features & feature::ENCODED == 0 {
             return None;
@@ -159,7 +159,7 @@ impl Encoder {
         Ok(stats)
     }
 
-    /// A batch that was encoded is sent.
+    /// Records the measurements of a sent batch.
     pub fn record(&self, stats: &BatchStats) {
         if self.mode == CompressionMode::Auto && self.features & feature::ENCODED != 0 {
             self.selector().record(self.origin.elapsed(), stats);
@@ -167,7 +167,7 @@ impl Encoder {
     }
 }
 
-/// Compresses about `pages` pages, spread over the batch: bytes before, bytes after, and the time.
+/// Compresses about `pages` pages, spread over the batch. Returns input bytes, output bytes and duration.
 fn compress_sample(
     batch: &Batch,
     compressor: &mut Compressor,

@@ -14,11 +14,11 @@
 use crate::pages::{RegionEnds, Run};
 use crate::vm::SourceVm;
 
-/// Most pending pages (1 GiB): as long as a run is pending, it is not counted, and a failed stream is not noticed.
+/// Maximum length of a pending run, in pages (1 GiB). A pending run delays progress counts and failure detection.
 const PENDING_PAGES_MAX: u64 = 1 << 18;
 
-/// Most pages of one query (1 GiB). Before Linux 6.5 the VMM confirms a hole by reading it, at a few GiB a second, and
-/// the engine reports no progress meanwhile.
+/// Maximum number of pages of one query (1 GiB). Before Linux 6.5 the VMM confirms a hole by reading it, at a few GiB a
+/// second, and the engine reports no progress meanwhile.
 const QUERY_PAGES_MAX: u64 = 1 << 18;
 
 const NONE: Run = Run { first: 0, count: 0 };
@@ -30,12 +30,12 @@ pub(super) struct HoleMerger {
     pending: Run,
 }
 
-/// What is to be done with a run of the first round.
+/// How to handle a run of the first round.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum MergeResult {
-    /// It is held. What was held before and is not its neighbour is to be sent.
+    /// The run is a hole and is now pending. Holds the previous pending run if that must be sent now.
     Pending(Option<Run>),
-    /// Send it as it is.
+    /// Send the run normally.
     Send,
 }
 
@@ -47,7 +47,7 @@ impl HoleMerger {
         }
     }
 
-    /// Holds `run` if all of it is a hole. `pages`: of the guest.
+    /// Makes `run` pending if it lies entirely in a hole. `pages` is the guest's number of pages.
     pub fn merge(&mut self, run: Run, pages: u64, regions: &RegionEnds, vm: &dyn SourceVm) -> MergeResult {
         if !is_within(run, self.known) {
             let rest = Run {
@@ -73,7 +73,7 @@ impl HoleMerger {
         )
     }
 
-    /// What is held, which is to be sent now.
+    /// Takes the pending run, which the caller must send.
     pub fn take(&mut self) -> Option<Run> {
         Some(std::mem::replace(&mut self.pending, NONE)).filter(|pending| pending.count > 0)
     }
@@ -93,7 +93,7 @@ mod tests {
     use crate::pages::{Layout, PAGE_SIZE, PageSet, Region, push_run};
     use drover_proto::ApiError;
 
-    /// A VM that says of each page whether it is a hole, and for what it was asked.
+    /// A fake VM that reports its holes and records the queries.
     struct SparseVm {
         written: Vec<bool>,
         queries: Mutex<Vec<Run>>,

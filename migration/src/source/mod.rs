@@ -47,13 +47,13 @@ use crate::post_copy::{self, UnsentPages};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// How long the source is still once the target is ready: reporting, and closing streams, is not urgent then.
+/// How long the source sleeps once the target is ready. Reporting and closing the streams can wait.
 const YIELD_TIME: Duration = Duration::from_millis(20);
 
-/// How long the source listens for the reason when a stream was closed.
+/// Timeout for reading the target's `Refusal` after a connection was closed.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the source knows before it connects.
+/// The source's parameters for a migration.
 #[derive(Clone, Debug)]
 pub struct Params {
     /// The migration's id.
@@ -62,17 +62,17 @@ pub struct Params {
     pub vm: String,
     /// This host's name.
     pub from_host: String,
-    /// The epoch that the VM runs for here.
+    /// The VM's run epoch at the source.
     pub source_epoch: u64,
     /// The epoch that the target was started for: `source_epoch + 1`.
     pub target_epoch: u64,
-    /// The user's intent. `max_downtime_ms` of 0 is taken as 100.
+    /// The user's migration options. A `max_downtime_ms` of 0 means 100.
     pub options: MigrationOptions,
     /// Version of the save-state that `SourceVm::save` writes.
     pub device_model: u32,
     /// The VM's CPU profile by name.
     pub cpu_profile: String,
-    /// Who made the CPU that the guest sees, as CPUID has it.
+    /// CPUID vendor string of the guest's CPU.
     pub cpu_vendor: String,
     /// How dirty pages are found, for the receipt: `"bitmap"`, or `"none"` for a VMM upgrade.
     pub tracker: &'static str,
@@ -193,7 +193,7 @@ fn run_with<S: Stream>(
 }
 
 impl Params {
-    /// What to offer the target: what the intent does not allow is not offered.
+    /// The feature bits to offer the target, without features that the options disallow.
     fn features(&self) -> u32 {
         let refused = if self.options.allow_postcopy {
             0
@@ -256,7 +256,7 @@ struct Driver<'scope, 'env, S, D> {
     hole_merger: HoleMerger,
     total_pages: u64,
     buffer: Vec<u8>,
-    /// For the dirty log to be added to.
+    /// The protocol's page set, into which the next dirty log is merged.
     lent_page_set: Option<PageSet>,
     origin: Instant,
     logging: bool,
@@ -416,7 +416,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         })
     }
 
-    /// The VM failed. One whose migration was cancelled in this moment is being put back already.
+    /// Maps a VM error to an event. A concurrent cancel takes priority, because the VM is already being rolled back.
     fn on_vm_failure(&self, fault: ApiError) -> Event {
         if self.control.is_cancelled() {
             Event::Cancelled

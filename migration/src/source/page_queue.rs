@@ -24,7 +24,7 @@ use crate::pages::{PageSet, Run};
 /// they are worth.
 const DEFERRABLE_PAGES_MAX: u64 = 1 << 24;
 
-/// The pages that the target does not have.
+/// The pages that still have to be sent to the target.
 #[derive(Debug)]
 pub(super) struct PageQueue {
     pending: PageSet,
@@ -39,7 +39,7 @@ pub(super) struct PageQueue {
     deferred: u64,
     /// `pending` is lent out, to be merged with the dirty log.
     lent: bool,
-    /// A deliberate bug, to test the tests: forget the rewritten pages.
+    /// Seeded bug for checking the tests: drop pages that were deferred because the guest rewrote them.
     drop_deferred: bool,
 }
 
@@ -61,13 +61,13 @@ impl PageQueue {
         }
     }
 
-    /// Whether pages can be put off.
+    /// Whether pages can be deferred.
     pub fn can_defer(&self) -> bool {
         !self.rewritten.words.is_empty()
     }
 
-    /// Of a large guest: what is still to be sent, for the dirty log to be added to and to come back with [`PageQueue::next_round`]. A second
-    /// set would be as large again.
+    /// For a large guest, lends out the set of unsent pages, to avoid allocating a second set. The caller merges the
+    /// dirty log into it and returns it through [`PageQueue::next_round`].
     pub fn lend(&mut self) -> Option<PageSet> {
         if self.can_defer() || self.lent {
             return None;
@@ -76,7 +76,7 @@ impl PageQueue {
         Some(std::mem::take(&mut self.pending))
     }
 
-    /// Every page that is still to be sent; none is afterwards.
+    /// Removes and returns all unsent pages.
     pub fn take_all(&mut self) -> PageSet {
         let can_defer = self.can_defer();
         let [mut all, hot, rewritten] =
@@ -89,12 +89,12 @@ impl PageQueue {
         all
     }
 
-    /// Pages that the target is missing, as far as is known.
+    /// Number of pages that the target is known to be missing.
     pub fn remaining(&self) -> u64 {
         self.left_in_round() + self.rewritten_pages
     }
 
-    /// The part of them that belongs to this round.
+    /// Number of unsent pages in the current round.
     pub fn left_in_round(&self) -> u64 {
         self.pending_pages + self.hot_pages
     }
@@ -111,7 +111,7 @@ impl PageQueue {
             std::mem::swap(&mut self.pending_pages, &mut self.hot_pages);
             self.cursor = 0;
         }
-        // With the exact number the set is not searched beyond its last page.
+        // Passing the exact count stops the search at the last page of the set.
         let runs = self
             .pending
             .take_runs(&mut self.cursor, max.min(self.pending_pages));
@@ -137,8 +137,8 @@ impl PageQueue {
         self.rewritten_pages = self.rewritten.count();
     }
 
-    /// A round has ended, in which `dirty` was written: everything left belongs to the next one. Returns the number
-    /// of pages that the guest wrote.
+    /// Starts the next round with all unsent pages plus `dirty`, the pages written during the last round. Returns the
+    /// number of pages that the guest wrote.
     pub fn next_round(&mut self, dirty: PageSet) -> u64 {
         if self.drop_deferred {
             self.rewritten.words.fill(0);
@@ -155,7 +155,7 @@ impl PageQueue {
             self.pending_pages = self.pending.count();
             return dirty.count();
         }
-        // Rewritten pages are sent last; if the round was interrupted, `hot` returns to the rest.
+        // Rewritten pages are sent last; if the round was interrupted, `hot` is merged back into `pending`.
         self.pending.merge(&self.hot);
         std::mem::swap(&mut self.hot, &mut self.rewritten);
         self.rewritten.words.fill(0);
@@ -220,10 +220,10 @@ mod tests {
     }
 
     #[test]
-    fn a_page_rewritten_before_it_is_sent_is_sent_once_at_the_end_of_the_next_round() {
+    fn a_rewritten_unsent_page_moves_to_the_end_of_the_next_round() {
         let mut queue = PageQueue::full(PAGES, false);
         assert_eq!(taken(&mut queue, 100), (0..100).collect::<Vec<_>>());
-        // 7 went already, 100 and 299 did not.
+        // Page 7 was already sent; pages 100 and 299 were not.
         queue.defer_rewritten(&set(&[7, 100, 299].into()));
         assert_eq!(
             (queue.left_in_round(), queue.deferred(), queue.remaining()),
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!(taken(&mut queue, 1000), [9]);
         assert_eq!(queue.next_round(set(&[3].into())), 1);
         assert_eq!(taken(&mut queue, 1000), [3]);
-        // Interrupted with one page left, to which the log is added.
+        // Interrupt the round with one page left, and merge the dirty log into the lent set.
         queue.next_round(set(&[5].into()));
         let mut lent = queue.lend().unwrap();
         assert_eq!((queue.lend(), queue.remaining()), (None, 1));
@@ -265,10 +265,10 @@ mod tests {
     }
 
     proptest! {
-        /// Against a model of plain sets: for any rewritten and dirty pages, each unsent page is sent once a round or
-        /// stays unsent.
+        /// Checks against a model of plain sets: for any rewritten and dirty pages, each unsent page is sent once per
+        /// round or stays unsent.
         #[test]
-        fn no_page_is_lost_or_sent_twice_a_round(rounds in prop::collection::vec((prop::collection::vec((1_u64..150, pages()), 1..6), pages()), 1..6)) {
+        fn no_page_is_lost_or_sent_twice_in_a_round(rounds in prop::collection::vec((prop::collection::vec((1_u64..150, pages()), 1..6), pages()), 1..6)) {
             let mut queue = PageQueue::full(PAGES, false);
             let mut unsent: BTreeSet<u64> = (0..PAGES).collect();
             for (steps, dirty) in rounds {
@@ -286,7 +286,7 @@ mod tests {
                     prop_assert_eq!(queue.remaining(), (&(&unsent - &sent) | &seen_of_all).len() as u64);
                 }
                 prop_assert_eq!(queue.left_in_round(), 0);
-                // Whether the log contains the rewritten pages or not.
+                // Rewritten pages stay queued whether or not the dirty log contains them.
                 unsent = &(&(&unsent - &sent) | &seen_of_all) | &dirty;
                 let written = queue.next_round(set(&dirty));
                 prop_assert_eq!(written, (&seen_of_all | &dirty).len() as u64);

@@ -16,7 +16,7 @@ use crate::rate_limiter::RateLimiter;
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// In the first round the VM is queried for holes after every so many pages; in later rounds once for each run of at
+/// Interval of hole queries in the first round, in pages. In later rounds the VM is queried once for each run of at
 /// least this length.
 const HOLE_QUERY_PAGES: u64 = 16;
 
@@ -28,11 +28,11 @@ pub(super) struct Job {
     pub capped: bool,
     /// Send the pages unencoded: the guest may be waiting for them, and the base for deltas is gone.
     pub uncompressed: bool,
-    /// All of them are known to be zero: none is read, and there may be any number.
+    /// Whether all pages are known to be zero. If so, they are not read, and their number is unlimited.
     pub hole: bool,
 }
 
-/// Waits until `bytes` may be sent, with an eye on the cancel flag.
+/// Waits until the rate limiter allows `bytes`, or until the migration is cancelled.
 fn wait_for_budget(rate_limiter: &RateLimiter, bytes: usize, control: &Control) -> Result<(), StreamError> {
     const POLL_INTERVAL: Duration = Duration::from_millis(20);
     let wait = rate_limiter.charge(bytes);
@@ -49,20 +49,20 @@ fn wait_for_budget(rate_limiter: &RateLimiter, bytes: usize, control: &Control) 
     }
 }
 
-/// One stream and the buffer for what goes out on it.
+/// A stream with its send buffer.
 pub(super) struct PageSender<'c, S> {
     pub stream: FramedStream<'c, S>,
     stats: &'c StreamStats<'c>,
     batch: Batch,
     compressor: Compressor,
-    /// Pages may go without a checksum.
+    /// Whether pages may be sent without a checksum.
     without_crc: bool,
-    /// The target reads page lists.
+    /// Whether the target accepts `PageList` frames.
     page_lists: bool,
 }
 
 impl<'c, S: Stream> PageSender<'c, S> {
-    /// For the control channel, which peers of version 1 read too.
+    /// Creates a sender for the control channel, using only frames that version 1 peers can read.
     pub fn for_control_channel(stream: FramedStream<'c, S>, stats: &'c StreamStats<'c>) -> Self {
         Self {
             stream,
@@ -74,7 +74,7 @@ impl<'c, S: Stream> PageSender<'c, S> {
         }
     }
 
-    /// For a stream.
+    /// Creates a sender for a page stream.
     pub fn for_page_stream(
         stream: FramedStream<'c, S>,
         stats: &'c StreamStats<'c>,
@@ -119,9 +119,9 @@ impl<'c, S: Stream> PageSender<'c, S> {
         stats.set_queued(job.runs.iter().map(|run| run.count).sum());
         batch.begin(job.round);
         let plan = (!job.uncompressed).then(|| encoder.plan()).flatten();
-        // In a post-copy the guest runs at the target, so a page is checked before it is placed.
+        // No page lists in a post-copy: the guest is running, so each page must be verified before it is placed.
         let allows_list = *page_lists && !job.uncompressed;
-        // TLS makes its own copy. A checksum or an encoding needs one that does not change.
+        // Pages can be borrowed because TLS copies them. Checksums and encodings need a stable copy instead.
         let is_borrowed = allows_list && *without_crc && plan.is_none() && vm.lends_pages();
         let mut borrowed = Vec::new();
         let mut add = |batch: &mut Batch, run: Run| match is_borrowed {
@@ -197,7 +197,7 @@ impl<'c, S: Stream> PageSender<'c, S> {
     }
 }
 
-/// What a batch may become.
+/// The kinds of frames that a batch can produce.
 #[derive(Clone, Copy)]
 enum FrameKind {
     Deltas,

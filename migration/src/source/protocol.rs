@@ -71,8 +71,8 @@ const PEEK_DELAY: Duration = Duration::from_millis(50);
 const PEEK_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const PEEK_INTERVAL_FACTOR: u32 = 8;
 
-/// Most pages of a job, 256 KiB: from reading them until they are handed to the kernel they stay in a processor's second-level cache. With
-/// four times as many a migration took 5 to 7 % more processor time.
+/// Maximum number of pages of a job, 256 KiB: from reading them until they are handed to the kernel they stay in a
+/// processor's second-level cache. With four times as many a migration took 5 to 7 % more processor time.
 const JOB_PAGES: u64 = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,9 +109,9 @@ pub struct SourceProtocol {
     /// Number of page streams.
     streams: u32,
     connected_at: Duration,
-    /// What the target does not have.
+    /// The pages that still have to be sent to the target.
     queue: PageQueue,
-    /// A page may be put off in the first round as well.
+    /// Whether pages may also be deferred in the first round.
     allows_late_pages: bool,
     /// See [`feature::EARLY_STATE`].
     allows_early_state: bool,
@@ -129,7 +129,7 @@ pub struct SourceProtocol {
     fetch_time: Option<Duration>,
     dirty_rate: u64,
     trend: Trend,
-    /// The current throttle, and the highest so far, percent.
+    /// The current throttle, and the highest so far, in percent.
     throttle: u32,
     throttle_max: u32,
     extra_rounds: u32,
@@ -141,7 +141,7 @@ pub struct SourceProtocol {
     digest: [u8; 32],
     /// A user has asked for post-copy.
     post_copy_requested: bool,
-    /// Why the target cannot, where it would be allowed.
+    /// Why the target cannot use post-copy although the user allows it.
     post_copy_unavailable: Option<String>,
     post_copy: bool,
     /// In a post-copy: the pages that the target is missing.
@@ -149,7 +149,7 @@ pub struct SourceProtocol {
     missing_count: u64,
     discards: discard::Discards,
     link: reconnect::Link,
-    /// Pages were given out in this round that the target has not acknowledged.
+    /// Whether this round has sent pages that the target has not acknowledged yet.
     in_round: bool,
 }
 
@@ -164,7 +164,7 @@ struct Blackout {
 }
 
 impl SourceProtocol {
-    /// Waits for `Connected`.
+    /// Creates the state machine, which then waits for `Connected`.
     pub fn new(config: Config) -> Self {
         let pages_to_send = if config.hello.local { 0 } else { config.total_pages };
         Self {
@@ -221,7 +221,7 @@ impl SourceProtocol {
         self.post_copy_requested = true;
     }
 
-    /// Sets the bandwidth limit that the stop rule expects from now on, in bytes a second.
+    /// Sets the bandwidth limit that the stop rule expects from now on, in bytes per second.
     pub fn set_bandwidth(&mut self, rate: Option<u64>) {
         if self.config.intent.bandwidth != rate {
             self.config.intent.bandwidth = rate;
@@ -230,7 +230,7 @@ impl SourceProtocol {
         }
     }
 
-    /// One step. `now`: time since any fixed instant; it never goes back. After the end nothing is done any more.
+    /// Handles one event. `now` is a monotonic time since any fixed instant. Returns no actions after the end.
     pub fn handle(&mut self, now: Duration, event: Event) -> Vec<Action> {
         match (self.state, event) {
             (State::Ended, _) => Vec::new(),
@@ -331,7 +331,7 @@ impl SourceProtocol {
         self.blackout.is_some()
     }
 
-    /// The figures that the rules are applied to, as of `now`.
+    /// The measurements for the convergence rules, as of `now`.
     pub fn sample(&self, now: Duration) -> Sample {
         let [round_trip, fetch_time] = [self.round_trip, self.fetch_time].map(Option::unwrap_or_default);
         let costs = self.config.costs.with_fetch_time(fetch_time);
@@ -347,7 +347,7 @@ impl SourceProtocol {
         Sample {
             round: self.round,
             elapsed: now.saturating_sub(self.connected_at),
-            // What was put off was in the round as well: it was dirty before its turn instead of after it.
+            // Deferred pages count as part of the round: they were just dirtied before being sent instead of after.
             carried: (self.round_sent.pages + self.round_sent.zero_pages + self.queue.deferred())
                 .saturating_mul(PAGE_SIZE as u64),
             remaining: self.queue.remaining().saturating_mul(PAGE_SIZE as u64),
@@ -436,7 +436,7 @@ impl SourceProtocol {
         actions
     }
 
-    /// The next batch of the round, or its end, after which an acknowledgement is to be received.
+    /// Adds the actions to send the next batch, or to end the round and receive its acknowledgement.
     fn next_batch(&mut self, now: Duration, actions: &mut Vec<Action>) {
         let runs = self.queue.take(JOB_PAGES);
         if runs.is_empty() {
@@ -460,7 +460,7 @@ impl SourceProtocol {
         });
     }
 
-    /// The pages after the pause: all that are pending, or in a post-copy only which they are.
+    /// After the pause, sends all pending pages, or in a post-copy only their page numbers.
     fn send_final_pages(&mut self, now: Duration) -> Vec<Action> {
         if !self.post_copy {
             return self.begin_round(now);
@@ -569,7 +569,7 @@ impl SourceProtocol {
         actions
     }
 
-    /// A reply arrived. The shortest time to one is the round trip: the others had to wait for data in front of them.
+    /// Updates the round-trip time on a reply. Keeps the minimum, because slower replies were queued behind data.
     fn measure_round_trip(&mut self, now: Duration) {
         let took = now.saturating_sub(self.asked_at);
         self.round_trip = Some(self.round_trip.map_or(took, |least| least.min(took)));
@@ -629,7 +629,7 @@ impl SourceProtocol {
                 actions
             }
             Decision::FlushDisks => {
-                // The pause would have been in time: the flush must not make the deadline fail.
+                // If the switchover is possible before the deadline, the flush must not cause a deadline abort.
                 self.in_time = convergence::fits(&sample, &self.config.intent);
                 self.flush_disks(now)
             }
@@ -639,19 +639,19 @@ impl SourceProtocol {
         }
     }
 
-    /// The last flush no longer predicts the one at the pause, so the switchover needs another.
+    /// Discards the outdated flush time, so that the disks are flushed again before the switchover.
     pub(super) fn forget_flush(&mut self) {
         self.config.costs.flush = Flush::Unknown;
     }
 
-    /// Has the disks flushed while the guest runs.
+    /// Requests a disk flush while the guest runs.
     fn flush_disks(&mut self, now: Duration) -> Vec<Action> {
         self.flushes += 1;
         let report = self.report(now, MigrationPhase::PreCopy);
         self.transition(State::FlushingDisks, [report, Action::FlushDisks])
     }
 
-    /// Whether a pause would not be too long for its disks alone.
+    /// Whether the flush time is known and keeps the minimum blackout within the limit.
     fn disks_are_fast(&self) -> bool {
         let costs = &self.config.costs;
         costs.flush != Flush::Unknown && convergence::check_min_blackout(costs, &self.config.intent).is_none()
@@ -706,11 +706,11 @@ impl SourceProtocol {
         let blackout = self.blackout.get_or_insert_default();
         (blackout.pause, blackout.flush) = (took, flush);
         blackout.paused_at = now;
-        // Held at `before_pause` the guest ran on: that time is pre-copy.
+        // The guest keeps running at the `before_pause` pause point, so that time counts as pre-copy.
         blackout.before = now.saturating_sub(took).saturating_sub(self.connected_at);
         let mut actions = self.release_throttle();
         actions.push(Action::PausePoint("source.after_pause"));
-        // In an upgrade the target has the memory itself: what the guest wrote last is there.
+        // In an upgrade the target shares the memory, so it already has the guest's last writes.
         if self.config.skip_final_pass || self.config.hello.local {
             actions.extend(self.send_final_pages(now));
         } else {
@@ -725,7 +725,7 @@ impl SourceProtocol {
             (ready.pages, ready.zero_pages),
             (self.sent.pages, self.sent.zero_pages),
         );
-        // In a post-copy it may have fetched pages since.
+        // In a post-copy the target may have fetched more pages meanwhile.
         let counts_fit = reported == sent || (self.post_copy && reported.0 >= sent.0 && reported.1 >= sent.1);
         if ready.digest != self.digest || !counts_fit {
             return self.fail_and_notify(ApiError::new(

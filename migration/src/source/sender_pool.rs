@@ -7,10 +7,10 @@
 //!  engine ──end_round──▶ when the queue is empty each worker sends StreamEnd on its stream ──▶ total sent
 //! ```
 //!
-//! The next free worker takes a job, so a page can travel on any stream. That is safe because a page is in one job a
-//! round, and no page of the next round is submitted before the target has acknowledged this one. A worker whose
-//! stream fails reports that once, and all workers stop. The streams are closed only when the pool is shut down, so
-//! that the target learns the reason for an abort from the control channel, and not from a broken stream.
+//! The next free worker takes a job, so a page can travel on any stream. That is safe because a page is in one job per
+//! round, and no page of the next round is submitted before the target has acknowledged this one. A worker whose stream
+//! fails reports that once, and all workers stop. The streams are closed only when the pool is shut down, so that the
+//! target learns the reason for an abort from the control channel, and not from a broken stream.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -31,12 +31,12 @@ use crate::rate_limiter::RateLimiter;
 use crate::transport::{POLL_INTERVAL, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// Jobs that wait for a stream, so that it never waits for the engine. The engine is woken when half of them are left, not for each.
+/// Queued jobs per stream, so that no stream waits for the engine. The engine is woken only when half are left.
 const JOBS_PER_STREAM: usize = 4;
 /// Interval of progress reports while the engine waits for all streams.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The workers and what they share with the engine's thread.
+/// The worker threads' state, shared with the engine's thread.
 pub(super) struct SenderPool<'a> {
     vm: &'a dyn SourceVm,
     regions: &'a RegionEnds,
@@ -46,9 +46,9 @@ pub(super) struct SenderPool<'a> {
     stream_stats: &'a AllStreamStats<'a>,
     last_report: Mutex<LastReport>,
     queue: Mutex<JobQueue>,
-    /// For workers: there is something to do.
+    /// Wakes the workers when a task is available.
     work: Condvar,
-    /// For the engine: the queue has space for more jobs, or a worker has ended.
+    /// Wakes the engine when the queue has space for more jobs, or a worker has ended.
     done: Condvar,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct SenderPool<'a> {
 struct JobQueue {
     jobs: VecDeque<Job>,
     workers: usize,
-    /// Workers that wait.
+    /// Number of idle workers.
     idle: usize,
     /// The round that is being ended, and the number of workers that have ended it.
     ending: Option<StreamEnd>,
@@ -69,13 +69,13 @@ struct JobQueue {
 /// The last progress report.
 #[derive(Default)]
 struct LastReport {
-    /// Only during pre-copy: after that, only the protocol's own reports are sent.
+    /// The report to repeat. Set only during pre-copy; afterwards only the protocol's own reports are sent.
     progress: Option<Progress>,
     at: Option<Instant>,
     meter: RateMeter,
 }
 
-/// What a worker does next.
+/// A worker's next task.
 enum Task {
     Send(Job),
     End(StreamEnd),
@@ -170,7 +170,7 @@ impl<'a> SenderPool<'a> {
         )
     }
 
-    /// Puts a worker on the stream of `sender`.
+    /// Spawns a worker thread for the stream of `sender`.
     pub fn spawn_worker<'scope, 'env, S: Stream + 'env>(
         &'env self,
         scope: &'scope Scope<'scope, 'env>,
@@ -219,7 +219,7 @@ impl<'a> SenderPool<'a> {
         Ok(std::mem::take(&mut queue.sent))
     }
 
-    /// Sends the workers away.
+    /// Tells all workers to exit.
     pub fn shutdown(&self) {
         self.queue().shut_down = true;
         self.work.notify_all();
@@ -237,7 +237,7 @@ impl<'a> SenderPool<'a> {
         queue.failed.clone().map_or(Ok(()), Err)
     }
 
-    /// Waits for a change, for a slice of time at most.
+    /// Waits for a change of the queue, at most for `POLL_INTERVAL`.
     fn wait<'b>(&'b self, queue: MutexGuard<'b, JobQueue>) -> Result<MutexGuard<'b, JobQueue>, StreamError> {
         self.check(&queue)?;
         let waited = self.done.wait_timeout(queue, POLL_INTERVAL);
@@ -281,9 +281,9 @@ impl<'a> SenderPool<'a> {
         }
     }
 
-    /// Waits for a task. `ended`: the round that this worker has ended last. While the kernel still sends what
-    /// `sender` wrote, its progress is polled, because it keeps the control channel, on which the engine waits, from
-    /// timing out.
+    /// Waits for a task. `ended` is the last round that this worker has ended. While the kernel is still sending the
+    /// data of `sender`, the worker polls the socket. That progress keeps the control channel, on which the engine
+    /// waits, from timing out.
     fn next_task<S: Stream>(&self, ended: u32, sender: &PageSender<'_, S>) -> Task {
         let mut unacknowledged = None;
         let mut queue = self.queue();

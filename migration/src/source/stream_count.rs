@@ -1,8 +1,8 @@
 //! The number of page streams that a source asks for.
 //!
 //! A stream keeps a processor busy on either side. A few saturate most networks, so more are used only where both the
-//! host and the guest are large: each one costs a TLS handshake, and memory that the cache for deltas then lacks.
-//! A long link needs more streams for another reason: each has at most a socket buffer in flight.
+//! host and the guest are large: each one costs a TLS handshake, and memory that the cache for deltas then lacks. A
+//! high-latency link needs more streams for another reason: each has at most a socket buffer in flight.
 
 use std::num::NonZero;
 use std::thread;
@@ -12,17 +12,17 @@ use drover_proto::v1::MigrationOptions;
 
 use crate::handshake::STREAMS_MAX;
 
-/// Automatic streams of any host that has this many processors.
+/// Default number of streams, if the host has at least this many processors.
 const STREAMS_USUAL: u32 = 4;
-/// Most automatic streams: more would leave no cache for deltas.
+/// Maximum number of automatically chosen streams. More would leave no memory for the delta cache.
 const STREAMS_AUTO_MAX: u32 = 8;
-/// Processors for each stream beyond that, so that most are left to the guests.
+/// Processors required per stream to exceed `STREAMS_USUAL`, so that most processors are left to the guests.
 const PROCESSORS_PER_STREAM: u32 = 4;
-/// Guest memory for each stream beyond that, in pages (4 GiB).
+/// Guest memory required per stream to exceed `STREAMS_USUAL`, in pages (4 GiB).
 const PAGES_PER_STREAM: u64 = 1 << 20;
 
-/// Round-trip time for each stream. With Linux's largest default send buffer, 4 MiB, a stream has about 3 MiB in flight,
-/// which is 10 Gbit/s at this round trip.
+/// One stream is used per this much round-trip time. With Linux's largest default send buffer, 4 MiB, a stream has
+/// about 3 MiB in flight, which is 10 Gbit/s at this round trip.
 const ROUND_TRIP_PER_STREAM: Duration = Duration::from_micros(2500);
 
 /// Raises an automatic number of `streams` as far as a link with this round trip needs.
@@ -40,7 +40,7 @@ pub fn processors() -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// [`streams_for`] the largest guest.
+/// The result of [`streams_for`] for the largest possible guest.
 pub fn streams(options: &MigrationOptions) -> u32 {
     streams_for(options, u64::MAX)
 }
@@ -73,13 +73,13 @@ mod tests {
     const GIB: u64 = 1 << 18;
 
     #[test]
-    fn a_large_guest_gets_up_to_eight_streams_by_the_hosts_processors() {
+    fn a_large_guest_gets_up_to_eight_streams_depending_on_host_cpus() {
         let streams = [1, 2, 8, 16, 32, 64, 256].map(|processors| automatic(processors, 1024 * GIB));
         assert_eq!(streams, [1, 2, 4, 4, 8, 8, 8]);
     }
 
     #[test]
-    fn a_long_link_gets_more_streams() {
+    fn a_high_latency_link_gets_more_streams() {
         let streams = |usual| [0, 4, 10, 20, 300].map(|ms| for_round_trip(usual, Duration::from_millis(ms)));
         assert_eq!(streams(0), [0, 0, 4, 8, 8]);
         assert_eq!(streams(6), [6, 6, 6, 8, 8]);

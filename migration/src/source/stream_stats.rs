@@ -11,9 +11,9 @@ use crate::control::Control;
 use crate::handshake::STREAMS_MAX;
 use crate::transport::{IoMonitor, StreamError};
 
-/// A rate is that of the last whole span of this length, or of the time so far.
+/// Measuring interval for stream rates. Until the first interval is complete, the elapsed time is used.
 const RATE_SPAN: Duration = Duration::from_secs(1);
-/// A stream that is silent for less is not called stalled.
+/// Time without progress after which a stream is reported as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The counters of one stream. They monitor its IO, so they see progress inside a frame.
@@ -24,7 +24,7 @@ pub(super) struct StreamStats<'c> {
     bytes: AtomicU64,
     pages_queued: AtomicU64,
     writing: AtomicBool,
-    /// Milliseconds since `origin` when a byte moved last, or a frame was begun.
+    /// Time of the last transferred byte or started frame, in milliseconds since `origin`.
     progress_ms: AtomicU64,
     /// Incremented whenever bytes have moved.
     progress_count: AtomicU64,
@@ -58,7 +58,7 @@ impl<'c> StreamStats<'c> {
     pub fn end_frame(&self, bytes: u64, pages: u64) {
         self.writing.store(false, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        // Only the stream's own thread changes it.
+        // Load and store do not race: only the stream's own thread changes this counter.
         let queued = self.pages_queued.load(Ordering::Relaxed);
         self.pages_queued
             .store(queued.saturating_sub(pages), Ordering::Relaxed);
@@ -111,7 +111,7 @@ impl IoMonitor for AllStreamStats<'_> {
     }
 }
 
-/// All lanes that an attempt may use.
+/// The statistics of all streams that an attempt may use.
 #[derive(Debug)]
 pub(super) struct AllStreamStats<'c> {
     control: &'c Control,
@@ -120,7 +120,7 @@ pub(super) struct AllStreamStats<'c> {
 }
 
 impl<'c> AllStreamStats<'c> {
-    /// For an attempt that began at `origin`.
+    /// Creates the counters for an attempt that began at `origin`.
     pub fn new(control: &'c Control, origin: Instant) -> Self {
         Self {
             control,
@@ -131,7 +131,7 @@ impl<'c> AllStreamStats<'c> {
         }
     }
 
-    /// Since the attempt began.
+    /// Time since the attempt began.
     pub fn now(&self) -> Duration {
         self.origin.elapsed()
     }
@@ -143,7 +143,7 @@ impl<'c> AllStreamStats<'c> {
     }
 }
 
-/// Makes rates of the lanes' counters.
+/// Computes transfer rates from the stream counters.
 #[derive(Debug, Default)]
 pub(super) struct RateMeter {
     spans: Vec<Span>,
@@ -153,12 +153,12 @@ pub(super) struct RateMeter {
 struct Span {
     began: Duration,
     bytes: u64,
-    /// Of the span before.
+    /// Rate of the previous span, in bytes per second.
     rate: Option<u64>,
 }
 
 impl RateMeter {
-    /// The progress of the first `count` streams. `now`: since the attempt began; it never goes back.
+    /// The progress of the first `count` streams. `now` is the monotonic time since the attempt began.
     pub fn read(&mut self, streams: &AllStreamStats<'_>, count: u32, now: Duration) -> Vec<StreamProgress> {
         let count = count.min(STREAMS_MAX) as usize;
         self.spans.resize_with(count, || Span {

@@ -12,7 +12,7 @@ pub(super) struct Coverage {
 }
 
 impl Coverage {
-    /// None of `pages` pages has arrived.
+    /// Starts tracking a guest of `pages` pages, none of which has arrived.
     pub fn new(pages: u64) -> Self {
         Self {
             arrived: PageSet::empty(pages),
@@ -30,7 +30,7 @@ impl Coverage {
         self.absent == 0 || self.arrived.contains(page)
     }
 
-    /// These pages of the guest have arrived, perhaps not for the first time.
+    /// Marks the pages of `run` as arrived. Duplicates are allowed.
     pub fn insert(&mut self, run: Run) {
         if self.absent == 0 {
             return;
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_that_arrives_twice_does_not_count_for_an_absent_one() {
+    fn duplicate_pages_are_counted_once() {
         let mut coverage = Coverage::new(200);
         coverage.insert(Run { first: 0, count: 130 });
         coverage.insert(Run {
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn only_absent_pages_of_a_post_copy_reduce_the_count() {
+    fn absent_except_ignores_pages_that_have_arrived() {
         let (mut coverage, mut later) = (Coverage::new(200), PageSet::empty(200));
         coverage.insert(Run { first: 0, count: 100 });
         later.insert(Run {

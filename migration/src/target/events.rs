@@ -9,35 +9,35 @@ use crate::codec::{CompressedPages, Deltas, Frame, Message, PageList, Runs};
 use crate::pages::{PageSet, Run};
 use crate::stream_auth::StreamAuth;
 
-/// What happened.
+/// An input to the target's state machine.
 #[derive(Clone, Debug)]
 pub enum Event<'a> {
-    /// The source sent this frame, of this many bytes.
+    /// A frame from the source, with its size in bytes.
     Received(Frame<'a>, usize),
     /// The VM uses the source's memory now.
     MemoryAdopted,
-    /// The VM took the state.
+    /// The VM's state was restored.
     Restored,
-    /// Whoever touches a page that is missing waits from now on.
+    /// The missing pages are registered: any access to one now blocks.
     MissingRegistered,
     /// These pages, which were missing, are in memory.
     Placed(Runs<'a>),
-    /// The VM may be granted to run.
+    /// The VM is marked ready and may receive a grant.
     MarkedReady,
     /// The stream broke or stalled, or a frame could not be read.
     ConnectionFailed(ApiError),
-    /// As `ConnectionFailed`, if it was the control channel itself, which a post-copy can replace.
+    /// The control channel itself failed. Unlike with `ConnectionFailed`, a post-copy can reconnect.
     LinkBroken(ApiError),
-    /// Post-copy: a new control channel has shown the token, and has replaced the old one.
+    /// Post-copy: a new control channel has presented the token, and has replaced the old one.
     Reconnected,
-    /// The VM could not do what an action asked.
+    /// An action on the VM failed.
     VmFailed(ApiError),
-    /// The VMM is to end.
+    /// The VMM was asked to exit.
     Cancelled,
 }
 
-/// What the driver has to do, in order. Unless the list contains an `AdoptMemory`, a `Restore` or an `End`, the next
-/// frame is read after it.
+/// An action for the driver, executed in list order. Unless the list contains an `AdoptMemory`, a `Restore` or an
+/// `End`, the next frame is read after the list.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action<'a> {
     /// Wait at the pause point of this name, if a test holds it.
@@ -50,20 +50,20 @@ pub enum Action<'a> {
     AcceptStreams(StreamAuth),
     /// Write the data to these pages.
     Write {
-        /// Which pages.
+        /// The page numbers, as runs.
         runs: Runs<'a>,
-        /// Their content.
+        /// The content of the pages, in the order of the runs.
         data: &'a [u8],
     },
     /// Read the content of these pages from the stream that brought the list, write it, and check it.
     ReadContent(PageList<'a>),
     /// Decompress and write these pages.
     Decompress(CompressedPages<'a>),
-    /// Change these pages.
+    /// Apply these deltas to their pages.
     ApplyDeltas(Deltas<'a>),
     /// Make these pages zero.
     Zero {
-        /// Which pages.
+        /// The page numbers, as runs.
         runs: Runs<'a>,
     },
     /// Take over the memory that was passed over the control channel → `MemoryAdopted`.
@@ -73,34 +73,34 @@ pub enum Action<'a> {
     Restore(Vec<u8>),
     /// Post-copy: discard these pages, and block every access to them.
     Discard(Vec<Run>),
-    /// Post-copy: the same for the last of them, and handle page faults from now on → `MissingRegistered`.
+    /// Post-copy: discard the remaining missing pages, and start handling page faults → `MissingRegistered`.
     RegisterMissing(PageSet),
     /// Post-copy: close the control channel. Nothing is read until `Reconnected`.
     HangUp,
     /// Post-copy: place the pages that memory does not have yet → `Placed`.
     Place {
-        /// Which pages.
+        /// The page numbers, as runs.
         runs: Runs<'a>,
-        /// Their content.
+        /// The content of the pages, in the order of the runs.
         data: &'a [u8],
     },
     /// Post-copy: make these pages zero where they have no content → `Placed`.
     PlaceZeros {
-        /// Which pages.
+        /// The page numbers, as runs.
         runs: Runs<'a>,
     },
     /// Post-copy: Ready was sent, from now on the VM may get a grant → `MarkedReady`.
     MarkReady(ReadyVm),
-    /// The attempt has ended. Comes with or after the frame that tells the source.
+    /// The attempt has ended. Any frame that notifies the source precedes this action.
     End(Result<ReadyVm, ApiError>),
 }
 
 /// The result of a migration whose VM is ready to run.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReadyVm {
-    /// The receipt but for the blackout's `commit`, `resume`, `total` and for `total_ms`.
+    /// The receipt, still without `total_ms` and the blackout's `commit`, `resume` and `total`.
     pub receipt: Receipt,
-    /// From the source's connect until it began to pause.
+    /// Time from the source's connect to the start of the pause.
     pub before_blackout: Duration,
     /// The `now` at which everything was restored.
     pub ready_at: Duration,

@@ -4,8 +4,8 @@
 //!
 //! | part | from | until | by |
 //! | --- | --- | --- | --- |
-//! | `pause` | the call that stops the vCPUs | none executes | source |
-//! | `last_pages` | none executes | the final set was complete at the target | both |
+//! | `pause` | the call that stops the vCPUs | all vCPUs stopped | source |
+//! | `last_pages` | all vCPUs stopped | the final set was complete at the target | both |
 //! | `state` | the final set was complete at the target | the state is restored: Ready | target |
 //! | `commit` | Ready | the grant for the new epoch arrived | the target's VMM |
 //! | `resume` | that grant | the vCPUs run | the target's VMM |
@@ -46,7 +46,7 @@ use crate::vm::TargetVm;
 /// How long the target listens for the source's cancel when a stream was closed.
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What the target was started for; a source that says otherwise is refused.
+/// The target's parameters for a migration. A source whose `Hello` does not match is rejected.
 #[derive(Clone, Debug)]
 pub struct Params {
     /// The migration's id.
@@ -61,11 +61,11 @@ pub struct Params {
     pub device_model: u32,
     /// The VM's CPU profile by name.
     pub cpu_profile: String,
-    /// Who made this host's CPU, as CPUID has it.
+    /// CPUID vendor string of this host's CPU.
     pub cpu_vendor: String,
     /// Whether pages may arrive unencrypted, if the source wants that too.
     pub plaintext: bool,
-    /// Whether the memory itself is handed over, on one host.
+    /// Whether this is a VMM upgrade on one host, which passes the memory instead of sending pages.
     pub local: bool,
     /// A connection without any traffic for this long counts as lost. Normally [`crate::transport::IDLE_TIMEOUT`].
     pub idle_timeout: Duration,
@@ -203,7 +203,7 @@ struct Driver<'scope, 'env, S, A> {
     reconnections: Option<&'env Reconnections<'env, S>>,
     buffers: DecodeBuffers,
     refusal_sent: bool,
-    /// A post-copy has begun: from now on this side speaks first.
+    /// Whether a post-copy has begun, in which the target sends requests and the source replies.
     in_post_copy: bool,
     idle_timeout: Duration,
 }
@@ -305,7 +305,7 @@ where
                 self.refusal_sent = true;
                 Ok(())
             }
-            // Whether it is heard or not, nothing is missing any more.
+            // Ignore send errors: the target has all pages even if the source misses this message.
             Action::Send(message @ Message::Complete(_)) => {
                 self.control_channel.send_final(&message);
                 Ok(())

@@ -50,7 +50,7 @@ where
             .map_err(thread_failed)
     }
 
-    /// Whether pages are missing by now.
+    /// Whether missing pages have been registered for a post-copy.
     pub(super) fn is_post_copy(&self) -> bool {
         self.streams.has_missing()
     }
@@ -90,7 +90,7 @@ where
         self.handle_event(replaced.map_or_else(Event::LinkBroken, |()| Event::Reconnected))
     }
 
-    /// From the state on, until nothing is missing or all is lost.
+    /// Runs the post-copy from the arrival of the state until it completes or fails.
     pub(super) fn run_post_copy(&mut self) -> Result<ReadyVm, ApiError> {
         let mut buffer = Vec::new();
         loop {
@@ -162,7 +162,7 @@ impl PageReceivers<'_> {
         self.post_copy()?.ready_to_run(done.into_received(self.origin))
     }
 
-    /// Gives missing pages their content.
+    /// Places the received content of missing pages in guest memory.
     pub(super) fn place_pages(&self, runs: Runs<'_>, data: &[u8]) -> Result<(), ApiError> {
         let (vm, mut rest) = (self.post_copy()?, data);
         for run in runs.iter().flat_map(|run| self.regions.split(run)) {
@@ -175,7 +175,7 @@ impl PageReceivers<'_> {
         Ok(())
     }
 
-    /// Missing pages are zero. Those that a thread waits for are placed now, the others when they are accessed.
+    /// Handles missing pages that arrived as zero. Pages with a pending fault are placed now, the others on access.
     pub(super) fn place_zeros(&self, runs: Runs<'_>) -> Result<(), ApiError> {
         let vm = self.post_copy()?;
         for run in runs.iter().flat_map(|run| self.regions.split(run)) {
@@ -202,7 +202,7 @@ impl PageReceivers<'_> {
         self.changed.notify_all();
     }
 
-    /// Gives the VM its state.
+    /// Restores the VM from the saved state.
     pub(super) fn restore(&self, state: &[u8]) -> Result<(), ApiError> {
         let (after, before) = self.protocol().saved_between();
         self.vm()

@@ -7,9 +7,9 @@
 //! ```
 //!
 //! Pages arrive on the control channel or, if negotiated, on page streams. A round is over when the control channel
-//! says so *and* every page stream has ended its part and was written; only then is it acknowledged, and only then
-//! may a page be sent again. So no older content of a page can overwrite a newer one, on whichever stream they
-//! travel.
+//! delivers `RoundEnd` *and* every page stream has ended its part and was written; only then is it acknowledged, and
+//! only then may a page be sent again. So no older content of a page can overwrite a newer one, on whichever stream
+//! they travel.
 //!
 //! In an upgrade the memory itself was passed with the control channel. It is taken over as soon as the hello is
 //! accepted, before the source pauses; no page may arrive, and the only round is the empty one after the pause, which
@@ -45,9 +45,9 @@ use crate::target::switchover_times::SwitchoverTimes;
 
 /// Interval of progress reports inside a round.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// Most rounds a source may send: more than any version's rules have asked for, and a bound all the same.
+/// Maximum number of rounds that the target accepts. Higher than the limit of any source version.
 pub const ROUNDS_ACCEPTED_MAX: u32 = 16 * convergence::ROUNDS_MAX;
-/// Longest name of a tracker that is kept for the receipt.
+/// Maximum length of the dirty tracker's name in the receipt, in bytes.
 const TRACKER_BYTES_MAX: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,13 +55,13 @@ enum State {
     Waiting,
     Adopting,
     Receiving,
-    /// What is missing is being discarded.
+    /// The missing pages are being discarded.
     RegisteringMissing,
     AwaitingDevices,
     Restoring,
-    /// The list that says Ready and ends is being done; it may still fail.
+    /// The driver is executing the final actions, which send Ready and may still fail.
     SendingReady,
-    /// It may run, although pages are missing.
+    /// The VM may run, although pages are missing.
     PostCopy,
     Ended,
 }
@@ -73,7 +73,7 @@ pub struct TargetProtocol {
     total_pages: u64,
     state: State,
     negotiated: Negotiated,
-    /// Page streams that have ended their part of the round, a bit each.
+    /// Bit mask of the page streams that have ended their part of the round.
     streams_ended: u32,
     covered: Coverage,
     round: u32,
@@ -87,23 +87,23 @@ pub struct TargetProtocol {
     times: SwitchoverTimes,
     done: Option<ReadyVm>,
     digest: [u8; 32],
-    /// What the source declared missing so far.
+    /// The pages that the source has declared missing so far.
     missing: Option<PageSet>,
-    /// In place of `missing`, if the source names them in `Discard` frames.
+    /// Used instead of `missing` if the source lists the missing pages in `Discard` frames.
     discarded: Option<MissingPages>,
     link: reconnect::Link,
-    /// Since they are all known and discarded: what of them is still missing.
+    /// The pages that are still missing. Set once the whole missing set is known and discarded.
     missing_pages: Option<MissingPages>,
     /// The VM may get a grant.
     marked_ready: bool,
-    /// Streams that broke, a bit each: in a post-copy that is no end.
+    /// Bit mask of the failed page streams. A post-copy continues without them.
     broken_streams: u32,
-    /// Post-copy was asked for and is not possible: why.
+    /// Why the requested post-copy is unavailable; otherwise empty.
     post_copy_unavailable: String,
 }
 
 impl TargetProtocol {
-    /// Waits for the source's hello. Refuses an invalid layout.
+    /// Creates the state machine, which then waits for the source's `Hello`. Rejects an invalid layout.
     pub fn new(expected: Expected) -> Result<Self, ApiError> {
         let total_pages = handshake::total_pages(&expected.layout)?;
         Ok(Self {
@@ -134,8 +134,8 @@ impl TargetProtocol {
         })
     }
 
-    /// One step. `now`: time since any fixed instant; it never goes back. If an action fails, the rest of its list is
-    /// replaced by the list that the failure returns. After an `End` no further event may follow.
+    /// Handles one event. `now` is a monotonic time since any fixed instant. If an action fails, the rest of its list
+    /// is replaced by the list that the failure returns. After an `End` no further event may follow.
     pub fn handle<'a>(&mut self, now: Duration, event: Event<'a>) -> Vec<Action<'a>> {
         if self.state == State::Ended {
             return Vec::new();
@@ -208,7 +208,7 @@ impl TargetProtocol {
                 }
                 self.began_at = now;
                 if self.negotiated.local {
-                    // All of it is there: no page is missing, and none may come.
+                    // The adopted memory is complete: no page is missing, and none may be sent.
                     self.covered = Coverage::new(0);
                     self.state = State::Adopting;
                     return Ok(vec![Action::AdoptMemory]);
@@ -298,8 +298,8 @@ impl TargetProtocol {
         actions
     }
 
-    /// One step for a frame of this many bytes from one of the page streams. An error ends the attempt, but through
-    /// the control channel: the caller passes it to [`TargetProtocol::handle`] as `ConnectionFailed`.
+    /// Handles a frame of `bytes` bytes from a page stream. An error ends the attempt, but through the control channel:
+    /// the caller passes it to [`TargetProtocol::handle`] as `ConnectionFailed`.
     pub fn stream<'a>(
         &mut self,
         now: Duration,
@@ -348,7 +348,7 @@ impl TargetProtocol {
         tolerated
     }
 
-    /// In a post-copy, from when pages are missing: what is.
+    /// The missing pages of a post-copy; `None` until they are registered.
     pub fn missing_pages(&self) -> Option<&MissingPages> {
         self.missing_pages.as_ref()
     }
@@ -364,7 +364,7 @@ impl TargetProtocol {
         self.times.round_end_arrived(now);
     }
 
-    /// After the end: what was still missing, if there was a post-copy.
+    /// Takes the pages that were still missing when the attempt ended; `None` without a post-copy.
     pub fn take_missing(&mut self) -> Option<PageSet> {
         self.missing_pages
             .take()
@@ -377,7 +377,7 @@ impl TargetProtocol {
         missing_pages.map_or(FaultAction::Wait, |missing_pages| missing_pages.fault(now, page))
     }
 
-    /// Post-copy: what to ask the source for now, if anything.
+    /// Post-copy: the next request to send to the source, if one is due.
     pub fn next_request(&mut self, now: Duration) -> Option<PageRequest> {
         if self.is_waiting_for_link() {
             return None;
@@ -389,7 +389,7 @@ impl TargetProtocol {
         Some(PageRequest { pages })
     }
 
-    /// Post-copy: ends it if nothing is missing any more.
+    /// Ends the post-copy if no page is missing any more.
     pub fn complete<'a>(&mut self, now: Duration) -> Option<Vec<Action<'a>>> {
         let is_complete = self
             .missing_pages
@@ -416,7 +416,7 @@ impl TargetProtocol {
         ])
     }
 
-    /// Pages that were missing.
+    /// Handles a frame that delivers missing pages during a post-copy.
     fn on_missing_pages<'a>(&mut self, frame: Frame<'a>) -> Result<Vec<Action<'a>>, ApiError> {
         let (round, runs) = match &frame {
             Frame::Pages(pages) => (pages.round, pages.runs),

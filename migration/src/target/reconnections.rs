@@ -1,7 +1,7 @@
 //! Accepts new control channels during a post-copy, on a thread of its own.
 //!
-//! It listens all the time, because the source may notice a broken connection before the target does. A source has
-//! only one control channel at a time, so the newest one replaces all others.
+//! The thread listens all the time, because the source may notice a broken connection before the target does. A source
+//! has only one control channel at a time, so the newest one replaces all others.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, PoisonError};
@@ -15,12 +15,12 @@ use crate::transport::POLL_INTERVAL;
 
 type Accept<'a, S> = dyn Fn(&StreamAuth, &Control) -> Result<Vec<S>, ApiError> + Sync + 'a;
 
-/// What the accepting thread shares with the engine's.
+/// State shared by the accepting thread and the engine's thread.
 pub(super) struct Reconnections<'a, S> {
     accept: &'a Accept<'a, S>,
     /// Cancelled when the engine ends.
     listening: Control,
-    /// [`PageReceivers::reconnected`] says whether there is one, and changes only under this lock.
+    /// The newest connection. [`PageReceivers::reconnected`] tells whether it is set, and changes only under this lock.
     newest: Mutex<Option<S>>,
 }
 
@@ -52,7 +52,7 @@ impl<'a, S> Reconnections<'a, S> {
         }
     }
 
-    /// The connection that was accepted last, once.
+    /// Takes the most recently accepted connection, if any.
     pub fn take(&self, receivers: &PageReceivers<'_>) -> Option<S> {
         let mut newest = self.newest.lock().unwrap_or_else(PoisonError::into_inner);
         receivers.reconnected.store(false, Ordering::Release);

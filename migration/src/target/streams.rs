@@ -1,8 +1,8 @@
 //! The page streams, each with a thread that reads, decodes and writes to the VM's memory.
 //!
-//! They share the protocol, which checks every frame, with the engine's own thread, which has the control channel.
-//! The lock is held only for the check, so reading and writing overlap. A thread writes the pages of a frame before
-//! it reads the next one, so when it reports that its stream has ended the round, those pages are in memory.
+//! The threads share the protocol, which checks every frame, with the engine's own thread, which has the control
+//! channel. The lock is held only for the check, so reading and writing overlap. A thread writes the pages of a frame
+//! before it reads the next one, so when it reports that its stream has ended the round, those pages are in memory.
 //!
 //! A page stream may be idle between its frames as long as the control channel lives, but not inside a frame. An
 //! error on a page stream is stored for the engine's thread, which finds it in every wait.
@@ -24,20 +24,20 @@ use crate::pages::{PAGE_SIZE, RegionEnds};
 use crate::transport::{FramedStream, IoMonitor, POLL_INTERVAL, Stream, StreamError};
 use crate::vm::TargetVm;
 
-/// What compressed pages are unpacked with, and to: one for each stream.
+/// The decompressor and output buffer of one stream.
 #[derive(Default)]
 pub(super) struct DecodeBuffers {
     decompressor: Decompressor,
     content: Vec<u8>,
 }
 
-/// What the threads share.
+/// State shared by the stream threads and the engine's thread.
 pub(super) struct PageReceivers<'a> {
     vm: &'a dyn TargetVm,
     pub(super) regions: &'a RegionEnds,
     protocol: Mutex<TargetProtocol>,
-    /// A stream has ended its part of the round, or failed. In a post-copy: a page fault happened, or a page was
-    /// placed.
+    /// Signalled when a stream has ended its part of the round, or failed. In a post-copy, also on a page fault and
+    /// when a page is placed.
     pub(super) changed: Condvar,
     pub(super) control: &'a Control,
     pub(super) origin: Instant,
@@ -85,7 +85,7 @@ impl<'a> PageReceivers<'a> {
         self.protocol().handle(self.origin.elapsed(), event)
     }
 
-    /// Puts a thread on a stream.
+    /// Spawns a reader thread for a page stream.
     pub fn spawn_reader<'scope, 'env, S: Stream + 'env>(
         &'env self,
         scope: &'scope Scope<'scope, 'env>,
@@ -119,8 +119,8 @@ impl<'a> PageReceivers<'a> {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Waits until every stream has ended its part of the round, or `is_lost` for the time since any of them has
-    /// received a byte.
+    /// Waits until every stream has ended its part of the round. Fails if `is_lost` returns true for the time since any
+    /// stream last received a byte.
     pub fn wait_for_streams(&self, is_lost: impl Fn(Duration) -> bool) -> Result<(), StreamError> {
         let (mut progress, mut progress_at) = (self.progress.load(Ordering::Relaxed), Instant::now());
         let mut protocol = self.protocol();
@@ -149,7 +149,7 @@ impl<'a> PageReceivers<'a> {
         self.failed().as_ref() == Some(fault)
     }
 
-    /// Writes pages that a frame brought.
+    /// Writes received pages to guest memory.
     pub fn write(&self, runs: Runs<'_>, data: &[u8]) -> Result<(), ApiError> {
         let mut rest = data;
         runs.iter()
@@ -197,7 +197,7 @@ impl<'a> PageReceivers<'a> {
         Ok(check.map_or(Ok(()), ContentCheck::finish)?)
     }
 
-    /// Writes pages that a frame brought compressed.
+    /// Decompresses received pages and writes them to guest memory.
     pub fn decompress(
         &self,
         compressed: &CompressedPages<'_>,
@@ -210,7 +210,7 @@ impl<'a> PageReceivers<'a> {
         self.write(compressed.runs, &buffers.content)
     }
 
-    /// Changes pages that a frame brought deltas for.
+    /// Applies received deltas to guest memory.
     pub fn apply_deltas(&self, deltas: &Deltas<'_>) -> Result<(), ApiError> {
         let mut content = [0; PAGE_SIZE];
         deltas.iter().try_for_each(|(page, delta, crc)| {
@@ -220,7 +220,7 @@ impl<'a> PageReceivers<'a> {
         })
     }
 
-    /// Makes pages zero that a frame named.
+    /// Zeroes the pages in `runs`.
     pub fn zero(&self, runs: Runs<'_>) -> Result<(), ApiError> {
         runs.iter()
             .flat_map(|run| self.regions.split(run))
@@ -294,7 +294,7 @@ impl<'a> PageReceivers<'a> {
     }
 }
 
-/// How a stream waits.
+/// Monitors a page stream: counts its progress, and interrupts it on close or cancel.
 struct PageStreamMonitor<'s, 'a>(&'s PageReceivers<'a>);
 
 impl IoMonitor for PageStreamMonitor<'_, '_> {

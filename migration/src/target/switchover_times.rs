@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::codec::StateFrame;
 
-/// The instants of a switchover.
+/// The timestamps of a switchover.
 #[derive(Debug, Default)]
 pub(super) struct SwitchoverTimes {
     acknowledged_at: Duration,
@@ -42,7 +42,7 @@ impl SwitchoverTimes {
         (self.last_pages_at, self.is_early) = (now, is_early);
     }
 
-    /// The state has arrived. Returns the part `last_pages` of the blackout, µs.
+    /// The state has arrived. Returns the part `last_pages` of the blackout, in µs.
     pub fn state_arrived(&mut self, now: Duration, frame: &StateFrame) -> u64 {
         if !self.is_early {
             self.saved_between = (self.last_pages_at, now);
@@ -54,7 +54,7 @@ impl SwitchoverTimes {
             self.acknowledged_at.saturating_add(before_save).min(latest),
             latest,
         );
-        // The round trip stands for the time that the end of the round was on its way.
+        // The round-trip time approximates the transit time of `RoundEnd`.
         let waited = self.last_pages_at.saturating_sub(latest).as_micros();
         [frame.last_pages_us, frame.save_us, frame.round_trip_us]
             .into_iter()
@@ -102,17 +102,17 @@ mod tests {
     }
 
     #[test]
-    fn an_early_state_is_dated_to_within_a_round_trip_however_long_the_pages_take() {
+    fn the_save_time_of_an_early_state_is_bounded_despite_slow_pages() {
         assert_eq!(early(&frame()).1, (ms(107), ms(128)));
     }
 
     #[test]
-    fn the_last_pages_of_an_early_state_are_overstated_by_one_latency() {
+    fn early_state_overestimates_last_pages_by_one_latency() {
         assert_eq!(early(&frame()).0, (160 - 112 + 10) * 1_000);
     }
 
     #[test]
-    fn a_source_that_lies_about_its_times_cannot_reverse_the_bounds() {
+    fn bogus_source_times_cannot_invert_the_save_time_bounds() {
         let lie = StateFrame {
             pause_us: u64::MAX,
             last_pages_us: u64::MAX,
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledged_state_was_saved_after_the_last_pages() {
+    fn without_early_state_the_save_time_follows_the_last_pages() {
         let mut times = SwitchoverTimes::default();
         times.last_pages_written(ms(160), false);
         assert_eq!(times.state_arrived(ms(181), &frame()), 5_000);

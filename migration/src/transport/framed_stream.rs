@@ -1,4 +1,4 @@
-//! Frames over a stream.
+//! Sends and receives frames over a byte stream.
 
 use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use crate::control::Control;
 
 /// Time limit for the final message with the reason; the peer may be gone.
 const FINAL_MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How many times as long one is waited for that comes from a host that lives: why an attempt ends is worth more than the time.
+/// Factor for the final message's timeout while the peer's host responds. The error reason is worth the longer wait.
 const FINAL_SLOW_PEER_FACTOR: u32 = 5;
 /// Time and size limit for discarding input after a refusal, so that the refusal is not lost in a reset connection.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
@@ -35,9 +35,9 @@ impl From<ApiError> for StreamError {
 
 /// Called whenever a stream waits or makes progress.
 pub trait IoMonitor: Sync {
-    /// Whether the wait is to end, and why.
+    /// The reason to stop waiting, if any.
     fn stop_reason(&self) -> Option<StreamError>;
-    /// The stream has moved some bytes.
+    /// Called when the stream has transferred bytes.
     fn on_progress(&self) {}
     /// A counter of progress elsewhere, which extends this stream's idle timeout.
     fn other_progress(&self) -> u64 {
@@ -66,13 +66,13 @@ pub struct FramedStream<'c, S> {
 /// Time limit of a call, and whether its monitor can interrupt it.
 #[derive(Clone, Copy)]
 struct IoTimeout {
-    /// Without a byte moved. None: for ever.
+    /// Timeout without progress; `None` waits forever.
     idle: Option<PeerTimeout>,
     interruptible: bool,
 }
 
 impl IoTimeout {
-    /// A last exchange with a peer that may be gone.
+    /// The timeout for a final message, when the peer may already be gone.
     fn last(host: Duration, process: Duration) -> Self {
         Self {
             idle: Some(PeerTimeout { host, process }),
@@ -81,7 +81,7 @@ impl IoTimeout {
     }
 }
 
-/// When something moved last.
+/// The time and counters of the last observed progress.
 struct LastProgress {
     at: Instant,
     elsewhere: u64,
@@ -139,7 +139,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.stream.has_integrity()
     }
 
-    /// Whether a peer that has moved nothing anywhere for `silent` is lost.
+    /// Whether the peer has timed out after no stream made progress for `silent`.
     pub fn is_lost_after(&self, silent: Duration) -> bool {
         self.timeout.has_expired(silent, || self.stream.unanswered_for())
     }
@@ -154,7 +154,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.send_frame_parts(&mut [IoSlice::new(frame)])
     }
 
-    /// As [`FramedStream::send_frame`], for a frame and its content that do not lie together.
+    /// As [`FramedStream::send_frame`], for a frame and its content in separate buffers.
     pub(crate) fn send_frame_parts(&mut self, parts: &mut [IoSlice<'_>]) -> Result<(), StreamError> {
         self.write(parts, self.default_timeout())
     }
@@ -162,7 +162,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
     /// Sends content that the frame before has announced.
     pub fn send_content(&mut self, content: &[u8]) -> Result<(), StreamError> {
         self.send_frame(content)?;
-        // It has no number of its own.
+        // Content does not consume a sequence number.
         self.sent -= 1;
         Ok(())
     }
@@ -291,7 +291,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         ))
     }
 
-    /// Fills `out`, before which `before` bytes of the frame were read.
+    /// Fills `out`. `before` is the number of bytes of this frame that were already read.
     fn read(&mut self, out: &mut [u8], before: usize, timeout: IoTimeout) -> Result<(), StreamError> {
         let (mut filled, mut progress) = (0, self.last_progress_now());
         while filled < out.len() {
@@ -315,7 +315,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         Ok(())
     }
 
-    /// Nothing moved yet.
+    /// The initial progress state for a call that starts now.
     fn last_progress_now(&self) -> LastProgress {
         LastProgress {
             at: Instant::now(),
@@ -341,7 +341,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.last_progress_now()
     }
 
-    /// A call failed: whether it is to be tried again.
+    /// Handles a failed read or write. Returns `Ok` if the caller should retry.
     fn retry_or_fail(
         &self,
         doing: &str,
@@ -358,7 +358,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         if self.monitor.other_progress() != progress.elsewhere {
             *progress = self.last_progress_now();
         }
-        // For a final message it is not worth waiting until all data before it is sent.
+        // A final message does not wait for the kernel to send all earlier data.
         if timeout.interruptible {
             let (_, moves) = self.unacknowledged(&mut progress.unacknowledged);
             if moves {
@@ -484,12 +484,12 @@ mod tests {
 
     const SLICE: Duration = SHORT.checked_div(20).unwrap();
 
-    /// A stream on which every call times out for the time of `slices`, while the kernel makes progress for the first
-    /// `moving` of them. Then an answer arrives. Slices are counted by the clock, so a late wake-up delays nothing.
+    /// A stream whose calls time out for `slices` intervals of `SLICE`, after which a reply arrives. The kernel makes
+    /// progress during the first `moving` intervals. Intervals follow the clock, so a late wake-up adds no delay.
     struct SlowStream {
         slices: u64,
         moving: u64,
-        /// Whether the peer's host is known to live.
+        /// Whether the peer's host responds.
         host_lives: bool,
         began: Option<Instant>,
         answer: std::io::Cursor<Vec<u8>>,
@@ -515,7 +515,7 @@ mod tests {
 
         fn slice(&mut self) -> io::Result<()> {
             match self.began {
-                // The first call returns at once: progress is only seen from the second on.
+                // The first call returns at once: progress is only seen from the second call on.
                 None => self.began = Some(Instant::now()),
                 Some(_) => std::thread::sleep(SLICE),
             }
@@ -579,7 +579,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_the_kernel_still_sends_is_progress_while_sending_and_while_receiving() {
+    fn kernel_send_progress_extends_the_idle_timeout() {
         let control = control();
         // Three times the idle timeout.
         for moving in [60, 50] {
@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_whose_unsent_data_no_longer_shrinks_is_lost() {
+    fn a_stream_with_a_stuck_send_queue_times_out() {
         let control = control();
         for moving in [0, 20] {
             let slow_stream =

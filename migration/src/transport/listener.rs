@@ -4,9 +4,8 @@
 //! at the same time, each in a thread; the first one that succeeds is the source. Failed ones are logged, and the
 //! listener keeps waiting.
 //!
-//! A handshake has no time limit of its own, because either host may be slow. Only if all handshake slots are taken
-//! and another connection waits, the oldest handshake is cancelled, so that idle strangers cannot keep the source
-//! out.
+//! A handshake has no time limit of its own, because either host may be slow. Only if all handshake slots are taken and
+//! another connection waits, the oldest handshake is cancelled, so that idle unknown peers cannot lock out the source.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -30,15 +29,15 @@ use crate::stream_auth::StreamAuth;
 
 /// A handshake keeps its slot for at least this long, however many connections wait.
 const HANDSHAKE_SLOT_MIN: Duration = Duration::from_secs(2);
-/// Most handshakes at the same time; further connections wait. The source waits for at least [`IDLE_TIMEOUT`], so
-/// only some thirty strangers before it that all use up their time could keep it out.
+/// Maximum number of concurrent handshakes; further connections wait. The source waits for at least [`IDLE_TIMEOUT`],
+/// so locking it out takes about thirty earlier connections that all stall their handshakes.
 const HANDSHAKES_MAX: usize = 16;
-/// A source may open its streams one after the other; the next comes at the latest after this.
+/// Timeout for the next page stream to connect. A source may open its streams sequentially.
 const NEXT_STREAM_TIMEOUT: Duration = IDLE_TIMEOUT.saturating_mul(SLOW_PEER_FACTOR);
 /// Interval at which running handshakes are polled.
 const HANDSHAKE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Where a target VMM waits for its source.
+/// The TCP listener on which a target VMM waits for its source.
 #[derive(Debug)]
 pub struct Listener {
     socket: TcpListener,
@@ -191,7 +190,7 @@ impl Listener {
             finished.store(true, Ordering::Release);
             accepted
         });
-        // Who waited in vain may have turned the right one away.
+        // Add the last rejection to the error, because the rejected peer may have been the real source.
         let last = last.into_inner().unwrap_or_else(PoisonError::into_inner);
         accepted.map_err(|fault| match last {
             Some(last) => ApiError {
@@ -281,7 +280,7 @@ impl Listener {
         called.is_ok_and(|ready| ready > 0)
     }
 
-    /// Who calls within a while.
+    /// Accepts the next connection, if one arrives within `timeout`.
     fn next_connection(&self, timeout: Duration) -> Result<Option<(TcpStream, SocketAddr)>, ApiError> {
         self.has_connection(timeout);
         match self.socket.accept() {
@@ -293,7 +292,7 @@ impl Listener {
     }
 }
 
-/// Who shakes hands, oldest first.
+/// A handshake in progress. The listener keeps these oldest first.
 struct PendingHandshake<'scope, T> {
     from: SocketAddr,
     since: Instant,
@@ -302,7 +301,7 @@ struct PendingHandshake<'scope, T> {
     authenticated: thread::ScopedJoinHandle<'scope, Option<T>>,
 }
 
-/// Nothing is ever resumed, and no ticket should lie unread at the source.
+/// Disables TLS session tickets: sessions are never resumed, and the source should not be left with unread tickets.
 fn without_tickets(tls: &Arc<ServerConfig>) -> Arc<ServerConfig> {
     let mut tls = ServerConfig::clone(tls);
     tls.send_tls13_tickets = 0;
@@ -311,7 +310,7 @@ fn without_tickets(tls: &Arc<ServerConfig>) -> Arc<ServerConfig> {
     Arc::new(tls)
 }
 
-/// A wait of a caller's thread.
+/// Interrupts a handshake thread's IO when the handshake is cancelled.
 struct HandshakeMonitor<'a>(&'a (dyn Fn() -> bool + Sync));
 
 impl IoMonitor for HandshakeMonitor<'_> {

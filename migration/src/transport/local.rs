@@ -9,9 +9,9 @@
 //!  frames, as on every control channel ◀─────────────▶
 //! ```
 //!
-//! The folder has mode 0700, and the kernel reports the user of either end (`SO_PEERCRED`, unix(7)): no other user
-//! can connect, so TLS is not needed. Only then is the descriptor sent (`SCM_RIGHTS`), before the first frame and
-//! once. The hello says what it is for, and the VMM checks what it is; nothing is mapped here.
+//! The folder has mode 0700, and the kernel reports the user of either end (`SO_PEERCRED`, unix(7)): no other user can
+//! connect, so TLS is not needed. Only then is the descriptor sent (`SCM_RIGHTS`), before the first frame and once. The
+//! `Hello` states the descriptor's purpose, and the VMM validates the descriptor; nothing is mapped here.
 //!
 //! A source in a sandbox cannot connect: its agent does, and passes it the connection ([`pass_memory`]). Both VMMs
 //! may have changed their user by then. The kernel reports the user at the time of listening and connecting, which is
@@ -38,8 +38,8 @@ use crate::control::Control;
 
 /// Sent with the descriptor: magic, version of the format, and what the descriptor is.
 const MEMORY_MESSAGE: [u8; 8] = *b"DRVL\x01mem";
-/// The source sends this message immediately after connecting, but its agent may connect earlier, and a slow host may
-/// delay it. If the source dies, its end is closed.
+/// Timeout for the memory message. The source sends it right after connecting, but its agent may connect earlier, and a
+/// slow host may delay it. If the source dies, its end is closed.
 const MEMORY_TIMEOUT: Duration = IDLE_TIMEOUT.saturating_mul(SLOW_PEER_FACTOR);
 /// Space for more descriptors than expected, so that additional ones are received and closed instead of truncated.
 const DESCRIPTORS_MAX: usize = 4;
@@ -53,7 +53,7 @@ fn peer_error(doing: &str, path: &Path, error: impl std::fmt::Display) -> ApiErr
     )
 }
 
-/// Calls `with` with a path for `path` that fits a socket's address: one too long is reached through its folder's descriptor.
+/// Calls `with` with a form of `path` that fits a socket address. A long path is resolved via its folder's descriptor.
 fn with_short_path<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid socket path"));
@@ -74,7 +74,7 @@ fn own_user() -> u32 {
     nix::unistd::geteuid().as_raw()
 }
 
-/// The peer must be of the user `expected_user`.
+/// Rejects a peer whose user id is not `expected_user`.
 fn check_user(stream: &UnixStream, expected_user: u32) -> Result<(), ApiError> {
     let denied = |what: String| Err(ApiError::new(Code::Denied, what));
     match getsockopt(stream, PeerCredentials) {
@@ -132,7 +132,7 @@ pub fn pass_memory(
     }
 }
 
-/// Where the target of an upgrade waits for its source. The socket's file goes with it.
+/// The listener on which the target of an upgrade waits for its source. Removes the socket file on drop.
 #[derive(Debug)]
 pub struct LocalListener {
     socket: UnixListener,
@@ -196,7 +196,7 @@ impl LocalListener {
 
 impl Drop for LocalListener {
     fn drop(&mut self) {
-        // Nobody is waited for any more; a file that is gone already is as good.
+        // Best-effort cleanup: the socket file may already be gone.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -245,7 +245,7 @@ fn receive_memory(stream: &UnixStream, user: u32, control: &Control) -> Result<O
         .ok_or_else(|| ApiError::new(Code::Internal, "the descriptor of guest memory is missing"))
 }
 
-/// One message with its descriptors, at most `MOST`, all of which are owned from here on. Does not wait for it.
+/// Receives one message without blocking, and takes ownership of its descriptors, at most `MOST`.
 pub fn receive_descriptors<const MOST: usize>(
     stream: &UnixStream,
     bytes: &mut [u8],
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_without_memory_or_with_too_much_is_refused_and_the_listener_keeps_waiting() {
+    fn the_listener_rejects_invalid_memory_messages_and_keeps_waiting() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("handover.sock");
         let listener = LocalListener::bind(&path).unwrap();
@@ -342,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_listener_is_a_lost_connection_and_a_cancel_ends_the_wait() {
+    fn connect_fails_without_a_listener_and_cancel_ends_accept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("handover.sock");
         let memory = tempfile::tempfile().unwrap();

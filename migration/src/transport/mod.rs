@@ -2,7 +2,7 @@
 //! [`Listener`] create streams of TCP with mutual TLS.
 //!
 //! The protocol is half-duplex: the source writes a round and then reads one acknowledgement, the target reads and
-//! answers. So one thread a stream suffices on each side, with blocking calls. Every call blocks for a short interval
+//! answers. So one thread per stream suffices on each side, with blocking calls. Every call blocks for a short interval
 //! only, after which the clock and the monitor (at least the cancel flag) are checked: a connection without progress
 //! for [`IDLE_TIMEOUT`] is lost, and a cancel takes effect within an interval. Progress is not only what a call reads
 //! or writes: on a slow network the kernel is still sending data written earlier ([`Stream::unacknowledged`]).
@@ -39,7 +39,7 @@ pub use tls::{HostStream, Socket, connect, connect_on, connect_plain};
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Factor for the idle timeout of a peer whose host still answers keepalives.
 pub const SLOW_PEER_FACTOR: u32 = 12;
-/// A host that is sent a keepalive every second does not count as silent before this.
+/// Minimum time before a host counts as unresponsive, given one keepalive per second.
 const HOST_TIMEOUT_MIN: Duration = Duration::from_secs(3);
 /// How long one call to the stream blocks.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -53,7 +53,7 @@ pub trait Stream: Read + Write + Send {
     fn has_integrity(&self) -> bool {
         false
     }
-    /// Bytes that were written and have not reached the peer's host, if that can be known. As long as it changes something moves.
+    /// Written bytes that the peer's host has not acknowledged, if known. Any change counts as progress.
     fn unacknowledged(&self) -> Option<u64> {
         None
     }
@@ -112,14 +112,14 @@ impl Stream for UnixStream {
 /// How long a peer may be silent before it is lost.
 #[derive(Clone, Copy, Debug)]
 struct PeerTimeout {
-    /// While nothing is heard of its host either.
+    /// Timeout if the peer's host does not respond either.
     host: Duration,
-    /// While its host lives.
+    /// Timeout while the peer's host still responds.
     process: Duration,
 }
 
 impl PeerTimeout {
-    /// `timeout`, and [`SLOW_PEER_FACTOR`] times as long while its host lives.
+    /// Uses `timeout` for an unresponsive host, and [`SLOW_PEER_FACTOR`] times as long while the host responds.
     fn new(timeout: Duration) -> Self {
         Self {
             host: timeout,
@@ -127,14 +127,14 @@ impl PeerTimeout {
         }
     }
 
-    /// Whether one that has been silent for `silent` is lost. `unanswered_for`: see [`Stream::unanswered_for`].
+    /// Whether a peer has timed out after being idle for `silent`. `unanswered_for`: see [`Stream::unanswered_for`].
     fn has_expired(self, silent: Duration, unanswered_for: impl FnOnce() -> Option<Duration>) -> bool {
         let host_lives = || unanswered_for().is_some_and(|since| since < self.host.max(HOST_TIMEOUT_MIN));
         silent >= self.host && (silent >= self.process || !host_lives())
     }
 }
 
-/// Whether a call only ran out of its slice.
+/// Whether a call only timed out or was interrupted, and can be retried.
 fn is_timeout(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -142,7 +142,7 @@ fn is_timeout(error: &io::Error) -> bool {
     )
 }
 
-/// What a failed call means: `denied` when a certificate was refused by either side, else `link_lost`.
+/// Converts an IO error: `denied` when a certificate was refused by either side, else `link_lost`.
 fn failure(context: &str, error: &io::Error) -> ApiError {
     use rustls::{AlertDescription as Alert, Error};
     let tls = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
@@ -168,7 +168,7 @@ fn failure(context: &str, error: &io::Error) -> ApiError {
     } else {
         ""
     };
-    // rustls adds a link to its manual to this error.
+    // Replace the message for an unexpected EOF, to which rustls appends a link to its manual.
     let what = match error.kind() {
         io::ErrorKind::UnexpectedEof => "the peer closed the connection unexpectedly".to_owned(),
         _ => error.to_string(),

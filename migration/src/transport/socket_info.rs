@@ -15,12 +15,12 @@ use nix::libc;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{KeepAlive, TcpKeepCount, TcpKeepIdle, TcpKeepInterval};
 
-/// Interval of keepalive probes on an idle connection, seconds.
+/// Interval of keepalive probes on an idle connection, in seconds.
 const KEEPALIVE_INTERVAL_S: u32 = 1;
 /// Unanswered probes before the kernel closes the connection: the maximum, since the transport decides that itself.
 const KEEPALIVE_PROBES_MAX: u32 = 127;
 
-/// Has the kernel ask the peer's host for signs of life, without which [`unanswered_for`] knows nothing of a connection on which nothing moves.
+/// Enables TCP keepalive, which [`unanswered_for`] needs to detect a dead host on an idle connection.
 pub(super) fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
     setsockopt(tcp, TcpKeepIdle, &KEEPALIVE_INTERVAL_S)?;
     setsockopt(tcp, TcpKeepInterval, &KEEPALIVE_INTERVAL_S)?;
@@ -33,8 +33,8 @@ pub(super) fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
 /// the kernel does not report it (`TCP_INFO`, tcp(7)).
 pub(super) fn unanswered_for(socket: BorrowedFd<'_>) -> Option<Duration> {
     let info = tcp_info(socket)?;
-    // Between two probes of a full window, which become less and less frequent, no answer is outstanding. A single probe may
-    // have just left, long after the last answer.
+    // Zero-window probes back off, and no reply is outstanding between them. A single unanswered probe does not count
+    // either: it may have just been sent, long after the last reply.
     let owes = info.tcpi_probes > 1 || info.tcpi_retransmits > 0;
     let since = if owes { info.tcpi_last_ack_recv } else { 0 };
     Some(Duration::from_millis(since.into()))
@@ -48,7 +48,7 @@ pub(super) fn round_trip(socket: BorrowedFd<'_>) -> Option<Duration> {
 
 #[allow(unsafe_code, reason = "a socket option that no crate wraps")]
 fn tcp_info(socket: BorrowedFd<'_>) -> Option<libc::tcp_info> {
-    // SAFETY: the struct is integers, for which zeroes are values.
+    // SAFETY: the struct contains only integers, for which all-zero bytes are valid.
     let mut info: libc::tcp_info = unsafe { zeroed() };
     let mut size = libc::socklen_t::try_from(size_of::<libc::tcp_info>()).ok()?;
     // SAFETY: the descriptor is open as long as the borrow, and the kernel writes at most `size` bytes to `info`.
@@ -123,11 +123,11 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_is_cut_off_stops_answering_and_one_with_an_idle_process_does_not() {
+    fn keepalive_distinguishes_an_unreachable_host_from_an_idle_process() {
         if !require(&[Capability::Namespaces, Capability::Ip]) {
             return;
         }
-        // A network of this test's thread alone, to be cut.
+        // Give this thread its own network namespace, so that the test can cut the network.
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         ip("link set lo up");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -23,7 +23,7 @@ impl SpareSocket {
         Ok(())
     }
 
-    /// The socket that was kept, if any, connected to nothing. Streams that were made of it must not be used again.
+    /// Disconnects and returns the kept socket, if any. Earlier streams on that socket must not be used again.
     pub fn reuse(&self) -> Result<Option<OwnedFd>, ApiError> {
         let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let reuse = |socket: &OwnedFd| disconnect(socket).and_then(|()| socket.try_clone());
@@ -62,7 +62,7 @@ mod tests {
     use crate::control::Control;
 
     #[test]
-    fn a_socket_connects_again_and_carries_nothing_of_its_earlier_connection() {
+    fn a_reused_socket_reconnects_without_stale_data() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let (addr, control) = (listener.local_addr().unwrap(), Control::new(|_| {}));
         let spare = SpareSocket::default();

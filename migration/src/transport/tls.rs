@@ -24,9 +24,9 @@ use crate::control::Control;
 
 /// Bytes read from the socket at once: the TLS library asks for a few KiB at a time.
 const READ_BUFFER: usize = 256 << 10;
-/// Enough for a frame's header: pages are then read from the socket straight to where they are wanted.
+/// Read buffer size without TLS, in bytes. Small, so that pages are read directly into their destination.
 const READ_BUFFER_PLAIN: usize = 4 << 10;
-/// Encrypted bytes that may wait for the socket: a job's 256 KiB of pages with their frame, so that one write sends them.
+/// Size of the TLS send buffer, in bytes. Fits a job's 256 KiB of pages with their frame, so one write sends them.
 const WRITE_BUFFER: usize = 272 << 10;
 
 /// A TCP socket that is read through a buffer.
@@ -220,7 +220,7 @@ pub fn connect(
     encrypt(dial(addr, None, READ_BUFFER)?, addr, server_name, tls, control)
 }
 
-/// [`connect`], or [`connect_plain`] without `tls`, on a socket that is connected to nothing: for a process that can make none.
+/// Like [`connect`] ([`connect_plain`] without `tls`) on an unconnected `socket`, for a process that cannot create one.
 pub fn connect_on(
     socket: OwnedFd,
     addr: SocketAddr,
@@ -285,7 +285,7 @@ fn dial(addr: SocketAddr, socket: Option<OwnedFd>, buffer: usize) -> Result<Sock
         .map_err(|error| failure(&context(addr), &error))
 }
 
-/// As `TcpStream::connect_timeout`, on a socket that is there.
+/// Like `TcpStream::connect_timeout`, but on an existing socket.
 fn connect_socket(socket: OwnedFd, addr: SocketAddr, timeout: Duration) -> io::Result<TcpStream> {
     let tcp = TcpStream::from(socket);
     tcp.set_nonblocking(true)?;
@@ -315,7 +315,7 @@ fn unusable(error: &rustls::Error) -> ApiError {
     ApiError::new(Code::Internal, format!("TLS settings cannot be used: {error}"))
 }
 
-/// The target's end of a connection that was just accepted: shakes hands until that is done or given up.
+/// Runs the server-side TLS handshake on an accepted connection until it completes, fails or is cancelled.
 pub(super) fn accept_tls(
     tcp: TcpStream,
     tls: &Arc<ServerConfig>,

@@ -18,8 +18,8 @@ use rustls::unbuffered::{ConnectionState, EncodeError, UnbufferedStatus};
 
 use super::tls_records::{Content, PLAIN_BYTES_MAX, Records};
 
-/// Most encrypted bytes of one read. At most half of a processor's second-level cache, so that the data is still
-/// cached when it is decrypted.
+/// Size of the buffer for encrypted input, in bytes. At most half of a processor's second-level cache, so that the data
+/// is still cached when it is decrypted.
 const INPUT_BYTES: usize = 256 << 10;
 /// Longest alert, as a record: RFC 8446, sections 5 and 6.
 const ALERT_BYTES_MAX: usize = 64;
@@ -27,7 +27,7 @@ const ALERT_BYTES_MAX: usize = 64;
 enum Phase {
     Handshake(Box<UnbufferedServerConnection>),
     Established(Box<Records>),
-    /// Something that came could not be read.
+    /// The connection failed on invalid input.
     Failed,
 }
 
@@ -48,8 +48,8 @@ pub struct TlsReceiver {
 }
 
 impl TlsReceiver {
-    /// An end whose handshake is still to be made: with [`TlsReceiver::handshake_step`]. The connection's configuration
-    /// must allow the extraction of secrets.
+    /// Creates a receiver; run its handshake with [`TlsReceiver::handshake_step`]. The connection's configuration must
+    /// allow the extraction of secrets.
     pub fn new(conn: UnbufferedServerConnection, tcp: TcpStream) -> Self {
         Self {
             phase: Phase::Handshake(Box::new(conn)),
@@ -76,7 +76,7 @@ impl TlsReceiver {
         self.certificates.as_deref()
     }
 
-    /// Whether [`TlsReceiver::handshake_step`] has something left to do.
+    /// Whether the handshake is incomplete and needs more calls to [`TlsReceiver::handshake_step`].
     pub fn is_handshaking(&self) -> bool {
         !matches!(self.phase, Phase::Established(_))
     }
@@ -110,7 +110,7 @@ impl TlsReceiver {
                 data.encode(&mut self.output[at..]).map(|_| false).map_err(broken)
             }
             Ok(ConnectionState::TransmitTlsData(data)) => {
-                // It is in `output`, and leaves before anything else does.
+                // The data is already in `output`, which is sent before anything else.
                 data.done();
                 Ok(false)
             }
@@ -128,7 +128,7 @@ impl TlsReceiver {
             Ok(true) if self.closed => Err(ErrorKind::UnexpectedEof.into()),
             Ok(true) => self.read_socket(),
             Err(error) => {
-                // Called once: the library's alert has priority over further input.
+                // Process only once more, to fetch the alert: rustls returns it before it reads further input.
                 let status = conn.process_tls_records(&mut self.input[self.from..self.to]);
                 if let Ok(ConnectionState::EncodeTlsData(mut data)) = status.state {
                     let mut alert = [0; ALERT_BYTES_MAX];
@@ -140,7 +140,7 @@ impl TlsReceiver {
         }
     }
 
-    /// The library has processed every complete record of the input.
+    /// Takes the connection over from rustls, which must have processed every complete input record.
     fn establish(&mut self) -> io::Result<()> {
         if let Phase::Handshake(conn) = std::mem::replace(&mut self.phase, Phase::Failed) {
             self.certificates = conn.peer_certificates().map(<[_]>::to_vec);
@@ -281,7 +281,7 @@ mod tests {
 
     use super::*;
 
-    /// A library's own connection to an end, shaken hands on both sides.
+    /// A rustls client connected to a `TlsReceiver`, with the handshake completed.
     fn pair() -> (rustls::StreamOwned<ClientConnection, TcpStream>, TlsReceiver) {
         let dir = tempfile::tempdir().unwrap();
         let ca = ClusterCa::create("test").unwrap();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_arrive_in_order_in_pieces_of_any_size_and_across_key_updates_until_the_peer_closes() {
+    fn data_arrives_in_order_across_key_updates() {
         let (mut client, mut end) = pair();
         let sent = pattern(3 << 20);
         let content = sent.clone();
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn the_own_key_is_replaced_before_its_limit() {
+    fn the_send_key_is_updated_before_its_record_limit() {
         let (mut client, mut end) = pair();
         let Phase::Established(records) = &mut end.phase else {
             panic!("the handshake is not complete");
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn no_changed_bit_of_a_record_and_no_repeated_record_is_delivered() {
+    fn corrupted_and_replayed_records_are_rejected() {
         // A record of one byte, and then the same one again.
         for changed in 0..=23 {
             let (mut client, mut end) = pair();

@@ -15,16 +15,16 @@ use rustls::{
 };
 
 const HEADER_BYTES: usize = 5;
-/// Most plain bytes of a record.
+/// Maximum plaintext size of a record, in bytes.
 pub(super) const PLAIN_BYTES_MAX: usize = 1 << 14;
-/// Most bytes after a record's header.
+/// Maximum size of a record without its header, in bytes.
 const PAYLOAD_BYTES_MAX: usize = PLAIN_BYTES_MAX + 256;
 /// The handshake message `KeyUpdate`, without and with the request to answer it (section 4.6.3).
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 const KEY_UPDATE_REQUEST: [u8; 5] = [24, 0, 0, 1, 1];
 /// The level of an alert that ends the connection.
 const FATAL: u8 = 2;
-/// Most records in a row without data, so that a peer cannot keep a read from returning.
+/// Maximum number of records in a row without data, so that a peer cannot keep a read from returning.
 const EMPTY_RECORDS_MAX: u32 = 32;
 
 /// The content of a record.
@@ -35,7 +35,7 @@ pub(super) enum Content<'a> {
     Closed,
 }
 
-/// Both directions of the server's end.
+/// The server's record layer state for sending and receiving.
 pub(super) struct Records {
     secrets: KernelConnection<ServerConnectionData>,
     suite: &'static Tls13CipherSuite,
@@ -43,7 +43,7 @@ pub(super) struct Records {
     received: u64,
     encrypter: Box<dyn MessageEncrypter>,
     sent: u64,
-    /// The number of the last record that is sent with one key, which is the key update.
+    /// Sequence number of the last record sent with one key. That record is the key update.
     sent_max: u64,
     empty_records: u32,
 }
@@ -89,7 +89,7 @@ impl Records {
         else {
             return Ok(None);
         };
-        // The cipher authenticates these values, whatever the header says.
+        // Check the header explicitly: the cipher authenticates these constants, not the received header bytes.
         let (outer, version) = (ContentType::ApplicationData, ProtocolVersion::TLSv1_2);
         if kind != u8::from(outer) || [major, minor] != version.to_array() {
             return Err(InvalidMessage::InvalidContentType.into());
@@ -147,7 +147,7 @@ impl Records {
             Error::PeerSentOversizedRecord => AlertDescription::RecordOverflow,
             _ => AlertDescription::UnexpectedMessage,
         };
-        // The connection has failed either way.
+        // Ignore errors, because the connection has already failed.
         let _ = self.push(ContentType::Alert, &[FATAL, description.into()], output);
     }
 
@@ -171,7 +171,7 @@ impl Records {
         Ok(())
     }
 
-    /// Changes the own key after this many records, instead of millions.
+    /// Updates the send key after this many records, instead of millions.
     #[cfg(test)]
     pub fn limit_records_per_key(&mut self, records: u64) {
         self.sent_max = records;

@@ -1,4 +1,4 @@
-//! Two hosts with certificates of one cluster that move a fake VM over TCP, and what such a migration is asked for.
+//! Test fixture: two hosts with certificates of one cluster that migrate a fake VM over TCP, and default parameters.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,11 +16,11 @@ use drover_proto::v1::{Compression, MigrationOptions};
 
 use super::{FakeVm, Rng};
 
-/// Pages of a usual VM.
+/// Default VM size, in pages.
 pub const PAGES: u64 = 4096;
 /// A blackout limit that every guest here meets, however slow the machine is.
 pub const ANY_DOWNTIME_MS: u32 = 60_000;
-/// A target that nobody calls any more is cancelled after so long.
+/// Time after which a target that its source has abandoned is cancelled.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(8);
 
 pub fn source_params(streams: u32, plaintext: bool) -> source::Params {
@@ -70,7 +70,7 @@ pub fn filled_vm() -> FakeVm {
     filled_vm_of(PAGES)
 }
 
-/// The same of another size.
+/// Like [`filled_vm`], with `pages` pages.
 pub fn filled_vm_of(pages: u64) -> FakeVm {
     let (vm, mut rng) = (FakeVm::new(pages), Rng(11));
     for page in (0..usize::try_from(pages).unwrap()).filter(|page| page % 4 != 0) {
@@ -94,7 +94,7 @@ pub fn with_guest<T>(vm: &FakeVm, move_it: impl FnOnce() -> T) -> T {
                 if !vm.guest_writes(first + rng.below(count), rng.byte()) {
                     return;
                 }
-                // None of those that are zero.
+                // Avoid the zero pages (every fourth page).
                 vm.guest_pokes(1 + 4 * rng.below(poked), rng.below(64), rng.byte());
                 thread::yield_now();
             }
@@ -189,7 +189,7 @@ impl Cluster {
         }
     }
 
-    /// host1 moves its VM to host2; `before_pages` is done when the target waits for the first stream.
+    /// Migrates the VM from host1 to host2. Calls `before_pages` before each page stream connects.
     pub fn migrate(
         &self,
         vms: (&FakeVm, &FakeVm),
@@ -205,7 +205,7 @@ impl Cluster {
         })
     }
 
-    /// The same, each connection by the address that `route` gives for it.
+    /// Like [`Self::migrate`], but each connection uses the address that `route` returns.
     pub fn migrate_by(
         &self,
         vms: (&FakeVm, &FakeVm),

@@ -1,4 +1,4 @@
-//! A VM made of a byte array, with a dirty log as exact as the contract asks for: marking and writing are one step.
+//! A fake VM backed by a byte array. Its dirty log is exact: a page is written and marked atomically.
 
 #![allow(dead_code, reason = "each test binary uses its part")]
 
@@ -17,7 +17,7 @@ use drover_proto::{ApiError, Code};
 /// A test that waits this long has failed.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the fake VM does wrong.
+/// The operation of the fake VM that fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
     StartLog,
@@ -25,7 +25,7 @@ pub enum Flaw {
     Pause,
     Save,
     Write,
-    /// Succeeds, with a bit changed.
+    /// Writes succeed, but flip a bit.
     WriteWrong,
     Restore,
     Place,
@@ -39,9 +39,9 @@ pub struct Inner {
     pub restored: Option<Vec<u8>>,
     /// Pages that memory holds; the others are holes.
     pub present: Vec<bool>,
-    /// Whoever touches a hole waits for its page.
+    /// Whether an access to a hole blocks until the page is placed.
     pub armed: bool,
-    /// These will never come.
+    /// Pages that will never arrive because the post-copy failed.
     pub lost: Option<PageSet>,
     pub faulted: Vec<u64>,
     /// A page that restoring the state reads, and waits for.
@@ -53,13 +53,13 @@ pub struct Inner {
     pub pokes_at_fetch: std::ops::Range<usize>,
     /// Whether the VM has a disk. Its flush adds a round before the switchover, whatever the measured rates are.
     pub has_disk: bool,
-    /// Number of further flushes that it takes until the copy of its disk is no longer behind.
+    /// Number of flushes until the disk mirror has caught up.
     pub flushes_behind: u32,
-    /// Whether pages are held back from the moment that the VM may run until its guest misses one.
+    /// Whether page placement is blocked from Ready until the guest's first page fault.
     pub holds_pages: bool,
     pub flaw: Option<Flaw>,
     pub look: Look,
-    /// It knows of every page that is zero, and not of every other one.
+    /// Whether `known_zero_pages` reports all zero pages instead of only the even-numbered ones.
     pub sparse: bool,
     /// The expected size of the saved state. A source sends as much padding when the round trip is long, as it can be
     /// on a busy machine.
@@ -68,17 +68,17 @@ pub struct Inner {
     pub filled_pages: Option<u64>,
 }
 
-/// What the VM finds when it only looks which pages were written.
+/// The behaviour of `peek_dirty`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Look {
     Nothing,
-    /// All of them, and they stay in the log.
+    /// Reports all dirty pages and leaves them in the log.
     All,
-    /// All of them, out of the log.
+    /// Reports all dirty pages and removes them from the log.
     AllTaken,
 }
 
-/// A handle on the VM; the guest's writer has another.
+/// A shared handle to the fake VM. The guest's writer thread holds a clone.
 #[derive(Clone)]
 pub struct FakeVm {
     pub inner: Arc<Mutex<Inner>>,
@@ -86,7 +86,7 @@ pub struct FakeVm {
     layout: Layout,
 }
 
-/// Three regions with holes between them when there are pages enough.
+/// A layout of three regions with gaps between them, or of one region for fewer than 3 pages.
 pub fn layout(pages: u64) -> Layout {
     let page = PAGE_SIZE as u64;
     let parts = if pages >= 3 {
@@ -141,7 +141,7 @@ impl FakeVm {
         }
     }
 
-    /// How many pages it has.
+    /// Number of guest pages.
     pub fn pages(&self) -> usize {
         self.lock().memory.len() / PAGE_SIZE
     }
@@ -150,7 +150,7 @@ impl FakeVm {
         self.inner.lock().unwrap()
     }
 
-    /// The guest writes a page, unless it is paused. Says whether it did.
+    /// The guest writes a page, unless it is paused. Returns whether the write happened.
     pub fn guest_writes(&self, page: usize, value: u8) -> bool {
         let mut inner = self.lock();
         if inner.paused {
@@ -166,7 +166,7 @@ impl FakeVm {
         true
     }
 
-    /// The guest writes a byte of a page, unless it is paused. Says whether it did.
+    /// The guest writes a byte of a page, unless it is paused. Returns whether the write happened.
     pub fn guest_pokes(&self, page: usize, at: usize, value: u8) -> bool {
         let mut inner = self.lock();
         if inner.paused {
@@ -189,7 +189,7 @@ impl FakeVm {
         }
     }
 
-    /// No run may cross a region's end.
+    /// Asserts that the pages lie in one region.
     fn in_one_region(&self, first: u64, count: u64) {
         let mut end = 0;
         let inside = self.layout.iter().any(|region| {
@@ -249,7 +249,7 @@ impl SourceVm for FakeVm {
         out.copy_from_slice(&self.lock().memory[usize::try_from(first).unwrap() * PAGE_SIZE..][..out.len()]);
     }
 
-    /// Knows it of every other page.
+    /// Reports only even-numbered zero pages, unless `sparse` is set.
     fn known_zero_pages(&self, first: u64, count: u64) -> u64 {
         self.in_one_region(first, count);
         let inner = self.lock();
@@ -365,7 +365,7 @@ impl TargetVm for FakeVm {
 }
 
 impl FakeVm {
-    /// What the guest does at the target: reads a page and then writes it. `None`: it has to wait, and that is told as a fault.
+    /// Reads and then writes a page as the guest at the target. `None` if the page is lost, or missing (raises a fault).
     pub fn touch(&self, page: usize, value: u8) -> Option<u8> {
         let mut inner = self.lock();
         if inner.lost.as_ref().is_some_and(|lost| lost.contains(page as u64)) {
@@ -383,7 +383,7 @@ impl FakeVm {
         Some(was)
     }
 
-    /// As `touch`, and waits for the page. `None`: it is lost.
+    /// Like `touch`, but waits for a missing page. `None` if the page is lost.
     pub fn touch_and_wait(&self, page: usize, value: u8) -> Option<u8> {
         loop {
             if let Some(was) = self.touch(page, value) {
@@ -415,7 +415,7 @@ impl PostCopyVm for FakeVm {
         for page in missing.runs().iter().flat_map(|run| run.first..run.end()) {
             let page = usize::try_from(page).unwrap();
             inner.present[page] = false;
-            // What a page that nobody places reads as: anything but what is right.
+            // Poison the page, so that a test notices if it is never placed.
             inner.memory[page * PAGE_SIZE..][..PAGE_SIZE].fill(0xee);
         }
         Ok(())

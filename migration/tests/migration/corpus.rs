@@ -85,7 +85,7 @@ fn state(totals: Totals) -> Message {
     })
 }
 
-/// A migration whose pages come compressed first and as deltas then; `from`: the round from which on they are deltas.
+/// A migration that sends compressed pages first, and deltas from round `deltas_from` on.
 fn encoded(method: Method, deltas_from: u32) -> Vec<u8> {
     let (cache, mut packer, mut batch) = (Cache::new(64 << 20), Compressor::default(), Batch::default());
     let mut out = stream(&[Message::Hello(hello())], 0);
@@ -190,7 +190,7 @@ fn seeds() -> BTreeMap<&'static str, Vec<u8>> {
 }
 
 #[test]
-fn the_corpus_on_disk_is_what_the_codec_writes_today() {
+fn the_stored_corpus_matches_the_current_encoding() {
     let dir = corpus_dir();
     if std::env::var_os("DROVER_WRITE_CORPUS").is_some() {
         fs::create_dir_all(&dir).unwrap();
@@ -208,7 +208,7 @@ fn the_corpus_on_disk_is_what_the_codec_writes_today() {
 }
 
 #[test]
-fn only_the_whole_migration_of_the_corpus_ends_in_ready() {
+fn only_complete_migrations_in_the_corpus_reach_ready() {
     for (name, bytes) in seeds() {
         let whole = ["migration", "migration-lz4", "migration-zstd"].contains(&name);
         assert_eq!(exercise(&bytes), whole, "{name}");
@@ -216,7 +216,7 @@ fn only_the_whole_migration_of_the_corpus_ends_in_ready() {
 }
 
 #[test]
-fn every_input_of_the_corpus_whole_or_truncated_causes_no_panic() {
+fn whole_and_truncated_corpus_inputs_do_not_panic() {
     for entry in fs::read_dir(corpus_dir()).unwrap() {
         let bytes = fs::read(entry.unwrap().path()).unwrap();
         exercise(&bytes);
@@ -287,12 +287,12 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn mutated_inputs_are_survived(seed in prop::sample::select(seeds().into_values().collect::<Vec<_>>()), edits in edits()) {
+    fn mutated_inputs_do_not_panic(seed in prop::sample::select(seeds().into_values().collect::<Vec<_>>()), edits in edits()) {
         exercise(&edited(seed, &edits));
     }
 
     #[test]
-    fn random_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn random_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         exercise(&bytes);
     }
 }

@@ -1,5 +1,5 @@
-//! Bad links and targets that lie, over real sockets: what is slow is not lost, what stands still is; whatever breaks, the attempt ends with a
-//! code and the next one moves everything; and no lie makes a source believe that its VM is elsewhere.
+//! Faulty links and targets over real sockets. A slow link survives, and a stalled link times out. After any fault the
+//! attempt ends with an error code and a retry succeeds. No invalid reply makes the source report success.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -25,17 +25,17 @@ use crate::common::cluster::{
 };
 use crate::common::{FakeVm, Rng};
 
-/// For links that are to be found dead soon: the peer's host lives, so it takes twelve times as long.
+/// A short idle timeout. The effective timeout is twelve times as long, because the peer's host responds.
 const SHORT: Duration = Duration::from_millis(60);
-/// How often what waits here looks whether all is over.
+/// Interval at which waiting threads check whether the test has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What becomes of the bytes from the source on a connection.
+/// How the proxy forwards the source's bytes on one connection.
 #[derive(Clone, Copy, Debug, Default)]
 struct Conduct {
-    /// The first so many bytes go one by one, each after a [`POLL_INTERVAL`].
+    /// Number of initial bytes that are forwarded one at a time, each after a [`POLL_INTERVAL`].
     hesitant: u64,
-    /// Bytes a second, if it is slow.
+    /// Rate limit in bytes per second, if any.
     rate: Option<u64>,
     /// Further pauses after each piece, each as long as the one for `rate`. A busy machine lengthens every pause alike, so
     /// the ratio between two connections stays.
@@ -43,18 +43,18 @@ struct Conduct {
     trouble: Option<(Trouble, u64)>,
 }
 
-/// What happens after so many bytes from the source.
+/// A fault that the proxy injects after a given number of bytes from the source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
     /// The connection is closed.
     Cut,
-    /// Nothing moves any more, either way.
+    /// The connection stalls in both directions.
     Stall,
     /// A bit flips.
     Flip,
 }
 
-/// A way to `to` on which the first connection fares as `conduct` says, until all is `over`.
+/// Starts a proxy to `to` that applies `conduct` to one connection until `over` is set. Returns its address.
 fn through<'scope>(
     scope: &'scope Scope<'scope, '_>,
     to: SocketAddr,
@@ -63,7 +63,7 @@ fn through<'scope>(
 ) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     if conduct.rate.is_some() {
-        // As on a real link: small packets, and little of them on the way.
+        // Imitate a real link: small packets, and few of them in flight.
         setsockopt(&listener, TcpMaxSeg, &1448).unwrap();
         setsockopt(&listener, RcvBuf, &(4 << 10)).unwrap();
     }
@@ -93,7 +93,7 @@ fn through<'scope>(
     addr
 }
 
-/// Carries bytes until an end closes, there is trouble, or all is over.
+/// Forwards bytes until either end closes, a fault ends the connection, or `over` is set.
 fn carry(mut from: TcpStream, mut to: TcpStream, conduct: Conduct, stalled: &AtomicBool, over: &AtomicBool) {
     let (mut carried, mut buffer) = (0, [0; 4096]);
     while !over.load(Ordering::Relaxed) {
@@ -145,8 +145,8 @@ fn impatient(streams: u32, plaintext: bool, timeout: Duration) -> (source::Param
 }
 
 #[test]
-fn data_that_the_kernel_sends_for_longer_than_the_idle_timeout_is_not_lost() {
-    // Longer than what lies in the middle of the way takes, where neither side sees it; shorter than what lies in the source's kernel does.
+fn a_slowly_draining_send_buffer_does_not_time_out() {
+    // Longer than the proxy's buffers, which neither side sees, take to drain; shorter than the source's buffer takes.
     const TIMEOUT: Duration = Duration::from_secs(2);
     let cluster = Cluster::new();
     for plaintext in [false, true] {
@@ -171,8 +171,8 @@ fn data_that_the_kernel_sends_for_longer_than_the_idle_timeout_is_not_lost() {
 }
 
 #[test]
-fn hosts_whose_handshake_takes_seconds_connect() {
-    // Each connection takes three seconds, all of them nine.
+fn a_handshake_that_takes_seconds_succeeds() {
+    // Each handshake takes three seconds, nine in total.
     let hesitant = Conduct {
         hesitant: 300,
         ..Conduct::default()
@@ -192,7 +192,7 @@ fn hosts_whose_handshake_takes_seconds_connect() {
     assert_moved(&source_vm, &target_vm);
 }
 
-/// What the last report before the pause said of each stream.
+/// A `Control` that stores the stream statistics of the last pre-copy report.
 fn watched() -> (Control, std::sync::Arc<Mutex<Vec<StreamProgress>>>) {
     let last = std::sync::Arc::new(Mutex::new(Vec::new()));
     let kept = last.clone();
@@ -250,10 +250,10 @@ fn a_stream_with_a_fiftieth_of_the_bandwidth_gets_few_pages() {
 }
 
 #[test]
-fn after_any_network_fault_the_attempt_ends_with_a_code_and_the_next_one_succeeds() {
+fn a_network_fault_fails_the_attempt_and_a_retry_succeeds() {
     const CASES: u64 = 40;
     const SMALL: u64 = 1024;
-    /// What a connection carries before its first frame of pages, and more.
+    /// Upper bound for the bytes on a connection before its first page frame.
     const HANDSHAKES: u64 = 6 << 10;
     let cluster = Cluster::new();
     for seed in 0..CASES {
@@ -262,7 +262,7 @@ fn after_any_network_fault_the_attempt_ends_with_a_code_and_the_next_one_succeed
         let streams = 1 + rng.below(4);
         let troubled = rng.below(streams + 1);
         let trouble = [Trouble::Cut, Trouble::Stall, Trouble::Flip][rng.below(3)];
-        // Of all pages each stream carries a part, once or a little more often.
+        // Each stream carries roughly an equal share of the guest's memory.
         let share = usize::try_from(SMALL * 4096 / streams as u64).unwrap();
         let at = HANDSHAKES
             + if troubled == 0 {
@@ -310,14 +310,14 @@ fn after_any_network_fault_the_attempt_ends_with_a_code_and_the_next_one_succeed
         };
         let codes = match trouble {
             Trouble::Cut | Trouble::Stall => &[Code::LinkLost, Code::BadFrame][..],
-            // TLS finds it before the engine does, and then it is the link's failure.
+            // TLS detects the flipped bit before the engine does, which results in `LinkLost`.
             Trouble::Flip => &[Code::BadFrame, Code::LinkLost],
         };
         assert!(codes.contains(&fault.code), "{case}: {fault}");
         if let Err(theirs) = received {
             assert!(codes.contains(&theirs.code), "{case}: {theirs}");
         }
-        // The log's answer to a source that stands.
+        // Resume the paused source, as an abort in the log would.
         source_vm.lock().paused = false;
         source_vm.lock().pauses = 0;
         let second = FakeVm::new(SMALL);
@@ -329,7 +329,7 @@ fn after_any_network_fault_the_attempt_ends_with_a_code_and_the_next_one_succeed
     }
 }
 
-/// What a target that lies says to a message; `None`: nothing, and it is over.
+/// Returns a faulty target's replies to a message.
 type Lie = fn(&Message) -> Vec<Message>;
 
 fn agrees(streams: u32) -> Message {
@@ -345,7 +345,7 @@ fn ack(round: u32) -> Message {
     Message::RoundAck(RoundAck { round })
 }
 
-/// An honest target's answer to all but the state.
+/// A correct target's replies to every message except `State`.
 fn honest(message: &Message) -> Vec<Message> {
     match message {
         Message::Hello(_) => vec![agrees(0)],
@@ -354,7 +354,7 @@ fn honest(message: &Message) -> Vec<Message> {
     }
 }
 
-/// What is said to the state, changed by `lie`.
+/// A correct target's replies, except that `lie` modifies the `Ready` reply to `State`.
 fn to_the_state(message: &Message, lie: impl FnOnce(&mut Ready)) -> Vec<Message> {
     let Message::State(state) = message else {
         return honest(message);
@@ -368,7 +368,7 @@ fn to_the_state(message: &Message, lie: impl FnOnce(&mut Ready)) -> Vec<Message>
     vec![Message::Ready(ready)]
 }
 
-/// A source's attempt with a target that answers as `lie` says.
+/// Runs the source against a target whose replies come from `lie`.
 fn migrate_to_liar(vm: &FakeVm, lie: Lie, idle_timeout: Duration) -> Outcome {
     let (near, far) = UnixStream::pair().unwrap();
     let mut near = Some(near);
@@ -407,7 +407,7 @@ fn a_correct_target_is_accepted() {
 }
 
 #[test]
-fn every_false_answer_of_a_target_fails_the_migration_with_its_code() {
+fn each_invalid_target_reply_fails_with_the_expected_code() {
     let everything_at_once: Lie = |message| match message {
         Message::Hello(_) => {
             let ready = Message::Ready(Ready::default());
@@ -500,7 +500,7 @@ fn every_false_answer_of_a_target_fails_the_migration_with_its_code() {
     ];
     for (what, lie, code, paused) in cases {
         let vm = filled_vm_of(64);
-        // Only silence is found by the timeout. The answers before it must still be in time.
+        // Only the silent target needs a short timeout, which must still allow for its earlier replies.
         let timeout = if code == Code::LinkLost {
             5 * SHORT
         } else {

@@ -1,5 +1,5 @@
-//! The forecast against the protocol: a source's machine moves a guest that writes exactly as it was watched to write, over a link
-//! that is exactly as fast as was assumed, on a clock that only the test moves. It must go as was foretold.
+//! Compares the forecast with the source's state machine on a simulated clock. The guest writes exactly as sampled and
+//! the link has exactly the assumed bandwidth, so the migration must match the forecast.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const MIB: u64 = 1 << 20;
 const PAGE: u64 = PAGE_SIZE as u64;
 const ROUND_TRIP: Duration = Duration::from_micros(500);
 
-/// How it went: the fault it ended with, the time until its pause or its end, its rounds, and the highest throttle.
+/// A migration's outcome: error code, time until the pause or abort, number of rounds, and highest throttle.
 #[derive(Debug, PartialEq, Eq)]
 struct Went {
     ended: Result<(), Code>,
@@ -42,7 +42,7 @@ fn go(input: &ForecastInput, intent: Intent) -> Went {
         drop_deferred: false,
     });
     let (mut now, mut taken_at) = (Duration::ZERO, Duration::ZERO);
-    // Of the round: batches are sent without a break, so that none is rounded by itself.
+    // Bytes sent in this round. Timing the total avoids a rounding error per batch.
     let mut sent = 0;
     let (mut rounds, mut throttle, mut most) = (0, 0, 0);
     let mut asked = None;
@@ -93,7 +93,7 @@ fn go(input: &ForecastInput, intent: Intent) -> Went {
                     });
                     next = Some(Event::DirtyFetched(dirty));
                 }
-                // The forecast knows nothing of pages that are put off: this guest's VM does not see them.
+                // Report no pages, because the simulation under test does not model deferral.
                 Action::PeekDirty => next = Some(Event::DirtyPeeked(PageSet::empty(pages))),
                 Action::Pause => {
                     return Went {
@@ -122,7 +122,7 @@ fn go(input: &ForecastInput, intent: Intent) -> Went {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn a_guest_that_writes_as_it_was_sampled_migrates_as_forecast(
+    fn a_migration_matches_its_forecast(
         memory in 4u64..64,
         written in proptest::collection::vec(0u64..64, 4),
         bandwidth in 10u64..1000,

@@ -1,5 +1,5 @@
-//! Upgrades: both machines joined by a link that breaks in every way, around a memory that both sides have and a guest that writes
-//! whenever it runs, and behind them the log, which takes the first of what the two sides propose. One seed replays a run.
+//! Simulates VMM upgrades: both state machines over a faulty link, with shared memory and a guest that writes whenever
+//! it runs. A model of the replicated log accepts the first proposed outcome. A seed reproduces a run.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use crate::common::{Rng, layout};
 
 const PAGES: u64 = 64;
-/// A run that takes more steps has lost its end.
+/// Step limit after which a run is considered stuck.
 const STEPS_MAX: usize = 2_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,7 +51,7 @@ const TROUBLES: [Trouble; 13] = [
     Trouble::RestoreFails,
 ];
 
-/// One direction: frames on their way.
+/// The frames in flight in one direction of the link.
 #[derive(Default)]
 struct Wire {
     frames: VecDeque<Vec<u8>>,
@@ -81,7 +81,7 @@ struct World {
     source_actions: VecDeque<source::Action>,
     source_alive: bool,
     target_alive: bool,
-    /// What both VMMs have mapped, and how the source left it.
+    /// The memory that both VMMs have mapped. `left` is its content when the source paused.
     memory: Vec<u8>,
     left: Option<Vec<u8>>,
     paused: bool,
@@ -90,7 +90,7 @@ struct World {
     granted: bool,
     outcome: Option<Outcome>,
     target_end: Option<Result<target::ReadyVm, ApiError>>,
-    /// What the log holds: committed or aborted.
+    /// The outcome in the log: true if committed, false if aborted.
     log: Option<bool>,
 }
 
@@ -160,7 +160,7 @@ impl World {
         }
     }
 
-    /// Plays until the two have ended and the log has decided, the trouble after `at` steps.
+    /// Runs until both sides have ended and the log has an outcome. Injects the fault after `at` steps.
     fn play(&mut self, at: usize) {
         self.source_actions = self
             .source_machine
@@ -182,7 +182,7 @@ impl World {
                 _ => self.decide(),
             };
             if !moved && !self.step_source() && !self.step_target() && !self.decide() {
-                // Both wait for a frame that will never come: their time-outs end it.
+                // Both sides wait for a frame that will never arrive, so simulate their timeouts.
                 self.cut = true;
             }
         }
@@ -207,7 +207,7 @@ impl World {
         }
     }
 
-    /// Whoever runs writes; the first to run after the pause must find memory as it was left.
+    /// Writes to memory if either VMM runs the guest. Asserts that memory did not change during the pause.
     fn guest_writes(&mut self) {
         if !self.source_runs() && !self.target_runs() {
             return;
@@ -252,7 +252,7 @@ impl World {
         true
     }
 
-    /// An agent proposes what its VMM says; the first proposal is the log's.
+    /// Each agent proposes its VMM's outcome, and the log accepts the first proposal.
     fn decide(&mut self) -> bool {
         let commits = self.target_alive && matches!(self.target_end, Some(Ok(_)));
         let aborts = !self.target_alive
@@ -485,7 +485,7 @@ fn every_fault_is_injected_before_and_after_the_pause() {
 }
 
 #[test]
-fn a_page_or_a_second_round_is_refused() {
+fn an_upgrade_target_rejects_pages() {
     let mut world = World::new(1, Trouble::None);
     let hello = world.source_machine.handle(world.now, source::Event::Connected);
     let Some(source::Action::Send(Message::Hello(hello))) = hello.first().cloned() else {

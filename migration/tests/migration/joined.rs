@@ -1,5 +1,5 @@
-//! Both machines, joined by a link that breaks in every way, around a guest that writes between any two steps; either
-//! side may die or fail at any step. Time is simulated, one thread, one seed replays a run.
+//! Simulates both state machines over a faulty link, with a guest that writes between any two steps. Either side may
+//! die or fail at any step. Time is simulated on one thread, and a seed reproduces a run.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use proptest::prelude::*;
 
 use crate::common::{FakeVm, Flaw, Look, Rng, layout};
 
-/// A run that takes more steps has lost its end.
+/// Step limit after which a run is considered stuck.
 const STEPS_MAX: usize = 200_000;
-/// What the simulated link carries: so much, or so little that pages are written again before their turn.
+/// Bandwidths of the simulated link. On the slow link, the guest rewrites pages before they are sent.
 const LINK_BYTES_PER_S: u64 = 100 << 20;
 const SLOW_LINK_BYTES_PER_S: u64 = 5 << 20;
 
@@ -65,22 +65,22 @@ const TROUBLES: [Trouble; 17] = [
 struct Plan {
     seed: u64,
     pages: u64,
-    /// Pages that the guest writes, from a random place on.
+    /// Size of the guest's hot set in pages. It starts at a random page.
     hot: u64,
-    /// Out of 16 steps so many are the guest's.
+    /// Number of steps out of 16 in which the guest writes.
     eagerness: usize,
     max_downtime_ms: u64,
     max_throttle: u32,
     trouble: Trouble,
-    /// Steps before the trouble.
+    /// Number of steps before the fault is injected.
     at: usize,
     skip_final_pass: bool,
     drop_deferred: bool,
-    /// How long a flush of the source's disks takes at first; 0: it has none.
+    /// Initial duration of a disk flush at the source, in ms; 0 if the VM has no disks.
     flush_ms: u64,
     link_bytes_per_s: u64,
     look: Look,
-    /// What the target knows.
+    /// Feature bits that the target supports.
     features: u32,
 }
 
@@ -132,7 +132,7 @@ fn plans() -> impl Strategy<Value = Plan> {
                 at,
                 skip_final_pass: false,
                 drop_deferred: false,
-                // Every third has no disks.
+                // Every third plan has no disks.
                 flush_ms: (seed % 3).min(1) * (seed % 3_000),
                 link_bytes_per_s: link,
                 look,
@@ -141,7 +141,7 @@ fn plans() -> impl Strategy<Value = Plan> {
         )
 }
 
-/// One direction of the link: whole frames on their way.
+/// The frames in flight in one direction of the link.
 #[derive(Default)]
 struct Wire {
     frames: VecDeque<Vec<u8>>,
@@ -182,17 +182,17 @@ struct World {
     to_target: Wire,
     to_source: Wire,
     batch: Batch,
-    /// Forms of pages that both sides know.
+    /// Feature bits of the negotiated page encodings.
     forms: u32,
     cache: Cache,
     packer: Compressor,
     unpacker: Decompressor,
     encoded: u64,
     hot_from: usize,
-    /// How much the guest is held back now, and whether it ever was.
+    /// The current throttle in percent. `throttled` records whether the guest was ever throttled.
     throttle: u32,
     throttled: bool,
-    /// How long a flush of the source's disks takes, if it has any; each one that the rules ask for leaves half.
+    /// Duration of the next disk flush; `None` without disks. Each requested flush halves it.
     flush: Option<Duration>,
     settled: bool,
     outcome: Option<Outcome>,
@@ -239,7 +239,7 @@ impl World {
             cpu_vendor: "GenuineIntel".into(),
             streams: 0,
             plaintext: false,
-            // As if the target left out what it does not know.
+            // Offering fewer features simulates a target that does not support them.
             features: plan.features,
             local: false,
         };
@@ -308,7 +308,7 @@ impl World {
         }
     }
 
-    /// Plays until both sides have ended or are dead.
+    /// Runs the simulation until both sides have ended or are dead.
     fn play(&mut self) {
         self.source.actions = self
             .source_machine
@@ -333,7 +333,7 @@ impl World {
                 _ => self.step_target() || self.step_source(),
             };
             if !moved {
-                // Both wait for a frame that will never come: their time-outs end it.
+                // Both sides wait for a frame that will never arrive, so simulate their timeouts.
                 self.cut = true;
             }
         }
@@ -350,7 +350,7 @@ impl World {
         }
     }
 
-    /// Brings the trouble about, if there is something to hit.
+    /// Injects the planned fault. Returns false if there is no frame to apply it to yet.
     fn strike(&mut self) -> bool {
         match self.plan.trouble {
             Trouble::CutLink => self.cut = true,
@@ -573,7 +573,7 @@ impl World {
         let took = Duration::from_nanos(sent.bytes * 1_000_000_000 / self.plan.link_bytes_per_s);
         self.now += took;
         if self.plan.link_bytes_per_s == SLOW_LINK_BYTES_PER_S {
-            // The guest does not wait for a slow link.
+            // The guest keeps writing while the slow link sends the batch.
             let writes = usize::try_from(took.as_millis()).unwrap() * self.plan.eagerness / 16;
             for _ in 0..writes * (100 - self.throttle as usize) / 100 {
                 self.guest_writes();
@@ -694,7 +694,7 @@ impl World {
             }
             Action::ReadContent(_) => panic!("this source sends no page lists"),
             Action::End(result) => {
-                // A Ready that could not be sent ends in failure: nobody was told, nobody may commit it.
+                // If Ready could not be sent, the target must fail, so that the hand-over is not committed.
                 assert!(result.is_err() || self.ready_said, "an end without Ready");
                 self.target_end = Some(result);
             }
@@ -702,7 +702,7 @@ impl World {
         Ok(None)
     }
 
-    /// Ready is being said: all that a target may not be wrong about.
+    /// Checks the invariants that must hold when the target sends Ready.
     fn check_ready(&mut self) {
         assert!(!self.ready_said, "Ready is said once");
         self.ready_said = true;
@@ -742,7 +742,7 @@ proptest! {
     }
 }
 
-/// Plans that differ in the seed and in when the trouble comes.
+/// Plans that differ in the seed and in the step at which the fault is injected.
 fn swept(trouble: Trouble, seeds: u64) -> impl Iterator<Item = Plan> {
     (0..seeds).map(move |seed| Plan {
         seed,
@@ -786,7 +786,7 @@ fn a_corrupted_frame_is_never_accepted() {
         let mut harmed = 0;
         for plan in swept(trouble, 60) {
             let world = play(plan);
-            // A harmed acknowledgement of Ready is the one case in which the target is done and the source is not.
+            // Only a damaged Ready frame lets the target succeed while the source fails.
             if world.struck && world.outcome != Some(Outcome::AwaitOutcome) {
                 harmed += 1;
             }
@@ -797,7 +797,7 @@ fn a_corrupted_frame_is_never_accepted() {
 }
 
 #[test]
-fn a_cancel_at_any_step_ends_both_sides_and_the_source_says_whether_it_paused() {
+fn a_cancel_at_any_step_reports_whether_the_source_paused() {
     let (mut running, mut paused) = (0, 0);
     for plan in swept(Trouble::CancelSource, 150) {
         match play(plan).outcome {
@@ -813,7 +813,7 @@ fn a_cancel_at_any_step_ends_both_sides_and_the_source_says_whether_it_paused() 
     );
 }
 
-/// Plans of a guest that rewrites its hot pages faster than they can be sent, which may be held back.
+/// Plans with throttling allowed, for a guest that rewrites its hot pages faster than they can be sent.
 fn restless(trouble: Trouble, seeds: u64) -> impl Iterator<Item = Plan> {
     swept(trouble, seeds).map(|plan| Plan {
         eagerness: 15,
@@ -856,7 +856,7 @@ fn a_guest_that_writes_too_fast_is_throttled_until_it_converges_and_released_at_
 #[test]
 fn the_throttle_is_released_however_the_attempt_ends() {
     for trouble in TROUBLES {
-        // These end it before a second round could show what the guest writes, or say nothing of an end.
+        // These faults end the attempt before it can be throttled, or leave the source without an outcome.
         let too_early = matches!(
             trouble,
             Trouble::KillSource
@@ -902,7 +902,7 @@ fn without_the_final_dirty_log_the_harness_detects_lost_pages() {
     assert!(differed > 0, "the seeded bug went unnoticed");
 }
 
-/// Plans of a guest that writes its pages again before a slow link comes to them.
+/// Plans with a slow link, on which the guest rewrites pages before they are sent.
 fn rewriting(seeds: u64) -> impl Iterator<Item = Plan> {
     swept(Trouble::None, seeds).map(|plan| Plan {
         pages: 650,
@@ -928,7 +928,7 @@ fn pages_rewritten_before_they_are_sent_are_not_sent_twice() {
             look: Look::Nothing,
             ..plan.clone()
         });
-        // A target of before insists on all pages in the first round.
+        // An older target requires all pages in the first round.
         later += sent(Plan {
             features: feature::ENCODED,
             ..plan.clone()

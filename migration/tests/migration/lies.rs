@@ -1,4 +1,4 @@
-//! One event at a time into one machine: the happy path as the literal list of actions, and every lie refused with its code.
+//! Feeds single events to one state machine. Checks the happy path's actions and the error code of each invalid input.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ impl Target {
         target
     }
 
-    /// A target that has the whole memory in one round, which was the last one.
+    /// A target that has received all memory in a single, final round.
     fn swept() -> Self {
         let mut target = Self::greeted();
         target.zeros(1, 0, PAGES).unwrap();
@@ -55,7 +55,7 @@ impl Target {
         target
     }
 
-    /// The fault that the frame ended it with, if it did; then the source was told the same code.
+    /// Feeds `frame` to the target. On an error, asserts that the source was sent the same error code.
     fn take(&mut self, frame: Frame<'_>) -> Result<(), ApiError> {
         let actions = self.0.handle(NOW, target::Event::Received(frame, 100));
         let Some(target::Action::End(result)) = actions.last() else {
@@ -175,7 +175,7 @@ fn a_target_refuses_pages_that_lie_outside_memory_or_their_round() {
 }
 
 #[test]
-fn a_target_takes_a_page_list_only_as_agreed_and_inside_memory_and_round() {
+fn a_target_accepts_only_negotiated_and_valid_page_lists() {
     let send = |features, on_stream: bool, round, first| {
         let mut target = Target::new();
         let hello = Hello {
@@ -272,7 +272,7 @@ fn source_config() -> source::Config {
     }
 }
 
-/// A source to which `answers` were told, with a VM that is idle and quick.
+/// A source that has received `answers`. Its VM is idle and completes every action immediately.
 fn source_after(answers: &[Message]) -> (source::SourceProtocol, Vec<source::Action>) {
     let mut protocol = source::SourceProtocol::new(source_config());
     let mut actions = protocol.handle(NOW, source::Event::Connected);

@@ -1,5 +1,5 @@
-//! Post-copy: the machines of both sides around two guests, one step at a time in any order; then the whole engine over sockets, with
-//! a guest that runs at the target while its pages come, and with links that are cut.
+//! Post-copy tests. The first part simulates both state machines and the guest, with steps in random order. The second
+//! part runs the whole engine over sockets, with a guest running at the target and with connection failures.
 
 use std::collections::VecDeque;
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -30,13 +30,13 @@ const STEPS_MAX: usize = 100_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Trouble {
     None,
-    /// The link, and with it everything, to a target that accepts no new connection.
+    /// All connections fail, and the target does not support reconnecting.
     CutLink,
-    /// The same several times, to one that does. Nothing tells it that the streams are gone.
+    /// All connections fail several times, and the source reconnects. The target is not notified of the lost streams.
     Outages,
-    /// One of the streams.
+    /// One page stream fails.
     CutStream,
-    /// A frame of a stream comes again, later.
+    /// A frame on a page stream is delivered again later.
     RepeatPages,
 }
 
@@ -44,24 +44,24 @@ enum Trouble {
 struct Plan {
     seed: u64,
     pages: u64,
-    /// The source switches when so many batches were sent.
+    /// Number of batches after which the source switches to post-copy.
     switch_after: usize,
     trouble: Trouble,
-    /// Steps after Ready before the trouble.
+    /// Number of steps between Ready and the injected fault.
     at: usize,
-    /// A deliberate mistake of the target: it keeps what it has of the missing pages.
+    /// Seeded bug: the target keeps its stale copies of the missing pages.
     keep_stale: bool,
-    /// And another: who waits for a missing page gets zeroes.
+    /// Seeded bug: the target resolves faults on missing pages with zeros.
     make_zeros: bool,
-    /// What the source finds when it looks in the middle of a round which pages were written again.
+    /// The behaviour of the source VM's `peek_dirty`.
     look: Look,
-    /// It finds nothing before so many batches were sent.
+    /// Number of batches before `peek_dirty` starts to report pages.
     look_after: usize,
     /// Pages that the guest writes in one step at the source.
     burst: usize,
-    /// Most microseconds of a step: with long ones the source gets to look.
+    /// Maximum duration of a step, in µs. Long steps give the source time to peek at the dirty log.
     step_us: u64,
-    /// A deliberate mistake of the source: it forgets the pages that were put off because they were written again.
+    /// Seeded bug: the source drops pages that were deferred because the guest rewrote them.
     drop_deferred: bool,
     /// Whether the source offers to discard before the pause.
     discards_early: bool,
@@ -127,7 +127,7 @@ struct World {
     late_writes: u64,
     /// Pages that were discarded after the pause.
     late_discards: u64,
-    /// What each page must hold for the guest at the target.
+    /// The value that the guest at the target must find in each page.
     expected: Vec<u8>,
     waiting: Option<usize>,
     outcome: Option<Outcome>,
@@ -148,7 +148,7 @@ impl World {
                 source_vm.guest_writes(page, rng.byte());
             }
         }
-        // Nothing is short enough, so that it is always by post-copy.
+        // A blackout limit of zero forces post-copy.
         let intent = Intent {
             post_copy: true,
             max_downtime: Duration::ZERO,
@@ -310,7 +310,7 @@ impl World {
             }
             return;
         }
-        // It stands still until it has what it waits for, as a vCPU does.
+        // Like a vCPU, the guest blocks until the faulted page arrives.
         let page = self.waiting.take().unwrap_or(page);
         match self.target_vm.touch(page, value) {
             Some(was) => {
@@ -381,7 +381,7 @@ impl World {
                 Event::StreamsEnded(std::mem::take(&mut self.sent))
             }
             Action::Reconnect { .. } if self.end.is_some() => {
-                // Complete was lost: the source's agent ends it.
+                // The `Complete` message was lost, so the source's agent ends the source.
                 self.outcome = Some(Outcome::AwaitOutcome);
                 return;
             }
@@ -490,7 +490,7 @@ impl World {
         }
     }
 
-    /// A job in the background.
+    /// Sends one job of the background transfer.
     fn push(&mut self) {
         let Some((round, outgoing)) = &mut self.pushing else {
             return;
@@ -549,7 +549,7 @@ impl World {
         }
     }
 
-    /// What the link's thread and the one that reads faults do.
+    /// Simulates one step of the target's control channel thread and fault handler thread.
     fn target_asks(&mut self) {
         if self.end.is_some() {
             return;
@@ -638,7 +638,7 @@ impl World {
     }
 }
 
-/// An action that outlives its frame.
+/// An owned copy of an action, which can outlive its frame.
 enum Owned {
     Nothing,
     Send(Message),
@@ -662,7 +662,7 @@ fn pages_of(runs: Runs<'_>, data: Option<&[u8]>) -> Vec<(u64, Option<Vec<u8>>)> 
     }
 }
 
-/// The runs as a frame of their own.
+/// Encodes `runs` as a `Zeros` frame.
 fn listed(runs: Runs<'_>) -> Vec<u8> {
     let mut batch = Batch::default();
     batch.begin(1);
@@ -749,10 +749,10 @@ fn the_harness_detects_a_target_that_zeroes_missing_pages() {
     sabotage(|plan| plan.make_zeros = true);
 }
 
-/// Batches of a round of [`sabotage`]'s memory.
+/// Number of batches in a full round for the guest of [`sabotage`].
 const BATCHES: usize = 11;
 
-/// Pages that never came at all are counted by the target, which then refuses.
+/// The target counts the pages that never arrived, and rejects the migration.
 #[test]
 #[should_panic(expected = "DigestMismatch")]
 fn a_source_that_drops_deferred_pages_in_the_first_round_is_refused() {
@@ -762,14 +762,14 @@ fn a_source_that_drops_deferred_pages_in_the_first_round_is_refused() {
     });
 }
 
-/// Later the target has each page, and cannot know that it is an old one.
+/// After the first round the target has every page, and cannot detect that one is stale.
 #[test]
 #[should_panic(expected = "had left it")]
 fn the_harness_detects_a_source_that_drops_deferred_pages_at_the_switchover() {
     sabotage(|plan| {
         (plan.look, plan.step_us) = (Look::AllTaken, 8000);
         (plan.look_after, plan.switch_after) = (BATCHES + 1, BATCHES + 7);
-        // Much, so that the second round is as long as the first.
+        // Write many pages, so that the second round is as long as the first.
         (plan.burst, plan.drop_deferred) = (64, true);
     });
 }
@@ -796,7 +796,7 @@ fn sabotage(change: impl Fn(&mut Plan)) {
     }
 }
 
-// The whole engine.
+// Tests of the whole engine over sockets.
 
 const PAGES: u64 = 4096;
 
@@ -804,7 +804,7 @@ fn quiet() -> Control {
     Control::new(|_| {})
 }
 
-/// Three of four pages have content.
+/// A VM in which three of four pages are non-zero.
 fn filled_vm() -> FakeVm {
     let (vm, mut rng) = (FakeVm::new(PAGES), Rng(11));
     for page in (0..usize::try_from(PAGES).unwrap()).filter(|page| page % 4 != 0) {
@@ -814,7 +814,7 @@ fn filled_vm() -> FakeVm {
     vm
 }
 
-/// Both ends of the connections, the link first, so that a test can cut them.
+/// Handles to the connections, control channel first, so that a test can cut them.
 #[derive(Default)]
 struct Wires(Mutex<Vec<TcpStream>>);
 
@@ -850,8 +850,8 @@ fn admit(listener: &TcpListener, auth: &StreamAuth) -> Result<Vec<TcpStream>, Ap
     Ok(streams.into_iter().flatten().collect())
 }
 
-/// Moves a VM for which no pause is short enough. Once it may run at the target its guest goes on there: `guest` gets the
-/// VM, what each page must hold, and the wires.
+/// Migrates a VM with a blackout limit that forces post-copy. Once the VM may run at the target, calls `guest` with the
+/// VM, the expected page values and the connections.
 fn migrate(
     source_vm: &FakeVm,
     target_vm: &FakeVm,
@@ -862,7 +862,7 @@ fn migrate(
 
 fn post_copy_options() -> MigrationOptions {
     MigrationOptions {
-        // What the pause costs without any page; over this link it fits none, and not the state either.
+        // The limit covers only the fixed costs. At this bandwidth it leaves no time for the pages and the state.
         max_downtime_ms: 18,
         bandwidth_mib_s: 8,
         streams: 2,
@@ -872,15 +872,15 @@ fn post_copy_options() -> MigrationOptions {
     }
 }
 
-/// What the guest at the source writes at once.
+/// The size of each guest write at the source.
 #[derive(Clone, Copy)]
 enum WorkingSet {
     Pages,
-    /// Few, so that a delta tells them.
+    /// A few bytes, so that the change fits a delta.
     Bytes,
 }
 
-/// As [`migrate`]. Post-copy is asked for after the first round, lest it takes the rules long to give up.
+/// Like [`migrate`], with `options`. Requests post-copy after the first round, because the rules may take long.
 fn migrate_with(
     options: MigrationOptions,
     source_vm: &FakeVm,
@@ -974,7 +974,7 @@ fn migrate_with(
             target::run(target_vm, stream, admit, &target_params, &target_control)
         });
         let outcome = source::run(source_vm, dial, &source_params, &source_control);
-        // A target that still waits for a connection is to find out.
+        // Unblock a target that is still waiting for a connection.
         drop(TcpStream::connect(addr));
         let received = target.join().unwrap();
         over.store(true, Ordering::Relaxed);
@@ -982,7 +982,7 @@ fn migrate_with(
     })
 }
 
-/// A guest that reads and writes all over its memory, each page as it was or lost; gives how many pages were.
+/// Reads and writes random pages, asserting that each is intact or lost. Returns the number of accesses to lost pages.
 pub(crate) fn roam(vm: &FakeVm, mut expected: Vec<u8>) -> usize {
     let (mut rng, mut lost) = (Rng(5), 0);
     for _ in 0..6000 {
@@ -1005,7 +1005,7 @@ pub(crate) fn roam(vm: &FakeVm, mut expected: Vec<u8>) -> usize {
 }
 
 #[test]
-fn a_guest_that_writes_faster_than_the_network_runs_at_the_target_while_its_pages_arrive() {
+fn a_fast_writing_guest_migrates_by_post_copy() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let (outcome, received) = migrate(&source_vm, &target_vm, |vm, expected, _| {
         assert_eq!(roam(vm, expected), 0, "pages were lost");
@@ -1022,7 +1022,7 @@ fn a_guest_that_writes_faster_than_the_network_runs_at_the_target_while_its_page
     assert!(!target_vm.lock().armed, "its memory is watched no more");
 }
 
-/// What somebody waits for is not to wait for being packed.
+/// Compression must not delay pages that the guest is waiting for.
 #[test]
 fn pages_are_compressed_before_the_switchover_and_uncompressed_after_it() {
     for compression in [Compression::Lz4, Compression::Zstd] {
@@ -1059,7 +1059,7 @@ fn a_broken_page_stream_loses_nothing() {
 }
 
 #[test]
-fn without_reconnect_a_broken_control_channel_loses_the_vm_and_no_access_reads_zeroes() {
+fn a_broken_control_channel_without_reconnect_loses_the_vm() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let lost = AtomicUsize::new(0);
     let (outcome, received) = migrate(&source_vm, &target_vm, |vm, expected, wires| {
@@ -1075,7 +1075,7 @@ fn without_reconnect_a_broken_control_channel_loses_the_vm_and_no_access_reads_z
 }
 
 #[test]
-fn a_target_without_memory_for_a_page_loses_the_vm() {
+fn a_page_placement_failure_after_ready_loses_the_vm() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let (outcome, received) = migrate(&source_vm, &target_vm, |vm, expected, _| {
         vm.lock().flaw = Some(Flaw::Place);
@@ -1085,9 +1085,9 @@ fn a_target_without_memory_for_a_page_loses_the_vm() {
     assert_eq!(received.unwrap_err().code, Code::PostCopyLost);
 }
 
-/// Restoring waits for a page, so nothing was said to be ready: the source still has all, and the abort lets it go on.
+/// The restore fails on a page before Ready is sent. The source still has the whole VM and can resume after the abort.
 #[test]
-fn a_target_without_memory_for_a_page_of_the_state_loses_nothing() {
+fn a_page_placement_failure_during_restore_aborts_safely() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     target_vm.lock().flaw = Some(Flaw::Place);
     let (outcome, received) = migrate(&source_vm, &target_vm, |_, _, _| {

@@ -1,4 +1,4 @@
-//! The target's state machine in a post-copy: what it refuses around discards, and how long it waits for its link.
+//! Tests of the target's state machine in a post-copy: validation of discards, and the reconnect timeout.
 
 use std::time::Duration;
 
@@ -142,14 +142,14 @@ fn a_page_that_was_neither_sent_nor_discarded_is_noticed() {
 }
 
 #[test]
-fn a_target_does_not_wait_before_it_is_ready_nor_for_an_old_source() {
+fn reconnect_requires_a_ready_target_and_source_support() {
     assert_eq!(cut(&mut restoring(feature::ALL), START), Some(Code::LinkLost));
     let mut target = running(feature::ALL & !feature::RECONNECT);
     assert_eq!(cut(&mut target, START), Some(Code::PostCopyLost));
 }
 
 #[test]
-fn the_wait_for_the_link_is_reported_and_bounded() {
+fn the_reconnect_wait_is_reported_and_times_out() {
     let mut target = running(feature::ALL);
     assert_eq!(cut(&mut target, START), None);
     assert_eq!(target.next_request(TIMEOUT / 2), None);
@@ -176,7 +176,7 @@ fn only_an_answer_of_the_source_restarts_the_timeout() {
 }
 
 #[test]
-fn the_end_of_the_source_ends_a_wait_but_not_a_working_link() {
+fn source_exit_fails_a_post_copy_only_while_the_link_is_down() {
     let mut target = running(feature::ALL);
     assert_eq!(check_link(&mut target, START, true), None);
     assert_eq!(cut(&mut target, START), None);

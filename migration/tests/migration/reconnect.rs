@@ -24,7 +24,7 @@ use crate::common::FakeVm;
 use crate::common::cluster::{Cluster, PAGES, filled_vm, quiet, source_params, target_params};
 use crate::post_copy::roam;
 
-/// A connection that breaks when so many bytes were written.
+/// A connection that fails after `bytes_left` more bytes are written.
 struct Fragile {
     stream: HostStream,
     bytes_left: usize,
@@ -89,7 +89,7 @@ fn migrate(
     let listener = Listener::bind(IpAddr::V4(Ipv4Addr::LOCALHOST)).unwrap();
     let (addr, tls) = (listener.addr().unwrap(), cluster.host2.rustls_server());
     let mut params = source_params(2, false);
-    // The background would take many seconds.
+    // At this bandwidth the background transfer would take many seconds.
     (params.options.allow_postcopy, params.options.bandwidth_mib_s) = (true, 1);
     let (source_control, waits) = (quiet(), Arc::new(AtomicBool::new(false)));
     source_control.switch_to_post_copy();
@@ -107,7 +107,7 @@ fn migrate(
             thread::yield_now();
         }
     };
-    // As a sandboxed VMM does it.
+    // Reuse the spare socket for reconnects, as a sandboxed VMM does.
     let dial = |kind: ConnectionKind| -> Result<Fragile, ApiError> {
         let (fd, bytes_left) = if kind == ConnectionKind::Reconnect {
             wait_until(&|| may_reconnect.load(Ordering::SeqCst));
@@ -146,7 +146,7 @@ fn migrate(
                 let _ = wire.shutdown(Shutdown::Both);
             }
             wait_until(&|| waits.load(Ordering::SeqCst));
-            // A fault during the outage.
+            // Trigger a page fault during the outage.
             assert_eq!(target_vm.touch(expected.len() - 2, 0), None);
             may_reconnect.store(true, Ordering::SeqCst);
             while_waiting(&target_control);
@@ -160,7 +160,7 @@ fn migrate(
             let received =
                 target::run_with_reconnect(&target_vm, stream, admit, &target_params(false), &target_control);
             if received.is_err() {
-                // As the source's agent would.
+                // Cancel the source, as its agent would.
                 source_control.cancel();
             }
             has_ended.store(true, Ordering::SeqCst);
@@ -181,7 +181,7 @@ fn assert_complete(ends: Ends) {
 
 #[test]
 fn a_post_copy_completes_although_new_connections_break_at_every_step() {
-    // No connection; inside the join; in the first answer; in later answers.
+    // The attempts fail: on connect; during `Join`; in the first reply; in later replies.
     let mut attempts = [None, Some(10), Some(100), Some(300_000), Some(1_500_000)].into_iter();
     let ends = migrate(
         &Cluster::new(),
@@ -208,7 +208,7 @@ fn a_host_with_a_wrong_token_cannot_continue_a_post_copy() {
 }
 
 #[test]
-fn a_wait_for_the_link_ends_with_the_source_or_by_a_cancel_and_no_access_reads_zeroes() {
+fn source_exit_or_cancel_ends_the_reconnect_wait() {
     let cluster = Cluster::new();
     let endings: [fn(&Control); 2] = [Control::source_ended, Control::cancel];
     for end in endings {

@@ -1,4 +1,4 @@
-//! The engine over real sockets: two threads, a guest that writes all the while, TLS where hosts talk to each other.
+//! Tests of the engine over real sockets: two threads, a continuously writing guest, and TLS between hosts.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream};
@@ -37,7 +37,7 @@ fn target_params() -> target::Params {
     cluster::target_params(false)
 }
 
-/// A source that opens no streams beside the link.
+/// A dial function that provides only the control channel.
 fn once<S>(stream: S) -> impl FnMut(ConnectionKind) -> Result<S, ApiError> {
     let mut stream = Some(stream);
     move |way| {
@@ -46,7 +46,7 @@ fn once<S>(stream: S) -> impl FnMut(ConnectionKind) -> Result<S, ApiError> {
     }
 }
 
-/// A target that is asked for no streams.
+/// An accept function for a target that expects no page streams.
 fn alone<S>(auth: &StreamAuth) -> Result<Vec<S>, ApiError> {
     panic!("{auth:?} was asked for")
 }
@@ -95,7 +95,7 @@ impl Drop for Guest {
     }
 }
 
-/// Both sides over a socket pair.
+/// Runs source and target over a socket pair.
 fn migrate(
     source_vm: &FakeVm,
     target_vm: &FakeVm,
@@ -167,7 +167,7 @@ fn the_switchover_waits_for_disks_that_fall_behind_after_their_flush() {
 }
 
 #[test]
-fn after_a_failed_attempt_the_guest_runs_on_and_a_second_target_gets_everything() {
+fn the_guest_survives_a_failed_attempt_and_a_retry_succeeds() {
     let guest = Guest::start();
     let broken = FakeVm::new(PAGES);
     broken.lock().flaw = Some(Flaw::Write);
@@ -233,7 +233,7 @@ fn a_cancel_during_pre_copy_ends_both_sides_and_the_guest_runs_on() {
 }
 
 #[test]
-fn a_deadline_under_a_bandwidth_cap_ends_pre_copy_with_figures() {
+fn a_missed_deadline_aborts_a_rate_limited_pre_copy() {
     let (guest, target_vm) = (Guest::start(), FakeVm::new(PAGES));
     let mut params = source_params();
     params.options.bandwidth_mib_s = 1;
@@ -264,7 +264,7 @@ fn a_bandwidth_limit_that_is_set_during_pre_copy_slows_the_pages_down() {
 }
 
 #[test]
-fn a_target_that_dies_or_hangs_is_a_lost_connection_for_a_running_source() {
+fn a_dead_or_hanging_target_fails_the_source_with_link_lost() {
     for dies in [true, false] {
         let guest = Guest::start();
         let (near, mut far) = UnixStream::pair().unwrap();
@@ -290,7 +290,7 @@ fn a_target_that_dies_or_hangs_is_a_lost_connection_for_a_running_source() {
     }
 }
 
-/// What a target answers to `bytes`, and how it ends.
+/// Sends `bytes` to a target, and returns its error and its reply.
 fn speak_to_target(bytes: &[u8]) -> (ApiError, Message) {
     let (mut near, far) = UnixStream::pair().unwrap();
     thread::scope(|scope| {
@@ -355,7 +355,7 @@ impl Cluster {
     }
 }
 
-/// host2 waits for host1; `callers` call one after the other, each expecting `expected_target`.
+/// host2 accepts only host1. The `callers` connect in turn, each with its credentials and the target name it expects.
 fn migrate_over_tls(
     guest: &Guest,
     target_vm: &FakeVm,
@@ -449,7 +449,7 @@ fn drip(mut stream: TcpStream, begun: &mpsc::Sender<()>) {
 
 #[test]
 fn slow_unknown_peers_do_not_keep_the_source_out() {
-    // More than are met at once.
+    // More than the listener's limit of concurrent handshakes.
     const STRANGERS: usize = 20;
     let cluster = Cluster::new();
     let (guest, target_vm) = (Guest::start(), FakeVm::new(PAGES));
@@ -513,7 +513,7 @@ fn a_target_without_a_source_stops_waiting_when_cancelled() {
                 .accept(&host2.rustls_server(), |_| Ok(()), &control)
                 .err()
         });
-        // Someone who connects and says nothing does not keep the target from hearing the cancel.
+        // A silent connection must not keep the target from noticing the cancel.
         let _silent = TcpStream::connect(addr).unwrap();
         control.cancel();
         waiting.join().unwrap()

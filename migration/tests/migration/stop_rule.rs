@@ -1,5 +1,5 @@
-//! The times that the source's protocol measures itself count in its stop rule. The guest is idle, and only the test
-//! moves the clock.
+//! Tests that the stop rule uses the times measured by the source's protocol. The guest is idle, and the clock is
+//! simulated.
 
 use std::time::Duration;
 
@@ -153,7 +153,7 @@ fn the_state_waits_for_the_last_acknowledgement_only_with_an_older_target() {
 }
 
 #[test]
-fn a_long_link_carries_padding_of_the_size_of_the_state_before_the_pause() {
+fn a_high_latency_link_gets_state_sized_padding_before_the_pause() {
     use Kind::{Padding, RoundEnd, State};
     let long = Duration::from_millis(20);
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Pages on several streams: over mutual TLS and without it, with strangers at the door, and with streams that break or stall.
+//! Tests of multiple page streams: with and without TLS, with unknown peers, and with streams that break or stall.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -24,7 +24,7 @@ use crate::common::cluster::{
 };
 use crate::common::{FakeVm, Flaw, Rng};
 
-/// For links that are to be found dead soon: the peer's host lives, so it takes twelve times as long.
+/// A short idle timeout. The effective timeout is twelve times as long, because the peer's host responds.
 const SHORT: Duration = Duration::from_millis(60);
 
 #[test]
@@ -63,7 +63,7 @@ fn uncompressed(streams: u32, plaintext: bool) -> source::Params {
 }
 
 #[test]
-fn long_runs_are_read_into_the_guests_memory_in_place_if_it_allows_that() {
+fn long_runs_are_received_in_place_if_the_vm_supports_it() {
     let cluster = Cluster::new();
     for (plaintext, in_place) in [(false, true), (true, true), (false, false), (true, false)] {
         let (source_vm, target_vm) = (dense_vm(), FakeVm::new(PAGES));
@@ -128,7 +128,7 @@ fn a_sparse_guest_is_sent_in_few_frames_and_writes_to_its_holes_are_not_lost() {
             "{receipt:?}"
         );
     }
-    // Nobody writes: four regions' worth of frames, where a frame for each 64 pages would be 64 of them.
+    // Without guest writes, the merged holes need only a few frames instead of 64 (one per 64 pages).
     let (source_vm, target_vm) = (FakeVm::new(PAGES), FakeVm::new(PAGES));
     (source_vm.lock().sparse, source_vm.lock().paused) = (true, true);
     source_vm.lock().state_bytes = 0;
@@ -187,7 +187,7 @@ fn unknown_page_streams_are_refused_and_those_of_the_source_accepted() {
                     let tls = cluster.host1.rustls_client();
                     connect(addr, &host_dns("host2"), tls, &quiet()).unwrap()
                 };
-                // It may be turned away before all was said.
+                // The target may reject the connection before the write completes.
                 let _ = stream.write_all(&words).and_then(|()| stream.flush());
             }
             drop(TcpStream::connect(addr).unwrap());
@@ -207,18 +207,18 @@ fn unknown_page_streams_are_refused_and_those_of_the_source_accepted() {
 /// An offset in the first batch of pages of a stream.
 const IN_BATCH: usize = 300 << 10;
 
-/// What becomes of the bytes of a stream on their way.
+/// A fault injected into a page stream.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Trouble {
-    /// The connection is closed after so many, the first frame passes in any case.
+    /// The connection is closed after this many bytes. The first frame always passes.
     CutAfter(usize),
-    /// Nothing moves any more after so many.
+    /// The stream stalls after this many bytes.
     StallAfter(usize),
-    /// A bit flips.
+    /// A bit flips at this byte offset.
     CorruptAt(usize),
 }
 
-/// Carries bytes from `from` to `to`, with trouble. Holds both until `end` says so.
+/// Forwards bytes from `from` to `to` and injects `trouble`. A stall keeps both sockets open until `end` is signalled.
 fn carry(mut from: UnixStream, mut to: UnixStream, trouble: Trouble, end: &mpsc::Receiver<()>) {
     let (mut carried, mut buffer) = (0, [0; 4096]);
     loop {
@@ -241,7 +241,7 @@ fn carry(mut from: UnixStream, mut to: UnixStream, trouble: Trouble, end: &mpsc:
     }
 }
 
-/// Three streams over socket pairs, the second of them with trouble.
+/// Migrates over three page streams on socket pairs, and injects `trouble` into the second stream.
 fn migrate_with_trouble(
     vms: (&FakeVm, &FakeVm),
     trouble: Option<Trouble>,
@@ -257,7 +257,7 @@ fn migrate_with_trouble(
         let admit = move |auth: &StreamAuth| {
             let streams: Vec<UnixStream> = take.iter().take(auth.streams as usize).collect();
             for stream in &streams {
-                // The first frame was read off before a stream is given.
+                // Consume the `Join` frame before passing the stream on, as the listener does.
                 let control = quiet();
                 let mut joins =
                     FramedStream::new(stream.try_clone().unwrap(), IDLE_TIMEOUT, &control).unwrap();
@@ -267,7 +267,7 @@ fn migrate_with_trouble(
                     .unwrap();
                 assert!(frame.contains("Join"), "{frame}");
             }
-            // Any free stream takes the next batch. The others stay blocked until the troubled one has taken its own.
+            // Any free stream takes the next batch, so block the others until the faulty stream has taken one.
             if let Some(
                 Trouble::CutAfter(IN_BATCH) | Trouble::StallAfter(IN_BATCH) | Trouble::CorruptAt(IN_BATCH),
             ) = trouble
@@ -308,7 +308,7 @@ fn migrate_with_trouble(
 #[test]
 fn a_stream_that_breaks_ends_the_attempt_on_both_sides_and_the_guest_runs_on() {
     for (trouble, codes) in [
-        // What was on its way with the first byte may be a frame's beginning.
+        // The chunk with the first byte may also contain the start of the next frame.
         (Trouble::CutAfter(1), &[Code::LinkLost, Code::BadFrame][..]),
         (Trouble::CutAfter(IN_BATCH), &[Code::LinkLost, Code::BadFrame]),
         (Trouble::StallAfter(1), &[Code::LinkLost]),
@@ -337,7 +337,7 @@ fn a_stream_that_breaks_ends_the_attempt_on_both_sides_and_the_guest_runs_on() {
 }
 
 #[test]
-fn the_error_of_a_target_that_cannot_write_is_received_although_its_streams_close() {
+fn a_target_write_error_reaches_the_source_despite_closed_streams() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     target_vm.lock().flaw = Some(Flaw::Write);
     let (outcome, received) =
@@ -371,7 +371,7 @@ fn a_cancel_with_streams_open_reaches_the_target_as_a_cancel() {
     assert!(!source_vm.lock().paused);
 }
 
-/// A control that keeps every report, and cancels at the first that `enough` says so of.
+/// A `Control` that records all progress reports, and cancels once `enough` returns true for a report.
 fn reports_until(
     enough: impl Fn(&Progress) -> bool + Send + Sync + 'static,
 ) -> (Arc<Control>, Arc<Mutex<Vec<Progress>>>) {
@@ -390,7 +390,7 @@ fn reports_until(
 }
 
 #[test]
-fn every_stream_is_reported_until_the_pause_and_none_after_it() {
+fn stream_progress_is_reported_only_during_pre_copy() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let (control, reports) = reports_until(|_| false);
     let mut params = source_params(3, true);
@@ -430,7 +430,7 @@ fn a_stream_that_stalls_is_reported_while_the_engine_waits_for_it() {
             .eq([false, true, false])
     };
     let (control, reports) = reports_until(stalled);
-    // However few of the pages it is given, the end of the round gets no further either.
+    // Even if the stream gets few pages, it stalls on the end of the round.
     let trouble = Some(Trouble::StallAfter(1));
     let (outcome, _) = migrate_with_trouble(
         (&source_vm, &target_vm),
@@ -481,8 +481,8 @@ fn pages_arrive_compressed_and_as_deltas_if_requested() {
 /// Pages of which a [`noisy`] guest changes one byte in every round.
 const POKED: usize = 200;
 
-/// A VM of incompressible noise, and its migration. That has at least three rounds on any machine: the second fills the
-/// cache, and the third sends deltas.
+/// A VM of incompressible noise, and parameters for its migration, which has at least three rounds on any machine: the
+/// second fills the cache, and the third sends deltas.
 fn noisy() -> (FakeVm, source::Params) {
     let (vm, mut rng) = (filled_vm(), Rng(5));
     for word in vm.lock().memory.chunks_exact_mut(8) {
@@ -523,7 +523,7 @@ fn small_changes_are_sent_as_deltas_and_incompressible_pages_uncompressed() {
 fn a_delta_for_a_page_that_differs_from_the_cache_ends_the_attempt() {
     let cluster = Cluster::new();
     let ((source_vm, mut params), target_vm) = (noisy(), FakeVm::new(PAGES));
-    // Whatever is written to the target's memory differs in a bit from what came.
+    // The target flips a bit in every write to its memory.
     target_vm.lock().flaw = Some(Flaw::WriteWrong);
     params.options.compression = Compression::Zstd.into();
     let (outcome, received) =

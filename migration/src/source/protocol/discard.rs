@@ -1,4 +1,4 @@
-//! Has the target of a post-copy discard its outdated pages while the guest still runs at the source.
+//! Makes the target of a post-copy discard its outdated pages while the guest still runs at the source.
 //!
 //! ```text
 //!  (end of the open round) ─▶ FetchingOutdated ─▶ SendingMissingSet ─▶ AwaitingAck ─▶ Pausing
@@ -6,8 +6,8 @@
 //!                                    └──────────────────────────────────────────┘
 //! ```
 //!
-//! Each pass is a round without pages that names only the pages that no earlier pass has named. The one after the
-//! pause therefore has few: a guest mostly rewrites the pages that it wrote before.
+//! Each pass is a round without page content that lists only pages not listed before. The pass after the pause is
+//! therefore short, because a guest mostly rewrites the same pages.
 //!
 //! A long pass before the pause takes several rounds. The target's kernel buffers its frames, so only the acknowledgements
 //! tell the source that the target is still working.
@@ -26,32 +26,32 @@ use crate::pages::PageSet;
 use crate::post_copy;
 use crate::source::events::Action;
 
-/// Most passes before the pause.
+/// Maximum number of passes before the pause.
 const PASSES_MAX: u32 = 5;
 /// A pass with at most this many pages takes a few milliseconds, in which the guest writes little.
 const FEW_PAGES: u64 = 256;
-/// Runs after which a round ends. The target needs about 10 µs for each, which is far from the timeout of a slow peer.
+/// Number of runs after which a round ends. At about 10 µs per run, the target stays far below the slow-peer timeout.
 const ROUND_RUNS: u64 = 1 << 19;
-/// Most rounds that this adds, so that the target accepts their number. The rounds of a huge guest are longer.
+/// Maximum number of added discard rounds, to stay within the target's round limit. A huge guest gets longer rounds.
 const ADDED_ROUNDS_MAX: u32 = 8 * ROUNDS_MAX;
 
-/// The passes so far.
+/// The state of the discard passes.
 #[derive(Debug, Default)]
 pub(super) struct Discards {
     is_supported: bool,
     passes: u32,
-    /// Pages of the last pass.
+    /// Number of pages in the last pass.
     last_pages: u64,
     /// Another pass would not shorten the blackout.
     are_enough: bool,
-    /// The frames of the last pass that wait for their round.
+    /// Frames of the last pass that have not been sent yet.
     unsent: VecDeque<Missing>,
 }
 
 impl Discards {
-    /// For a target that has agreed to these features.
+    /// Creates the initial state for the negotiated `features`.
     pub(super) fn new(features: u32) -> Self {
-        // The first round may be ended early.
+        // `LATE_PAGES` is needed because the first round may end early.
         let needed = feature::EARLY_DISCARD | feature::LATE_PAGES;
         Self {
             is_supported: features & needed == needed,
@@ -76,7 +76,7 @@ impl Discards {
         while runs < runs_max
             && let Some(frame) = self.unsent.pop_front()
         {
-            // Runs end with their byte here, because a long one also takes longer.
+            // Count runs per bitmap byte, so that a long run, which takes longer to discard, counts several times.
             let in_byte = |byte: &u8| u64::from((byte & !(byte << 1)).count_ones());
             runs += frame.bitmap.iter().map(in_byte).sum::<u64>();
             frames.push(frame);
@@ -151,7 +151,7 @@ impl SourceProtocol {
 mod tests {
     use super::*;
 
-    /// Number of passes for a guest that adds so many pages in each.
+    /// Number of passes for a guest that dirties `added[i]` new pages in pass `i`.
     fn passes(added: &[u64]) -> u32 {
         let mut discards = Discards::new(feature::ALL);
         for pages in added {

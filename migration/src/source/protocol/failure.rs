@@ -23,7 +23,7 @@ impl SourceProtocol {
 
     /// Ends the attempt, and tells the target why.
     pub(super) fn fail_and_notify(&mut self, fault: ApiError) -> Vec<Action> {
-        // First: on a connection that hangs, sending takes a while.
+        // Release the throttle first, because sending may block on a stalled connection.
         let mut actions = self.release_throttle();
         if self.state != State::New {
             actions.push(Action::Send(Message::Cancel(Cancel::from(&fault))));
@@ -32,7 +32,7 @@ impl SourceProtocol {
         actions
     }
 
-    /// Nothing holds the vCPUs back any more.
+    /// Returns the action that ends the vCPU throttle, if one is active.
     pub(super) fn release_throttle(&mut self) -> Vec<Action> {
         match std::mem::take(&mut self.throttle) {
             0 => Vec::new(),

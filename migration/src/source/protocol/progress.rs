@@ -31,7 +31,7 @@ impl SourceProtocol {
             throttle_percent: self.throttle,
             streams: self.streams.max(1),
             link_lost_ms: 0,
-            // Filled in by the shell, which has the streams.
+            // Filled in by the driver, which owns the streams.
             by_stream: Vec::new(),
         })
     }

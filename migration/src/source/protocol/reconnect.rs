@@ -5,8 +5,8 @@
 //! ```
 //!
 //! This begins as soon as the state is sent: the target may be running although its Ready has not arrived. The source
-//! cannot tell a target that has ended from one that it cannot reach, so it keeps trying until it is cancelled, which
-//! the outcome in the log does, or until no target would wait any more.
+//! cannot tell a target that has ended from one that it cannot reach, so it keeps trying until it is cancelled by the
+//! outcome in the log, or until the target's timeout must have expired.
 
 use std::time::Duration;
 
@@ -19,20 +19,20 @@ use crate::source::events::Action;
 
 /// Delay before each attempt but the first.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The target may notice the loss later than the source.
+/// The source's reconnect timeout. Longer than the target's, because the target may notice the loss later.
 const TIMEOUT: Duration = RECONNECT_TIMEOUT.saturating_add(Duration::from_secs(120));
 
 /// The state of the control channel.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    /// What a new connection has to show; `None`: the target accepts none.
+    /// The token that a new connection must present; `None` if the target does not support reconnecting.
     token: Option<Vec<u8>>,
     lost_at: Option<Duration>,
     was_ready: bool,
 }
 
 impl Link {
-    /// For a target that has agreed to these features.
+    /// Creates the initial state for the negotiated `features`.
     pub(super) fn new(features: u32, token: &[u8]) -> Self {
         Self {
             token: (features & feature::RECONNECT != 0).then(|| token.to_vec()),

@@ -7,9 +7,9 @@ use crate::codec::{Message, Padding, StateFrame};
 use crate::digest::{Totals, digest};
 use crate::source::events::Action;
 
-/// On a link with a shorter round trip, a slow start of the state does not lengthen the blackout noticeably.
+/// Minimum round-trip time at which TCP slow start noticeably delays the state and lengthens the blackout.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(1);
-/// Bytes of one frame of padding, and the most frames of a round: enough for the state of the largest VM.
+/// Size of a padding frame, in bytes. `PADDING_FRAMES_MAX` frames per round cover the state of the largest VM.
 const PADDING_BYTES: usize = 8 << 10;
 const PADDING_FRAMES_MAX: u64 = 128;
 
@@ -19,9 +19,9 @@ impl SourceProtocol {
         self.allows_early_state && self.has_paused() && !self.post_copy
     }
 
-    /// On a long link, as many bytes as the state will have, for the end of each round before the pause. TCP begins with
-    /// a window of ten segments, and returns to it after an idle time (RFC 6928; RFC 5681, section 4.1), so the state of
-    /// 32 vCPUs would otherwise take five round trips.
+    /// On a high-latency link, returns padding of the state's size for the end of each round before the pause. TCP
+    /// begins with a window of ten segments, and returns to it after an idle time (RFC 6928; RFC 5681, section 4.1), so
+    /// the state of 32 vCPUs would otherwise take five round trips.
     pub(super) fn padding(&self) -> Vec<Action> {
         let is_long = self.round_trip.is_some_and(|time| time >= LONG_ROUND_TRIP);
         if !self.allows_early_state || !is_long || self.has_paused() || self.streams == 0 {
@@ -35,7 +35,7 @@ impl SourceProtocol {
         (0..frames.min(PADDING_FRAMES_MAX)).map(frame).collect()
     }
 
-    /// The last pages were sent or acknowledged.
+    /// Requests the VM's state, once the last pages were sent or acknowledged.
     pub(super) fn save(&mut self, now: Duration) -> Vec<Action> {
         let blackout = self.blackout.get_or_insert_default();
         blackout.last_pages = now.saturating_sub(blackout.paused_at);
@@ -72,7 +72,7 @@ impl SourceProtocol {
             round_trip_us: micros(self.round_trip.unwrap_or_default()),
         });
         self.state = State::AwaitingReady;
-        // After the save, so that its arrival tells the target the latest time at which the state was saved.
+        // Send `RoundEnd` after the save, so that its arrival gives the target an upper bound for the save time.
         let mut actions = Vec::from_iter(self.sends_state_early().then(|| self.round_end()));
         actions.extend([
             Action::Send(frame),

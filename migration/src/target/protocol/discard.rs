@@ -1,8 +1,8 @@
 //! Discards the missing pages of a post-copy as the source names them, most of them while the guest still runs there.
 //!
 //! A discard is final. It is accepted only in a round without pages, when all earlier rounds are written, and
-//! afterwards no page is accepted but by post-copy. So no outdated content can return to a discarded page, and no
-//! guest can run with a discarded page that is not in the missing set.
+//! afterwards pages are accepted only by post-copy. So no outdated content can return to a discarded page, and no guest
+//! can run with a discarded page that is not in the missing set.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ impl TargetProtocol {
             .get_or_insert_with(|| MissingPages::new(now, PageSet::empty(total)));
         for run in &runs {
             discarded.declare(*run);
-            // The post-copy will bring it.
+            // Count the run as covered, because the post-copy will deliver it.
             self.covered.insert(*run);
         }
         Ok(self.with_progress(now, Action::Discard(runs)))

@@ -34,7 +34,7 @@ impl TargetProtocol {
         }
     }
 
-    /// Encoded pages come only in a form that was agreed on.
+    /// Rejects a page encoding that was not negotiated.
     fn check_encoding(&self, form: u32, name: &str) -> Result<(), ApiError> {
         if self.negotiated.features & form == 0 {
             return Err(bad_frame(format!(
@@ -60,7 +60,7 @@ impl TargetProtocol {
         Ok(self.with_progress(now, Action::Decompress(compressed)))
     }
 
-    /// A delta is for a page that came before, in an earlier round.
+    /// Handles deltas, which are valid only for pages received in an earlier round.
     fn deltas<'a>(&mut self, now: Duration, deltas: Deltas<'a>) -> Result<Vec<Action<'a>>, ApiError> {
         self.check_encoding(feature::DELTAS, "deltas")?;
         if deltas.round < 2 || deltas.runs.end() > self.total_pages {
@@ -90,7 +90,7 @@ impl TargetProtocol {
         ))
     }
 
-    /// The pages count as received before their content is: the stream ends its part of the round only after it.
+    /// Counts the listed pages before their content arrives. This is safe because `StreamEnd` follows the content.
     pub(super) fn page_list<'a>(
         &mut self,
         now: Duration,

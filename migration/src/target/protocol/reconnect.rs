@@ -1,4 +1,4 @@
-//! Keeps the guest of a post-copy while its control channel is broken.
+//! Keeps a post-copy alive while its control channel is broken.
 //!
 //! ```text
 //!  up ──LinkBroken──▶ down ──Reconnected──▶ up: Ready again, then every missing page is requested
@@ -24,7 +24,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The state of the control channel.
 #[derive(Debug, Default)]
 pub(super) struct Link {
-    /// `None`: the driver accepts no new connection.
+    /// Reconnect timeout; `None` if the driver accepts no new connection.
     timeout: Option<Duration>,
     /// When and why the link broke, until the source answers again.
     lost: Option<(Duration, ApiError)>,
@@ -40,7 +40,7 @@ impl Link {
         self.lost = None;
     }
 
-    /// For how long the link has been down, at least 1; 0 if it is up.
+    /// Milliseconds since the link went down, at least 1; 0 if it is up.
     pub(super) fn lost_ms(&self, now: Duration) -> u64 {
         match &self.lost {
             Some((since, _)) if self.is_down => {
@@ -59,7 +59,7 @@ impl TargetProtocol {
         self
     }
 
-    /// What a new control channel has to show; `None` if the two sides have not agreed on one.
+    /// The credentials that a new control channel must present; `None` if `RECONNECT` was not negotiated.
     pub fn reconnect_auth(&self) -> Option<StreamAuth> {
         self.has_feature(feature::RECONNECT).then_some(StreamAuth {
             streams: 1,
@@ -113,7 +113,7 @@ impl TargetProtocol {
         }
         tracing::info!("the source has connected again");
         self.link.is_down = false;
-        // Nothing tells whether the page streams have survived. What they still bring is placed all the same.
+        // The state of the page streams is unknown, so treat them as broken. Pages that still arrive are placed.
         (0..self.negotiated.streams).for_each(|stream| self.broken_streams |= 1 << stream);
         if let Some(missing_pages) = &mut self.missing_pages {
             missing_pages.request_again();
