@@ -93,7 +93,7 @@ impl Tx<'_> {
         self.user_response(name)
     }
 
-    /// Also deletes the last administrator: certificates of users remain valid.
+    /// Even the last administrator can be deleted, because user certificates remain valid.
     pub(super) fn delete_user(&mut self, delete: &DeleteUserRequest) -> Applied {
         let name = &delete.name;
         self.known_user("name", name)?;
@@ -115,7 +115,7 @@ impl Tx<'_> {
             let message = format!("user {} is disabled: enable it first", user.name);
             return Err(ApiError::new(Code::Denied, message).field("token.user"));
         }
-        // The leader compared the password before it proposed this.
+        // The leader verified the password before it proposed this command; the password may have changed since.
         let by_password = asked.session && create.sso.is_none();
         if by_password && (user.password_hash.is_empty() || user.password_hash != create.password_hash) {
             let message = "the password was changed meanwhile: log in again";
@@ -162,8 +162,8 @@ impl Tx<'_> {
         Ok(response)
     }
 
-    /// The user as an identity provider describes it. People often choose their names there, so a name alone takes over
-    /// no user.
+    /// The user record for a single sign-on. People often choose their own names at the identity provider, so a
+    /// matching name alone gives no access to an existing user.
     fn signed_on(&self, name: &str, sso: &SingleSignOn) -> Result<User, ApiError> {
         if !(1..=SSO_SUBJECT_BYTES_MAX).contains(&sso.subject.len()) {
             let message = format!(
@@ -280,7 +280,7 @@ impl Tx<'_> {
     }
 }
 
-/// How long a token is valid.
+/// A token's lifetime in ms. A request for 0 gets the default.
 pub(super) fn validity(asked_ms: u64, default_ms: u64, max_ms: u64) -> Result<u64, ApiError> {
     match asked_ms {
         0 => Ok(default_ms),

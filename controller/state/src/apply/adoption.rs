@@ -1,8 +1,8 @@
 //! Adopts the runs that a host reports after a restore of the cluster, with their specifications, volumes and networks.
 //!
 //! During the recovery a reported run is accepted unless a later one is known; every run has its own epoch. A host that
-//! reports later keeps only the VMs about which nobody has decided since. `conflicts` settles what two VMs claim,
-//! and `stray_runs` follows the runs that must end.
+//! reports later keeps only the VMs that no user has acted on since. `conflicts` resolves competing claims of two VMs,
+//! and `stray_runs` tracks the runs that must end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,7 +55,7 @@ impl Tx<'_> {
             (known.restores, known.state) = (restores.wrapping_sub(1), HostState::Down.into());
         }
         if report.last {
-            // The host is up from this command on, so it can be declared down only by these terms.
+            // The host is up from this command on, so declaring it down must respect its reported keeper terms.
             known.terms = terms;
         }
         let runs = report.runs.clone().unwrap_or_default();
@@ -73,7 +73,7 @@ impl Tx<'_> {
         self.record_highest_epochs(runs.highest);
         if report.last {
             if self.state.feature_level >= WITNESSES && !report.all.is_empty() {
-                // The lost controllers may have granted these runs a longer lease than the backup knows.
+                // The lost controllers may have granted these runs a longer lease than the backup records.
                 self.await_earlier_leases(self.state.host_timeout_ms_max());
             }
             self.complete_report(&host, &report.all);
@@ -85,7 +85,7 @@ impl Tx<'_> {
         Ok(self.host_response(&host))
     }
 
-    /// Makes sure that no migration gets an id that one of the runs remembers.
+    /// Ensures that no new migration reuses an id that a reported run refers to.
     fn skip_reported_migrations(&mut self, runs: &[VmRun]) {
         let migrations = runs
             .iter()
@@ -127,7 +127,7 @@ impl Tx<'_> {
     /// Whether the run is the newest one that the cluster knows, and nobody has ended it.
     fn is_adoptable(&self, host: &str, run: &VmRun) -> bool {
         let state = &*self.state;
-        // Its guest has not run yet, and the restore may have been cancelled.
+        // The guest has not run yet, and its snapshot restore may have been cancelled.
         let awaits_restore = run
             .desired
             .as_ref()
@@ -138,7 +138,7 @@ impl Tx<'_> {
         if state.has_stray_run(host, &run.vm, run.epoch) {
             return false;
         }
-        // After a restore by an earlier version, nothing tells which of two users of a volume is the newer.
+        // A restore by an earlier version does not record which of two VMs used a volume last.
         let is_late_and_unchecked =
             state.restored_backup.is_none() && state.recovery.is_none() && keeps_vms_apart(state);
         let specs = run.desired.iter().filter_map(|desired| desired.spec.as_ref());
@@ -164,7 +164,7 @@ impl Tx<'_> {
         is_later && may_replace || is_same && occupies(vm)
     }
 
-    /// Whether the agent's record is of another VM than the known one of this name.
+    /// Whether the agent's record describes a different VM that has the same name as a known VM.
     fn is_of_namesake(&self, name: &str, desired: &VmDesired) -> bool {
         let mut specs = desired.spec.iter();
         self.state.vm(name).is_some() && specs.any(|spec| self.is_unknown_uuid(&spec.uuid))
@@ -184,7 +184,7 @@ impl Tx<'_> {
         let mut epoch_floor = 0;
         if let Some(desired) = desired.filter(|desired| self.is_of_namesake(&run.vm, desired)) {
             if desired.epoch > run.epoch {
-                // The run was ending, and may be of either VM.
+                // The run was ending, and may belong to either of the two VMs with this name.
                 return;
             }
             let known = self.vm_mut(&run.vm);
@@ -247,7 +247,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Makes the reported run the VM's current one. `continues`: the state has it as the current one already.
+    /// Makes the reported run the VM's current run. `continues`: the state already records this run as current.
     /// `keeps_shutdown`: a user has asked for a shutdown or a restart since the restore.
     fn place_reported(&mut self, host: &str, run: &VmRun, continues: bool, keeps_shutdown: bool) {
         let desired = run.desired.as_ref();
@@ -286,7 +286,7 @@ impl Tx<'_> {
             None => vm.epoch_floor = 0,
         }
         if !continues {
-            // Of an earlier run. The agent was told only the optional features and the TSC.
+            // The stored CPU features belong to an earlier run. The agent knows only optional features and the TSC.
             vm.cpu_features.clear();
             vm.optional_cpu_features = shown;
             vm.run_cpu = tsc;
@@ -300,7 +300,7 @@ impl Tx<'_> {
     fn check_adopted(&mut self, host: &str, run: &VmRun, was_unknown: bool) {
         let name = &run.vm;
         let is_late = self.state.recovery.is_none();
-        // What an agent has stored for another epoch says nothing about this run.
+        // Ignore a desired state that the agent stored for another epoch.
         if let Some(desired) = run.desired.as_ref().filter(|desired| desired.epoch == run.epoch) {
             let is_older = |volume: &&Volume| {
                 let known = self.state.volume(&volume.name);
@@ -341,12 +341,12 @@ impl Tx<'_> {
         }
     }
 
-    /// Adopts what the agent knows about the VM; everything, if the run is newer than the backup.
+    /// Adopts the VM's settings from the agent's desired state; all of them if the run is newer than the backup.
     fn adopt_desired(&mut self, host: &str, name: &str, desired: &VmDesired, is_new: bool) {
         let Some(spec) = desired.spec.as_ref() else {
             return;
         };
-        // An older agent drops all limits.
+        // An older agent omits all I/O limits.
         let spec = &match spec.uses_io_limits() {
             true => spec.clone(),
             false => with_limits_of(spec_of(self.vm_mut(name)), spec.clone()),
@@ -367,7 +367,7 @@ impl Tx<'_> {
         let (cloud_init_revision, cloud_init_instance) =
             (counted.cloud_init_revision, counted.cloud_init_instance);
         let revisions = |spec: &VmSpec| {
-            // During a run, the number of vCPUs only rises, and only with a maximum.
+            // During a run, the vCPU count can only increase, and only if `max_vcpus` is set.
             let vcpus = spec.vcpus.min(spec.max_vcpus);
             (
                 spec.devices_revision,
@@ -411,7 +411,7 @@ impl Tx<'_> {
                 cloud_init_revision,
                 cloud_init_instance,
                 cpu_profile,
-                // The agent knows only that of its run, which has used it.
+                // The agent knows only the `boot_once` value that its run has already consumed.
                 boot_once: 0,
                 ..spec.clone()
             });
@@ -432,8 +432,8 @@ impl Tx<'_> {
         vm.seed = desired.seed.clone().or(vm.seed.take());
     }
 
-    /// A migration that is newer than the backup. If the VM is still on the source at the end of the recovery, it was
-    /// not committed. The source continues only after it has read the abort.
+    /// Adopts a migration that began after the backup. If the VM is still on the source when the recovery ends, the
+    /// migration was not committed. The source continues only after it has read the abort.
     fn adopt_migration(&mut self, name: &str, reported: &Migration) {
         let Some(number) = migration_number(&reported.id).filter(|number| *number <= EPOCH_MAX) else {
             return;
@@ -463,9 +463,9 @@ impl Tx<'_> {
         let is_valid = |volume: &&Volume| is_name(&volume.name) && volume.writer_generation <= EPOCH_MAX;
         for volume in reported.iter().filter(is_valid) {
             let mut adopted = Volume {
-                // The pool's report and the guest's own show whether a starting run has created the file.
+                // The pool report and the VM report show whether a starting run has created the file.
                 initialized: volume.initialized || self.state.feature_level < ADOPTED_STARTS,
-                // Its migration has ended with the controllers.
+                // The volume's migration ended when the controllers were lost.
                 moving: None,
                 ..volume.clone()
             };
@@ -474,7 +474,7 @@ impl Tx<'_> {
                 Some(known) => {
                     let is_same = known.content_id == volume.content_id;
                     adopted.initialized |= is_same && known.initialized;
-                    // After the recovery, the record belongs to whoever has taken the volume.
+                    // After the recovery, keep the record if another VM now uses the volume.
                     let is_taken = || {
                         let user = self.state.find_user(&volume.name, vm, |_| true);
                         user.is_some_and(|user| !is_unconfirmed(user) && !has_not_resumed(user))
@@ -554,8 +554,8 @@ impl Tx<'_> {
         }
     }
 
-    /// The known network of this name was deleted after the backup, so the VMs of the backup have no NICs in it any more.
-    /// It stays if a VM other than `vm` has been reported or started in it.
+    /// Replaces a network that was deleted and recreated after the backup; the backup's VMs lose their NICs in it. Does
+    /// nothing if a VM other than `vm` has been reported or started in the network.
     fn replace_network(&mut self, vm: &str, network: &Network) {
         let name = &network.name;
         let nics = self

@@ -10,14 +10,14 @@ use crate::levels::ACCESS;
 use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX, HOSTS_MAX};
 use crate::requests::subjects::action_and_subject;
 
-/// What the names of people and their programs begin with. Reconcilers, hosts and controllers have other ones.
+/// The prefix of the caller names of users. Reconcilers, hosts and controllers do not have it.
 const USER: &str = "user/";
 
 impl Tx<'_> {
     /// Records the command if a user asked for it. Older controllers have no audit log.
     pub(super) fn record_audit(&mut self, command: &Command, response: &CommandResponse) {
-        // Controllers propose these for machines that join, and for identity providers. Not if they are refused: anybody
-        // with a used token could fill the log.
+        // Controllers propose these commands for joining machines and for identity providers. Rejected commands are not
+        // audited, because anybody with a used token could fill the log.
         let is_access = |kind: &Kind| match kind {
             Kind::UseJoinToken(_) | Kind::ChangeUser(_) => !self.effects.is_empty(),
             Kind::NoteAction(note) => matches!(note.action, Some(Action::IssueAdminCertificate(_))),
@@ -39,7 +39,7 @@ impl Tx<'_> {
             text
         };
         let (action, subject) = action_and_subject(kind);
-        // The records that were written after the backup keep their numbers.
+        // After a restore, skip the numbers of the audit records that were written after the backup.
         let is_restore = matches!(kind, Kind::RestoreCluster(_)) && response.current;
         let backup = self.state.restored_backup.filter(|_| is_restore);
         let skipped = backup.map_or(0, |backup| backup.gap);
@@ -63,7 +63,7 @@ impl Tx<'_> {
     }
 }
 
-/// The refusal, or the first host on which the change of an image has failed.
+/// The command's error, or else the failure of the first host on which an image change failed.
 fn failure_of(response: &CommandResponse) -> Option<Reason> {
     let of_host = |on: &ImageOnHost| {
         on.failure.as_ref().map(|failure| Reason {

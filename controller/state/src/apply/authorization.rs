@@ -21,7 +21,7 @@ impl<'a> Tx<'a> {
         self.authorize_with(command, None)
     }
 
-    /// Like [`Self::authorize`]. `granted` takes the place of the permissions of the command's credentials.
+    /// Like [`Self::authorize`], but `granted` overrides the permissions of the command's credentials.
     pub(super) fn authorize_with(
         &mut self,
         command: &'a Command,
@@ -51,7 +51,7 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// The labels of the snapshot's VM, without those that would give the clone to a role that its creator does not have.
+    /// The labels of the snapshot's VM, except labels that would expose the clone to a role that its creator lacks.
     pub(super) fn labels_of_clone(&self, snapshot: &Snapshot) -> Vec<String> {
         let of_source = labels_of_snapshot(self.state, snapshot);
         let mut labels = of_source.to_vec();
@@ -62,7 +62,7 @@ impl<'a> Tx<'a> {
     }
 }
 
-/// A command that is not listed here needs its role for the whole cluster.
+/// Checks the caller's role. A command that is not listed here requires the role cluster-wide.
 fn check_role(
     state: &State,
     principal: &Principal<'_>,

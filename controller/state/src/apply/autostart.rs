@@ -37,7 +37,7 @@ impl Tx<'_> {
         })
     }
 
-    /// The policy of such a VM was changed. With autostart it still returns, even if high availability has ended.
+    /// Keeps a VM's pending start after a host reboot if it has autostart but is no longer highly available.
     pub(super) fn keep_autostart(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         if has_autostart(vm) && !is_highly_available(vm) {

@@ -20,8 +20,7 @@ use crate::vms::checks::{
 };
 
 impl Tx<'_> {
-    /// The host's lease has expired, so the VM no longer runs there and the next run may begin. One entry does both
-    /// steps.
+    /// Ends the VM's run on a host whose lease has expired, and begins the next run. One log entry does both steps.
     pub(super) fn fail_over_vm(&mut self, fail_over: &FailOverVm) -> Applied {
         let name = &fail_over.vm;
         let vm = self.known_vm("vm", name)?;
@@ -53,7 +52,7 @@ impl Tx<'_> {
         self.set_vm_state(name, VmState::Pending, Some(why));
         self.vm_event("vm.failover", name, format!("{name} starts on {to}: {because}"));
         let spec = spec_of(self.vm_mut(name)).clone();
-        // If this is refused, the VM waits for a host like any other.
+        // If the start is rejected, the VM stays pending until placement finds a host.
         if self.start_on(name, to, &spec).is_ok() {
             self.vm_mut(name).started_because = because;
         }
@@ -100,7 +99,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The failure was probably the host's, so the VM's earlier failures do not delay its restart.
+    /// Shortens the restart backoff, because the host probably caused the failure.
     pub(super) fn shorten_backoff(&mut self, name: &str) {
         if let Some(vm) = self.state.vms.get_mut(name) {
             vm.next_start_ms = vm.next_start_ms.min(self.now_ms.saturating_add(RESTART_PAUSE_MS));
@@ -197,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_from_a_second_to_five_minutes() {
+    fn restart_backoff_doubles_from_one_second_to_five_minutes() {
         let pauses: Vec<u64> = [0, 1, 2, 8, 9, 40, u32::MAX].map(restart_pause_ms).to_vec();
         assert_eq!(pauses, [1_000, 2_000, 4_000, 256_000, 300_000, 300_000, 300_000]);
     }

@@ -29,17 +29,17 @@ use crate::requests::labels::changed_labels;
 use crate::state::{State, occupies};
 use crate::vms::checks::is_highly_available;
 
-/// The name under which a BMC confirms that a host is off.
+/// The actor name in events when a BMC confirms that a host is off.
 const BMC: &str = "its BMC";
-/// The certificate of a BMC or of its CA, PEM.
+/// Maximum size of the PEM certificate of a BMC or its CA, in bytes.
 const CERTIFICATE_BYTES_MAX: usize = 64 << 10;
 
-/// What a BMC must do.
+/// A power action that a BMC must perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PowerChange {
     /// Switch the host off.
     Off {
-        /// When this was scheduled, which identifies the order.
+        /// The time at which the switch-off was scheduled, in Unix milliseconds. It identifies the order.
         since_ms: u64,
     },
     /// Switch the host on again.
@@ -49,9 +49,9 @@ pub enum PowerChange {
 /// A host that must be switched off or on now.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PowerOrder {
-    /// Off or on.
+    /// Whether to switch the host off or on.
     pub change: PowerChange,
-    /// The URL of its BMC.
+    /// The URL of the host's BMC.
     pub url: String,
     /// The credentials, with the host's name.
     pub login: BmcLogin,
@@ -85,7 +85,7 @@ pub fn power_orders(state: &State) -> Vec<PowerOrder> {
 }
 
 impl Tx<'_> {
-    /// The host is lost. Without VMs it may just be rebooting, so it is left alone.
+    /// Schedules the switch-off of a lost host. A host without VMs is skipped, because it may just be rebooting.
     pub(super) fn schedule_switch_off(&mut self, name: &str) {
         let now_ms = self.now_ms;
         if !self.state.vms_on(name).any(occupies) {
@@ -150,14 +150,14 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// The leader has waited for as long as [`power_cut`] requires.
+    /// Commits the order to switch a host off. The leader has already waited as long as [`power_cut`] requires.
     pub(super) fn order_switch_off(&mut self, order: &OrderSwitchOff) -> Applied {
         let name = &order.host;
         let allowed = power_cut(self.state, name, order.since_ms);
         let bmc = self.pending_switch_off(name, order.since_ms)?;
         allowed?;
         if !std::mem::replace(&mut bmc.ordered, true) {
-            // A later leader repeats the order, and may find the result of the first.
+            // Keep the first reading: a later leader repeats the order, and may find the host already switched off.
             bmc.found_off = order.found_off;
             let message = format!("{name} is lost with VMs: its BMC switches it off");
             self.host_event("host.switching_off", name, message);
@@ -188,7 +188,7 @@ impl Tx<'_> {
         let records_switch_on = self.state.feature_level >= SWITCH_ONS;
         let bmc = self.pending_switch_off(name, end.since_ms)?;
         let found_off = std::mem::take(&mut bmc.found_off);
-        // A pending switch-on stays: then it was the cluster that had switched the host off.
+        // Keep a pending switch-on: it means that the cluster itself switched the host off.
         bmc.switching_on = records_switch_on && end.reason.is_none() && (bmc.switching_on || !found_off);
         let stays_off = found_off && !bmc.switching_on;
         (bmc.switching_off_ms, bmc.ordered) = (0, false);
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_host_that_the_first_order_found_on_is_switched_on_again() {
+    fn host_is_powered_on_again_only_if_it_was_on_at_the_first_order() {
         let (on, off) = (order(), order_for_a_host_that_is_off());
         for (orders, is_switched_on) in [([&on, &off], true), ([&off, &on], false)] {
             let mut state = host1_is_lost();
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_counts_only_for_the_credentials_that_it_used() {
+    fn bmc_check_applies_only_to_the_credentials_it_used() {
         let mut state = host1_is_lost();
         let rejected = |state: &State| {
             let access = crate::bmc_access(state, "host2").unwrap();
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_vms_and_most_of_all_hosts_are_not_switched_off() {
+    fn bmc_does_not_switch_off_an_empty_host_or_a_majority_of_hosts() {
         let mut state = host1_is_lost();
         change(&mut state, Kind::HostDown(HostDown { host: "host2".into() })).unwrap();
         assert_eq!(power_orders(&state).len(), 1);
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn when_nobody_knows_whether_it_is_off_leases_decide_and_what_has_none_waits_for_a_person() {
+    fn after_unconfirmed_switch_off_only_vms_with_a_lease_fail_over() {
         let mut state = host1_is_lost();
         change(&mut state, end(Some("no route"))).unwrap();
         assert!(needs_failover(&state, state.vm("a").unwrap()));

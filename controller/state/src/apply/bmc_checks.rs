@@ -8,7 +8,7 @@ use super::{Applied, Tx, bounded};
 use crate::state::State;
 use crate::state::digest::digest;
 
-/// The way to a host's BMC.
+/// The URL and credentials of a host's BMC.
 #[derive(Clone, Debug, PartialEq)]
 pub struct BmcAccess {
     /// The URL of the BMC.
@@ -18,7 +18,7 @@ pub struct BmcAccess {
 }
 
 impl BmcAccess {
-    /// The command for the result of a check that has used this access.
+    /// Builds the command that records the result of a check made with these credentials.
     pub fn note(&self, problem: Option<ApiError>, login_rejected: bool) -> NoteBmcCheck {
         NoteBmcCheck {
             host: self.login.host.clone(),
@@ -33,7 +33,7 @@ impl BmcAccess {
     }
 }
 
-/// `None` if the host has no BMC.
+/// The URL and credentials of the host's BMC, or `None` if it has no BMC.
 pub fn bmc_access(state: &State, host: &str) -> Option<BmcAccess> {
     Some(BmcAccess {
         url: state.host(host)?.bmc.as_ref()?.url.clone(),

@@ -1,4 +1,4 @@
-//! The boot mode that a start finds, the volume of the UEFI variables, `boot_once` and changes of the CD.
+//! Boot mode detection, the UEFI variables volume, `boot_once` and changes of the CD.
 //!
 //! ```text
 //!   AUTO ── the guest runs ─────────────────────────────────────> DIRECT
@@ -41,13 +41,13 @@ fn firmware_needed(why: &Reason) -> &'static [Firmware] {
     }
 }
 
-/// Whether the run failed only to tell which firmware the VM needs.
+/// Whether the run failed only because boot mode detection found that the VM needs firmware.
 pub(super) fn asks_for_firmware(vm: &Vm, why: &Reason) -> bool {
     spec_of(vm).boot() == BootMode::Auto && !firmware_needed(why).is_empty()
 }
 
-/// The name for a new volume of the VM's variables, if the cluster can take another volume. `taken`: the names of other
-/// volumes that are still to be created.
+/// A free name for the VM's UEFI variables volume; fails at the cluster's volume limit. `taken` lists the names of
+/// other volumes that are about to be created.
 pub(super) fn new_variables_name(
     state: &State,
     field: &str,
@@ -82,12 +82,12 @@ fn feasible_hosts<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Host> {
     state.hosts().filter(could_run).collect()
 }
 
-/// The pool for the VM's variables: one that it needs anyway, or else the most common one on the hosts that could run it.
+/// The pool for the UEFI variables: a pool that the VM already needs, or else the most common pool of suitable hosts.
 fn variables_pool(state: &State, spec: &VmSpec) -> Result<String, ApiError> {
     if let Some(volume) = boot_volume(state, spec) {
         return Ok(volume.pool.clone());
     }
-    // Hosts that lack only the firmware count second: a VM can wait until it is installed.
+    // Hosts that lack only the firmware rank second, because the VM can wait until it is installed.
     let mut without_firmware = spec.clone();
     without_firmware.clear_boot_options();
     check_feasible(state, &without_firmware, Purpose::Start, None)?;
@@ -100,7 +100,7 @@ fn variables_pool(state: &State, spec: &VmSpec) -> Result<String, ApiError> {
         .flat_map(|host| &host.spec)
         .flat_map(|host| &host.pools);
     let offered: BTreeSet<&String> = offered.collect();
-    // Of equal pools, the first by name wins.
+    // Ties are broken by pool name.
     let pool = offered
         .into_iter()
         .min_by_key(|pool| (rank(&now, pool), rank(&later, pool), *pool != POOL_DEFAULT));
@@ -148,7 +148,7 @@ pub(super) fn add_variables(state: &State, spec: &mut VmSpec) -> Result<Option<V
     let pool = variables_pool(state, spec)?;
     let volume = Volume {
         name,
-        // They follow the VM's other volumes.
+        // The UEFI variables are placed together with the VM's other volumes.
         unplaced: is_local(state, &pool),
         pool,
         size_bytes: UEFI_VARIABLES_BYTES,
@@ -208,7 +208,7 @@ pub(super) fn check_cd_change(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(
     boot::check_insertable(state, "cdrom", &spec.cdrom, runs_on)
 }
 
-/// Refuses to detach the variables while the firmware or a running VMM uses them.
+/// Refuses to detach the UEFI variables volume while the firmware or a running VMM uses it.
 pub(super) fn check_detachable(vm: &Vm, volume: &str) -> Result<(), ApiError> {
     let spec = spec_of(vm);
     let remedy = match spec.boot() {
@@ -243,15 +243,15 @@ fn with_firmware(
     Ok((spec, variables))
 }
 
-/// The first of the candidates that a host could run. A single one is taken even if none could: the VM then waits until the
-/// firmware is installed.
+/// The first candidate firmware that some host supports. A sole candidate is chosen even if no host supports it; the VM
+/// then waits until the firmware is installed.
 fn first_usable(
     state: &State,
     now: &VmSpec,
     candidates: &[Firmware],
 ) -> Result<(Firmware, VmSpec, Option<Volume>), ApiError> {
     let mut refusals = Vec::new();
-    // What the user has specified is wrong on every host.
+    // An error in the user's specification applies to every host.
     let mut code = Code::BootNotFound;
     for &firmware in candidates {
         let tried = with_firmware(state, now, firmware).and_then(|(spec, variables)| {
@@ -280,7 +280,7 @@ impl Tx<'_> {
         self.event("volume.created", format!("volume/{name}"), message);
     }
 
-    /// Gives new variables to a VM with UEFI that has lost them in a restore of the cluster.
+    /// Creates a new UEFI variables volume for a VM that lost its volume in a cluster restore.
     pub(super) fn replace_lost_variables(&mut self, name: &str) -> Result<(), ApiError> {
         let vm = self.known_vm("name", name)?;
         if occupies(vm) || !is_free(Intent::ReplaceVariables, vm) {
@@ -295,7 +295,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Deletes the variables of `old`, a specification that no longer applies, unless a VM still has the volume.
+    /// Deletes the UEFI variables volume of the replaced specification `old`, unless a VM still uses the volume.
     pub(super) fn delete_variables(&mut self, old: &VmSpec) {
         let unused = |name: &&str| self.state.find_user(name, "", |_| true).is_none();
         let name = old.variables_volume().filter(unused);
@@ -315,7 +315,7 @@ impl Tx<'_> {
         self.event("volume.deleted", format!("volume/{}", volume.name), message);
     }
 
-    /// The run has found out which firmware the VM needs. That is no failure: the VM starts again with it.
+    /// Restarts the VM with the firmware that its run has detected. This does not count as a failure.
     pub(super) fn choose_firmware(&mut self, name: &str, why: &Reason) {
         if !self.vm_mut(name).desired_running {
             return self.finish_run(name, "it had not booted yet");
@@ -340,10 +340,10 @@ impl Tx<'_> {
         }
     }
 
-    /// The guest of the current run has run: its `boot_once` is used up, and a VM that has not chosen boots directly.
+    /// Records that the guest has booted: clears `boot_once`, and changes the automatic boot mode to direct boot.
     pub(super) fn on_guest_ran(&mut self, name: &str) {
         let vm = self.vm_mut(name);
-        // Every report gets here, also one of a guest that booted before a disk was detached.
+        // This runs for every report, including reports of a guest that booted before a disk was detached.
         if vm.started_devices_revision == spec_of(vm).devices_revision {
             disk_order::note_boot(vm);
         }

@@ -26,7 +26,7 @@ use crate::storage::snapshots::start_purpose;
 use crate::vms::io_limits::with_limits_of;
 use crate::vms::{boot, cloud, disk_order, vcpus};
 
-/// The name of that setting in refusals and events.
+/// The name of the vCPU setting in errors and events.
 const VCPUS: &str = "vCPUs";
 
 impl Tx<'_> {
@@ -70,7 +70,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Unlike in `UpdateVm`, any size in the request counts as a new one.
+    /// Unlike `UpdateVm`, treats any vCPU count or memory size in the request as a change.
     pub(super) fn change_vm(&mut self, asked: &ChangeVmRequest) -> Applied {
         let name = &asked.vm;
         let vm = self.known_vm("vm", name)?;
@@ -167,7 +167,7 @@ impl Tx<'_> {
         Ok(spec)
     }
 
-    /// Refuses the changes that the VM's run cannot take over.
+    /// Rejects changes that cannot be applied to a running VM.
     fn check_changes_of_run(&self, vm: &Vm, spec: &VmSpec) -> Result<(), ApiError> {
         let now = spec_of(vm);
         let adds_vcpus = occupies(vm) && now.can_add_vcpus_up_to(spec.vcpus);
@@ -186,7 +186,7 @@ impl Tx<'_> {
         if !adds_vcpus {
             return Ok(());
         }
-        // A migration's target has reserved the former number, and a snapshot has recorded it.
+        // A migration's target has reserved the old vCPU count, and a snapshot has recorded it.
         check_free(Intent::ChangeDevices, "vm", vm)?;
         let Some(host) = self.state.host(host_of(vm)) else {
             return Ok(());
@@ -198,8 +198,8 @@ impl Tx<'_> {
         })
     }
 
-    /// Makes the checks of a new VM if what the VM boots changes. Other changes stay possible for a VM that cannot boot at
-    /// the moment, such as one whose only disk was detached.
+    /// Validates the boot settings as for a new VM, but only if they change. Other changes stay possible for a VM that
+    /// currently cannot boot, for example because its only disk was detached.
     fn check_boot_change(&self, now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
         let keeps_images = now.boot == spec.boot && now.kernel == spec.kernel && now.initrd == spec.initrd;
         if keeps_images && now.cmdline == spec.cmdline && now.cloud_init == spec.cloud_init {
@@ -210,7 +210,7 @@ impl Tx<'_> {
         cloud::check_growth(self.state, now, spec)
     }
 
-    /// Whether `volume` can become the boot disk of the VM with `spec`; it is empty for no change.
+    /// Checks that `volume` can become the VM's boot disk. An empty `volume` means no change.
     fn check_boot_disk(&self, vm: &Vm, spec: &VmSpec, volume: &str) -> Result<(), ApiError> {
         if volume.is_empty() {
             return Ok(());
@@ -235,7 +235,7 @@ impl Tx<'_> {
     }
 
     /// Whether any host could run the VM with `spec`. Labels, autostart, the migration policy, I/O limits, the CD and the
-    /// boot order may change even if none could, except by the addition of the network.
+    /// boot order may change even if none could, except for adding network boot.
     fn check_still_feasible(
         &self,
         vm: &Vm,
@@ -243,7 +243,7 @@ impl Tx<'_> {
         variables: Option<&Volume>,
     ) -> Result<(), ApiError> {
         let now = spec_of(vm);
-        // The removal of a host names unpinning as a remedy, so that must also work for a VM that no host could start.
+        // Host removal suggests unpinning, so unpinning must work even for a VM that no host could start.
         let unpins = spec.host.is_empty() && self.state.feature_level >= HOST_DATA;
         let without_those = VmSpec {
             host: String::clone(if unpins { &now.host } else { &spec.host }),
@@ -292,7 +292,7 @@ impl Tx<'_> {
         if now.cdrom != spec.cdrom
             && let Some(devices) = &mut vm.devices
         {
-            // It was about the previous CD.
+            // The problem concerned the previous CD.
             devices.cdrom_problem = None;
         }
         let is_relabelled = spec_of(vm).labels != spec.labels;
@@ -307,7 +307,7 @@ impl Tx<'_> {
     }
 }
 
-/// The changed settings that a running guest cannot take over, except for added vCPUs.
+/// The changed settings that require a restart. Also lists vCPUs, although these can sometimes be hot-plugged.
 fn changes_of_next_run(now: &VmSpec, spec: &VmSpec) -> Vec<&'static str> {
     names_of([
         (VCPUS, now.vcpus != spec.vcpus),
@@ -329,7 +329,7 @@ fn names_of<const N: usize>(settings: [(&'static str, bool); N]) -> Vec<&'static
     changed.map(|(name, _)| name).collect()
 }
 
-/// Refuses to change `settings` while the VM has a run, or waits for the one of a snapshot.
+/// Refuses to change `settings` while the VM has a run or a pending snapshot restore.
 fn check_stopped(vm: &Vm, settings: &str) -> Result<(), ApiError> {
     if occupies(vm) {
         let name = &spec_of(vm).name;

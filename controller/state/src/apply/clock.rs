@@ -1,4 +1,4 @@
-//! The cluster's time: the stamp of a command, which never steps, plus an offset that follows the controllers' clocks.
+//! The cluster's time: a command's timestamp, which never jumps, plus an offset that follows the controllers' clocks.
 //!
 //! ```text
 //!              older          recent     now    deadline
@@ -19,11 +19,11 @@ use crate::levels::CLUSTER_TIME;
 use crate::limits::LOSSES_WITHIN_MS;
 use crate::state::State;
 
-/// No delay looks further back, except for the deadline of a migration.
+/// The maximum age of a timestamp that a delay depends on, in ms. Only migration deadlines can use older ones.
 const RECENT_MS: u64 = LOSSES_WITHIN_MS;
 
 impl State {
-    /// A time for ids: it never goes back, and is never behind the cluster's time `now_ms`.
+    /// A monotonic time for generating ids, in ms. It is never behind the cluster's time `now_ms`.
     pub(super) fn rising_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_add(self.clock.set_back_ms)
     }
@@ -35,12 +35,12 @@ impl State {
         self.rising_ms(now_ms).saturating_mul(1_000) + self.next_event % 1_000
     }
 
-    /// The cluster's time for the stamp of a command, Unix milliseconds.
+    /// Converts a command's timestamp to cluster time, in Unix milliseconds.
     pub fn time_at(&self, stamp_ms: u64) -> u64 {
         stamp_ms.saturating_add_signed(self.clock.offset_ms)
     }
 
-    /// The stamp that means this time.
+    /// Converts a cluster time to a command timestamp, in ms.
     pub fn stamp_at(&self, time_ms: u64) -> u64 {
         time_ms.saturating_add_signed(self.clock.offset_ms.saturating_neg())
     }
@@ -65,7 +65,7 @@ impl State {
         events.chain(vms).chain(hosts).chain(drains).max().unwrap_or(0)
     }
 
-    /// Rewrites the stored times for a step of the clock. They keep their order, which tells VMs of one name apart.
+    /// Shifts the stored times after a clock step. Their order is kept, because it distinguishes VMs of the same name.
     fn move_times(&mut self, from_ms: u64, to_ms: u64) {
         let migrations = self.active_migrations().map(|migration| migration.created_ms);
         let recent_ms = migrations.fold(from_ms.saturating_sub(RECENT_MS), u64::min);
@@ -88,7 +88,7 @@ impl State {
             limit_ms = new_ms - 1;
         }
         let new = |time_ms: u64| moved.get(&time_ms).copied().unwrap_or(time_ms);
-        // A token expires at a date, unless that was computed from a time that has not come yet.
+        // A token keeps its expiry time, unless its creation time now lies in the future.
         let tokens = self.tokens.values_mut();
         let tokens = tokens.map(|token| (token.created_ms, &mut token.expires_ms));
         let join_tokens = self.join_tokens.values_mut();
@@ -103,7 +103,7 @@ impl State {
                 vm.instance_ms = vm.created_ms;
             }
         });
-        // The certificate of a host that has joined again keeps its date, so its removal must not pass that date.
+        // A rejoined host's certificate keeps its issue date, so the host's removal time must not move past that date.
         let rejoined = self
             .removed_hosts
             .iter()
@@ -113,7 +113,7 @@ impl State {
             .collect();
         self.visit_times(|time_ms| *time_ms = new(*time_ms));
         self.removed_hosts.extend(rejoined);
-        // After a step back over a policy's last run, the time since that run keeps its length.
+        // If the clock steps back past a backup policy's last run, preserve the time elapsed since that run.
         if !self.backups.policies.is_empty() {
             for stored in self.backups.policies.values_mut() {
                 if stored.since_ms > to_ms {
@@ -128,7 +128,7 @@ impl State {
             .saturating_sub(to_ms);
     }
 
-    /// Visits each time that is compared with the current time or with another one.
+    /// Visits each stored timestamp that is compared with the current time or with another timestamp.
     fn visit_times(&mut self, mut visit: impl FnMut(&mut u64)) {
         self.vms.update_all(|vm| {
             let times = [
@@ -211,7 +211,7 @@ impl Tx<'_> {
         Ok(CommandResponse::default())
     }
 
-    /// Gives a backup this cluster's clock. None of its times lies in the future afterwards.
+    /// Adjusts a backup to this cluster's clock, so that none of its timestamps lies in the future.
     pub(super) fn adjust_times_of(&self, backup: &mut State) {
         if self.state.feature_level < CLUSTER_TIME {
             return;
@@ -225,13 +225,13 @@ impl Tx<'_> {
         backup.clock.set_back_ms = set_back_ms;
     }
 
-    /// The time for ids at this command.
+    /// The monotonic time for ids that this command generates, in ms.
     pub(super) fn rising_ms(&self) -> u64 {
         self.state.rising_ms(self.now_ms)
     }
 }
 
-/// "90 s ahead of" or "90 s behind".
+/// Formats a clock offset, such as "90 s ahead of" or "90 s behind".
 fn difference(ahead_ms: i64) -> String {
     let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
     format!(

@@ -110,7 +110,7 @@ impl Tx<'_> {
         )
     }
 
-    /// Like a restart, whose next run has to wait.
+    /// Shuts the VM down as for a restart, but its next run waits until the cluster shutdown ends.
     fn shut_down_with_cluster(&mut self, name: &str) {
         let level = self.state.feature_level;
         let force_after_ms = self

@@ -1,4 +1,4 @@
-//! Keeps VMs apart that a restore of the cluster has brought together: a backup and the reports of hosts are from
+//! Resolves conflicts between VMs after a cluster restore: a backup and the reports of hosts are from
 //! different times, so two VMs can claim one volume or address.
 //!
 //! ```text
@@ -40,7 +40,7 @@ fn has_lost_host(vm: &Vm) -> bool {
     matches!(vm.state(), VmState::Unknown | VmState::Pending) && !is_unconfirmed(vm)
 }
 
-/// Whether a reported VM goes on unless it is held.
+/// Whether a reported VM would keep running if it were not held.
 fn would_continue(state: &State, vm: &Vm) -> bool {
     vm.state() == VmState::Running || state.feature_level >= WITNESSES && has_lost_host(vm)
 }
@@ -71,13 +71,13 @@ fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 6] {
     [
         vm.state() == VmState::Running,
         disks().any(|disk| disk.detach_revision == 0) || nics.any(|nic| nic.detach_revision == 0),
-        // Its run permission was still valid.
+        // The VM's run permission was still valid.
         !vm.awaits_confirmation,
         // A reader that has seen the writer's generation came after that writer.
         disks().any(|disk| disk.read_only),
         // A VM without a lease cannot have been replaced while its host was cut off.
         vm.left_alone,
-        // It was created after the backup.
+        // The VM was created after the backup.
         vm.created_ms >= recovery_since_ms,
     ]
 }
@@ -150,7 +150,7 @@ impl Tx<'_> {
         why.inspect(|why| self.hold(name, why)).is_some()
     }
 
-    /// A user's decision about a VM replaces what the backup says, and what a late host reports.
+    /// Records a user's command for a VM. The command overrides both the backup and late host reports.
     pub(super) fn note_decision(&mut self, kind: Option<&Kind>) {
         // The start of a VM on a lost host changes nothing.
         let is_lost = |name| {
@@ -171,8 +171,8 @@ impl Tx<'_> {
         }
     }
 
-    /// The `volumes` have had a later writer than the VM's reported run. Its guest's memory does not match them any more,
-    /// unless it has released them.
+    /// Handles a reported run whose `volumes` were later written by another run. The guest's memory is then
+    /// inconsistent with these volumes, unless the guest had released them.
     pub(super) fn supersede(&mut self, name: &str, volumes: &BTreeSet<String>) {
         let released = |disk: &VmDisk| disk.detach_revision > 0 && volumes.contains(&disk.volume);
         self.remove_devices(name, released, |_| false, "it had released it");
@@ -183,8 +183,8 @@ impl Tx<'_> {
         }
     }
 
-    /// A report shows later writers of the `volumes` than were known when other hosts reported. After the recovery those
-    /// hosts' runs stay if they have continued.
+    /// Supersedes the reported runs of other VMs, because a new report shows later writers of their `volumes`. After
+    /// the recovery, runs that have already resumed are kept.
     pub(super) fn supersede_users(&mut self, volumes: &BTreeSet<String>, except: &str) {
         if volumes.is_empty() || !keeps_vms_apart(self.state) {
             return;
@@ -205,7 +205,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Gives each volume and address that the reported VM shares with another VM to one of the two.
+    /// Assigns each volume and address that both the reported VM and another VM claim to exactly one of them.
     pub(super) fn resolve_conflicts(&mut self, name: &str) {
         let vm = self.vm_mut(name).clone();
         let spec = spec_of(&vm);
@@ -217,7 +217,7 @@ impl Tx<'_> {
             if !contests {
                 continue;
             }
-            // After the recovery, the host is too late for what others have taken.
+            // After the recovery, a late report cannot reclaim volumes or addresses that other VMs now use.
             let is_stronger = |since_ms| claim(other, &vm, since_ms) >= claim(&vm, other, since_ms);
             let since_ms = since_ms.or(has_not_resumed(other).then_some(0));
             if !is_unconfirmed(other) && since_ms.is_none_or(is_stronger) {
@@ -238,7 +238,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Removes the devices of `loser` that conflict with those of `winner`. A guest that still has one cannot continue.
+    /// Removes the devices of `loser` that conflict with `winner`. A guest that still uses such a device is held.
     fn take_contested(&mut self, loser: &str, winner: &str) {
         let (before, other) = (self.vm_mut(loser).clone(), self.vm_mut(winner).clone());
         let lost = self.remove_devices(
@@ -253,7 +253,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Removes disks and NICs from the VM's specification without asking its guest. Returns one that was not being detached.
+    /// Removes disks and NICs without asking the guest. Returns a removed device that was not being detached, if any.
     pub(super) fn remove_devices(
         &mut self,
         name: &str,

@@ -31,7 +31,7 @@ impl State {
     /// # Errors
     /// `denied`: it was not admitted.
     pub fn may_join(&self, name: &str, installation: &str) -> Result<u64, ApiError> {
-        // The newest record, if one that had joined is replaced itself.
+        // Search the newest record first, because a controller that has joined may itself have been replaced.
         let mut awaited = self.awaited_controllers.values().rev();
         let is_it = |awaited: &&AwaitedController| {
             awaited.name == name && (awaited.installation.is_empty() || awaited.installation == installation)

@@ -29,7 +29,7 @@ impl Tx<'_> {
         }
         let (now_ms, caller) = (self.now_ms, self.caller);
         let vm = self.vm_mut(name);
-        // The time makes the number higher than those that a cluster restore has forgotten.
+        // Using the time keeps the NMI number above any number that was lost in a cluster restore.
         vm.nmi = now_ms.max(vm.nmi + 1);
         self.vm_event("vm.nmi", name, format!("{caller} sent an NMI to {name}"));
         Ok(self.vm_response(name, true))
@@ -75,7 +75,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Drops the oldest console output of another VM, if no further one fits.
+    /// Drops the oldest crash console output of another VM if the limit on stored outputs is reached.
     fn make_room_for_console(&mut self, name: &str) {
         let kept = self.state.vms.find(VmBy::CrashConsole, "");
         let others: Vec<&Vm> = kept.filter(|vm| spec_of(vm).name != name).collect();
@@ -95,7 +95,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The guest is gone: its crash is history, and no NMI reaches the next one.
+    /// Marks the VM's last crash as no longer current, and drops a pending NMI so that the next guest does not get it.
     pub(super) fn forget_guest(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         vm.nmi = 0;
@@ -104,14 +104,14 @@ impl Tx<'_> {
         }
     }
 
-    /// Takes over the generation of a run that a host reports to a restored cluster. `continues`: the backup has this run.
+    /// Adopts the VM generation ID of a run reported after a cluster restore. `continues`: the backup has this run.
     pub(super) fn adopt_guest(&mut self, run: &VmRun, continues: bool) {
         if self.state.feature_level < GUEST_CRASHES {
             return;
         }
         if !continues {
             self.forget_guest(&run.vm);
-            // It may be that of an earlier run.
+            // The recorded device model may belong to an earlier run.
             self.vm_mut(&run.vm).handed_over_device_model = 0;
         }
         let reported = run.desired.as_ref().map(|desired| &desired.generation);

@@ -17,7 +17,7 @@ use crate::levels::DEPARTURES;
 use crate::state::{State, host_of, occupies, spec_of};
 
 impl State {
-    /// The VMs whose guests would freeze without a quorum, and can be shut down before. Visits all VMs.
+    /// The VMs whose guests would freeze without a quorum, and can be shut down in advance. Scans all VMs.
     pub fn vms_needing_quorum(&self) -> impl Iterator<Item = &Vm> {
         let needs_quorum = move |host: &Host| host.is_reachable() && !self.keeps_witnesses(host);
         self.vms().filter(move |vm| {
@@ -48,7 +48,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VmState, message).field("host"));
         }
         let running = self.state.vms_needing_quorum().filter(|vm| vm.desired_running);
-        // The host repeats its request while guests are left.
+        // The host repeats its request until all guests are shut down.
         let running = running.take(VMS_AT_ONCE_MAX);
         let names: Vec<String> = running.map(|vm| spec_of(vm).name.clone()).collect();
         if !names.is_empty() {
@@ -71,7 +71,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The current run has ended, and its host had pressed the power button for its own shutdown.
+    /// Handles the end of a run whose guest was shut down by its host, as part of the host's own shutdown.
     pub(super) fn on_host_left(&mut self, name: &str) -> Applied {
         let vm = self.known_vm("vm", name)?;
         // The host's new boot id usually arrives before this report, and has failed the run.

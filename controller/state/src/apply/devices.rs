@@ -86,7 +86,7 @@ pub(super) fn find_nic<'a>(spec: &'a VmSpec, asked: &str) -> Result<&'a VmNic, A
     }
 }
 
-/// Like [`find_nic`], but a network does not name the NIC that a clone's guest only remembers.
+/// Like [`find_nic`], but a lookup by network skips the unplugged NICs that a clone inherited.
 pub(super) fn find_own_nic<'a>(spec: &'a VmSpec, asked: &str) -> Result<&'a VmNic, ApiError> {
     let mut own = spec
         .nics
@@ -98,7 +98,7 @@ pub(super) fn find_own_nic<'a>(spec: &'a VmSpec, asked: &str) -> Result<&'a VmNi
     }
 }
 
-/// Changes the limits of the VM, or of the device that the change names.
+/// Changes the I/O limits of the VM, or of the device named in `change`.
 pub(super) fn change_io_limits(spec: &mut VmSpec, change: &IoLimitsChange) -> Result<(), ApiError> {
     const FIELD: &str = "io_limits.device";
     let limits = match (change.nic, change.device.as_str()) {
@@ -173,7 +173,7 @@ impl Tx<'_> {
         };
         volumes::check_disks(self.state, &only)?;
         let volume = only.disks[0].volume.clone();
-        // If the VM has migrated meanwhile, the operation fails and does not chase it.
+        // Move the volume only once: if the VM has migrated meanwhile, the operation fails.
         let was_fetched = self.was_fetched(&volume);
         if !was_fetched && let Some(moved) = self.move_before_attachment(vm, &only)? {
             return Ok(self.fetch_volume(name, &moved));
@@ -183,7 +183,7 @@ impl Tx<'_> {
             self.place_volumes(&only, &host);
         }
         self.raise_writer_generation(&only);
-        // Its place is among the guest's disks, so the variables stay last.
+        // Insert the new disk among the guest's disks, so that the UEFI variables stay last.
         spec.disks.sort_by_key(|disk| disk.uefi_variables);
         let last = spec.guest_disks().count() - 1;
         let place = disk_order::take_place(self.vm_mut(name), &volume);
@@ -230,7 +230,7 @@ impl Tx<'_> {
         addresses::check_nics(&mut only)?;
         io_limits::check(&only)?;
         spec.nics.append(&mut only.nics);
-        // With all NICs, so that the VM's own addresses count as taken.
+        // Pass all NICs, so that the VM's own addresses count as taken.
         addresses::assign_addresses(self.state, &mut spec, self.is_called_by_team())?;
         addresses::check_nics(&mut spec)?;
         only.nics.extend(spec.nics.last().cloned());
@@ -243,8 +243,8 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Whether the VM's host provides what `only` adds; if the VM does not run, whether any host provides all of
-    /// `spec`.
+    /// Checks that the VM's host supports the new devices in `only`. If the VM is not running, checks that some host
+    /// supports all of `spec`.
     pub(super) fn check_host_has(
         &self,
         vm: &Vm,
@@ -397,8 +397,8 @@ impl Tx<'_> {
         self.end_aborted(&id, reason(Code::DeviceBusy, message), None);
     }
 
-    /// After a migration the new host learns a guest's addresses only when it sends something. Keep the known ones
-    /// until then.
+    /// Keeps the guest's known addresses after a migration, because the new host learns them only when the guest sends
+    /// traffic.
     fn keep_known_addresses(&mut self, name: &str, reported: &mut VmDevices) {
         let before = self.vm_mut(name).devices.clone().unwrap_or_default();
         let silent = reported.devices.iter_mut();
@@ -426,7 +426,7 @@ impl Tx<'_> {
         }
     }
 
-    /// A user's shutdown counts even if a drain has stopped the VM already.
+    /// Applies a user's shutdown, which also cancels the restart of a VM that a drain has stopped.
     pub(super) fn shutdown_vm(&mut self, asked: &ShutdownVm) -> Applied {
         self.shut_down(asked)
             .inspect(|_| self.cancel_restart_after_drain(&asked.name))
@@ -475,7 +475,7 @@ impl Tx<'_> {
         if !vm.restarting {
             return self.stop(name);
         }
-        // The next run after a lost host is left to the failover, which waits for the BMC and the grace period.
+        // If the host is lost, failover starts the next run, after waiting for the BMC and the grace period.
         check_restartable(vm)?;
         let (kind, action) = match self.state.shutdown() {
             Some(_) => ("vm.stop", "stop"),

@@ -69,7 +69,7 @@ impl Tx<'_> {
         has_any
     }
 
-    /// A host has ended the job of a restore.
+    /// Applies a host's report that a disk restore job has ended.
     pub(super) fn report_disk_restore(&mut self, report: &ReportSnapshotRequest) -> Applied {
         let is_meant = |restore: &Restore| restore.number == report.restore && restore.host == report.host;
         let mut restoring = self.state.vms.find(VmBy::DiskRestore, "");
@@ -95,7 +95,7 @@ impl Tx<'_> {
     }
 }
 
-/// Whether a snapshot that reads the volumes of a stopped VM still has their content of one instant.
+/// Checks that a snapshot in progress of a stopped VM can still capture its volumes consistently.
 fn check_valid(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
     if state.recovery().is_some() {
         let message = "the cluster was restored from a backup, and the VM may have run since";
@@ -111,7 +111,7 @@ fn check_valid(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
     check_volumes_unchanged(state, snapshot)
 }
 
-/// The VM's restore with another host or with its failure; `None` if it stays as it is.
+/// The VM's restore, updated with a new host or a failure; `None` if it is unchanged.
 fn updated_restore(state: &State, vm: &Vm) -> Option<Restore> {
     let restore = disk_restore_of(vm).filter(|restore| restore.failure.is_none())?;
     let (host, failure) = match restore_host(state, vm) {

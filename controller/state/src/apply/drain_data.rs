@@ -1,4 +1,4 @@
-//! The entries of a drain that moves its host's data. `scheduling::drain_data` makes the decisions.
+//! The log entries of a drain that moves its host's data. `scheduling::drain_data` makes the decisions.
 //!
 //! Each move is an ordinary operation, whose parent is the drain. The drain records only its attempts.
 
@@ -15,7 +15,7 @@ use crate::state::snapshot_number;
 use crate::storage::host_data::Item;
 use crate::storage::volume_moves::check_drained_move;
 
-/// Removes what an earlier drain has recorded about data.
+/// Clears the data move progress of an earlier drain.
 pub(super) fn forget_data(drain: &mut Drain) {
     (drain.with_data, drain.data_bytes, drain.data_obstacle) = (false, 0, None);
     drain.data.clear();
@@ -23,7 +23,7 @@ pub(super) fn forget_data(drain: &mut Drain) {
 }
 
 impl Tx<'_> {
-    /// The leader may propose a command as soon as all controllers support it, shortly before it raises the level.
+    /// Checks the feature level, because the leader may propose a command shortly before it raises the level.
     pub(super) fn check_host_data_enabled(&self, field: &str) -> Result<(), ApiError> {
         let level = self.state.feature_level;
         if level >= HOST_DATA {

@@ -30,7 +30,7 @@ use crate::state::index::By;
 use crate::state::{host_of, is_committed, is_ended, occupies};
 use crate::storage::host_data::{bytes_on, describe_data_on, has_files};
 
-/// The command does not fit the phase of the host's drain.
+/// The error for a command that is invalid in the drain's current phase.
 fn wrong_drain_phase(field: &str, name: &str, what: &str) -> ApiError {
     ApiError::new(Code::VmState, format!("{name} {what}")).field(field)
 }
@@ -55,7 +55,7 @@ impl Tx<'_> {
             since_ms: now_ms,
             ..Cordon::default()
         });
-        // The first one to cordon a host owns the reason until the host is uncordoned.
+        // Only the caller who first cordoned the host can change the reason, until the host is uncordoned.
         if !why.is_empty() && cordon.requested_by == caller {
             why.clone_into(&mut cordon.reason);
         }
@@ -136,7 +136,7 @@ impl Tx<'_> {
             (drain.with_data, drain.data_bytes) = (true, data_bytes);
             drain.deadline_ms = drain.deadline_ms.max(now_ms.saturating_add(default_ms));
         } else if caller == format!("host/{name}") {
-            // The host is shutting down, and cannot wait for its data.
+            // The host is shutting down, and cannot wait for its data to be moved.
             (drain.with_data, drain.data_obstacle) = (false, None);
         }
         if !is_draining || asked.within_ms > 0 {
@@ -219,7 +219,7 @@ impl Tx<'_> {
             let mut vms = host.drain.iter().flat_map(|drain| &drain.vms);
             vms.any(|left| left.vm == vm && !left.to.is_empty())
         };
-        // The request is repeated.
+        // A repeated request may name VMs that have already returned.
         let is_back = |vm: &String| host.cordon.is_none() && here.contains(&vm);
         if let Some(other) = restore.only.iter().find(|vm| !has_left(vm) && !is_back(vm)) {
             let message = format!(
@@ -283,7 +283,7 @@ impl Tx<'_> {
             self.shut_down_for_drain(name, &note.vm)?;
         }
         let entry = self.drained_vm_mut(name, &note.vm);
-        // Compare the codes: the text changes with other hosts, although the reason is the same.
+        // Compare only the codes: the message varies with the state of other hosts, even for the same reason.
         let code = |why: &Option<Reason>| why.as_ref().map(|why| why.code.clone());
         if code(&entry.reason) != code(&note.reason) && !note.stops {
             (entry.reason, entry.since_ms) = (note.reason.as_ref().map(bounded), now_ms);
@@ -375,7 +375,7 @@ impl Tx<'_> {
         let stopped: Vec<String> = stopped.map(|vm| vm.vm).collect();
         let is_leaving = drain.requested_by == format!("host/{name}");
         for name in stopped {
-            // It may be being deleted.
+            // The start fails if the VM is being deleted.
             if self.start_vm(&StartVm { name: name.clone() }).is_ok()
                 && self.state.feature_level >= DEPARTURES
             {
@@ -392,7 +392,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The VM stays stopped when a drain ends that had shut it down.
+    /// Keeps the VM stopped after the end of the drain that shut it down.
     pub(super) fn cancel_restart_after_drain(&mut self, vm: &str) {
         if self.state.feature_level < DRAINS_YIELD {
             return;
@@ -476,7 +476,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The VM needs no return to the host any more: it is back, or stays where it is.
+    /// Removes the VM from the list of VMs that must return to the host.
     fn remove_returning_vm(&mut self, name: &str, vm: &str) {
         let Some(host) = self.state.hosts.get_mut(name) else {
             return;

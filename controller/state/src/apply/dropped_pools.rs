@@ -1,6 +1,6 @@
 //! Pools that were removed from the configuration of their only agent.
 //!
-//! Such a pool stays its host's own while records name it. Its data prevents the host's removal, and is usable again when an
+//! Such a pool belongs to its host while records refer to it. Its data prevents the host's removal, and is usable again when an
 //! agent has the pool. Until then nobody can copy or remove its files: moves end, and removals count as done.
 
 use drover_proto::Code;
@@ -16,7 +16,7 @@ use crate::storage::snapshots::files_id;
 
 /// `Host.dropped_pools` after the host has registered with `spec`.
 pub(super) fn dropped_pools(state: &State, spec: &HostSpec) -> Vec<String> {
-    // An older agent does not tell a pool that it lacks from one that it cannot use at the moment.
+    // An older agent does not distinguish an unconfigured pool from a temporarily unusable pool.
     if state.feature_level() < HOST_DATA || !spec.supports_transfers {
         return Vec::new();
     }
@@ -37,8 +37,8 @@ pub(super) fn dropped_pools(state: &State, spec: &HostSpec) -> Vec<String> {
 }
 
 impl Tx<'_> {
-    /// Ends the copies from and into the pools that the host has dropped. A migration reads the files that its VMM has open,
-    /// and ends by itself.
+    /// Aborts the copy jobs from and to the pools that the host has dropped. Migrations are not aborted, because they
+    /// read files that the VMM already has open.
     pub(super) fn abort_moves_in_dropped_pools(&mut self, host: &str) {
         let state = &*self.state;
         if state.host(host).is_none_or(|host| host.dropped_pools.is_empty()) {
@@ -61,7 +61,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Completes the removals in dropped pools, whose files stay. Returns whether there were any.
+    /// Marks the removals in dropped pools as done, without deleting files. Returns whether there were any.
     pub(super) fn skip_dropped_removals(&mut self) -> bool {
         let state = &*self.state;
         let is_dropped = |pool: &str| dropped_by(state, pool).is_some();
@@ -81,7 +81,7 @@ impl Tx<'_> {
             self.state.removals.retain(|_, pool| !pools.contains(pool));
         }
         for removal in snapshots {
-            // It is refused only without a removal.
+            // The report is rejected only if `removal` is missing.
             let _ = self.report_snapshot(&ReportSnapshotRequest {
                 news: SnapshotUpdate::Removed.into(),
                 removal: Some(removal),

@@ -103,7 +103,7 @@ impl Tx<'_> {
         vm.failed_hosts.len() > before
     }
 
-    /// Forgets earlier failures if the run that is ending has lasted.
+    /// Clears the VM's list of failed hosts if the ending run lasted long enough to count as healthy.
     pub(super) fn forget_failed_hosts(&mut self, name: &str) {
         if self.has_run_for_long(name) {
             self.vm_mut(name).failed_hosts.clear();

@@ -12,7 +12,7 @@ use crate::state::spec_of;
 
 const NO_FAILOVER: &str = "vm.no_failover";
 
-/// The VM whose needs the command may change.
+/// The VM whose host requirements the command may change.
 fn changed_vm(kind: &Kind) -> Option<&str> {
     match kind {
         Kind::AttachDisk(of) => Some(&of.vm),
@@ -26,7 +26,7 @@ fn changed_vm(kind: &Kind) -> Option<&str> {
 }
 
 impl Tx<'_> {
-    /// Applies the command, with an event if it ends the failover of its VM.
+    /// Applies the command, and emits `vm.no_failover` if the command makes failover of its VM impossible.
     pub(super) fn with_failover_event(&mut self, command: &Command) -> Applied {
         let watched = command.kind.as_ref().and_then(changed_vm);
         let watched = watched
@@ -51,7 +51,7 @@ impl Tx<'_> {
         )
     }
 
-    /// Adds the event if the VM has volumes that only one host reaches.
+    /// Emits `vm.no_failover` if the VM has volumes that only one host can access.
     pub(super) fn note_local_disks(&mut self, name: &str) {
         let spec = self.state.vm(name).map(spec_of);
         let spec = spec.filter(|spec| spec.restart() == RestartPolicy::OnFailure);
@@ -67,7 +67,7 @@ impl Tx<'_> {
         self.vm_event(NO_FAILOVER, name, message);
     }
 
-    /// [`Self::note_local_disks`] for the VMs of a volume that has moved without them.
+    /// Calls [`Self::note_local_disks`] for each VM that uses the moved volume.
     pub(super) fn note_moved_volume(&mut self, volume: &str) {
         if self.state.feature_level < LOCAL_POOLS {
             return;

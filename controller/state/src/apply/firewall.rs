@@ -62,7 +62,7 @@ impl Tx<'_> {
     }
 
     fn store_firewall_policy(&mut self, policy: FirewallPolicy, verb: &str) -> Applied {
-        // A host that has lost its support must not prevent changes for the other members.
+        // Check only newly selected VMs, so that a host that lost firewall support does not block policy changes.
         let known = self.state.firewall_policies.get(&policy.name);
         for vm in self.state.selected_vms(&policy.vms, None) {
             let spec = spec_of(vm);
@@ -117,8 +117,8 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Refuses a team's labels if they match other selectors than the `old` ones: those of the VM or of its original.
-    /// A selector with only the team's own labels does not count.
+    /// Rejects a team's `new` labels if they match different firewall selectors than the `old` labels of the VM or its
+    /// clone source. Selectors that use only the team's own labels are ignored.
     pub(super) fn check_selectors_kept(
         &self,
         field: &str,

@@ -1,6 +1,6 @@
 //! Keeps a running VM filtered when a restored cluster lacks its policies.
 //!
-//! A host knows only the sum of a VM's rules. They become a new policy, which selects the VM by a new label.
+//! A host knows only a VM's merged rules. They become a new policy, which selects the VM by a new label.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{FirewallPolicy, VmFirewall};
@@ -21,7 +21,7 @@ impl Tx<'_> {
         {
             return;
         }
-        // Policies add up, so another one cannot restrict a direction that is already filtered.
+        // Policies are additive, so a new policy cannot restrict a direction that is already filtered.
         let lost = FirewallPolicy {
             inbound: reported.inbound.clone().filter(|_| known.inbound.is_none()),
             outbound: reported.outbound.clone().filter(|_| known.outbound.is_none()),
@@ -43,7 +43,7 @@ impl Tx<'_> {
         self.vm_event("vm.firewall_differs", vm, message);
     }
 
-    /// Returns the policy's name. VMs with equal rules share it.
+    /// Stores the VM's reported rules as a policy, and returns its name. VMs with equal rules share the policy.
     fn keep_firewall_rules(&mut self, vm: &str, mut policy: FirewallPolicy) -> Result<String, ApiError> {
         let name = format!("restored-{:016x}", digest(&policy.encode_to_vec()));
         policy.name.clone_from(&name);

@@ -1,4 +1,4 @@
-//! Adding and removing port forwards. A forward follows its VM's name, and ends with the VM.
+//! Adding and removing port forwards. A forward refers to its VM by name, and is deleted with the VM.
 
 use drover_proto::v1::{AddPortForwardRequest, PortForward, RemovePortForwardRequest};
 use drover_proto::{ApiError, Code};
@@ -89,7 +89,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The next VM of this name may belong to somebody else.
+    /// Removes the port forwards to a VM, because the next VM with this name may belong to another user.
     pub(super) fn remove_forwards_to(&mut self, vm: &str) {
         for (_, name) in self.state.networks.tagged(By::Vm, vm).keys() {
             if let Some(network) = self.state.networks.get_mut(name) {

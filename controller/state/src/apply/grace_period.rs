@@ -8,7 +8,7 @@
 //!                                  └──> failover to the remaining hosts ────┘ first host returns while most are down
 //! ```
 //!
-//! What it does not do: it measures no time. The leader does, and ends each period with an entry.
+//! This module measures no time. The leader does, and ends each period with an entry.
 
 use drover_proto::Code;
 use drover_proto::v1::{BeginGracePeriod, CommandResponse, EndGracePeriod, MassLoss, Vm, VmState};
@@ -33,7 +33,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// The first host that returns starts the period again, because the others are likely to follow.
+    /// Restarts the grace period when the first host returns, because the other hosts are likely to follow.
     pub(super) fn extend_grace_period(&mut self, returned: &str) {
         let Some(loss) = self.state.mass_loss.filter(|loss| !loss.host_returned) else {
             return;

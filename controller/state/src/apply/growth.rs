@@ -1,4 +1,4 @@
-//! Resizes a volume. A new size counts only after a host has tried it in the pool.
+//! Resizes a volume. A new size takes effect only after a host has tested it in the pool.
 //!
 //! ```text
 //!                             ┌─ FILLED ───────────────────────────► it becomes `size_bytes`
@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The trial uses a scratch file, and only `size_bytes` makes a volume's file grow. So no guest sees more than `size_bytes`,
-//! and a trial that is lost, repeated or late does no harm. If no host can try a size, it counts at once.
+//! and a trial that is lost, repeated or late does no harm. If no host can try a size, it applies at once.
 //!
 //! A size that was not tried may exceed the pool's limit. No file and no guest can have had it, so it is the only one that is
 //! ever lowered: to the size of the file, which the trial then reports.
@@ -27,7 +27,7 @@ use crate::state::dependents::check_volume_resizable;
 use crate::state::{State, snapshot_number, specs_of};
 use crate::storage::growth::{check_fits, check_users_idle, is_oversized};
 
-/// The feature level from which on events give sizes in MiB. Events are replicated state.
+/// The first feature level at which events give sizes in MiB. Gated because events are replicated state.
 const EVENT_SIZES_IN_MIB: u32 = 1;
 
 impl Tx<'_> {
@@ -66,7 +66,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Has the volumes measured that were resized beyond the limits of their pools.
+    /// Requests a size check of the volumes that were resized beyond their pools' limits.
     pub(super) fn recheck_sizes(&mut self) {
         let resized = self
             .state
@@ -95,7 +95,7 @@ impl Tx<'_> {
         self.record_volume("volume.resizing", volume, message);
     }
 
-    /// A host has tried a size.
+    /// Applies a host's report on whether the pool can hold a volume's new size.
     pub(super) fn report_growth(&mut self, report: &ReportVolumeRequest, trial: GrowthReport) -> Applied {
         let is_awaited = |volume: &&Volume| {
             volume.growth.is_some_and(|growth| growth.id == trial.id)
@@ -148,7 +148,7 @@ impl Tx<'_> {
         self.record_volume("volume.resize_failed", volume, message)
     }
 
-    /// Replaces a size that the pool cannot hold by that of the file, also in the snapshots that have recorded it.
+    /// Replaces a size that the pool cannot hold with the file's actual size, in the volume and in its snapshots.
     fn correct_size(&mut self, volume: &mut Volume, file_bytes: u64) {
         let wrong = volume.size_bytes;
         let bytes = match file_bytes {

@@ -1,4 +1,4 @@
-//! The bridges that the cluster tells a host to offer. They count for placement once its agent reports their networks.
+//! Host bridges configured through the cluster. Placement uses a bridge once the agent reports its network.
 
 use drover_proto::v1::{Host, HostBridge, Network, SetHostBridgesRequest};
 use drover_proto::{ApiError, Code, text};
@@ -82,7 +82,7 @@ fn changed(host: &Host, asked: &SetHostBridgesRequest) -> Result<Vec<HostBridge>
     Ok(bridges)
 }
 
-/// Refuses to take a bridge away from a VM or from a NAT gateway.
+/// Rejects the removal of a bridge that a VM or a NAT gateway uses.
 fn check_unused(state: &State, host: &str, network: &str) -> Result<(), ApiError> {
     let bridge = Resource::Bridge(network.to_owned());
     let mut vms = state.vms_involving(host).into_iter();

@@ -55,7 +55,7 @@ impl Tx<'_> {
         Ok(answer)
     }
 
-    /// Refuses the host's certificates and join tokens from before now.
+    /// Revokes the host's certificates and join tokens that were issued before now.
     fn revoke_host(&mut self, name: &str) {
         let removed = &mut self.state.removed_hosts;
         removed.insert(name.to_owned(), self.now_ms);
@@ -67,7 +67,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Frees the host's name for a join, and keeps all that refers to the host.
+    /// Allows a reinstalled host to join under the same name, and keeps all records that refer to the host.
     fn await_reinstallation(&mut self, asked: &RemoveHostRequest) -> Applied {
         let name = &asked.name;
         self.check_host_data_enabled("keep_record")?;
@@ -104,7 +104,7 @@ impl Tx<'_> {
             self.abort_move_of(subject, why.clone());
         }
         for subject in &subjects {
-            // It may have been on its way here, or have gone with the VM of a cancelled restore.
+            // The item may only have been moving to this host, or was deleted with the VM of a cancelled restore.
             let item =
                 Item::find(self.state, subject).filter(|item| pools.iter().any(|own| own == item.pool()));
             match item {
@@ -117,7 +117,7 @@ impl Tx<'_> {
         self.state.removals.retain(|_, pool| !pools.contains(pool));
     }
 
-    /// The volume has no file, and follows its first VM from any pool.
+    /// Assigns an unplaced volume to another pool. The volume has no file yet, and is placed with its first VM.
     fn repoint_unplaced(&mut self, mut volume: Volume, host: &str) {
         let best = best_other_pool(self.state, host, 0, volume.size_bytes, &volume.pool);
         if let Some(pool) = best.or_else(|| any_other_pool(self.state, host, volume.size_bytes)) {
@@ -156,7 +156,7 @@ impl Tx<'_> {
         self.state.snapshots.remove(&number);
     }
 
-    /// Fails the imports whose image no remaining host of their pool has.
+    /// Fails the imports whose image is not on any remaining host of the volume's pool.
     fn fail_imports_without_image(&mut self, removed: &str) {
         let state = &*self.state;
         let is_hopeless = |volume: &&Volume| {
@@ -182,7 +182,7 @@ impl Tx<'_> {
     }
 }
 
-/// The answer to a repeated removal: only the host's name is left.
+/// The response to a repeated host removal. It identifies the host only by name.
 fn already_removed(name: &str) -> CommandResponse {
     let spec = HostSpec {
         name: name.to_owned(),

@@ -53,7 +53,7 @@ impl Tx<'_> {
         })
     }
 
-    /// The leader proposes this once every controller has reported support.
+    /// Raises the feature level. The leader proposes this once every controller has reported support.
     pub(super) fn raise_feature_level(
         &mut self,
         &RaiseFeatureLevel { level }: &RaiseFeatureLevel,
@@ -74,7 +74,7 @@ impl Tx<'_> {
         })
     }
 
-    /// The leader has checked the ids of the agent, but another agent's entry may have been committed since.
+    /// Whether to recheck an agent's ids: another agent's entry may have been committed since the leader's check.
     fn checks_takeovers(&self) -> bool {
         self.state.feature_level >= TAKEOVER_CHECKS && !drover_failpoints::seeded_bug("no-takeover-check")
     }
@@ -95,7 +95,7 @@ impl Tx<'_> {
         self.register_host(spec)
     }
 
-    /// The leader knew the host with `known_boot_id` when it proposed the registration; if that is empty, perhaps not at all.
+    /// Rejects a stale registration. `known_boot_id` is the boot id that the leader knew; empty if it knew none.
     pub(super) fn check_not_overtaken(
         &mut self,
         spec: &HostSpec,
@@ -159,7 +159,7 @@ impl Tx<'_> {
             self.host_event("host.registered", &name, format!("{name} joined"));
             return Ok(self.host_response(&name));
         };
-        // A later time alone is no change, but it must outrank the registrations that are still on their way.
+        // A newer timestamp alone is not a change, but is stored so that older registrations in flight are ignored.
         let repeated = host.spec.clone().map(|known| HostSpec {
             taken_boottime_ns: spec.taken_boottime_ns,
             ..known
@@ -211,7 +211,7 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// The host is known to be off. If it was unreachable, that replaces the silence of its witnesses.
+    /// Declares an unreachable host down once it is known to be off, without waiting for its witnesses.
     pub(super) fn set_down_if_unreachable(&mut self, name: &str) {
         if self
             .state
@@ -239,7 +239,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The VM's agent cannot report its state any more.
+    /// Updates a VM whose agent can no longer report its state.
     fn on_host_lost(&mut self, name: &str, host: &str) {
         let Some(vm) = self.state.vm(name) else { return };
         let (state, without_lease) = (vm.state(), vm.without_lease);
@@ -309,8 +309,8 @@ impl Tx<'_> {
                     .is_some_and(|vm| self.state.agent_has_run(vm));
                 let vm = self.vm_mut(&name);
                 if vm.state() == VmState::Unknown && has_run {
-                    // If it has run in this epoch, it continues with the host's next lease; otherwise its agent reports
-                    // it.
+                    // A VM that has run in this epoch resumes with the host's next lease. Otherwise it is starting
+                    // until its agent reports it.
                     let seen = vm.seen_epoch == epoch_of(vm);
                     (vm.ordered_start, vm.autostart_once) = (false, false);
                     self.set_vm_state(
@@ -402,7 +402,7 @@ impl Tx<'_> {
     }
 }
 
-/// Whether the times of both specs can be compared: they are from one installation in one boot.
+/// Whether the timestamps of both specs are comparable: they come from the same installation and boot.
 fn shares_clock(known: &HostSpec, new: &HostSpec) -> bool {
     !new.boot_id.is_empty() && known.boot_id == new.boot_id && known.installation == new.installation
 }
@@ -416,7 +416,7 @@ fn last_tunnel(feature_level: u32, known: &str, spec: &HostSpec) -> String {
     address.to_owned()
 }
 
-/// Whether the boot id `now` is new. If so, remembers the previous one; an earlier one is refused.
+/// Whether the boot id `now` is new; if so, records the previous id. Rejects the id of an earlier boot.
 fn detect_reboot(host: &mut Host, name: &str, field: &str, now: &str) -> Result<bool, ApiError> {
     let refused = |why: String| {
         let message = format!("{field} is {}; {why}", fields::quoted(now));

@@ -39,7 +39,7 @@ impl Tx<'_> {
                 format!("there are {JOIN_TOKENS_MAX} join tokens, the maximum: wait until some have expired");
             return Err(invalid("uses", message));
         }
-        // Used ones stay while there is space, for machines that ask again.
+        // Used tokens are kept while there is space, so that machines can retry their join.
         tokens.retain(|_, token| token.expires_ms > now_ms);
         if tokens.len() >= JOIN_TOKENS_MAX {
             tokens.retain(|_, token| usable(token));
@@ -48,7 +48,7 @@ impl Tx<'_> {
         Ok(join_response(&token))
     }
 
-    /// With a certificate of another machine's name it could act for that one.
+    /// Rejects a name that is in use: a certificate with that name would allow impersonating the other machine.
     fn check_name_free(&self, name: &str, as_controller: bool) -> Result<(), ApiError> {
         let since_ms = self.state.removed_ms(name).unwrap_or_default();
         let mut tokens = self
@@ -97,7 +97,7 @@ impl Tx<'_> {
             );
             Err(ApiError::new(Code::Unauthenticated, message))
         };
-        // Its certificate was revoked, and it may still have the token.
+        // A machine whose certificate was revoked may still have the token.
         let revoked = self.state.revocations().get(&format!("{CONTROLLER}{name}"));
         let revoked_ms = revoked.filter(|_| token.controller).map(|entry| entry.revoked_ms);
         if self.state.removed_ms(&name).max(revoked_ms) >= Some(token.created_ms) {

@@ -1,6 +1,6 @@
-//! Volumes that stay with a team when no VM has them.
+//! A team's ownership of volumes that are not attached to a VM.
 //!
-//! A role for some VMs reaches a volume through the VMs that have it, so detaching a disk would put it out of reach.
+//! A role limited to some VMs has access to a volume through those VMs, so detaching the disk would end that access.
 //! Every command that changes the disks or labels of a VM therefore rewrites `Volume.kept_for`. An operator of the whole
 //! cluster takes the volume away by detaching it, or by giving it to a VM without these labels.
 
@@ -14,7 +14,7 @@ use crate::levels::{TEAM_STORAGE, TEAM_VOLUMES};
 use crate::requests::labels::check_label;
 use crate::state::{spec_of, specs_of};
 
-/// What a command does to the disks of a VM.
+/// The kind of change that a command makes to a VM's disks.
 #[derive(Clone, Copy, PartialEq)]
 enum DiskChange {
     Detach,
@@ -23,7 +23,7 @@ enum DiskChange {
 }
 
 impl Tx<'_> {
-    /// Whether the caller is an operator of some VMs only. A certificate is for the whole cluster.
+    /// Whether the caller's operator role is limited to some VMs. A certificate always applies cluster-wide.
     pub(super) fn is_called_by_team(&self) -> bool {
         if let Some(principal) = &self.principal {
             // The step of an operation may have outlived its token.
@@ -39,7 +39,7 @@ impl Tx<'_> {
         permissions.is_some_and(|permissions| !permissions.may(Role::Operator, None))
     }
 
-    /// `Volume.kept_for` of a new volume: the label that the request has, or else that of the caller's team.
+    /// `Volume.kept_for` of a new volume: the label in the request, or else the label of the caller's team.
     pub(super) fn team_of_new_volume(&self, asked: &[String]) -> Result<Vec<String>, ApiError> {
         const FIELD: &str = "volume.kept_for";
         if self.state.feature_level < TEAM_STORAGE {
@@ -72,17 +72,17 @@ impl Tx<'_> {
         Ok(labels)
     }
 
-    /// Records who keeps the volumes of the selected disks if the VM loses them.
+    /// Updates `Volume.kept_for`, the owning team, of the volumes of the selected disks.
     pub(super) fn keep_volumes(&mut self, vm: &str, is_selected: impl Fn(&VmDisk) -> bool) {
         self.record_keepers(vm, DiskChange::Other, is_selected);
     }
 
-    /// Records who keeps a volume that is about to be detached.
+    /// Updates `Volume.kept_for` of a volume that is about to be detached.
     pub(super) fn keep_detached_volume(&mut self, vm: &str, volume: &str) {
         self.record_keepers(vm, DiskChange::Detach, |disk| disk.volume == volume);
     }
 
-    /// Records who keeps the volumes of a VM that is about to be deleted.
+    /// Updates `Volume.kept_for` of the volumes of a VM that is about to be deleted.
     pub(super) fn keep_volumes_of_deleted(&mut self, vm: &str) {
         self.record_keepers(vm, DiskChange::DeleteVm, |_| true);
     }
@@ -98,7 +98,7 @@ impl Tx<'_> {
         };
         let (is_team, labels) = (self.is_called_by_team(), &spec_of(vm).labels);
         let takes_away = !is_team && (level < TEAM_STORAGE || change == DiskChange::Detach);
-        // A team gains no claim to a volume that it only reads, or that is being taken away.
+        // A team does not become the owner of a volume that is read-only, being detached, or in a VM being deleted.
         let may_claim = |disk: &VmDisk| !disk.read_only && disk.detach_revision == 0 && !vm.deleting;
         let mut changed: Vec<(String, Vec<String>)> = Vec::new();
         for disk in specs_of(vm).flat_map(|spec| &spec.disks) {

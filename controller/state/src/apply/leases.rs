@@ -32,7 +32,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The run was found on its host. Its VMM may have no lease, whatever the policy says, until it reports one.
+    /// Treats an adopted run as having no lease, regardless of the policy, until its VMM reports a lease.
     pub(super) fn assume_without_lease(&mut self, name: &str) {
         // The VMM keeps a lease until the revision reaches the highest that it has seen, which the backup may not know.
         // Each restore has a higher number, and leaves room for a million changes of the policy.
@@ -61,7 +61,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Applies the VM's policy to its lease. A VM without one is treated as such until its VMM reports a lease again.
+    /// Applies the restart policy to the lease. A VM without a lease stays marked so until its VMM reports a lease.
     pub(super) fn leave_alone(&mut self, name: &str, left_alone: bool) {
         let vm = self.vm_mut(name);
         if vm.left_alone == left_alone {
@@ -114,7 +114,7 @@ impl Tx<'_> {
         Ok(self.host_response(host))
     }
 
-    /// VMs of the host about which no agent can report.
+    /// The host's VMs whose agent is unreachable.
     pub(super) fn unreachable_vms_on(&self, host: &str) -> Vec<String> {
         let is_lost = |name: &String| {
             let vm = self.state.vm(name);

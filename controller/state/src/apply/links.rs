@@ -1,4 +1,4 @@
-//! Records which machines have lost one of their two links. `hosts::links` routes data around them.
+//! Records which machines have lost one of their two network links. `hosts::links` routes data around them.
 
 use drover_proto::v1::{CommandResponse, LostLink, NoteControllerLink, NoteHostLink};
 
@@ -7,7 +7,7 @@ use crate::fields;
 use crate::state::State;
 
 impl State {
-    /// The controllers that have lost a link, sorted by name.
+    /// The controllers that have lost a network link, sorted by name.
     pub fn controllers_with_lost_link(&self) -> impl Iterator<Item = &String> {
         self.controller_links.keys()
     }

@@ -36,7 +36,7 @@ impl Tx<'_> {
         };
     }
 
-    /// Takes a volume of the removed `host` from a VM without a run, if the VM still has it.
+    /// Removes an abandoned volume of the removed `host` from a VM without a run, if it is still attached.
     pub(super) fn lose_volume(&mut self, name: &str, volume: &str, host: &str) {
         let disks = self.state.vm(name).map_or(&[][..], |vm| &spec_of(vm).disks);
         let disk = disks.iter().find(|disk| disk.volume == volume);
@@ -54,7 +54,7 @@ impl Tx<'_> {
         }
     }
 
-    /// A user has attached or detached the volume, so the VM no longer waits for one of this name.
+    /// Removes the name from the VM's lost volumes, after a user has attached or detached a volume of that name.
     pub(super) fn settle_lost_volume(&mut self, name: &str, volume: &str) {
         let lost = &mut self.vm_mut(name).lost_volumes;
         if let Some(at) = lost.iter().position(|lost| lost == volume) {
@@ -63,14 +63,14 @@ impl Tx<'_> {
         }
     }
 
-    /// A restore or a host's report has replaced all disks of the VM.
+    /// Clears the VM's lost volumes, after a restore or a host's report has replaced all its disks.
     pub(super) fn forget_lost_volumes(&mut self, name: &str) {
         if !std::mem::take(&mut self.vm_mut(name).lost_volumes).is_empty() {
             self.explain_lost_volumes(name);
         }
     }
 
-    /// Makes the reason of the stopped VM say what it lacks.
+    /// Sets the reason of a stopped VM to a message that lists its lost volumes.
     fn explain_lost_volumes(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         if vm.state() == VmState::Stopped {

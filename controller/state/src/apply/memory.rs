@@ -48,7 +48,7 @@ pub(super) fn stored_memory_target(asked_mib: u64, memory_mib: u64) -> u64 {
     if asked_mib == memory_mib { 0 } else { asked_mib }
 }
 
-/// Whether the VM can have this target once `spec` is its specification.
+/// Checks that the balloon target `asked_mib` is valid for the VM with the specification `spec`.
 pub(super) fn check_memory_target(
     vm: &Vm,
     spec: &VmSpec,

@@ -153,8 +153,8 @@ impl Tx<'_> {
         Ok(self.migration_response(&advance.id, true))
     }
 
-    /// Requests post-copy. The source switches when its agent passes this on; until the commit only the request
-    /// changes.
+    /// Requests post-copy. The source VMM switches when its agent forwards the request; until the commit, the state
+    /// records only the request.
     pub(super) fn request_post_copy(&mut self, want: &RequestPostCopy) -> Applied {
         self.note_post_copy(want).map_err(|fault| fault.field("id"))
     }
@@ -258,7 +258,7 @@ impl Tx<'_> {
         if !self.state.host_is_up(&to) {
             return Err(ApiError::new(Code::HostDown, format!("{to} is down")).field("host"));
         }
-        // A run that began before this was recorded: only its first host still tells what the guest has seen.
+        // Older runs have no recorded CPU features. Record them now, while the first host can still supply them.
         let seen = (self.state.feature_level() >= OPTIONAL_CPU_FEATURES).then(|| cpu::of_run(self.state, vm));
         let device_model =
             crate::vms::device_model::of_run(vm).filter(|_| self.state.feature_level >= GUEST_DEVICES);
@@ -326,7 +326,7 @@ impl Tx<'_> {
             .reason
             .as_ref()
             .map_or_else(|| reason(Code::Internal, "no reason was given"), bounded);
-        // It is too late for an abort, but only the source's agent can tell a lost VMM from a lost link.
+        // It is too late to abort. Record the report: only the source's agent can tell a dead VMM from a lost link.
         if self.state.feature_level >= ENDED_SOURCES
             && migration.phase() == MigrationPhase::PostCopy
             && abort.host == migration.from
@@ -346,8 +346,8 @@ impl Tx<'_> {
         Ok(self.migration_response(&abort.migration, true))
     }
 
-    /// The host is off, and with it the sources of its post-copies. That it is down does not tell: the targets may be
-    /// waiting for the same link as the controllers.
+    /// Marks the sources of the host's post-copy migrations as ended, because the host is off. A host that is only down
+    /// may still be alive, behind a failed link that also cuts off the targets.
     pub(super) fn end_post_copy_sources(&mut self, host: &str) {
         if self.state.feature_level < ENDED_SOURCES {
             return;
@@ -468,8 +468,8 @@ impl Tx<'_> {
         self.drop_old_migrations();
     }
 
-    /// Drops the oldest ended migrations above the limit. The last one of each VM stays, because its source may still
-    /// ask for the outcome. So do those that balancing must not reverse.
+    /// Drops the oldest ended migrations above the limit. Keeps each VM's last migration, because its source may still
+    /// ask for the outcome, and the migrations that balancing must not reverse.
     fn drop_old_migrations(&mut self) {
         let state = &mut *self.state;
         if state.feature_level >= INDEXED_HISTORY {
@@ -490,7 +490,7 @@ impl Tx<'_> {
                 unneeded.push(*number);
             }
         }
-        // Those that stay do not count, or they would displace the aborts by which a drain counts its attempts.
+        // Retained migrations are exempt from the limit, or they would evict the aborts that drains count as attempts.
         let over = match keeps_recent {
             true => unneeded.len().saturating_sub(MIGRATIONS_ENDED_MAX),
             false => over,
@@ -523,7 +523,7 @@ impl Tx<'_> {
             let named = self.state.vm(&migration.vm);
             named.filter(|vm| uuid_of(vm) == migration.vm_uuid)
         });
-        // The response is stored for repeated requests. Before this feature level controllers store all of it.
+        // The response is stored for repeated requests. Below this feature level, it includes the VM's secrets.
         let vm = match self.state.feature_level >= FAILOVER {
             true => vm.map(without_secrets),
             false => vm.cloned(),
@@ -545,7 +545,7 @@ fn route(from: &str, to: &str) -> String {
     format!("{from} -> {to}")
 }
 
-/// Limits the size of a forecast from outside.
+/// Truncates a reported forecast to the size limits.
 fn bounded_forecast(feature_level: u32, forecast: &Forecast) -> Forecast {
     const SOURCE_CHARS_MAX: usize = 16;
     const WINDOWS_MAX: usize = 16;
@@ -559,12 +559,12 @@ fn bounded_forecast(feature_level: u32, forecast: &Forecast) -> Forecast {
     forecast
 }
 
-/// Limits the size of a receipt from outside.
+/// Truncates a reported receipt to the size limits.
 fn bounded_receipt(feature_level: u32, receipt: &Receipt) -> Receipt {
     const TRACKER_CHARS_MAX: usize = 16;
     const WHY_CHARS_MAX: usize = 512;
     let mut blackout_us = receipt.blackout_us;
-    // Older controllers do not store it.
+    // Older controllers do not store the flush time.
     if let Some(blackout) = &mut blackout_us
         && feature_level < FLUSHES
     {

@@ -7,7 +7,7 @@
 //! `snapshots`, `restores`, `migrations`, `recovery`, `adoption`, `pools`, `pool_reports`, `conflicts`, `vm_uuids`, `access`, `join_tokens`,
 //! `autostart`, `cluster_shutdown`, `failed_starts`, `settings`, `revocations`, `operations`, `renames`,
 //! `volume_adoption`, `witnesses`, `firewall`, `backups`; `authorization` checks the caller,
-//! `quotas` takes back a command that exceeds a quota, and `audit` writes the audit log.
+//! `quotas` rolls back a command that exceeds a quota, and `audit` writes the audit log.
 
 mod access;
 mod adoption;
@@ -109,7 +109,7 @@ use crate::state::digest::digest;
 use crate::vms::cloud::without_secrets;
 use crate::vms::uuid::uuid_of;
 
-/// What a command means outside the state, for logs and caches. A replica may ignore it.
+/// A side effect of a command, for logs and caches. A replica may ignore it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// An event was added.
@@ -131,7 +131,7 @@ pub fn apply(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
     (response, effects)
 }
 
-/// Like [`apply`], but a refusal is typed at any feature level. Below [`TYPED_REASONS`] that of a repeated request is not.
+/// Like [`apply`], but errors keep their typed details. Below [`TYPED_REASONS`], replayed responses have none.
 pub fn apply_with_details(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effect>) {
     let before = state.clone();
     let (response, mut effects) = apply_all(state, command);
@@ -183,7 +183,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
         Ok(None) => tx.authorize(command),
         Err(fault) => Err(fault),
     };
-    // A refusal of the caller is not stored, so that it can repeat the request with new credentials.
+    // Authorization failures are not stored, so that the caller can retry with new credentials.
     let response = match admitted {
         Ok(()) => {
             let response = tx
@@ -201,7 +201,7 @@ fn apply_one(state: &mut State, command: &Command) -> (CommandResponse, Vec<Effe
     (response, tx.effects)
 }
 
-/// A refusal as a response.
+/// Converts an error into a response.
 pub fn refusal(fault: &ApiError) -> CommandResponse {
     CommandResponse {
         error: Some(fault.to_reason()),
@@ -235,7 +235,7 @@ pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandRe
         return Err(ApiError::new(Code::InvalidArgument, message).field("request_id"));
     }
     let own = state.requests.by_id.get(&state.request_key(&command.caller, id));
-    // An answer from before the feature level was raised may be another user's.
+    // A response stored before the feature level was raised may belong to another user.
     let record = own.or_else(|| state.requests.by_id.get(id));
     if let Some(record) = record.filter(|record| record.digest == digest_of(command)) {
         return Ok(Some(record.response.clone().unwrap_or_default()));
@@ -322,7 +322,7 @@ struct Tx<'a> {
     /// The id of the caller's token; empty for a certificate.
     token: &'a str,
     in_use: &'a [CertificateInfo],
-    /// The caller, if the command asks for a check of its access.
+    /// The caller, if the command requires an access check.
     principal: Option<Principal<'a>>,
     /// Whether an operation removes its own objects, without the credentials of its user.
     is_clean_up: bool,
@@ -346,7 +346,7 @@ impl Tx<'_> {
     fn kind(&mut self, kind: Option<&Kind>) -> Applied {
         self.refuse_in_recovery(kind)?;
         self.refuse_in_shutdown(kind)?;
-        // An entry of a newer version: all controllers of this version refuse it in the same way.
+        // The entry comes from a newer version. All controllers of this version reject it in the same way.
         let unknown = || ApiError::new(Code::Internal, "the entry has no command that this version knows");
         // Each command is applied by the method that is named like its field in `Command`.
         macro_rules! dispatch {
@@ -359,7 +359,7 @@ impl Tx<'_> {
         drover_proto::command_kinds!(dispatch)
     }
 
-    /// Only a batch inside a batch arrives here.
+    /// Rejects a nested batch. Top-level batches never reach this handler.
     fn batch(&mut self, _: &CommandBatch) -> Applied {
         Err(ApiError::new(
             Code::InvalidArgument,
@@ -367,12 +367,12 @@ impl Tx<'_> {
         ))
     }
 
-    /// A reason that was made here, as the state stores it.
+    /// Converts a reason created by the state machine to its stored form.
     fn stored(&self, why: Reason) -> Reason {
         reasons::stored(self.state.feature_level, why)
     }
 
-    /// A reason that the leader has proposed, as the state stores it. One from before the level was raised stays untyped.
+    /// Converts a reason from the leader to its stored form. A reason from before the level was raised stays untyped.
     fn proposed(&self, why: &Reason) -> Reason {
         let why = bounded(why);
         self.stored(Text::from(&why).into_reason(&why.code))
@@ -421,7 +421,7 @@ impl Tx<'_> {
     }
 }
 
-/// Limits the size of a reason from outside.
+/// Truncates a reported reason to the size limit.
 fn bounded(reason: &Reason) -> Reason {
     let mut reason = reason.clone();
     if reason.details.is_empty() {
@@ -435,7 +435,7 @@ fn bounded(reason: &Reason) -> Reason {
     reason
 }
 
-/// A reason without arguments that is made here. [`Tx::stored`] marks it as typed.
+/// Creates a reason without arguments. [`Tx::stored`] marks it as typed.
 fn reason(code: Code, message: impl Into<String>) -> Reason {
     ApiError::new(code, message).into()
 }

@@ -1,9 +1,9 @@
 //! Moves several volumes of a VM that does not run, with one commit.
 //!
 //! ```text
-//!   each volume: moving ── FILLED ──► copied ── the last one is copied ──► all copies count, and the VM's pin follows
+//!   each volume: moving ── FILLED ──► copied ── the last one is copied ──► all copies are used, and the VM's pin follows
 //!                   └─────────┬─────────┘
-//!                 one fails or is cancelled, or the VM is placed ────────► all old files count
+//!                 one fails or is cancelled, or the VM is placed ────────► all old files stay in use
 //! ```
 //!
 //! So no outcome leaves some of the volumes on one host and the others on another.
@@ -25,14 +25,14 @@ fn copier(host: &Host) -> Option<String> {
     Some(format!("{}/{}/{}", spec.name, spec.boot_id, spec.installation))
 }
 
-/// A host that was removed, rebooted or reinstalled may have lost its copy. The job is then repeated, and finds out.
+/// Whether the copying host was not removed, rebooted or reinstalled since. Otherwise the copy job is repeated.
 fn is_still_copied(state: &State, copied_by: &str) -> bool {
     let host = copied_by.split_once('/').and_then(|(name, _)| state.host(name));
     host.and_then(copier).is_some_and(|now| now == copied_by)
 }
 
 impl Tx<'_> {
-    /// Begins checked moves as one group. The answer has the first volume.
+    /// Starts validated moves as one group. The response contains the first volume.
     pub(super) fn begin_group(&mut self, moves: &[(&str, &str)], mut group: MoveGroup) -> CommandResponse {
         group.volumes = moves.iter().map(|(name, _)| (*name).to_owned()).collect();
         for (name, pool) in moves {
@@ -46,7 +46,7 @@ impl Tx<'_> {
         first.cloned().map(answer).unwrap_or_default()
     }
 
-    /// The volumes that move in the group of this one, including itself.
+    /// The volumes in the same move group as `name`, including `name`.
     pub(super) fn members_of_group(&self, name: &str) -> Vec<String> {
         let Some(group) = self.group(name) else {
             return Vec::new();
@@ -66,7 +66,7 @@ impl Tx<'_> {
         }
     }
 
-    /// A host has copied one volume of a group. The last one commits the group.
+    /// Records that a host has copied one volume of a group. Commits the group after the last volume.
     pub(super) fn note_copied(&mut self, name: &str, host: &str) -> Applied {
         let group = self.group(name).cloned().unwrap_or_default();
         if self.members_of_group(name) != group.volumes {
@@ -88,12 +88,12 @@ impl Tx<'_> {
         Ok(answer(self.known_volume(name)?.clone()))
     }
 
-    /// `last` is the volume that `host` has just copied.
+    /// Commits all moves of the group. `last` is the volume that `host` has just copied.
     fn commit_group(&mut self, group: &MoveGroup, last: &str, host: &str) {
         for member in &group.volumes {
             self.commit_move(member, host);
         }
-        // A pin that a user has set during the move stays.
+        // Keep a host pin that a user set during the move.
         let vm = (self.state.vms_with_volume(last))
             .find(|vm| uuid_of(vm) == group.vm_uuid && spec_of(vm).host == group.old_pin)
             .map(|vm| spec_of(vm).name.clone());
@@ -103,7 +103,7 @@ impl Tx<'_> {
         self.note_moved_volume(last);
     }
 
-    /// The VM has moved to `host`. Its pin follows, and so do its unplaced volumes, which need no copy.
+    /// Moves the VM's host pin and its unplaced volumes, which need no copy, to `host`.
     pub(super) fn arrive(&mut self, name: &str, host: &str) {
         let takes_volumes =
             (self.state.host(host)).is_some_and(|host| is_open(host) && local_pool(host).is_some());

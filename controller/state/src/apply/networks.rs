@@ -14,7 +14,7 @@ use crate::limits::NETWORKS_MAX;
 use crate::networks::{self, forwards, gateways, nat_options};
 use crate::state::dependents::check_network_unused;
 
-/// More than any cluster has, even during a replacement.
+/// An upper bound on the number of controllers, even during a replacement.
 const CONTROLLERS_MAX: usize = 64;
 
 impl Tx<'_> {
@@ -135,7 +135,7 @@ impl Tx<'_> {
             .ok_or_else(|| not_found(name).field(field))
     }
 
-    /// Stores a changed network, with a gateway host that supports its options. `change` continues after the caller's name.
+    /// Stores a changed network, with a gateway that supports its options. `change` is the event text after the caller.
     pub(super) fn change_network(&mut self, field: &str, mut network: Network, change: &str) -> Applied {
         let name = network.name.clone();
         let before = self.known_network(field, &name)?;

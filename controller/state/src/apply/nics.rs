@@ -10,7 +10,7 @@ use crate::networks::{addresses, nic_options};
 use crate::operations::conflicts::{Intent, check_free};
 use crate::state::{host_of, occupies, spec_of};
 
-/// The NIC that the request names, or else the only one.
+/// The NIC named in the request, or else the VM's only NIC.
 fn chosen<'a>(spec: &'a VmSpec, asked: &str) -> Result<&'a VmNic, ApiError> {
     let name = &spec.name;
     let own: Vec<&VmNic> = spec.nics.iter().filter(|nic| !nic.unplugged).collect();
@@ -58,7 +58,7 @@ fn change(nic: &mut VmNic, asked: &SetNicRequest) {
     }
 }
 
-/// The checks name the fields of a specification.
+/// Rewrites an error's field from its name in the specification to its name in the request.
 fn in_request(fault: ApiError) -> ApiError {
     let field = fault.field.trim_start_matches("spec.nics.").to_owned();
     fault.field(field)
@@ -117,7 +117,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Whether the VM's run, if it has one, can follow the change.
+    /// Checks that the NIC change can be applied live, if the VM is running.
     fn check_live_change(&self, vm: &Vm, old: &VmNic, new: &VmNic) -> Result<(), ApiError> {
         let Some(host) = self.state.host(host_of(vm)).filter(|_| occupies(vm)) else {
             return Ok(());
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_nic_that_a_clone_only_remembers_needs_no_choice() {
+    fn default_nic_choice_ignores_unplugged_nic_of_a_clone() {
         let nics = [true, false].map(|unplugged| VmNic {
             network: "lan".into(),
             unplugged,

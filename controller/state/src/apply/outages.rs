@@ -28,7 +28,7 @@ impl Tx<'_> {
                 self.host_event("host.outage_ended", name, message);
             }
         }
-        // The reasons of its VMs describe the previous outage.
+        // The reasons stored in the host's VMs describe the previous outage.
         for vm in self.vms_on(name) {
             let vm = self.vm_mut(&vm);
             if vm.state() == VmState::Running && vm.reason.take_if(|why| is_outage(why)).is_some() {
@@ -59,7 +59,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// The VM stays desired to run, so placement starts it again once this run is over.
+    /// Ends the VM's run but leaves `desired_running` set, so that placement starts the VM again.
     pub(super) fn evacuate_vm(&mut self, evacuate: &EvacuateVm) -> Applied {
         let (name, pool) = (&evacuate.vm, &evacuate.pool);
         let vm = self.vm_at_epoch(name, evacuate.expected_epoch)?;

@@ -1,4 +1,4 @@
-//! The volume that a migration creates as its VM's own copy of a shared one.
+//! A VM's private copy of a shared volume, created by a migration.
 //!
 //! ```text
 //!   plan ─► the new volume is moving ─┬─ commit ─► the VM and its snapshots read it instead of the original
@@ -21,7 +21,7 @@ pub(super) fn is_unfinished(volume: &Volume) -> bool {
 
 impl Tx<'_> {
     pub(super) fn begin_own_copy(&mut self, vm: &str, disk: &MovedDisk, migration: &str) {
-        // A team must not get storage beyond its quota, and nobody else may use that quota up.
+        // The copy counts towards the team's quota only if the team itself requested the migration.
         let team = self.state.vm(vm).filter(|_| self.is_called_by_team());
         let mut copy = self.new_volume(Volume {
             name: disk.copy.clone(),
@@ -64,7 +64,7 @@ impl Tx<'_> {
         self.vm_event("vm.changed", vm, message);
     }
 
-    /// The numbers of the VM's snapshots that read the volume as it is now, each with the position of that disk.
+    /// The number and disk index of each snapshot of the VM that reads the volume's current content.
     fn snapshots_reading(&self, vm: &str, name: &str) -> Vec<(u64, usize)> {
         let Some(volume) = self.state.volume(name) else {
             return Vec::new();

@@ -1,9 +1,9 @@
-//! Adopts what the pools hold after a restore of the cluster: volumes that were created, resized, moved, restored from a
+//! Adopts the pools' contents after a restore of the cluster: volumes that were created, resized, moved, restored from a
 //! snapshot or deleted after the backup. Only records change; nothing is removed from a pool.
 //!
 //! A volume keeps the content that its record names as long as that file exists: another file may be the copy for a
 //! snapshot restore that never began. A newer file in another pool may be the copy of a move that was never committed, so
-//! it counts only if a later writer has had it, or if the recorded file is gone. The UUID beside a file tells a volume that has
+//! it is used only if it has had a later writer, or if the recorded file is gone. The UUID beside a file tells a volume that has
 //! moved from one that was created again.
 
 use std::collections::BTreeSet;
@@ -22,12 +22,12 @@ use crate::storage::local_pools::is_local;
 use crate::storage::snapshot_moves::check_not_read;
 use crate::vms::uuid;
 
-/// Content ids from this one on are the volume's creation time in microseconds; lower ones number snapshot restores.
+/// Content ids at or above this value are creation times in microseconds. Lower ids are snapshot restore numbers.
 pub(super) const CREATION_IDS_MIN: u64 = 1_000_000_000_000;
 
 const DELETED: &str = "it was deleted after the backup";
 
-/// How a pool differs from a volume's record.
+/// The difference between a pool's files and a volume's record.
 enum Finding {
     Changed(Box<Volume>),
     Deleted,
@@ -38,8 +38,8 @@ fn created_ms(file: &PoolFile) -> Option<u64> {
     (file.content_id >= CREATION_IDS_MIN).then_some(file.content_id / 1_000)
 }
 
-/// The folder's contents that were made after the backup, the likeliest current one first: that of the volume that was
-/// created last, or else of the first restore, which a later one would have removed when it began.
+/// The folder's files created after the backup, the most likely current file first: the file of the newest volume, or
+/// else of the earliest snapshot restore, because a later restore would have removed that file when it began.
 fn newer_files<'a>(found: &'a PoolVolume, backup: &RestoredBackup) -> Vec<&'a PoolFile> {
     let is_newer = |file: &&PoolFile| match created_ms(file) {
         Some(created_ms) => created_ms > backup.made_ms,
@@ -59,7 +59,7 @@ fn has_volume(vm: &Vm, volume: &str) -> bool {
 }
 
 impl State {
-    /// Reduces what a host reports of its pools to what the state does not know yet: all hosts of a pool report the same.
+    /// Drops the parts of a host's pool report that the state already has; all hosts of a pool report the same files.
     pub fn keep_pool_news(&self, runs: &mut HostRuns) {
         if self.feature_level < VOLUME_IDENTITIES {
             for file in runs.volumes.iter_mut().flat_map(|found| &mut found.files) {
@@ -74,19 +74,19 @@ impl State {
         let is_news = self.restored_backup.is_some() && last >= self.next_snapshot;
         runs.last_snapshot = if is_news { last } else { 0 };
         let left = self.left_folders(runs);
-        // A folder that its volume has left is the evidence for a move.
+        // A volume's empty old folder is evidence that the volume has moved.
         let has_left = |found: &PoolVolume| self.is_left(found) && left.contains(&found.name);
         (runs.volumes).retain(|found| has_left(found) || self.finding(found, &left).is_some());
     }
 
-    /// The number of the snapshot, if a move after the backup has made this copy. All complete copies are equal, and only the
-    /// newest one can have survived all moves.
+    /// The snapshot's number, if a move after the backup created this copy. All complete copies are equal, and only the
+    /// newest copy can have survived all moves.
     fn moved_snapshot(&self, copy: &SnapshotCopy) -> Option<u64> {
         let backup = self
             .restored_backup
             .filter(|_| self.feature_level >= VOLUME_IDENTITIES)?;
         let snapshot = self.snapshot(&copy.id)?;
-        // Higher numbers may be those of moves since the restore.
+        // Higher copy numbers may belong to moves that began after the restore.
         let end = match self.recovery.is_some() {
             true => CREATION_IDS_MIN,
             false => backup.first_restore.saturating_add(backup.gap),
@@ -103,7 +103,7 @@ impl State {
             .filter(|_| is_newer && is_idle && !is_removed && fields::name("pool", &copy.pool).is_ok())
     }
 
-    /// Whether the file is certainly a content of the volume.
+    /// Whether the UUID stored with the file is the volume's UUID.
     fn is_file_of(&self, file: &PoolFile, volume: &Volume) -> bool {
         file.identity
             .as_ref()
@@ -134,7 +134,7 @@ impl State {
         volume
     }
 
-    /// The volumes that the report has in another pool, and whose recorded file it lacks.
+    /// The volumes that are reported in another pool and whose recorded file is missing from the report.
     fn left_folders(&self, runs: &HostRuns) -> BTreeSet<String> {
         let is_elsewhere = |found: &&PoolVolume| {
             let known = self.stored_volume(&found.name);
@@ -156,13 +156,13 @@ impl State {
         sets.collect::<BTreeSet<_>>().len() <= 1
     }
 
-    /// Whether this is the volume's recorded folder, and has no file any more.
+    /// Whether `found` is the volume's recorded folder and is now empty.
     fn is_left(&self, found: &PoolVolume) -> bool {
         let known = self.stored_volume(&found.name);
         found.files.is_empty() && known.is_some_and(|known| known.pool == found.pool)
     }
 
-    /// `left`: see [`State::left_folders`].
+    /// Compares a reported folder with its volume's record. `left` is the result of [`State::left_folders`].
     fn finding(&self, found: &PoolVolume, left: &BTreeSet<String>) -> Option<Finding> {
         let backup = self.restored_backup.as_ref()?;
         let in_recovery = self.recovery.is_some();
@@ -170,7 +170,7 @@ impl State {
         let newer = newer_files(found, backup);
         let of_file = |file: &PoolFile, before: &Volume| self.volume_of_file(found, file, before);
         let Some(known) = self.stored_volume(&found.name) else {
-            // Later, it may be a volume that a user has deleted since, keeping its data.
+            // After the recovery, an unknown file may belong to a volume that a user deleted with `--keep-data`.
             let is_named = [&found.name, &found.pool].map(|name| fields::name("name", name).is_ok());
             let fits = in_recovery && is_named == [true; 2] && self.volumes.len() < VOLUMES_MAX;
             let file = newer.first().filter(|_| fits)?;
@@ -184,7 +184,7 @@ impl State {
         if known.is_on_export() || is_used_since || known.moving.is_some() {
             return None;
         }
-        // The host of a running VM knows best which content it has.
+        // The report of a running VM is authoritative for the content of its volumes.
         let is_reported = |vm: &Vm| !is_unconfirmed(vm) && has_volume(vm, &known.name);
         let may_replace = || !in_recovery || !self.vms_with_volume(&known.name).any(is_reported);
         // A move, or a restore from a VM's backup, was filling this file when the cluster was saved.
@@ -203,7 +203,7 @@ impl State {
             let is_named = fields::name("pool", &found.pool).is_ok();
             return (has_moved && is_named && may_replace()).then(|| Finding::Changed(Box::new(volume)));
         }
-        // A volume that was deleted with `--keep-data` leaves its file beside that of its successor.
+        // A volume deleted with `--keep-data` leaves its file next to the file of a new volume of the same name.
         let is_successor =
             |file: &&PoolFile| created_ms(file).is_some() && file.content_id > known.content_id;
         let has_successor = newer.first().is_some_and(is_successor) && generation > known.writer_generation;
@@ -222,7 +222,7 @@ impl State {
             return (volume != *known).then(|| Finding::Changed(Box::new(volume)));
         }
         let is_deleted = in_recovery && known.initialized && found.files.is_empty();
-        // It may have moved to a pool that the reporting host lacks.
+        // The volume may have moved to a pool that the reporting host lacks.
         let is_deleted =
             is_deleted && self.hosts_have_same_pools(&known.pool) && !is_local(self, &known.pool);
         let finding = match newer.first().copied().or(of_move) {
@@ -311,7 +311,7 @@ impl Tx<'_> {
                 changes.push("was restored from a VM's backup after the cluster was saved".to_owned());
             }
             Some(_) if has_moved => changes.push("was moved there after the backup".to_owned()),
-            // The files do not tell which, and a new volume must not reach the VMs of the old one.
+            // The volume was either moved or recreated. A recreated volume must not stay attached to the old VMs.
             Some(before) if before.pool != found.pool => {
                 if !is_variables {
                     self.detach_lost_volume(
@@ -354,7 +354,7 @@ impl Tx<'_> {
         before
     }
 
-    /// Takes a volume that may have been deleted after the backup from the VMs that are known only from the backup.
+    /// Detaches a volume that may have been deleted after the backup from the VMs known only from the backup.
     fn detach_lost_volume(&mut self, name: &str, why: &str) {
         let users = self
             .state
@@ -367,7 +367,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The volume was deleted with its content after the backup.
+    /// Removes the record of a volume that was deleted with its content after the backup.
     fn forget_volume(&mut self, name: &str) {
         self.detach_lost_volume(name, DELETED);
         self.state.volumes.remove(name);

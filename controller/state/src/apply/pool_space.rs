@@ -1,4 +1,4 @@
-//! Records the space of a host's own pools. `crate::storage::pool_space` says when the leader proposes it.
+//! Records the space usage of a host's local pools. `crate::storage::pool_space` decides when to propose an update.
 
 use drover_proto::v1::NotePoolSpace;
 

@@ -1,5 +1,5 @@
 //! Adds and removes pools on Ceph. The state has only the paths of the configuration and the keyring: the files are on the
-//! hosts, so no key is in the log, a backup or an answer.
+//! hosts, so no key is in the log, a backup or a response.
 
 use drover_proto::v1::{AddPoolRequest, CephPool, CommandResponse, RemovePoolRequest, SnapshotPhase};
 use drover_proto::{ApiError, Code};
@@ -16,7 +16,7 @@ const CEPH_NAME_BYTES_MAX: usize = 128;
 /// The Ceph user if the request names none.
 const USER_DEFAULT: &str = "admin";
 
-/// The value is not quoted: it may be a key that was given instead of its file.
+/// Validates a file path. Errors omit the value, because a user may have passed the key instead of its path.
 fn path(field: &str, path: &str) -> Result<String, ApiError> {
     // Ceph splits lists of files at these characters, and expands variables.
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !b",;=$".contains(&byte);
@@ -48,7 +48,7 @@ fn optional_ceph_name(field: &str, name: &str) -> Result<String, ApiError> {
     }
 }
 
-/// Whether two pools are meant to keep data apart, but would list each other's images.
+/// Whether two pools differ only in their data pool, and so would list each other's RBD images.
 fn differ_only_in_data(one: &CephPool, other: &CephPool) -> bool {
     (&one.conf, &one.rbd_pool, &one.namespace) == (&other.conf, &other.rbd_pool, &other.namespace)
         && one.data_pool != other.data_pool
@@ -79,7 +79,7 @@ impl Tx<'_> {
             namespace: optional_ceph_name("namespace", &request.namespace)?,
             data_pool: optional_ceph_name("data_pool", &request.data_pool)?,
         };
-        // Volumes alone do not take the name: a restored cluster may have adopted those of a pool that its backup lacks.
+        // Volumes do not reserve a pool name: a restored cluster may have adopted volumes of a pool not in its backup.
         if self.state.ceph_pools.contains_key(name) || self.state.hosts().any(|host| has_pool(host, name)) {
             let message = format!("pool {} already exists; choose another name", quoted(name));
             return Err(ApiError::new(Code::PoolExists, message).field("name"));
@@ -145,7 +145,7 @@ impl Tx<'_> {
         self.state.removals.retain(|_, pool| pool != name);
         self.state.snapshots.retain(|_, snapshot| snapshot.pool != *name);
         self.state.ceph_pools.remove(name);
-        // Otherwise volumes could be created in it until the last host has registered again.
+        // Remove the pool from the hosts now, or volumes could be created in it until all have registered again.
         self.state.hosts.update_all(|host| {
             if let Some(spec) = &mut host.spec {
                 spec.pools.retain(|pool| pool != name);

@@ -17,7 +17,7 @@ impl State {
             .any(|host| host.is_reachable() && host.cordon.is_none() && !is_quarantined(host))
     }
 
-    /// Whether a host that is down may be quarantined: another one is usable, and at least half of all stay out of quarantine.
+    /// Whether a down host may be quarantined: another host is usable, and at most half would be in quarantine.
     fn can_spare_host(&self) -> bool {
         let quarantined = self.hosts().filter(|host| is_quarantined(host)).count();
         self.has_usable_host() && (quarantined + 1) * 2 <= self.hosts.len()
@@ -103,14 +103,14 @@ impl Tx<'_> {
         }
     }
 
-    /// A run has ended while its host was alive, so earlier losses are no longer in a row.
+    /// Resets the VM's count of consecutive host losses, because a run ended while its host was alive.
     pub(super) fn forget_host_losses(&mut self, name: &str) {
         if self.state.feature_level >= WITNESSES {
             self.vm_mut(name).hosts_lost = 0;
         }
     }
 
-    /// Call before the VM's state changes. Time in the state `Unknown` does not count: the host may have been dead.
+    /// Resets the host loss count after a long run. Call before the state changes. Time in `Unknown` is not run time.
     pub(super) fn forget_host_losses_after_long_run(&mut self, name: &str) {
         let now_ms = self.now_ms;
         let vm = self.vm_mut(name);

@@ -1,4 +1,4 @@
-//! Sets and deletes quotas, and refuses users' commands that exceed one. `crate::quotas` says what counts.
+//! Sets and deletes quotas, and refuses users' commands that exceed one. `crate::quotas` computes the usage.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{CommandResponse, DeleteQuotaRequest, Quota, QuotaResources, SetQuotaRequest};
@@ -69,10 +69,10 @@ impl Tx<'_> {
         }
     }
 
-    /// Makes a change, and takes it back if a user has exceeded a quota with it. Every command and every step of an operation
+    /// Makes a change, and rolls it back if a user has exceeded a quota with it. Every command and every step of an operation
     /// passes through here, so handlers need no check of their own.
     pub(super) fn within_quotas(&mut self, change: impl FnOnce(&mut Self) -> Applied) -> Applied {
-        // A recovery only records what exists already.
+        // A recovery is exempt, because it only records existing objects.
         let is_exempt =
             !self.caller.starts_with("user/") || self.is_clean_up || self.state.recovery().is_some();
         if is_exempt || self.state.quotas.is_empty() {
@@ -101,7 +101,7 @@ impl Tx<'_> {
         if self.state.feature_level < TEAM_STORAGE || count == 0 || !self.is_called_by_team() {
             return Ok(());
         }
-        // A label that no role of the caller names is not its team's, and may be on the VMs of many teams.
+        // Count only the labels in the caller's roles. Other labels may be on the VMs of many teams.
         let roles = self
             .principal
             .as_ref()
@@ -157,7 +157,7 @@ fn noun(resource: Resource) -> &'static str {
     }
 }
 
-/// `4 vCPUs`, `20 GiB of storage`
+/// Formats a resource amount, such as `4 vCPUs` or `20 GiB of storage`.
 fn amount(resource: Resource, value: u64) -> String {
     match resource {
         Resource::Vcpus if value == 1 => "1 vCPU".to_owned(),

@@ -35,7 +35,7 @@ impl State {
         restores > 0 && self.host(host).is_none_or(|host| host.restores != restores)
     }
 
-    /// A host has seen this epoch of the VM, which may be deleted or unknown: later starts get much higher ones.
+    /// Raises the epoch floor far above an epoch that a host has reported. The VM may be deleted or unknown.
     pub(super) fn skip_epochs(&mut self, vm: &str, seen: u64) {
         let floor = self
             .vms
@@ -51,13 +51,13 @@ impl State {
     fn as_restored_at(&self, now_ms: u64) -> RestoredBackup {
         let made_ms = self.events.last().map_or(0, |event| event.time_ms);
         let pending = self.vms().filter_map(|vm| Some(vm.restore.as_ref()?.number));
-        // Moves of snapshots have numbers of the same series.
+        // Snapshot moves are numbered from the same counter as restores.
         let moves = self
             .snapshots()
             .filter_map(|snapshot| Some(snapshot.moving.as_ref()?.number));
         let gap = RESTORE_GAP + now_ms.saturating_sub(made_ms) / RESTORE_GAP_STEP_MS;
         RestoredBackup {
-            // As in content ids.
+            // Uses the same monotonic time as content ids.
             made_ms: made_ms.saturating_add(self.clock.set_back_ms),
             first_restore: pending.chain(moves).fold(self.next_snapshot, u64::min),
             gap: gap.min(RESTORE_GAP_MAX),
@@ -65,7 +65,7 @@ impl State {
         }
     }
 
-    /// Drops what a backup says about keepers, whose hosts know better, and makes all its VMs wait for evidence.
+    /// Drops the backup's stale witnesses and keeper terms. Its VMs then wait for a report or the final confirmation.
     fn forget_keepers(&mut self) {
         if let Some(backup) = &mut self.restored_backup {
             backup.confirmed = Some(false);
@@ -94,7 +94,7 @@ impl State {
         });
         if self.restored_backup.is_some() {
             self.next_event += gap;
-            // Writer generations stay until the next writer, so that they can be compared with those of hosts.
+            // Writer generations are unchanged until the next writer, so that they can be compared with host reports.
             return;
         }
         self.volumes.update_all(|volume| {
@@ -107,7 +107,7 @@ impl State {
         let Some(backup) = &mut self.restored_backup else {
             return;
         };
-        // Volumes that were created after the backup began with their creation time.
+        // The writer generation of a volume created after the backup starts at its creation time.
         let generations = self.volumes.values().map(|volume| volume.writer_generation);
         let highest = generations.fold(backup.generation_floor.max(now_ms), u64::max);
         backup.generation_floor = highest.saturating_add(backup.gap);
@@ -283,11 +283,11 @@ impl Tx<'_> {
             backup.restored_backup = Some(backup.as_restored_at(self.now_ms));
         }
         if self.state.feature_level >= WITNESSES {
-            // Whatever the backup's level is, the lost cluster may have had keepers since.
+            // Regardless of the backup's feature level, the lost cluster may have used lease keepers since.
             backup.forget_keepers();
         }
         self.adjust_times_of(&mut backup);
-        // The hold would promise a rollback that the new log does not allow, and would block the next upgrade.
+        // Drop the feature level hold: the new log allows no rollback, and the hold would block the next upgrade.
         if self.state.feature_level >= ENDED_HOLDS && backup.feature_level < self.state.feature_level {
             backup.users.remove(feature_hold::USER);
         }
@@ -298,9 +298,9 @@ impl Tx<'_> {
         backup.leaving_controllers = std::mem::take(&mut self.state.leaving_controllers);
         backup.last_controller = self.state.last_controller;
         backup.last_operation = backup.last_operation.max(self.state.last_operation);
-        // An authority that was set in the new cluster is newer than the backup's.
+        // A certificate authority that was set in the new cluster is newer than the backup's.
         backup.authority = self.state.authority.take().or(backup.authority);
-        // What ended after the backup must not become valid again where that costs nobody more than a new login.
+        // Drop sessions and join tokens: they may have been revoked after the backup, and are cheap to replace.
         backup.tokens.retain(|_, token| !token.session);
         backup.join_tokens.clear();
         backup.mass_loss = None;
@@ -309,12 +309,12 @@ impl Tx<'_> {
         let now_s = u32::try_from(self.now_ms / 1_000).unwrap_or(u32::MAX);
         backup.lineage.restores = now_s.max(backup.lineage.restores.saturating_add(1));
         backup.skip_ids();
-        // Such a copy may have no file. If its migration was committed, the VM's host reports it, or a scan finds it.
+        // An unfinished copy may have no file. If its migration was committed, a host report or a pool scan finds it.
         backup
             .volumes
             .retain(|_, volume| !super::own_copies::is_unfinished(volume));
         backup.volumes.update_all(super::volume_moves::forget_move);
-        // Another team may have had them since.
+        // The volumes may have passed to another team since the backup.
         backup.volumes.update_all(|volume| volume.kept_for.clear());
         backup.hosts.update_all(|host| {
             host.set_state(HostState::Down);
@@ -323,7 +323,7 @@ impl Tx<'_> {
                 bmc.found_off = false;
             }
             (host.unreachable, host.fenced_ms) = (None, 0);
-            // These drains were interrupted together with the controllers.
+            // Drains in progress were interrupted when the controllers were lost.
             if let Some(drain) = host
                 .drain
                 .as_mut()
@@ -365,7 +365,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Records that the VM is known only from the backup, and forgets its pending snapshot restore. That may have begun
+    /// Records that the VM is known only from the backup, and forgets its pending snapshot restore. The restore may have begun
     /// since, so none of its files are removed.
     fn mark_unconfirmed(&mut self, name: &str) {
         let vm = self.vm_mut(name);

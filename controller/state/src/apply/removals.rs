@@ -1,4 +1,4 @@
-//! Orders to remove data from a pool.
+//! Schedules the removal of data from pools.
 
 use drover_proto::v1::{Removal, Volume};
 

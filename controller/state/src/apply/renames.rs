@@ -49,7 +49,7 @@ impl Tx<'_> {
         Ok(self.vm_response(new, true))
     }
 
-    /// Gives the VM a free name, and returns the highest epoch that a host may have seen under that.
+    /// Renames the VM to an unused name, and returns the highest epoch that a host may have seen under that name.
     fn change_vm_name(&mut self, old: &str, new: &str) -> u64 {
         let snapshots = self.state.snapshots_of(old);
         let snapshots: Vec<u64> = snapshots
@@ -115,7 +115,7 @@ impl Tx<'_> {
             };
             for then in operation.vms.iter_mut().filter(|then| then.uuid == uuid) {
                 let old = format!("vm/{}", std::mem::replace(&mut then.name, new.to_owned()));
-                // Only the operations of backups go on after a rename.
+                // Only backup operations can still be active after a rename.
                 if let Some(subject) = operation
                     .subjects
                     .iter_mut()
@@ -128,7 +128,7 @@ impl Tx<'_> {
     }
 
     /// After a restore of the cluster, renames the VM of a reported run that was renamed after the backup. Returns false if the
-    /// run is outdated: it is from before a rename, or a user has decided about its VM since the restore.
+    /// run is outdated: it is from before a rename, or a user has acted on its VM since the restore.
     pub(super) fn follow_rename(&mut self, run: &VmRun) -> bool {
         let desired = run.desired.as_ref().filter(|desired| desired.epoch == run.epoch);
         let uuid = desired
@@ -184,7 +184,7 @@ impl Tx<'_> {
         check_at_rest(self.state, &volume)?;
         let created_ms = volume.created_ms;
         let is_this = |then: &Volume| then.name == old && then.created_ms == created_ms;
-        // A snapshot knows its volumes by name and creation time.
+        // A snapshot identifies its volumes by name and creation time.
         let would_confuse = |snapshot: &Snapshot| {
             let has_this = snapshot.volumes.iter().any(is_this);
             let mut volumes = snapshot.volumes.iter();

@@ -1,4 +1,4 @@
-//! Checks the terms that a host reports to a restored cluster.
+//! Validates the lease keeper terms that a host reports to a restored cluster.
 //!
 //! The leader declares the host down only after the witnesses of all these terms have stopped hearing it. Dropping or
 //! repairing one could end that wait early, so a report with invalid terms is refused as a whole.
@@ -12,14 +12,14 @@ use crate::fields::{self, invalid};
 use crate::hosts::terms::{WITNESSES_MAX, check_addrs};
 
 const FIELD: &str = "runs.terms";
-/// A keeper has one, and its agent may have been offered another by each of a few restored clusters.
+/// Maximum sets of terms in a report: the keeper's current set, plus offers from a few restored clusters.
 const TERMS_MAX: usize = 4;
-/// The limit of a lease and of a drift margin in a controller's configuration.
+/// The maximum lease and drift margin in a controller's configuration, in ms.
 const TIME_MS_MAX: u64 = 3_600_000;
-/// Leaves room for the numbers of later terms.
+/// The highest accepted terms number. Leaves headroom for later terms.
 const NUMBER_MAX: u64 = u64::MAX - (1 << 32);
 
-/// The reported terms, oldest first and each once.
+/// Validates the reported terms, and returns them oldest first and without duplicates.
 pub(super) fn checked_terms(reported: &[KeeperTerms]) -> Result<Vec<KeeperTerms>, ApiError> {
     if reported.len() > TERMS_MAX {
         let message = format!(
@@ -53,7 +53,7 @@ fn check_terms(terms: &KeeperTerms) -> Result<(), ApiError> {
     let mut seen = BTreeSet::new();
     for witness in &terms.witnesses {
         check_witness(witness)?;
-        // It would count twice towards a majority.
+        // A duplicate witness would count twice towards a majority.
         if !seen.insert((&witness.name, witness.is_controller)) {
             let message = format!("{FIELD} names the witness {} twice", witness.name);
             return Err(invalid(FIELD, message));

@@ -33,14 +33,14 @@ impl Tx<'_> {
         check_restartable(vm)?;
         match vm.state() {
             VmState::Starting | VmState::Running | VmState::Paused => {}
-            // Starts a failed VM. The others are already waiting for their next run.
+            // Starts a failed VM. VMs in the other states are already waiting for their next run.
             _ => return self.start_vm(&StartVm { name: name.clone() }),
         }
         check_next_run(self.state, spec_of(vm), host_of(vm)).map_err(|fault| {
             let message = text![name, " keeps running, because it could not start again: ", &fault];
             ApiError::typed(fault.code, message).field("name")
         })?;
-        // A second request does not lift the time limit of the first.
+        // A second request without a timeout keeps the timeout of the first request.
         let force_after_ms = match asked.force_after_ms {
             0 if vm.restarting => vm.force_after_ms,
             given => given,
@@ -64,7 +64,7 @@ impl Tx<'_> {
     }
 }
 
-/// A restart never overrides a stop or a hold, and so needs no admission control: that takes `StartVm`.
+/// Rejects the restart of a stopped or held VM, which needs `StartVm`. Restarts therefore need no admission control.
 pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
     check_free(Intent::Restart, "name", vm)?;
     let name = &spec_of(vm).name;
@@ -90,7 +90,7 @@ pub(super) fn check_restartable(vm: &Vm) -> Result<(), ApiError> {
     Err(ApiError::new(code, message).field("name"))
 }
 
-/// Makes the VM's reason say what its restart waits for, if it has one. Any other reason takes precedence.
+/// Sets the VM's reason to describe its pending restart, if any. Any other reason takes precedence.
 pub(super) fn explain_restart(feature_level: u32, vm: &mut Vm) {
     let code = vm.reason.as_ref().map(|why| why.code.as_str());
     if code.is_some_and(|code| code != Code::Restarting.as_str()) {

@@ -24,7 +24,7 @@ use crate::vms::io_limits::with_limits_of;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::slots::assign_slots;
 
-/// What is left to do with a snapshot that cannot be restored.
+/// The advice in errors about a snapshot that cannot be restored.
 const EXPORT: &str = "export the snapshot's disks with `ctl volume export VOLUME FILE --snapshot VM/NAME`";
 
 impl Tx<'_> {
@@ -60,7 +60,7 @@ impl Tx<'_> {
         let spec = VmSpec {
             cdrom_revision: saved.cdrom_revision.max(now.cdrom_revision) + u64::from(!keeps_cd),
             devices_revision: now.devices_revision + 1,
-            // Higher than any revision the guest has seen, so that it gets the current target.
+            // Higher than any revision the guest has seen, so that it gets the current balloon target.
             memory_revision: saved.memory_revision.max(now.memory_revision) + 1,
             ..saved.clone()
         };
@@ -71,7 +71,7 @@ impl Tx<'_> {
         let mut pools = Vec::new();
         for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
             if disk.uefi_variables {
-                // They go into the volume that the VM has for them now, or into a new one.
+                // The UEFI variables are restored into the VM's current variables volume, or into a new volume.
                 let own = vm.spec_before_restore.as_ref().unwrap_or(now).variables_volume();
                 let own = own.and_then(|name| self.state.volume(name));
                 let own = own.filter(|volume| is_in_place(volume, then));
@@ -249,7 +249,7 @@ pub(super) fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
         uuid: now.uuid.clone(),
         host: now.host.clone(),
         rules: now.rules.clone(),
-        // They decide who may use the VM now, whoever could at the time of the snapshot.
+        // Labels control access, so the current labels replace the snapshot's labels.
         labels: now.labels.clone(),
         restart: now.restart().into(),
         autostart: now.autostart,
@@ -261,7 +261,7 @@ pub(super) fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
     }
 }
 
-/// Gives the VM the specification back that it had before its pending restore.
+/// Reverts the VM to the specification that it had before its pending restore.
 pub(super) fn undo_restored_spec(vm: &mut Vm) {
     if let Some(before) = vm.spec_before_restore.take() {
         vm.spec = Some(with_settings_of(spec_of(vm), before));
@@ -287,8 +287,8 @@ fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
     Err(ApiError::new(Code::VolumeChanged, message).field("snapshot"))
 }
 
-/// Removes what a new VM that boots must not share with the original. Its cloud-init instance ID follows from its name and
-/// its creation time.
+/// Clears the identity that a freshly booted clone must not share with the original. The clone's cloud-init instance ID
+/// derives from its name and creation time.
 pub(super) fn forget_identity(spec: &mut VmSpec) {
     spec.nics.retain(|nic| !nic.unplugged);
     for nic in &mut spec.nics {
@@ -300,13 +300,12 @@ pub(super) fn forget_identity(spec: &mut VmSpec) {
     spec.cloud_init_instance = 0;
     if let Some(cloud) = &mut spec.cloud_init {
         cloud.hostname.clear();
-        // It may name the original's MACs and addresses.
+        // The network configuration may contain the original's MACs and addresses.
         cloud.network_config.clear();
     }
 }
 
-/// Adds a new NIC for each one that the guest remembers. The old ones are disconnected, and the guest is asked to
-/// release them.
+/// Adds a new NIC for each NIC in the snapshot. The old NICs are disconnected, and the guest is asked to release them.
 fn replace_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     if spec.nics.is_empty() {
         return Ok(());
@@ -339,7 +338,7 @@ fn replace_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     Err(ApiError::new(Code::InvalidArgument, message).field("clone"))
 }
 
-/// Whether a read-only volume, which the snapshot does not contain, is unchanged since then.
+/// Checks that a read-only volume, which the snapshot does not contain, is unchanged since the snapshot.
 fn check_volume_unchanged(volume: &Volume, then: &Volume) -> Result<(), ApiError> {
     if is_unchanged(volume, then) {
         return Ok(());

@@ -78,7 +78,7 @@ impl Tx<'_> {
             };
             self.set_vm_state(name, next, None);
         }
-        // No run places these volumes before they get their content.
+        // Assign pools to unplaced volumes now, because they get their content before any run places them.
         for name in &written {
             if let Some(volume) = self.state.volumes.get_mut(name)
                 && std::mem::take(&mut volume.unplaced)
@@ -106,7 +106,7 @@ impl Tx<'_> {
         Ok(response)
     }
 
-    /// Creates the volumes of a clone, or that for the variables of a VM that has none any more.
+    /// Creates the volumes of a clone, or the UEFI variables volume of a VM that no longer has one.
     fn create_missing_volumes(
         &mut self,
         spec: &VmSpec,
@@ -156,7 +156,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Makes the restored contents those of the VM's volumes, and orders the removal of the old ones.
+    /// Switches the VM's volumes to the restored contents, and schedules the removal of the old contents.
     pub(super) fn commit_restore(&mut self, name: &str) {
         let run = self.vm_mut(name).clone();
         let number = run.restore.as_ref().map_or(0, |restore| restore.number);
@@ -188,7 +188,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Cancels a restore that has not begun: brings the VM's specification back, and removes what was created for it.
+    /// Cancels a restore that has not begun: reverts the VM's specification, and removes the data created for it.
     pub(super) fn withdraw_restore(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         let Some(restore) = vm.restore.take() else { return };
@@ -222,7 +222,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The restore needs its snapshot no more. An operation may be waiting to delete that.
+    /// Wakes any operation that waits to delete the snapshot, which the restore no longer needs.
     pub(super) fn release_snapshot(&mut self, restore: &Restore) {
         if let Some(number) = snapshot_number(&restore.snapshot) {
             self.state.snapshots.touch(number);

@@ -22,11 +22,11 @@ use crate::limits::{REVOCATION_KEPT_MS, REVOCATIONS_MAX, REVOKED_CONTROLLERS_MAX
 use crate::state::State;
 use crate::state::digest::digest;
 
-/// Hosts that a refusal names.
+/// The maximum number of hosts listed in an error message.
 const NAMED_MAX: usize = 5;
 
 impl State {
-    /// The certificates that are refused.
+    /// The list of revoked certificates.
     pub fn revocations(&self) -> &Revocations {
         &self.revocations
     }
@@ -140,7 +140,7 @@ impl Tx<'_> {
         Err(invalid("subject", message))
     }
 
-    /// A member keeps its current certificate, and loses the older ones.
+    /// The revocation cutoff, in Unix seconds. It spares a member's current certificate and covers the older ones.
     fn unused_until_s(&self, subject: &str, name: &str) -> Result<u64, ApiError> {
         fields::name("subject", name)?;
         let used = self.in_use.iter().filter(|used| used.owner == subject);
@@ -156,7 +156,7 @@ impl Tx<'_> {
             .min(self.now_ms / 1_000))
     }
 
-    /// The CA that stays must be the one that the controllers issue with, and that all hosts use.
+    /// Checks that the CA that remains trusted is the controllers' issuing CA, and that all hosts use it.
     fn checked_anchor(&self, asked: &RevokeCertificates) -> Result<TrustAnchor, ApiError> {
         let refused = |message: &str| Err(invalid("subject", message.to_owned()));
         let entrusted = self.state.authority_id();
@@ -210,7 +210,7 @@ impl Tx<'_> {
         Ok(CommandResponse::default())
     }
 
-    /// Controllers with empty folders fall back to their configured certificates, which may be of a revoked CA.
+    /// Checks that the backup trusts the controllers' CA: new controllers may use certificates of a revoked CA.
     pub(super) fn check_backup_trusts_members(&self, backup: &State) -> Result<(), ApiError> {
         let Some(anchor) = &backup.revocations().anchor else {
             return Ok(());
@@ -232,7 +232,7 @@ impl Tx<'_> {
         let mut list = self.state.revocations().clone();
         list.anchor = newer.anchor.or(list.anchor);
         for entry in newer.entries {
-            // Every entry may be dropped, so there is room.
+            // Cannot fail, because any entry may be evicted.
             let _ = insert(&mut list, entry, u64::MAX);
         }
         for member in reported_members(self.in_use) {

@@ -21,7 +21,7 @@ use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, LEASE_WITHOUT_WITNESSES_MS_MIN, 
 use crate::migrations::migration_policy::changed_policy;
 use crate::state::{State, timeout_ms};
 
-/// Heartbeats within the shortest lease, so that one may be lost. Only agents with keepers adapt their interval to the lease.
+/// Minimum heartbeats per lease, so that one may be lost. Only agents with keepers adapt their interval to the lease.
 const HEARTBEATS_MIN: u64 = 3;
 /// The least drift margin after a change of the lease, ms. It also covers the 200 ms in which a VMM may still send to an NBD server.
 const DRIFT_MARGIN_MS_MIN: u64 = 500;
@@ -33,7 +33,7 @@ impl State {
         timeout_ms(with_lease(self.settings, LEASE_MS_MAX)).max(self.host_timeout_ms())
     }
 
-    /// The change to a shorter lease, while longer leases may still be valid.
+    /// The pending reduction of the lease, present while longer leases may still be valid.
     pub fn lease_change(&self) -> Option<LeaseChange> {
         self.lease_change
     }
@@ -88,7 +88,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// Applies this timeout until a leader has waited that long. An event must follow, whose number identifies the wait.
+    /// Keeps the earlier timeout until a leader has waited it out. An event must follow; its number is the wait's id.
     pub(super) fn await_earlier_leases(&mut self, earlier_timeout_ms: u64) {
         self.state.lease_change = Some(LeaseChange {
             id: self.state.next_event,
@@ -113,7 +113,7 @@ impl Tx<'_> {
     }
 }
 
-/// A lease that an election or a lost heartbeat could outlast needs witnesses on every host.
+/// Requires witnesses on every host if the lease could expire during an election or after one lost heartbeat.
 fn check_short_lease(state: &State, lease_ms: u64) -> Result<(), ApiError> {
     let heartbeat_ms = state.settings.heartbeat_ms;
     let least_ms = LEASE_WITHOUT_WITNESSES_MS_MIN.max(heartbeat_ms.saturating_mul(HEARTBEATS_MIN));

@@ -1,15 +1,15 @@
-//! Moves a snapshot to another pool. Only these entries decide which copy counts.
+//! Moves a snapshot to another pool. Only these log entries decide which copy is authoritative.
 //!
 //! ```text
-//!   MoveSnapshot, or a ─ moving ─┬─ copied ────────────────────► the copy counts; the old files are removed
-//!   restore that needs it        └─ failed, cancel, deletion ──► the old files count; the copy is removed
+//!   MoveSnapshot, or a ─ moving ─┬─ copied ────────────────────► the copy is used; the old files are removed
+//!   restore that needs it        └─ failed, cancel, deletion ──► the old files stay; the copy is removed
 //! ```
 //!
 //! Each copy is stored under a number of its own, so a late removal cannot hit a snapshot that has returned to its pool.
 //! No restore starts while its snapshot moves, and no move starts while a restore reads it.
 //!
 //! A move in a backup is dropped without a removal, because it may have been committed since. The hosts report the copies
-//! in their pools, and the newest complete one counts.
+//! in their pools, and the newest complete copy is used.
 
 use drover_proto::v1::{
     CommandResponse, EndSnapshotMove, MoveSnapshotRequest, Reason, Removal, Restore, SnapshotMove,
@@ -61,7 +61,7 @@ impl Tx<'_> {
         let route = self.state.snapshot_route(snapshot);
         let is_asked = end.host.is_empty() || route.is_some_and(|route| route.hosts()[1] == end.host);
         match (&end.failure, check_not_read(self.state, snapshot)) {
-            // Another host has taken over.
+            // The copy job has been reassigned to another host.
             (Some(_), _) if !is_asked => return Ok(CommandResponse::default()),
             (Some(why), _) => self.abort_snapshot_move(number, bounded(why)),
             (None, Err(fault)) => self.abort_snapshot_move(number, fault.into()),

@@ -65,7 +65,7 @@ impl Tx<'_> {
         let volumes = spec.disks.iter();
         let volumes = volumes.filter_map(|disk| self.state.volume(&disk.volume).cloned());
         let mut volumes: Vec<Volume> = volumes.collect();
-        // Such a volume has no file in any pool, and the host may not have the one that it names.
+        // An unplaced volume has no file yet, and the host may lack the volume's nominal pool.
         for volume in volumes
             .iter_mut()
             .filter(|volume| of_stopped_vm && volume.unplaced)
@@ -95,7 +95,7 @@ impl Tx<'_> {
         snapshot.set_phase(SnapshotPhase::Creating);
         self.state.next_snapshot += 1;
         self.state.snapshots.insert(number, snapshot);
-        // A stopped VM can have several at once.
+        // A stopped VM can have several snapshots in progress at once.
         if !of_stopped_vm {
             self.vm_mut(&create.vm).snapshot.clone_from(&id);
         }
@@ -178,7 +178,7 @@ impl Tx<'_> {
         let (vm, id, name) = (snapshot.vm.clone(), snapshot.id.clone(), snapshot.name.clone());
         let needs_freeze = snapshot.freeze() == FreezePolicy::Require && !snapshot.of_stopped_vm;
         match report.news() {
-            // An older agent does not pass the policy on to its VMM.
+            // An older agent does not pass the freeze policy on to its VMM.
             SnapshotUpdate::Done if needs_freeze && !report.quiesced => {
                 let why = "its host did not freeze the guest's file systems; upgrade the host";
                 self.fail_snapshot(number, reason(Code::SnapshotFailed, why));
@@ -312,7 +312,7 @@ pub(super) fn number_of(snapshot: &Snapshot) -> u64 {
     snapshot_number(&snapshot.id).expect("every snapshot is kept by its number")
 }
 
-/// Records what a host needs to continue the VM's run.
+/// Records in the snapshot the host requirements for resuming the VM, such as device model and CPU features.
 fn record_run(state: &State, vm: &Vm, snapshot: &mut Snapshot) {
     let host = state.host(host_of(vm)).and_then(|host| host.spec.as_ref());
     let needs = crate::vms::device_model::of_run(vm);

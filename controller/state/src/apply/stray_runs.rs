@@ -1,4 +1,4 @@
-//! Follows the reported runs that a restored cluster refuses, until they have ended.
+//! Tracks the reported runs that a restored cluster refuses, until they have ended.
 //!
 //! ```text
 //!   not adopted, replaced or held ──> stray ──> its agent reports the end, or its host reboots or is confirmed off
@@ -18,9 +18,9 @@ use crate::levels::WITNESSES;
 use crate::state::{epoch_of, host_of, occupies, spec_of};
 use crate::vms::uuid::uuid_of;
 
-/// More VMMs than a host can have.
+/// The limit on stray runs per host; higher than the number of VMMs that a host can run.
 const STRAY_RUNS_MAX: usize = 2_048;
-/// More disks than a VM can have.
+/// The limit on volumes per stray run; higher than the number of disks that a VM can have.
 const STRAY_VOLUMES_MAX: usize = 32;
 
 impl Tx<'_> {
@@ -28,7 +28,7 @@ impl Tx<'_> {
     pub(super) fn note_if_refused(&mut self, host: &str, run: &VmRun) {
         let is_current =
             |vm: &Vm| occupies(vm) && !is_unconfirmed(vm) && (host_of(vm), epoch_of(vm)) == (host, run.epoch);
-        // No keeper revives an expired lease.
+        // An expired run needs no tracking, because a keeper never renews an expired lease.
         if run.running == Some(false) || self.state.vm(&run.vm).is_some_and(is_current) {
             return;
         }
@@ -49,7 +49,7 @@ impl Tx<'_> {
 
     /// Records the adopted run of `vm`, if it has one, as stray. `vm` is the record from before the run is given up.
     pub(super) fn note_abandoned(&mut self, vm: &Vm) {
-        // A recovery grants nothing, so an expired run is still expired.
+        // No leases are granted during a recovery, so an expired run is still expired.
         if occupies(vm) && !is_unconfirmed(vm) && !vm.reported_expired {
             let spec = spec_of(vm);
             self.note_stray_run(host_of(vm), &spec.name, epoch_of(vm), Some(spec));
@@ -77,7 +77,7 @@ impl Tx<'_> {
         true
     }
 
-    /// Makes the VMs wait that have the name or a volume of a stray run. Any report can add such a VM or such a run.
+    /// Blocks the VMs that share a name or a volume with a stray run. Any host report can add such VMs or runs.
     pub(super) fn await_stray_runs(&mut self) {
         let mut waits = BTreeSet::new();
         for (name, host) in self.state.hosts.iter() {
@@ -103,7 +103,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Forgets the stray run whose end this is, if any.
+    /// Removes a stray run if the report says that it has ended.
     pub(super) fn on_stray_run_report(&mut self, report: &ReportVmRequest) {
         let has_ended = matches!(report.state(), VmState::Stopped | VmState::Failed);
         if has_ended

@@ -1,4 +1,4 @@
-//! Hosts that the leader does not hear but cannot declare down. They stay up, so their runs last.
+//! Hosts that the leader cannot reach but cannot declare down. They stay up, so their runs continue.
 //!
 //! ```text
 //!   up <──> heard_by_witnesses ── fenced by a user, or silent everywhere ──────────> down
@@ -22,7 +22,7 @@ impl Tx<'_> {
         if host.state() != HostState::Up || host.unreachable == why {
             return Ok(self.host_response(name));
         }
-        // The power may already be cut, so the order must run to its end.
+        // The power may already be cut, so the switch-off must complete.
         check_not_switching_off(host)?;
         let Some(why) = why else {
             self.end_unreachable(name);
@@ -53,7 +53,7 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// The leader hears the host's agent. Ends a fence, and a switch-off that was not ordered yet.
+    /// Marks the host as reachable again. Cancels fencing, and a switch-off that has not been ordered yet.
     pub(super) fn end_unreachable(&mut self, name: &str) {
         if self
             .state

@@ -1,5 +1,5 @@
-//! Moves the volumes of a VM that does not run to a host: on request, or because the VM cannot start otherwise. Also brings a
-//! volume to the running VM that is to get it. Each of these starts an operation.
+//! Moves the volumes of a VM that is not running to a host, on request or because the VM cannot start otherwise. Also
+//! moves a volume to a running VM's host before attaching it. Each move starts an operation.
 
 use drover_proto::v1::{
     CommandResponse, GatherVolumes, MoveGroup, MoveVmRequest, MovedDisk, OperationState, Vm, VmSpec, Volume,
@@ -77,7 +77,7 @@ impl Tx<'_> {
         })
     }
 
-    /// Whether an operation has moved the volume in order to attach it, and does that now.
+    /// Whether a running disk attachment operation has already moved the volume.
     pub(super) fn was_fetched(&self, volume: &str) -> bool {
         let mut operations = self.state.operations_on(&format!("volume/{volume}"));
         operations.any(|operation| {

@@ -1,4 +1,4 @@
-//! Gives UUIDs to new VMs, to reported ones, and to those from before [`IDENTITIES`].
+//! Assigns UUIDs to new VMs, adopted VMs, and VMs created below the feature level [`IDENTITIES`].
 
 use std::collections::{BTreeMap, BTreeSet};
 

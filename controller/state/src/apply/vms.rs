@@ -96,7 +96,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Takes a free name into use, and returns the highest epoch that a host may have seen under it.
+    /// Claims an unused VM name, and returns the highest epoch that a host may have seen under it.
     pub(super) fn claim_name(&mut self, name: &str) -> u64 {
         // After a restore, hosts may have used higher epochs of this name than the backup knows.
         let least = self.state.restored_backup.map_or(0, |_| self.state.epoch_floor);
@@ -153,7 +153,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// A user's stop counts even if a drain has stopped the VM already.
+    /// Applies a user's stop, which also cancels the restart of a VM that a drain has stopped.
     pub(super) fn stop_vm(&mut self, StopVm { name }: &StopVm) -> Applied {
         let restore = self.state.vm(name).and_then(disk_restore_of);
         // The VM may be stopped already.
@@ -195,7 +195,7 @@ impl Tx<'_> {
         Ok(response)
     }
 
-    /// Ends the run, and no other follows.
+    /// Ends the run and leaves the VM stopped.
     fn stop_run(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         (vm.desired_running, vm.restarting) = (false, false);
@@ -385,7 +385,7 @@ impl Tx<'_> {
         let code = report.reason.as_ref().map_or("", |why| why.code.as_str());
         let has_run = match report.state() {
             VmState::Failed => code == Code::GuestReset.as_str(),
-            // A VMM that was told to stop may not have got that far.
+            // A VMM that was told to stop may have exited before the guest booted.
             VmState::Stopped => state != VmState::Stopping,
             _ => true,
         };
@@ -412,11 +412,11 @@ impl Tx<'_> {
                 }
             }
             (_, VmState::Stopped) => {
-                // During a cluster shutdown a guest may react to the same UPS before it is asked.
+                // During a cluster shutdown, a guest may power off on its own in response to the same UPS signal.
                 let in_shutdown = self.state.shutdown().is_some();
                 let vm = self.vm_mut(name);
                 if !vm.restarting && !in_shutdown && std::mem::take(&mut vm.desired_running) {
-                    // Nobody asked the guest for it.
+                    // The guest powered off on its own.
                     self.cancel_restart_after_drain(name);
                 }
                 let is_forced = |why: &Reason| why.code == Code::ForcedOff.as_str();
@@ -486,8 +486,8 @@ impl Tx<'_> {
         }
     }
 
-    /// Starts a pending VM where it last ran, before another VM takes the capacity. If a drain sends it away or the host
-    /// does not suit `spec`, the VM waits for a host like any other.
+    /// Starts a pending VM on its last host, before another VM takes the capacity. If a drain forbids this or the host
+    /// does not suit `spec`, the VM waits for normal placement.
     fn start_on_own_host(&mut self, name: &str, spec: &VmSpec) {
         let Some(vm) = self.state.vm(name) else { return };
         let host = host_of(vm).to_owned();
@@ -508,7 +508,7 @@ impl Tx<'_> {
         self.clear_run_state(name);
     }
 
-    /// The run failed, and its migration with it.
+    /// Fails the VM's run, and ends its migration.
     pub(super) fn run_failed(&mut self, name: &str, why: Reason) {
         let mut why = self.stored(why);
         let starts_again = self.state.shutdown().is_some() || self.vm_mut(name).restarting;
@@ -590,7 +590,7 @@ impl Tx<'_> {
         self.forget_in_drains(name);
     }
 
-    /// Clears what belonged to the run that has ended.
+    /// Clears the per-run fields of a VM whose run has ended.
     fn clear_run_state(&mut self, name: &str) {
         // A pending restore keeps the snapshot's devices for every attempt.
         if self.vm_mut(name).restore.is_none() {
@@ -600,7 +600,7 @@ impl Tx<'_> {
         self.forget_guest(name);
         self.forget_failed_hosts(name);
         let vm = self.vm_mut(name);
-        // A lost VM keeps its place in the order for the next run.
+        // A VM whose host was lost keeps its position in the start order.
         vm.ordered_start &= vm.desired_running && vm.state() == VmState::Unknown;
         vm.autostart_once = false;
         (vm.shutdown, vm.shutdowns, vm.force_after_ms) = (0, 0, 0);

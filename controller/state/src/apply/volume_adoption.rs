@@ -1,4 +1,4 @@
-//! Gives a volume data that a host has found in a pool. Only records change: a content that is replaced stays in its pool.
+//! Adopts data that a host found in a pool as a volume. Only records change: replaced content stays in its pool.
 
 use drover_proto::v1::{AdoptVolume, VmDisk, Volume};
 
@@ -27,7 +27,7 @@ impl Tx<'_> {
             created_ms: self.now_ms,
             ..Volume::default()
         });
-        // The next writer must win against the fencing token, and against every run that a host may still report.
+        // The new writer generation must exceed the fencing token and that of any run that a host may still report.
         let generation = self
             .next_writer_generation(&known)
             .max(self.first_writer_generation());
@@ -47,7 +47,7 @@ impl Tx<'_> {
             ..Volume::default()
         };
         volume.set_names(name, &found.name);
-        // A later restore must not take a file in the folder for its own copy.
+        // Skip the ids of the existing files, so that a later restore does not mistake one of them for its own copy.
         for file in &found.files {
             if (self.state.next_snapshot..CREATION_IDS_MIN).contains(&file.content_id) {
                 self.state.next_snapshot = file.content_id + RESTORE_GAP;
@@ -64,7 +64,7 @@ impl Tx<'_> {
         Ok(self.record_volume("volume.adopted", volume, message))
     }
 
-    /// The volume that the VM had for its variables remains as an ordinary one.
+    /// Makes `volume` the VM's UEFI variables volume. The previous variables volume remains as an ordinary volume.
     fn give_variables(&mut self, vm: &str, volume: &str) {
         let spec = self.vm_mut(vm).spec.get_or_insert_default();
         let slot = assign_slots(spec).unwrap_or_default();

@@ -1,9 +1,9 @@
-//! Moves a volume to another pool. Only these entries decide which copy counts.
+//! Moves a volume to another pool. Only these log entries decide which copy is authoritative.
 //!
 //! ```text
-//!                        ┌─ FILLED ──────────────────────────────────► the copy counts; the old file is removed
+//!                        ┌─ FILLED ──────────────────────────────────► the copy is used; the old file is removed
 //!   MoveVolume ─ moving ─┤
-//!                        └─ FAILED, cancel, a VM is placed with it ──► the old file counts; the copy is removed
+//!                        └─ FAILED, cancel, a VM is placed with it ──► the old file stays; the copy is removed
 //! ```
 //!
 //! The move names its copy before the file exists, so every outcome can order a removal. No VM runs with a volume that a host
@@ -61,7 +61,7 @@ impl Tx<'_> {
         Ok(answer(self.known_volume(name)?.clone()))
     }
 
-    /// Begins a move that has been checked. `migration`: the one that copies the volume, or empty.
+    /// Starts a validated move. `migration` is the id of the migration that copies the volume, or empty.
     pub(super) fn begin_move(&mut self, name: &str, pool: &str, migration: &str) -> CommandResponse {
         let volume = self
             .state
@@ -101,7 +101,7 @@ impl Tx<'_> {
         let why = reason(Code::Cancelled, format!("cancelled by {}", self.caller));
         let before = volume.clone();
         self.end_move(name, why);
-        // A VM's own copy is deleted with its move.
+        // Aborting the move of a VM's private copy deletes that volume.
         Ok(answer(self.state.volume(name).cloned().unwrap_or(before)))
     }
 
@@ -122,20 +122,20 @@ impl Tx<'_> {
                 let why = report.reason.as_ref().map_or_else(unsaid, bounded);
                 Ok(self.abort_move(&report.volume, why))
             }
-            // Another host has taken over.
+            // The copy job has been reassigned to another host.
             VolumeUpdate::Failed => Ok(CommandResponse::default()),
             other => Err(unknown_news(other)),
         }
     }
 
-    /// The moving volume, and what it becomes.
+    /// The moving volume's current record, and its record after the move.
     fn move_of(&self, name: &str) -> Option<(Volume, Volume)> {
         let volume = self.state.volume(name)?;
         let target = volume.move_target()?;
         Some((volume.clone(), target))
     }
 
-    /// The copy counts from now on.
+    /// Commits the move: the volume now uses the copy.
     pub(super) fn commit_move(&mut self, name: &str, host: &str) -> CommandResponse {
         let Some((old, new)) = self.move_of(name) else {
             return CommandResponse::default();
@@ -150,7 +150,7 @@ impl Tx<'_> {
         self.record_volume("volume.moved", new, message)
     }
 
-    /// Snapshots that only read the volume accept its copy, which has the same data.
+    /// Points the snapshots that only read the volume at its copy, which has the same data.
     fn follow_in_snapshots(&mut self, old: &Volume, new: &Volume) {
         let mut readers = Vec::new();
         for (number, snapshot) in self.state.snapshots.iter() {
@@ -166,7 +166,7 @@ impl Tx<'_> {
         }
     }
 
-    /// [`Self::abort_move`], together with the migration that copies the volume.
+    /// Like [`Self::abort_move`], but also aborts the migration that copies the volume.
     fn end_move(&mut self, name: &str, why: Reason) {
         let moving = self.state.volume(name).and_then(|volume| volume.moving.as_ref());
         match moving.map(|moving| moving.migration.clone()) {
@@ -175,7 +175,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Ends the volume's move, if it has one, with those of its group, and orders the removal of the copies.
+    /// Aborts the volume's move, if any, and the other moves in its group. Schedules the removal of the copies.
     pub(super) fn abort_move(&mut self, name: &str, why: Reason) -> CommandResponse {
         let members = self.members_of_group(name);
         let response = self.abort_single_move(name, why.clone());
@@ -210,7 +210,7 @@ impl Tx<'_> {
         self.record_volume("volume.move_failed", volume, message)
     }
 
-    /// A VM begins a run: a copy of its volumes would miss its writes.
+    /// Aborts the moves of a starting VM's volumes, because the copies would miss the VM's writes.
     pub(super) fn abort_moves_of(&mut self, spec: &VmSpec) {
         if drover_failpoints::seeded_bug("move-survives-start") {
             return;
@@ -222,10 +222,10 @@ impl Tx<'_> {
     }
 }
 
-/// Drops a move of a backup. Nothing is removed: the move may have been committed since, which the pools will show.
+/// Drops a move recorded in a cluster backup. Keeps the files: pool reports show if the move was committed since.
 pub(super) fn forget_move(volume: &mut Volume) {
     (volume.move_in_backup, volume.provisional_copy) = (0, false);
-    // It may have got its file since.
+    // The volume's file may have been created since the backup.
     volume.unplaced = false;
     if let Some(moving) = volume.moving.take() {
         volume.move_in_backup = moving.content_id;

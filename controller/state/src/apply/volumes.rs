@@ -152,7 +152,7 @@ impl Tx<'_> {
         self.state.new_content_id(self.now_ms)
     }
 
-    /// The volume that the field `name` of a request names.
+    /// Looks up a volume. The error refers to the request field `name`.
     pub(super) fn known_volume(&self, name: &str) -> Result<&Volume, ApiError> {
         self.state.volume(name).ok_or_else(|| {
             let message = format!("volume {} not found", quoted(name));
@@ -177,7 +177,7 @@ impl Tx<'_> {
         Ok(answer(volume))
     }
 
-    /// A host has imported an image into a volume or copied a moving one, or failed to.
+    /// Applies a host's report on the result of a volume's import, move or resize.
     pub(super) fn report_volume(&mut self, report: &ReportVolumeRequest) -> Applied {
         let report = &ReportVolumeRequest {
             volume: self.state.name_for_stored(&report.volume),
@@ -239,7 +239,7 @@ impl Tx<'_> {
         answer(volume)
     }
 
-    /// A VMM on `host` is about to get these disks, and may create their files.
+    /// Assigns pools and identities to the VM's volumes before a VMM on `host` opens or creates their files.
     pub(super) fn place_volumes(&mut self, spec: &VmSpec, host: &str) {
         self.assign_pools(spec, host);
         for disk in &spec.disks {
@@ -288,8 +288,8 @@ impl Tx<'_> {
         volume.writer_generation.max(floor) + 1
     }
 
-    /// The VM has run, so its volumes have files. A host that does not find one lacks the storage and must not create
-    /// it.
+    /// Marks the volumes of a VM that has run as initialized. A host that cannot find such a volume's file lacks the
+    /// storage, and must not create the file.
     pub(super) fn mark_initialized(&mut self, vm: &str) {
         let Some(vm) = self.state.vms.get(vm) else { return };
         // Hot-plugged disks are reported separately: this VMM may not have them yet.

@@ -1,4 +1,4 @@
-//! The choice of witnesses, and changes of hosts' terms: see [`crate::terms`].
+//! Witness selection, and changes to the terms of the hosts' lease keepers: see [`crate::terms`].
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use super::{Applied, Tx, applied};
 use crate::fields::{self, invalid};
 use crate::hosts::terms::{check_addrs, has_keeper, latest_number};
 
-/// The sizes of a set of witnesses.
+/// The allowed numbers of witnesses.
 const SET_SIZES: [usize; 3] = [0, 3, 5];
 
 impl Tx<'_> {
@@ -55,11 +55,11 @@ impl Tx<'_> {
         let Some(host) = host.filter(|host| host.state() == HostState::Up && has_keeper(host)) else {
             return;
         };
-        // The number of the next event keeps the numbers rising after the host's terms were dropped.
+        // Using the event counter keeps terms numbers increasing, even after the host's terms were dropped.
         let least = (u64::from(state.lineage.restores) << 32).saturating_add(state.next_event);
         let known = host.terms.iter().map(|terms| terms.number);
         let number = known.fold(reported.number, u64::max).saturating_add(1).max(least);
-        // Such a keeper has terms from before its host was removed, or from another cluster. It ignores lower numbers.
+        // A keeper that is ahead has terms from before a host removal or from another cluster, and ignores lower numbers.
         let is_ahead = reported.number > latest_number(host);
         let mut terms = host.terms.clone();
         if is_ahead && let Some(latest) = terms.last_mut() {
@@ -91,7 +91,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// The host has booted again, so no keeper has its terms any more.
+    /// Drops the keeper terms of a host that has rebooted, because its keeper no longer has them.
     pub(super) fn drop_terms(&mut self, host: &str) {
         if let Some(host) = self.state.hosts.get_mut(host) {
             host.terms.clear();

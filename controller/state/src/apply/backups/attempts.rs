@@ -1,4 +1,4 @@
-//! Begins, interrupts and ends the attempts of tasks.
+//! Starts, interrupts and ends the attempts of backup tasks.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ use crate::storage::stored_names::free_name;
 use crate::vms::slots::assign_slots;
 use crate::vms::uuid::uuid_of;
 
-/// Puts the VM as it is now into the job. Devices that the guest was asked to release are left out.
+/// Records the VM's current configuration in the backup job. Devices that are being detached are omitted.
 fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
     let mut spec = spec_of(vm).clone();
     assign_slots(&mut spec);
@@ -40,7 +40,7 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
     // Forwards name other VMs, and a floating address belongs to this cluster's LAN.
     for network in &mut networks {
         network.clear_gateway_options();
-        // The cluster that restores it decides.
+        // The restoring cluster decides whether the network resolves names.
         network.resolves_names = false;
     }
     let instance_name = Some(&vm.instance_name).filter(|name| !name.is_empty());
@@ -63,7 +63,7 @@ fn is_worth_retrying(task: &BackupTask, code: Code) -> bool {
     }
 }
 
-/// The tasks that the changes of this command may concern.
+/// The backup tasks that this command's changes may affect.
 fn touched_tasks(state: &State) -> BTreeSet<u64> {
     let tasks = &state.backups.tasks;
     let mut numbers: BTreeSet<u64> = tasks.changed_keys().copied().collect();
@@ -120,7 +120,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// Gives the task a host, or fails it if none will ever do. Otherwise returns what it waits for, and changes nothing.
+    /// Assigns a host, or fails the task if no host can ever run it. Otherwise only returns the reason for waiting.
     fn try_attempt(&mut self, task: &mut BackupTask) -> Option<ApiError> {
         match host_for(self.state, task).map(str::to_owned) {
             Ok(host) => self.begin_attempt(task, host),
@@ -143,7 +143,7 @@ impl Tx<'_> {
         let (state, now_ms) = (&*self.state, self.now_ms);
         (task.host, task.retry_ms) = (host, 0);
         task.attempts += 1;
-        // The lineage sets apart the numbers of other clusters, and those that a restored cluster uses again.
+        // The lineage keeps job ids unique across clusters, and when a restored cluster reuses task numbers.
         let (formed_ms, restores) = (state.lineage.formed_ms, state.lineage.restores);
         let id = format!("{formed_ms:x}-{restores:x}-{}-{}", task.number, task.attempts);
         task.job.get_or_insert_default().id = id;
@@ -172,11 +172,11 @@ impl Tx<'_> {
                 work.last_good_backup = last_good.map(|last| last.id.clone()).unwrap_or_default();
             }
             Work::Read(read) => {
-                // The host of an earlier attempt may still write to its contents.
+                // Use new content ids: the host of an earlier attempt may still write to the old files.
                 for volume in read.disks.iter_mut().flat_map(|disk| &mut disk.volume) {
                     volume.content_id = state.new_content_id(now_ms);
                 }
-                // The event uses up this content ID.
+                // The event advances the event counter, so this content id is not reused.
                 let backup = read.backup.clone();
                 let message = format!("{} reads backup {backup}", task.host);
                 self.task_event("backup.reading", task, message.into());
@@ -184,7 +184,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Takes the job from its host, and orders the removal of what it has filled.
+    /// Withdraws the job from its host, and schedules the removal of the volume data that the job wrote.
     fn withdraw_attempt(&mut self, task: &mut BackupTask) {
         let host = std::mem::take(&mut task.host);
         let was_filled = std::mem::take(&mut task.filled);
@@ -195,7 +195,7 @@ impl Tx<'_> {
             self.record_mut(task).pruning_host = host;
         }
         for (_, volume) in staged(task) {
-            // A user may have adopted it from the pool.
+            // A user may have adopted this content from the pool as a volume.
             let owner = self.state.stored_volume(volume.stored_as());
             if owner.is_none_or(|owner| owner.content_id != volume.content_id) {
                 self.remove_content(volume, volume.content_id);
@@ -206,7 +206,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Ends the attempt. Another one follows after a growing delay, if that may help.
+    /// Fails the attempt, and schedules a retry with backoff if the error is retryable.
     fn fail_attempt(&mut self, mut task: BackupTask, fault: &ApiError) {
         self.withdraw_attempt(&mut task);
         let attempts = task.attempts;
@@ -298,7 +298,7 @@ impl Tx<'_> {
             }
             Work::Maintain(work) => {
                 let newest = Some(result.newest_backup.as_str()).filter(|id| is_backup_id(id));
-                // A store that has lost the repository must not pass as intact.
+                // Verification must fail if the store has lost the repository.
                 if work.verify_parts > 0 && newest.is_none() {
                     let message = format!("backup store {} has no backup of the VM to verify", task.store);
                     self.fail_attempt(task, &ApiError::new(Code::BackupNotFound, message));
@@ -322,7 +322,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// Ends an attempt of a filled task, and begins the next one if another host needs the images.
+    /// Ends an attempt after the volumes are written, and starts another if a further host needs the images.
     fn pass_to_next_image_host(&mut self, mut task: BackupTask) {
         let host = std::mem::take(&mut task.host);
         task.image_hosts.retain(|name| *name != host);
@@ -339,7 +339,7 @@ impl Tx<'_> {
         self.pass_to_next_image_host(task);
     }
 
-    /// Warns of hosts that stay without a restored image. `ctl` finds the event by its first two words.
+    /// Emits a warning for hosts that lack a restored image. `ctl` matches the event by its first two words.
     fn note_missing_images(&mut self, task: &BackupTask, is_left_out: impl Fn(&str) -> bool) {
         for image in restored_images(task) {
             let without = self.state.hosts().filter(|host| image_on(host, image).is_none());
@@ -370,7 +370,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// Forgets the tasks in a restored backup of the cluster. Their contents stay, because they may have been committed since.
+    /// Drops the backup tasks after a cluster restore. Their data is kept, because it may have been committed since.
     pub(in crate::apply) fn end_restored_backup_tasks(&mut self) {
         for task in self.state.backups.tasks.values().cloned().collect::<Vec<_>>() {
             if task.prunes && !task.host.is_empty() {
@@ -386,7 +386,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The content is older than the cluster's backup, so `pool_reports` would not adopt it without a record.
+    /// Records a staged volume. Its data predates the cluster backup, so `pool_reports` would not adopt it otherwise.
     fn remember_staged(&mut self, task: &BackupTask, filled: &Volume) {
         let (name, stored) = (&filled.name, filled.stored_as());
         if task.replaced.iter().any(|then| then.name == *name) {

@@ -58,7 +58,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Stores the last name and labels of a VM that is being removed. They decide who reaches its backups from now on.
+    /// Stores the last name and labels of a VM that is being removed. They control access to its backups.
     pub(in crate::apply) fn keep_backups_of_deleted(&mut self, vm: &Vm) {
         if self.state.backups.stores.is_empty() {
             return;
@@ -75,7 +75,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The host prunes nothing any more: it is back and has lost the job, or it is off.
+    /// Releases the repositories that the host was pruning. The host is off, or has returned without the job.
     pub(in crate::apply) fn release_repositories(&mut self, host: &str) {
         let records = &mut self.state.backups.records;
         if records.is_empty() {
@@ -88,7 +88,7 @@ impl Tx<'_> {
         }
     }
 
-    /// An event of the task's VM, or of its store if the cluster does not have the VM.
+    /// Emits an event for the task's VM, or for the backup store if the VM does not exist.
     pub(super) fn task_event(&mut self, kind: &str, task: &BackupTask, message: Text) {
         let (name, subject) = match self.state.vm_with_uuid(&task.uuid).map(spec_of) {
             Some(spec) => (spec.name.clone(), format!("vm/{}", spec.name)),
@@ -117,7 +117,7 @@ impl Tx<'_> {
             (record.audited_ms, record.untracked_blocks) = (now_ms, untracked);
         }
         if (record.last_good.as_ref()).is_some_and(|last| last.generation != backup.generation) {
-            // The damage is in the earlier generation.
+            // Any recorded damage applies only to the previous backup generation.
             (record.maintenance_failure, record.verified_parts) = (None, 0);
         }
         (record.last_good, record.good_event) = (Some(backup), event);
@@ -125,7 +125,7 @@ impl Tx<'_> {
         record.needs_pruning |= task.scheduled;
     }
 
-    /// `newest`: the ID of the newest backup that is left.
+    /// Records a successful maintenance task. `newest` is the ID of the newest remaining backup.
     pub(super) fn note_maintenance(&mut self, task: &BackupTask, work: &MaintainBackups, newest: &str) {
         let now_ms = self.now_ms;
         let known = self.state.backups.record(&task.uuid, &task.store);
@@ -137,7 +137,7 @@ impl Tx<'_> {
         if task.prunes {
             record.last_pruner.clear();
         }
-        // Only this success shows that the earlier failures were not the store's.
+        // This success shows that the hosts, not the store, caused the earlier failures.
         let mut failed = Vec::new();
         for host in task.failed_hosts.iter().chain(&record.failed_hosts) {
             if *host != task.host && !failed.contains(host) && failed.len() < BACKUP_HOSTS_TRIED_MAX {
@@ -156,7 +156,7 @@ impl Tx<'_> {
             record.verified_backup = std::mem::take(&mut record.verifying_backup);
             record.verified_parts = 0;
         }
-        // An intact part says nothing about the damaged one, and a verification nothing about pruning.
+        // Only a complete verification round clears damage, and a verification does not clear a pruning failure.
         record
             .maintenance_failure
             .take_if(|why| if is_damage(why) { ends_round } else { !is_unpruned });
@@ -185,7 +185,7 @@ impl Tx<'_> {
             }
             Work::Maintain(_) => {
                 let record = self.record_mut(task);
-                // Nothing is wrong with backups that were never taken.
+                // A missing backup is not a failure if no good backup is recorded.
                 if record.last_good.is_none() && why.code == Code::BackupNotFound.as_str() {
                     return;
                 }

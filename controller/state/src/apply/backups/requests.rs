@@ -18,7 +18,7 @@ use crate::state::backups::store_of;
 use crate::vms::uuid::{self, uuid_of};
 
 impl Tx<'_> {
-    /// Begins the task of a user, unless waiting would not help it.
+    /// Starts a task that a user requested. Rejects the task if no host can ever run it.
     pub(super) fn request_task(&mut self, task: BackupTask) -> Applied {
         self.check_operation_fits()?;
         if let Some(fault) = host_for(self.state, &task).err().filter(is_fatal) {
@@ -83,7 +83,7 @@ impl Tx<'_> {
         self.request_task(task)
     }
 
-    /// The work counts as done from its start, so that a failure or a cancellation does not repeat it at once.
+    /// Starts scheduled work and marks it as done, so that a failure or cancellation causes no immediate repeat.
     pub(in crate::apply) fn schedule_backup(&mut self, asked: &ScheduleBackup) -> Applied {
         self.check_operation_fits()?;
         let (state, now_ms) = (&*self.state, self.now_ms);

@@ -34,7 +34,7 @@ fn keeps_identity(asked: &RestoreVmBackupRequest) -> bool {
     asked.new_name.is_empty() || asked.keep_identity
 }
 
-/// The volume that the VM has now for a disk of its backup.
+/// The VM's current volume that corresponds to a disk in its backup.
 fn counterpart<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> Option<&'a Volume> {
     let disks = spec_of(vm).disks.iter();
     let alike =
@@ -52,7 +52,7 @@ fn counterpart<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> 
     by_uuid.or_else(by_name).copied()
 }
 
-/// A volume that the VM only reads needs no copy while it is unchanged and within reach.
+/// The VM's current read-only volume, if it is unchanged and reachable and therefore need not be restored.
 fn unchanged_volume<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> Option<&'a Volume> {
     let now = counterpart(state, vm, saved, then).filter(|_| saved.read_only)?;
     let then = Volume {
@@ -68,7 +68,7 @@ fn unchanged_volume<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume
     (is_reachable && is_unchanged(now, &then)).then_some(now)
 }
 
-/// Gives each disk the limits that its counterpart has now, whatever that volume's name is.
+/// Gives each restored disk the current I/O limits of the corresponding disk, even if its volume was renamed.
 fn follow_renamed_limits(state: &State, saved: &Saved, spec: &mut VmSpec) {
     let Some(vm) = state.vm_with_uuid(&saved.backup.uuid) else {
         return;
@@ -132,7 +132,7 @@ impl Tx<'_> {
         let (name, is_in_place) = (task.restored_vm.clone(), !task.target.is_empty());
         let response = self.request_reading(task, commit)?;
         if is_in_place {
-            // A failed VM must not be restarted meanwhile. This is refused only for an unknown VM.
+            // Prevents the restart of a failed VM during the restore. The stop fails only for an unknown VM.
             let _ = self.stop_vm(&StopVm { name });
         }
         Ok(response)
@@ -320,7 +320,7 @@ impl Tx<'_> {
         Ok(spec)
     }
 
-    /// A backup contains no CD. One that is gone is ejected, and so is a download, which may be another team's by now.
+    /// Backups contain no CD. Ejects a missing CD image, and a downloaded image, which may now belong to another team.
     fn settle_cd(&self, now: Option<&Vm>, spec: &mut VmSpec) {
         if let Some(now) = now.map(spec_of).filter(|now| now.cdrom == spec.cdrom) {
             spec.cdrom_url.clone_from(&now.cdrom_url);
@@ -331,7 +331,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Maps the networks, and creates the missing ones. A team cannot get here with a network that its VMs do not have.
+    /// Maps the networks and creates missing ones. Authorization already limits a team to the networks of its VMs.
     fn connect_nics(
         &mut self,
         asked: &RestoreVmBackupRequest,
@@ -380,7 +380,7 @@ impl Tx<'_> {
         reassign_addresses(self.state, spec, self.is_called_by_team())
     }
 
-    /// Gives each disk its filled volume, or else the unchanged one. The guest keeps seeing the same serial numbers.
+    /// Assigns each disk its restored volume, or else its unchanged volume. Disk serial numbers are preserved.
     fn name_disks(
         &self,
         now: Option<&Vm>,
@@ -407,7 +407,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Creates the VM with the UUID of its backup. What a deleted VM has left behind under that UUID is its own again.
+    /// Creates the VM with the UUID from its backup. The VM regains the objects left behind under that UUID.
     fn bring_back(&mut self, spec: VmSpec, saved: &Saved, task: &BackupTask) {
         let name = spec.name.clone();
         self.insert_vm(spec, task.uuid.clone(), false);

@@ -44,7 +44,7 @@ impl Tx<'_> {
         self.event(kind, format!("backup-policy/{name}"), message);
     }
 
-    /// The leader has opened the store with this key.
+    /// Adds or replaces a backup store. The leader has already verified that the key opens the store.
     pub(in crate::apply) fn add_backup_store(&mut self, request: &AddBackupStoreRequest) -> Applied {
         let mut stored = checked_store(self.state, request)?;
         let name = store_of(&stored).name.clone();
@@ -52,7 +52,7 @@ impl Tx<'_> {
         match known.map(|known| known.recovery_key == stored.recovery_key) {
             None => stored.store.get_or_insert_default().created_ms = self.now_ms,
             Some(true) => {}
-            // Another key opens none of the known backups.
+            // A different key cannot open any of the known backups.
             Some(false) => {
                 self.forget_backups_in(&name)?;
                 stored.store.get_or_insert_default().cluster_backup_ms = 0;
@@ -132,7 +132,7 @@ impl Tx<'_> {
         policy.last_run_ms = before.last_run_ms;
         let has_same_times = (&before.times, &before.days, &before.time_zone)
             == (&policy.times, &policy.days, &policy.time_zone);
-        // The times that have passed under another schedule, or during a pause, are not due.
+        // Do not catch up on runs that fall into a pause or into the time of the previous schedule.
         if !has_same_times || before.paused {
             stored.since_ms = self.now_ms;
         }

@@ -30,7 +30,7 @@ use crate::storage::variables::boot_volume;
 use crate::vms::uuid::uuid_of;
 
 impl Tx<'_> {
-    /// A new volume with the size and the pool of `then`. Its name is `wanted`, with a number if that is taken.
+    /// A new volume with the size and pool of `then`, named `wanted`, with a numeric suffix if that name is taken.
     pub(super) fn volume_to_fill(&self, wanted: &str, then: &Volume, earlier: &[Volume]) -> Volume {
         let state = &*self.state;
         let is_free = |name: &str| {
@@ -85,7 +85,7 @@ impl Tx<'_> {
         self.request_task(task)
     }
 
-    /// Commits a filled task completely, or changes nothing.
+    /// Atomically commits a task whose volumes have been written.
     pub(super) fn commit_reading(
         &mut self,
         number: u64,
@@ -166,12 +166,12 @@ impl Tx<'_> {
             let message = format!("the data of {stored} was adopted as another volume meanwhile; try again");
             return Err(ApiError::new(Code::VolumeExists, message));
         }
-        // A user may have taken the name, but not the stored one.
+        // A user may have taken the volume's name meanwhile, but not its stored name.
         let name = free_name(&volume.name, |name| self.state.volume(name).is_none());
         volume.set_names(&name, &stored);
         volume.initialized = true;
         if self.is_called_by_team() {
-            // So a copy that the VM only reads counts for the quota too.
+            // This makes a read-only copy count towards the team's quota too.
             volume.kept_for = labels.to_vec();
         }
         let message = format!("{} created {name} from a backup", self.caller);
@@ -225,8 +225,8 @@ impl Tx<'_> {
         self.request_reading(task, commit)
     }
 
-    /// The copies are writable, so that the guest can replay their journals. Their serial numbers follow from their names.
-    /// The response has the VM, and an answer with each volume.
+    /// Attaches the restored copies, writable so that the guest can replay their journals. Serial numbers derive from
+    /// the volume names. The response contains the VM and one entry in `answers` per volume.
     fn attach_filled(&mut self, to: &str, task: &BackupTask) -> Applied {
         let labels = spec_of(self.known_vm("to", to)?).labels.clone();
         let mut answers = Vec::new();

@@ -1,4 +1,4 @@
-//! Operations whose steps are a client's calls: what these create is recorded, so that it can be removed.
+//! Client-driven operations. The objects that the client's calls create are recorded for the clean-up.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action as Noted;
@@ -45,7 +45,7 @@ impl Tx<'_> {
         if !is_validation {
             fields::name("vm", vm)?;
         } else if let Some(principal) = &self.principal {
-            // Otherwise a team could keep everybody from validating.
+            // Requires a cluster-wide role, because otherwise a team could block all other validations.
             principal.check(self.state, "a validation", VALIDATION.role, || Scope::Cluster)?;
         }
         let idle_timeout_ms = match request.idle_timeout_ms {
@@ -84,7 +84,7 @@ impl Tx<'_> {
         self.check_operations_enabled()?;
         let mut operation = self.state.operation_of_client(&request.id, self.caller)?.clone();
         if operation.state() == OperationState::Running {
-            // The other kinds have succeeded with their `CreateVm`, if at all.
+            // Operations other than validations succeed only through their `CreateVm` command.
             let unfinished = (operation.kind != VALIDATION.name)
                 .then(|| reason(Code::Cancelled, "its client ended it without creating the VM"));
             let failure = request.failure.as_ref().map(bounded_failure);
@@ -94,13 +94,13 @@ impl Tx<'_> {
         Ok(operation_response(&request.id))
     }
 
-    /// Applies a command, and records what it creates in the operation that it names.
+    /// Applies a command, and records the created objects in the operation named by `command.operation`.
     pub(super) fn as_part(&mut self, command: &Command) -> Applied {
         let (id, kind) = (command.operation.as_str(), command.kind.as_ref());
         let is_part = !id.is_empty()
             && !matches!(
                 kind,
-                // The action of a note has happened, and must reach the audit log.
+                // A `NoteAction` reports an action that has already happened, so it must reach the audit log.
                 Some(
                     Kind::NoteAction(_)
                         | Kind::BeginOperation(_)
@@ -186,7 +186,7 @@ impl Tx<'_> {
             Kind::CreateVolume(_) => add_step(state, &mut operation, &NewVolume, response),
             Kind::CreateNetwork(_) => add_step(state, &mut operation, &NewNetwork, response),
             Kind::RecordImage(RecordImage { name }) => {
-                // An image that a host has already, or that another operation brings, is not this one's to remove.
+                // This operation must not remove an image that a host already has or that another operation uploads.
                 let is_new = state.operations_on(&format!("image/{name}")).next().is_none()
                     && state.hosts().all(|host| image_on(host, name).is_none());
                 if !is_new {
@@ -228,7 +228,7 @@ impl Tx<'_> {
         self.store_operation(operation);
     }
 
-    /// The image is somebody else's now: no operation but `except` removes it.
+    /// Excludes the image from the clean-up of all operations other than `except`.
     fn release_image(&mut self, name: &str, except: &str) {
         let holders = self.state.operations_on(&format!("image/{name}"));
         let holders: Vec<_> = holders.filter(|found| id_of(found) != except).cloned().collect();
@@ -243,7 +243,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Precedes the first byte of an image. `as_part` records it.
+    /// Announces an image upload before it starts. `as_part` records the image in the operation.
     pub(in crate::apply) fn record_image(&mut self, record: &RecordImage) -> Applied {
         fields::image_name("name", &record.name)?;
         Ok(applied())
@@ -268,7 +268,7 @@ impl Tx<'_> {
             .and_then(|why| Code::parse(&why.code))
             .is_some_and(is_temporary)
         {
-            // The engine hands the image to the leader again when no volume is filled from it.
+            // The engine asks the leader to retry the removal once no volume is importing the image.
             (step.undo_begun, step.problem) = (false, failure);
         } else {
             settle(step, failure);

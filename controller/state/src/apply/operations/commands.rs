@@ -17,7 +17,7 @@ use crate::operations::table::{OperationBy, is_client_driven};
 use crate::operations::{Operation, operation_not_found};
 
 impl Tx<'_> {
-    /// The leader may propose a command as soon as all controllers support it, shortly before it raises the level.
+    /// Checks the feature level, because the leader may propose a command shortly before it raises the level.
     pub(super) fn check_operations_enabled(&self) -> Result<(), ApiError> {
         let level = self.state.feature_level;
         if level >= OPERATIONS {
@@ -43,7 +43,7 @@ impl Tx<'_> {
         Err(ApiError::new(Code::InvalidArgument, message))
     }
 
-    /// Takes the temporary snapshot, after a trial of the whole clone on a copy of the state.
+    /// Starts a clone by taking its temporary snapshot, after a dry run of the clone on a copy of the state.
     pub(in crate::apply) fn clone_vm(&mut self, request: &CloneVmRequest) -> Applied {
         self.check_operation_fits()?;
         self.known_vm("vm", &request.vm)?;
@@ -71,7 +71,7 @@ impl Tx<'_> {
         })?;
         let number = self.state.next_snapshot;
         let response = self.kind(Some(&take))?;
-        // With links, the data is copied only once. An RBD snapshot copies none.
+        // With a linked snapshot, the data is copied only once. An RBD snapshot copies no data.
         let is_on_ceph = |pool: &str| self.state.ceph_pools.contains_key(pool);
         if (response.snapshot.as_ref()).is_some_and(|taken| taken.of_stopped_vm && !is_on_ceph(&taken.pool)) {
             self.snapshot_mut(number).linked = true;
@@ -105,7 +105,7 @@ impl Tx<'_> {
         }
         let is_foreign = operation.client().is_some_and(|client| client != self.caller);
         if let Some(principal) = self.principal.as_ref().filter(|_| is_foreign) {
-            // Its clean-up also deletes volumes, networks and images that none of its VMs has.
+            // The operation's clean-up also deletes volumes, networks and images that none of its VMs uses.
             let what = "cancelling what another user's client does";
             principal.check(self.state, what, operation.role(), || Scope::Cluster)?;
         }
@@ -134,7 +134,7 @@ impl Tx<'_> {
         Ok(operation_response(id))
     }
 
-    /// The leader has waited long enough for a client or a host. Ignored if the operation has changed since.
+    /// Times out an operation's wait for a client or a host. Ignored if the operation has changed since.
     pub(in crate::apply) fn expire_operation(&mut self, expire: &ExpireOperation) -> Applied {
         let Some(mut operation) = self.state.stored_operation(&expire.id).cloned() else {
             return Ok(CommandResponse::default());
@@ -157,7 +157,7 @@ impl Tx<'_> {
     }
 }
 
-/// The refusal to cancel an operation that has ended, or can only finish.
+/// The error for cancelling an operation that has ended or can no longer be cancelled.
 fn too_late(operation: &OperationRecord) -> ApiError {
     let id = &operation.id;
     let outcome = match (operation.state(), &operation.reason) {

@@ -1,4 +1,4 @@
-//! Advances the operations whose subjects a command has changed, until none of them can go on.
+//! Advances the operations whose subjects a command has changed, until none can make progress.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ use crate::operations::table::{OperationBy, id_of, is_active, is_client_driven};
 use crate::state::{State, specs_of};
 
 impl Tx<'_> {
-    /// Applies a command, with what follows from it for operations.
+    /// Applies a command, then starts and advances the affected operations.
     pub(in crate::apply) fn with_operations(&mut self, command: &Command) -> Applied {
         let mut response = self.as_part(command)?;
         if let Some(kind) = command
@@ -38,7 +38,7 @@ impl Tx<'_> {
             self.update_disk_jobs();
             self.update_backup_tasks();
             self.advance_touched();
-            // Steps may have started or ended such jobs.
+            // Operation steps may have started or ended disk jobs, backup tasks or removals.
             while self.withdraw_failed_restores()
                 || self.update_disk_jobs()
                 || self.update_backup_tasks()
@@ -89,7 +89,7 @@ impl Tx<'_> {
         let same = same.find(|other| kind.name == SNAPSHOT_DELETION.name && other.kind == kind.name);
         let id = match same.map(id_of) {
             Some(id) => id,
-            // The work goes on without a record, as it does below this feature level.
+            // At the operation limit, the work continues without a record, as it does below this feature level.
             None if self.check_operation_fits().is_err() => return,
             None => self.insert_operation(operation),
         };
@@ -104,7 +104,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Ends the waits for pools that have left the cluster.
+    /// Expires the operations that wait for a pool that no host has any more.
     fn expire_without_pools(&mut self) {
         let state = &*self.state;
         let is_gone = |pool: &String| !state.hosts().any(|host| has_pool(host, pool));
@@ -118,7 +118,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Terminates, because the steps of an operation only move forward.
+    /// Advances the affected operations until none changes. Terminates because steps only move forward.
     fn advance_touched(&mut self) {
         let mut has_advanced = true;
         while std::mem::take(&mut has_advanced) && self.state.active_operations() > 0 {
@@ -128,7 +128,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Takes an operation as far as it can go, and returns whether it has changed. `expired`: its current wait is over.
+    /// Advances an operation as far as possible, and returns whether it changed. `expired`: its wait has timed out.
     pub(super) fn advance(&mut self, number: u64, mut expired: bool) -> bool {
         let stored = self.state.operations.get(&number);
         let Some(before) = stored.filter(|operation| is_active(operation)).cloned() else {
@@ -236,7 +236,7 @@ impl Tx<'_> {
         Ok(())
     }
 
-    /// Undoes one step after the other, and returns whether all are undone. What cannot be undone stays, with the reason.
+    /// Undoes the steps one by one, and returns whether all are handled. A step that cannot be undone records why.
     fn undo_steps(&mut self, operation: &mut StoredOperation, expired: &mut bool) -> bool {
         if operation.reason.is_none() && !is_client_driven(operation) {
             return true;
@@ -287,7 +287,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Applies the command of a step, with the checks of its caller's access if it asks for them.
+    /// Applies the command of a step, and checks the caller's access if the command requires it.
     fn nested(&mut self, command: &Command, granted: Option<Permissions>, is_clean_up: bool) -> Applied {
         let mut tx = Tx {
             state: &mut *self.state,
@@ -314,8 +314,8 @@ pub(super) fn stop_steps(operation: &mut StoredOperation, why: Option<Reason>) {
     operation.reason = why;
 }
 
-/// What the operation's user may do now, within the roles that its token had. The token itself need not be valid any more,
-/// because an operation outlives its client. `None`: the user has shown a certificate.
+/// The current permissions of the operation's user, limited to the roles that its token had. The token may have
+/// expired, because an operation outlives its client. `None` if the user authenticated with a certificate.
 fn permissions_now(
     state: &State,
     operation: &StoredOperation,
@@ -325,7 +325,7 @@ fn permissions_now(
         return Ok(None);
     }
     let name = request.caller.strip_prefix("user/").unwrap_or_default();
-    // A user's tokens are deleted with it. Without the token, only the time tells it from a later user of its name.
+    // Tokens are deleted with their user. Without the token, only the creation time reveals a recreated user.
     let has_token = state
         .token(&request.token)
         .is_some_and(|token| token.user == name);
@@ -343,7 +343,7 @@ fn permissions_now(
     Err(ApiError::new(Code::Denied, message))
 }
 
-/// A command that removes the operation's own objects, whatever its user may do by now.
+/// A command that removes the operation's own objects, without checking the user's current permissions.
 fn unchecked(operation: &StoredOperation, kind: Kind) -> Command {
     Command {
         caller: operation.requested_by.clone(),
@@ -359,12 +359,12 @@ fn too_slow() -> Reason {
     reason(Code::DeadlineExceeded, message)
 }
 
-/// Whether a refused removal is to be tried again. If so, the step records the refusal.
+/// Whether a rejected removal will be retried. If so, records the error in the step.
 fn awaits_retry(step: &mut StoredStep, fault: &ApiError, expired: bool) -> bool {
     if expired || !is_temporary(fault.code) {
         return false;
     }
-    // Any change of the operation starts its time limit anew, so a new wording is not stored.
+    // Any change of the operation resets its timeout, so the error is stored only if its code changes.
     if step
         .problem
         .as_ref()
@@ -375,7 +375,7 @@ fn awaits_retry(step: &mut StoredStep, fault: &ApiError, expired: bool) -> bool 
     true
 }
 
-/// Gives up the object of a finished step if it is gone, or somebody else's.
+/// Excludes a finished step's object from the clean-up if the object is gone or has another owner.
 fn update_claim(state: &State, own: &OwnVms, step: &mut StoredStep) {
     let was_refused = step.state() == StepState::Undoing && !step.undo_begun;
     if step.settled || step.state() != StepState::Done && !was_refused {
@@ -392,12 +392,12 @@ fn update_claim(state: &State, own: &OwnVms, step: &mut StoredStep) {
     (step.settled, step.problem) = (true, None);
 }
 
-/// The operations that the changes of this command may concern. Advancing any other one would change nothing.
+/// The operations that this command's changes may affect. No other operation can make progress.
 fn touched_operations(state: &State) -> BTreeSet<u64> {
     let mut numbers: BTreeSet<u64> = state.operations.changed_keys().copied().collect();
     numbers.extend(state.backups.tasks.changed_keys().copied());
-    // A clean-up waits only for hosts that are up; no other step depends on a host. It also waits for volumes that are
-    // filled from its image, and a deleted volume names no image any more.
+    // Only clean-ups depend on hosts: they wait for hosts that are up. They also wait for volumes that import their
+    // image, and the image of a deleted volume is unknown. So recheck all clean-ups in both cases.
     let is_deleted = |name: &String| state.volume(name).is_none();
     if state.hosts.changed_keys().next().is_some() || state.volumes.changed_keys().any(is_deleted) {
         let undoing = state.operations.tagged(OperationBy::Undoing, "");

@@ -44,7 +44,7 @@ impl Tx<'_> {
         self.state.operations.insert(operation.number, operation);
     }
 
-    /// Moves an operation into the history, and drops the one that ended first if that, or its share, is full.
+    /// Moves an operation into the history. Evicts the oldest entry if the history, or this entry's share of it, is full.
     pub(super) fn finish_operation(&mut self, mut operation: StoredOperation) {
         let state = outcome(operation.reason.as_ref());
         let result = match (state, &operation.reason) {
@@ -64,12 +64,12 @@ impl Tx<'_> {
         (operation.request, operation.end_event) = (None, self.state.next_event);
         operation.token_roles.clear();
         if operation.steps.len() > OPERATION_STEPS_KEPT_MAX {
-            // Those that name a leftover matter most.
+            // Keep the steps that report a leftover object first.
             operation.steps.sort_by_key(|step| step.problem.is_none());
             operation.steps.truncate(OPERATION_STEPS_KEPT_MAX);
             operation.subjects.truncate(OPERATION_STEPS_KEPT_MAX);
             if operation.vms.len() > OPERATION_STEPS_KEPT_MAX {
-                // Without VMs, only its own user and roles for the whole cluster see it.
+                // An operation without VMs is visible only to its own user and to cluster-wide roles.
                 operation.vms.clear();
             }
         }
@@ -124,7 +124,7 @@ impl Tx<'_> {
     }
 }
 
-/// Ends the undoing of a step. `problem`: why something remains.
+/// Finishes undoing a step. `problem` is the reason why its object could not be removed, if any.
 pub(super) fn settle(step: &mut StoredStep, problem: Option<Reason>) {
     if problem.is_some() {
         step.set_state(StepState::Failed);
