@@ -22,11 +22,11 @@ export default defineConfig(
         "error",
         { property: "innerHTML", message: "Guests' and users' text is text: let Preact render it." },
       ],
-      // Numbers in sentences are what most templates here are for.
+      // Most template literals here interpolate numbers.
       "@typescript-eslint/restrict-template-expressions": ["error", { allowNumber: true }],
-      // uPlot's enums stand in its types only, so there is nothing to take values from.
+      // uPlot's enums exist only as types, so their values cannot be imported.
       "@typescript-eslint/no-unsafe-enum-assignment": "off",
-      // Handlers of events may start something and report its result themselves.
+      // Event handlers may be async and report their own results.
       "@typescript-eslint/no-misused-promises": ["error", { checksVoidReturn: { attributes: false } }],
       "@typescript-eslint/no-confusing-void-expression": ["error", { ignoreArrowShorthand: true }],
     },

@@ -2,20 +2,20 @@ import { execFileSync } from "node:child_process";
 
 import { defineConfig, devices } from "@playwright/test";
 
-/** The browser of the system: none is downloaded. */
+/** Use the system's Chromium instead of downloading a browser. */
 const chromium =
   process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
 const port = 4173;
 /** Not `dist`: rewriting that folder makes Cargo recompile the controller. */
 const built = "node_modules/.cache/console";
-/** A controller, or a development server in front of one. Without it only pages with made-up answers are tested. */
+/** URL of a controller or its development proxy. If unset, only the tests with mocked responses run. */
 const cluster = process.env.DROVER_URL;
 
 export default defineConfig({
   testDir: "tests",
   outputDir: "test-results",
   workers: 1,
-  // Other builds may keep the machine busy: these end a test that hangs, they do not measure.
+  // The timeouts only catch hangs. They are generous, because the machine may be busy.
   timeout: 180_000,
   expect: { timeout: 45_000 },
   reporter: "list",

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-/// An identity provider, and what its groups may do.
+/// An identity provider, and the roles of its groups.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config<Role> {
@@ -16,15 +16,15 @@ pub struct Config<Role> {
     pub former_issuers: Vec<String>,
     /// The id that the provider has given to Drover.
     pub client_id: String,
-    /// A file with its secret; absent: a public client.
+    /// A file with the client secret; absent: a public client.
     pub client_secret_file: Option<PathBuf>,
     /// The provider's certificate or its CA, PEM; absent: the CAs of the system.
     pub ca: Option<PathBuf>,
-    /// Where browsers reach this controller.
+    /// The URL at which browsers reach this controller.
     pub url: String,
     /// The claim with the user's name; absent: `preferred_username`.
     pub user_claim: Option<String>,
-    /// The claim with its groups; absent: `groups`.
+    /// The claim with the user's groups; absent: `groups`.
     pub groups_claim: Option<String>,
     /// Scopes beside `openid`; absent: `profile`.
     pub scopes: Option<Vec<String>>,
@@ -33,7 +33,7 @@ pub struct Config<Role> {
 }
 
 impl<Role> Config<Role> {
-    /// The same, with relative paths resolved against `folder`.
+    /// Returns the configuration with relative paths resolved against `folder`.
     pub fn resolve(mut self, folder: &Path) -> Self {
         for path in [&mut self.client_secret_file, &mut self.ca].into_iter().flatten() {
             *path = folder.join(&*path);

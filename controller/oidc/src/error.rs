@@ -2,21 +2,21 @@
 
 use std::error::Error;
 
-/// Characters of a cause that are shown: it may quote the provider.
+/// Maximum characters shown of an error's cause, which may quote the provider.
 const CAUSE_CHARS_MAX: usize = 400;
 
-/// Why single sign-on fails, by who can mend it.
+/// A single sign-on error, classified by its origin.
 #[derive(Debug, thiserror::Error)]
 pub enum OidcError {
     /// The configuration is wrong.
     #[error("oidc.{field} {problem}")]
     Config {
-        /// Which key.
+        /// The invalid configuration key.
         field: &'static str,
-        /// Its value and what is expected.
+        /// The actual and the expected value.
         problem: String,
     },
-    /// The identity provider is not reached, or its answer cannot be used.
+    /// The identity provider is unreachable, or its response is unusable.
     #[error("{0}")]
     Provider(String),
     /// This log-in is not valid.

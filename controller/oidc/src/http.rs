@@ -13,7 +13,7 @@ use rustls::ClientConfig;
 const TIMEOUT: Duration = Duration::from_secs(10);
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Whether nobody else can read or change what is sent there.
+/// Whether traffic to `url` is protected: HTTPS, or HTTP on loopback.
 pub(crate) fn is_private(url: &Url) -> bool {
     let is_local = match url.host() {
         Some(Host::Domain(name)) => name == "localhost",
@@ -39,7 +39,7 @@ impl Http {
         let runtime = runtime.map_err(|error| HttpError::Request(error.to_string()))?;
         let request = request.map(Into::into);
         let response = runtime.block_on(self.0.fetch(url, request, ANSWER_BYTES_MAX, TIMEOUT));
-        // Dropping it would wait for a name lookup that has timed out.
+        // Dropping the runtime would wait for a name lookup that has timed out.
         runtime.shutdown_background();
         Ok(response?.map(Vec::from))
     }

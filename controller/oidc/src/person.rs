@@ -6,22 +6,22 @@ use serde_json::{Map, Value};
 
 use crate::error::OidcError;
 
-/// Longest name of a user.
+/// Maximum length of a user name, in bytes.
 const NAME_BYTES_MAX: usize = 63;
 /// How many names of groups or claims a message quotes, and how many characters of each.
 const QUOTED_MAX: usize = 200;
 const QUOTED_CHARS_MAX: usize = 100;
 
-/// Who has logged in.
+/// The user that the provider has authenticated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Person {
     /// The provider's id of the user. Only this is unique and stable (OpenID Connect Core, section 5.7).
     pub id: String,
-    /// Of `a-z`, `0-9` and `-`.
+    /// The user name, restricted to `a-z`, `0-9` and `-`.
     pub name: String,
-    /// As the provider names them; paths also without their first slash.
+    /// The provider's group names. A group path is also listed without its leading slash.
     pub groups: Vec<String>,
-    /// What the provider has sent about groups, for the message of a refusal.
+    /// A description of the received group claims, for error messages.
     pub received: String,
 }
 
@@ -29,12 +29,12 @@ pub struct Person {
 pub(crate) struct ClaimNames {
     pub(crate) user: String,
     pub(crate) groups: String,
-    /// Whether `/ops` is the group `ops`. At providers with free names, anybody who creates groups could choose that name.
+    /// Whether `/ops` also matches the group `ops`. Unsafe if the provider lets anyone name a group `/ops`.
     pub(crate) groups_are_paths: bool,
 }
 
 impl ClaimNames {
-    /// Whether `claims` has both.
+    /// Whether `claims` has both the user claim and the groups claim.
     pub(crate) fn are_in(&self, claims: &Value) -> bool {
         claim(claims, &self.user).is_some() && claim(claims, &self.groups).is_some()
     }
@@ -118,7 +118,7 @@ fn claim_names(sources: &[Value]) -> String {
     quoted(names.into_iter())
 }
 
-/// A bounded list on one line.
+/// Formats a truncated list of names on one line.
 fn quoted<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
     let more = names.len().saturating_sub(QUOTED_MAX);
     let shown: Vec<String> = names
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unverified_address_is_no_group() {
+    fn unverified_email_is_not_used_as_a_group() {
         let with = |verified: Option<bool>| {
             read(
                 "email",
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_cut_to_fit_or_its_claim_is_named() {
+    fn long_name_is_truncated_and_unusable_claim_is_reported() {
         assert_eq!(user_name(&format!("_{}. x", "a".repeat(62))), "a".repeat(62));
         for claims in [json!({}), json!({"email": 1}), json!({"email": "._"})] {
             assert!(

@@ -1,4 +1,4 @@
-//! The two steps of a log-in: where to send the browser, and who has come back.
+//! The two steps of a log-in: redirecting the browser to the provider, and verifying its callback.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -23,9 +23,9 @@ use crate::error::{OidcError, cause};
 use crate::http::{Http, is_private};
 use crate::person::{ClaimNames, Person};
 
-/// Where the provider sends browsers back to.
+/// The path to which the provider redirects browsers.
 pub const CALLBACK_PATH: &str = "/sso/callback";
-/// How long the provider's description is kept, so that strangers cannot have it fetched all the time.
+/// How long the provider's metadata is cached, so that anonymous requests cannot force constant fetches.
 const METADATA_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// Claims that the standard does not define, such as groups.
@@ -109,7 +109,7 @@ impl Provider {
         self.callback.origin().ascii_serialization()
     }
 
-    /// Begins a log-in: the URL to send the browser to, and the attempt, a secret that only this browser may have.
+    /// Begins a log-in. Returns the redirect URL and the attempt, a secret that only this browser may have.
     ///
     /// # Errors
     /// [`OidcError::Provider`].
@@ -126,14 +126,14 @@ impl Provider {
             .add_scopes(scopes.cloned().map(Scope::new))
             .set_pkce_challenge(challenge)
             .url();
-        // All three are base64url.
+        // State, nonce and verifier are all base64url.
         Ok((
             url.into(),
             format!("{}.{}.{}", state.secret(), nonce.secret(), verifier.secret()),
         ))
     }
 
-    /// Ends the log-in of a browser that has `attempt`, and has come back with this query.
+    /// Completes a log-in from the browser's `attempt` secret and the callback's query.
     ///
     /// # Errors
     /// [`OidcError::Refused`], [`OidcError::Provider`].
@@ -175,7 +175,7 @@ impl Provider {
 
     /// Checks signature, issuer, audience, expiry and nonce of the ID token.
     fn verify(&self, tokens: &CoreTokenResponse, nonce: &Nonce) -> Result<Person, OidcError> {
-        // With today's keys: providers change them.
+        // Bypass the cache, because providers rotate their keys.
         let client = self.client(Duration::ZERO)?;
         let token = tokens
             .id_token()
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_that_would_send_secrets_unencrypted_or_lacks_a_file_is_refused_by_its_key() {
+    fn insecure_url_or_missing_file_is_rejected_naming_the_key() {
         let good = json!({"issuer": "https://id.invalid", "client_id": "drover", "url": "https://C1:443/", "roles": {}});
         let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let tls = tls.with_safe_default_protocol_versions().unwrap();

@@ -22,7 +22,7 @@ const DEFINES: [&str; 12] = [
     "SNAPPY",
 ];
 
-/// Relative to the crate's folder.
+/// Include paths, relative to the folder of `librocksdb-sys`.
 const INCLUDES: [&str; 5] = [
     "rocksdb/include",
     "rocksdb",
@@ -36,7 +36,7 @@ pub fn compile() {
     let forced =
         env::var("ROCKSDB_COMPILE").is_ok_and(|value| value == "1" || value.eq_ignore_ascii_case("true"));
     if forced || env::var("ROCKSDB_LIB_DIR").is_err() {
-        // librocksdb-sys has compiled it.
+        // librocksdb-sys has already compiled RocksDB.
         return;
     }
     let root = folder("DEP_ROCKSDB_CARGO_MANIFEST_DIR");
@@ -62,9 +62,9 @@ pub fn compile() {
         .files(sources)
         // The linker reads this crate before the `rocksdb` crate, so it does not know yet which objects are needed.
         .link_lib_modifier("+whole-archive")
-        // Not `rocksdb`, which could select the system's archive.
+        // Avoid the name `rocksdb`, which could select the system's archive.
         .compile("rocksdb_bundled");
-    // librocksdb-sys still asks the linker for a library of that name.
+    // librocksdb-sys still asks the linker for a library named `rocksdb`.
     fs::write(folder("OUT_DIR").join("librocksdb.a"), "!<arch>\n").expect("OUT_DIR is writable");
 }
 

@@ -1,14 +1,14 @@
-//! Checks the system's RocksDB, so that a missing or old one ends the build with the name of its package, and not in the
-//! linker.
+//! Checks the system's RocksDB, so that a missing or old library gives an error with the package name, not a link
+//! error.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// The oldest release that the store was tried with: Debian 12's.
+/// The oldest release that the store was tested with: Debian 12's.
 const OLDEST: (u32, u32) = (7, 8);
 
-/// As the linker looks for it.
+/// The file name that the linker searches for.
 const LIBRARY: &str = "librocksdb.so";
 
 const PACKAGES: &str = "librocksdb-dev (Debian, Ubuntu), rocksdb-devel (Fedora) or rocksdb (Arch)";
@@ -20,7 +20,7 @@ pub fn check() -> Result<(), String> {
     let library = find().ok_or_else(|| format!("RocksDB's library is missing: install {PACKAGES}."))?;
     let unreadable = |error| format!("cannot read {}: {error}", library.display());
     let file = library.canonicalize().map_err(unreadable)?;
-    // A program names the release that it was linked with: where another one is installed, it has to be linked again.
+    // A binary depends on the RocksDB release that it was linked with, so relink when the library changes.
     println!("cargo::rerun-if-changed={}", library.display());
     println!("cargo::rerun-if-changed={}", file.display());
     if let Some((major, minor)) = version(&file)
@@ -50,7 +50,7 @@ fn find() -> Option<PathBuf> {
             .arg(format!("-print-file-name={LIBRARY}"))
             .output()
             .ok()?;
-        // The answer is the bare name if no folder has the file.
+        // The compiler prints the bare name if no folder has the file.
         let path = PathBuf::from(String::from_utf8_lossy(&answer.stdout).trim());
         path.is_absolute().then_some(path)
     })

@@ -11,9 +11,9 @@ pub enum StorageError {
     /// A record's content is not what was written.
     #[error("the record {what} is damaged: {problem}")]
     Damaged {
-        /// Which record.
+        /// The name of the damaged record.
         what: String,
-        /// How it is damaged.
+        /// A description of the damage.
         problem: String,
     },
     /// The log has a gap.
@@ -41,7 +41,7 @@ pub enum StorageError {
     Format {
         /// The data folder.
         path: PathBuf,
-        /// Its format.
+        /// The folder's format version.
         found: u32,
         /// The format that this version supports.
         known: u32,
@@ -52,7 +52,7 @@ pub enum StorageError {
     /// The disk or RocksDB failed.
     #[error("{doing}: {problem}")]
     Io {
-        /// What was attempted.
+        /// The operation that failed.
         doing: &'static str,
         /// The reason.
         problem: String,

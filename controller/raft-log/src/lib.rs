@@ -37,24 +37,24 @@ pub type OnDurable = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// One log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
-    /// Its index in the log.
+    /// The entry's index in the log.
     pub index: u64,
-    /// Its content, encoded by the caller.
+    /// The entry's content, encoded by the caller.
     pub bytes: Vec<u8>,
 }
 
 /// The newest snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RaftSnapshot {
-    /// Its metadata, encoded by the caller.
+    /// The snapshot's metadata, encoded by the caller.
     pub meta: Vec<u8>,
-    /// Its content.
+    /// The snapshot's content.
     pub data: Vec<u8>,
 }
 
-/// Largest entry, bytes. Must fit into one gRPC message.
+/// Maximum entry size, in bytes. Must fit into one gRPC message.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// Largest snapshot, bytes. It is held in memory while it is written and sent.
+/// Maximum snapshot size, in bytes. A snapshot is held in memory while it is written and sent.
 pub const SNAPSHOT_BYTES_MAX: usize = 512 << 20;
 
 /// The durable store of a Raft member.

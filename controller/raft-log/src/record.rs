@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_opens_only_unchanged_and_under_its_own_key() {
+    fn decoding_rejects_modified_record_or_wrong_key() {
         let record = encode_record(b"vote", b"content");
         assert_eq!(decode_record(b"vote", &record), Ok(&b"content"[..]));
         assert!(decode_record(b"veto", &record).is_err());

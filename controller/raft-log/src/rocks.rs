@@ -446,9 +446,9 @@ mod tests {
 
     use super::*;
 
-    /// The crate's bindings come from a newer header than the library, so ask the library what it understood.
+    /// The crate's bindings come from a newer header than the library, so check the options that it applied.
     #[test]
-    fn the_library_runs_with_the_stores_options() {
+    fn rocksdb_applies_the_configured_options() {
         let folder = TempDir::new().unwrap();
         let _store = RocksStore::open(folder.path()).unwrap();
         let mut files = fs::read_dir(folder.path()).unwrap().map(Result::unwrap);

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// While the store's folder has this file, each sync takes as many more milliseconds as the file says.
+/// A file in the store's folder that holds an extra delay for each sync, in milliseconds.
 const FILE: &str = "sync-delay-ms";
 /// A change of the file also affects a sync that is waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

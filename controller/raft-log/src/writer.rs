@@ -13,7 +13,7 @@ use rocksdb::DB;
 
 use crate::{OnDurable, StorageError, sync_delay};
 
-/// Writes that can wait for a sync; further callers block until the disk catches up.
+/// Maximum number of writes waiting for a sync; further callers block until the disk catches up.
 const QUEUE_MAX: usize = 4096;
 
 /// The file of the sync mark: the sequence number of the newest sync and its CRC.
@@ -127,7 +127,7 @@ impl Worker {
         synced
     }
 
-    /// Not synced itself: an old mark only detects less, but never reports a false error.
+    /// Writes the sync mark without syncing it: a stale mark may miss a loss, but never reports a false one.
     fn write_mark(&self, sequence: u64) -> Result<(), StorageError> {
         let mut mark = [0; MARK_BYTES];
         mark[..8].copy_from_slice(&sequence.to_le_bytes());

@@ -1,4 +1,4 @@
-//! What the service needs of the controller.
+//! The controller interface that the Redfish service uses.
 
 use std::net::IpAddr;
 
@@ -24,7 +24,7 @@ pub type Operations = dyn Controller<
 /// A controller.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
-    /// Its handlers. They take the caller from the extensions of a request.
+    /// The controller's handlers. They take the caller from the extensions of a request.
     fn operations(&self) -> &Operations;
 
     /// The owner of a token.
@@ -33,7 +33,7 @@ pub trait Backend: Send + Sync {
     /// `unauthenticated`, or `no_leader` from a controller that is cut off.
     async fn authenticate(&self, token: &str, from: IpAddr) -> Result<Box<dyn Caller>, ApiError>;
 
-    /// Checks a password within the limits of log-ins, and creates a session that [`Backend::authenticate`] knows.
+    /// Checks a password, subject to the log-in rate limit, and creates a session for [`Backend::authenticate`].
     async fn log_in(&self, name: &str, password: &str, from: IpAddr) -> Result<CreatedToken, ApiError>;
 
     /// Reads a body within the limits of `sender`.
@@ -51,7 +51,7 @@ pub enum Cd<'a> {
     Url(&'a str),
 }
 
-/// A user who has shown a token.
+/// A user authenticated by a token.
 #[tonic::async_trait]
 pub trait Caller: Send + Sync {
     /// The user's name.
@@ -60,11 +60,11 @@ pub trait Caller: Send + Sync {
     /// Whether the token has this role, or a higher one, for the whole cluster.
     fn has_cluster_role(&self, role: Role) -> bool;
 
-    /// The extensions of a request in this user's name. `if_match`: the revision that the object must still have.
+    /// The extensions of a request on behalf of this user. `if_match`: the revision that the object must still have.
     fn extensions(&self, if_match: Option<String>) -> Extensions;
 
-    /// The events that the user sees after this number, or new ones, until the token ends; and the number that they follow.
-    /// `None`: events were lost.
+    /// Streams the user's visible events after `after`, or only new ones, while the token is valid. Also returns the
+    /// sequence number after which the stream starts. `None`: events were lost.
     async fn events(&self, after: Option<u64>) -> Result<Option<(u64, BoxStream<'static, Event>)>, ApiError>;
 
     /// Changes a VM's CD.

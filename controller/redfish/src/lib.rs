@@ -4,7 +4,7 @@
 //!   request ── route ── auth ── resource ── Backend: the operations of gRPC and REST, in the caller's name
 //! ```
 //!
-//! The service keeps no model: each resource is computed from what the operations return, and they decide who may do what.
+//! The service stores no resources. It computes them from the controller's operations, which also check permissions.
 //!
 //! | folder | what |
 //! | --- | --- |
@@ -34,11 +34,11 @@ use self::protocol::call::Call;
 use self::protocol::fault::Fault;
 use self::protocol::route::{self, Route, VmPart};
 
-/// How long an answer may take to begin, except that of a download.
+/// Timeout until a response starts. Does not apply to downloads.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Bytes of a path with its query.
+/// Maximum length of a path with its query, in bytes.
 const URI_BYTES_MAX: usize = 4096;
-/// Bytes of a body; the largest has a URL.
+/// Maximum size of a request body, in bytes. The largest bodies contain a URL.
 const BODY_BYTES_MAX: usize = 16 << 10;
 const ODATA_VERSION: &str = "odata-version";
 
@@ -90,10 +90,10 @@ impl Redfish {
         let (head, body) = request.into_parts();
         let caller = match route {
             Some(route) if route.is_open(&head.method) => None,
-            // Before all other checks, whose results would tell strangers something.
+            // Authenticate first, so that other checks leak nothing to anonymous clients.
             _ => Some(self.logins.authenticate(&*self.backend, &head, from).await?),
         };
-        // A client that is cut off while it sends would not read the refusal.
+        // Read the body first: a client that is disconnected while sending would miss the error.
         let body = match head.method {
             Method::POST | Method::PATCH => {
                 let sender = caller.as_ref().map(|caller| format!("user/{}", caller.name()));

@@ -1,11 +1,11 @@
-//! The work of the fuzz target, which the ordinary tests share.
+//! The body of the fuzz target, also used by the ordinary tests.
 
 use drover_proto::v1::{KeyboardLayout, ReadScreenResponse};
 use drover_screen::{InputQueue, Painter, Picture, Session, ViewerError};
 
-/// Longer than most messages and a multiple of none, so that they are cut at various places.
+/// Input chunk size. Longer than most messages and a multiple of none, so messages are split at varying offsets.
 const PIECE_BYTES: usize = 23;
-/// A viewer without DesktopSize has a large screen, whose updates take milliseconds.
+/// Maximum updates per input. Without DesktopSize the screen is large, and each update takes milliseconds.
 const UPDATES_MAX: usize = 3;
 
 /// Serves a viewer that sends `bytes`. Its session must come to the same result if they arrive in pieces.

@@ -8,16 +8,16 @@ use std::collections::{BTreeSet, VecDeque};
 use drover_proto::v1::input_event::Kind;
 use drover_proto::v1::{InputEvent, KeyEvent, PointerEvent, WriteScreenRequest};
 
-/// Most events of one call.
+/// Maximum number of events per call.
 const OFFERED_MAX: usize = 256;
-/// Most queued events: a script's burst of some thousand characters, or minutes of typing into a guest that hangs.
+/// Queue capacity: enough for a script's burst of some thousand characters, or minutes of typing into a guest that hangs.
 const EVENTS_MAX: usize = 16_384;
 
-/// The queue.
+/// A viewer's input events that the VMM has not accepted yet.
 #[derive(Default)]
 pub struct InputQueue {
     viewer: u64,
-    /// The number of the first of `events`.
+    /// The sequence number of the first entry of `events`.
     first: u64,
     events: VecDeque<Kind>,
     /// The keys and buttons that are held after the last event.
@@ -79,7 +79,7 @@ impl InputQueue {
         self.ends_with_move = is_move;
     }
 
-    /// The next call, without VM and epoch. Without events it tells the VMM that the viewer is still there.
+    /// The next request, without VM and epoch. A request without events serves as a keep-alive.
     pub fn offer(&mut self) -> WriteScreenRequest {
         self.ends_with_move &= self.events.len() > OFFERED_MAX;
         let events = self.events.iter().take(OFFERED_MAX);

@@ -1,8 +1,8 @@
-//! The keys of a viewer.
+//! Translates a viewer's key events into scan codes.
 //!
-//! A viewer with QEMU's extension names physical keys, which are passed on. Any other names symbols, and the server chooses
-//! the keys that produce them in the guest's layout. The viewer's Shift is then only a hint (RFC 6143, 7.5.4): its own
-//! layout may need Shift for a character for which the guest's does not, and scripts often send none.
+//! A viewer with QEMU's extension sends scan codes, which are forwarded. Other viewers send keysyms, and the server
+//! chooses the keys that produce them in the guest's layout. The viewer's Shift is then only a hint (RFC 6143, 7.5.4):
+//! its own layout may need Shift for a character for which the guest's does not, and scripts often send none.
 
 use crate::input::InputQueue;
 use crate::keys::{ALT_RIGHT, SHIFT, SHIFT_RIGHT, SHORTCUT_MODIFIERS, Symbol, by_keysym};
@@ -17,7 +17,7 @@ impl Keyboard {
         Self { layout }
     }
 
-    /// A key event with a scan code. If the viewer knows none, the keysym decides.
+    /// Handles a key event with a scan code. Falls back to the keysym if the viewer sent no scan code.
     pub(crate) fn scan_code(&self, code: u32, keysym: u32, down: bool, input: &mut InputQueue) {
         match u8::try_from(code) {
             Ok(code) if code & 0x7f != 0 => input.key(code, down),
@@ -25,7 +25,7 @@ impl Keyboard {
         }
     }
 
-    /// A key event with a keysym. One that the layout lacks is ignored, because RFB cannot refuse it.
+    /// Handles a key event with a keysym. Ignores keysyms that the layout lacks, because RFB cannot reject them.
     pub(crate) fn keysym(&self, keysym: u32, down: bool, input: &mut InputQueue) {
         let positions = match by_keysym(keysym) {
             Some(Symbol::Key(code)) => return input.key(code, down),
@@ -43,7 +43,7 @@ impl Keyboard {
     /// The modifiers that must be pressed (true) or released for a character.
     fn wrong_modifiers(&self, position: Position, input: &InputQueue) -> Vec<(u8, bool)> {
         let has_alt_gr = self.layout.has_alt_gr();
-        // In a shortcut such as ctrl-shift-t, Shift is meant.
+        // In a shortcut such as ctrl-shift-t, Shift is intentional.
         let is_shortcut = SHORTCUT_MODIFIERS.iter().any(|code| input.holds(*code))
             || (!has_alt_gr && input.holds(ALT_RIGHT));
         let shifts: Vec<u8> = [SHIFT, SHIFT_RIGHT]
@@ -62,7 +62,7 @@ impl Keyboard {
         wrong
     }
 
-    /// Presses and releases a key with its modifiers. If it stayed down, the guest would repeat it with the viewer's.
+    /// Presses and releases a key with its modifiers. A held key would auto-repeat with the viewer's modifiers.
     fn tap(&self, position: Position, input: &mut InputQueue) {
         let wrong = self.wrong_modifiers(position, input);
         wrong.iter().for_each(|&(code, down)| input.key(code, down));

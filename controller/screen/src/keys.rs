@@ -13,7 +13,7 @@ pub(crate) const SHORTCUT_MODIFIERS: [u8; 5] = [0x1d, 0x9d, 0x38, 0xdb, 0xdc];
 /// Each key's code, names and keysyms.
 ///
 /// The keysyms of Caps Lock, Num Lock and AltGr are missing on purpose: a viewer has already applied these keys to the
-/// keysyms that follow (RFC 6143, 7.5.4). For the same reason keysyms of the keypad mean the keys outside of it.
+/// keysyms that follow (RFC 6143, 7.5.4). For the same reason keysyms of the keypad map to the main keyboard.
 const KEYS: &[(u8, &[&str], &[u32])] = &[
     (0x01, &["esc", "escape"], &[0xff1b]),
     (0x0e, &["backspace"], &[0xff08]),
@@ -59,13 +59,13 @@ const KEYS: &[(u8, &[&str], &[u32])] = &[
     (0x58, &["f12"], &[0xffc9]),
 ];
 
-/// The key with this name, in any case.
+/// The key with this name, ignoring case.
 pub(crate) fn by_name(name: &str) -> Option<u8> {
     let has_name = |names: &[&str]| names.iter().any(|known| known.eq_ignore_ascii_case(name));
     KEYS.iter().find(|key| has_name(key.1)).map(|key| key.0)
 }
 
-/// The first name of each key.
+/// The primary names of all keys, separated by commas.
 pub(crate) fn names() -> String {
     KEYS.iter().map(|key| key.1[0]).collect::<Vec<_>>().join(", ")
 }

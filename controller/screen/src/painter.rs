@@ -14,10 +14,10 @@ const RAW: i32 = 0;
 const ZRLE: i32 = 16;
 const DESKTOP_SIZE: i32 = -223;
 const EXTENDED_KEYS: i32 = -258;
-/// The largest mode of OVMF.
+/// Minimum initial screen size: the largest video mode of OVMF.
 const FIRST_SIZE_MIN: Size = Size::new(1024, 768);
 
-/// The encodings of a viewer that the server has too.
+/// The encodings that both the viewer and the server support.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Encodings {
     prefers_zrle: bool,
@@ -26,7 +26,7 @@ pub(crate) struct Encodings {
 }
 
 impl Encodings {
-    /// From the list of `SetEncodings`, which begins with the preferred one.
+    /// Parses the list of `SetEncodings`, which is in order of preference.
     pub(crate) fn new(listed: &[i32]) -> Self {
         Self {
             prefers_zrle: listed.iter().find(|number| [RAW, ZRLE].contains(number)) == Some(&ZRLE),
@@ -36,7 +36,7 @@ impl Encodings {
     }
 }
 
-/// The settings and requests of a viewer, on their way from its session to its painter.
+/// A viewer's settings and update requests, passed from its session to its painter.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Wanted {
     pub(crate) format: PixelFormat,
@@ -68,8 +68,8 @@ pub struct Painter {
 impl Painter {
     /// A painter for a new viewer of `picture`.
     pub fn new(picture: Picture) -> Self {
-        // The handshake names a size before it is known whether the viewer can change it. One that cannot gets a cropped
-        // or padded picture, so it begins with room for the modes that follow a text screen.
+        // The handshake announces a size before it is known whether the viewer can resize. A viewer that cannot gets a
+        // cropped or padded picture, so start large enough for later graphics modes.
         let Size { width, height } = picture.size();
         let viewer_size = Size::new(width.max(FIRST_SIZE_MIN.width), height.max(FIRST_SIZE_MIN.height));
         Self {
@@ -125,7 +125,7 @@ impl Painter {
         self.wanted.update
     }
 
-    /// Whether [`Painter::update`] has one without another change of the picture.
+    /// Whether [`Painter::update`] has an update to send now.
     pub fn has_update(&self) -> bool {
         let has_pixels = self.wanted.refresh.is_some() || self.stale.contains(&true);
         self.is_asked() && (has_pixels || self.must_resize() || self.must_confirm_keys())
@@ -141,7 +141,7 @@ impl Painter {
         self.wanted.encodings.extended_keys && !self.has_confirmed_keys
     }
 
-    /// The next `FramebufferUpdate`, if the viewer has asked for one and lacks something.
+    /// The next `FramebufferUpdate`, if the viewer has asked for one and its copy is outdated.
     pub fn update(&mut self) -> Option<Vec<u8>> {
         if !self.has_update() {
             return None;

@@ -6,13 +6,13 @@ use drover_proto::v1::{ReadScreenRequest, ReadScreenResponse};
 pub(crate) const TILE: usize = 64;
 /// The largest screen of a VMM. It bounds a copy to 16 MiB.
 const SIZE_MAX: Size = Size::new(2560, 1600);
-/// Blue, green, red and one byte without meaning.
+/// Bytes per pixel: blue, green, red and padding.
 const PIXEL_BYTES: usize = 4;
 
 /// The size of a screen, in pixels.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Size {
-    /// Pixels of a row.
+    /// Number of pixels per row.
     pub width: usize,
     /// Number of rows.
     pub height: usize,
@@ -24,7 +24,7 @@ impl Size {
         Self { width, height }
     }
 
-    /// Whether it has no pixels.
+    /// Whether the screen has no pixels.
     pub fn is_empty(self) -> bool {
         self.width == 0 || self.height == 0
     }
@@ -44,7 +44,7 @@ impl Size {
     }
 }
 
-/// A rectangle, in pixels. `right` and `bottom` are outside of it.
+/// A rectangle, in pixels. `right` and `bottom` are exclusive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Area {
     pub(crate) left: usize,
@@ -99,7 +99,7 @@ pub enum InvalidPicture {
     Pixels(usize),
 }
 
-/// The copy. It is empty until the guest has set up its screen.
+/// The controller's copy of a VM's screen. It is empty until the guest has set up its screen.
 #[derive(Default)]
 pub struct Picture {
     frame: u64,
@@ -110,7 +110,7 @@ pub struct Picture {
 }
 
 impl Picture {
-    /// Its size.
+    /// The picture's size.
     pub fn size(&self) -> Size {
         self.size
     }
@@ -132,8 +132,8 @@ impl Picture {
         self.changes(response).map(drop)
     }
 
-    /// Like [`Picture::apply`], and returns the areas whose pixels differ. After a migration the new VMM sends all tiles,
-    /// of which few do.
+    /// Like [`Picture::apply`], and returns the areas whose pixels differ. After a migration the new VMM sends all
+    /// tiles, but few of them differ.
     pub(crate) fn changes(&mut self, response: &ReadScreenResponse) -> Result<Vec<Area>, InvalidPicture> {
         let (size, tiles, bytes) = unpack(response)?;
         let mut changed = Vec::new();

@@ -7,7 +7,7 @@ use crate::viewer_error::ViewerError;
 /// The format of `ServerInit`, which is that of the VMM: 32 bits, little-endian, 0x00RRGGBB.
 pub(crate) const NATIVE: [u8; 16] = [32, 24, 0, 1, 0, 255, 0, 255, 0, 255, 16, 8, 0, 0, 0, 0];
 
-/// A valid format.
+/// A validated pixel format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PixelFormat {
     bytes: usize,
@@ -46,7 +46,7 @@ impl PixelFormat {
         })
     }
 
-    /// The four bytes of `colour`, 0x00RRGGBB, in the viewer's byte order. A smaller pixel is a part of them.
+    /// The four bytes of `colour`, 0x00RRGGBB, in the viewer's byte order. Smaller formats use a subrange.
     pub(crate) fn encode(&self, colour: u32) -> [u8; 4] {
         let [_, red, green, blue] = colour.to_be_bytes();
         let scaled = ([red, green, blue].into_iter().zip(self.channels))
@@ -61,7 +61,7 @@ impl PixelFormat {
         }
     }
 
-    /// The part of the four bytes that is a `PIXEL`.
+    /// The range of the four encoded bytes that forms a `PIXEL`.
     pub(crate) fn pixel(&self) -> Range<usize> {
         match self.is_big_endian {
             true => 4 - self.bytes..4,
@@ -69,7 +69,7 @@ impl PixelFormat {
         }
     }
 
-    /// The part that is a `CPIXEL` of ZRLE, which omits an unused first or last byte of 32 bits (7.7.5).
+    /// The byte range of a `CPIXEL` of ZRLE, which omits an unused first or last byte of 32 bits (7.7.5).
     pub(crate) fn compressed_pixel(&self) -> Range<usize> {
         let used = (self.channels.iter()).fold(0, |bits, (max, shift)| bits | (max << shift));
         match self.in_byte_order(used) {

@@ -47,7 +47,7 @@ enum Phase {
 /// The receiving half of a viewer's connection. It begins after [`GREETING`] was sent.
 pub struct Session {
     phase: Phase,
-    /// The beginning of the next message.
+    /// Buffered bytes of an incomplete message.
     pending: Vec<u8>,
     server_init: Vec<u8>,
     wanted: Wanted,
@@ -110,7 +110,7 @@ impl Session {
         Ok(reply)
     }
 
-    /// The length of the message at the beginning of `bytes`, as far as they tell it. Never 0.
+    /// The length of the first message in `bytes`, or a lower bound if its header is incomplete. Never 0.
     fn length(&self, bytes: &[u8]) -> Result<usize, ViewerError> {
         Ok(match (self.phase, bytes[0]) {
             (Phase::Version, _) => GREETING.len(),
@@ -125,7 +125,7 @@ impl Session {
             (Phase::Messages, UPDATE_REQUEST) => 10,
             (Phase::Messages, KEY | CUT_TEXT) => 8,
             (Phase::Messages, POINTER) => 6,
-            // Its subtype 0 is the extended key event.
+            // Subtype 0 of the QEMU message is the extended key event.
             (Phase::Messages, QEMU) if bytes.get(1).is_none_or(|subtype| *subtype == 0) => 12,
             (Phase::Messages, other) => return Err(ViewerError::Message(other)),
         })
@@ -210,7 +210,7 @@ fn skipping(bytes_left: usize) -> Phase {
     }
 }
 
-/// The position of `pixel` among `pixels`. It is rounded up, because guests round down.
+/// Scales coordinate `pixel` on an axis of `pixels` to a pointer position. Rounds up, because guests round down.
 fn position(pixel: usize, pixels: usize) -> u32 {
     let last = pixels.saturating_sub(1).max(1);
     (pixel.min(last) * POSITION_MAX).div_ceil(last) as u32

@@ -4,9 +4,9 @@ use crate::input::InputQueue;
 use crate::keys::{self, ALT_RIGHT, ENTER, SHIFT, TAB};
 use crate::layout::{Layout, Level, Position};
 
-/// Most keys that are pressed together.
+/// Maximum number of keys in a combination.
 const KEYS_MAX: usize = 8;
-/// Characters of an unknown name that an error shows.
+/// Maximum characters of an unknown key name quoted in an error.
 const SHOWN_CHARS_MAX: usize = 40;
 
 /// Keys that are pressed in their order, and released in the reverse order.
@@ -14,7 +14,7 @@ const SHOWN_CHARS_MAX: usize = 40;
 pub struct Keystroke(Vec<u8>);
 
 impl Keystroke {
-    /// Queues its events.
+    /// Queues the keystroke's press and release events.
     pub fn press(&self, input: &mut InputQueue) {
         self.0.iter().for_each(|code| input.key(*code, true));
         self.0.iter().rev().for_each(|code| input.key(*code, false));
@@ -34,13 +34,13 @@ impl From<Position> for Keystroke {
 /// The reason why something cannot be typed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TypingError {
-    /// The layout, whose name follows, lacks a character.
+    /// The layout has no key for a character. Holds the character and the layout's name.
     #[error(
         "the layout {1} has no key for {0:?} (U+{code:04X}); remove it, or choose the layout that the guest uses",
         code = u32::from(*.0)
     )]
     Character(char, &'static str),
-    /// No key has the name.
+    /// The key name is unknown.
     #[error("unknown key {0:?}, expected one character or one of {names}", names = keys::names())]
     Name(String),
     /// A combination is too long.

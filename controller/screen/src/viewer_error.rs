@@ -1,8 +1,8 @@
 //! Why a viewer is disconnected, and the limits that the messages name.
 
-/// Viewers send their clipboard unasked. It is skipped without being stored.
+/// Maximum clipboard size, in bytes. Viewers send their clipboard unasked; the server discards it.
 pub(crate) const CUT_TEXT_BYTES_MAX: u32 = 16 << 20;
-/// Viewers list a few dozen.
+/// Maximum number of encodings in a viewer's list. Real viewers list a few dozen.
 pub(crate) const ENCODINGS_MAX: usize = 1024;
 
 /// The reason why a viewer is disconnected.
@@ -20,7 +20,7 @@ pub enum ViewerError {
     /// The pixel format is invalid.
     #[error("invalid pixel format of {0} bits, expected 8, 16 or 32 bits that hold all three colours")]
     PixelFormat(u8),
-    /// The message is unknown, and so is its length.
+    /// The message type is unknown, so the message cannot be skipped.
     #[error("the viewer has sent a message of the unsupported type {0}")]
     Message(u8),
     /// The list of encodings is too long.

@@ -8,7 +8,7 @@ use flate2::write::ZlibEncoder;
 use crate::picture::{Area, Picture, TILE};
 use crate::pixel_format::PixelFormat;
 
-/// The subencoding of a raw tile. That of other tiles is the size of their palette.
+/// The subencoding of a raw tile. Other tiles use their palette size as the subencoding.
 const RAW: u8 = 0;
 const PALETTE_MAX: usize = 16;
 

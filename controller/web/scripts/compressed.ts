@@ -1,4 +1,4 @@
-// Writes a Brotli variant beside each file of the build, which the controller sends as it is, and keeps the sum below a limit.
+// Writes a Brotli copy of each built file for the controller to serve, and enforces a total size limit.
 
 import { readdirSync, readFileSync, statSync, writeFileSync } from "node:fs";
 import { join, resolve } from "node:path";

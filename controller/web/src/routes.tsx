@@ -1,4 +1,4 @@
-// Which page is at which address. Patterns must be literals: scripts/addresses.ts reads them for the controller.
+// Maps URLs to pages. Patterns must be literals: scripts/addresses.ts reads them for the controller.
 
 import { Fragment, type JSX } from "preact";
 
@@ -48,7 +48,7 @@ const ClusterPage = lazy<object>(
   async () => (await import("./pages/cluster/page")).ClusterPage,
 );
 
-// What adds something has addresses that no name can take.
+// Pages that create objects use URLs that cannot clash with an object's name.
 const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX.Element])[] = [
   ["/", () => (seesCluster() ? <OverviewPage /> : <VmsPage />)],
   ["/vms", () => <VmsPage />],
@@ -86,7 +86,7 @@ const ROUTES: readonly (readonly [pattern: string, page: (params: Params) => JSX
 export function pageAt(path: string): JSX.Element {
   for (const [pattern, page] of ROUTES) {
     const params = match(pattern, path);
-    // Another VM's page is another page, which begins anew.
+    // The key resets the page's state when the path changes, for example to another VM.
     if (params) return <Fragment key={path}>{page(params)}</Fragment>;
   }
   return <MissingPage />;

@@ -1,6 +1,6 @@
-//! A store that an older version left opens in this one, whatever release of RocksDB either was linked with.
+//! Stores written by older versions must open, whichever RocksDB release either version was linked with.
 //!
-//! `../stores/rocksdb-7.8` is what [`fill`] left of itself in version 0.1.0 with RocksDB 7.8: files of a process that was killed.
+//! `../stores/rocksdb-7.8` holds the files that [`fill`] left in version 0.1.0 with RocksDB 7.8, as after a crash.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +30,7 @@ fn snapshot() -> RaftSnapshot {
     }
 }
 
-/// Fills an empty folder, so that part of it is in a table and part in the write-ahead log; leaves it in `crashed`.
+/// Fills a new store with data in both a table and the write-ahead log, and copies its files to `crashed`.
 fn fill(folder: &Path, crashed: &Path) {
     let store = RocksStore::open(folder).unwrap();
     durable(|done| store.save_vote(b"term 1", done)).unwrap();
@@ -38,7 +38,7 @@ fn fill(folder: &Path, crashed: &Path) {
     durable(|done| store.save_snapshot(&snapshot(), done)).unwrap();
     durable(|done| store.purge(9, b"mark 9", done)).unwrap();
     drop(store);
-    // Opening writes what is in the log to a table.
+    // Reopening flushes the write-ahead log to a table.
     let store = RocksStore::open(folder).unwrap();
     durable(|done| store.truncate(25, done)).unwrap();
     durable(|done| store.append(&entries(25, 40), done)).unwrap();
@@ -68,14 +68,14 @@ fn check(folder: &Path) {
 }
 
 #[test]
-fn a_store_of_the_first_version_with_rocksdb_7_8_opens_and_goes_on() {
+fn store_from_rocksdb_7_8_opens_and_accepts_writes() {
     let folder = TempDir::new().unwrap();
     copy(Path::new("tests/stores/rocksdb-7.8"), folder.path());
     check(folder.path());
 }
 
 #[test]
-fn a_store_filled_alike_by_this_version_has_the_same_in_it() {
+fn freshly_filled_store_matches_the_old_fixture() {
     let (folder, crashed) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     fill(folder.path(), crashed.path());
     check(crashed.path());

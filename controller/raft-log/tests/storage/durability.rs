@@ -1,5 +1,5 @@
-//! What is on disk after a crash. A crash is played by copying the folder of an open store: what was not synced is in the
-//! process's memory and not in the copy.
+//! Durability across crashes. A crash is simulated by copying the folder of an open store: unsynced data is only in the
+//! process's memory, so the copy lacks it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -75,7 +75,7 @@ fn a_saved_vote_survives_a_crash() {
 }
 
 #[test]
-fn what_was_not_synced_does_not_survive_by_luck() {
+fn simulated_crash_loses_unsynced_writes() {
     let folder = TempDir::new().unwrap();
     let store = RocksStore::open(folder.path()).unwrap();
     store.save_committed(Some(b"5")).unwrap();
@@ -98,7 +98,7 @@ fn what_was_not_synced_does_not_survive_by_luck() {
 }
 
 #[test]
-fn reopening_gives_back_everything() {
+fn reopening_preserves_all_data() {
     let folder = TempDir::new().unwrap();
     let snapshot = RaftSnapshot {
         meta: b"through 10".to_vec(),
@@ -127,7 +127,7 @@ fn reopening_gives_back_everything() {
 }
 
 #[test]
-fn a_smaller_snapshot_replaces_a_larger_one_whole() {
+fn smaller_snapshot_fully_replaces_a_larger_one() {
     let folder = TempDir::new().unwrap();
     let store = RocksStore::open(folder.path()).unwrap();
     let large = RaftSnapshot {
@@ -166,7 +166,7 @@ fn acknowledgements_come_in_the_order_of_the_writes() {
     );
 }
 
-/// A store after each of its acknowledged appends: how long the WAL was, and what the mark said.
+/// A store with its WAL length and sync mark after each acknowledged append.
 struct History {
     folder: TempDir,
     wal: PathBuf,
@@ -196,7 +196,7 @@ fn history(entries: u64) -> History {
 }
 
 impl History {
-    /// Opens a copy with this WAL and the mark that stood when `acknowledged` entries were.
+    /// Opens a copy with this WAL and the sync mark from after `acknowledged` appends.
     fn open_with(&self, wal_bytes: &[u8], acknowledged: usize) -> Result<Vec<u64>, StorageError> {
         let copy = copy(self.folder.path());
         fs::write(copy.path().join(self.wal.file_name().unwrap()), wal_bytes).unwrap();
@@ -210,7 +210,7 @@ fn is_prefix(found: &[u64]) -> bool {
 }
 
 #[test]
-fn a_write_torn_anywhere_keeps_all_that_was_acknowledged_before_it() {
+fn torn_write_preserves_acknowledged_entries() {
     let history = history(12);
     for acknowledged in [1, 11] {
         let (start, end) = (history.synced[acknowledged - 1].0, history.synced[acknowledged].0);
@@ -224,7 +224,7 @@ fn a_write_torn_anywhere_keeps_all_that_was_acknowledged_before_it() {
                 "cut at {cut}: {found:?}"
             );
         }
-        // Pages of the tail may reach the disk in any order: zeros or garbage, with later bytes whole.
+        // Pages of the tail may reach the disk in any order: zeros or garbage, with later bytes intact.
         for flawed in (start..end).step_by(13) {
             let mut bytes = history.bytes.clone();
             for byte in bytes.iter_mut().skip(flawed).take(4) {
@@ -242,7 +242,7 @@ fn a_write_torn_anywhere_keeps_all_that_was_acknowledged_before_it() {
 }
 
 #[test]
-fn acknowledged_records_that_the_disk_lost_are_noticed() {
+fn loss_of_acknowledged_records_is_detected() {
     let history = history(12);
     let all = history.synced.len();
     for cut in (0..history.synced[all - 1].0).step_by(23) {
@@ -266,7 +266,7 @@ fn acknowledged_records_that_the_disk_lost_are_noticed() {
 }
 
 #[test]
-fn a_second_opener_is_told_that_the_folder_is_in_use() {
+fn second_open_fails_with_folder_in_use() {
     let folder = TempDir::new().unwrap();
     let _store = RocksStore::open(folder.path()).unwrap();
     let refused = RocksStore::open(folder.path()).err();
@@ -274,7 +274,7 @@ fn a_second_opener_is_told_that_the_folder_is_in_use() {
 }
 
 #[test]
-fn a_log_with_a_hole_is_refused_at_the_start() {
+fn open_rejects_a_log_with_a_gap() {
     let folder = TempDir::new().unwrap();
     {
         let store = RocksStore::open(folder.path()).unwrap();
@@ -291,7 +291,7 @@ fn a_log_with_a_hole_is_refused_at_the_start() {
 }
 
 #[test]
-fn entries_out_of_place_or_too_large_are_refused() {
+fn out_of_order_or_oversized_entries_are_rejected() {
     let folder = TempDir::new().unwrap();
     let store = RocksStore::open(folder.path()).unwrap();
     durable(|done| store.append(&[entry(0), entry(1)], done)).unwrap();

@@ -1,4 +1,4 @@
-//! Both stores do the same, whatever is asked of them, and the one on disk also when it is closed in between.
+//! The memory and disk stores behave identically for any sequence of operations, including reopening the disk store.
 
 use drover_storage::{Entry, LogStore, MemoryStore, OnDurable, RaftSnapshot, RocksStore, StorageError};
 use proptest::prelude::*;
@@ -33,14 +33,14 @@ fn durable(write: impl FnOnce(OnDurable)) -> Result<(), StorageError> {
     wait.recv().expect("every write is reported")
 }
 
-/// The index at `fraction` (of 255) between the first and the next-to-come entry; the same in both stores.
+/// The index at `fraction`/255 of the range from the first entry to the next append; equal in both stores.
 fn at(store: &dyn LogStore, fraction: u8) -> u64 {
     let entries = store.read(0..u64::MAX, usize::MAX).unwrap();
     let first = entries.first().map_or(0, |entry| entry.index);
     first + u64::from(fraction) * u64::try_from(entries.len()).unwrap() / 256
 }
 
-/// The index that an append continues at.
+/// The index of the next appended entry.
 fn next(store: &dyn LogStore) -> u64 {
     let purged = store
         .purged()
@@ -107,7 +107,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(16))]
 
     #[test]
-    fn both_stores_do_the_same(steps in prop::collection::vec(step(), 1..40)) {
+    fn disk_store_matches_memory_store(steps in prop::collection::vec(step(), 1..40)) {
         let folder = TempDir::new().unwrap();
         let memory = MemoryStore::new();
         let mut disk = Some(RocksStore::open(folder.path()).unwrap());

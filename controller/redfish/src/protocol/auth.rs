@@ -1,7 +1,7 @@
-//! Who calls: a token in `X-Auth-Token`, as a bearer token or as the password of Basic authentication; or a user's password.
+//! Authentication by a token in `X-Auth-Token`, as a bearer token or as the password of Basic authentication; or a user's password.
 //!
 //! Basic clients send the password with every request, and a log-in costs a slow hash and a log entry. So the first request
-//! logs in, and later ones from the same address use that session. It ends like any other, for example with a new password.
+//! logs in, and later ones from the same address use that session. The session ends as usual, for example on a password change.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -20,7 +20,7 @@ use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncGuard};
 use crate::backend::{Backend, Caller};
 
 pub(crate) const SESSION_HEADER: &str = "x-auth-token";
-/// Remembered addresses of one user.
+/// Maximum number of client addresses cached per user.
 const ADDRESSES_MAX: usize = 1024;
 const TURNS: usize = 16;
 const TOKEN_ID_DIGITS: usize = 12;
@@ -40,7 +40,7 @@ pub(crate) struct Logins {
 
 struct Login {
     token: String,
-    /// Salted with the token. Compared in constant time.
+    /// Hash of the password, salted with the token. Compared in constant time.
     password: blake3::Hash,
     addresses: HashSet<IpAddr>,
 }
@@ -141,7 +141,7 @@ impl Logins {
         self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// After a wrong password the address must log in again, or guesses would get around the limit of log-ins.
+    /// The cached session. A wrong password evicts the address, so that guesses cannot bypass the log-in rate limit.
     fn session_of(&self, user: &str, password: &str, from: IpAddr) -> Option<String> {
         let mut by_user = self.lock();
         let login = by_user
@@ -154,7 +154,7 @@ impl Logins {
         None
     }
 
-    /// All addresses share the newest session, because a user has only a few.
+    /// Caches a session. All addresses share the newest one, because sessions per user are limited.
     fn remember(&self, user: &str, password: &str, from: IpAddr, token: String) {
         let mut by_user = self.lock();
         let earlier = by_user.remove(user);
@@ -163,7 +163,7 @@ impl Logins {
         });
         let mut addresses = earlier.map(|login| login.addresses).unwrap_or_default();
         addresses.insert(from);
-        // Only deleted users can make it so large.
+        // The cache reaches this size only through entries of deleted users.
         if by_user.len() >= USERS_MAX {
             by_user.clear();
         }
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_password_can_be_guessed_only_through_a_log_in() {
+    fn cached_session_does_not_allow_password_guessing() {
         let logins = Logins::new();
         let (here, there) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([192, 0, 2, 2]));
         logins.remember("ada", "right", here, "token".to_owned());

@@ -1,4 +1,4 @@
-//! A request of an authenticated caller, for the resources.
+//! An authenticated request, as passed to the resource handlers.
 
 use axum::body::Bytes;
 use axum::http::request::Parts;
@@ -29,12 +29,12 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// A message in the caller's name.
+    /// Wraps `message` in a gRPC request on behalf of the caller.
     pub(crate) fn with<T>(&self, message: T) -> tonic::Request<T> {
         tonic::Request::from_parts(MetadataMap::new(), self.caller.extensions(None), message)
     }
 
-    /// A change of `current` in the caller's name, under the request's `If-Match`.
+    /// Builds a gRPC request that changes `current` on behalf of the caller, subject to `If-Match`.
     pub(crate) fn change<T>(&self, current: &Resource, message: T) -> Result<tonic::Request<T>, Fault> {
         let extensions = self
             .caller
@@ -54,7 +54,7 @@ impl<'a> Call<'a> {
         Fields::parse(&self.head.headers, &self.body, Some(action))
     }
 
-    /// Nothing is at the path of the request.
+    /// A "not found" error for the request's path.
     pub(crate) fn missing(&self, text: &str) -> Fault {
         Fault::missing(self.head.uri.path(), text)
     }

@@ -13,10 +13,10 @@ use tonic::{Code as Grpc, Status};
 use super::schema;
 
 pub(crate) const BASE: &str = "Base.1.19";
-/// Characters of a client's text in a message.
+/// Maximum characters of client input quoted in a message.
 const TEXT_CHARS_MAX: usize = 80;
 
-/// A client's text, for a message.
+/// Truncates client input for quoting in a message.
 pub(crate) fn shortened(text: &str) -> String {
     text.chars().take(TEXT_CHARS_MAX).collect()
 }
@@ -32,7 +32,7 @@ pub(crate) fn message(id: &str, arguments: &[String], severity: &str, text: &str
     })
 }
 
-/// A refusal.
+/// A Redfish error response.
 #[derive(Debug)]
 pub(crate) struct Fault {
     pub(crate) status: StatusCode,
@@ -62,12 +62,12 @@ impl Fault {
         Self::new(StatusCode::BAD_REQUEST, id, arguments, text)
     }
 
-    /// Nothing is at `path`.
+    /// A "not found" error for `path`.
     pub(crate) fn missing(path: &str, text: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, "ResourceMissingAtURI", &[path], text)
     }
 
-    /// Names the path of the request in an operation's "not found".
+    /// Adds the request's path to a "not found" error.
     pub(crate) fn at(self, path: &str) -> Self {
         match self.status {
             StatusCode::NOT_FOUND => Self::missing(path, self.text),
@@ -101,7 +101,7 @@ impl From<ApiError> for Fault {
 
 impl From<Status> for Fault {
     fn from(status: Status) -> Self {
-        // The limits of requests have no code.
+        // Errors from request limits carry no Drover error code.
         let (http, id) = match (status.metadata().contains_key(CODE_KEY), status.code()) {
             (false, Grpc::ResourceExhausted) => (StatusCode::TOO_MANY_REQUESTS, "GeneralError"),
             (false, Grpc::OutOfRange) => (StatusCode::PAYLOAD_TOO_LARGE, "PayloadTooLarge"),

@@ -6,11 +6,11 @@ use serde_json::{Map, Value};
 
 use super::fault::{Fault, shortened};
 
-/// The fields of a JSON object that have not been taken yet. `null` counts as absent.
+/// The fields of a JSON object that have not been read yet. `null` counts as absent.
 #[derive(Debug)]
 pub(crate) struct Fields {
     unread: Map<String, Value>,
-    /// The action whose parameters they are; `None`: they are properties.
+    /// The action that the fields are parameters of; `None` for properties of a resource.
     action: Option<&'static str>,
 }
 
@@ -67,7 +67,7 @@ impl Fields {
         Self { unread, action }
     }
 
-    /// Takes a field, which `convert` accepts if it is what `expected` describes.
+    /// Removes a field and converts it. `expected` describes the valid values in the error message.
     pub(crate) fn take<T>(
         &mut self,
         name: &str,
@@ -142,7 +142,7 @@ impl Fields {
         }
     }
 
-    /// Refuses the fields that nobody has taken. `current`: the object that a PATCH changes, or `null`.
+    /// Rejects any unread field. `current`: the object that a PATCH changes, or `null`.
     pub(crate) fn finish(&self, current: &Value) -> Result<(), Fault> {
         let Some(name) = self.unread.keys().next() else {
             return Ok(());
@@ -167,12 +167,12 @@ impl Fields {
     }
 }
 
-/// The words of a field, for `@Redfish.AllowableValues`.
+/// The allowed strings of a field, for `@Redfish.AllowableValues`.
 pub(crate) fn words<'a, T>(choices: &[(&'a str, T)]) -> Vec<&'a str> {
     choices.iter().map(|(word, _)| *word).collect()
 }
 
-/// The word for a value.
+/// The string that represents `value`.
 pub(crate) fn word_of<'a, T: PartialEq>(choices: &[(&'a str, T)], value: &T) -> Option<&'a str> {
     choices
         .iter()

@@ -41,7 +41,7 @@ pub(crate) struct Resource {
 }
 
 impl Resource {
-    /// Its `Id` is the last segment of `uri`. `properties` is an object.
+    /// Creates a resource whose `Id` is the last segment of `uri`. `properties` is an object.
     pub(crate) fn new(schema: Schema, uri: impl Into<String>, name: &str, mut properties: Value) -> Self {
         let uri: String = uri.into();
         if properties.get("Members").is_none() && properties.get("Id").is_none() {
@@ -58,7 +58,7 @@ impl Resource {
         }
     }
 
-    /// Never in pages: sushy, Ansible and `fence_redfish` read only the first.
+    /// Creates a collection without paging: sushy, Ansible and `fence_redfish` read only the first page.
     pub(crate) fn collection(
         schema: Schema,
         uri: impl Into<String>,
@@ -87,7 +87,7 @@ impl Resource {
         }
     }
 
-    /// The revision that a change must still find, if the request has a condition.
+    /// The revision that the request's `If-Match` header requires, if any.
     pub(crate) fn expected_revision(&self, headers: &HeaderMap) -> Result<Option<String>, Fault> {
         if !headers.contains_key(IF_MATCH) || tags(headers, &IF_MATCH).any(|tag| tag == "*") {
             return Ok(None);
@@ -118,7 +118,7 @@ impl Resource {
         self.with_etag(etag)
     }
 
-    /// The answer to a request that has created or begun something, which is at `location`.
+    /// The response for a newly created resource or task at `location`.
     pub(crate) fn located(self, status: StatusCode, location: String) -> Response {
         (status, [(LOCATION, location)], self).into_response()
     }

@@ -19,7 +19,7 @@ pub(crate) const TASKS: &str = "/redfish/v1/TaskService/Tasks";
 pub(crate) const TASK_MONITORS: &str = "/redfish/v1/TaskService/TaskMonitors";
 pub(crate) const EVENT_SERVICE: &str = "/redfish/v1/EventService";
 pub(crate) const EVENT_STREAM: &str = "/redfish/v1/EventService/SSE";
-/// What the id of a host's system begins with. The name of a VM has no dot.
+/// The prefix of a host's system id. It cannot clash with VM names, which have no dot.
 pub(crate) const HOST_PREFIX: &str = "host.";
 
 pub(crate) fn vm_uri(name: &str) -> String {
@@ -36,7 +36,7 @@ pub(crate) enum Route<'a> {
     Root,
     ServiceDocument,
     Metadata,
-    /// With the content of the file.
+    /// An OEM schema file, with its content.
     Schema(&'static str),
     Systems,
     Vm(&'a str, VmPart<'a>),
@@ -62,7 +62,7 @@ pub(crate) enum Route<'a> {
     EventStream,
 }
 
-/// What is below a VM's system.
+/// A VM's system resource, or one of its sub-resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VmPart<'a> {
     System,
@@ -92,7 +92,7 @@ impl DeviceKind {
         Self::VirtualMedia,
     ];
 
-    /// Its segment of the path, and the property of the system that links to it.
+    /// The device kind's path segment, which is also the name of the system's link property.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Processors => "Processors",
@@ -207,14 +207,14 @@ mod tests {
         })]
 
         #[test]
-        fn a_system_is_found_by_its_link_and_a_vm_is_never_a_host(name in "[a-z0-9-]{1,63}|host", end in "/{0,2}") {
+        fn vm_and_host_uris_parse_to_distinct_routes(name in "[a-z0-9-]{1,63}|host", end in "/{0,2}") {
             let (of_vm, of_host) = (segments(&(vm_uri(&name) + &end)), segments(&(host_uri(&name) + &end)));
             prop_assert_eq!(Route::parse(&of_vm), Some(Route::Vm(&name, VmPart::System)));
             prop_assert_eq!(Route::parse(&of_host), Some(Route::Host(&name)));
         }
 
         #[test]
-        fn strangers_read_nothing_below_the_services(
+        fn reading_service_resources_requires_authentication(
             service in "Systems|Managers|SessionService|AccountService|TaskService|EventService",
             rest in r"(/|\.\.|%2e%2e|%2F|%ff|Sessions|Members|odata|redfish|v1|\PC){0,8}",
         ) {

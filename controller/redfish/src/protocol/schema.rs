@@ -8,7 +8,7 @@ const DMTF: &str = "http://redfish.dmtf.org/schemas/v1";
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schema {
     name: &'static str,
-    /// Collections have none.
+    /// The schema version; `None` for collections.
     version: Option<&'static str>,
 }
 

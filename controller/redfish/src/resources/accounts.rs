@@ -49,7 +49,7 @@ pub(super) fn roles() -> Resource {
 
 pub(super) fn role(id: &str) -> Option<Resource> {
     let (_, role) = ROLE_IDS.into_iter().find(|(known, _)| *known == id)?;
-    // The standard prescribes the lists of its three roles.
+    // The standard prescribes the privileges of its three roles.
     let privileges: &[&str] = match role {
         Role::Admin => &[
             "Login",
@@ -142,7 +142,7 @@ fn bindings(role: Role, vms: &str) -> Vec<RoleBinding> {
     }))
 }
 
-/// The operations would take an empty password as none.
+/// Reads a new password. Rejects an empty one, which the controller would treat as no password.
 fn new_password(fields: &mut Fields) -> Result<Option<String>, Fault> {
     let expected = format!(
         "{} to {} characters",
@@ -197,7 +197,7 @@ pub(super) async fn change(call: &Call<'_>, name: &str) -> Answer {
     if (&password, enabled, role) == (&None, None, None) {
         return Err(no_operation());
     }
-    // A new role never reaches more VMs than the old one.
+    // A new role never covers more VMs than the old one.
     let roles = match (role.filter(|role| *role != highest_role(&user)), &user.roles[..]) {
         (None, _) => None,
         (Some(role), []) => Some(bindings(role, "")),

@@ -57,7 +57,7 @@ pub(super) fn properties(spec: &VmSpec) -> Value {
     })
 }
 
-/// Names only what changes, because lasting changes need a higher role than the next boot.
+/// Sets only the changed fields, because persistent changes need a higher role than a one-time boot.
 pub(super) fn update(spec: &VmSpec, mut boot: Fields) -> Result<UpdateVmRequest, Fault> {
     let target = boot.choice(TARGET, &TARGETS)?;
     let enabled = boot.choice(ENABLED, &DURATIONS)?;
@@ -72,12 +72,12 @@ pub(super) fn update(spec: &VmSpec, mut boot: Fields) -> Result<UpdateVmRequest,
     let (enabled, target) = match (enabled, target) {
         (None, None) => return mode.map(|_| request).ok_or_else(no_operation),
         (Some(Enabled::Disabled), _) | (_, Some(BootDevice::Unspecified)) => (Enabled::Disabled, now.1),
-        // The state has no place for a target that is not enabled.
+        // A disabled override cannot store a target, so enable it for one boot.
         (None, Some(target)) if now.0 == Enabled::Disabled => (Enabled::Once, target),
         (Some(_), None) if now.0 == Enabled::Disabled => return Err(boot.missing(TARGET)),
         (enabled, target) => (enabled.unwrap_or(now.0), target.unwrap_or(now.1)),
     };
-    // A direct boot takes the disk anyway.
+    // A direct boot uses the disk anyway.
     if spec.boots_directly() && mode.is_none() && (enabled == Enabled::Disabled || target == BootDevice::Disk)
     {
         return Ok(request);
@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// The override after these PATCH requests of `Enabled` and `Target`; an empty word is left out.
+    /// The override after these PATCH requests of `Enabled` and `Target`; an empty string omits the field.
     fn after(changes: &[(&str, &str)]) -> Result<String, &'static str> {
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, "application/json".parse().unwrap())]);
         let mut spec = VmSpec {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn an_override_reads_back_and_keeps_the_half_that_a_change_omits() {
+    fn partial_boot_override_keeps_the_omitted_field() {
         let (once, always) = (("Once", "Cd"), ("Continuous", "Cd"));
         for (changes, expected) in [
             (&[once][..], "Once Cdrom, then Disk"),

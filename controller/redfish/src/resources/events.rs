@@ -21,7 +21,7 @@ use crate::protocol::resource::{Resource, date_time, link, status};
 use crate::protocol::route::{ACCOUNTS, EVENT_SERVICE, EVENT_STREAM, MANAGER, host_uri, vm_uri};
 use crate::protocol::schema;
 
-/// A stream says so often that it lives.
+/// Interval between keep-alive comments on a stream.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// The kinds of events that report a problem.
 const PROBLEMS: [&str; 25] = [
@@ -56,7 +56,7 @@ pub(super) fn service() -> Resource {
     let properties = json!({
         "ServiceEnabled": true,
         "ServerSentEventUri": EVENT_STREAM,
-        // sushy requires it.
+        // sushy requires this property.
         "Actions": {},
         "EventFormatTypes": ["Event"],
         "RegistryPrefixes": ["Base", "ResourceEvent", "TaskEvent"],

@@ -43,7 +43,7 @@ impl<'a> HostTask<'a> {
         (task.id() == id).then_some(task)
     }
 
-    /// The task of the host's record.
+    /// The task for the host's current drain record.
     fn current(host: &'a Host) -> Option<Self> {
         let drain = host.drain.as_ref()?;
         Some(Self {
@@ -205,7 +205,7 @@ impl<'a> HostTask<'a> {
         call.api.restore_host(call.with(request)).await?;
         for migration in migrations::list(call).await? {
             if self.may_include(&migration) && migration.phase() < MigrationPhase::Committed {
-                // It may have been committed meanwhile.
+                // Ignore errors: the migration may have been committed meanwhile.
                 let _ = migrations::cancel(call, &migration.id).await;
             }
         }
@@ -213,7 +213,7 @@ impl<'a> HostTask<'a> {
     }
 }
 
-/// The ids of the tasks of which hosts have a record.
+/// The task ids of the hosts' current drain records.
 pub(super) async fn current_ids(call: &Call<'_>) -> Result<Vec<String>, Fault> {
     if !call.caller.has_cluster_role(Role::Viewer) {
         return Ok(Vec::new());

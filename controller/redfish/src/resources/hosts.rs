@@ -1,4 +1,4 @@
-//! Hosts as physical systems. They have no reset: that is for their own BMCs.
+//! Hosts as physical systems. They have no reset action; use the host's own BMC instead.
 
 use drover_proto::v1::{GetHostRequest, Host};
 use serde_json::json;

@@ -15,9 +15,9 @@ use crate::protocol::schema;
 
 const INSERT: &str = "VirtualMedia.InsertMedia";
 const EJECT: &str = "VirtualMedia.EjectMedia";
-/// The file is always copied, but clients that ask for a stream get what they need.
+/// Accepted transfer methods. The file is always copied, even if the client asks for `Stream`.
 const METHODS: [(&str, ()); 2] = [("Upload", ()), ("Stream", ())];
-/// The URL decides.
+/// Accepted transfer protocols. The URL's scheme determines the protocol used.
 const PROTOCOLS: [(&str, ()); 2] = [("HTTP", ()), ("HTTPS", ())];
 
 pub(super) fn drive(collection: &str, Found { vm, spec }: &Found) -> Resource {

@@ -85,7 +85,7 @@ pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Result<(), Fault> {
 
 fn task(migration: Migration) -> Task {
     let progress = if is_ended(&migration) {
-        // A post-copy that has lost its VM is done, with a reason.
+        // A post-copy that lost its VM has the phase DONE, but also a failure reason.
         let outcome = match &migration.reason {
             None => Outcome::Completed,
             Some(why) if why.code == Code::Cancelled.as_str() => Outcome::Cancelled(why.message.clone()),

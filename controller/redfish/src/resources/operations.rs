@@ -54,7 +54,7 @@ fn task(operation: OperationRecord, subtasks: Vec<String>) -> Task {
         OperationState::Succeeded => Some(Outcome::Completed),
         OperationState::Cancelled => Some(Outcome::Cancelled(reason.message)),
         OperationState::Failed => Some(Outcome::failed(&reason)),
-        // Clients take any state but `Running` for the end, so a task runs until its clean-up is complete.
+        // Clients treat any state but `Running` as final, so a task runs until its clean-up is complete.
         OperationState::Running | OperationState::Undoing | OperationState::Unspecified => None,
     };
     let (progress, warnings) = match outcome {

@@ -1,7 +1,7 @@
 //! The power state of a VM, and the action that changes it.
 //!
-//! `Off` lets another machine take over, so only the leader's [`VmPower::Off`] gives it. `PoweringOff` is never reported,
-//! because Ironic takes it for `Off`.
+//! `Off` lets another machine take over, so it is reported only for the leader's [`VmPower::Off`]. `PoweringOff` is
+//! never reported, because Ironic treats it as `Off`.
 
 use axum::http::StatusCode;
 use axum::response::IntoResponse;

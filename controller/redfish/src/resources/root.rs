@@ -1,4 +1,4 @@
-//! The documents that everybody may read, and the manager.
+//! The resources that need no authentication, and the manager resource.
 
 use axum::Json;
 use axum::http::HeaderMap;

@@ -1,4 +1,4 @@
-//! Sessions, which are those of the web console.
+//! Redfish sessions. They use the same session tokens as the web console.
 //!
 //! A log-in with a token as the password returns that token: a new session would outlive its revocation, and have all roles
 //! of its user. Logging out then changes nothing.

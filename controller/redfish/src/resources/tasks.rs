@@ -16,9 +16,9 @@ pub(super) struct Task {
     pub(super) name: String,
     pub(super) started_ms: u64,
     pub(super) progress: Progress,
-    /// The ids of the tasks that are part of it; `None`: it has no `SubTasks`.
+    /// The ids of the subtasks; `None`: the task has no `SubTasks` property.
     pub(super) subtasks: Option<Vec<String>>,
-    /// Problems that have not ended it.
+    /// Non-fatal problems of the task.
     pub(super) warnings: Vec<String>,
     /// The properties of `DroverTask`.
     pub(super) details: Value,
@@ -29,7 +29,7 @@ pub(super) enum Progress {
     Ended { at_ms: u64, outcome: Outcome },
 }
 
-/// With the reason.
+/// The result of a finished task, with the reason if it did not complete.
 pub(super) enum Outcome {
     Completed,
     Cancelled(String),
@@ -99,12 +99,12 @@ impl Task {
         )
     }
 
-    /// The answer to the action that has begun it. It has no `Retry-After`, at which sushy 5.14 fails.
+    /// The response to the action that started the task. Omits `Retry-After`, which breaks sushy 5.14.
     pub(super) fn accepted(&self) -> Response {
         self.resource().located(StatusCode::ACCEPTED, self.monitor_uri())
     }
 
-    /// The answer of its monitor: in the end that of the action, as if it had waited.
+    /// The task monitor's response. Once the task has ended, this is the action's final result.
     pub(super) fn monitor(&self) -> Answer {
         match &self.progress {
             Progress::Running { .. } => Ok(self.accepted()),

@@ -16,12 +16,12 @@ use crate::protocol::route::{DeviceKind, MANAGER, SYSTEMS, host_uri, vm_uri};
 use crate::protocol::schema;
 
 pub(super) const OEM_TYPE: &str = "#DroverComputerSystem.v1_0_0.ComputerSystem";
-/// VMs that are copied at once; the state is locked meanwhile.
+/// Number of VMs read per page. The state is locked while a page is copied.
 const PAGE: u32 = 500;
 
 /// A VM as the leader knows it.
 pub(super) struct Found {
-    /// Without its specification.
+    /// The VM, with its specification moved to `spec`.
     pub(super) vm: Vm,
     pub(super) spec: VmSpec,
 }
@@ -36,8 +36,8 @@ pub(super) async fn find(call: &Call<'_>, name: &str) -> Result<Found, Fault> {
     Ok(Found { vm, spec })
 }
 
-/// The URIs of the VMs that the caller sees: all, or those that run on `host`. Like lists in REST, they may lack the
-/// changes of the last moment.
+/// The URIs of the VMs that the caller sees: all, or those that run on `host`. Like lists in REST, they may be slightly
+/// stale.
 pub(super) async fn uris(call: &Call<'_>, host: Option<&str>) -> Result<Vec<String>, Fault> {
     let (mut uris, mut after) = (Vec::new(), String::new());
     loop {
@@ -81,7 +81,7 @@ pub(super) async fn collection(call: &Call<'_>) -> Result<Resource, Fault> {
 }
 
 pub(super) fn memory_summary(memory_mib: u64) -> Value {
-    // Clients expect whole numbers where there can be one.
+    // Clients expect an integer if the size is a whole number of GiB.
     let gib = match memory_mib % 1024 {
         0 => json!(memory_mib / 1024),
         _ => json!(memory_mib as f64 / 1024.0),
@@ -123,7 +123,7 @@ pub(super) fn system(call: &Call<'_>, Found { vm, spec }: &Found) -> Result<Reso
     for kind in DeviceKind::ALL {
         properties[kind.name()] = link(format!("{uri}/{}", kind.name()));
     }
-    // Others could not follow the link.
+    // Only callers with a cluster-wide role can read the linked host.
     if let Some(host) = host.filter(|_| call.caller.has_cluster_role(Role::Viewer)) {
         properties["Links"]["HostingComputerSystem"] = link(host_uri(host));
     }

@@ -1,4 +1,4 @@
-//! Bytes of a viewer, as they come off the wire.
+//! Fuzzes the RFB server with raw bytes from a viewer.
 #![no_main]
 
 #[path = "../exercise.rs"]

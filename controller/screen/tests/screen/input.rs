@@ -71,7 +71,7 @@ fn modifiers_are_added_and_removed_for_keysyms() {
 }
 
 #[test]
-fn a_scan_code_is_passed_on_whatever_its_keysym_is() {
+fn scan_code_takes_precedence_over_keysym() {
     let mut viewer = Viewer::new(De, &[]);
     for (down, keysym, code) in [(1, b'A', 0xd3), (0, 0, 0xd3), (0, 0, 0x10), (1, b'z', 0)] {
         viewer
@@ -115,7 +115,7 @@ fn each_layout_types_all_of_ascii_with_different_keys() {
 }
 
 #[test]
-fn a_missing_character_is_named() {
+fn error_names_the_character_missing_from_the_layout() {
     let refused = text("grün", Us.into()).unwrap_err().to_string();
     assert!(
         refused.starts_with("the layout us has no key for 'ü' (U+00FC)"),
@@ -157,7 +157,7 @@ fn a_combination_is_pressed_in_order_and_released_in_reverse() {
 }
 
 #[test]
-fn moves_are_joined_but_clicks_and_offered_moves_stay() {
+fn only_unsent_pointer_moves_are_coalesced() {
     let mut viewer = Viewer::new(Us, &[]);
     viewer.session.set_screen_size(Size::new(641, 481));
     viewer.send(&pointer_event(0, 0, 0)).unwrap();
@@ -174,7 +174,7 @@ fn moves_are_joined_but_clicks_and_offered_moves_stay() {
 }
 
 #[test]
-fn cancelling_releases_everything_under_a_new_number() {
+fn cancel_queues_release_all_with_a_new_sequence_number() {
     let mut viewer = Viewer::new(Us, &[]);
     viewer.input.cancel();
     assert!(viewer.input.is_empty());
@@ -199,9 +199,9 @@ fn input_that_the_guest_does_not_read_is_bounded() {
 proptest! {
     #![proptest_config(seeded(256))]
 
-    /// The VMM takes a part of each offer, and its answer may be lost.
+    /// The VMM accepts only part of each request, and its response may be lost.
     #[test]
-    fn repeated_offers_lose_and_double_nothing(
+    fn retries_neither_lose_nor_duplicate_events(
         steps in prop::collection::vec((0..3_u8, any::<u8>(), 0..4_usize, any::<bool>()), 1..60),
     ) {
         let (mut viewer, mut undisturbed) = (Viewer::new(Us, &[]), Viewer::new(Us, &[]));

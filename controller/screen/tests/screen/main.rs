@@ -1,6 +1,6 @@
 //! The RFB server as viewers and VMMs see it.
 
-// Clippy's exception for tests covers test functions, not what they share.
+// Clippy's exception for tests covers test functions, not their helpers.
 #![allow(clippy::unwrap_used)]
 
 #[path = "../../fuzz/exercise.rs"]

@@ -15,7 +15,7 @@ fn reply(bytes: &[u8]) -> Result<Vec<u8>, ViewerError> {
 }
 
 #[test]
-fn each_version_has_its_handshake() {
+fn handshake_matches_each_rfb_version() {
     let init = [
         &[4, 0, 3, 0][..],
         &Format::NATIVE.message()[4..],
@@ -93,7 +93,7 @@ fn corpus() -> Vec<(String, Vec<u8>)> {
 }
 
 #[test]
-fn the_corpus_is_served_or_refused_as_its_names_say() {
+fn corpus_results_match_the_file_names() {
     let corpus = corpus();
     assert!(corpus.len() >= 7);
     for (name, bytes) in corpus {
@@ -109,7 +109,7 @@ proptest! {
 
     /// `exercise` has the assertions.
     #[test]
-    fn a_damaged_session_has_the_same_result_in_pieces(
+    fn corrupt_input_gives_the_same_result_when_chunked(
         (_, mut bytes) in prop::sample::select(corpus()),
         edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..5),
     ) {

@@ -86,7 +86,7 @@ fn a_viewer_without_desktop_size_gets_a_cropped_and_padded_picture() {
 }
 
 #[test]
-fn the_first_size_has_room_for_the_picture_and_for_the_modes_of_the_firmware() {
+fn initial_size_fits_the_picture_and_firmware_modes() {
     let mut picture = Picture::default();
     picture.apply(&screen(1, 1100, 10, |_, _| 0)).unwrap();
     assert_eq!(Painter::new(picture).viewer_size(), Size::new(1100, 768));

@@ -10,7 +10,7 @@ pub const ZRLE: i32 = 16;
 pub const DESKTOP_SIZE: i32 = -223;
 pub const EXTENDED_KEYS: i32 = -258;
 
-/// A VMM's response with all tiles of a screen whose pixels, 0x00RRGGBB, `colour` gives by x and y.
+/// A VMM's response with all tiles of a screen. `colour(x, y)` returns each pixel as 0x00RRGGBB.
 pub fn screen(
     frame: u64,
     width: usize,
@@ -40,7 +40,7 @@ pub fn screen(
     }
 }
 
-/// A true-colour format, and the place of a ZRLE pixel in the bytes of a whole one.
+/// A true-colour format, and the byte range of a ZRLE pixel within a full pixel.
 #[derive(Clone, Copy, Debug)]
 pub struct Format {
     pub bits: u8,
@@ -137,7 +137,7 @@ impl Viewer {
         Ok(())
     }
 
-    /// All queued events, which the VMM accepts.
+    /// Accepts and returns all queued events, as a VMM would.
     pub fn events(&mut self) -> Vec<Kind> {
         let mut events = Vec::new();
         while !self.input.is_empty() {

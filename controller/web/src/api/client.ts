@@ -18,7 +18,7 @@ import {
 import type { CopyProgress, Page } from "./types";
 
 const READ_TIMEOUT_MS = 15_000;
-/** A change waits out an election, as `ctl` does. */
+/** How long a change is retried: long enough for a leader election, as in `ctl`. */
 const PATIENCE_MS = 20_000;
 
 export type ReadOptions<R> = Inputs<"GET", R> & { signal?: AbortSignal };
@@ -36,16 +36,16 @@ export interface Answer<T> {
   etag: string | null;
 }
 
-/** Since when nothing was answered, Unix milliseconds; null: the last request was. */
+/** Time since which requests get no response, in Unix milliseconds; null: the last one got a response. */
 export const silentSinceMs = signal<number | null>(null);
 
-/** What a proxy answers in place of a controller. */
+/** HTTP statuses that a proxy returns when the controller is unreachable. */
 const NO_CONTROLLER = [502, 504];
 
-/** Counts answers that said "log in first": whoever shows pages looks at it. */
+/** Counts "unauthenticated" responses, so that an expired session is detected. */
 export const refusals = signal(0);
 
-/** Reads something. */
+/** Sends a GET request. */
 export function read<R extends Route<"GET">>(
   route: R,
   ...[options]: Last<ReadOptions<R>>
@@ -65,7 +65,7 @@ export async function readPage<R extends ListRoute>(
   return (await get<Page<Item<R>>>(route, { ...given, query })).value;
 }
 
-/** Reads all of a list, which the cluster keeps below some thousand entries. */
+/** Reads all pages of a list. For lists that the cluster limits to a few thousand entries. */
 export async function readAll<R extends ListRoute>(route: R, options: ReadOptions<R>): Promise<Item<R>[]> {
   const items: Item<R>[] = [];
   let token: string | null = null;
@@ -78,7 +78,7 @@ export async function readAll<R extends ListRoute>(route: R, options: ReadOption
 }
 
 export interface ChangeOptions {
-  /** The specification that the change was decided on; another one is not overwritten. */
+  /** ETag that the change is based on. Prevents overwriting a concurrent change. */
   ifMatch?: string | null;
   /** ID of the operation that the change is a step of. */
   operation?: string | null;
@@ -89,8 +89,8 @@ export interface ChangeOptions {
 }
 
 /**
- * Changes something. It is sent again while there is no leader or no answer: the key makes the cluster do it once, however often it
- * arrives.
+ * Sends a change, and retries while there is no leader or no response. An idempotency key makes the
+ * cluster apply the change only once.
  */
 export async function change<M extends Exclude<Method, "GET">, R extends Route<M>>(
   method: M,
@@ -122,7 +122,7 @@ export async function change<M extends Exclude<Method, "GET">, R extends Route<M
   }
 }
 
-/** Sends a file, once. `fetch` cannot report the progress of an upload. */
+/** Uploads a file without retries. `fetch` cannot report the progress of an upload. */
 export async function upload<R extends Route<"POST">>(
   route: R,
   options: Omit<Inputs<"POST", R>, "body"> & { signal: AbortSignal },
@@ -144,7 +144,7 @@ export async function upload<R extends Route<"POST">>(
   return parse(request.responseText) as Output<"POST", R>;
 }
 
-/** Reads a file into memory. Unlike a link, this can show why it was refused. */
+/** Downloads a file into memory. Unlike a link, this lets the page show an error. */
 export async function readFile(route: Route<"GET">): Promise<Blob> {
   const lost = () => Promise.reject(unreachable());
   const response = await fetch(BASE + route, { cache: "no-store" }).catch(lost);
@@ -166,11 +166,11 @@ async function exchange<T>(url: string, init: RequestInit): Promise<Answer<T>> {
   let response: Response;
   let text: string;
   try {
-    // Browsers make requests for the same thing wait for one another, in case that the first answer can be kept.
+    // Without "no-store", browsers serialize requests for one URL in case the response is cacheable.
     response = await fetch(url, { cache: "no-store", ...init });
     text = await response.text();
   } catch {
-    // Somebody who left the page has ended it: that says nothing of the controller.
+    // A request aborted by leaving the page does not mean that the controller is unreachable.
     if (!(init.signal?.aborted && !isTimeout(init.signal))) silentSinceMs.value ??= Date.now();
     throw unreachable();
   }

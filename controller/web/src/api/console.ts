@@ -1,7 +1,7 @@
-// The console of a VM over a WebSocket, which goes on where it was cut off.
+// The console of a VM over a WebSocket. Resumes at its last offset after a disconnect.
 //
 //   connecting ──→ open ──(cut off)──→ connecting ──→ …
-//                   └──(the VM ended, or this user may not)──→ closed ──connect()──→ connecting
+//                   └──(the VM ended, or access was denied)──→ closed ──connect()──→ connecting
 
 import { backoffMs } from "../lib/backoff";
 import { ConsoleOffset } from "../lib/console-offset";
@@ -13,17 +13,17 @@ import { errorOf } from "./errors";
 export type ConsoleState =
   | { state: "connecting" }
   | { state: "open" }
-  /** It does not connect again by itself. */
+  /** Closed without automatic reconnection. */
   | { state: "closed"; reason: string };
 
 export interface ConsoleListener {
   output: (data: Uint8Array) => void;
-  /** Something that the guest has not written. */
+  /** Shows a status message that is not guest output. */
   note: (text: string) => void;
   state: (state: ConsoleState) => void;
 }
 
-/** Codes of RFC 6455 with which the controller closes for good. */
+/** RFC 6455 close codes after which the client does not reconnect. */
 const NORMAL = 1000;
 const SERVER_ERROR = 1011;
 
@@ -33,7 +33,7 @@ export class ConsoleConnection {
   private socket: WebSocket | null = null;
   private retry: ReturnType<typeof setTimeout> | undefined;
   private failures = 0;
-  /** Tells what belongs to an earlier connection. */
+  /** Connection counter, used to ignore callbacks of earlier connections. */
   private attempt = 0;
   private isClosed = false;
   private readonly offset = new ConsoleOffset();
@@ -63,12 +63,12 @@ export class ConsoleConnection {
     };
   }
 
-  /** Connects again if it was closed for good. */
+  /** Reconnects if the state is `closed`. */
   resume(): void {
     if (this.isClosed) this.connect();
   }
 
-  /** While it is not connected, input goes nowhere. */
+  /** Sends input to the guest. Input is dropped while disconnected. */
   send(data: string): void {
     if (this.socket?.readyState === WebSocket.OPEN) this.socket.send(new TextEncoder().encode(data));
   }
@@ -93,7 +93,7 @@ export class ConsoleConnection {
     if (jump.kind === "lost") this.listener.note(`${count(jump.bytes)} bytes of output were dropped`);
     if (jump.kind !== "restarted") return;
     this.listener.note(`${this.vm} was restarted`);
-    // After an interruption the controller went on at the end of the new output: read it from its beginning.
+    // The controller resumed at the end of the restarted VM's output, so reread from offset 0.
     if (next > 0) {
       this.offset.next = 0;
       this.connect();
@@ -107,7 +107,7 @@ export class ConsoleConnection {
     }
     this.listener.state({ state: "connecting" });
     this.failures += 1;
-    // A browser does not say why a connection was refused. Whether there is a VM, and a session, this does.
+    // Browsers hide why a WebSocket was refused, so check the VM and the session with a GET.
     const { attempt } = this;
     const refusal = await read("/vms/{vm}", { path: { vm: this.vm } }).then(() => null, errorOf);
     if (attempt !== this.attempt) return;

@@ -1,4 +1,4 @@
-// Why a request failed, in the words of the cluster where it has said something.
+// Request errors, with the cluster's message if there is one.
 
 import type { Reason } from "./types";
 
@@ -9,7 +9,7 @@ export class ApiError extends Error {
     message: string,
     /** A stable code of the cluster's, or `unreachable` when nothing answered. */
     readonly code: string,
-    /** HTTP's, 0 without an answer. */
+    /** HTTP status; 0 if there was no response. */
     readonly status = 0,
     /** The field of the request that is at fault. */
     readonly field: string | null = null,
@@ -18,7 +18,7 @@ export class ApiError extends Error {
     super(message);
   }
 
-  /** The same request may succeed in a moment: no leader, or nobody answers. */
+  /** Whether the error is transient: no leader, or no response. */
   get passing(): boolean {
     return this.status === 0 || this.status === 503;
   }
@@ -28,7 +28,7 @@ export function unreachable(): ApiError {
   return new ApiError("The controller is unreachable", "unreachable");
 }
 
-/** The error that an answer stands for. What is not the cluster's JSON, such as a proxy's page, is not shown. */
+/** Converts an error response. Other bodies than the cluster's JSON, such as a proxy's page, are hidden. */
 export function errorFrom(status: number, body: unknown): ApiError {
   const error = isRecord(body) && isRecord(body.error) ? body.error : {};
   const text = (value: unknown) => (typeof value === "string" && value !== "" ? value : null);
@@ -50,7 +50,7 @@ export function failure(what: string, reason: Reason | null): ApiError {
   return new ApiError(reason ? `${what}: ${reason.message}` : what, reason?.code ?? "cancelled");
 }
 
-/** Anything else than an answer of the cluster is a bug in the console, and shown as one. */
+/** Converts any thrown value. Anything but an `ApiError` is reported as a bug in the console. */
 export function errorOf(error: unknown): ApiError {
   if (error instanceof ApiError) return error;
   return new ApiError(error instanceof Error ? error.message : String(error), "internal");

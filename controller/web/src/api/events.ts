@@ -1,9 +1,9 @@
-// The cluster's events as they happen: one connection for the whole console, which goes on where it was cut off.
+// The cluster's live event stream: one connection for the whole console, resumed after a disconnect.
 //
 //   connecting ──→ live ──(cut off, silent)──→ lost ──→ live ──→ …
 //
-// Everything that pages show is read again when an event is about it. What happened while nobody listened is made up for by the
-// cluster, from the last event's number on; when that is no longer kept, everything counts as changed.
+// Pages reload their data when an event concerns it. After a reconnect, the cluster replays the
+// missed events. If it no longer has them, all data is treated as changed.
 
 import { signal } from "@preact/signals";
 
@@ -12,22 +12,22 @@ import { refusals } from "./client";
 import { SseParser } from "./sse";
 import type { Event } from "./types";
 
-/** The cluster sends something every 15 s. */
+/** Idle timeout of the stream. The cluster sends a keep-alive every 15 s. */
 const SILENCE_MS = 40_000;
 
 export interface Link {
   state: "connecting" | "live" | "lost";
-  /** Since when it is so, Unix milliseconds. */
+  /** Time of the last state change, in Unix milliseconds. */
   sinceMs: number;
 }
 
-/** How the console hears of changes now. */
+/** The connection state of the event stream. */
 export const link = signal<Link>({ state: "connecting", sinceMs: Date.now() });
 
 export interface Listener {
-  /** Something happened. */
+  /** Called with new events. */
   events: (events: Event[]) => void;
-  /** Anything may have happened. */
+  /** Called when events may have been missed. */
   gap: () => void;
 }
 
@@ -77,20 +77,20 @@ async function follow(stopped: AbortSignal): Promise<void> {
       if (response.status === 410) last = null;
       if (response.ok && response.body) {
         failures = 0;
-        // Also at the beginning: pages may have read what they show before this connection stood.
+        // Also on the first connection: pages may have loaded their data before the stream opened.
         for (const listener of listeners) listener.gap();
         report("live");
         last = await relay(response.body, last, silence.reset);
       }
     } catch {
-      // Cut off, silent, or refused: again.
+      // Disconnected, timed out or refused: retry.
     } finally {
       silence.stop();
     }
     if (isStopped()) return;
     if (link.value.state !== "lost") {
       report("lost");
-      // Whether the controller answers at all, the pages find out by reading.
+      // Make pages reload, which shows whether the controller is reachable.
       for (const listener of listeners) listener.gap();
     }
     failures += 1;
@@ -98,7 +98,7 @@ async function follow(stopped: AbortSignal): Promise<void> {
   }
 }
 
-/** Passes events on until the connection ends; gives the last one's number. */
+/** Forwards events until the connection ends. Returns the last sequence number. */
 async function relay(
   body: ReadableStream<Uint8Array>,
   last: string | null,
@@ -117,7 +117,7 @@ async function relay(
       if (events.length > 0) for (const listener of listeners) listener.events(events);
     }
   } catch {
-    // Cut off: the next connection goes on after `last`.
+    // Disconnected: the next connection resumes after `last`.
   }
   return last;
 }

@@ -1,4 +1,4 @@
-// What can be done with a host.
+// Actions on a host.
 
 import { change } from "./client";
 import { touch } from "./live";
@@ -21,7 +21,7 @@ export async function actOnHost<A extends HostAction>(
   return changed;
 }
 
-/** What becomes of the data in a removed host's local pools; empty: the removal is refused if there is any. */
+/** How a removal handles data in the host's local pools; empty: refuse if there is any data. */
 export type HostData = "" | "abandon_data" | "keep_record";
 
 export async function removeHost(host: string, data: HostData): Promise<void> {

@@ -8,7 +8,7 @@ import { touch } from "./live";
 import { begin, poll, type Task } from "./task";
 import type { Image } from "./types";
 
-/** Hosts that a warning names. */
+/** Maximum number of hosts listed in a warning. */
 const NAMED_MAX = 5;
 
 /** Uploads or downloads the image. It succeeds if any host has stored it, and warns of the others. */
@@ -49,12 +49,12 @@ function transfer({ from, name, file, url, sha256, replace }: ImageSource, task:
   return change("POST", "/images/{image}/from-url", { ...target, body, patienceMs: 0 });
 }
 
-/** The files that hosts have under a name. */
+/** All distinct image files with this name on the hosts. */
 export async function copiesOf(name: string): Promise<Image[]> {
   return (await readAll("/images", {})).filter((image) => image.name === name);
 }
 
-/** The image, once one host has found it usable or all have checked it. Hosts report a new one with a delay. */
+/** Waits until one host finds the image usable or all have checked it. Hosts report new images late. */
 export async function checkedImage({ from, name }: ImageSource, task: Task): Promise<Image> {
   begin(task, `The hosts are checking ${name}`);
   const isUsable = ({ blake3, problem }: Image) => blake3 !== "" && problem === null;
@@ -67,7 +67,7 @@ export async function checkedImage({ from, name }: ImageSource, task: Task): Pro
   const image = copies.find(isUsable) ?? copies[0];
   if (!image)
     throw new ApiError(`Image ${name} not found; choose another one or upload it`, "image_not_found");
-  // A disk image's problem may be that of one host. The cluster decides when the volume is created.
+  // A disk image's problem may affect only one host. The cluster decides when the volume is created.
   if (image.kind === "iso" && image.problem)
     throw new ApiError(`Image ${name} is unusable: ${image.problem}`, "image_unusable");
   return image;

@@ -1,5 +1,5 @@
-// What pages show of the cluster: read once for all parts of a page, kept up to date by events and now and then without one, and
-// kept on show, marked with its error, while it cannot be read.
+// A cache of cluster data, shared by all components and refreshed by events and polling. If a
+// refresh fails, the old value stays visible together with the error.
 
 import { signal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
@@ -10,31 +10,31 @@ import { type ApiError, errorOf } from "./errors";
 import { listen } from "./events";
 import type { Inputs, Item, Last, ListRoute, Output, Route } from "./routes";
 
-/** Something to read, and when to read it again. */
+/** A data source and its refresh rules. */
 export interface Source<T> {
-  /** One entry in the cache. */
+  /** The cache key. */
   key: string;
   read: (signal: AbortSignal) => Promise<Answer<T>>;
-  /** Beginnings of the subjects of events after which it may be another: `vm/web`, `host/`. */
+  /** Prefixes of event subjects that trigger a refresh, such as `vm/web` or `host/`. */
   about: readonly string[];
-  /** Read it so often anyway: loads and progress make no events. */
+  /** Polling interval. Load and progress change without events. */
   everyMs: number;
 }
 
 export interface Live<T> {
-  /** Null until it was read once. */
+  /** Null until the first successful read. */
   value: T | null;
   etag: string | null;
-  /** Why it could not be read the last time; `value` is from before then. */
+  /** Error of the last read. If set, `value` is stale. */
   error: ApiError | null;
   /** When `value` was read, Unix milliseconds. */
   readMs: number;
 }
 
 const NOTHING: Live<never> = { value: null, etag: null, error: null, readMs: 0 };
-/** Many events come at once; what they are about is read once for them. */
+/** Delay that batches a burst of events into one refresh. */
 const GATHER_MS = 300;
-/** What nobody looks at stays for a quick way back. */
+/** How long unused entries stay cached, so that navigating back is fast. */
 const KEEP_MS = 60_000;
 
 export function one<R extends Route<"GET">>(
@@ -75,7 +75,7 @@ class Entry<T> {
 
   constructor(private readonly source: Source<T>) {}
 
-  /** For a part of a page, until it calls what this gives. */
+  /** Subscribes a component. Returns the function that unsubscribes. */
   use(everyMs: number): () => void {
     entries.set(this.source.key, this);
     this.everyMs = everyMs;
@@ -96,7 +96,7 @@ class Entry<T> {
     return this.source.about.some((beginning) => subject.startsWith(beginning));
   }
 
-  /** Reads it in `inMs` at the latest, however often it is asked for. */
+  /** Schedules a refresh within `inMs`. Repeated calls do not postpone it. */
   schedule(inMs: number): void {
     if (this.users > 0) this.alarm.set(inMs);
   }
@@ -106,7 +106,7 @@ class Entry<T> {
       this.again = true;
       return;
     }
-    // Somebody who comes back to the window has everything read again.
+    // Skip refreshes while the tab is hidden. All entries refresh when it becomes visible.
     if (document.hidden && this.state.peek().value !== null) return;
     const reading = new AbortController();
     this.reading = reading;
@@ -135,7 +135,7 @@ function entryOf<T>(source: Source<T>): Entry<T> {
   return entry;
 }
 
-/** The current value of `source`, for as long as the component is there; nothing without one. */
+/** Subscribes to `source` while the component is mounted. A null source gives a null value. */
 export function useLive<T>(source: Source<T> | null): Live<T> {
   const entry = source && entryOf(source);
   const everyMs = source?.everyMs ?? 0;
@@ -143,19 +143,19 @@ export function useLive<T>(source: Source<T> | null): Live<T> {
   return entry ? entry.state.value : NOTHING;
 }
 
-/** Reads `source` now, for a part of a page that is about to be drawn. */
+/** Prefetches `source` for a component that is about to render. */
 export function readAhead(source: Source<unknown>): void {
   void entryOf(source).refresh();
 }
 
-/** Reads again what is shown about `subject`, after a change that this page made: its event may be late. */
+/** Refreshes the data about `subjects` after a change by this page, without waiting for its event. */
 export function touch(...subjects: string[]): void {
   for (const entry of entries.values()) {
     if (subjects.some((subject) => entry.concerns(subject))) entry.schedule(0);
   }
 }
 
-/** For another user: nothing of the one before is shown. */
+/** Clears the cache, so that the next user sees no data of the previous user. */
 export function forgetAll(): void {
   entries.clear();
 }

@@ -1,4 +1,4 @@
-// The measured load of VMs and hosts. It makes no events, so it is read as often as agents report it.
+// The measured load of VMs and hosts. It emits no events, so it is polled as often as agents report it.
 
 import { list, one, type Source } from "./live";
 import type { components } from "./schema";

@@ -1,4 +1,4 @@
-// A long list that is read as somebody scrolls through it, and kept up to date where they look.
+// A long list that loads pages on scroll and keeps the visible rows up to date.
 
 import { signal } from "@preact/signals";
 import { useEffect, useState } from "preact/hooks";
@@ -12,12 +12,12 @@ import { listen } from "./events";
 import type { Inputs, Item, ListRoute } from "./routes";
 
 const PAGE_ROWS = 200;
-/** A storm of events, as when a host is lost, must not become one of requests. */
+/** Throttles refreshes, so that a burst of events (as from a lost host) causes few requests. */
 const REFRESH_MS = 1000;
 const POLL_MS = 15_000;
 
 export class PagedList<R extends ListRoute> {
-  /** Rises when there is something new to show. */
+  /** Incremented when the list changes. */
   readonly version = signal(0);
   readonly error = signal<ApiError | null>(null);
   readonly pages = new Pages<Item<R>>();
@@ -31,7 +31,7 @@ export class PagedList<R extends ListRoute> {
     private readonly about: string,
   ) {}
 
-  /** Reads what is missing for somebody who looks at `range`. */
+  /** Loads the missing or stale rows in `range`. */
   readonly look = (range: Range): void => {
     this.range = range;
     void this.fill();
@@ -43,7 +43,7 @@ export class PagedList<R extends ListRoute> {
     void this.fill();
   }
 
-  /** Follows changes until the function that it gives is called. */
+  /** Subscribes to changes. Returns the function that unsubscribes. */
   follow(): () => void {
     this.stopped = new AbortController();
     const refresh = new Alarm(() => {
@@ -85,7 +85,7 @@ export class PagedList<R extends ListRoute> {
   }
 }
 
-/** A list that follows the cluster while the component exists. For other `inputs`, give the component another key. */
+/** A list that stays up to date while the component is mounted. Change its `key` to change `inputs`. */
 export function usePagedList<R extends ListRoute>(
   route: R,
   inputs: Inputs<"GET", R>,

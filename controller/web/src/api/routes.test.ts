@@ -5,7 +5,7 @@ import type { Item, Output } from "./routes";
 import type { Host, Vm } from "./types";
 
 // `npm run types` checks these; nothing is sent.
-test("calls that do not fit the description do not compile", () => {
+test("calls that violate the OpenAPI schema do not compile", () => {
   expectTypeOf<Output<"POST", "/vms">>().toEqualTypeOf<Vm>();
   expectTypeOf<Item<"/hosts">>().toExtend<Host>();
   expectTypeOf((get: typeof read, send: typeof change) => [
@@ -21,7 +21,7 @@ test("calls that do not fit the description do not compile", () => {
     send("POST", "/vms"),
     // @ts-expect-error: no such key
     send("POST", "/vms/{vm}/disks", { path: { vm: "a" }, body: { volume: "b", readonly: true } }),
-    // @ts-expect-error: it takes no body
+    // @ts-expect-error: the route takes no body
     send("POST", "/vms/{vm}/start", { path: { vm: "a" }, body: {} }),
   ]).toBeFunction();
 });

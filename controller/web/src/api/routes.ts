@@ -1,4 +1,4 @@
-// What each route of the REST interface takes and answers, from its description: a call that does not fit it does not compile.
+// Request and response types of each REST route, from the OpenAPI schema. Invalid calls do not compile.
 
 import type { paths } from "./schema";
 
@@ -30,7 +30,7 @@ type Parameters<M extends Method, R> = Field<Operation<M, R>, "parameters">;
 
 export type Body<M extends Method, R> = Json<Field<Operation<M, R>, "requestBody">>;
 
-/** What a call says beside its route: `path` has the names for the route's braces. */
+/** The inputs of a call. `path` holds the values for the route's placeholders. */
 export type Inputs<M extends Method, R> = Option<
   "path",
   Parameters<M, R>,

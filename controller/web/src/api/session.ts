@@ -1,4 +1,4 @@
-// Who uses the console. The session itself is a cookie that no script can read.
+// The logged-in user. The session itself is a cookie that no script can read.
 
 import { effect, signal } from "@preact/signals";
 
@@ -29,12 +29,12 @@ export async function resume(): Promise<void> {
 }
 
 export async function logIn(user: string, password: string): Promise<void> {
-  // Somebody looks at the button: better an error soon than a log-in late.
+  // The user is waiting, so fail quickly instead of retrying for long.
   const options = { body: { user, password }, patienceMs: 4000 };
   enter(await change("POST", "/session", options));
 }
 
-/** Whether the controller has an OpenID Connect provider. In doubt it has none: passwords work regardless. */
+/** Whether the controller has an OpenID Connect provider. False on error: passwords work regardless. */
 export async function offersSingleSignOn(): Promise<boolean> {
   try {
     const answer = await fetch("/sso", { cache: "no-store" });
@@ -49,13 +49,13 @@ export async function logOut(): Promise<void> {
   leave(false);
 }
 
-/** Why the user may not do what needs `role`; null: they may. `labels`: of the VM that it is about. */
+/** Why the user is denied an action that needs `role` on a VM with `labels`; null if allowed. */
 export function forbidden(role: Role, labels?: readonly string[]): string | null {
   const current = session.value;
   return obstacle(current.state === "in" ? current.session.roles : [], role, labels);
 }
 
-/** Why the user may do what needs `role` with no VM at all; null: they may with some. */
+/** The denial message if the user has `role` for no VM; otherwise null. */
 export function forbiddenForAllVms(role: Role): string | null {
   const current = session.value;
   const labels = current.state === "in" ? current.session.roles.flatMap(({ vms }) => vms ?? []) : [];
@@ -67,14 +67,14 @@ export function seesCluster(): boolean {
   return forbidden("viewer") === null;
 }
 
-/** For an operator of some VMs only: the labels for which it may create VMs and volumes. */
+/** The labels for which a label-scoped operator may create VMs and volumes. */
 export function ownTeams(): string[] {
   const current = session.value;
   if (current.state !== "in" || forbidden("operator") === null) return [];
   return current.session.roles.filter(({ role }) => role === "operator").flatMap(({ vms }) => vms ?? []);
 }
 
-/** For an operator of some VMs only: a label with which it may create another. */
+/** The default label for a new VM of a label-scoped operator. */
 export function labelsOfNewVm(): string[] {
   return ownTeams().slice(0, 1);
 }
@@ -90,7 +90,7 @@ function leave(ended: boolean): void {
   session.value = { state: "out", ended };
 }
 
-// Any answer may say that the session is over.
+// Any response may report that the session has expired.
 let seen = refusals.value;
 effect(() => {
   if (refusals.value === seen) return;

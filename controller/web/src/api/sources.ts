@@ -1,4 +1,4 @@
-// What can be read of the cluster, and which events are about it.
+// The cluster's data sources, and the event subjects that refresh them.
 
 import { list, one, type Source } from "./live";
 import type {
@@ -33,7 +33,7 @@ import type {
   Volume,
 } from "./types";
 
-/** `spare`: whether the VMs could restart after the loss of a host, which the leader has to work out. */
+/** Includes `spare`, which the leader must compute: whether the VMs could restart after a host loss. */
 export const cluster: Source<Cluster> = one(
   "/cluster",
   { query: { spare: true } },
@@ -41,7 +41,7 @@ export const cluster: Source<Cluster> = one(
   30_000,
 );
 
-/** Without `spare`, and often: the progress of a shutdown makes no event of the cluster. */
+/** Omits `spare` and polls often, because shutdown progress emits no cluster events. */
 export const clusterStatus: Source<Cluster> = one("/cluster", {}, ["cluster/"], 3000);
 
 export const policy: Source<Policy> = one("/cluster/policy", {}, ["cluster/"], 30_000);
@@ -53,7 +53,7 @@ export const hosts: Source<Host[]> = list("/hosts", {}, ["host/"], 5000);
 export const host = (name: string): Source<Host> =>
   one("/hosts/{host}", { path: { host: name } }, [`host/${name}`], 3000);
 
-/** Seldom, because other hosts probe it for each reading. `touch("checks/NAME")` reads it again. */
+/** Polled rarely, because each read makes other hosts probe this host. Refresh with `touch("checks/NAME")`. */
 export const hostChecks = (name: string): Source<HostChecks> =>
   one("/hosts/{host}/checks", { path: { host: name } }, [`host/${name}`, `checks/${name}`], 300_000);
 
@@ -94,7 +94,7 @@ export const migrations: Source<Page<Migration>> = one(
   3000,
 );
 
-/** `everyMs`: its progress makes no events. */
+/** Polled every `everyMs`, because migration progress emits no events. */
 export const migration = (id: string, everyMs: number): Source<Migration> =>
   one("/migrations/{id}", { path: { id } }, [`migration/${id}`], everyMs);
 
@@ -125,13 +125,13 @@ export const operation = (id: string, everyMs: number): Source<Operation> =>
 export const volumesMatching = (search: string): Source<Page<Volume>> =>
   one("/volumes", { query: { search, limit: 200 } }, ["volume/"], 30_000);
 
-/** `everyMs`: the progress of an import or a move makes no events. */
+/** Polled every `everyMs`, because the progress of an import or a move emits no events. */
 export const volume = (name: string, everyMs: number): Source<Volume> =>
   one("/volumes/{volume}", { path: { volume: name } }, [`volume/${name}`], everyMs);
 
 export const pools: Source<Pool[]> = list("/pools", {}, ["pool/", "host/", "volume/"], 10_000);
 
-/** A scan makes a host read the whole pool, so events do not repeat it. */
+/** A scan makes a host read the whole pool, so events do not trigger a rescan. */
 export const poolScan = (name: string): Source<PoolScan> =>
   one("/pools/{pool}/scan", { path: { pool: name } }, [`scan/${name}`], 300_000);
 
@@ -171,7 +171,7 @@ export const backupPolicies: Source<BackupPolicy[]> = list(
 export const backupStatusOf = (vm: string): Source<BackupStatus[]> =>
   list("/backup-status", { query: { vm } }, ["operation/"], 5000);
 
-/** Without `vm`, the newest backup of each VM. The leader reads the stores for it, so only `touch("backups/")` hastens it. */
+/** Without `vm`, the newest backup of each VM. Reads the stores, so only `touch("backups/")` refreshes early. */
 export const storedBackups = (vm: string | null): Source<VmBackupList> =>
   one("/backups", { query: { vm } }, ["backups/"], 300_000);
 

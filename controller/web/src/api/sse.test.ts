@@ -4,7 +4,7 @@ import { SseParser } from "./sse";
 
 const STREAM = ': hello\n\nid: 7\ndata: {"a":1}\n\nid:8\r\ndata: one\r\ndata:two\r\n\r\n:\n\n';
 
-test("messages are the same however the stream is cut", () => {
+test("parsing does not depend on chunk boundaries", () => {
   const expected = [
     { id: "7", data: '{"a":1}' },
     { id: "8", data: "one\ntwo" },
@@ -18,10 +18,10 @@ test("messages are the same however the stream is cut", () => {
   }
 });
 
-test("a message that is cut off is not given", () => {
+test("an incomplete message is not returned", () => {
   expect(new SseParser().push("id: 1\ndata: half")).toEqual([]);
 });
 
-test("the id stays until another comes", () => {
+test("a message without an id inherits the previous id", () => {
   expect(new SseParser().push("id: 1\ndata: a\n\ndata: b\n\n").map(({ id }) => id)).toEqual(["1", "1"]);
 });

@@ -1,11 +1,11 @@
-// Server-sent events, from the bytes of an answer. The browser's own `EventSource` hides why it was refused.
+// Parses server-sent events. The browser's `EventSource` hides why a connection was refused.
 
 export interface Message {
   id: string | null;
   data: string;
 }
 
-/** Takes the text as it comes, in pieces of any size, and gives the messages that are complete. */
+/** Accepts text in chunks of any size and returns the complete messages. */
 export class SseParser {
   private rest = "";
   private id: string | null = null;

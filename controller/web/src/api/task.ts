@@ -1,9 +1,9 @@
-// Work of several requests that the browser drives, such as creating a VM with its disk.
+// A multi-request task that the browser drives, such as creating a VM with its disk.
 
 import { ApiError } from "./errors";
 import type { CopyProgress } from "./types";
 
-/** The pause between two reads grows by the first value, up to the second. */
+/** The polling interval grows in steps of `POLL_MS`, up to `POLL_MS_MAX`. */
 const POLL_MS = 250;
 const POLL_MS_MAX = 3000;
 
@@ -12,7 +12,7 @@ export interface Task {
   signal: AbortSignal;
   /** Shows the current step. */
   report: (step: string, progress?: CopyProgress | null) => void;
-  /** Tells the user of something that remains to be done, also after the page was left. */
+  /** Warns the user about unfinished work, even after the user has left the page. */
   warn: (error: ApiError) => void;
 }
 
@@ -22,7 +22,7 @@ export function begin(task: Task, step: string): void {
   task.report(step);
 }
 
-/** Reads until `isDone`, or until the task is cancelled. It waits out elections and lost connections. */
+/** Polls until `isDone` or cancellation. Retries during elections and connection losses. */
 export async function poll<T>(
   task: Task,
   look: () => Promise<{ value: T }>,

@@ -1,4 +1,4 @@
-// Names for what the REST interface takes and answers. `schema.d.ts` is made from its description.
+// Aliases for the REST request and response types. `schema.d.ts` is generated from the OpenAPI schema.
 
 import type { components } from "./schema";
 

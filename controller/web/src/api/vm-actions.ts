@@ -1,4 +1,4 @@
-// What can be done with a VM, for one or for many.
+// Actions on one or several VMs.
 
 import { change } from "./client";
 import { touch } from "./live";
@@ -7,9 +7,9 @@ import type { Role, Vm } from "./types";
 export interface VmAction {
   verb: string;
   role: Role;
-  /** What is lost, as a question names it; null: nothing, so nobody is asked. */
+  /** Data loss warning for the confirmation dialog; null: no confirmation is needed. */
   loses: string | null;
-  /** Why it makes no sense for a VM in its state. */
+  /** Why the action is unavailable in the VM's state; null if it is available. */
   obstacle: (vm: Vm) => string | null;
   /** Sends the request. The result completes a sentence that begins with the VM's name: `is starting`. */
   run: (vm: string) => Promise<string>;

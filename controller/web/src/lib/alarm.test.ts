@@ -5,7 +5,7 @@ import { Alarm } from "./alarm";
 beforeEach(() => vi.useFakeTimers());
 afterEach(() => vi.useRealTimers());
 
-test("reasons that keep coming do not put it off", () => {
+test("setting the alarm repeatedly does not postpone it", () => {
   let rings = 0;
   const alarm = new Alarm(() => (rings += 1));
   for (let ms = 0; ms < 1000; ms += 50) {
@@ -15,7 +15,7 @@ test("reasons that keep coming do not put it off", () => {
   expect(rings).toBe(3);
 });
 
-test("an earlier time counts, a later one does not", () => {
+test("the alarm fires at the earliest requested time", () => {
   let rings = 0;
   const alarm = new Alarm(() => (rings += 1));
   alarm.set(5000);
@@ -27,7 +27,7 @@ test("an earlier time counts, a later one does not", () => {
   expect(rings).toBe(1);
 });
 
-test("one that is cleared is silent, and can be set again", () => {
+test("a cleared alarm does not fire, and can be set again", () => {
   let rings = 0;
   const alarm = new Alarm(() => (rings += 1));
   alarm.set(10);

@@ -1,4 +1,4 @@
-/** Rings once, at the earliest of the times that it was set to since it rang last: many reasons make one call, and delay none. */
+/** A timer that fires once, at the earliest requested time. It coalesces requests without delaying any. */
 export class Alarm {
   private timer: ReturnType<typeof setTimeout> | undefined;
   private dueMs = Infinity;

@@ -55,12 +55,12 @@ function vm(name: string, changes: Partial<Vm> = {}): Vm {
   } as Vm;
 }
 
-test("a cluster in order needs nobody", () => {
+test("a healthy cluster has no warnings", () => {
   expect(ofCluster(cluster({}), NOW)).toEqual([]);
   expect(ofHosts([host({})], NOW)).toEqual([]);
 });
 
-test("a missing controller says what the next loss would do", () => {
+test("a missing controller's warning explains the effect of another loss", () => {
   const of = (...roles: MemberRole[]) =>
     ofCluster(cluster({ members: roles.map((role, index) => member(`c${index}`, role)) }), NOW)[0]?.detail;
   expect(of("leader", "follower", "unreachable")).toContain("If another controller fails");
@@ -69,7 +69,7 @@ test("a missing controller says what the next loss would do", () => {
   );
 });
 
-test("certificates are named sixty days before they end", () => {
+test("certificates are reported sixty days before they expire", () => {
   const titles = (untilS: number | null) =>
     ofCluster(cluster({ ca_until_s: untilS }), NOW).map(({ title }) => title);
   expect(titles(NOW / 1000 + 60 * DAY_S)).toEqual([]);
@@ -78,7 +78,7 @@ test("certificates are named sixty days before they end", () => {
   expect(titles(null)).toEqual([]);
 });
 
-test("a pool that hosts share is named once, a host that cannot use it by itself", () => {
+test("a full shared pool is reported once, and an unusable pool per host", () => {
   const full = { name: "fast", size_bytes: 1000, free_bytes: 50, clones_instantly: null, problem: null };
   const broken = {
     name: "fast",
@@ -95,7 +95,7 @@ test("a pool that hosts share is named once, a host that cannot use it by itself
   ]);
 });
 
-test("a lost host says since when and with how many VMs", () => {
+test("a lost host's entry shows the time and the number of VMs", () => {
   const [matter] = ofHosts([host({ state: "down", vms: 2 })], NOW);
   expect(matter).toMatchObject({
     tone: "bad",
@@ -104,12 +104,12 @@ test("a lost host says since when and with how many VMs", () => {
   });
 });
 
-test("VMs that nobody wants to run need nobody", () => {
+test("VMs that are not meant to run are not reported", () => {
   const items = [vm("a"), vm("b", { wanted_running: false }), vm("c", { deleting: true })];
   expect(ofVms("failed", { items, next_page: null }).map(({ title }) => title)).toEqual(["a is failed"]);
 });
 
-test("many VMs are counted", () => {
+test("VMs beyond the limit are summarized as a count", () => {
   const items = Array.from({ length: 20 }, (_, index) => vm(`vm${index}`));
   expect(ofVms("failed", { items, next_page: null }).at(-1)?.title).toBe("15 more VMs are failed");
   expect(ofVms("failed", { items: items.slice(0, 6), next_page: null }).at(-1)?.title).toBe(
@@ -118,7 +118,7 @@ test("many VMs are counted", () => {
   expect(ofVms("failed", { items, next_page: "x" }).at(-1)?.title).toBe("At least 15 more VMs are failed");
 });
 
-test("what does not run comes first", () => {
+test("failures sort before warnings", () => {
   const matters = [
     ...ofVms("pending", { items: [vm("a")], next_page: null }),
     ...ofHosts([host({ state: "down" })], NOW),

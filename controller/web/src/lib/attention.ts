@@ -1,27 +1,27 @@
-// What needs a person now, the worst first. Hosts or VMs with the same cause share an entry.
+// Problems that need attention, most severe first. Hosts or VMs with the same cause share an entry.
 
 import type { Cluster, Host, Page, Vm, VmState } from "../api/types";
 import { bytes, counted, percent, span } from "./format";
 import { at, withQuery } from "./path";
 
 export interface Matter {
-  /** `bad`: something does not run, or soon will not. */
+  /** Severity. `bad` means a current or imminent outage. */
   tone: "bad" | "warn";
   title: string;
   detail: string | null;
-  /** Where one can do something about it. */
+  /** Link to the page where the problem can be fixed. */
   href: string | null;
 }
 
-/** As `ctl cluster status` warns. */
+/** Expiry warning threshold, the same as in `ctl cluster status`. */
 const CERTIFICATE_SOON_S = 60 * 86_400;
-/** As the alerts for Prometheus. */
+/** Free space thresholds, the same as in the Prometheus alerts. */
 const POOL_FREE_MIN = 0.1;
 const POOL_FREE_CRITICAL = 0.03;
-/** Entries for the VMs of one state, and names in one entry. */
+/** Maximum number of entries per VM state, and of names per entry. */
 const NAMED_MAX = 5;
 
-/** By the code of a warning about failover. */
+/** Titles of the failover warnings, by code. */
 const WARNING_TITLES: Record<string, string> = {
   failover_impossible: "No VM can fail over",
   failover_at_risk: "One more failure would prevent failover",
@@ -132,7 +132,7 @@ export function ofHosts(hosts: readonly Host[], nowMs: number): Matter[] {
 /** A problem of one host. */
 interface Finding extends Pick<Matter, "tone" | "title" | "detail"> {
   host: string;
-  /** The title for several hosts, after their number. */
+  /** The title for a group of hosts, shown after the host count. */
   ofSeveral: string;
   /** The detail that hosts must have in common to share an entry. */
   cause: string | null;
@@ -237,8 +237,8 @@ export function isSwitchedOff(status: string | null): boolean {
 }
 
 /**
- * The part of a sandbox's status that needs action. As in `ctl host check`, layers that only an agent of root or the
- * newest kernels have need none.
+ * The part of a sandbox's status that needs action. As in `ctl host check`, layers that require a
+ * root agent or the newest kernels are ignored.
  */
 export function sandboxProblem(status: string | null): string | null {
   if (status === null || status === "ok") return null;
@@ -270,7 +270,7 @@ function ofFullPools(hosts: readonly Host[]): Matter[] {
   return [...matters.values()];
 }
 
-/** VMs that ought to run and do not. `state` is the word that they have in common. */
+/** Entries for VMs that should be running but are in `state`. */
 export function ofVms(state: VmState, { items, next_page }: Page<Vm>): Matter[] {
   const wanted = items.filter(
     (vm) => vm.wanted_running && !vm.deleting && vm.reason?.code !== "cluster_shutdown",
@@ -321,7 +321,7 @@ function grouped<T>(items: readonly T[], keyOf: (item: T) => string): Group<T>[]
   return [...groups.values()];
 }
 
-/** The detail of a group: its first names, and their common cause. */
+/** A group's detail text: the first few names and the common cause. */
 function named(names: readonly string[], cause: string | null): string {
   const more = names.length > NAMED_MAX ? ` and ${names.length - NAMED_MAX} more` : "";
   return names.slice(0, NAMED_MAX).join(", ") + more + (cause === null ? "" : `: ${cause}`);

@@ -1,5 +1,5 @@
-// How long to wait before the next attempt: twice as long each time, with a random part, so that browsers that lost the same
-// controller do not all come back at once.
+// Exponential backoff with jitter, so that browsers that lost the same controller do not all
+// reconnect at once.
 
 const FIRST_MS = 500;
 const LONGEST_MS = 15_000;

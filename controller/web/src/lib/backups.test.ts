@@ -19,7 +19,7 @@ test("a failure is shown even if an older backup is good", () => {
   expect(backupState({ ...good, failure: reason, overdue: true }).word).toBe("overdue");
 });
 
-test("a retention is read as it is shown", () => {
+test("retention settings round-trip through their text form", () => {
   const text = retentionText({ last: 0, hourly: 0, daily: 7, weekly: 0, monthly: 12, yearly: 0 });
   expect(text).toBe("daily=7, monthly=12");
   expect(parseRetention(text)).toEqual({ daily: 7, monthly: 12 });

@@ -11,7 +11,7 @@ type Standing = Pick<BackupStatus, "failure" | "maintenance_failure" | "overdue"
   last_good: object | null;
 };
 
-/** The most urgent fact about the backups of a VM. */
+/** The most severe status of a VM's backups. */
 export function backupState(status: Standing): { tone: Tone; word: string } {
   if (status.overdue) return { tone: "bad", word: "overdue" };
   if (status.failure) return { tone: "bad", word: "failed" };
@@ -19,7 +19,7 @@ export function backupState(status: Standing): { tone: Tone; word: string } {
   return status.last_good ? { tone: "good", word: "ok" } : { tone: "warn", word: "no backup" };
 }
 
-/** `daily=7, monthly=12` */
+/** Formats retention settings: `daily=7, monthly=12`. */
 export function retentionText(keep: BackupRetention): string {
   return PERIODS.filter((period) => keep[period] > 0)
     .map((period) => `${period}=${keep[period]}`)
@@ -38,7 +38,7 @@ export function parseRetention(text: string): Partial<BackupRetention> | null {
   return Object.values(keep).some((count) => count > 0) ? keep : null;
 }
 
-/** `lan=test, dmz=test` by the old name; null if `text` is malformed. */
+/** Parses `lan=test, dmz=test` into a map from old to new name; null if `text` is malformed. */
 export function parseNetworks(text: string): Record<string, string> | null {
   const networks: Record<string, string> = {};
   for (const part of listed(text)) {

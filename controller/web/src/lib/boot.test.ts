@@ -9,7 +9,7 @@ const BEFORE = bootFormOf({
   boot_disk: "root",
 });
 
-test("only what differs is sent, so that a VM's user may choose the next boot", () => {
+test("only changed fields are sent, so that a VM's user may choose the next boot", () => {
   expect(BEFORE).toEqual({ mode: "uefi", order: "cdrom, disk", once: "disk", disk: "root" });
   expect(bootChangeOf(BEFORE, BEFORE)).toEqual({});
   expect(bootChangeOf(BEFORE, { ...BEFORE, once: "" })).toEqual({ boot_once: null });

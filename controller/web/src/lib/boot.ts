@@ -1,4 +1,4 @@
-// How a VM boots: the choices of the forms, and the request for what has changed.
+// Boot settings: the form's choices, and the request for the changed fields.
 
 import type { BootDevice, BootMode, Vm, VmChange } from "../api/types";
 
@@ -58,7 +58,7 @@ export function bootFormOf(spec: BootSpec): BootForm {
   };
 }
 
-/** Only what differs. A direct boot has no order, so the form's is left out. */
+/** The changed boot settings. Omits the boot order for a direct boot, which has none. */
 export function bootChangeOf(before: BootForm, form: BootForm): VmChange {
   const change: VmChange = {};
   if (form.mode !== before.mode) change.boot = form.mode;

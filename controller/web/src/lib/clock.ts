@@ -1,4 +1,4 @@
-// The time as pages show it: it goes on once a second, and only while somebody can see it.
+// The current time for display. Updated once a second while the tab is visible.
 
 import { signal } from "@preact/signals";
 

@@ -1,4 +1,4 @@
-/** The colour that a CSS variable stands for now, for a canvas, which knows no variables. */
+/** Resolves a CSS variable to its current colour, because a canvas cannot use CSS variables. */
 export function colourOf(variable: string): string {
   const probe = document.createElement("span");
   probe.style.color = `var(${variable})`;

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import { ConsoleOffset } from "./console-offset";
 
-test("a connection that goes on where the last one ended loses nothing", () => {
+test("resuming at the previous offset reports no loss", () => {
   const offset = new ConsoleOffset();
   expect(offset.announce(1000)).toEqual({ kind: "none" });
   offset.take(24);
@@ -10,7 +10,7 @@ test("a connection that goes on where the last one ended loses nothing", () => {
   expect(offset.announce(1024)).toEqual({ kind: "none" });
 });
 
-test("a gap says how much is missing", () => {
+test("a gap reports the number of lost bytes", () => {
   const offset = new ConsoleOffset();
   offset.announce(0);
   offset.take(10);
@@ -18,7 +18,7 @@ test("a gap says how much is missing", () => {
   expect(offset.next).toBe(300_010);
 });
 
-test("an offset that goes back is of a VM that was started anew", () => {
+test("a lower offset means that the VM restarted", () => {
   const offset = new ConsoleOffset();
   offset.announce(5000);
   expect(offset.announce(200)).toEqual({ kind: "restarted" });

@@ -1,5 +1,5 @@
-// Where a reader of a console is. The console is a log of bytes with absolute offsets, which a migration carries along; a VM that
-// starts anew begins at 0 again.
+// A console reader's position. The console is a byte log with absolute offsets, which continue
+// across migrations and reset to 0 when the VM restarts.
 
 export type Jump = { kind: "none" } | { kind: "lost"; bytes: number } | { kind: "restarted" };
 
@@ -7,7 +7,7 @@ export class ConsoleOffset {
   /** The next byte to read; null: nothing was read yet. */
   next: number | null = null;
 
-  /** The controller says which byte comes next. */
+  /** Records the next offset that the controller announces, and detects gaps and restarts. */
   announce(offset: number): Jump {
     const before = this.next;
     this.next = offset;

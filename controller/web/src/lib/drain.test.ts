@@ -21,11 +21,11 @@ test("VMs that moved or were shut down are gone, others with a reason are stuck"
   expect([gone.length, stuck.length, left, total]).toEqual([2, 1, 2, 4]);
 });
 
-test("a host that was never drained has nothing behind it", () => {
+test("a host that was never drained shows no progress", () => {
   expect(drainProgress({ vms: 3, drain: null })).toEqual({ gone: [], stuck: [], left: 3, total: 3 });
 });
 
-test("after a failed or aborted drain one plans again", () => {
+test("a failed or aborted drain returns to the plan step", () => {
   const phases: DrainPhase[] = ["moving", "empty", "failed", "aborted", "returning"];
   const steps = phases.map((phase) => stepOf(host(phase, 0, [])));
   expect(steps).toEqual(["drain", "reboot", "plan", "plan", "restore"]);

@@ -1,13 +1,13 @@
-// How far a drain is, or the return of a host's VMs.
+// Progress of a drain, or of the return of a host's VMs.
 
 import type { DrainedVm, Host } from "../api/types";
 
 export interface DrainProgress {
-  /** Moved, or shut down for it. */
+  /** VMs that the drain migrated or shut down. */
   gone: DrainedVm[];
-  /** Cannot be moved. */
+  /** VMs that cannot be migrated. */
   stuck: DrainedVm[];
-  /** Still there. */
+  /** Number of VMs still on the host. */
   left: number;
   total: number;
 }
@@ -19,7 +19,7 @@ export function drainProgress(host: Pick<Host, "drain" | "vms">): DrainProgress 
   return { gone, stuck, left: host.vms, total: gone.length + host.vms };
 }
 
-/** Steps of a maintenance, as people think of them. */
+/** The maintenance steps shown to the user. */
 export type Step = "plan" | "drain" | "reboot" | "restore";
 
 export function stepOf(host: Pick<Host, "drain">): Step {

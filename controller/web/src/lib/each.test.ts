@@ -4,7 +4,7 @@ import { forEach, type Result } from "./each";
 
 const NUMBERS = [1, 2, 3, 4, 5, 6, 7];
 
-test("each has its result, and no more are under way than allowed", async () => {
+test("forEach reports every result and limits concurrency", async () => {
   const results: Result<number>[] = [];
   let underWay = 0;
   let most = 0;
@@ -21,7 +21,7 @@ test("each has its result, and no more are under way than allowed", async () => 
   expect(results.filter(({ error }) => error !== null).map(({ item }) => item)).toEqual([3, 6]);
 });
 
-test("what has not begun when it is stopped is left out", async () => {
+test("stopping skips the items that have not started", async () => {
   const stop = new AbortController();
   const done: number[] = [];
   const work = async (item: number) => {

@@ -1,12 +1,12 @@
-// The same for many: some at a time, each with a result of its own.
+// Runs an action on many items with limited concurrency, and reports each result.
 
 export interface Result<T> {
   item: T;
-  /** Null: it succeeded. */
+  /** Null on success. */
   error: unknown;
 }
 
-/** Does `work` for all of `items`, `parallel` at a time. Those that have not begun when `stopped` fires are left out. */
+/** Runs `work` on all `items`, `parallel` at a time. Skips the remaining items once `stopped` fires. */
 export async function forEach<T>(
   items: readonly T[],
   parallel: number,

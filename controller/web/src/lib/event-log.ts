@@ -12,7 +12,7 @@ export interface Older {
   limit: number;
 }
 
-/** How to ask for the `count` events before the oldest that is known; null: there are none. */
+/** The query for the `count` events before the oldest known event; null if there are none. */
 export function olderThan(known: readonly Event[], count: number): Older | null {
   const oldest = known.at(-1);
   if (!oldest || oldest.seq <= 1) return null;
@@ -20,7 +20,7 @@ export function olderThan(known: readonly Event[], count: number): Older | null 
   return { after, limit: oldest.seq - 1 - after };
 }
 
-/** `vm` of `vm/web`. */
+/** The kind of a subject: `vm` for `vm/web`. */
 export function kindOf(subject: string): string {
   return subject.split("/", 1)[0] ?? "";
 }

@@ -1,4 +1,4 @@
-// Firewall rules as people type and read them.
+// Converts firewall rules to and from form values and display text.
 
 import type { FirewallRule, FirewallVerdict } from "../api/types";
 import { listed } from "./labels";
@@ -29,7 +29,7 @@ export function joinLabels(text: string): string {
   return text.trim().replace(/\s*,\s*/g, ",");
 }
 
-/** `tcp/5432 from tier=web or 10.0.0.0/8` */
+/** Formats a rule: `tcp/5432 from tier=web or 10.0.0.0/8`. */
 export function ruleText({ service, peers }: FirewallRule, preposition: "from" | "to"): string {
   return `${service} ${preposition} ${peers.join(" or ") || "anywhere"}`;
 }

@@ -14,7 +14,7 @@ test("sizes are binary and rounded to a tenth", () => {
   ]);
 });
 
-test("chosen sizes have no needless decimals", () => {
+test("round sizes are shown without decimals", () => {
   expect([512, 1024, 1536].map(mib)).toEqual(["512 MiB", "1 GiB", "1.5 GiB"]);
 });
 
@@ -30,7 +30,7 @@ test("short times have one unit, long ones two", () => {
   expect([0, 3_600_000, 7_500_000, 86_400_000 * 3 + 5].map(span)).toEqual(["0 s", "1 h", "2 h 5 min", "3 d"]);
 });
 
-test("a time is placed before or after now", () => {
+test("relative times distinguish past and future", () => {
   const now = 1_000_000_000;
   expect(relative(now - 4999, now)).toBe("just now");
   expect(relative(now + 200, now)).toBe("in a moment");
@@ -44,12 +44,12 @@ test("an exact time has milliseconds and its zone", () => {
   expect(instant(Date.UTC(2026, 0, 2, 3, 4, 5, 6))).toMatch(/^2026-01-0[123] \d\d:\d4:05\.006 UTC/);
 });
 
-test("a share of nothing is nothing", () => {
+test("the percentage of a zero total is 0", () => {
   expect(percent(1, 0)).toBe(0);
   expect(percent(1, 3)).toBe(33);
 });
 
-test("one thing is singular", () => {
+test("a count of one uses the singular", () => {
   expect([counted(1, "VM"), counted(0, "VM"), counted(20_000, "VM")]).toEqual([
     "1 VM",
     "0 VMs",

@@ -1,4 +1,4 @@
-// Numbers for people, always with their unit. The same words as `ctl` prints.
+// Formats numbers with their units, as `ctl` does.
 
 const KIB = 2 ** 10;
 const MIB = 2 ** 20;
@@ -7,17 +7,17 @@ const TIB = 2 ** 40;
 
 const grouped = new Intl.NumberFormat("en");
 
-/** `20,000` */
+/** Formats a count: `20,000` */
 export function count(value: number): string {
   return grouped.format(value);
 }
 
-/** `1 VM`, `3 VMs` */
+/** Formats a count with its noun: `1 VM`, `3 VMs` */
 export function counted(value: number, one: string, many = `${one}s`): string {
   return `${count(value)} ${value === 1 ? one : many}`;
 }
 
-/** `1.5 GiB` */
+/** Formats a size in bytes: `1.5 GiB` */
 export function bytes(value: number): string {
   if (value >= TIB) return `${(value / TIB).toFixed(1)} TiB`;
   if (value >= GIB) return `${(value / GIB).toFixed(1)} GiB`;
@@ -26,36 +26,36 @@ export function bytes(value: number): string {
   return `${Math.round(value)} B`;
 }
 
-/** A size that people choose, so mostly a round one: `512 MiB`, `4 GiB`, `1.5 GiB`. */
+/** Formats a size in MiB without a trailing ".0": `512 MiB`, `4 GiB`, `1.5 GiB`. */
 export function mib(value: number): string {
   return value === 0 ? "0 MiB" : bytes(value * MIB).replace(".0 ", " ");
 }
 
-/** `110.0 MiB/s` */
+/** Formats a transfer rate: `110.0 MiB/s` */
 export function rate(bytesPerSecond: number): string {
   return `${bytes(bytesPerSecond)}/s`;
 }
 
-/** `522 µs`, `9.0 ms`, `1.2 s` */
+/** Formats a duration in microseconds: `522 µs`, `9.0 ms`, `1.2 s` */
 export function micros(value: number): string {
   if (value < 1000) return `${Math.round(value)} µs`;
   if (value < 1_000_000) return `${(value / 1000).toFixed(1)} ms`;
   return millis(value / 1000);
 }
 
-/** `179 ms`, `2.4 s`, `3 min 20 s`, `2 h 5 min` */
+/** Formats a duration in milliseconds: `179 ms`, `2.4 s`, `3 min 20 s`, `2 h 5 min` */
 export function millis(value: number): string {
   if (value < 1000) return `${Math.round(value)} ms`;
   if (value < 59_950) return `${(value / 1000).toFixed(1)} s`;
   return span(value);
 }
 
-/** `12.0 ms to 48.0 ms` */
+/** Formats a range: `12.0 ms to 48.0 ms` */
 export function between(range: { low: number; high: number }, unit: (value: number) => string): string {
   return `${unit(range.low)} to ${unit(range.high)}`;
 }
 
-/** Whole units, the two largest: `45 s`, `3 min 20 s`, `2 h 5 min`, `3 d 4 h`. */
+/** Formats a duration in its two largest units: `45 s`, `3 min 20 s`, `2 h 5 min`, `3 d 4 h`. */
 export function span(ms: number): string {
   const seconds = Math.max(0, Math.round(ms / 1000));
   const units: [number, string][] = [
@@ -76,7 +76,7 @@ export function span(ms: number): string {
   return parts.join(" ");
 }
 
-/** `3 min ago`, `in 2 h`: one unit is enough to place something in time, the exact time stands in its title. */
+/** Formats a relative time with one unit: `3 min ago`, `in 2 h`. The tooltip has the exact time. */
 export function relative(ms: number, nowMs: number): string {
   const distance = Math.abs(ms - nowMs);
   if (distance < 5000) return ms > nowMs ? "in a moment" : "just now";
@@ -92,7 +92,7 @@ export function relative(ms: number, nowMs: number): string {
   return ms > nowMs ? `in ${text}` : `${text} ago`;
 }
 
-/** The exact time where the reader is: `2026-12-21 20:03:11.042 UTC+01:00`. */
+/** The exact time in the browser's time zone: `2026-12-21 20:03:11.042 UTC+01:00`. */
 export function instant(ms: number): string {
   const date = new Date(ms);
   const two = (value: number) => String(value).padStart(2, "0");
@@ -106,7 +106,7 @@ export function instant(ms: number): string {
   return `${day} ${time}.${String(date.getMilliseconds()).padStart(3, "0")} ${zone}`;
 }
 
-/** A share of a whole in percent, 0 of nothing. */
+/** `part` as a percentage of `whole`; 0 if `whole` is 0. */
 export function percent(part: number, whole: number): number {
   return whole > 0 ? Math.round((part / whole) * 100) : 0;
 }

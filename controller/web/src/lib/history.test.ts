@@ -10,13 +10,13 @@ const progress = {
   throttle_percent: 2,
 } as Progress;
 
-test("a point that was read twice stands once", () => {
+test("a duplicate point is ignored", () => {
   const once = withPoint(EMPTY, 1, progress);
   expect(withPoint(once, 1, progress)).toBe(once);
   expect(once).toEqual({ seconds: [1], remaining: [5], dirtyRate: [4], throughput: [3], throttle: [2] });
 });
 
-test("a long migration keeps its beginning, its end, and as many points in each column", () => {
+test("downsampling keeps the first and last points and equal column lengths", () => {
   let history = EMPTY;
   for (let second = 1; second <= 10_000; second += 1) history = withPoint(history, second, progress);
   const lengths = Object.values(history).map((column: number[]) => column.length);

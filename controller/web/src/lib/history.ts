@@ -1,8 +1,8 @@
-// What a migration did while somebody watched: the points of its charts.
+// Chart data of a migration, collected while its page is open.
 
 import type { Progress } from "../api/types";
 
-/** Columns, as charts want them: seconds since the migration began, then a value for each. */
+/** Chart columns: seconds since the migration began, then one column per series. */
 export interface History {
   seconds: number[];
   remaining: number[];
@@ -13,7 +13,7 @@ export interface History {
 
 export const EMPTY: History = { seconds: [], remaining: [], dirtyRate: [], throughput: [], throttle: [] };
 
-/** Ten minutes at two a second. Longer ones lose every second point; an even number keeps the first and the last. */
+/** Ten minutes at 2 Hz; beyond that every second point is dropped. Must be even to keep both ends. */
 const POINTS_MAX = 1200;
 
 export function withPoint(history: History, seconds: number, progress: Progress): History {

@@ -39,7 +39,7 @@ export function nameOfFile(file: string): string {
   return file.replace(/[^\w.+-]+/g, "-").replace(/^\.+/, "");
 }
 
-/** The same for the file at a URL, which may be incomplete. */
+/** A valid image name for the file at a URL, which may be incomplete. */
 export function nameOfUrl(url: string): string {
   return nameOfFile(
     url

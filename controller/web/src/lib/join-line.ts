@@ -1,12 +1,12 @@
-// The command that makes a machine a host like the others.
+// Builds the `ctl join` command for a new host, with the pools and networks of the existing hosts.
 
 import type { Host, Pool } from "../api/types";
 import { isNamedAfter } from "./storage";
 
-/** Stands for a pool's folder, which hosts do not report. */
+/** Placeholder for a pool's folder, which hosts do not report. */
 export const FOLDER = "FOLDER";
 
-/** Stands for the machine's bridge to a network, which hosts do not report either. */
+/** Placeholder for the machine's bridge to a network, which hosts do not report either. */
 export const BRIDGE = "BRIDGE";
 
 /** The pools of `hosts` that a new machine has to mount: neither a host's local pools nor those on Ceph. */
@@ -20,7 +20,7 @@ export function mountedPools(
   );
 }
 
-/** `pools` and bridged `networks`: their names, in any order and repeated. */
+/** Builds the command. The names in `pools` and bridged `networks` may be unsorted and have duplicates. */
 export function joinLine(token: string, pools: readonly string[], networks: readonly string[]): string {
   const options = (option: string, names: readonly string[], value: string) =>
     [...new Set(names)].sort().map((name) => ` ${option} ${quoted(name)}=${value}`);
@@ -28,7 +28,7 @@ export function joinLine(token: string, pools: readonly string[], networks: read
   return `ctl join ${quoted(token)}${all.join("")}`;
 }
 
-/** One word for a POSIX shell, whatever `text` holds: the line is typed as root. */
+/** Quotes any `text` as one POSIX shell word. The command runs as root. */
 function quoted(text: string): string {
   return /^[\w.:/-]+$/.test(text) ? text : `'${text.replaceAll("'", String.raw`'\''`)}'`;
 }

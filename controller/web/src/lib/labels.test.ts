@@ -11,6 +11,6 @@ test("labels that are gone are removed, others are set", () => {
   expect(labelChange(["a=1"], ["a=1"])).toEqual({});
 });
 
-test("a list may be typed carelessly", () => {
+test("list parsing ignores spaces and empty entries", () => {
   expect(listed(" a=1,, b=2 ,")).toEqual(["a=1", "b=2"]);
 });

@@ -1,4 +1,4 @@
-// Labels of VMs and hosts, `team=web`, as people type them and as a change names them.
+// Converts typed labels of VMs and hosts, such as `team=web`, into change requests.
 
 /** Labels to set by key; null removes one. */
 export function labelChange(

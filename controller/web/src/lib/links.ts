@@ -1,4 +1,4 @@
-// The one or two links of a machine.
+// Formats a machine's network links.
 
 /** A machine's addresses, with a mark on the one whose link is lost. */
 export function addresses(first: string, second: string | null, lost: string | null): string {

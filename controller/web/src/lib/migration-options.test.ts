@@ -3,11 +3,11 @@ import { expect, test } from "vitest";
 import type { Forecast } from "../api/types";
 import { DEFAULTS, isApplied, remedies, requestOf } from "./migration-options";
 
-test("what nobody chose is left to the cluster", () => {
+test("unset options are omitted from the request", () => {
   expect(requestOf("web", "host2", DEFAULTS)).toEqual({ vm: "web", to: "host2" });
 });
 
-test("what was chosen is sent in the request's units", () => {
+test("options are converted to the request's units", () => {
   const form = {
     ...DEFAULTS,
     pool: "fast",
@@ -42,7 +42,7 @@ test("remedies of a migration that does not converge can be applied", () => {
   }
 });
 
-test("one that converges needs none", () => {
+test("a converging migration has no remedies", () => {
   const needed = { max_downtime_ms: null, throttle_percent: null, bandwidth_bytes_per_s: null };
   expect(remedies({ converges: true, needed, post_copy_ms: null } as Forecast)).toEqual([]);
 });

@@ -1,4 +1,4 @@
-// What a person may ask of a migration, as a form has it and as the request has it.
+// Converts the migration options form into a request.
 
 import type { Forecast, NewMigration } from "../api/types";
 import { INHERITED, type PolicyForm, policyOf } from "./migration-policy";
@@ -21,7 +21,7 @@ export const DEFAULTS: OptionsForm = {
   plaintext: false,
 };
 
-/** Names only what was chosen, so that the migration policies hold for the rest. */
+/** Builds a request with only the chosen options, so that the migration policies supply the rest. */
 export function requestOf(vm: string, to: string, form: OptionsForm): NewMigration {
   const number = (text: string) => (text.trim() === "" ? undefined : Number(text));
   const deadlineS = number(form.deadlineS);
@@ -43,7 +43,7 @@ export interface Remedy {
   form: Partial<OptionsForm>;
 }
 
-/** What would make a migration converge that does not, each by itself. */
+/** Option changes that would each make a non-converging migration converge. */
 export function remedies({ converges, needed, post_copy_ms }: Forecast): Remedy[] {
   if (converges) return [];
   const found: Remedy[] = [];

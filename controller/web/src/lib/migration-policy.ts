@@ -1,4 +1,4 @@
-// A migration policy, as a form has it and as requests have it.
+// Converts a migration policy between form values and requests.
 
 import type { MigrationPolicy, MigrationPolicyChange } from "../api/types";
 
@@ -47,7 +47,7 @@ export function policyChange(
   return changed.length > 0 ? { migration_policy: Object.fromEntries(changed) } : {};
 }
 
-/** The fields that are set; empty if none is. */
+/** Describes the fields that are set; empty if none is set. */
 export function policyInWords(policy: MigrationPolicy): string {
   const { max_downtime_ms: ms, max_throttle_percent: percent, bandwidth_mib_s: mibS } = policy;
   const parts = [

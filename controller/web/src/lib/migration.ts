@@ -1,4 +1,4 @@
-// What a migration moves, and how far it has come.
+// Describes a migration's route, disks and progress.
 
 import type { Migration, MovedDisk, Progress } from "../api/types";
 import { bytes, percent } from "./format";
@@ -10,14 +10,14 @@ export function isVolumeMove({ from, to, disks }: Route): boolean {
   return from === to && disks.length > 0;
 }
 
-/** `host1 → host2`, `host1, volume data to pool fast`, `host1, new VMM` */
+/** Formats a route: `host1 → host2`, `host1, volume data to pool fast`, `host1, new VMM` */
 export function routeInWords({ from, to, disks }: Route): string {
   if (from !== to) return `${from} → ${to}`;
   const moves = disks.map(({ volume, to_pool }) => `volume ${volume} to pool ${to_pool}`);
   return `${from}, ${moves.join(", ") || "new VMM"}`;
 }
 
-/** `data (20.0 GiB): pool default → fast` */
+/** Formats a disk move: `data (20.0 GiB): pool default → fast` */
 export function diskInWords({ volume, size_bytes, from_pool, to_pool, copy }: MovedDisk): string {
   const way = `${volume} (${bytes(size_bytes)}): pool ${from_pool} → ${to_pool}`;
   return copy ? `${way}, copied as ${copy}` : way;

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import { suggestedNetworks } from "./networks";
 
-test("only networks that hosts can carry and that do not exist are suggested", () => {
+test("only missing networks that the hosts support are suggested", () => {
   const host = { networks: ["lan", "nat0"], vxlan: "10.0.0.1", firewall: null };
   expect(suggestedNetworks([host, host], [{ name: "lan", nat: false }])).toEqual([
     { name: "nat0" },

@@ -24,7 +24,7 @@ export const EMPTY_NETWORK = {
 
 export type NetworkForm = typeof EMPTY_NETWORK;
 
-/** The request. Fields of other kinds than the chosen one are left out. */
+/** Builds the request, omitting fields that do not apply to the chosen network kind. */
 export function networkOf(form: NetworkForm): NewNetwork {
   const { name, kind, trunk, allow_spoofing, allow_vlan_tags, allow_dhcp_server } = form;
   return {
@@ -50,7 +50,7 @@ export function kindOf({ nat, vni, vlan, trunk }: Network): string {
   return vni === null ? "bridge" : `VXLAN ${vni}`;
 }
 
-/** The network that a form selects until the user chooses: the only one, or else none. */
+/** The preselected network: the cluster's only network, or else none. */
 export function defaultNetwork(existing: readonly Pick<Network, "name">[] | null): string {
   return existing?.length === 1 ? (existing[0]?.name ?? "") : "";
 }

@@ -23,7 +23,7 @@ test("a VM from an image gets a copy of it as its first disk", () => {
   });
 });
 
-test("a kernel needs no disk, and an existing volume no copy", () => {
+test("booting a kernel or an existing volume creates no volume", () => {
   const byKernel = { ...EMPTY_VM, boot: "kernel", kernel: "probe", cmdline: "own=4M", volume: "x" } as const;
   expect(volumeOf(byKernel, null)).toBeNull();
   expect(vmOf(byKernel)).toMatchObject({ kernel: "probe", cmdline: "own=4M", disks: [] });
@@ -33,7 +33,7 @@ test("a kernel needs no disk, and an existing volume no copy", () => {
   });
 });
 
-test("an installer gets an empty disk, and nothing of a kernel that was chosen before", () => {
+test("an installer gets an empty disk and ignores earlier kernel settings", () => {
   const form = {
     ...EMPTY_VM,
     name: "web",
@@ -51,7 +51,7 @@ test("an installer gets an empty disk, and nothing of a kernel that was chosen b
   expect(vmOf({ ...form, boot: "kernel" })).not.toHaveProperty("boot");
 });
 
-test("each line is an SSH key, and cloud-init is only there for something", () => {
+test("SSH keys are split by line, and empty cloud-init is omitted", () => {
   expect(vmOf({ ...EMPTY_VM, sshKeys: " ssh-ed25519 A a@b \n\nssh-rsa B\n" })).toMatchObject({
     cloud_init: { ssh_keys: ["ssh-ed25519 A a@b", "ssh-rsa B"], user_data: "" },
   });

@@ -1,4 +1,4 @@
-// What a form says of a new VM, as the requests that make it.
+// Converts the new-VM form into the requests that create the VM.
 
 import type { BootMode, Image, NewVm, NewVolume } from "../api/types";
 import { listed } from "./labels";
@@ -63,7 +63,7 @@ export function diskName(vm: string): string {
   return vm + DISK_SUFFIX;
 }
 
-/** The volume to make first: a copy of the image, or an empty one to install onto; null: it needs none. */
+/** The volume to create first: a copy of the image, or an empty disk for an installer; null: none. */
 export function volumeOf({ name, pool, sizeMib }: NewVmForm, image: BootImage): NewVolume | null {
   if (!image) return null;
   return {

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import { Pages } from "./pages";
 
-/** A server's list of names with `limit` a page; the token is the last name of the page before. */
+/** Mocks a paged list with `limit` names per page. The token is the last name of the previous page. */
 function answer(names: string[], token: string | null, limit: number): [string[], string | null] {
   const from = token === null ? 0 : names.findIndex((name) => name > token);
   const items = from < 0 ? [] : names.slice(from, from + limit);
@@ -10,7 +10,7 @@ function answer(names: string[], token: string | null, limit: number): [string[]
   return [items, isLast ? null : (items.at(-1) ?? null)];
 }
 
-/** Reads for somebody who looks at `first..end` until nothing is missing; gives the number of reads. */
+/** Loads all pages needed for rows `first..end`. Returns the number of reads. */
 function look(pages: Pages<string>, names: string[], first: number, end: number, limit = 3): number {
   for (let reads = 0; ; reads += 1) {
     const request = pages.missing(first, end);
@@ -22,7 +22,7 @@ function look(pages: Pages<string>, names: string[], first: number, end: number,
 
 const NAMES = ["a", "b", "c", "d", "e", "f", "g", "h"];
 
-test("only what is looked at is read, and one page more", () => {
+test("pages are loaded on demand", () => {
   const pages = new Pages<string>();
   expect(look(pages, NAMES, 0, 2)).toBe(1);
   expect(pages.complete).toBe(false);
@@ -30,7 +30,7 @@ test("only what is looked at is read, and one page more", () => {
   expect(pages.slice(2, 5)).toEqual(["c", "d", "e"]);
 });
 
-test("the end is known when it is there", () => {
+test("the list is complete once its last page is loaded", () => {
   const pages = new Pages<string>();
   expect(look(pages, NAMES, 0, 1000)).toBe(3);
   expect([pages.complete, pages.count]).toEqual([true, 8]);
@@ -43,7 +43,7 @@ test("an empty list is complete after one read", () => {
   expect([pages.complete, pages.count, pages.slice(0, 50)]).toEqual([true, 0, []]);
 });
 
-test("after a change only the pages that are looked at are read again", () => {
+test("a change reloads only the visible pages", () => {
   const pages = new Pages<string>();
   look(pages, NAMES, 0, 1000);
   pages.expire();
@@ -52,7 +52,7 @@ test("after a change only the pages that are looked at are read again", () => {
   expect(look(pages, NAMES, 0, 2)).toBe(0);
 });
 
-test("a row that is inserted or removed shifts the pages behind it", () => {
+test("a row that is inserted or removed shifts the pages after it", () => {
   const pages = new Pages<string>();
   look(pages, NAMES, 0, 1000);
   for (const names of [["a", "aa", ...NAMES.slice(1)], NAMES.slice(2), ["z"], NAMES]) {
@@ -62,7 +62,7 @@ test("a row that is inserted or removed shifts the pages behind it", () => {
   }
 });
 
-test("a page behind a shifted one is read again although nothing else has changed since", () => {
+test("a page is reloaded when the previous page's token changes", () => {
   const pages = new Pages<string>();
   look(pages, NAMES, 0, 1000);
   pages.expire();
@@ -72,7 +72,7 @@ test("a page behind a shifted one is read again although nothing else has change
   expect(pages.slice(0, 6)).toEqual(shifted.slice(0, 6));
 });
 
-test("a late answer to an old question changes nothing", () => {
+test("a response to an outdated request is ignored", () => {
   const pages = new Pages<string>();
   look(pages, NAMES, 0, 1000);
   pages.put({ index: 1, token: "another" }, ["x"], null);

@@ -1,10 +1,10 @@
 // A long list that is read page by page, each with the token that the page before it gave.
 //
-// When something has changed, all pages are out of date, but stay on show: those that are looked at are read again. A page that
-// grew or shrank gives another token for the one after it, which is then out of date too.
+// A change marks all pages as stale. They stay on screen, and the visible ones are reloaded. If a
+// reloaded page returns a different token, the next page becomes stale too.
 
 interface PageState<T> {
-  /** Null: the first. */
+  /** The page token; null for the first page. */
   token: string | null;
   items: T[];
   next: string | null;
@@ -19,18 +19,18 @@ export interface PageRequest {
 export class Pages<T> {
   private pages: PageState<T>[] = [];
 
-  /** Rows that are there. */
+  /** Number of loaded rows. */
   get count(): number {
     return this.pages.reduce((sum, page) => sum + page.items.length, 0);
   }
 
-  /** Whether these are all rows. */
+  /** Whether all rows are loaded. */
   get complete(): boolean {
     const last = this.pages.at(-1);
     return last?.next === null;
   }
 
-  /** The rows `first..end`, as far as they are there. */
+  /** The loaded rows within `first..end`. */
   slice(first: number, end: number): T[] {
     const rows: T[] = [];
     let start = 0;
@@ -43,12 +43,12 @@ export class Pages<T> {
     return rows;
   }
 
-  /** What to read next for somebody who looks at the rows `first..end`; null: nothing. */
+  /** The next page to load for rows `first..end`; null if none is needed. */
   missing(first: number, end: number): PageRequest | null {
     let start = 0;
     for (const [index, page] of this.pages.entries()) {
       const pageEnd = start + page.items.length;
-      // An empty page lies between two rows; it is looked at with the row before it.
+      // Treat an empty page as one row high, so that it can count as visible.
       const looked = start < end && Math.max(pageEnd, start + 1) > first;
       if (looked && !page.fresh) return { index, token: page.token };
       start = pageEnd;
@@ -57,7 +57,7 @@ export class Pages<T> {
     return { index: this.pages.length, token: this.pages.at(-1)?.next ?? null };
   }
 
-  /** Takes the answer to `request`. An answer to a question that is no longer asked is dropped. */
+  /** Stores the response to `request`, unless the request is outdated. */
   put(request: PageRequest, items: T[], next: string | null): void {
     const { index, token } = request;
     const expected = index === 0 ? null : this.pages[index - 1]?.next;
@@ -68,7 +68,7 @@ export class Pages<T> {
     else if (after && after.token !== next) this.pages[index + 1] = { ...after, token: next, fresh: false };
   }
 
-  /** Something has changed, nobody knows where. */
+  /** Marks all pages as stale. */
   expire(): void {
     this.pages = this.pages.map((page) => ({ ...page, fresh: false }));
   }

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import { at, filled, match, withQuery } from "./path";
 
-test("parameters are taken from their places and decoded", () => {
+test("path parameters are extracted and decoded", () => {
   expect(match("/vms/:vm/move", "/vms/web%20a/move/")).toEqual({ vm: "web a" });
   expect(match("/", "/")).toEqual({});
   expect(match("/vms/:vm", "/vms")).toBeNull();
@@ -13,7 +13,7 @@ test("an address that cannot be decoded matches nothing", () => {
   expect(match("/vms/:vm", "/vms/%E0%A4%A")).toBeNull();
 });
 
-test("names cannot leave their place in an address", () => {
+test("names are escaped within their path segment", () => {
   const path = at`/vms/${"../hosts/a?b#c"}/move`;
   expect(path).toBe("/vms/..%2Fhosts%2Fa%3Fb%23c/move");
   expect(filled("/vms/{vm}/move", { vm: "../hosts/a?b#c" })).toBe(path);

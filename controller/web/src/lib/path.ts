@@ -1,8 +1,8 @@
-// Addresses of pages: `/vms/:vm/move` matches `/vms/web/move` with `{vm: "web"}`.
+// URL patterns of pages: `/vms/:vm/move` matches `/vms/web/move` with `{vm: "web"}`.
 
 export type Params = Record<string, string>;
 
-/** The parameters of `path` if it is one of `pattern`, else null. */
+/** The parameters of `path` if it matches `pattern`, else null. */
 export function match(pattern: string, path: string): Params | null {
   const wanted = pattern.split("/").filter(Boolean);
   const given = path.split("/").filter(Boolean);
@@ -17,17 +17,17 @@ export function match(pattern: string, path: string): Params | null {
   return params;
 }
 
-/** An address with names in it: ``at`/vms/${name}/move` ``. Names may hold anything. */
+/** Template tag that URL-encodes each value: ``at`/vms/${name}/move` ``. */
 export function at(parts: TemplateStringsArray, ...names: string[]): string {
   return parts.reduce((path, part, index) => path + encodeURIComponent(names[index - 1] ?? "") + part);
 }
 
-/** A route of the REST interface, such as `/vms/{vm}`, with names in place of its braces. */
+/** Fills the placeholders of a REST route such as `/vms/{vm}`. */
 export function filled(route: string, names: Params): string {
   return route.replace(/\{(\w+)\}/g, (_, key: string) => encodeURIComponent(names[key] ?? ""));
 }
 
-/** `path?a=1`, without parameters that are empty. */
+/** Appends a query string to `path`, omitting empty parameters. */
 export function withQuery(
   path: string,
   query: Record<string, string | number | boolean | null | undefined>,

@@ -3,7 +3,7 @@ import { expect, test } from "vitest";
 import type { Role, RoleBinding } from "../api/types";
 import { obstacle } from "./roles";
 
-test("a higher role may do what a lower one may", () => {
+test("a higher role includes the lower roles", () => {
   expect(obstacle([{ role: "admin", vms: null }], "operator")).toBeNull();
   expect(obstacle([{ role: "viewer", vms: null }], "vm-user")).toBe(
     "Requires the role vm-user; your role is viewer",
@@ -11,7 +11,7 @@ test("a higher role may do what a lower one may", () => {
   expect(obstacle([], "viewer")).toBe("Requires the role viewer; you have no role");
 });
 
-test("a role for some VMs counts for those with the label only", () => {
+test("a label-scoped role applies only to VMs with that label", () => {
   const bindings: RoleBinding[] = [
     { role: "viewer", vms: null },
     { role: "operator", vms: "team=web" },

@@ -1,8 +1,8 @@
-// Who may do what. The cluster decides; this only tells people beforehand.
+// Role checks for display only. The cluster enforces the permissions.
 
 import type { Role, RoleBinding } from "../api/types";
 
-/** Each may do all that those before it may. */
+/** Each role includes the permissions of the roles before it. */
 export const ROLE_MEANINGS: Record<Role, string> = {
   viewer: "reads everything except secrets",
   "vm-user": "starts, stops and uses VMs, their consoles and snapshots",
@@ -16,7 +16,7 @@ function rank(role: Role): number {
   return ROLES.indexOf(role);
 }
 
-/** Why `bindings` do not allow what needs `role`; null: they do. `labels` are those of the VM that it is about. */
+/** Why `bindings` do not grant `role` for a VM with `labels`; null if they do. */
 export function obstacle(
   bindings: readonly RoleBinding[],
   role: Role,

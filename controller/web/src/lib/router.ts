@@ -1,4 +1,4 @@
-// Which page is shown: the browser's address as a signal, and ordinary links that change it without loading anything.
+// Client-side routing: the URL is a signal, and ordinary links change it without a page load.
 
 import { computed, signal } from "@preact/signals";
 
@@ -16,7 +16,7 @@ export function navigate(to: string, { replace = false } = {}): void {
   address.value = url.pathname + url.search;
 }
 
-/** Changes some parameters of the address; the page stays, and "back" does not go through each letter of a search. */
+/** Updates query parameters without a history entry, so "back" skips the keystrokes of a search. */
 export function setQuery(changes: Record<string, string | null>): void {
   const parameters = { ...Object.fromEntries(query.value), ...changes };
   navigate(withQuery(path.value, parameters), { replace: true });

@@ -2,11 +2,11 @@
 
 export interface Range {
   first: number;
-  /** One after the last. */
+  /** Exclusive end index. */
   end: number;
 }
 
-/** Drawn beyond what is seen, so that a quick scroll shows no gap. */
+/** Extra rows rendered outside the viewport, so that fast scrolling shows no gap. */
 const MARGIN = 10;
 
 export function visibleRows(scrollTop: number, height: number, rowHeight: number, count: number): Range {

@@ -1,4 +1,4 @@
-// What the cluster's words for states mean to a person: all is well, something is under way, look here.
+// Maps the cluster's states to display tones, such as healthy, in progress or failed.
 
 import type {
   Host,

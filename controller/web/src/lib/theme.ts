@@ -1,4 +1,4 @@
-// Light or dark: as the system says, until somebody chooses.
+// The colour theme. Follows the system setting until the user chooses one.
 
 import { effect, signal } from "@preact/signals";
 

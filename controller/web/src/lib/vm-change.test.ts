@@ -35,7 +35,7 @@ test("a form that was not touched changes nothing", () => {
   expect(changeOf(VM, formOf(VM))).toEqual({});
 });
 
-test("only what differs is sent", () => {
+test("only changed fields are sent", () => {
   const form: VmForm = {
     ...formOf(VM),
     vcpus: "4",
@@ -64,7 +64,7 @@ test("the guest agent's port is added", () => {
   expect(changeOf(VM, { ...formOf(VM), guestAgent: true })).toEqual({ guest_agent: true });
 });
 
-test("all rules can be taken away", () => {
+test("all placement rules can be removed", () => {
   expect(changeOf(VM, { ...formOf(VM), rules: [] })).toEqual({ placement_rules: [] });
 });
 

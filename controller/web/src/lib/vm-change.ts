@@ -1,4 +1,4 @@
-// What a form says that is to change of a VM, as the request for it.
+// Converts the VM settings form into a change request.
 
 import type { PlacementRule, Priority, RestartPolicy, Vm, VmChange } from "../api/types";
 import { labelChange, listed } from "./labels";
@@ -11,7 +11,7 @@ export interface VmForm {
   maxVcpus: string;
   memoryMib: string;
   cpuProfile: string;
-  /** What the guest may use of it. */
+  /** The balloon target: memory that the guest may use, in MiB. */
   targetMib: string;
   restart: RestartPolicy;
   priority: Priority;
@@ -27,7 +27,7 @@ export interface VmForm {
   hasSeedDisk: boolean;
   hostname: string;
   sshKeys: string;
-  /** Answers do not include it, so empty text keeps it; null removes it. */
+  /** New user data. Responses omit the current data, so empty text keeps it; null removes it. */
   userData: string | null;
   /** Like `userData`. */
   networkConfig: string | null;
@@ -61,7 +61,7 @@ export function formOf({ spec }: Pick<Vm, "spec">): VmForm {
   };
 }
 
-/** Only what differs, so that nobody's change meanwhile is undone. */
+/** Returns only the changed fields, so that concurrent changes are not overwritten. */
 export function changeOf(vm: Pick<Vm, "spec">, form: VmForm): VmChange {
   const before = formOf(vm);
   const change: VmChange = policyChange(vm.spec.migration_policy, form.migrationPolicy);

@@ -2,7 +2,7 @@ import { expect, test } from "vitest";
 
 import { callerName, inWords, pageOf } from "./words";
 
-test("calls are said in words", () => {
+test("method names are formatted as words", () => {
   expect(["StartVm", "SetHostBmc", "StepDown"].map(inWords)).toEqual([
     "start VM",
     "set host BMC",
@@ -10,13 +10,13 @@ test("calls are said in words", () => {
   ]);
 });
 
-test("subjects with a page lead to it", () => {
+test("event subjects map to their page URLs", () => {
   expect(pageOf("vm/a b")).toBe("/vms/a%20b");
   expect(pageOf("migration/m1")).toBe("/migrations/m1");
   expect(pageOf("volume/data")).toBeNull();
   expect(pageOf("vm/")).toBeNull();
 });
 
-test("a user is called by its name", () => {
+test("caller names drop the user prefix", () => {
   expect([callerName("user/ada"), callerName("host/host1")]).toEqual(["ada", "host/host1"]);
 });

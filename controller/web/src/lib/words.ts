@@ -1,17 +1,17 @@
 const SHORT: Record<string, string> = { vm: "VM", nic: "NIC", bmc: "BMC" };
 
-/** The name of a call as people say it: `StartVm` is `start VM`. */
+/** Formats a method name as words: `StartVm` becomes `start VM`. */
 export function inWords(call: string): string {
   const words = call.split(/(?=[A-Z])/).map((word) => word.toLowerCase());
   return words.map((word) => SHORT[word] ?? word).join(" ");
 }
 
-/** `user/ada` is `ada`; hosts and controllers keep their kind. */
+/** Shortens `user/ada` to `ada`. Hosts and controllers keep their prefix. */
 export function callerName(caller: string): string {
   return caller.replace(/^user\//, "");
 }
 
-/** The page about `subject`, as events and the audit log name it; null: there is none. */
+/** The page URL for the subject of an event or audit record; null if there is none. */
 export function pageOf(subject: string): string | null {
   const [, kind, name] = /^(vm|host|migration|network|firewall)\/(.+)$/.exec(subject) ?? [];
   if (!kind || !name) return null;

@@ -1,4 +1,4 @@
-// The serial console of a VM. It stays while the VM moves, its controller restarts or the page is loaded again.
+// The serial console of a VM. Survives migrations, controller restarts and page reloads.
 
 import "../parts/terminal.css";
 
@@ -61,7 +61,7 @@ export function ConsolePage({ name }: { name: string }) {
 
   useEffect(() => terminal.current?.setScreenReader(isReadAloud), [isReadAloud]);
 
-  // A VM that has ended may be started again, by anybody.
+  // Reconnect when the VM is started again, which changes its epoch.
   const epoch = vm?.placement.epoch;
   useEffect(() => socket.current?.resume(), [epoch]);
 

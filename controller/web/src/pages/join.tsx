@@ -1,4 +1,4 @@
-// Adds a host: the line to type there, and the host as soon as it has come.
+// The page for adding a host. Shows the join command, then the host once it has joined.
 
 import "./join.css";
 

@@ -8,7 +8,7 @@ import { Button } from "../parts/button";
 import { TextField } from "../parts/field";
 import { Notice, Problem } from "../parts/notice";
 
-/** `ended`: somebody was at work here, and comes back to the same page. */
+/** `ended`: the session has expired, and the user returns to the same page after logging in. */
 export function LoginPage({ ended }: { ended: boolean }) {
   const [user, setUser] = useState("");
   const [password, setPassword] = useState("");

@@ -1,4 +1,4 @@
-// Whether all is well; if not, what to do first.
+// The overview page: cluster health and the most urgent problems.
 
 import "./overview.css";
 
@@ -101,7 +101,7 @@ function MatterLine({ matter: { tone, title, detail, href } }: { matter: Matter 
 function Figures({ cluster: { policy, no_spare, spare_known }, hosts }: { cluster: Cluster; hosts: Host[] }) {
   const up = hosts.filter(({ state }) => state === "up");
   const sum = (of: (host: Host) => number) => up.reduce((total, host) => total + of(host), 0);
-  // A host that gets no VMs has nothing to offer.
+  // Cordoned hosts contribute no free memory.
   const freeMib = sum((host) => (host.cordon ? 0 : host.memory_mib - host.used_memory_mib));
   const lost = Math.max(1, policy.failures_to_tolerate);
   return (

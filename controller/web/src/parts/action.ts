@@ -1,4 +1,4 @@
-// Something that a person started: whether it is under way, and why it failed.
+// State of a user-triggered action: whether it is running, and its error.
 
 import { useCallback, useRef, useState } from "preact/hooks";
 
@@ -8,11 +8,11 @@ import { say, sayError } from "./toasts";
 export interface Action {
   busy: boolean;
   error: ApiError | null;
-  /** Does `work`, once at a time; true: it succeeded. `done` is said then. */
+  /** Runs `work` unless it is already running. On success, shows `done` and returns true. */
   run: (work: () => Promise<unknown>, done?: string) => Promise<boolean>;
 }
 
-/** `quiet`: whoever uses it shows the error. */
+/** With `quiet`, errors get no toast and the caller must display them. */
 export function useAction({ quiet = false } = {}): Action {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<ApiError | null>(null);

@@ -13,9 +13,9 @@ import { Dialog } from "./dialog";
 import { Because, Notice } from "./notice";
 import { Status } from "./status";
 
-/** Under way at once: enough for thousands in a minute, and little for the cluster. */
+/** Concurrent requests: enough for thousands of VMs per minute, with little load on the cluster. */
 const PARALLEL = 4;
-/** Lines that a browser shows without a wait; there is a sum above them. */
+/** Maximum result lines, to keep rendering fast. A summary above them has the totals. */
 const LINES_MAX = 300;
 const NAMED_MAX = 12;
 

@@ -7,14 +7,14 @@ export type ButtonLinkProps = Pick<ButtonProps, "children" | "icon" | "look" | "
   href: string;
 };
 
-/** A link that looks like the buttons beside it, because it leads to where something is done. */
+/** A link styled as a button, for actions that have their own page. */
 export function ButtonLink(props: ButtonLinkProps) {
   const { children, href, icon, look = "", why, little = false } = props;
   const id = useId();
   return (
     <a
       class={`button ${look} ${little ? "little" : ""}`}
-      // Without an address it is no link, but can still be reached and explained.
+      // A disabled link has no href, but stays focusable so that its tooltip can be shown.
       {...(why ? { role: "link", tabIndex: 0 } : { href })}
       aria-disabled={Boolean(why)}
       aria-describedby={why ? id : undefined}

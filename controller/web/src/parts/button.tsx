@@ -9,14 +9,14 @@ export interface ButtonProps {
   children: ComponentChildren;
   onClick?: () => unknown;
   icon?: IconName;
-  /** `main`: what most people came for. `danger`: something is lost. */
+  /** `main`: the primary action. `danger`: a destructive action. */
   look?: "main" | "danger" | "main danger" | "quiet" | undefined;
   little?: boolean;
   type?: "button" | "submit";
-  /** Why it cannot be used now. The button stays reachable, so that everybody can learn that. */
+  /** Why the button is disabled. It stays focusable, so that all users can read the reason. */
   why?: string | null | undefined;
   busy?: boolean;
-  /** Where its text alone does not say what it is about. */
+  /** Accessible label, for a button whose text alone is ambiguous. */
   label?: string;
 }
 

@@ -1,4 +1,4 @@
-// A chart over seconds. uPlot is loaded with the first one.
+// A time series chart. uPlot is loaded on first use.
 
 import "uplot/dist/uPlot.min.css";
 import "./chart.css";
@@ -14,22 +14,22 @@ export interface Line {
   /** A CSS variable. */
   colour: string;
   text: (value: number) => string;
-  /** On an axis from 0 to at least 100, which is on the right if there are other lines. */
+  /** Plots the line on an axis from 0 to at least 100, on the right if there are other lines. */
   isPercent?: boolean;
 }
 
 export interface ChartProps {
-  /** For those who cannot see it: what it shows now. */
+  /** Summary of the current values, for screen readers. */
   summary: string;
   lines: readonly Line[];
   /** Seconds, then a column for each line; null is a gap. */
   data: readonly (readonly (number | null)[])[];
-  /** The seconds are Unix time, and the axis covers so many up to the last. */
+  /** Length of the displayed time window, in seconds. If set, the x values are Unix time. */
   lastSeconds?: number;
 }
 
 const HEIGHT = 190;
-/** Marks of an axis of bytes are round numbers of KiB, MiB and GiB. */
+/** Tick intervals for byte axes: powers of two give round numbers of KiB, MiB and GiB. */
 const BINARY = Array.from({ length: 50 }, (_, power) => 2 ** power);
 
 export function Chart({ summary, lines, data, lastSeconds }: ChartProps) {
@@ -84,7 +84,7 @@ function lastOf(column: readonly (number | null)[] | undefined, text: Line["text
   return value === null ? "not measured" : text(value ?? 0);
 }
 
-/** `20:05`, where the reader is. */
+/** Formats a time in the browser's time zone: `20:05`. */
 const timeOfDay = (seconds: number) => new Date(seconds * 1000).toTimeString().slice(0, 5);
 
 function optionsOf(lines: readonly Line[], width: number, lastSeconds?: number): UPlot.Options {

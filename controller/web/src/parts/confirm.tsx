@@ -1,4 +1,4 @@
-// Asks back before something is lost.
+// A confirmation dialog for destructive actions.
 
 import type { ComponentChildren } from "preact";
 
@@ -6,13 +6,13 @@ import { FormDialog } from "./dialog";
 import { Notice } from "./notice";
 
 export interface ConfirmProps {
-  /** `Delete web?` */
+  /** The question, such as `Delete web?`. */
   title: string;
   /** The verb on the button: never just "OK". */
   submit: string;
-  /** What is lost. */
+  /** Describes what the action destroys. */
   loses: string;
-  /** Why it cannot be done yet. */
+  /** Why the submit button is disabled. */
   why?: string | null;
   onSubmit: () => Promise<unknown>;
   onClose: () => void;

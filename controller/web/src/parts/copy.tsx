@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 
 import { Button } from "./button";
 
-/** Text to take elsewhere. Where the browser gives no clipboard, a click selects all of it. */
+/** Text with a copy button. Without clipboard access, a click selects the whole text. */
 export function Copy({ text }: { text: string }) {
   const [result, setResult] = useState("Copy");
   const copy = async () => {

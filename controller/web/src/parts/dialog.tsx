@@ -1,4 +1,4 @@
-// A question in front of the page. The browser keeps the focus inside, closes it with Escape, and returns the focus.
+// A modal dialog. The browser keeps the focus inside, closes it with Escape, and returns the focus.
 
 import "./dialog.css";
 
@@ -15,7 +15,7 @@ export interface DialogProps {
   children: ComponentChildren;
 }
 
-/** While it is `busy`, a stray Escape does not close it: that would cancel an upload. */
+/** While `busy`, Escape does not close the dialog, because that would cancel an upload. */
 export function Dialog({ title, onClose, children, busy = false }: DialogProps & { busy?: boolean }) {
   const box = useRef<HTMLDialogElement>(null);
   const id = useId();
@@ -45,11 +45,11 @@ export function Dialog({ title, onClose, children, busy = false }: DialogProps &
 export interface FormDialogProps extends DialogProps {
   /** The verb on the button. */
   submit: string;
-  /** Something is lost by it. */
+  /** Whether the action is destructive. */
   danger?: boolean;
-  /** Why it cannot be done yet. */
+  /** Why the submit button is disabled. */
   why?: string | null;
-  /** Does it. The dialog closes when that has succeeded, and says why when it has not. */
+  /** Performs the action. The dialog closes on success and shows the error on failure. */
   onSubmit: () => Promise<unknown>;
 }
 

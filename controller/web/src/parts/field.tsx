@@ -14,7 +14,7 @@ export interface TextFieldProps extends Common {
   /** Values to choose from; others can be typed. */
   options?: readonly string[];
   type?: "text" | "password" | "number";
-  /** For password managers. */
+  /** Autocomplete hint for password managers. */
   autocomplete?: string;
   placeholder?: string;
   required?: boolean;
@@ -40,7 +40,7 @@ export function TextField(props: TextFieldProps) {
   const id = useId();
   const input = useRef<HTMLInputElement>(null);
   useLayoutEffect(() => input.current?.setCustomValidity(problem), [problem]);
-  // Preact's types want a literal, because some kinds cannot have a list.
+  // Preact's types require a literal, because some input types cannot have a list.
   const kind = type as "text";
   return (
     <div class="field">

@@ -2,7 +2,7 @@ import "./folded.css";
 
 import type { ComponentChildren } from "preact";
 
-/** What most people do not need. */
+/** A collapsed section for rarely needed content. */
 export function Folded({ title, children }: { title: ComponentChildren; children: ComponentChildren }) {
   return (
     <details class="panel folded">

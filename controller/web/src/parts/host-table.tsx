@@ -42,7 +42,7 @@ export function HostTable({ hosts }: { hosts: Host[] }) {
               </td>
               <td class="number">{host.vms}</td>
               <td class="wide">
-                {/* Several vCPUs share a CPU, so this is no share of a whole. */}
+                {/* Several vCPUs share a CPU, so this ratio is not a percentage. */}
                 <span title={`${counted(host.used_vcpus, "vCPU")} of VMs on ${counted(host.cpus, "CPU")}`}>
                   {host.used_vcpus} / {host.cpus}
                 </span>

@@ -1,4 +1,4 @@
-// Line drawings of 16 by 16, in the colour of the text beside them. They say nothing to screen readers: the text does.
+// 16 by 16 line icons in the text colour. Hidden from screen readers, which read the adjacent text.
 
 const SHAPES = {
   overview: "M2.5 2.5h4v6h-4zM9.5 2.5h4v3.5h-4zM9.5 9h4v4.5h-4zM2.5 11.5h4v2h-4z",

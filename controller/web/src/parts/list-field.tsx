@@ -14,7 +14,7 @@ export interface ListFieldProps<T> {
   onValue: (value: T[]) => void;
   /** The entry that the button adds. */
   blank: T;
-  /** Tells an entry from the others, for screen readers. */
+  /** Returns an entry's name for screen readers. */
   nameOf: (entry: T) => string;
   /** The two fields of an entry, and perhaps a checkbox. */
   children: (entry: T, update: (changes: Partial<T>) => void) => ComponentChildren;

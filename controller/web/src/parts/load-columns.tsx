@@ -1,4 +1,4 @@
-// Columns with the measured load. The head of a table reads it for the rows that are drawn.
+// Columns with the measured load. The table header fetches the load of the rendered rows.
 
 import "./load.css";
 
@@ -10,9 +10,9 @@ import { hostLoads, type Load, type NamedLoad, vmLoads } from "../api/load";
 import { Alarm } from "../lib/alarm";
 import { bytes } from "../lib/format";
 
-/** Least time between two requests while somebody scrolls. */
+/** Minimum interval between requests while scrolling. */
 const GATHER_MS = 400;
-/** From this CPU wait on, guests are noticeably slower. */
+/** CPU wait threshold above which guests are noticeably slower. */
 const HIGH_WAIT_PERCENT = 10;
 
 function columns(sourceOf: (names: string[]) => Source<NamedLoad[]>) {

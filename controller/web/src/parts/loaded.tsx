@@ -1,4 +1,4 @@
-// What a page shows while, and instead of, what it has to read.
+// Loading and error states for fetched data.
 
 import type { ComponentChildren } from "preact";
 
@@ -15,7 +15,7 @@ export function Loaded<T>({ live, children }: LoadedProps<T>) {
   const { value, error, readMs } = live;
   if (value === null) return error ? <Problem error={error} /> : <p class="muted loading">Loading…</p>;
   const isGone = error?.status === 404;
-  // That nothing is answered at all stands above the page.
+  // Connection errors are already shown in the banner above the page.
   const isOwn = error !== null && error.status !== 0;
   return (
     <>

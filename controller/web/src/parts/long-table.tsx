@@ -1,4 +1,4 @@
-// A table of any length: only the rows that are seen are in the document, the others are room above and below.
+// A virtualized table: only visible rows are in the DOM, with spacers above and below.
 
 import "./long-table.css";
 
@@ -8,19 +8,19 @@ import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type Range, visibleRows } from "../lib/rows";
 
 const ROW_HEIGHT = 38;
-/** Rows that are read before somebody sees them, so that a quick scroll does not come to an end. */
+/** Number of rows to prefetch, so that fast scrolling does not run out of rows. */
 const AHEAD = 600;
 
 export interface LongTableProps {
   label: string;
   head: ComponentChildren;
-  /** Rows that can be drawn. */
+  /** Number of loaded rows. */
   count: number;
-  /** Whether these are all rows. */
+  /** Whether all rows are loaded. */
   complete: boolean;
   /** Draws `tr` elements; the first has the number `range.first`. */
   rows: (range: Range) => ComponentChildren;
-  /** Somebody looks at other rows. */
+  /** Called when the range of needed rows changes. */
   onLook: (range: Range) => void;
 }
 
@@ -42,7 +42,7 @@ export function LongTable({ label, head, count, complete, rows, onLook }: LongTa
     };
   }, []);
 
-  // Beyond the last row that is there lie those that are still to be read.
+  // The range may extend past the loaded rows, which triggers loading more.
   const wantedEnd = Math.ceil((place.top + place.height) / ROW_HEIGHT) + AHEAD;
   useLayoutEffect(() => onLook({ first: range.first, end: wantedEnd }), [range.first, wantedEnd, onLook]);
 

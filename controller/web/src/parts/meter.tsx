@@ -4,13 +4,13 @@ import type { CopyProgress } from "../api/types";
 import { bytes, percent } from "../lib/format";
 
 export interface MeterProps {
-  /** What is measured, for those who do not see the column's head. */
+  /** Name of the measured quantity, for screen readers. */
   label: string;
   value: number;
   max: number;
   /** The numbers with their unit. */
   text: string;
-  /** Colours the last tenth: for what must not become full. */
+  /** Highlights the meter from 85 % on, for resources that must not fill up. */
   fills?: boolean;
 }
 

@@ -4,11 +4,11 @@ import { Choice, TextField } from "./field";
 export interface MigrationPolicyFieldsProps {
   value: PolicyForm;
   onValue: (value: PolicyForm) => void;
-  /** What applies while a field is empty, such as "default". */
+  /** Placeholder for empty fields, such as "default". */
   inherited: string;
 }
 
-/** The settings that the cluster, a VM and a single migration each can have. */
+/** Migration policy fields, shared by the forms for the cluster, a VM and a single migration. */
 export function MigrationPolicyFields({ value, onValue, inherited }: MigrationPolicyFieldsProps) {
   const number = (name: Exclude<keyof PolicyForm, "postcopy">) => ({
     type: "number" as const,

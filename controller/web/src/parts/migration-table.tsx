@@ -6,7 +6,7 @@ import { migrationState } from "../lib/states";
 import { Status } from "./status";
 import { Ago } from "./time";
 
-/** `withVm`: they are of several VMs. */
+/** `withVm` adds a VM column, for migrations of several VMs. */
 export function MigrationTable({
   migrations,
   withVm = false,

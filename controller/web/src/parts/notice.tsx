@@ -21,7 +21,7 @@ export function Notice({ tone, children, actions }: NoticeProps) {
   );
 }
 
-/** A reason of the cluster's, with its stable code for a search in the manual. */
+/** Shows a reason from the cluster with its error code, which users can look up in the manual. */
 export function Because({ reason }: { reason: Reason }) {
   return (
     <span class="wrap">

@@ -1,4 +1,4 @@
-// Operations of the cluster. All kinds look alike, because later controllers add kinds.
+// Operations of the cluster. All kinds are rendered generically, because later controllers add kinds.
 
 import "./operation.css";
 
@@ -19,7 +19,7 @@ import { Status } from "./status";
 import { Subject } from "./subject";
 import { Ago } from "./time";
 
-/** Steps and their progress make no events. */
+/** Polling interval for steps and their progress, which emit no events. */
 export const PROGRESS_MS = 1000;
 
 /** A list of operations, which is read often while one of them is active. */
@@ -86,7 +86,7 @@ function Line({ operation }: { operation: Operation }) {
   );
 }
 
-/** The state, the reason and the steps. */
+/** Shows an operation's state, failure reason and steps. */
 export function OperationProgress({ operation }: { operation: Operation }) {
   const { state, reason, steps } = operation;
   const done = steps.filter((step) => step.state === "done").length;
@@ -129,7 +129,7 @@ interface CancelButtonProps {
   children: string;
 }
 
-/** Absent once the operation cannot be cancelled. The role that it needs depends on the kind, so the cluster decides. */
+/** Hidden once the operation cannot be cancelled. The cluster checks the role, which depends on the kind. */
 export function CancelButton({ operation, little = false, children }: CancelButtonProps) {
   const { id, title, subjects, can_cancel } = operation;
   const cancelling = useAction();

@@ -1,4 +1,4 @@
-// The frame of a page: its heading gets the focus when somebody comes to it, so that a screen reader says where they are.
+// The page layout. The heading gets the focus on navigation, so that screen readers announce the page.
 
 import "./page.css";
 
@@ -7,12 +7,12 @@ import { useEffect, useLayoutEffect, useRef } from "preact/hooks";
 
 export interface PageProps {
   title: string;
-  /** Where it belongs: an address and its name. */
+  /** URL and name of the parent page. */
   parent?: readonly [address: string, name: string];
-  /** Beside the heading: a state. */
+  /** Status shown beside the heading. */
   state?: ComponentChildren;
   actions?: ComponentChildren;
-  /** It is as high as the window: its last part scrolls by itself. */
+  /** Whether the page fills the window's height, with its last child scrolling separately. */
   filling?: boolean;
   children: ComponentChildren;
 }
@@ -26,7 +26,7 @@ export function Page({ title, parent, state, actions, filling = false, children 
   }, [title]);
   // An effect after the paint would take the focus from a field that is already in use.
   useLayoutEffect(() => {
-    // A page that was just loaded begins where the browser puts the focus.
+    // On the initial page load, keep the browser's default focus.
     if (!isFirst) heading.current?.focus({ preventScroll: true });
     isFirst = false;
   }, []);

@@ -16,7 +16,7 @@ export interface PagedTableProps<R extends ListRoute> {
   row: (item: Item<R>, position: number) => ComponentChildren;
 }
 
-/** A long list, below its number of rows. */
+/** A paged table with its row count above it. */
 export function PagedTable<R extends ListRoute>({ label, noun, list, head, row }: PagedTableProps<R>) {
   const { count, complete } = list.pages;
   const number = complete

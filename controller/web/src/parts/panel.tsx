@@ -5,10 +5,10 @@ import { useId } from "preact/hooks";
 
 export interface PanelProps {
   title: string;
-  /** Buttons and links in its head. */
+  /** Buttons and links in the panel's header. */
   actions?: ComponentChildren;
   children: ComponentChildren;
-  /** `flush`: a table reaches to the edges. */
+  /** Removes the padding, so that a table extends to the panel's edges. */
   flush?: boolean;
 }
 
@@ -27,7 +27,7 @@ export function Panel({ title, actions, children, flush = false }: PanelProps) {
 
 export type Fact = [name: string, value: ComponentChildren];
 
-/** Names and values. Those without a value are left out. */
+/** A list of names and values. Omits entries without a value. */
 export function Facts({ facts }: { facts: Fact[] }) {
   const known = facts.filter(
     ([, value]) => value !== null && value !== undefined && value !== "" && value !== false,

@@ -2,10 +2,10 @@ import { useEffect, useLayoutEffect, useState } from "preact/hooks";
 
 import { setQuery } from "../lib/router";
 
-/** Not a request for each letter. */
+/** Debounce delay, which avoids a request per keystroke. */
 const TYPING_MS = 250;
 
-/** A filter whose text is a parameter of the address. */
+/** A filter field bound to a URL query parameter. */
 export function QueryField({
   name,
   label,

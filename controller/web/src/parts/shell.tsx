@@ -1,4 +1,4 @@
-// What is around each page: where one can go, who one is, and whether what is on show is up to date.
+// The frame around every page: navigation, current user and connection status.
 
 import "./shell.css";
 
@@ -34,12 +34,12 @@ const PLACES: readonly (readonly [address: string, name: string, icon: IconName]
   ["/activity", "Activity", "activity"],
   ["/access", "Access", "people"],
 ];
-/** These have nothing for a user with roles for some VMs only. */
+/** Pages hidden from users who have only label-scoped roles. */
 const OF_CLUSTER = ["/", "/hosts", "/networks", "/cluster", "/maintenance"];
 
-/** A connection that is lost for a moment, as while a controller restarts, is nobody's concern. */
+/** Delay before a lost connection is reported, which hides brief outages such as a controller restart. */
 const WORTH_SAYING_MS = 3000;
-/** Without events pages are read again now and then. */
+/** Delay before a lost event stream is reported. Pages still poll in the meantime. */
 const LATE_MS = 20_000;
 
 export function Shell({ children }: { children: ComponentChildren }) {

@@ -1,4 +1,4 @@
-// A state as a word with a mark. The mark's form differs too, for those who do not tell its colours apart.
+// A status label with an icon. The icons differ in shape as well as colour, for colour-blind users.
 
 import "./status.css";
 

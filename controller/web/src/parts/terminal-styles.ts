@@ -1,6 +1,6 @@
-// xterm.js styles itself by `style` elements and attributes. The page's content security policy forbids those in the document, as
-// an attacker would add them, but lets scripts set the same rules by style sheet objects and `element.style`. So this turns the
-// former into the latter, for elements of the kinds that xterm.js makes; nothing else in the console makes such.
+// xterm.js uses `style` elements and attributes, which the content security policy forbids because an attacker
+// could inject them. This module converts them to style sheet objects and `element.style`, which the policy allows.
+// It affects only the kinds of elements that xterm.js creates; nothing else in the console creates such styles.
 
 export function allowTerminalStyles(): void {
   const createElement = document.createElement.bind(document);
@@ -13,7 +13,7 @@ export function allowTerminalStyles(): void {
   };
 }
 
-/** Makes `element` take rules as a `style` element does, as long as it is not removed. */
+/** Makes `element` act like a `style` element until it is removed. */
 function sheetElement(element: HTMLElement): HTMLElement {
   const sheet = new CSSStyleSheet();
   document.adoptedStyleSheets = [...document.adoptedStyleSheets, sheet];

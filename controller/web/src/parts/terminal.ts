@@ -1,4 +1,4 @@
-// A terminal as xterm.js draws it. It is loaded with the first console.
+// A terminal based on xterm.js, which is loaded when the first console opens.
 
 import "@xterm/xterm/css/xterm.css";
 
@@ -7,10 +7,10 @@ import { Terminal } from "@xterm/xterm";
 
 import { allowTerminalStyles } from "./terminal-styles";
 
-/** What a serial console is taken for by guests, which never learn the real size. */
+/** The width that guests assume for a serial console. They never learn the real size. */
 const COLUMNS_MIN = 80;
 const SCROLLBACK_LINES = 10_000;
-/** As in `ctl vm console`. */
+/** With Ctrl, this key leaves the terminal, as in `ctl vm console`. */
 const LEAVE_KEY = "]";
 
 allowTerminalStyles();
@@ -24,7 +24,7 @@ export interface TerminalHandle {
 
 export interface TerminalListener {
   input: (data: string) => void;
-  /** Ctrl-]: Tab belongs to the guest, so this leads out by keyboard. */
+  /** Called on Ctrl-] to move the focus out, because Tab goes to the guest. */
   leave: () => void;
 }
 
@@ -34,7 +34,7 @@ export function openTerminal(element: HTMLElement, { input, leave }: TerminalLis
     fontSize: 13,
     scrollback: SCROLLBACK_LINES,
     cursorBlink: true,
-    // Guests write what they like, also colours that cannot be read.
+    // Guests may choose unreadable colours.
     minimumContrastRatio: 4.5,
     theme: {
       background: "#0a0f0e",

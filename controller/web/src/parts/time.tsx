@@ -1,7 +1,7 @@
 import { now } from "../lib/clock";
 import { instant, relative } from "../lib/format";
 
-/** `3 min ago`, with the exact time as its title. */
+/** Shows a relative time such as `3 min ago`, with the exact time as a tooltip. */
 export function Ago({ ms }: { ms: number }) {
   return (
     <time class="nowrap" dateTime={new Date(ms).toISOString()} title={instant(ms)}>

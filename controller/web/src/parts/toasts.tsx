@@ -1,4 +1,4 @@
-// What became of something, for a moment. Errors stay until they are put away.
+// Toast notifications. Errors stay until they are dismissed.
 
 import "./toasts.css";
 
@@ -15,7 +15,7 @@ interface Toast {
 }
 
 const SHOWN_MS = 6000;
-/** A long message stays until it can have been read. */
+/** Longer messages stay longer, so that there is time to read them. */
 const READING_MS_PER_CHARACTER = 150;
 const SHOWN_MAX = 4;
 

@@ -15,7 +15,7 @@ export interface VmButtonProps {
   onDone?: () => void;
 }
 
-/** Does something with a VM, after a question if anything is lost by it. */
+/** A button for a VM action. Prompts for confirmation if the action is destructive. */
 export function VmButton({ action, vm, look, onDone }: VmButtonProps) {
   const { verb, loses, run } = action;
   const [isAsking, setAsking] = useState(false);

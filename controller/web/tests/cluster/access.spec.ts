@@ -1,11 +1,11 @@
-// Users and tokens against a controller, and what others see of it at once.
+// Tests users, tokens and their live updates against a real controller.
 
 import { expect, test } from "@playwright/test";
 
 import type { Session } from "../../src/api/types";
 import { call, logIn } from "./session";
 
-test("a new token works until it is revoked, and the log has both", async ({ page, playwright, baseURL }) => {
+test("a token works until revoked, and both changes are audited", async ({ page, playwright, baseURL }) => {
   const description = `test ${Date.now()}`;
   await logIn(page, "/access");
   await page.getByRole("button", { name: "New token" }).click();
@@ -31,7 +31,7 @@ test("a new token works until it is revoked, and the log has both", async ({ pag
   await expect(page.getByText("revoke token").first()).toBeVisible();
 });
 
-test("a user who is made in one window appears in another", async ({ page, context }) => {
+test("a user created in one window appears in another", async ({ page, context }) => {
   const name = `test-${Date.now()}`;
   await logIn(page, "/access");
   const other = await context.newPage();
@@ -55,7 +55,7 @@ test("a user who is made in one window appears in another", async ({ page, conte
   await expect(other.getByRole("rowheader", { name })).toHaveCount(0);
 });
 
-test("a browser whose token is revoked is thrown out", async ({ page, browser }) => {
+test("a browser whose token is revoked is logged out", async ({ page, browser }) => {
   const other = await browser.newPage();
   await logIn(other, "/hosts");
   const { token } = await call<Session>(other, "GET /session");

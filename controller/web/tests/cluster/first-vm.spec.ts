@@ -38,7 +38,7 @@ test("the first page is at most 300 kB on the wire", async ({ page }) => {
   expect(sum).toBeLessThanOrEqual(300_000);
 });
 
-test("one form leads to a running VM, also after a refusal halfway", async ({ page }) => {
+test("one form creates a running VM, even after a failed step", async ({ page }) => {
   await logIn(page, "/");
   await expectNone(page, "images", "networks", "volumes", "vms");
   await follow(page, "New VM");
@@ -64,12 +64,12 @@ test("one form leads to a running VM, also after a refusal halfway", async ({ pa
   await click(page, "Create");
   await expect(page.getByRole("region", { name: "Status" })).toContainText(/Runs on\s*host\d/);
   expect(changes).toEqual(["POST /operations", "POST /networks", "POST /volumes", "POST /vms"]);
-  // The guest comes from its disk, and halts if it has no NIC.
+  // The guest boots from its disk, and halts if it has no NIC.
   await follow(page, "Console");
   await ping(page, "hello");
 });
 
-test("the guest runs on while its disk moves and its host is drained", async ({ page, context }) => {
+test("the guest keeps running while its disk moves and its host is drained", async ({ page, context }) => {
   await logIn(page, "/storage");
   const watcher = await context.newPage();
   await watcher.goto("/vms/shop/console");

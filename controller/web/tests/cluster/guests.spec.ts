@@ -1,12 +1,12 @@
-// A day's work with real guests, on a new development cluster. Each test goes on where the one before has ended.
-// With DROVER_SCREENSHOTS=1 they write the pictures of docs/guides/web.md.
+// Common workflows with real guests, on a new development cluster. Each test builds on the previous
+// one. With DROVER_SCREENSHOTS=1 they write the pictures of docs/guides/web.md.
 
 import { expect, type Page, test } from "@playwright/test";
 
 import { call, logIn, password } from "./session";
 import { failOnPageErrors, hostOf, picture, ping, terminal } from "./steps";
 
-/** The probe guest, which takes little of the machine like this. */
+/** Command line that keeps the probe guest's load low. */
 const CMDLINE = "own=4M rate=200 hz=100";
 const MARKUP = "<img src=/none onerror=alert(1)>";
 
@@ -15,7 +15,7 @@ test.use({ viewport: { width: 1100, height: 680 } });
 
 failOnPageErrors();
 
-/** From the list of VMs to the page of a new one that runs. */
+/** Creates a VM from the VM list, and waits on its page until it runs. */
 async function createVm(page: Page, name: string): Promise<void> {
   await page.getByRole("link", { name: "New VM" }).first().click();
   await page.getByLabel("Name").fill(name);
@@ -35,7 +35,7 @@ test("a new VM starts, and answers on its console", async ({ page }) => {
   await ping(page, "hello");
 });
 
-test("what is typed during a migration is answered, once and in order", async ({ page, context }) => {
+test("input during a migration is answered once and in order", async ({ page, context }) => {
   const typist = await context.newPage();
   let output = "";
   typist.on("websocket", (socket) =>
@@ -96,7 +96,7 @@ test("a host is drained until it is safe to reboot, and gets its VM back", async
   expect(await hostOf(page, "shop")).toBe(host);
 });
 
-test("text of guests and users stays text", async ({ page }) => {
+test("markup from guests and users is escaped", async ({ page }) => {
   const expectText = async () => {
     await expect(page.getByRole("main")).toContainText(MARKUP);
     await expect(page.locator("img[onerror]")).toHaveCount(0);
@@ -130,12 +130,12 @@ test("a viewer sees a VM, and can neither stop it nor use its console", async ({
   );
   await page.goto("/vms/shop/console");
   await expect(page.getByText("Requires the role vm-user")).toBeVisible();
-  // The controller refuses it too.
+  // The controller also rejects direct requests.
   await call(page, "POST /vms/shop/stop", undefined, 403);
   await call(page, "POST /migrations", { vm: "shop", to: "host1" }, 403);
 });
 
-test("an operator of some VMs creates one, and is shown nothing else", async ({ page, context }) => {
+test("a label-scoped operator creates a VM and sees no others", async ({ page, context }) => {
   await logIn(page, "/");
   await call(page, "POST /users", { name: "otto", password, roles: [{ role: "operator", vms: "team=web" }] });
   await context.clearCookies();
@@ -172,7 +172,7 @@ test("a volume is created on the Storage page, and deleted", async ({ page }) =>
   await expect(row).toHaveCount(0);
 });
 
-test("a console goes on when its VM is stopped and started again", async ({ page }) => {
+test("a console resumes when its VM is stopped and started again", async ({ page }) => {
   await logIn(page, "/vms/shop/console");
   await ping(page, "first");
   await call(page, "POST /vms/shop/stop");

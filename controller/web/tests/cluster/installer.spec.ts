@@ -12,7 +12,7 @@ const { DROVER_VM: vm = "", DROVER_TEXT_BEFORE: before = "", DROVER_TEXT_AFTER: 
 const TIMEOUT_MS = 1_800_000;
 const expect = expectSoon.configure({ timeout: TIMEOUT_MS });
 
-/** Places in the installer's window of 1024 by 768 pixels. */
+/** Coordinates in the installer's window of 1024 by 768 pixels. */
 const SCREEN_WIDTH = 1024;
 const ERROR_ICON = { x: 32, y: 152, width: 1, height: 1 };
 const CONTINUE = { x: 960, y: 742 };
@@ -68,7 +68,7 @@ test("the installer takes keys and clicks before and after a migration", async (
   await expect.poll(showsError, "the installer reports that it has no NIC").toBe(true);
   await clickContinue(canvas);
   await expect.poll(showsField, "the installer asks for the hostname").toBe(true);
-  // It replaces the default, which is selected.
+  // The typed text replaces the selected default.
   await type(before, 0);
 
   let reconnections = 0;

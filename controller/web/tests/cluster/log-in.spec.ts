@@ -1,10 +1,10 @@
-// Against a controller: DROVER_URL, DROVER_USER and DROVER_PASSWORD say which, and who logs in.
+// Logs in to the controller at DROVER_URL with DROVER_USER and DROVER_PASSWORD.
 
 import { expect, test } from "@playwright/test";
 
 import { logIn, password, user } from "./session";
 
-test("somebody logs in, sees the controllers, and logs out", async ({ page }) => {
+test("a user logs in, sees the controllers, and logs out", async ({ page }) => {
   const complaints: string[] = [];
   page.on("pageerror", (error) => complaints.push(error.message));
   await page.goto("/hosts");
@@ -28,7 +28,7 @@ test("somebody logs in, sees the controllers, and logs out", async ({ page }) =>
   expect(complaints).toEqual([]);
 });
 
-test("the overview is drawn with an empty cache; how soon is printed", async ({ page, context, browser }) => {
+test("the overview's load time is measured with an empty cache", async ({ page, context, browser }) => {
   await logIn(page, "/");
   const storageState = await context.storageState();
   await page.close();
@@ -36,7 +36,7 @@ test("the overview is drawn with an empty cache; how soon is printed", async ({ 
   while (timesMs.length < 3) {
     const fresh = await browser.newPage({ storageState });
     await fresh.goto("/", { waitUntil: "commit" });
-    // Asked at each frame. The clock begins with the navigation.
+    // Polled on every frame. `performance.now()` counts from the navigation.
     const drawn = await fresh.waitForFunction(
       () => document.querySelector("main")?.textContent.includes("leader") && performance.now(),
     );

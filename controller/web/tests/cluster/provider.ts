@@ -8,13 +8,13 @@ import Provider from "oidc-provider";
 export interface Person {
   name: string;
   groups: string[];
-  /** Where the provider says these; providers differ in it. */
+  /** Where the provider sends the name and groups. This differs between providers. */
   toldIn?: "id_token" | "userinfo";
 }
 
 const LOG_IN_PAGE = `<!doctype html><title>Provider</title><form><label>Account <input name="account"></label></form>`;
 
-/** `people`: by their accounts, read at each log-in. */
+/** Starts the provider. `people` is keyed by account and is read at each log-in. */
 export async function startProvider(
   issuer: string,
   controller: string,

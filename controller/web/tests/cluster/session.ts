@@ -3,7 +3,7 @@ import { expect, type Page } from "@playwright/test";
 export const user = process.env.DROVER_USER ?? "admin";
 export const password = process.env.DROVER_PASSWORD ?? "";
 
-/** Logs in, and comes to the page at `path`. */
+/** Logs in, and opens the page at `path`. */
 export async function logIn(page: Page, path: string, name = user): Promise<void> {
   await page.goto(path);
   await page.getByLabel("User").fill(name);
@@ -12,7 +12,7 @@ export async function logIn(page: Page, path: string, name = user): Promise<void
   await expect(page.getByRole("button", { name: "Log out" })).toBeVisible();
 }
 
-/** A request with the page's session that must be answered with `status`. It waits out an election. */
+/** Sends a request with the page's session and expects `status`. Retries during an election. */
 export async function call<T>(
   page: Page,
   request: `${string} /${string}`,

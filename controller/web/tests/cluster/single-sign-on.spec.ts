@@ -21,7 +21,7 @@ test.afterAll(() => {
   provider.close().closeAllConnections();
 });
 
-/** Goes through the provider in a browser that it does not know yet; gives the controller's answer. */
+/** Logs in through the provider without an existing session. Returns the controller's response. */
 async function signOn(page: Page, person: Person): Promise<Response> {
   const account = `account-of-${person.name}`;
   people.set(account, person);
@@ -52,7 +52,7 @@ async function expectRefusal(
   await call(page, "GET /session", undefined, 401);
 }
 
-/** The address with a new code, to which the provider would send this browser back. It is logged out. */
+/** Returns a callback URL with an unused authorization code, and leaves the browser logged out. */
 async function unusedCallback(page: Page, name: string): Promise<string> {
   await signOn(page, { name, groups: ["staff"] });
   await logOut(page);
@@ -68,7 +68,7 @@ async function logOut(page: Page): Promise<void> {
   await expect(page.getByLabel("Password")).toBeVisible();
 }
 
-test("groups give roles, anew at each log-in", async ({ page }) => {
+test("roles are derived from groups at each log-in", async ({ page }) => {
   await signOn(page, { name: "grace", groups: ["web", "choir"] });
   expect(await sessionOf(page)).toMatchObject({
     user: "grace",
@@ -78,7 +78,7 @@ test("groups give roles, anew at each log-in", async ({ page }) => {
   expect(await sessionOf(page)).toMatchObject({ user: "grace", roles: [{ role: "viewer", vms: null }] });
 });
 
-test("who is in no group with a role is refused", async ({ page }) => {
+test("a user whose groups have no role is rejected", async ({ page }) => {
   await expectRefusal(page, await signOn(page, { name: "linus", groups: ["choir"] }), 403, "no group");
 });
 
@@ -88,11 +88,11 @@ test("the name of a local user is refused, and that user stays as it is", async 
   expect((await sessionOf(page)).roles).toEqual([{ role: "admin", vms: null }]);
 });
 
-test("a log-in ends only in the browser that began it", async ({ page, browser }) => {
+test("a log-in completes only in the browser that started it", async ({ page, browser }) => {
   const callback = await unusedCallback(page, "edsger");
   const other = await browser.newPage();
   await expectRefusal(other, await other.goto(callback), 401, "browser");
-  // Nor with an attempt of its own.
+  // The callback also fails after the other browser has started its own log-in.
   await other.goto("/sso/start");
   await expectRefusal(other, await other.goto(callback), 401, "browser");
   await other.close();
@@ -100,7 +100,7 @@ test("a log-in ends only in the browser that began it", async ({ page, browser }
   expect((await sessionOf(page)).user).toBe("edsger");
 });
 
-test("a code works once", async ({ page, context }) => {
+test("an authorization code works only once", async ({ page, context }) => {
   const callback = await unusedCallback(page, "barbara");
   const withAttempt = await context.cookies();
   await page.goto(callback);

@@ -23,7 +23,7 @@ export async function picture(page: Page, name: string): Promise<void> {
   if (process.env.DROVER_SCREENSHOTS) await page.screenshot({ path: `../../docs/images/${name}.png` });
 }
 
-/** Where the VM runs, once it does and is not being moved. */
+/** Waits until the VM is running and not migrating, and returns its host. */
 export async function hostOf(page: Page, name: string): Promise<string> {
   const read = () => call<Vm>(page, `GET /vms/${name}`);
   await expect.poll(read).toMatchObject({ state: "running", migration: null });

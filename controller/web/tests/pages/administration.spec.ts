@@ -71,7 +71,7 @@ test("balancing does not move a VM that has moved since the plan", async ({ page
 
 test("an upload shows its progress, and Escape does not cancel it", async ({ page }) => {
   await serve(page);
-  // The browser reports no progress of a request that the test intercepts, so this one is only pretended.
+  // The browser reports no progress of a request that the test intercepts, so simulate the upload.
   await page.addInitScript(() => {
     XMLHttpRequest.prototype.send = function (this: XMLHttpRequest) {
       this.upload.dispatchEvent(new ProgressEvent("progress", { loaded: 1 }));

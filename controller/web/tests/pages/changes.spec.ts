@@ -6,7 +6,7 @@ import type { DrainPhase, Host, Migration } from "../../src/api/types";
 import { host, hosts, migration, serve, snapshots, UUID, vm } from "./fixtures";
 import { click, onChange, submit } from "./steps";
 
-test("the line for a new host has the others' pools and bridges, and the host appears", async ({ page }) => {
+test("the join command has existing pools and bridges, and the host appears", async ({ page }) => {
   const items = [...hosts, host("odd", { pools: ["a b", "ceph1", "local-odd"] })];
   await serve(page, undefined, { "/hosts": { items, next_page: null } });
   await onChange(page, "POST /join-tokens", () => ({

@@ -1,10 +1,10 @@
-// The console goes on where it was cut off.
+// The serial console: input, and resuming after a disconnect.
 
 import { expect, test, type WebSocketRoute } from "@playwright/test";
 
 import { serve } from "./fixtures";
 
-test("after an interruption the console goes on at its offset, and says what is missing", async ({
+test("after an interruption the console resumes at its offset and reports the lost output", async ({
   page,
 }) => {
   await serve(page);
@@ -31,7 +31,7 @@ test("after an interruption the console goes on at its offset, and says what is 
   expect(offsets).toEqual([null, "1010"]);
 });
 
-test("what is typed goes to the guest, and Ctrl-] leads out", async ({ page }) => {
+test("input goes to the guest, and Ctrl-] leaves the terminal", async ({ page }) => {
   await serve(page);
   await page.goto("/vms/web-00000/console");
   await expect(page.locator(".xterm-rows")).toContainText("login:");

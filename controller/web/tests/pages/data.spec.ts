@@ -1,4 +1,4 @@
-// Data that moves, is renamed, adopted, limited or given up.
+// Moving, renaming, adopting and abandoning data, and quotas.
 
 import { expect, type Page, test } from "@playwright/test";
 
@@ -114,7 +114,7 @@ test("a quota shows its usage, and is changed and deleted", async ({ page }) => 
   expect(deletions).toHaveLength(1);
 });
 
-test("a drain takes the data along", async ({ page }) => {
+test("a drain can also move local data", async ({ page }) => {
   await serve(page);
   const bodies = await bodiesOf(page, "POST /hosts/host1/drain", host("host1"));
   await page.goto("/maintenance/host1");
@@ -123,7 +123,7 @@ test("a drain takes the data along", async ({ page }) => {
   await expect.poll(() => bodies).toMatchObject([{ with_data: true }]);
 });
 
-test("a drained host that has data is not called empty", async ({ page }) => {
+test("a drained host that has data is not shown as empty", async ({ page }) => {
   const drained = hosts.find(({ drain }) => drain);
   const left = { ...drained, drain: { ...drained?.drain, remaining_data: "2 volumes" } };
   await serve(page, admin, { "/hosts/host3": left });

@@ -1,4 +1,4 @@
-// What holds for every page, on a phone, in light and dark.
+// Checks that apply to every page, at phone size and in both themes.
 
 import AxeBuilder from "@axe-core/playwright";
 import { expect, test } from "@playwright/test";
@@ -47,7 +47,7 @@ const PAGES = [
 test.use({ viewport: { width: 360, height: 740 } });
 
 for (const path of PAGES) {
-  test(`${path} is accessible, keeps to the policy and fits on a phone`, async ({ page }) => {
+  test(`${path} is accessible, obeys the CSP and fits on a phone`, async ({ page }) => {
     const complaints: string[] = [];
     page.on("pageerror", (error) => complaints.push(error.message));
     page.on("console", (message) => {

@@ -11,7 +11,7 @@ async function bodiesOf(page: Page, request: string): Promise<Record<string, unk
   return bodies;
 }
 
-test("a viewer follows a VM to its policy and its dropped packets, but changes nothing", async ({ page }) => {
+test("a viewer sees a VM's policy and dropped packets, but cannot edit", async ({ page }) => {
   await serve(page, viewer);
   await page.goto("/vms/web-00000");
   await page.getByRole("region", { name: "Firewall" }).getByRole("link", { name: "front" }).click();

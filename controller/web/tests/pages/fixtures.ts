@@ -1,5 +1,4 @@
-// A cluster with much going on, for looking at pages and for tests of how they behave. Its answers have the form of the REST
-// interface's.
+// A mock of a busy cluster, for page tests and screenshots. Its responses follow the REST schema.
 
 import type { Page as Tab, Route } from "@playwright/test";
 
@@ -281,7 +280,7 @@ export const troubled: Vm[] = [
   vm("legacy-db", { state: "unknown", placement: { host: "host4", epoch: 9 } }),
 ];
 
-/** Sorted by name, as the interface gives them. */
+/** Sorted by name, as in the REST API. */
 export const vms: Vm[] = [
   ...troubled,
   ...Array.from({ length: 20_000 }, (_, index) => {
@@ -447,7 +446,7 @@ export const migration: Migration = {
   changed_ms: now - 5000,
 };
 
-/** As it is `step` polls after its beginning. */
+/** The migration's state after `step` polls. */
 export function migrationAt(step: number): Migration {
   const left = 4 * GIB * 0.86 ** step;
   const wave = Math.sin(step / 3);
@@ -886,7 +885,7 @@ const CONSOLE = [
   "web-00000 login: ",
 ].join("\r\n");
 
-/** What is answered at a path, or a function that gives it. */
+/** Mock responses by path: a body, or a function that returns a body. */
 export type Answers = Record<string, unknown>;
 
 export async function answer(route: Route, body: unknown, status = 200): Promise<void> {
@@ -902,7 +901,7 @@ export function part<T>(all: T[], parameters: URLSearchParams, nameOf: (item: T)
   return { items, next_page: last && from + limit < all.length ? nameOf(last) : null };
 }
 
-/** Answers for the whole interface. `overrides`: other answers for some paths. `recorded`: the cluster's operations. */
+/** Mocks the whole REST API. `overrides` replaces responses by path; `recorded` lists the operations. */
 export async function serve(
   tab: Tab,
   session: Session | null = admin,

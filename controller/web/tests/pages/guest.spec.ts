@@ -1,4 +1,4 @@
-// What a guest says about itself: its agent's report, and its last output before a crash.
+// The guest agent's report, and the guest's last output before a crash.
 
 import { expect, test } from "@playwright/test";
 

@@ -1,10 +1,10 @@
-// What is shown is true, or says that it may not be; and what is lost is asked about first.
+// Pages flag stale data and confirm destructive actions.
 
 import { expect, test } from "@playwright/test";
 
 import { answer, serve, vm } from "./fixtures";
 
-test("a lost connection is said, and what was read stays on show", async ({ page }) => {
+test("a lost connection is reported, and loaded data stays visible", async ({ page }) => {
   await serve(page);
   await page.goto("/hosts/host1");
   await expect(page.getByText("150 GiB of 256 GiB")).toBeVisible();
@@ -25,7 +25,7 @@ test("a host shows its failed checks with their remedies, until they pass", asyn
   await expect(checks.getByText("ufw allow")).toBeHidden();
 });
 
-test("deleting asks back, closes with Escape and returns the focus", async ({ page }) => {
+test("the delete dialog closes with Escape and returns the focus", async ({ page }) => {
   await serve(page);
   const deleted: string[] = [];
   await page.route("**/api/v1/vms/web-00000", (route) => {
@@ -49,12 +49,12 @@ test("deleting asks back, closes with Escape and returns the focus", async ({ pa
   await button.click();
   await page.getByRole("button", { name: "Delete web-00000" }).click();
   await expect(page).toHaveURL("/vms");
-  // Without a leader the same change was sent again, under the same key.
+  // The change was retried with the same idempotency key while there was no leader.
   expect(new Set(deleted).size).toBe(1);
   expect(deleted).toHaveLength(2);
 });
 
-test("what guests and users write is text", async ({ page }) => {
+test("markup from guests and users is escaped", async ({ page }) => {
   await serve(page, undefined, {
     "/vms/evil": vm("evil", {
       state: "failed",

@@ -16,7 +16,7 @@ for (const [label, address, list, make] of [
   ["VMs", "/vms", "/api/v1/vms", vm],
   ["Volumes", "/storage", "/api/v1/volumes", volume],
 ] as const) {
-  test(`${label}: the next 500 rows need no answer`, async ({ page }) => {
+  test(`${label}: the next 500 rows are prefetched`, async ({ page }) => {
     const all = Array.from({ length: ROWS }, (_, row) => make(nameOf(row)));
     const requested: string[] = [];
     let gate = Promise.resolve();

@@ -1,4 +1,4 @@
-// Pictures of pages for people: LOOK="/ /vms" npx playwright test look
+// Takes screenshots for visual review: LOOK="/ /vms" npx playwright test look
 import { test } from "@playwright/test";
 
 import { serve } from "./fixtures";

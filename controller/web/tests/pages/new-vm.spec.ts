@@ -1,4 +1,4 @@
-// The form for a new VM, above all when it cannot finish. tests/cluster/first-vm.spec.ts has a real run.
+// The form for a new VM, mainly its failure cases. tests/cluster/first-vm.spec.ts has a real run.
 
 import { expect, type Page, test } from "@playwright/test";
 
@@ -13,7 +13,7 @@ const CREATED = ["POST /networks", "POST /volumes"];
 const FILLING = volume("shop-root", { state: "filling", progress: { bytes_done: 1, bytes_total: 4 } });
 const FAILED = volume("shop-root", { state: "failed", reason: { code: "pool_full", message: "no space" } });
 
-/** The form's operation, as the cluster has it. */
+/** The mock cluster's record of the form's operation. */
 let creation: Operation;
 
 /** Serves a cluster in which the form's operation is o1. */
@@ -161,7 +161,7 @@ test("another user's cancel is shown as the reason", async ({ page }) => {
   await expect(page.getByRole("alert")).toContainText("shop was not created: cancelled by bob");
 });
 
-test("a VM whose answer was lost counts as created", async ({ page }) => {
+test("a VM counts as created if only the response was lost", async ({ page }) => {
   await fill(page, "debian.qcow2");
   creation.state = "succeeded";
   await refuse(page, "POST /vms", "internal");
@@ -185,7 +185,7 @@ test("without operations, a VM is created", async ({ page }) => {
   expect(changes).toEqual([BEGIN, ...CREATED, "POST /vms"]);
 });
 
-test("without operations, a failure names what stays", async ({ page }) => {
+test("without operations, a failure lists the leftover objects", async ({ page }) => {
   const changes = await fill(page, "debian.qcow2", { "/volumes/shop-root": FAILED });
   await refuse(page, BEGIN, "protocol_version");
   await click(page, "Create");
@@ -221,7 +221,7 @@ test("a cancel ends the upload", async ({ page }) => {
   expect(changes).toEqual([BEGIN, "POST /networks", "POST /images/my-disk.raw", CANCEL]);
 });
 
-test("an operator of some VMs is offered only what that role allows", async ({ page }) => {
+test("a label-scoped operator is offered only permitted options", async ({ page }) => {
   await serveForm(page, {}, { ...admin, roles: [{ role: "operator", vms: "team=web" }] });
   await refuse(page, "GET /vms/shop", "denied", 1);
   await refuse(page, "GET /volumes/shop-root", "volume_not_found", 1);

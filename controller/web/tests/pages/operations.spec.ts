@@ -91,7 +91,7 @@ test("closing the dialog does not cancel a clone", async ({ page }) => {
   expect(changes).toEqual(["POST /vms/web/clone"]);
 });
 
-test("a cluster without operations refuses a clone, and the dialog names another way", async ({ page }) => {
+test("a clone fails without operations, and the dialog offers an alternative", async ({ page }) => {
   await serve(page);
   await refuse(page, "POST /vms/web/clone", "protocol_version");
   await submitClone(page);

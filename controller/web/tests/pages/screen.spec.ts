@@ -1,4 +1,4 @@
-// The page of a screen, with a made-up RFB server.
+// The screen page, tested with a mock RFB server.
 
 import AxeBuilder from "@axe-core/playwright";
 import { expect, type Page, test, type WebSocketRoute } from "@playwright/test";
@@ -44,7 +44,7 @@ async function open(page: Page) {
   return seen;
 }
 
-test("the screen takes keys, keeps to the policy, and Ctrl-] leads out with Ctrl released", async ({
+test("the screen accepts keys, obeys the CSP, and Ctrl-] leaves it and releases the Ctrl key", async ({
   page,
 }) => {
   const complaints: string[] = [];

@@ -1,4 +1,4 @@
-// Logging in, losing the session, and what a user may not do.
+// Log-in, session expiry and denied actions.
 
 import { expect, test } from "@playwright/test";
 
@@ -6,7 +6,7 @@ import { admin, answer, serve, viewer } from "./fixtures";
 
 const refused = { error: { code: "unauthenticated", message: "wrong user or password", request_id: "c1-7" } };
 
-test("whoever is not logged in comes to the page that they asked for", async ({ page }) => {
+test("logging in leads to the originally requested page", async ({ page }) => {
   await serve(page, null);
   let attempts = 0;
   await page.route("**/api/v1/session", async (route) => {
@@ -28,7 +28,7 @@ test("whoever is not logged in comes to the page that they asked for", async ({ 
   await expect(page.getByRole("heading", { level: 1, name: "host1" })).toBeVisible();
 });
 
-test("the overview is read beside the session, and shown only with one", async ({ page }) => {
+test("the overview is prefetched, but shown only with a valid session", async ({ page }) => {
   await serve(page);
   const asked = Promise.all(["cluster", "hosts"].map((name) => page.waitForRequest(`**/api/v1/${name}?*`)));
   await page.route("**/api/v1/**", async (route) => {
@@ -46,7 +46,7 @@ test("the overview is read beside the session, and shown only with one", async (
   await expect(page.getByRole("region", { name: "Controllers" })).toContainText("leader");
 });
 
-test("a session that ends leads to the log-in and back", async ({ page }) => {
+test("an expired session shows the log-in, then returns to the page", async ({ page }) => {
   await serve(page);
   await page.goto("/access");
   await expect(page.getByRole("heading", { level: 1, name: "Access" })).toBeVisible();
@@ -63,7 +63,7 @@ test("a session that ends leads to the log-in and back", async ({ page }) => {
   await expect(page.getByRole("heading", { level: 1, name: "Access" })).toBeVisible();
 });
 
-test("a viewer learns why something cannot be done", async ({ page }) => {
+test("a viewer sees why an action is disabled", async ({ page }) => {
   let changes = 0;
   page.on("request", (request) => {
     if (request.method() !== "GET") changes += 1;

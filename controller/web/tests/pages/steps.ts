@@ -4,7 +4,7 @@ import { expect, type Page } from "@playwright/test";
 
 import { answer } from "./fixtures";
 
-/** Answers one change with what `apply` gives for its body. */
+/** Mocks a change request. `apply` computes the response from the request body. */
 export async function onChange(
   page: Page,
   request: string,

@@ -135,7 +135,7 @@ test("a host that lacks a pool of the VM is offered as a target", async ({ page 
   await expect(page.getByRole("button", { name: "Migrate to host2" })).toBeEnabled();
 });
 
-test("a finished volume move is listed as one, and its receipt has the disks", async ({ page }) => {
+test("a finished volume move is listed as a move, and its receipt has the disks", async ({ page }) => {
   const receipt = finished.receipt && { ...finished.receipt, disks: { bytes: 4 * GIB, copy_ms: 3000 } };
   const moved: Migration = { ...finished, to: finished.from, disks, receipt };
   await serve(page, undefined, {

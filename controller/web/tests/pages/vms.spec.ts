@@ -1,10 +1,10 @@
-// The list of VMs: filters in the address, actions for many.
+// The VM list: URL filters and bulk actions.
 
 import { expect, test } from "@playwright/test";
 
 import { answer, serve, vm } from "./fixtures";
 
-test("filters stand in the address and survive a reload", async ({ page }) => {
+test("filters are stored in the URL and survive a reload", async ({ page }) => {
   await serve(page);
   await page.goto("/vms");
   await page.getByLabel("State").selectOption("failed");
@@ -15,7 +15,7 @@ test("filters stand in the address and survive a reload", async ({ page }) => {
   await expect(page.getByLabel("Name, label or address")).toHaveValue("build");
 });
 
-test("an action for many says for each VM what became of it", async ({ page }) => {
+test("a bulk action reports the result for each VM", async ({ page }) => {
   await serve(page);
   await page.route("**/api/v1/vms/*/stop", (route) => {
     const name = new URL(route.request().url()).pathname.split("/").at(-2) ?? "";

@@ -1,4 +1,4 @@
-// Who may use the cluster, and with what.
+// The access page: users and their credentials.
 
 import { forbidden } from "../../api/session";
 import { Notice } from "../../parts/notice";

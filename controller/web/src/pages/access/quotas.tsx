@@ -113,7 +113,7 @@ function Usage({ label, used, limit, shown }: UsageProps) {
   return <div class={used >= limit ? "text-warn" : ""}>{`${label}: ${shown(used)} of ${shown(limit)}`}</div>;
 }
 
-/** `quota` is null for a new one. */
+/** `quota` is null for a new quota. */
 function LimitsDialog({ quota, onClose }: { quota: Quota | null; onClose: () => void }) {
   const inGib = (limitMib?: number | null) => (limitMib ? String(limitMib / 1024) : "");
   const [label, setLabel] = useState(quota?.label ?? "");

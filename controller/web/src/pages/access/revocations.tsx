@@ -88,7 +88,7 @@ function RevokeDialog({ revoked, onClose }: { revoked: readonly Revocation[]; on
     ...(useLive(cluster).value?.members ?? []).map((member) => `controller/${member.name}`),
     ...revoked.map((entry) => entry.subject),
   ];
-  // After a typing error, the leaked certificate would stay valid.
+  // Confirm unknown names: a typo would leave the leaked certificate valid.
   const isUnknown = isNamed && name.trim() !== "" && !known.includes(subject);
   const unconfirmed = isUnknown && confirmed !== subject ? "Check the name, and confirm it" : null;
   const submit = async () => {

@@ -10,7 +10,7 @@ const CHOICES = ROLES.map((role) => [role, `${role}: ${ROLE_MEANINGS[role]}`] as
 export interface RolesFieldProps {
   roles: readonly RoleBinding[];
   setRoles: (roles: RoleBinding[]) => void;
-  /** What it means that there is none. */
+  /** Text shown when the list of roles is empty. */
   none: string;
 }
 

@@ -23,7 +23,7 @@ export function AuditLog() {
   );
 }
 
-/** The cluster wants the whole name, so it is asked when the name is complete. */
+/** A filter that applies only when input is complete, because the cluster matches whole names. */
 function Filter({ name, value, label }: { name: string; value: string; label: string }) {
   return (
     <input
@@ -37,7 +37,7 @@ function Filter({ name, value, label }: { name: string; value: string; label: st
 }
 
 function Records({ caller, subject }: { caller: string; subject: string }) {
-  // Every change makes an event.
+  // Every change emits an event, so refresh on all events.
   const list = usePagedList("/audit", { query: { caller, subject } }, "");
   const { pages } = list;
   return (

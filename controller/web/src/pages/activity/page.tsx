@@ -1,4 +1,4 @@
-// What happened in the cluster, and who changed what.
+// The activity page: cluster events and the audit log.
 
 import "../../parts/tabs.css";
 import "./activity.css";

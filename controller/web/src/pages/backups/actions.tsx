@@ -31,7 +31,7 @@ const pathOf = ({ uuid, id }: VmBackup) => ({ vm: uuid, backup: id });
 
 export function BackupActions({ backup }: { backup: VmBackup }) {
   const name = nameOf(backup);
-  // The cluster decides, because the VM's labels may have changed since the backup.
+  // The cluster does the exact check, because the VM's labels may have changed since the backup.
   const why = forbiddenForAllVms("operator");
   const remove = async () => {
     const request = { path: pathOf(backup), query: { store: backup.store } };

@@ -37,7 +37,7 @@ export function BackupsPage({ tab }: { tab: keyof typeof TABS }) {
   );
 }
 
-/** The backups of a VM that the cluster may not have. */
+/** The backups of a VM, which need not exist in this cluster. */
 export function VmBackupsPage({ uuid }: { uuid: string }) {
   return (
     <Page title="Backups of a VM" parent={["/backups", "Backups"]}>

@@ -116,7 +116,7 @@ function Line({ policy, stores }: { policy: BackupPolicy; stores: string[] }) {
 }
 
 interface PolicyDialogProps {
-  /** Null for a new one. */
+  /** Null when creating a policy. */
   policy: BackupPolicy | null;
   stores: string[];
   onClose: () => void;

@@ -21,7 +21,7 @@ async function keyIn(file: File | null): Promise<string> {
   throw new ApiError("The file is not a recovery key, expected 64 hexadecimal digits", "invalid_argument");
 }
 
-/** `store` is null for a new one. */
+/** `store` is null for a new store. */
 export function StoreDialog({ store, onClose }: { store: BackupStore | null; onClose: () => void }) {
   const { values, field, update } = useForm({
     name: store?.name ?? "",

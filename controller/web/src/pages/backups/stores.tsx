@@ -1,4 +1,4 @@
-// The places that hold backups.
+// The list of backup stores.
 
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";

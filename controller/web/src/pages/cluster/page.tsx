@@ -1,4 +1,4 @@
-// Settings and chores of the whole cluster.
+// Cluster-wide settings and administration.
 
 import { Page } from "../../parts/page";
 import { BackupPanel } from "./backup";

@@ -48,7 +48,7 @@ export function SettingsPanel() {
 }
 
 function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () => void }) {
-  // Only edited values are sent, so that nobody's change meanwhile is undone.
+  // Only edited values are sent, so that concurrent changes are not overwritten.
   const [{ settings, feature_level }] = useState(cluster);
   const wasHeld = feature_level?.held ?? false;
   const [lease, setLease] = useState(String(settings.lease_ms));

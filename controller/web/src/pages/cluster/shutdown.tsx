@@ -20,7 +20,7 @@ export function ShutdownPanel() {
   const [label, Dialog] = progress
     ? (["Start the cluster", StartDialog] as const)
     : (["Shut the cluster down", ShutdownDialog] as const);
-  // The key closes an open dialog when somebody else begins or ends a shutdown.
+  // Changing `key` closes an open dialog when another user begins or ends a shutdown.
   const action = value && (
     <DialogButton key={label} little why={forbidden("admin")} dialog={(close) => <Dialog onClose={close} />}>
       {label}

@@ -13,7 +13,7 @@ import { ListField } from "../../parts/list-field";
 
 /** Creates a policy if `policy` is null. */
 export function PolicyDialog({ policy, onClose }: { policy: FirewallPolicy | null; onClose: () => void }) {
-  // The revision that the form was filled from: `policy` follows the cluster.
+  // Keep the revision from when the form opened, because `policy` is updated live.
   const [revision] = useState(policy?.revision ?? null);
   const { values, field } = useForm({
     name: policy?.name ?? "",

@@ -16,7 +16,7 @@ import { Status } from "../../parts/status";
 export function ExplainPanel() {
   const { values, field } = useForm({ from: "", to: "", service: "" });
   const [asked, setAsked] = useState<typeof values | null>(null);
-  // Typing hides the answer, which belongs to other values.
+  // Editing the form hides the outdated result.
   const isAsked = asked === values;
   const { from, to, service } = values;
   const live = useLive(isAsked ? firewallExplanation(from.trim(), to.trim(), service.trim()) : null);

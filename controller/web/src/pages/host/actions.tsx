@@ -75,7 +75,7 @@ export function Actions({ host }: { host: Host }) {
   );
 }
 
-/** A refusal lists the host's data, which the user can then give up or keep. */
+/** Confirms a host's removal. If the host has data, the user can abandon or keep it. */
 function ConfirmRemoval({ name, onClose }: { name: string; onClose: () => void }) {
   const [data, setData] = useState<HostData>("");
   return (

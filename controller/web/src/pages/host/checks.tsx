@@ -1,4 +1,4 @@
-// What is wrong or slow on a host, and the commands that fix it.
+// Results of the host checks, with the commands that fix each problem.
 
 import { touch, useLive } from "../../api/live";
 import { hostChecks } from "../../api/sources";

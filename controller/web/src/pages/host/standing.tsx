@@ -1,4 +1,4 @@
-// What is wrong with a host, or wanted of it.
+// Notices about a host's problems, cordon and drain.
 
 import type { Host } from "../../api/types";
 import { isSwitchedOff, sandboxProblem } from "../../lib/attention";

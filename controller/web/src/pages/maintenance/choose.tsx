@@ -1,4 +1,4 @@
-// Which host to repair, update or restart.
+// The page for choosing a host for maintenance.
 
 import { useLive } from "../../api/live";
 import { hosts } from "../../api/sources";

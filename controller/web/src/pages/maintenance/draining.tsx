@@ -1,4 +1,4 @@
-// VMs on their way: away from the host, or back to it.
+// Progress of the VMs that are migrating off the host or back to it.
 
 import { actOnHost } from "../../api/host-actions";
 import { useLive } from "../../api/live";

@@ -1,4 +1,4 @@
-// The maintenance of a host: plan, drain, safe to reboot, restore. The cluster carries it out, also when nobody looks.
+// The maintenance of a host: plan, drain, safe to reboot, restore. It continues if the page is closed.
 
 import "./maintenance.css";
 

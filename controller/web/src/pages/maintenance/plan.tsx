@@ -1,4 +1,4 @@
-// What a drain would do, and its beginning.
+// Shows the drain plan and starts the drain.
 
 import { useState } from "preact/hooks";
 
@@ -89,7 +89,7 @@ export function PlanStep({ host }: { host: Host }) {
   );
 }
 
-/** After a drain that failed or was aborted the host still gets no VMs. */
+/** A notice that the host is still cordoned after a failed or aborted drain. */
 function EarlierDrain({ host }: { host: Host }) {
   const { drain } = host;
   if (!drain) return null;
@@ -114,7 +114,7 @@ function EarlierDrain({ host }: { host: Host }) {
   );
 }
 
-/** The volumes and snapshots that no migration takes along. */
+/** The volumes and snapshots that do not move with a VM's migration. */
 function Data({ plan: { data }, withData }: { plan: DrainPlan; withData: boolean }) {
   if (data.length === 0) return null;
   return (

@@ -8,7 +8,7 @@ import { Button } from "../../parts/button";
 import { Ago } from "../../parts/time";
 import { RestoreButtons } from "./restore";
 
-/** The host is empty: what people have waited for. */
+/** The step after the drain: the host is empty and safe to reboot. */
 export function RebootStep({ host }: { host: Host }) {
   const { name, cordon, drain, state } = host;
   const moved = drain?.vms.length ?? 0;

@@ -4,7 +4,7 @@ import type { Host } from "../../api/types";
 import { useAction } from "../../parts/action";
 import { Button } from "../../parts/button";
 
-/** The host gets VMs again, with or without those that it had. */
+/** Buttons that uncordon the host, optionally migrating its VMs back. */
 export function RestoreButtons({ host }: { host: Host }) {
   const restoring = useAction();
   const hasMoved = (host.drain?.vms ?? []).some(({ to, stopped }) => to !== null || stopped);

@@ -1,4 +1,4 @@
-// How a migration to each host would go. The guest is watched for a second for each, so they come one after the other.
+// Migration forecasts per target host. Each measures the guest for a second, so they run sequentially.
 
 import { useEffect, useState } from "preact/hooks";
 
@@ -6,12 +6,12 @@ import { read } from "../../api/client";
 import { type ApiError, errorOf } from "../../api/errors";
 import type { DryRun } from "../../api/types";
 
-/** Hosts that are asked about without being told to. */
+/** Maximum number of hosts that get a forecast automatically. */
 export const FORECASTS_MAX = 6;
 
 export type Forecasts = ReadonlyMap<string, DryRun | ApiError>;
 
-/** `hosts` in the order in which they are wanted. */
+/** Requests forecasts in the order of `hosts`. */
 export function useForecasts(vm: string, hosts: readonly string[], pool: string): Forecasts {
   const [forecasts, setForecasts] = useState<Forecasts>(new Map());
   const wanted = hosts.join(" ");

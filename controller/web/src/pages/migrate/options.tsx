@@ -1,4 +1,4 @@
-// The options of a migration. Most people need none, so they are folded away.
+// The options of a migration. Collapsed by default, because they are rarely needed.
 
 import type { Pool } from "../../api/types";
 import { DEFAULTS, type OptionsForm } from "../../lib/migration-options";

@@ -1,4 +1,4 @@
-// Where to move a VM: each host with how long that would take, or what speaks against it.
+// The page for choosing a migration target. Lists each host with its forecast or why it is unsuitable.
 
 import "./migrate.css";
 
@@ -43,7 +43,7 @@ export function MigratePage({ name }: { name: string }) {
   );
 }
 
-/** Those that fit come first, the best of them at the top. */
+/** Sorts the hosts: the best first, then other suitable hosts, then unsuitable ones. */
 function inOrder({ hosts, host }: Placement): HostFit[] {
   const rank = (fit: HostFit) => (fit.obstacle ? 2 : fit.best ? 0 : 1);
   // Placement rejects a host that lacks a pool, but a migration to it can move the disks. Its dry run decides.

@@ -1,4 +1,4 @@
-// How long the guest did not run, in parts, beside what was expected.
+// The breakdown of a migration's blackout, compared with the forecast.
 
 import { Fragment } from "preact";
 

@@ -1,4 +1,4 @@
-// A migration: watched while it runs, explained when it has ended.
+// The page of a migration: live progress, then the result.
 
 import "./migration.css";
 
@@ -29,7 +29,7 @@ import { Charts, ProgressPanel } from "./progress";
 const WATCHED_MS = 500;
 const ENDED_MS = 60_000;
 
-/** From here on the VM belongs to the target, and nothing can be cancelled. */
+/** Phases in which the VM belongs to the target and the migration cannot be cancelled. */
 const COMMITTED: MigrationPhase[] = ["committed", "post-copy"];
 
 /** The cluster reports the copy of the disks as the beginning of pre-copy. */

@@ -1,4 +1,4 @@
-// A migration under way: how much is left, and whether the network is faster than the guest.
+// Progress of a running migration: remaining data, and transfer rate against the guest's dirty rate.
 
 import { useEffect, useState } from "preact/hooks";
 

@@ -20,7 +20,7 @@ import { ForwardsPanel } from "./forwards";
 import { NetworkStatus } from "./list";
 import { NatPanel } from "./nat";
 
-/** Hosts, VMs and problems that are listed. */
+/** Maximum number of hosts, VMs and problems listed. */
 const NAMED_MAX = 30;
 
 export function NetworkPage({ name }: { name: string }) {

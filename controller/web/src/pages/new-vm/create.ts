@@ -6,7 +6,7 @@
 //   volume    removed by the cluster
 //   VM        the last step; a cancel comes too late
 //
-// Below feature level 3 the cluster has no operations and removes nothing. The form then names what stays.
+// Below feature level 3 the cluster has no operations and removes nothing. The form then lists the leftovers.
 
 import { change, read } from "../../api/client";
 import { ApiError, failure } from "../../api/errors";
@@ -79,7 +79,7 @@ async function createAll(plan: Plan, operation: string | null, task: Task): Prom
   }
 }
 
-/** Whether a read finds its object. In doubt it does not: the change that follows checks again. */
+/** Whether the object exists. False on any error, because the following change checks again. */
 function exists(reading: Promise<unknown>): Promise<boolean> {
   return reading.then(
     () => true,

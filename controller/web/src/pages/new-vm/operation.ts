@@ -8,7 +8,7 @@ import { begin, poll, type Task } from "../../api/task";
 import type { Operation, Reason } from "../../api/types";
 import { isActive } from "../../lib/states";
 
-/** The cluster waits for 150 s. That is also enough for a hidden tab, whose timers may fire only once a minute. */
+/** Renewal interval. The cluster's 150 s timeout also covers hidden tabs, whose timers may fire once a minute. */
 const RENEW_MS = 20_000;
 /** The next attempt needs the same names, so the form waits for the clean-up. A lost host can delay it without limit. */
 const CLEAN_UP_MS = 30_000;

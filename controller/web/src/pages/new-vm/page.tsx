@@ -34,7 +34,7 @@ const RESTARTS = [
 ] as const;
 
 export function NewVmPage() {
-  // Operators of some VMs cannot create images and networks.
+  // Label-scoped operators cannot create images and networks.
   const isScoped = forbidden("operator") !== null;
   const form = useForm<NewVmForm>({
     ...EMPTY_VM,

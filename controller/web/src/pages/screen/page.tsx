@@ -20,7 +20,7 @@ import { Status } from "../../parts/status";
 import { TypeTextDialog } from "./type-text";
 import { Viewer } from "./viewer";
 
-/** Why there is nothing to show; null: the VM has a screen, or is about to get one. */
+/** Why the screen is unavailable; null: the VM has a screen, or is about to get one. */
 function obstacleOf({ name, spec, state, wanted_running }: Vm): string | null {
   if (spec.boot === "direct") {
     return `${name} has no screen, because it boots without firmware. Use its console, or stop it and set its boot mode to UEFI or BIOS.`;

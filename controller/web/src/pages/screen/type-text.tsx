@@ -24,7 +24,7 @@ export interface TypeTextProps {
 
 export function TypeTextDialog({ vm, layout, onLayout, onClose }: TypeTextProps) {
   const [text, setText] = useState("");
-  // No retry: a VM that has rebooted would take the text again.
+  // No retry: a VM that has rebooted would receive the text twice.
   const send = () =>
     change("POST", "/vms/{vm}/keys", { path: { vm }, body: { text, layout }, patienceMs: 0 });
   return (

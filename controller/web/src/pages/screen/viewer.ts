@@ -7,12 +7,12 @@ import { type ConsoleState, isFinalClose } from "../../api/console";
 import { backoffMs } from "../../lib/backoff";
 import { at } from "../../lib/path";
 
-/** About a minute of attempts. */
+/** Maximum reconnection attempts; together they take about a minute. */
 const FAILURES_MAX = 8;
 
 export interface ViewerListener {
   state: (state: ConsoleState) => void;
-  /** Ctrl-]: Tab belongs to the guest, so this leads out by keyboard. */
+  /** Called on Ctrl-] to move the focus out, because Tab goes to the guest. */
   leave: () => void;
 }
 
@@ -30,7 +30,7 @@ export class Viewer {
   ) {
     const options = { capture: true, signal: this.closed.signal };
     box.addEventListener("keydown", (event) => this.onKey(event), options);
-    // noVNC releases held keys only when the window loses the focus, but their releases now go to another element.
+    // noVNC releases held keys only on window blur. Simulate one, since key-up events now go elsewhere.
     box.addEventListener("focusout", () => window.dispatchEvent(new Event("blur")), options);
     this.connect();
   }
@@ -60,7 +60,7 @@ export class Viewer {
     socket.addEventListener("close", (event) => this.onClose(event), { signal: this.closed.signal });
   }
 
-  /** Whether the picture is scaled to its box, or has one pixel for each of the guest's. */
+  /** Sets whether the picture is scaled to its box or shown at its native size. */
   setScaled(isScaled: boolean): void {
     this.isScaled = isScaled;
     if (this.rfb) this.rfb.scaleViewport = isScaled;

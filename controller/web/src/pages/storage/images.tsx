@@ -22,7 +22,7 @@ import { Status } from "../../parts/status";
 import { TaskProgress, useTask } from "../../parts/task";
 
 export function ImagesPanel() {
-  // The hosts' checks of a new image make no events.
+  // Poll, because the hosts' checks of a new image emit no events.
   const live = useLive({ ...images, everyMs: 5000 });
   const [leaving, setLeaving] = useState<string | null>(null);
   return (

@@ -18,7 +18,7 @@ import { Panel } from "../../parts/panel";
 import { say } from "../../parts/toasts";
 import { ScanDialog } from "./pool-scan";
 
-/** More hosts are shown as a number. */
+/** Maximum number of hosts listed by name. More are shown as a count. */
 const HOSTS_NAMED_MAX = 5;
 
 export function PoolsPanel() {

@@ -15,7 +15,7 @@ import { Panel } from "../../parts/panel";
 import { announce } from "../backups/actions";
 import { StoredBackups } from "../backups/stored";
 
-/** Absent while the cluster has no backup store. */
+/** Renders nothing while the cluster has no backup store. */
 export function BackupsPanel({ vm }: { vm: Vm }) {
   const stores = (useLive(backupStores).value ?? []).map(({ name }) => name);
   const statuses = useLive(stores.length > 0 ? backupStatusOf(vm.name) : null).value ?? [];

@@ -75,7 +75,7 @@ function CloudInitFields({ vm, form, set }: BootFieldsProps) {
 interface ReplacementProps {
   noun: string;
   exists: boolean;
-  /** Empty text keeps the current one; null removes it. */
+  /** Empty text keeps the current value; null removes it. */
   value: string | null;
   onValue: (value: string | null) => void;
 }

@@ -1,4 +1,4 @@
-// The rate limits of a VM, and those of its single disks and NICs.
+// The rate limits of a VM, and of its individual disks and NICs.
 
 import { change } from "../../api/client";
 import { touch } from "../../api/live";

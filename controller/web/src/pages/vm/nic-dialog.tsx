@@ -10,7 +10,7 @@ import { FormDialog } from "../../parts/dialog";
 import { Check, TextField } from "../../parts/field";
 import { useForm } from "../../parts/form";
 
-/** Sends only the changed fields: a team may not send the lists at all. */
+/** Sends only the changed fields: teams may not set the address, MAC and VLAN lists. */
 export function NicDialog({ vm, nic, onClose }: { vm: string; nic: Nic; onClose: () => void }) {
   const [before] = useState({
     network: nic.network,

@@ -9,7 +9,7 @@ import { Button } from "../../parts/button";
 import { Facts, Panel } from "../../parts/panel";
 import { Ago } from "../../parts/time";
 
-/** Where it is, since when and why. */
+/** The VM's current host, and when and why it was placed there. */
 export function NowPanel({ vm }: { vm: Vm }) {
   const { placement, memory, vmm } = vm;
   const isRunning = vm.state === "running" || vm.state === "paused";
@@ -40,7 +40,7 @@ function guestMemory({ actual_mib, target_mib, driver }: NonNullable<Vm["memory"
   return actual_mib === target_mib ? mib(actual_mib) : `${mib(actual_mib)}, target ${mib(target_mib)}`;
 }
 
-/** A newer one takes over the running guest, which pauses for some milliseconds. */
+/** The VMM version and its upgrade button. An upgrade pauses the guest for some milliseconds. */
 function Vmm({ vm, version }: { vm: Vm; version: string }) {
   const upgrading = useAction();
   if (!vm.upgrade_due) return <>{version}</>;

@@ -3,7 +3,7 @@ import type { Vm } from "../../api/types";
 import { OperationTable, useOperations } from "../../parts/operation";
 import { Panel } from "../../parts/panel";
 
-/** Absent while no operation works on the VM. */
+/** Renders nothing if the VM has no active operation. */
 export function OperationsPanel({ vm }: { vm: Vm }) {
   const active = useOperations(activeOperationsOn(`vm/${vm.name}`)).value?.items ?? [];
   if (active.length === 0) return null;

@@ -1,4 +1,4 @@
-// A VM: what it does, why, and everything that it consists of.
+// The page of a VM: its state, settings and devices.
 
 import { useLive } from "../../api/live";
 import { vmLoad } from "../../api/load";

@@ -7,7 +7,7 @@ import { Loaded } from "../../parts/loaded";
 import { Panel } from "../../parts/panel";
 import { Status } from "../../parts/status";
 
-/** Which hosts could take it, and what speaks against the others. */
+/** The hosts that could run the VM, and why the others cannot. */
 export function PlacementPanel({ vm }: { vm: Vm }) {
   const live = useLive(placement(vm.name));
   return (

@@ -84,7 +84,7 @@ function cloudInitSummary(cloud: NonNullable<Vm["spec"]["cloud_init"]>): string 
 }
 
 function SettingsDialog({ vm, etag, onClose }: { vm: Vm; etag: string | null; onClose: () => void }) {
-  // As it was when the form was opened: what somebody else changes meanwhile is not overwritten.
+  // Keep the VM and ETag from when the form opened, so that concurrent changes are not overwritten.
   const [before] = useState({ vm, etag });
   const [form, setForm] = useState<VmForm>(() => formOf(vm));
   const known = useLive(hosts).value ?? [];

@@ -1,4 +1,4 @@
-// Why a VM does not run although it should, and what is under way with it.
+// Notices about why a VM is not running, and about its operations in progress.
 
 import type { Vm } from "../../api/types";
 import { at } from "../../lib/path";

@@ -1,4 +1,4 @@
-// The VMs that are chosen in the list, and what can be done with all of them.
+// Bulk actions on the selected VMs.
 
 import { useState } from "preact/hooks";
 
@@ -13,7 +13,7 @@ import { BulkDialog } from "../../parts/bulk";
 import { Button } from "../../parts/button";
 import type { Filters } from "./filters";
 
-/** By name. */
+/** The selected VMs, by name. */
 export type Chosen = ReadonlyMap<string, Vm>;
 
 export interface ChosenProps {
@@ -66,7 +66,7 @@ export function ChosenBar({
   );
 }
 
-/** The cluster says for each VM whether it can be done; only what the user may do at all is checked here. */
+/** Checks only the user's role. The cluster checks whether the action is possible for each VM. */
 function whyNot({ role }: VmAction, chosen: Chosen): string | null {
   for (const vm of chosen.values()) {
     const reason = forbidden(role, vm.spec.labels);

@@ -1,4 +1,4 @@
-// Filters of the list of VMs. They stand in the address, so that it can be kept and sent to others.
+// Filters of the VM list. They are stored in the URL, so that it can be bookmarked and shared.
 
 import { useLive } from "../../api/live";
 import { hosts } from "../../api/sources";

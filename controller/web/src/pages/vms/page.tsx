@@ -1,4 +1,4 @@
-// All VMs, found by filters and handled many at a time.
+// The VM list, with filters and bulk actions.
 
 import "./vms.css";
 
@@ -38,7 +38,7 @@ export function VmsPage() {
   );
 }
 
-/** The VMs that match. Other filters make another list, of which nothing is chosen yet. */
+/** The VMs that match the filters. Changing the filters clears the selection. */
 function Matching({ filters }: { filters: Filters }) {
   const list = usePagedList("/vms", { query: filters }, "vm/");
   const [chosen, setChosen] = useState(() => choose([]));
@@ -127,7 +127,7 @@ function Row({ vm, number, chosen, setChosen }: ChosenProps & { vm: Vm; number: 
     setChosen(changed);
   };
   const { vcpus, memory_mib, nics, labels } = vm.spec;
-  // The head is the first row.
+  // The header has row index 1.
   return (
     <tr aria-rowindex={number + 2}>
       <td>
