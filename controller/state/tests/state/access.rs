@@ -1,4 +1,4 @@
-//! Users and tokens, the audit log, changes that name a revision, and labels of VMs.
+//! Users and tokens, the audit log, revision preconditions, and VM labels.
 
 use crate::common::*;
 use crate::join_tokens::join_token;
@@ -40,7 +40,7 @@ fn role(role: Role, vms: &str) -> RoleBinding {
     }
 }
 
-/// With a password.
+/// The command that creates an operator with a password.
 fn create_user(name: &str) -> Kind {
     Kind::CreateUser(CreateUserRequest {
         user: Some(User {
@@ -83,7 +83,7 @@ fn create_token(user: &str, secret: &str, session: bool) -> Kind {
     })
 }
 
-/// The new token's id.
+/// Creates a token, and returns its id.
 fn token(c: &mut Cluster, user: &str, secret: &str) -> String {
     c.ok(create_token(user, secret, false)).token.unwrap().id
 }
@@ -97,7 +97,7 @@ fn is_valid(c: &Cluster, id: &str, secret: &str) -> bool {
 }
 
 #[test]
-fn a_user_is_created_changed_and_deleted_and_answers_contain_no_hash() {
+fn user_create_change_and_delete_responses_omit_the_password_hash() {
     let mut c = cluster();
     let created = c.ok(create_user("ann")).user.unwrap();
     assert_eq!((created.password_hash.as_str(), created.has_password), ("", true));
@@ -131,7 +131,7 @@ fn a_user_is_created_changed_and_deleted_and_answers_contain_no_hash() {
 }
 
 #[test]
-fn a_bad_user_is_refused_by_field() {
+fn invalid_user_is_rejected_with_the_field_name() {
     let mut c = cluster();
     type Change = fn(&mut CreateUserRequest, &mut User);
     let cases: [(Change, &str); 5] = [
@@ -185,7 +185,7 @@ fn a_request_id_that_comes_with_another_password_is_refused() {
 }
 
 #[test]
-fn a_token_that_was_made_with_another_one_expires_with_it_at_the_latest() {
+fn derived_token_expires_no_later_than_its_parent() {
     let mut c = cluster();
     c.ok(create_user("ann"));
     let mut until = |secret: &str, latest_ms: u64| {
@@ -276,7 +276,7 @@ fn tokens_of_a_user_are_limited_and_a_new_session_ends_the_oldest() {
 }
 
 #[test]
-fn a_new_password_ends_all_sessions_and_those_that_are_just_beginning() {
+fn password_change_ends_all_sessions_and_logins_in_progress() {
     let mut c = cluster();
     c.ok(create_user("ann"));
     let (session, token) = (log_in(&mut c, "ann", "s1"), token(&mut c, "ann", "s2"));
@@ -290,7 +290,7 @@ fn a_new_password_ends_all_sessions_and_those_that_are_just_beginning() {
         (ann.password, ann.password_hash) = (Some(String::new()), OTHER_HASH.into());
     }));
     assert!(!is_valid(&c, &session, "s1") && is_valid(&c, &token, "s2"));
-    // Its old password was compared before the change.
+    // This login verified the old password before the change.
     assert_eq!(c.refused(create_token("ann", "s3", true)), Code::Unauthenticated);
     c.ok(change_user("ann", |ann| ann.password = Some(String::new())));
     let Kind::CreateToken(mut without) = create_token("ann", "s4", true) else {
@@ -320,7 +320,7 @@ fn sign_on(name: &str, subject: &str, role: Role, secret: &str) -> Kind {
 }
 
 #[test]
-fn single_sign_on_creates_a_user_and_renews_its_roles_but_takes_over_no_other() {
+fn sso_creates_user_and_updates_roles_but_cannot_take_over_an_account() {
     let mut c = cluster();
     c.ok(create_user("ann"));
     for (role, secret) in [(Role::Admin, "s1"), (Role::Viewer, "s2")] {
@@ -496,7 +496,7 @@ fn change_vm(vm: &str, set: &[&str], remove: &[&str]) -> Kind {
 }
 
 #[test]
-fn a_change_of_something_that_was_changed_since_it_was_read_is_refused() {
+fn update_with_a_stale_revision_is_rejected() {
     let mut c = cluster();
     c.ok(create("vm1"));
     c.ok(create_volume("data", "", 1 << 20));
@@ -568,7 +568,7 @@ fn a_change_of_something_that_was_changed_since_it_was_read_is_refused() {
 }
 
 #[test]
-fn a_revision_does_not_change_with_what_happens_to_the_object() {
+fn status_changes_do_not_change_the_revision() {
     let mut c = cluster();
     c.ok(create_volume("data", "", 1 << 20));
     c.ok(create_with_disks("vm1", &["data"]));
@@ -608,7 +608,7 @@ fn labels_of_a_vm_are_sorted_and_can_be_changed_while_it_runs() {
     c.ok(labelled(&["team=web", "env=prod"]));
     assert_eq!(labels(&c), ["env=prod", "team=web"]);
     c.run("vm1", "host1");
-    // No host could take it any more, which does not matter for labels.
+    // Labels can change even if no host could run the VM any more.
     for host in ["host1", "host2", "host3"] {
         let mut without_images = host_spec(host);
         without_images.images.clear();
@@ -622,7 +622,7 @@ fn labels_of_a_vm_are_sorted_and_can_be_changed_while_it_runs() {
 }
 
 #[test]
-fn a_restored_vm_keeps_the_labels_that_decide_who_may_use_it() {
+fn restored_vm_keeps_its_current_access_labels() {
     let mut c = cluster();
     c.ok(create("vm1"));
     c.run("vm1", "host1");
@@ -676,7 +676,7 @@ fn a_backup_brings_users_and_tokens_back_but_no_sessions_and_no_join_tokens() {
 }
 
 #[test]
-fn a_state_without_users_is_encoded_as_by_the_version_before() {
+fn state_without_users_keeps_the_previous_encoding() {
     let c = Cluster::running();
     let snapshot = without_audit(&c.state);
     assert!(snapshot.users.is_empty() && snapshot.tokens.is_empty() && snapshot.join_tokens.is_empty());
@@ -764,7 +764,7 @@ proptest! {
 }
 
 #[test]
-fn users_have_their_own_request_ids_once_the_level_is_raised() {
+fn request_ids_are_per_user_after_the_feature_level_is_raised() {
     let mut c = cluster();
     let ask = |c: &mut Cluster, user: &str, vm: &str| {
         let command = Command {

@@ -1,4 +1,4 @@
-//! A cluster goes on after its backup, is lost, and is restored: what its hosts and pools report wins over the backup.
+//! Restores of a cluster that changed after its backup: reports from hosts and pools override the backup.
 
 use crate::common::*;
 use crate::migration_policy::{GENEROUS, STRICT, policy_of, set_for_vm};
@@ -49,7 +49,7 @@ pub fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
     c.ok(report(&host, vm, epoch, VmState::Stopped));
 }
 
-/// A new cluster with the backup, an hour after `lost` ended.
+/// A new cluster restored from `backup`, an hour after the cluster `lost` ended.
 pub fn restored(backup: &State, lost: &Cluster) -> Cluster {
     restored_at_level(backup, lost, FEATURE_LEVEL)
 }
@@ -62,7 +62,7 @@ pub fn restored_at_level(backup: &State, lost: &Cluster, level: u32) -> Cluster 
     c
 }
 
-/// The report of a host that was last in touch with this state.
+/// The report of a host whose last desired state came from `state`.
 pub fn report_of(host: &str, state: &State) -> Kind {
     let runs = desired(state, host).vms.into_iter();
     let runs = runs.filter(|vm| vm.role() == VmRole::Run).map(|vm| VmRun {
@@ -81,7 +81,7 @@ pub fn end_recovery(c: &mut Cluster) {
     assert_eq!(broken_references(&c.state), [""; 0]);
 }
 
-/// The hosts report what they had in `lost`, and the recovery ends.
+/// Reports the hosts' runs from the cluster `lost`, and ends the recovery.
 pub fn recover(c: &mut Cluster, hosts: &[&str], lost: &Cluster) {
     for host in hosts {
         c.ok(report_of(host, &lost.state));
@@ -89,7 +89,7 @@ pub fn recover(c: &mut Cluster, hosts: &[&str], lost: &Cluster) {
     end_recovery(c);
 }
 
-/// The volume's folder, if it has exactly the content of this state.
+/// A pool folder that contains exactly the volume's content recorded in `state`.
 pub fn folder(state: &State, name: &str) -> PoolVolume {
     let volume = state.volume(name).unwrap();
     PoolVolume {
@@ -104,7 +104,7 @@ pub fn folder(state: &State, name: &str) -> PoolVolume {
     }
 }
 
-/// The host reports its pool; returns how many of the folders were news.
+/// Sends the host's pool report. Returns the number of folders that differed from the state.
 pub fn report_pool(c: &mut Cluster, host: &str, volumes: Vec<PoolVolume>) -> usize {
     let mut runs = HostRuns {
         volumes,
@@ -150,7 +150,7 @@ pub fn run_restore(c: &mut Cluster, vm: &str) {
     c.ok(report("host1", vm, c.epoch(vm), VmState::Running));
 }
 
-/// `one` is stopped, and has the snapshot s1.
+/// A cluster in which the VM `one` is stopped and has the snapshot s1.
 fn with_snapshot() -> Cluster {
     let mut c = with_one();
     c.ok(take("one", ""));
@@ -160,7 +160,7 @@ fn with_snapshot() -> Cluster {
 }
 
 #[test]
-fn the_variables_and_the_cd_that_a_vm_got_after_the_backup_are_adopted() {
+fn uefi_variables_and_cd_added_after_the_backup_are_adopted() {
     let mut lost = with_one();
     lost.ok(Kind::RegisterHost(host_with_firmware("host1")));
     let backup = lost.state.clone();
@@ -185,7 +185,7 @@ fn the_variables_and_the_cd_that_a_vm_got_after_the_backup_are_adopted() {
 }
 
 #[test]
-fn a_vm_whose_variables_were_deleted_after_the_backup_starts_with_new_ones() {
+fn uefi_variables_deleted_after_the_backup_are_recreated_at_start() {
     let mut lost = with_one();
     lost.ok(Kind::RegisterHost(host_with_firmware("host1")));
     end(&mut lost, "one", stop);
@@ -251,7 +251,7 @@ fn vms_that_would_start_by_themselves_are_held_and_stopped_ones_stay_stopped() {
 }
 
 #[test]
-fn at_level_2_a_vm_without_a_lease_waits_for_its_host_and_is_held_once_that_is_off() {
+fn level_2_holds_a_vm_without_a_lease_once_its_host_is_off() {
     let mut old = cluster_at_level(2);
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-1".into(),
@@ -271,7 +271,7 @@ fn at_level_2_a_vm_without_a_lease_waits_for_its_host_and_is_held_once_that_is_o
 }
 
 #[test]
-fn of_two_reported_vms_with_one_volume_the_later_one_keeps_it() {
+fn later_reported_run_wins_a_volume_conflict() {
     for disk in ["db", "db:ro"] {
         for stale_first in [false, true] {
             let mut old = with_one();
@@ -299,7 +299,7 @@ fn of_two_reported_vms_with_one_volume_the_later_one_keeps_it() {
 }
 
 #[test]
-fn a_frozen_guest_does_not_continue_on_a_volume_that_was_written_since() {
+fn frozen_guest_does_not_resume_if_its_volume_had_a_later_writer() {
     let mut old = with_one();
     let backup = old.state.clone();
     old.ok(host_down("host1"));
@@ -346,7 +346,7 @@ fn a_vm_that_was_releasing_a_volume_loses_only_the_disk() {
 }
 
 #[test]
-fn an_address_belongs_to_the_vm_that_got_it_last() {
+fn address_conflict_is_won_by_the_latest_owner() {
     for nic in ["lan,ip=10.1.0.9", "lan,mac=52:54:00:00:00:09"] {
         for is_frozen in [false, true] {
             let mut old = cluster();
@@ -381,7 +381,7 @@ fn no_run_begins_while_another_vm_has_its_volume() {
 }
 
 #[test]
-fn a_late_host_does_not_bring_back_what_users_have_ended() {
+fn late_host_report_does_not_revive_vms_that_users_ended() {
     for command in [stop, delete] {
         let mut old = with_one();
         let backup = old.state.clone();
@@ -403,7 +403,7 @@ fn a_late_host_does_not_bring_back_what_users_have_ended() {
 }
 
 #[test]
-fn a_late_host_replaces_no_run_that_has_a_grant() {
+fn late_host_report_does_not_replace_a_granted_run() {
     let mut old = with_one();
     let backup = old.state.clone();
     end(&mut old, "one", stop);
@@ -418,7 +418,7 @@ fn a_late_host_replaces_no_run_that_has_a_grant() {
 }
 
 #[test]
-fn a_late_host_keeps_new_vms_that_cannot_have_been_replaced() {
+fn late_host_report_adopts_new_vms_that_cannot_have_been_replaced() {
     let mut old = cluster();
     let backup = old.state.clone();
     old.ok(create("stays"));
@@ -441,7 +441,7 @@ fn a_late_host_keeps_new_vms_that_cannot_have_been_replaced() {
 }
 
 #[test]
-fn the_target_of_a_migration_is_awaited_although_the_backup_does_not_know_it() {
+fn recovery_waits_for_a_migration_target_missing_from_the_backup() {
     let mut old = with_one();
     let backup = old.state.clone();
     old.ok(Kind::RegisterHost(host_spec("host4")));
@@ -461,7 +461,7 @@ fn the_target_of_a_migration_is_awaited_although_the_backup_does_not_know_it() {
 }
 
 #[test]
-fn volumes_are_as_the_pool_has_them() {
+fn volume_records_are_updated_from_pool_reports() {
     let mut old = with_snapshot();
     for volume in ["grown", "gone", "kept"] {
         old.ok(create_volume(volume, "", MIB));
@@ -509,7 +509,7 @@ fn volumes_are_as_the_pool_has_them() {
 }
 
 #[test]
-fn a_volume_keeps_its_content_beside_the_copy_for_a_restore() {
+fn uncommitted_restore_copy_does_not_replace_the_volume_content() {
     let old = with_snapshot();
     let mut c = restored(&old.state, &old);
     let mut db = folder(&old.state, "db");
@@ -525,7 +525,7 @@ fn a_volume_keeps_its_content_beside_the_copy_for_a_restore() {
 }
 
 #[test]
-fn a_volume_that_was_created_again_is_not_taken_for_its_predecessor() {
+fn recreated_volume_is_not_mistaken_for_the_deleted_volume() {
     let mut old = with_one();
     end(&mut old, "one", delete);
     let backup = old.state.clone();
@@ -545,7 +545,7 @@ fn a_volume_that_was_created_again_is_not_taken_for_its_predecessor() {
 }
 
 #[test]
-fn a_late_host_keeps_a_vm_whose_name_a_deleted_one_had() {
+fn late_host_report_adopts_a_vm_that_reuses_a_deleted_name() {
     let mut old = with_one();
     end(&mut old, "one", delete);
     let backup = old.state.clone();
@@ -558,7 +558,7 @@ fn a_late_host_keeps_a_vm_whose_name_a_deleted_one_had() {
 }
 
 #[test]
-fn a_start_that_changes_nothing_does_not_cost_a_late_host_its_guest() {
+fn no_op_start_does_not_prevent_adoption_from_a_late_host() {
     let mut old = cluster_at_level(2);
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-3".into(),
@@ -600,7 +600,7 @@ fn a_snapshot_restore_that_began_after_the_backup_keeps_its_files() {
     }
 }
 
-/// Starts `one`, takes a snapshot and plans a migration; returns every number that this used.
+/// Starts `one`, takes a snapshot and plans a migration. Returns the counter values that these steps used.
 fn use_numbers(c: &mut Cluster) -> [u64; 6] {
     c.ok(start("one"));
     c.ok(place("one", "host1", c.epoch("one")));
@@ -628,7 +628,7 @@ fn use_numbers(c: &mut Cluster) -> [u64; 6] {
 }
 
 #[test]
-fn no_number_is_used_twice_also_if_a_backup_is_restored_twice() {
+fn counters_are_not_reused_when_a_backup_is_restored_twice() {
     let mut lost = with_one();
     end(&mut lost, "one", stop);
     let backup = lost.state.clone();
@@ -637,7 +637,7 @@ fn no_number_is_used_twice_also_if_a_backup_is_restored_twice() {
         let mut c = restored(&backup, &lost);
         recover(&mut c, &HOSTS, &lost);
         let next = use_numbers(&mut c);
-        // An hour has room for more than a thousand of each.
+        // The gap for a backup that is an hour old skips more than 10,000 values of each counter.
         assert!(
             next.iter().zip(used).all(|(next, used)| *next > used + 10_000),
             "{next:?} after {used:?}"
@@ -647,7 +647,7 @@ fn no_number_is_used_twice_also_if_a_backup_is_restored_twice() {
 }
 
 #[test]
-fn numbers_that_hosts_report_are_skipped_whatever_the_clock_says() {
+fn counters_skip_reported_values_regardless_of_the_clock() {
     const USED: u64 = 5_000_000;
     let mut old = with_one();
     old.ok(create("deleted"));
@@ -740,7 +740,7 @@ fn the_report_of_an_older_agent_keeps_the_instance_id_of_cloud_init() {
 }
 
 #[test]
-fn a_reported_vm_inherits_nothing_from_the_backups_vm_of_its_name() {
+fn reported_vm_inherits_nothing_from_a_same_named_vm_in_the_backup() {
     let mut old = cluster();
     let cloud_init = Some(CloudInit {
         hostname: "first".into(),
@@ -776,7 +776,7 @@ fn a_reported_vm_inherits_nothing_from_the_backups_vm_of_its_name() {
 }
 
 #[test]
-fn an_older_backup_gives_its_vms_the_uuids_of_the_upgrade() {
+fn restoring_an_old_backup_assigns_the_same_uuids_as_an_upgrade() {
     let mut old = formed_at_level("prod", 1_796_000_000_000, 1);
     old.ok(Kind::RegisterHost(host_spec("host1")));
     old.ok(create("one"));
@@ -824,7 +824,7 @@ fn a_vm_of_the_backup_does_not_get_a_new_volume_of_the_same_name() {
 }
 
 #[test]
-fn a_reported_network_replaces_the_backups_network_of_its_name() {
+fn reported_network_replaces_a_same_named_network_in_the_backup() {
     let mut old = cluster();
     old.ok(create_with_nics("one", &["lan"]));
     let backup = old.state.clone();
@@ -841,7 +841,7 @@ fn a_reported_network_replaces_the_backups_network_of_its_name() {
 }
 
 #[test]
-fn a_copy_in_another_pool_counts_only_after_a_later_writer_or_without_the_original() {
+fn copy_in_another_pool_is_adopted_only_if_written_or_original_is_gone() {
     for backup_has_move in [false, true] {
         let mut old = with_one();
         old.ok(Kind::RegisterHost(with_both_pools("host2")));
@@ -927,7 +927,7 @@ fn a_moved_volume_is_found_by_a_late_host_and_an_outdated_copy_does_not_win() {
 }
 
 #[test]
-fn a_move_that_was_in_progress_with_its_vm_is_not_adopted() {
+fn unfinished_volume_move_of_a_migration_is_not_adopted() {
     let mut lost = with_one();
     lost.ok(Kind::RegisterHost(with_both_pools("host1")));
     let backup = lost.state.clone();
@@ -957,7 +957,7 @@ fn an_adopted_start_may_still_create_the_file_of_its_volume() {
 }
 
 #[test]
-fn the_migration_policy_that_a_host_reports_wins_unless_its_agent_drops_it() {
+fn reported_migration_policy_is_adopted_unless_the_agent_omits_it() {
     let mut lost = with_one();
     lost.ok(set_for_vm("one", GENEROUS));
     let backup = lost.state.clone();

@@ -1,4 +1,4 @@
-//! Restores and attachments of backups, also by teams and from repositories that lie.
+//! Restoring and attaching backups, including by teams and from repositories with forged metadata.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -69,7 +69,7 @@ fn a_restore_in_place_switches_to_the_contents_of_its_last_attempt() {
 }
 
 #[test]
-fn a_restore_in_place_spares_a_newer_volume_with_the_name_of_a_saved_one() {
+fn in_place_restore_does_not_overwrite_a_newer_volume_of_the_same_name() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     halt(&mut c, "vm1");
@@ -86,7 +86,7 @@ fn a_restore_in_place_spares_a_newer_volume_with_the_name_of_a_saved_one() {
 }
 
 #[test]
-fn a_restore_in_place_leaves_a_pool_that_is_gone() {
+fn in_place_restore_uses_another_pool_if_the_original_is_gone() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     halt(&mut c, "vm1");
@@ -121,7 +121,7 @@ fn a_new_vm_shares_only_its_serial_numbers_with_the_original() {
 }
 
 #[test]
-fn a_new_cluster_gets_the_vm_with_its_identity_its_network_and_its_kernel() {
+fn restore_into_a_new_cluster_keeps_vm_identity_network_and_kernel() {
     let mut old = with_vm();
     let source = backed_up(&mut old, "vm1");
     let mut c = empty_cluster("new");
@@ -198,7 +198,7 @@ fn a_restore_succeeds_without_the_hosts_that_fail_to_get_its_kernel() {
 }
 
 #[test]
-fn a_restore_that_is_cancelled_while_hosts_get_its_kernel_removes_its_contents() {
+fn cancelling_a_restore_during_kernel_distribution_removes_its_data() {
     let mut c = with_vm();
     let id = restore_with_lost_kernel(&mut c);
     let content = filled_content(&c);
@@ -209,7 +209,7 @@ fn a_restore_that_is_cancelled_while_hosts_get_its_kernel_removes_its_contents()
 }
 
 #[test]
-fn a_mapped_network_keeps_the_mac_and_gives_another_address() {
+fn network_mapping_keeps_the_mac_and_assigns_a_new_ip() {
     let mut old = with_vm();
     let source = backed_up(&mut old, "vm1");
     let mut c = empty_cluster("new");
@@ -229,7 +229,7 @@ fn a_mapped_network_keeps_the_mac_and_gives_another_address() {
 }
 
 #[test]
-fn a_deleted_vm_returns_under_another_name_beside_its_old_volume_and_with_its_snapshots() {
+fn deleted_vm_restored_under_a_new_name_keeps_snapshots_and_old_volume() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     let uuid = spec(&c, "vm1").uuid.clone();
@@ -269,7 +269,7 @@ fn a_restore_whose_vm_name_was_taken_meanwhile_changes_nothing() {
 }
 
 #[test]
-fn an_attachment_shares_no_folder_with_a_volume_that_has_taken_its_name() {
+fn attached_backup_does_not_share_a_folder_with_a_same_named_volume() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     let id = c.ok(attach_backup(&source, "vm1")).operation;
@@ -287,7 +287,7 @@ fn an_attachment_shares_no_folder_with_a_volume_that_has_taken_its_name() {
 }
 
 #[test]
-fn an_attachment_ends_with_its_hot_plug_or_with_the_run_and_keeps_the_copy() {
+fn backup_attachment_ends_at_hot_plug_or_run_end_and_keeps_the_copy() {
     let mut filled = with_vm();
     let source = backed_up(&mut filled, "vm1");
     let id = filled.ok(attach_backup(&source, "vm1")).operation;
@@ -318,7 +318,7 @@ fn an_attachment_ends_with_its_hot_plug_or_with_the_run_and_keeps_the_copy() {
 }
 
 #[test]
-fn what_a_repository_says_passes_the_checks_of_a_new_vm() {
+fn spec_from_a_repository_is_validated_like_a_new_vm() {
     let mut c = with_vm();
     let good = backed_up(&mut c, "vm1");
     let lies: [fn(&mut BackupSource); 9] = [
@@ -339,7 +339,7 @@ fn what_a_repository_says_passes_the_checks_of_a_new_vm() {
     }
 }
 
-/// vm1 is the team's, and has a backup.
+/// A cluster in which vm1 belongs to a team and has a backup.
 fn team_with_backup() -> (Cluster, String, BackupSource) {
     let (mut c, token) = with_team();
     c.ok(add_store(|_, _| ()));
@@ -381,7 +381,7 @@ fn a_team_gains_no_label_network_or_image_through_a_backup() {
 }
 
 #[test]
-fn a_team_restores_a_deleted_vm_without_the_network_that_it_has_lost() {
+fn team_restores_a_deleted_vm_without_a_network_it_cannot_access() {
     let (mut c, token, mut source) = team_with_backup();
     c.ok(create_network("net", 5, ""));
     saved_spec(&mut source).nics.push(drover_proto::v1::VmNic {
@@ -406,7 +406,7 @@ fn a_team_restores_a_deleted_vm_without_the_network_that_it_has_lost() {
 }
 
 #[test]
-fn a_team_loses_the_backups_with_their_vm_even_during_a_restore_and_after_its_deletion() {
+fn team_loses_backup_access_when_it_loses_access_to_the_vm() {
     let (mut c, token, source) = team_with_backup();
     let id = by_ada(&mut c, &token, restore_as(&source, "vm2"))
         .unwrap()
@@ -430,7 +430,7 @@ fn a_team_loses_the_backups_with_their_vm_even_during_a_restore_and_after_its_de
 }
 
 #[test]
-fn a_quota_counts_at_the_request_and_at_the_commit() {
+fn restore_checks_the_quota_at_request_and_at_commit() {
     let (mut c, token, source) = team_with_backup();
     c.ok(quota([0, 0, 2]));
     let id = by_ada(&mut c, &token, attach_backup(&source, "vm1"))
@@ -445,7 +445,7 @@ fn a_quota_counts_at_the_request_and_at_the_commit() {
 }
 
 #[test]
-fn a_cluster_that_was_saved_during_a_restore_finds_the_filled_contents() {
+fn cluster_backup_taken_during_a_vm_restore_adopts_the_restored_data() {
     for (new_name, volume) in [("", "db"), ("vm2", "vm2-db")] {
         let mut lost = adoption::cluster();
         lost.ok(Kind::RegisterHost(backup_host("host1")));

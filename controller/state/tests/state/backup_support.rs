@@ -1,4 +1,4 @@
-//! A cluster with a backup store, and short words for the commands of backups.
+//! A test cluster with a backup store, and builders for backup commands.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -117,7 +117,7 @@ pub fn take_of(job: &BackupJob) -> &TakeBackup {
     }
 }
 
-/// What the repository has after the job.
+/// The backup that the repository contains after the job.
 fn source_of(take: &TakeBackup) -> BackupSource {
     let spec = take.vm.as_ref().unwrap().spec.as_ref().unwrap();
     let sizes = spec.disks.iter().zip(&take.volumes);
@@ -176,7 +176,7 @@ pub fn backed_up(c: &mut Cluster, vm: &str) -> BackupSource {
     source
 }
 
-/// Lets the time pass, and applies the leader's plan. Returns the number of its commands.
+/// Advances the clock by `ms`, and applies the backup planner's commands. Returns their number.
 pub fn plan_after(c: &mut Cluster, ms: u64) -> usize {
     c.now_ms += ms;
     let commands = backup_planner::plan(&c.state, c.now_ms, true);

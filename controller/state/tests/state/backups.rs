@@ -1,4 +1,4 @@
-//! Stores, backups that make way for other work, policies and maintenance.
+//! Backup stores, interruption of backups by other work, policies and maintenance.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -76,7 +76,7 @@ fn maintenance_of(job: BackupJob) -> MaintainBackups {
 }
 
 #[test]
-fn secrets_reach_only_the_host_that_has_a_job_and_the_key_reaches_none() {
+fn only_the_job_host_gets_store_secrets_and_no_host_gets_the_store_key() {
     let mut c = with_vm();
     let changed = c.apply_as("r1", add_store(|request, _| request.replace = true));
     c.ok(back_up("vm1"));
@@ -146,7 +146,7 @@ fn restores_and_maintenance_that_keep_failing_are_tried_on_three_hosts() {
 }
 
 #[test]
-fn the_renewal_of_object_lock_stays_with_the_host_that_has_taken_it_over() {
+fn object_lock_renewal_stays_on_the_fallback_host() {
     let mut c = with_vm();
     c.ok(add_store(|request, store| {
         (request.replace, store.object_lock_days) = (true, 30);
@@ -216,7 +216,7 @@ fn a_store_with_bad_settings_is_refused_without_quoting_a_secret() {
 }
 
 #[test]
-fn a_store_that_a_policy_or_an_operation_uses_stays() {
+fn store_used_by_a_policy_or_operation_cannot_be_removed() {
     let remove = || {
         Kind::RemoveBackupStore(RemoveBackupStoreRequest {
             name: "far".into(),
@@ -280,7 +280,7 @@ fn the_backup_of_a_stopped_vm_survives_a_rename_but_not_a_start() {
 }
 
 #[test]
-fn attempts_have_growing_delays_and_a_limit() {
+fn backup_retries_back_off_and_are_limited() {
     let mut c = with_vm();
     let id = c.ok(back_up("vm1")).operation;
     for attempt in 0..BACKUP_ATTEMPTS_MAX - 1 {
@@ -307,7 +307,7 @@ fn a_host_with_an_older_agent_gets_no_job() {
 }
 
 #[test]
-fn a_run_backs_up_each_vm_once_with_few_operations_and_after_the_requests_of_users() {
+fn policy_run_backs_up_each_vm_once_and_yields_to_user_requests() {
     let mut c = empty_cluster("prod");
     c.ok(add_store(|request, store| {
         (request.replace, store.concurrency) = (true, 2)
@@ -338,7 +338,7 @@ fn a_run_backs_up_each_vm_once_with_few_operations_and_after_the_requests_of_use
 }
 
 #[test]
-fn the_commands_of_a_run_read_no_more_in_a_larger_cluster() {
+fn policy_run_command_cost_is_independent_of_cluster_size() {
     let visits = |vms: usize| {
         let mut c = empty_cluster("prod");
         for number in 0..vms {
@@ -364,7 +364,7 @@ fn the_commands_of_a_run_read_no_more_in_a_larger_cluster() {
 }
 
 #[test]
-fn scheduled_backups_have_only_a_share_of_the_history() {
+fn scheduled_backups_cannot_fill_the_operation_history() {
     let mut c = with_vm();
     backed_up(&mut c, "vm1");
     c.ok(set_policy(|_| ()));
@@ -388,7 +388,7 @@ fn scheduled_backups_have_only_a_share_of_the_history() {
 }
 
 #[test]
-fn the_time_since_a_run_keeps_its_length_when_the_clock_steps_back_over_it() {
+fn clock_step_back_preserves_time_since_the_last_policy_run() {
     let mut c = with_vm();
     c.ok(set_policy(|_| ()));
     let run = next_run(&mut c);
@@ -419,7 +419,7 @@ fn a_vm_is_overdue_after_two_runs_without_a_good_backup() {
 }
 
 #[test]
-fn each_day_has_its_retention_and_its_part_of_the_verification_and_some_an_audit() {
+fn policy_prunes_and_verifies_daily_and_audits_periodically() {
     let mut c = with_vm();
     c.ok(set_policy(|policy| {
         keep_three(policy);
@@ -479,7 +479,7 @@ fn verification_advances_while_pruning_fails_and_does_not_hide_that_failure() {
 }
 
 #[test]
-fn a_verification_that_finds_no_backup_fails_and_is_recorded_only_if_one_was_taken() {
+fn verifying_a_missing_backup_fails_and_is_recorded_only_if_one_existed() {
     let mut c = with_vm();
     let verify = verification(&c, "vm1");
     for was_taken in [false, true] {
@@ -521,7 +521,7 @@ fn nothing_is_pruned_in_an_append_only_store_or_for_a_deleted_vm() {
 }
 
 #[test]
-fn no_writer_follows_a_pruning_host_that_is_lost_until_it_is_known_to_be_off() {
+fn lost_pruning_host_blocks_writers_until_confirmed_off() {
     let mut c = with_vm();
     halt(&mut c, "vm1");
     c.ok(set_policy(keep_three));
@@ -543,7 +543,7 @@ fn no_writer_follows_a_pruning_host_that_is_lost_until_it_is_known_to_be_off() {
 }
 
 #[test]
-fn a_prune_returns_to_the_host_that_has_left_its_lock_and_spares_the_last_good_backup() {
+fn prune_retries_on_the_lock_holder_and_keeps_the_last_good_backup() {
     let mut c = with_vm();
     c.ok(set_policy(keep_three));
     begin_run(&mut c);
@@ -576,7 +576,7 @@ fn a_restored_cluster_keeps_stores_and_results_and_has_no_jobs() {
 }
 
 #[test]
-fn a_backup_is_not_good_after_an_unfinished_deletion() {
+fn partly_deleted_backup_is_no_longer_the_last_good_backup() {
     for is_cancelled in [false, true] {
         let mut c = with_vm();
         let remaining = backed_up(&mut c, "vm1").backup;

@@ -19,7 +19,7 @@ use crate::common::*;
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const HOUR_MS: u64 = 3_600_000;
 
-/// vm0, vm1 and so on, each with the index of its host and its MiB.
+/// A cluster with vm0, vm1 and so on. Each entry is the VM's host index and its memory in MiB.
 fn cluster(vms: &[(usize, u64)]) -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
@@ -37,7 +37,7 @@ fn cluster(vms: &[(usize, u64)]) -> Cluster {
     c
 }
 
-/// The figures if the VMs have these steady demands.
+/// The CPU measurements for VMs with these constant demands.
 fn measure(c: &Cluster, demands: &[u64]) -> CpuUses {
     let steady = |cpus: u32, demand: u64| CpuUse {
         cpus,
@@ -104,7 +104,7 @@ fn memory_is_not_balanced_onto_busy_cpus() {
 }
 
 #[test]
-fn vms_return_only_to_a_host_that_they_had_to_leave() {
+fn balancing_returns_a_vm_only_to_a_host_it_was_forced_to_leave() {
     for is_cordoned in [false, true] {
         let mut c = cluster(&[(0, 256), (0, 256), (2, 500)]);
         if is_cordoned {
@@ -125,7 +125,7 @@ fn vms_return_only_to_a_host_that_they_had_to_leave() {
 }
 
 #[test]
-fn a_full_history_does_not_let_a_vm_return() {
+fn full_migration_history_does_not_let_balancing_move_a_vm_back() {
     let mut c = cluster(&[(0, 256), (0, 256), (2, 500)]);
     migrate(&mut c, "vm0", "host2");
     migrate(&mut c, "vm1", "host2");
@@ -141,7 +141,7 @@ fn a_full_history_does_not_let_a_vm_return() {
 }
 
 #[test]
-fn recent_moves_do_not_displace_aborted_migrations() {
+fn recent_moves_do_not_evict_aborted_migrations_from_the_history() {
     let mut c = cluster(&[(0, 16)]);
     for turn in 1..=MIGRATIONS_ENDED_MAX {
         migrate(&mut c, "vm0", HOSTS[turn % 2]);
@@ -155,7 +155,7 @@ fn recent_moves_do_not_displace_aborted_migrations() {
 }
 
 #[test]
-fn a_vm_that_did_not_converge_rests_for_a_day() {
+fn balancing_skips_a_vm_for_a_day_after_it_failed_to_converge() {
     let mut c = cluster(&[(0, 16); 3]);
     let cpu = measure(&c, &[800, 1_000, 900]);
     let id = c.copying("vm1", "host2");
@@ -167,7 +167,7 @@ fn a_vm_that_did_not_converge_rests_for_a_day() {
 }
 
 #[test]
-fn a_host_whose_vms_may_use_only_some_cpus_is_relieved() {
+fn balancing_relieves_a_host_with_a_restricted_cpu_set() {
     let c = cluster(&[(0, 16); 3]);
     let mut cpu = measure(&c, &[1_000; 3]);
     cpu.hosts.get_mut("host1").unwrap().cpus = 8;
@@ -185,9 +185,9 @@ fn demands() -> impl Strategy<Value = [u64; 7]> {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// A round without demands stands for a new leader, which has no figures.
+    /// A round without demands simulates a new leader, which has no measurements yet.
     #[test]
-    fn no_vm_returns_however_the_load_changes(
+    fn balancing_never_moves_a_vm_back_under_changing_load(
         vms in vms(),
         rounds in prop::collection::vec((prop::option::weighted(0.9, demands()), 0..8 * HOUR_MS), 20),
     ) {
@@ -204,7 +204,7 @@ proptest! {
     }
 
     #[test]
-    fn a_steady_load_settles_even_without_cooldowns(vms in vms(), demands in demands()) {
+    fn balancing_converges_under_steady_load_without_cooldowns(vms in vms(), demands in demands()) {
         let mut c = cluster(&vms);
         for _ in 0..10 {
             for planned in moves(&c, measure(&c, &demands)) {

@@ -111,7 +111,7 @@ fn obstacle(c: &Cluster) -> String {
 }
 
 #[test]
-fn below_its_level_no_boot_option_is_stored() {
+fn boot_options_are_not_stored_below_their_feature_level() {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FIRMWARE - 1 }));
     c.ok(create_volume("root", "", 8 << 20));
@@ -136,16 +136,16 @@ fn below_its_level_no_boot_option_is_stored() {
     assert_eq!(c.refused(set_mode(BootMode::Bios)), Code::ProtocolVersion);
     c.run("vm1", "host1");
 
-    // The VM stays what it is, and naming that is no change.
+    // The VM keeps direct boot, so setting that mode explicitly changes nothing.
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FIRMWARE }));
     assert_eq!(c.events_of(set_mode(BootMode::Direct)), [""; 0]);
     assert!(!spec(&c).uses_boot_options());
 }
 
 #[test]
-fn a_new_vm_gets_its_mode_and_its_drive() {
+fn new_vm_gets_the_expected_boot_mode_and_cd_drive() {
     use BootMode::{Auto, Bios, Direct, Uefi, Unspecified};
-    // The mode that is asked for, kernel, CD, whether there is a disk; the mode and whether there is a drive.
+    // Columns: requested mode, kernel, CD, has a disk, (expected mode, expects a CD drive).
     for (asked, kernel, cdrom, has_disk, expected) in [
         (Unspecified, "", "", true, (Auto, false)),
         (Unspecified, "probe", "", false, (Unspecified, false)),
@@ -221,13 +221,13 @@ fn wrong_boot_options_are_refused_with_field_and_remedy() {
 }
 
 #[test]
-fn auto_records_direct_when_the_guest_runs() {
+fn auto_boot_mode_becomes_direct_when_the_guest_runs() {
     let c = running(BootMode::Auto);
     assert_eq!((spec(&c).boot(), spec(&c).cd_drive), (BootMode::Direct, true));
 }
 
 #[test]
-fn auto_takes_the_firmware_that_the_run_asks_for_without_failing() {
+fn auto_boot_mode_switches_to_the_detected_firmware_without_failing() {
     for (code, installed, mode) in [
         (Code::UefiNeeded, "uefi", BootMode::Uefi),
         (Code::BiosNeeded, "bios", BootMode::Bios),
@@ -247,7 +247,7 @@ fn auto_takes_the_firmware_that_the_run_asks_for_without_failing() {
         assert_eq!((spec(&c).boot(), spec(&c).cd_drive), (mode, true));
         assert_eq!(c.state.volume("vm1-efivars").is_some(), mode == BootMode::Uefi);
 
-        // Only a VM that has not chosen asks.
+        // Firmware detection applies only while the boot mode is still automatic.
         begin_run(&mut c);
         c.ok(fails(&c, Code::BiosNeeded));
         assert_eq!((c.vm("vm1").state(), spec(&c).boot()), (VmState::Failed, mode));
@@ -255,7 +255,7 @@ fn auto_takes_the_firmware_that_the_run_asks_for_without_failing() {
 }
 
 #[test]
-fn a_stop_or_a_deletion_comes_before_the_choice() {
+fn stop_or_delete_takes_precedence_over_firmware_selection() {
     for command in [stop, delete] {
         let mut c = cluster();
         c.ok(new_vm(BootMode::Auto, |_| ()));
@@ -268,7 +268,7 @@ fn a_stop_or_a_deletion_comes_before_the_choice() {
 }
 
 #[test]
-fn without_firmware_the_vm_names_the_package() {
+fn missing_firmware_error_names_the_package_to_install() {
     let mut c = cluster_with(|host| host.firmware.clear());
     let fault = c.fault(new_vm(BootMode::Bios, |_| ()));
     assert!(fault.message.contains("install the package seabios"), "{fault}");
@@ -287,7 +287,7 @@ fn without_firmware_the_vm_names_the_package() {
     );
     assert!(!drover_state::is_permanent(&why));
 
-    // If only one kind will do, the VM waits for it.
+    // If only one kind of firmware can boot the VM, the VM waits until it is installed.
     c.ok(start("vm1"));
     begin_run(&mut c);
     c.ok(fails(&c, Code::UefiNeeded));
@@ -297,7 +297,7 @@ fn without_firmware_the_vm_names_the_package() {
 }
 
 #[test]
-fn auto_does_not_drop_a_command_line() {
+fn auto_boot_mode_does_not_discard_a_kernel_command_line() {
     let mut c = cluster();
     c.ok(new_vm(BootMode::Auto, |spec| spec.cmdline = "quiet".into()));
     begin_run(&mut c);
@@ -310,7 +310,7 @@ fn auto_does_not_drop_a_command_line() {
 }
 
 #[test]
-fn the_variables_get_a_free_name_and_a_pool_that_the_vm_needs_anyway() {
+fn uefi_variables_get_a_free_name_and_a_pool_the_vm_already_uses() {
     let pool_of = |pools: &str, disks: &[(&str, bool)]| {
         let mut c = cluster_with(|host| host.pools = pools.split(' ').map(Into::into).collect());
         for (pool, _) in disks {
@@ -352,7 +352,7 @@ fn the_variables_get_a_free_name_and_a_pool_that_the_vm_needs_anyway() {
 }
 
 #[test]
-fn without_a_disk_the_variables_go_to_the_most_common_pool_of_suitable_hosts() {
+fn uefi_variables_of_a_diskless_vm_use_the_most_common_pool() {
     let pool_with = |change: fn(&mut HostSpec)| {
         let mut c = cluster();
         register(&mut c, "host1", |host| host.pools = vec!["local".into()]);
@@ -374,7 +374,7 @@ fn without_a_disk_the_variables_go_to_the_most_common_pool_of_suitable_hosts() {
 }
 
 #[test]
-fn uefi_needs_128_mib_and_auto_takes_bios_with_less() {
+fn auto_boot_mode_uses_bios_below_the_128_mib_that_uefi_needs() {
     let mut c = cluster();
     let fault = c.fault(new_vm(BootMode::Uefi, |spec| spec.memory_mib = 127));
     assert_eq!(fault.field, "spec.memory_mib");
@@ -390,7 +390,7 @@ fn uefi_needs_128_mib_and_auto_takes_bios_with_less() {
 }
 
 #[test]
-fn auto_prefers_a_host_that_can_suggest_firmware() {
+fn auto_boot_mode_prefers_a_host_with_firmware_detection() {
     let changes: [fn(&mut HostSpec); 2] = [
         |host| host.device_model = 10,
         |host| host.supports_firmware = false,
@@ -405,7 +405,7 @@ fn auto_prefers_a_host_that_can_suggest_firmware() {
 }
 
 #[test]
-fn an_iso_image_on_an_old_agent_asks_for_an_upgrade() {
+fn iso_image_on_an_old_agent_gives_an_upgrade_hint() {
     let mut c = cluster_with(|host| {
         host.supports_firmware = false;
         host.images
@@ -417,7 +417,7 @@ fn an_iso_image_on_an_old_agent_asks_for_an_upgrade() {
 }
 
 #[test]
-fn the_variables_belong_to_the_cluster() {
+fn uefi_variables_volume_is_managed_by_the_cluster() {
     let mut c = cluster();
     c.ok(new_vm(BootMode::Uefi, |spec| spec.disks[0].uefi_variables = true));
     c.ok(create_volume("data", "", 1 << 20));
@@ -437,7 +437,7 @@ fn the_variables_belong_to_the_cluster() {
     assert_eq!(c.refused(Kind::ResizeVolume(resize)), Code::InvalidArgument);
     assert_eq!(c.refused(detach_disk("vm1", "vm1-efivars")), Code::VolumeInUse);
 
-    // They outlast another mode, in which a stopped VM can give them up.
+    // The UEFI variables survive a switch to another boot mode, in which a stopped VM can detach them.
     c.ok(set_mode(BootMode::Bios));
     c.ok(set_mode(BootMode::Uefi));
     assert_eq!(volumes(&c), ["data", "root", "vm1-efivars"]);
@@ -450,14 +450,14 @@ fn the_variables_belong_to_the_cluster() {
     c.ok(set_mode(BootMode::Uefi));
     assert_eq!(spec(&c).variables_volume(), Some("vm1-efivars-2"));
 
-    // They are nothing to boot from.
+    // The UEFI variables volume does not count as a boot disk.
     c.ok(detach_disk("vm1", "root"));
     c.ok(detach_disk("vm1", "data"));
     assert_eq!(c.fault(set_mode(BootMode::Direct)).field, "kernel");
 }
 
 #[test]
-fn the_variables_are_deleted_with_the_vm_and_its_snapshot_still_has_them() {
+fn uefi_variables_are_deleted_with_the_vm_but_kept_in_its_snapshot() {
     let mut c = running(BootMode::Uefi);
     let id = snapshot(&mut c, "before");
     let content = c.state.volume("vm1-efivars").unwrap().content_id;
@@ -479,7 +479,7 @@ fn the_variables_are_deleted_with_the_vm_and_its_snapshot_still_has_them() {
 }
 
 #[test]
-fn a_restore_in_place_brings_back_the_mode_with_or_without_variables() {
+fn in_place_restore_reverts_boot_mode_and_uefi_variables() {
     let mut c = running(BootMode::Bios);
     snapshot(&mut c, "bios");
     end(&mut c, "vm1", stop);
@@ -508,7 +508,7 @@ fn a_restore_in_place_brings_back_the_mode_with_or_without_variables() {
 }
 
 #[test]
-fn a_drive_needs_its_slots() {
+fn cd_drive_requires_its_slots_to_be_free() {
     let mut c = cluster();
     let names: Vec<String> = (0..24).map(|at| format!("d{at}")).collect();
     for name in &names {
@@ -542,7 +542,7 @@ fn a_drive_needs_its_slots() {
 }
 
 #[test]
-fn only_a_boot_needs_the_firmware_and_every_run_the_device_model_and_the_cd() {
+fn host_needs_firmware_only_for_boot_but_always_device_model_and_cd() {
     let mut c = running(BootMode::Uefi);
     let id = snapshot(&mut c, "before");
     type Change = fn(&mut HostSpec);
@@ -580,7 +580,7 @@ fn only_a_boot_needs_the_firmware_and_every_run_the_device_model_and_the_cd() {
 }
 
 #[test]
-fn an_eject_frees_the_failover_of_a_vm_whose_cd_was_only_on_its_host() {
+fn ejecting_a_host_local_cd_unblocks_failover() {
     let mut c = running(BootMode::Bios);
     for host in ["host2", "host3"] {
         register(&mut c, host, |host| host.images.clear());
@@ -592,7 +592,7 @@ fn an_eject_frees_the_failover_of_a_vm_whose_cd_was_only_on_its_host() {
 }
 
 #[test]
-fn the_cd_changes_while_the_vm_runs_if_nothing_else_is_under_way() {
+fn cd_of_a_running_vm_can_change_unless_the_vm_is_busy() {
     let mut c = running(BootMode::Bios);
     assert_eq!(c.events_of(set_cd("setup.iso")), [""; 0]);
     c.ok(set_cd("tools.iso"));
@@ -614,7 +614,7 @@ fn the_cd_changes_while_the_vm_runs_if_nothing_else_is_under_way() {
 }
 
 #[test]
-fn a_vm_without_firmware_gets_a_drive_only_while_it_is_stopped() {
+fn vm_without_firmware_gets_a_cd_drive_only_while_stopped() {
     let mut c = cluster();
     c.ok(create("vm1"));
     c.run("vm1", "host1");
@@ -626,7 +626,7 @@ fn a_vm_without_firmware_gets_a_drive_only_while_it_is_stopped() {
 }
 
 #[test]
-fn a_restore_brings_its_cd_back_with_a_later_revision_and_keeps_the_image() {
+fn restore_reinserts_the_cd_with_a_higher_revision_and_keeps_the_image() {
     let mut c = running(BootMode::Bios);
     let used_by = |c: &Cluster| check_image_unused(&c.state, "setup.iso").unwrap_err().message;
     assert!(used_by(&c).contains("VM vm1: remove the CD with `ctl vm eject VM`"));
@@ -647,7 +647,7 @@ fn a_restore_brings_its_cd_back_with_a_later_revision_and_keeps_the_image() {
 #[test]
 fn boot_once_is_used_by_exactly_the_next_run_that_boots() {
     use BootDevice::{Cdrom, Unspecified};
-    // What is stored, and what the agent is told.
+    // `boot_once` in the stored specification and in the agent's desired state.
     let once = |c: &Cluster| {
         let told = desired(&c.state, host_of(c.vm("vm1")))
             .vms
@@ -679,7 +679,7 @@ fn boot_once_is_used_by_exactly_the_next_run_that_boots() {
     begin_run(&mut c);
     assert_eq!(once(&c), (Cdrom, Cdrom), "the failed run never ran");
 
-    // Even if the reboot is the first that the cluster hears of the run.
+    // `boot_once` is consumed even if a reboot is the run's first report.
     let mut rebooted = c.clone();
     rebooted.ok(fails(&c, Code::GuestReset));
     begin_run(&mut rebooted);

@@ -80,7 +80,7 @@ fn bad_settings_are_refused_with_their_field() {
 }
 
 #[test]
-fn only_an_empty_pool_is_removed_and_takes_no_volume_afterwards() {
+fn only_an_empty_pool_can_be_removed_and_then_rejects_new_volumes() {
     let mut c = cluster();
     c.ok(add(|_| {}));
     let offer = || {

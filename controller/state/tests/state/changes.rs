@@ -54,7 +54,7 @@ fn spec(c: &Cluster) -> VmSpec {
     c.vm("vm1").spec.clone().unwrap()
 }
 
-/// The options that the request sets.
+/// The cloud-init options that the request sets.
 fn cloud(asked: &mut UpdateVmRequest) -> &mut CloudInit {
     asked
         .cloud_init
@@ -63,7 +63,7 @@ fn cloud(asked: &mut UpdateVmRequest) -> &mut CloudInit {
         .get_or_insert_default()
 }
 
-/// One setting of each of the three released commands.
+/// Sets one setting from each of the three legacy commands that `UpdateVm` replaces.
 fn online_settings(asked: &mut UpdateVmRequest) {
     asked.set_labels = vec!["team=web".into()];
     asked.set_restart(RestartPolicy::OnFailure);
@@ -71,7 +71,7 @@ fn online_settings(asked: &mut UpdateVmRequest) {
     asked.memory_target_mib = Some(128);
 }
 
-/// Boots vm1 and stops it again; its instance id.
+/// Boots and stops vm1, and returns its cloud-init instance id.
 fn instance_id(c: &mut Cluster) -> Option<String> {
     c.ok(start("vm1"));
     c.run("vm1", "host1");
@@ -81,7 +81,7 @@ fn instance_id(c: &mut Cluster) -> Option<String> {
 }
 
 #[test]
-fn an_update_has_the_result_and_the_events_of_the_released_commands() {
+fn update_vm_matches_the_result_and_events_of_the_legacy_commands() {
     let (mut at_once, mut in_steps) = (running(), running());
     let events = at_once.events_of(update("vm1", online_settings));
     let steps = [
@@ -113,7 +113,7 @@ fn an_update_has_the_result_and_the_events_of_the_released_commands() {
 }
 
 #[test]
-fn one_invalid_setting_refuses_all() {
+fn one_invalid_setting_rejects_the_whole_update() {
     let cases: [(Change, Code, &str); 12] = [
         (
             |asked| asked.memory_target_mib = Some(257),
@@ -206,7 +206,7 @@ fn boot_settings_change_only_while_the_vm_is_stopped() {
 }
 
 #[test]
-fn current_values_are_accepted_in_any_state() {
+fn unchanged_values_are_accepted_in_any_vm_state() {
     let mut c = running();
     c.ok(update("vm1", online_settings));
     let same = update("vm1", |asked| {
@@ -236,7 +236,7 @@ fn current_values_are_accepted_in_any_state() {
 }
 
 #[test]
-fn a_vm_switches_between_a_kernel_and_its_disk() {
+fn vm_switches_between_kernel_boot_and_disk_boot() {
     let mut c = stopped();
     c.ok(create_volume("root", "", 1 << 20));
     c.ok(attach_disk("vm1", "root"));
@@ -246,7 +246,7 @@ fn a_vm_switches_between_a_kernel_and_its_disk() {
     c.ok(update("vm1", |asked| {
         (asked.kernel, asked.initrd) = (Some(String::new()), Some(String::new()));
     }));
-    // It cannot boot now, but can still be changed.
+    // The VM cannot boot without its disk, but its settings can still change.
     c.ok(detach_disk("vm1", "root"));
     c.ok(update("vm1", |asked| asked.vcpus = 2));
     c.ok(update("vm1", |asked| asked.kernel = Some("probe".into())));
@@ -260,7 +260,7 @@ fn a_vm_switches_between_a_kernel_and_its_disk() {
 }
 
 #[test]
-fn the_balloon_target_refers_to_the_new_size() {
+fn balloon_target_is_checked_against_the_new_memory_size() {
     let mut c = stopped();
     for (memory_mib, asked_mib, target_mib) in [
         (512, Some(384), 384),

@@ -65,7 +65,7 @@ fn with_delays() -> Cluster {
 }
 
 #[test]
-fn delays_keep_their_length_whichever_way_the_time_is_corrected() {
+fn clock_correction_preserves_delays_in_both_directions() {
     let delays = |c: &Cluster| {
         let drain = c.state.host("host3").unwrap().drain.as_ref().unwrap();
         [
@@ -90,7 +90,7 @@ fn delays_keep_their_length_whichever_way_the_time_is_corrected() {
 }
 
 #[test]
-fn setting_the_time_back_keeps_earlier_history_and_tells_vms_of_one_name_apart() {
+fn clock_step_back_keeps_history_and_distinguishes_same_named_vms() {
     let mut c = cluster();
     c.ok(create("early"));
     let created_ms = c.vm("early").created_ms;
@@ -143,7 +143,7 @@ fn a_correction_keeps_the_instance_id_of_cloud_init() {
 }
 
 #[test]
-fn a_token_keeps_its_date_unless_it_was_created_in_the_future() {
+fn token_expiry_is_adjusted_only_if_it_was_created_in_the_future() {
     let mut c = cluster();
     c.ok(Kind::CreateJoinToken(CreateJoinToken {
         token: Some(JoinToken {
@@ -194,7 +194,7 @@ fn a_skew_causes_one_event_when_it_begins_and_one_when_it_ends() {
 }
 
 #[test]
-fn the_removal_of_a_host_that_has_joined_again_does_not_move_past_its_certificate() {
+fn clock_correction_does_not_revoke_a_rejoined_hosts_certificate() {
     let mut c = cluster();
     c.ok(Kind::RemoveHost(drover_proto::v1::RemoveHostRequest {
         name: "host3".into(),

@@ -22,7 +22,7 @@ fn volumes_of_clone(clone: &str, disks: &[&str], others: &[&str]) -> Vec<String>
 }
 
 #[test]
-fn a_name_that_is_taken_gets_a_number() {
+fn taken_volume_name_gets_a_numeric_suffix() {
     assert_eq!(
         volumes_of_clone("vm2", &["data", "data-2", "root"], &["vm2-data"]),
         ["vm2-data-2", "vm2-data-2-2", "vm2-root"]

@@ -1,4 +1,4 @@
-//! What a guest's cloud-init is told: the files of its seed disk, fixed with the run, and shown to nobody who does not ask.
+//! The files on a guest's cloud-init seed disk. They are fixed for each run, and returned only on explicit request.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -43,7 +43,7 @@ fn seed(c: &Cluster, host: &str) -> CloudSeed {
 }
 
 #[test]
-fn a_run_has_its_name_keys_and_addresses_and_the_next_start_those_that_are_so_then() {
+fn seed_is_fixed_during_a_run_and_regenerated_at_the_next_start() {
     let mut c = cluster();
     c.ok(create_with_cloud(
         "vm1",
@@ -77,7 +77,7 @@ ethernets:
     optional: true
 "#;
     assert_eq!(first.network_config, expected);
-    // Whatever comes and goes, and wherever it moves.
+    // The seed is unchanged by NIC changes and migrations.
     c.ok(Kind::AttachNic(AttachNic {
         vm: "vm1".into(),
         nic: Some(VmNic {
@@ -112,7 +112,7 @@ ethernets:
 }
 
 #[test]
-fn name_servers_are_told_and_a_boot_waits_for_the_first_nic_alone() {
+fn seed_lists_dns_servers_and_requires_only_the_first_nic() {
     let mut c = cluster();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: NETWORKS }));
     c.ok(Kind::SetNetwork(SetNetworkRequest {
@@ -138,7 +138,7 @@ fn name_servers_are_told_and_a_boot_waits_for_the_first_nic_alone() {
 }
 
 #[test]
-fn what_is_given_or_left_out_is_so_in_the_files() {
+fn seed_files_contain_given_options_and_omit_unset_options() {
     let mut c = cluster();
     c.ok(create_with_cloud("vm1", &["lan"], |cloud| {
         cloud.network_config = "version: 1\n".into()
@@ -158,7 +158,7 @@ fn what_is_given_or_left_out_is_so_in_the_files() {
 }
 
 #[test]
-fn secrets_are_in_no_answer_no_event_and_no_words() {
+fn cloud_init_secrets_are_not_in_responses_events_or_debug_output() {
     let mut c = cluster();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
         level: FEATURE_LEVEL,
@@ -183,7 +183,7 @@ fn secrets_are_in_no_answer_no_event_and_no_words() {
     for event in c.state.events_after(0, 100) {
         assert!(!event.message.contains("hunter2"), "{event:?}");
     }
-    // The state has it once: no record of an answer holds another.
+    // The state contains the secret once: no stored response has a copy.
     let state = c.state.encode();
     assert_eq!(state.windows(7).filter(|at| *at == b"hunter2").count(), 1);
     let told = desired(&c.state, "host1");
@@ -191,7 +191,7 @@ fn secrets_are_in_no_answer_no_event_and_no_words() {
 }
 
 #[test]
-fn a_run_that_begins_as_a_snapshot_has_the_files_that_its_guest_has_read() {
+fn restored_run_keeps_the_seed_files_of_its_snapshot() {
     let mut c = cluster();
     c.ok(create_with_cloud("vm1", &["lan"], |_| {}));
     c.run("vm1", "host1");
@@ -221,7 +221,7 @@ fn a_run_that_begins_as_a_snapshot_has_the_files_that_its_guest_has_read() {
 }
 
 #[test]
-fn a_seed_disks_slot_is_nobody_elses_and_the_clusters_room_is_bounded() {
+fn seed_disk_slot_is_reserved_and_cloud_init_data_is_limited() {
     let mut c = cluster();
     c.ok(create_with_cloud("vm1", &["lan"], |_| {}));
     c.run("vm1", "host1");
@@ -244,7 +244,7 @@ fn a_seed_disks_slot_is_nobody_elses_and_the_clusters_room_is_bounded() {
 }
 
 #[test]
-fn a_key_with_options_waits_until_all_controllers_accept_it() {
+fn ssh_key_with_options_requires_support_by_all_controllers() {
     let mut c = cluster();
     let key = format!("command=\"a b\",no-pty {KEY}");
     let create = |vm| create_with_cloud(vm, &[], |cloud| cloud.ssh_keys = vec![key.clone()]);

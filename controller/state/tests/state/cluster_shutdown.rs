@@ -1,4 +1,4 @@
-//! `ctl cluster shutdown`, and the return of the VMs.
+//! `ctl cluster shutdown`, and the restart of the VMs afterwards.
 
 use drover_proto::Code;
 use drover_proto::v1::VmPriority::{High, Low, Normal};
@@ -39,7 +39,7 @@ fn take_steps(c: &mut Cluster, has_waited: bool) {
     }
 }
 
-/// The guests are asked in this order, each alone, and power off.
+/// Asserts that the guests are asked to shut down one at a time in this order, and powers each off.
 fn power_off(c: &mut Cluster, order: &[&str]) {
     for name in order {
         assert_eq!(c.state.shutdown().unwrap().phase(), ShutdownPhase::Stopping);
@@ -81,7 +81,7 @@ fn the_reboot_of_a_minority_does_not_end_the_shutdown() {
 }
 
 #[test]
-fn vms_return_even_if_the_battery_ran_out_before_their_turn() {
+fn vms_restart_even_if_power_failed_before_their_shutdown() {
     let mut c = shutting_down(running());
     c.ok(host_down("host2"));
     c.reboot_host("host1");
@@ -125,7 +125,7 @@ fn a_shutdown_ends_migrations_and_drains_and_refuses_new_ones() {
 }
 
 #[test]
-fn after_an_early_start_no_guest_is_forced_off_and_one_that_obeys_starts_again() {
+fn early_cluster_start_cancels_force_off_and_restarts_stopped_guests() {
     let mut c = shutting_down(running());
     c.ok(Kind::StartCluster(Default::default()));
     assert_eq!(VMS.map(|name| c.vm(name).force_after_ms), [0; 3]);

@@ -1,4 +1,4 @@
-//! What guests see of their hosts' CPUs beyond their profile, and where they can go with it.
+//! The CPU features that guests see beyond their profile, and the hosts to which they can therefore migrate.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -70,13 +70,13 @@ fn obstacle(c: &Cluster, vm: &str, host: &str) -> String {
 }
 
 #[test]
-fn a_guest_sees_what_all_hosts_have_that_could_ever_run_it() {
+fn guest_sees_the_cpu_features_common_to_all_eligible_hosts() {
     let mut c = cluster([
         &["pcid", "md_clear", "ssbd"],
         &["md_clear", "pcid"],
         &["pcid", "md_clear"],
     ]);
-    // Neither a host of another vendor counts nor one that was removed; one that is down does.
+    // Hosts of another vendor and removed hosts are ignored. A host that is down still counts.
     c.ok(host("host4", AMD, &[]));
     c.ok(host("host5", INTEL, &[]));
     c.ok(host_down("host5"));
@@ -93,7 +93,7 @@ fn a_guest_sees_what_all_hosts_have_that_could_ever_run_it() {
         desired(&c.state, "host1").vms[0].optional_cpu_features,
         ["md_clear", "pcid"]
     );
-    // The profile that shows everything shows also what the other hosts lack.
+    // The `host` profile also exposes the features that other hosts lack.
     c.ok(create_as("vm2", "host"));
     c.run("vm2", "host1");
     assert_eq!(sees(&c, "vm2"), ["md_clear", "pcid", "ssbd"]);
@@ -118,7 +118,7 @@ fn set_profile(vm: &str, profile: &str) -> Kind {
 }
 
 #[test]
-fn only_the_default_profile_shows_the_extensions_that_all_hosts_have() {
+fn only_the_default_profile_exposes_common_cpu_extensions() {
     let mut c = cluster([&["pcid"]; 3]);
     c.ok(with_extensions("host1", &["avx512f", "avx2", "aes"]));
     c.ok(with_extensions("host2", &["avx2", "aes"]));
@@ -147,7 +147,7 @@ fn only_the_default_profile_shows_the_extensions_that_all_hosts_have() {
 }
 
 #[test]
-fn a_guest_that_sees_everything_can_leave_an_upgraded_host_for_an_older_one() {
+fn host_profile_guest_can_migrate_from_an_upgraded_to_an_older_host() {
     let mut c = cluster([&[]; 3]);
     c.ok(with_extensions("host1", &["aes"]));
     c.ok(create_as("vm1", "host"));
@@ -171,7 +171,7 @@ fn the_profile_of_a_stopped_vm_can_be_changed() {
 }
 
 #[test]
-fn released_controllers_get_nothing_of_the_profile_cluster() {
+fn cluster_cpu_profile_is_hidden_from_released_controllers() {
     for kind in [
         create_as("vm1", "cluster"),
         set_profile("vm1", "host"),
@@ -187,7 +187,7 @@ fn released_controllers_get_nothing_of_the_profile_cluster() {
 }
 
 #[test]
-fn a_host_that_lacks_what_a_guest_has_seen_is_no_target_until_the_guest_starts_again() {
+fn host_missing_a_guest_cpu_feature_is_no_target_until_a_restart() {
     let all: &[&str] = &["pcid", "ssbd"];
     let mut c = cluster([all, all, all]);
     c.ok(create("vm1"));
@@ -201,7 +201,7 @@ fn a_host_that_lacks_what_a_guest_has_seen_is_no_target_until_the_guest_starts_a
             "{message}"
         );
     }
-    // What counts is what the guest has seen, wherever it is by now, and not what its present host has.
+    // Migration checks use the features that the guest booted with, not the features of its current host.
     moved(&mut c, "vm1", "host2");
     c.ok(host("host2", INTEL, &[]));
     assert_eq!(sees(&c, "vm1"), all);
@@ -216,7 +216,7 @@ fn a_host_that_lacks_what_a_guest_has_seen_is_no_target_until_the_guest_starts_a
 }
 
 #[test]
-fn a_failover_is_a_start_and_finds_any_host() {
+fn failover_is_not_limited_by_the_previous_runs_cpu_features() {
     let mut c = cluster([&["pcid"], &["pcid"], &["pcid"]]);
     let Kind::CreateVm(mut request) = create("vm1") else {
         unreachable!()
@@ -239,7 +239,7 @@ fn a_failover_is_a_start_and_finds_any_host() {
 }
 
 #[test]
-fn a_snapshot_keeps_what_its_guest_has_seen_and_goes_only_where_that_is() {
+fn snapshot_restores_only_on_hosts_with_its_cpu_features() {
     let all: &[&str] = &["pcid", "ssbd"];
     let mut c = cluster([all, all, all]);
     c.ok(create("vm1"));
@@ -263,7 +263,7 @@ fn a_snapshot_keeps_what_its_guest_has_seen_and_goes_only_where_that_is() {
 }
 
 #[test]
-fn a_guest_that_sees_all_of_its_host_can_come_back_from_a_better_one() {
+fn host_profile_guest_can_migrate_back_from_a_host_with_more_features() {
     let mut c = cluster([&[], &[], &[]]);
     let features = |name: &str, features: &[&str]| {
         Kind::RegisterHost(HostSpec {
@@ -281,7 +281,7 @@ fn a_guest_that_sees_all_of_its_host_can_come_back_from_a_better_one() {
 }
 
 #[test]
-fn flags_that_no_guest_sees_strand_neither_existing_runs_nor_snapshots() {
+fn host_only_cpu_flags_do_not_block_existing_runs_or_snapshots() {
     let raise = |level| Kind::RaiseFeatureLevel(RaiseFeatureLevel { level });
     let mut c = Cluster::new();
     c.ok(raise(HOST_ONLY_FLAGS - 1));
@@ -316,7 +316,7 @@ fn flags_that_no_guest_sees_strand_neither_existing_runs_nor_snapshots() {
 }
 
 #[test]
-fn a_guest_that_booted_before_its_cpu_was_recorded_can_come_back_too() {
+fn guest_booted_before_cpu_recording_can_migrate_back() {
     let mut c = Cluster::new();
     for (name, features) in [
         ("host1", &[INTEL, "popcnt"][..]),
@@ -339,7 +339,7 @@ fn a_guest_that_booted_before_its_cpu_was_recorded_can_come_back_too() {
 }
 
 #[test]
-fn nothing_is_chosen_or_sent_before_all_controllers_know_of_it() {
+fn optional_cpu_features_require_support_by_all_controllers() {
     let mut c = Cluster::new();
     let with_features = host("host1", INTEL, &["pcid"]);
     assert_eq!(level_of(&with_features), OPTIONAL_CPU_FEATURES);
@@ -354,7 +354,7 @@ fn nothing_is_chosen_or_sent_before_all_controllers_know_of_it() {
 }
 
 #[test]
-fn a_host_with_endless_features_is_refused() {
+fn host_with_an_oversized_cpu_feature_list_is_rejected() {
     let mut c = Cluster::new();
     for bad in [vec!["x".repeat(64)], (0..65).map(|at| format!("f{at}")).collect()] {
         let spec = HostSpec {
@@ -405,7 +405,7 @@ fn a_new_guest_gets_a_tsc_that_fits_all_hosts() {
             "tsc_khz=2000000",
         ),
         ([(fast, true), (slow, false), (fast, false)], "variable_tsc"),
-        // Each of the others matches the first, but they do not match each other.
+        // The second and third TSC rates each match the first, but not each other.
         (
             [(slow, false), (slow - 400, false), (slow + 400, false)],
             "variable_tsc",
@@ -424,9 +424,9 @@ fn a_new_guest_gets_a_tsc_that_fits_all_hosts() {
 }
 
 #[test]
-fn a_fixed_tsc_rate_keeps_runs_and_snapshots_from_hosts_that_cannot_scale_to_it() {
+fn fixed_tsc_rate_excludes_hosts_that_cannot_scale_to_it() {
     let mut c = cluster([&[]; 3]);
-    // It boots before hosts report their rates.
+    // The VM boots before the hosts report their TSC rates.
     c.ok(create("vm1"));
     c.run("vm1", "host1");
     report_cpus(
@@ -452,7 +452,7 @@ fn a_fixed_tsc_rate_keeps_runs_and_snapshots_from_hosts_that_cannot_scale_to_it(
 }
 
 #[test]
-fn a_guest_that_moved_before_rates_were_reported_can_return() {
+fn guest_migrated_before_tsc_rates_were_reported_can_migrate_back() {
     let mut c = cluster([&[]; 3]);
     c.ok(create("vm1"));
     c.run("vm1", "host1");
@@ -466,7 +466,7 @@ fn a_guest_that_moved_before_rates_were_reported_can_return() {
 }
 
 #[test]
-fn features_that_linux_lists_but_kvm_lacks_are_missing() {
+fn cpu_features_listed_by_linux_but_not_by_kvm_count_as_missing() {
     let mut c = cluster([&[]; 3]);
     let full = kvm(2_000_000, true);
     let poor = KvmCpu {
@@ -474,7 +474,7 @@ fn features_that_linux_lists_but_kvm_lacks_are_missing() {
         other_features: Vec::new(),
         ..full.clone()
     };
-    // Its VMM has other names for the same bits.
+    // The VMM of host3 uses other names for the same CPUID bits.
     let renamed = KvmCpu {
         other_features: vec!["1.0.ecx.25".to_owned(), "7.0.ebx.11/rtm".to_owned()],
         ..full.clone()
@@ -554,9 +554,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever hosts report and in whichever order: where a guest is put, there is all that it has seen.
+    /// For any sequence of host reports, a guest's host has all CPU features that the guest has seen.
     #[test]
-    fn a_guest_is_never_put_where_something_is_missing_that_it_has_seen(steps in steps()) {
+    fn guest_is_never_placed_on_a_host_missing_its_cpu_features(steps in steps()) {
         let hosts = ["host1", "host2", "host3", "host4"];
         let mut c = cluster([&["a", "b", "c"]; 3]);
         c.ok(host("host4", INTEL, &["a", "b", "c"]));
@@ -578,7 +578,7 @@ proptest! {
                     false
                 }
                 Step::Down(at) => {
-                    // The VM's own host stays, so that it can move and stop.
+                    // The VM's own host stays up, so that the VM can migrate and stop.
                     if drover_state::host_of(c.vm("vm1")) != hosts[at] {
                         c.ok(host_down(hosts[at]));
                     }

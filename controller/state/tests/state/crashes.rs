@@ -73,7 +73,7 @@ fn crash_of(c: &Cluster, vm: &str) -> GuestCrash {
 }
 
 #[test]
-fn a_crash_is_recorded_once_ends_nothing_and_outlives_its_run() {
+fn crash_is_recorded_once_does_not_end_the_run_and_is_kept_afterwards() {
     let mut c = running(GUEST_CRASHES);
     let events = c.events_of(panic_of("vm1"));
     assert!(matches!(&events[..], [event] if event.starts_with("vm.panicked") && !event.contains("secret")));
@@ -95,7 +95,7 @@ fn a_crash_is_recorded_once_ends_nothing_and_outlives_its_run() {
 }
 
 #[test]
-fn a_crash_is_over_when_the_vmm_has_rebooted_the_guest() {
+fn crash_is_no_longer_current_after_the_vmm_reboots_the_guest() {
     let rebooted = |console: &[u8]| {
         report_with("vm1", |report| {
             report.crash = Some(GuestCrash {
@@ -118,7 +118,7 @@ fn a_crash_is_over_when_the_vmm_has_rebooted_the_guest() {
 }
 
 #[test]
-fn the_oldest_console_output_makes_room_for_a_new_one() {
+fn oldest_crash_console_output_is_evicted_at_the_limit() {
     let mut c = running(GUEST_CRASHES);
     c.ok(panic_of("vm1"));
     for number in 0..CRASH_CONSOLES_MAX {
@@ -148,7 +148,7 @@ fn an_nmi_reaches_only_the_run_that_it_was_sent_to() {
 }
 
 #[test]
-fn only_a_restore_changes_the_generation() {
+fn only_a_restore_changes_the_vm_generation_id() {
     let mut c = running(GUEST_CRASHES);
     let generation = |c: &Cluster| desired(&c.state, "host1").vms[0].generation.clone();
     let first = generation(&c);

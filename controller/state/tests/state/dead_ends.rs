@@ -1,4 +1,4 @@
-//! Pins, guests, pools and restores that must not keep data on a host for good. `retirement` has the general rule.
+//! Pins, guests, pools and restores must never trap data on a host. `retirement` tests this for random states.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -55,7 +55,7 @@ fn a_guest_migrates_with_a_disk_that_it_does_not_release() {
 }
 
 #[test]
-fn an_old_agent_must_be_upgraded_to_migrate_such_a_disk() {
+fn migrating_a_disk_with_a_pending_detach_needs_an_upgraded_agent() {
     let mut w = detaching();
     let mut spec = w.c.state.host("host1").unwrap().spec.clone().unwrap();
     spec.moves_detaching_disks = false;
@@ -107,7 +107,7 @@ fn the_data_of_a_dropped_pool_can_be_brought_back_or_deleted() {
 }
 
 #[test]
-fn a_restore_fails_with_the_move_that_it_relies_on() {
+fn restore_fails_if_its_snapshot_move_fails() {
     let mut w = running();
     w.c.ok(Kind::MoveSnapshot(MoveSnapshotRequest {
         vm: "vm1".into(),

@@ -12,7 +12,7 @@ use crate::drains::{drain_host, ended, uncordon};
 use crate::leases::{agent, running};
 use crate::unreachable::{HEARD, note_unreachable};
 
-/// vm1 runs on host1, and the quorum ends with host2.
+/// vm1 runs on host1, and the shutdown of host2 is about to end the quorum.
 fn quorum_ends(restart: RestartPolicy) -> Cluster {
     let mut c = running(restart);
     let stop_leased = Kind::StopLeasedVms(StopLeasedVms { host: "host2".into() });
@@ -24,12 +24,12 @@ fn quorum_ends(restart: RestartPolicy) -> Cluster {
 }
 
 #[test]
-fn a_guest_without_a_lease_outlives_the_quorum() {
+fn guest_without_a_lease_keeps_running_when_the_quorum_ends() {
     assert_eq!(quorum_ends(RestartPolicy::Never).vm("vm1").shutdown, 0);
 }
 
 #[test]
-fn a_leased_vm_is_shut_down_until_the_departure_ends_unless_a_user_stops_it() {
+fn leased_vm_restarts_after_the_departure_unless_a_user_stopped_it() {
     for end in [host_down("host2"), uncordon("host2"), drain_host("host2")] {
         for expected in [VmState::Pending, VmState::Stopped] {
             let mut c = quorum_ends(RestartPolicy::OnFailure);
@@ -137,7 +137,7 @@ fn needs_quorum(terms: &[&[i8]], steps: Vec<Kind>) -> bool {
 }
 
 #[test]
-fn a_leased_guest_outlives_the_quorum_while_most_of_its_witnesses_stay() {
+fn leased_guest_needs_no_quorum_while_most_witnesses_stay_up() {
     assert!(needs_quorum(&[], vec![]));
     assert!(!needs_quorum(&[&[1, 2, 3]], vec![drain_host("host2")]));
     for loss in [
@@ -153,13 +153,13 @@ fn a_leased_guest_outlives_the_quorum_while_most_of_its_witnesses_stay() {
 }
 
 #[test]
-fn a_controller_is_no_witness_that_stays() {
+fn controllers_do_not_count_as_remaining_witnesses() {
     assert!(!needs_quorum(&[&[1, 2, -3]], vec![]));
     assert!(needs_quorum(&[&[1, -2, -3]], vec![]));
 }
 
 #[test]
-fn most_witnesses_must_stay_under_both_terms_of_a_host() {
+fn witness_majority_must_remain_under_both_old_and_new_terms() {
     assert!(!needs_quorum(&[&[1, 2, 3], &[1, 2, 4]], vec![]));
     assert!(needs_quorum(&[&[1, -2, -3], &[1, 2, 4]], vec![]));
     assert!(needs_quorum(&[&[1, 2, 3], &[]], vec![]));

@@ -1,4 +1,4 @@
-//! Disks that are attached and given up, power buttons, volumes that grow: what the specification says at each step.
+//! Disk attach and detach, the power button and volume resizes: the VM's specification after each step.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -43,7 +43,7 @@ fn resize(volume: &str, size_bytes: u64) -> Kind {
     })
 }
 
-/// The VMM of `vm` has these volumes, by slot, and was told of the specification's `revision`.
+/// A device report: the VMM of `vm` has these volumes, by slot, and has received the device `revision`.
 pub fn has(c: &Cluster, vm: &str, revision: u64, disks: &[(u32, &str)]) -> Kind {
     let device = |&(slot, volume): &(u32, &str)| VmDevice {
         slot,
@@ -65,7 +65,7 @@ pub fn has(c: &Cluster, vm: &str, revision: u64, disks: &[(u32, &str)]) -> Kind 
     })
 }
 
-/// vm1 runs on host1 with volumes a and b; there are c and d as well.
+/// vm1 runs on host1 with the volumes a and b. The volumes c and d are unattached.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     for volume in ["a", "b", "c", "d"] {
@@ -93,13 +93,13 @@ fn slots(c: &Cluster, want: &[(&str, u32)]) {
 }
 
 #[test]
-fn what_was_counted_is_written_down_and_a_new_disk_takes_the_lowest_free_slot() {
+fn attach_stores_implicit_slots_and_uses_the_lowest_free_slot() {
     let mut c = cluster();
     slots(&c, &[("a", 0), ("b", 0)]);
     c.ok(attach("vm1", "c"));
     slots(&c, &[("a", 1), ("b", 2), ("c", 3)]);
     assert!(c.state.volume("a").unwrap().initialized && !c.state.volume("c").unwrap().initialized);
-    // A run's report is not yet one of the disk's: its file may still have to be made.
+    // A running report does not initialize a hot-plugged volume, whose file may not exist yet.
     c.ok(report("host1", "vm1", c.epoch("vm1"), VmState::Running));
     assert!(!c.state.volume("c").unwrap().initialized);
     c.ok(has(&c, "vm1", 1, &[(1, "a"), (2, "b"), (3, "c")]));
@@ -115,12 +115,12 @@ fn what_was_counted_is_written_down_and_a_new_disk_takes_the_lowest_free_slot() 
 }
 
 #[test]
-fn a_disk_is_the_vms_until_its_vmm_was_told_and_has_it_no_more() {
+fn disk_stays_attached_until_the_vmm_confirms_the_detach() {
     let mut c = cluster();
     c.ok(attach("vm1", "c"));
     c.ok(detach("vm1", "c"));
     assert_eq!(c.refused(create_with_disks("vm2", &["c"])), Code::VolumeInUse);
-    // The VMM lacks it, but what was sent to attach it may still come: it was told of revision 1 at most.
+    // The VMM lacks the disk, but has seen only revision 1, so the attach request may still arrive.
     c.ok(has(&c, "vm1", 1, &[(1, "a"), (2, "b")]));
     assert_eq!(disks(&c).len(), 3);
     assert_eq!(c.refused(attach("vm1", "c")), Code::VolumeInUse);
@@ -132,7 +132,7 @@ fn a_disk_is_the_vms_until_its_vmm_was_told_and_has_it_no_more() {
 }
 
 #[test]
-fn a_guest_that_never_gives_a_disk_up_has_it_until_its_run_ends() {
+fn unreleased_disk_stays_attached_until_the_run_ends() {
     for end in [VmState::Failed, VmState::Stopped] {
         let mut c = cluster();
         c.ok(detach("vm1", "b"));
@@ -148,7 +148,7 @@ fn a_guest_that_never_gives_a_disk_up_has_it_until_its_run_ends() {
 }
 
 #[test]
-fn what_a_vm_has_does_not_change_while_it_is_moved_and_a_wish_goes_along() {
+fn migration_blocks_disk_changes_and_carries_a_pending_detach() {
     let mut c = cluster();
     c.ok(detach("vm1", "b"));
     let id = c.copying("vm1", "host2");
@@ -164,7 +164,7 @@ fn what_a_vm_has_does_not_change_while_it_is_moved_and_a_wish_goes_along() {
 }
 
 #[test]
-fn what_cannot_be_attached_or_detached_is_refused() {
+fn invalid_disk_attach_and_detach_are_rejected() {
     let mut c = cluster();
     c.ok(create_with_disks("vm2", &["d"]));
     for (kind, code) in [
@@ -191,7 +191,7 @@ fn what_cannot_be_attached_or_detached_is_refused() {
 }
 
 #[test]
-fn a_guest_that_is_asked_to_shut_down_runs_until_it_has_and_is_not_restarted() {
+fn shutdown_waits_for_the_guest_and_does_not_restart_it() {
     let mut c = cluster();
     c.ok(shutdown("vm1"));
     assert_eq!(c.vm("vm1").state(), VmState::Running);
@@ -201,7 +201,7 @@ fn a_guest_that_is_asked_to_shut_down_runs_until_it_has_and_is_not_restarted() {
     assert_eq!(desired(&c.state, "host1").vms[0].shutdown, 2);
     c.ok(start("vm1"));
     assert_eq!((c.vm("vm1").desired_running, c.vm("vm1").shutdown), (true, 0));
-    // The run's VMM has pressed for two requests: a third one with the number of the first would press nothing.
+    // The VMM presses the power button once per request number, so the third request needs a new number.
     c.ok(shutdown("vm1"));
     assert_eq!(desired(&c.state, "host1").vms[0].shutdown, 3);
     c.ok(report("host1", "vm1", c.epoch("vm1"), VmState::Stopped));
@@ -215,7 +215,7 @@ fn a_guest_that_is_asked_to_shut_down_runs_until_it_has_and_is_not_restarted() {
 }
 
 #[test]
-fn a_volume_only_grows_and_remembers_what_its_file_may_still_be() {
+fn volume_only_grows_and_records_its_initial_size() {
     let mut c = cluster();
     c.ok(resize("a", 16 * MIB));
     c.ok(resize("a", 32 * MIB));
@@ -231,7 +231,7 @@ fn raise_level(c: &mut Cluster) {
 }
 
 #[test]
-fn the_event_of_a_resize_counts_in_mib_once_all_controllers_do() {
+fn resize_event_uses_mib_once_all_controllers_support_it() {
     let mut c = cluster();
     c.ok(resize("a", 16 * MIB));
     raise_level(&mut c);
@@ -249,13 +249,13 @@ fn the_event_of_a_resize_counts_in_mib_once_all_controllers_do() {
 }
 
 #[test]
-fn volumes_whose_names_begin_alike_get_distinct_serial_numbers_when_created_and_attached() {
+fn volumes_with_a_common_name_prefix_get_distinct_serial_numbers() {
     let names = [
         "database-of-the-shop-one",
         "database-of-the-shop-two",
         "database-of-the-shop-new",
     ];
-    // An empty one stands for the first 20 characters.
+    // An empty serial number means the first 20 characters of the volume's name.
     let distinct = ["", "base-of-the-shop-two", "base-of-the-shop-new"];
     for (is_raised, expected) in [(false, [""; 3]), (true, distinct)] {
         let mut c = Cluster::new();

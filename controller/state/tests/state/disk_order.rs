@@ -1,4 +1,4 @@
-//! The boot disk, and the places that detached disks keep.
+//! The boot disk, and the positions that detached disks keep in the disk order.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -84,7 +84,7 @@ fn order(c: &Cluster, vm: &str) -> String {
 }
 
 #[test]
-fn a_disk_returns_to_its_place_and_a_replacement_boots() {
+fn reattached_disk_regains_its_position_and_replacement_disk_boots() {
     for (steps, expected) in [
         ("-system +system", "system data logs"),
         ("-data +extra +data", "system data logs extra"),
@@ -97,7 +97,7 @@ fn a_disk_returns_to_its_place_and_a_replacement_boots() {
         ("-system +new -new +new +extra", "new data logs extra"),
         ("-system +new -new +new boot +system", "new system data logs"),
         ("-system +system +extra", "system data logs extra"),
-        // What the VM has booted is not displaced by a data disk, nor by the disk that it has replaced.
+        // The last booted disk is displaced neither by a data disk nor by the disk that it replaced.
         ("-system boot +extra", "data logs extra"),
         ("-system +new boot +system", "new system data logs"),
         ("-system +new boot +system -new", "system data logs"),
@@ -120,7 +120,7 @@ fn a_disk_returns_to_its_place_and_a_replacement_boots() {
 }
 
 #[test]
-fn below_its_level_an_attached_disk_comes_last_and_no_boot_disk_is_chosen() {
+fn older_feature_level_appends_disks_and_cannot_set_the_boot_disk() {
     let mut c = cluster_at(BOOT_CHOICES - 1, BootMode::Bios);
     perform(&mut c, "-system");
     assert_eq!(c.vm("vm1").disk_order, None);
@@ -135,7 +135,7 @@ fn below_its_level_an_attached_disk_comes_last_and_no_boot_disk_is_chosen() {
 }
 
 #[test]
-fn a_running_vm_gets_its_replacement_before_or_after_the_guest_has_released_the_disk() {
+fn boot_disk_can_be_replaced_before_or_after_the_guest_releases_it() {
     let mut c = running();
     perform(&mut c, "-system");
     assert_eq!(c.fault(boot_from("system")).field, "boot_disk");
@@ -145,7 +145,7 @@ fn a_running_vm_gets_its_replacement_before_or_after_the_guest_has_released_the_
     assert_eq!(order(&early, "vm1"), "new data logs");
 
     c.ok(has(&c, "vm1", 1, &[(2, "data"), (3, "logs")]));
-    // This is no boot.
+    // A repeated running report does not count as a boot.
     c.ok(report("host1", "vm1", c.epoch("vm1"), VmState::Running));
     assert_eq!(without_secrets(c.vm("vm1")).disk_order, None);
     perform(&mut c, "+new");
@@ -180,7 +180,7 @@ fn choosing_the_boot_disk_moves_no_device_of_a_running_guest() {
 }
 
 #[test]
-fn only_a_disk_that_could_boot_is_chosen() {
+fn only_a_bootable_disk_can_become_the_boot_disk() {
     let mut c = cluster_at(BOOT_CHOICES, BootMode::Uefi);
     for volume in ["extra", "vm1-efivars", "no such\nvolume"] {
         let fault = c.fault(boot_from(volume));
@@ -199,7 +199,7 @@ fn only_a_disk_that_could_boot_is_chosen() {
 }
 
 #[test]
-fn a_restore_and_a_clone_get_the_order_of_their_snapshot() {
+fn restore_and_clone_use_the_disk_order_of_the_snapshot() {
     let mut c = running();
     perform(&mut c, "^data");
     let id = c.ok(take("vm1", "before")).snapshot.unwrap().id;

@@ -91,7 +91,7 @@ fn reports(c: &Cluster) -> Vec<Kind> {
     all
 }
 
-/// Returns the number of jobs.
+/// Reports all jobs as finished, and returns their number.
 fn finish_jobs(c: &mut Cluster) -> usize {
     let all = reports(c);
     for report in &all {
@@ -106,7 +106,7 @@ fn content(c: &Cluster) -> u64 {
 }
 
 #[test]
-fn an_old_agent_is_refused_with_the_upgrade() {
+fn disk_snapshot_on_an_old_agent_is_rejected_with_an_upgrade_hint() {
     let mut c = running(false);
     let of_running = c.fault(take_disks("vm1", "a"));
     end(&mut c, "vm1", stop);
@@ -229,7 +229,7 @@ fn another_host_takes_over_a_restore() {
 }
 
 #[test]
-fn clones_of_a_stopped_vm_run_at_once_and_get_their_own_identities() {
+fn clones_of_a_stopped_vm_proceed_concurrently_and_get_new_identities() {
     let mut c = stopped();
     for clone in ["vm2", "vm3"] {
         c.ok(clone_vm("vm1", clone));
@@ -260,7 +260,7 @@ fn clones_of_a_stopped_vm_run_at_once_and_get_their_own_identities() {
 }
 
 #[test]
-fn a_start_of_the_template_undoes_a_clone_that_reads_its_files() {
+fn starting_the_source_vm_rolls_back_a_clone_that_reads_its_files() {
     let mut c = stopped();
     let id = c.ok(clone_vm("vm1", "vm2")).operation;
     finish_jobs(&mut c);

@@ -1,4 +1,4 @@
-//! Drains that name or move a host's data, and the removal of a host that has some. `retirement` has the general rule.
+//! Drains that list or move a host's data, and the removal of a host with data. `retirement` tests random states.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -42,7 +42,7 @@ pub fn pools(w: &World) -> [&str; 3] {
 }
 
 #[test]
-fn a_drain_and_its_plan_name_the_data_that_stays() {
+fn drain_and_its_plan_list_the_data_left_on_the_host() {
     let mut w = running();
     let planned = drain::plan(&w.c.state, "host1").unwrap().data;
     let names: Vec<&str> = planned.iter().map(|item| item.description.as_str()).collect();
@@ -105,7 +105,7 @@ fn cancelling_a_drain_cancels_its_moves() {
 }
 
 #[test]
-fn a_guest_that_reboots_during_a_drain_comes_back_and_leaves() {
+fn guest_that_reboots_during_a_drain_ends_up_running_on_another_host() {
     for uptime_ms in [0, RESET_INTERVAL_MS] {
         let mut w = running();
         w.c.now_ms += uptime_ms;
@@ -148,7 +148,7 @@ fn a_cordoned_host_gets_new_volumes_only_on_request() {
 }
 
 #[test]
-fn a_vm_that_has_lost_disks_starts_when_each_is_replaced_or_given_up() {
+fn vm_with_lost_disks_starts_once_each_is_replaced_or_detached() {
     let mut w = stopped();
     w.c.ok(host_down("host1"));
     let fault = w.c.fault(remove_host1(false));

@@ -1,4 +1,4 @@
-//! What the log keeps of hosts that are emptied and given back.
+//! The replicated state of host drains, and the return of VMs afterwards.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -65,7 +65,7 @@ fn carry(c: &mut Cluster, vm: &str, to: &str) {
 }
 
 #[test]
-fn a_host_that_is_cordoned_gets_nothing_whoever_asks_and_keeps_what_it_has() {
+fn cordoned_host_accepts_no_new_vms_and_keeps_its_current_vms() {
     let mut c = Cluster::running();
     let cordon = CordonHostRequest {
         name: "host2".into(),
@@ -88,7 +88,7 @@ fn a_host_that_is_cordoned_gets_nothing_whoever_asks_and_keeps_what_it_has() {
 }
 
 #[test]
-fn what_a_drain_has_moved_is_remembered_and_comes_back_as_far_as_that_is_wanted() {
+fn drain_records_moved_vms_and_returns_the_requested_ones() {
     for (only, none, back) in [(vec![], false, 2), (vec!["vm2"], false, 1), (vec![], true, 0)] {
         let mut c = Cluster::running();
         c.ok(create("vm2"));
@@ -129,7 +129,7 @@ fn what_a_drain_has_moved_is_remembered_and_comes_back_as_far_as_that_is_wanted(
 }
 
 #[test]
-fn a_drain_that_is_ended_leaves_what_has_moved_and_the_host_cordoned_and_can_be_begun_again() {
+fn ended_drain_keeps_its_moves_and_cordon_and_can_be_restarted() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(abort_drain()), Code::VmState);
     c.ok(drain_host("host1"));
@@ -150,7 +150,7 @@ fn a_drain_that_is_ended_leaves_what_has_moved_and_the_host_cordoned_and_can_be_
 }
 
 #[test]
-fn a_guest_that_is_shut_down_for_a_drain_is_wanted_again_once_that_has_ended() {
+fn guest_shut_down_for_a_drain_restarts_when_the_drain_ends() {
     let mut c = Cluster::running();
     c.ok(drain_host("host1"));
     let stops = NoteDrain {
@@ -241,7 +241,7 @@ fn the_end_of_a_drain_starts_no_new_vm_with_the_name_of_a_deleted_one() {
 }
 
 #[test]
-fn a_deleted_vm_is_not_awaited_back() {
+fn deleted_vm_is_removed_from_the_drains_return_list() {
     for is_returning in [false, true] {
         let mut c = Cluster::running();
         c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: DRAINS_YIELD }));
@@ -276,7 +276,7 @@ fn a_vm_that_has_left_meanwhile_is_not_shut_down_for_the_drain() {
 }
 
 #[test]
-fn a_plan_names_each_vm_with_its_host_or_its_obstacle_and_what_the_cluster_could_not_bear_after() {
+fn drain_plan_lists_targets_obstacles_and_lost_failover_capacity() {
     let mut c = Cluster::new();
     for (vm, host) in [
         ("a", "host1"),
@@ -317,7 +317,7 @@ fn a_plan_names_each_vm_with_its_host_or_its_obstacle_and_what_the_cluster_could
 }
 
 #[test]
-fn a_guest_that_restarts_itself_stays_on_a_host_that_only_gets_no_others() {
+fn rebooting_guest_stays_on_a_cordoned_host() {
     for (begins, stays) in [(None, true), (Some(drain_host("host1")), false)] {
         let mut c = Cluster::running();
         let cordon = CordonHostRequest {
@@ -342,7 +342,7 @@ fn a_guest_that_restarts_itself_stays_on_a_host_that_only_gets_no_others() {
 }
 
 #[test]
-fn a_restore_of_some_vms_can_be_repeated_while_they_return_and_afterwards() {
+fn partial_host_restore_is_idempotent_during_and_after_the_return() {
     let mut c = Cluster::running();
     c.ok(drain_host("host1"));
     carry(&mut c, "vm1", "host2");
@@ -393,7 +393,7 @@ fn an_abort_cancels_the_migrations_of_the_drain_but_not_those_of_users() {
 }
 
 #[test]
-fn a_plan_assumes_times_until_a_migration_has_been_measured() {
+fn drain_plan_uses_default_times_until_a_migration_is_measured() {
     let mut c = Cluster::running();
     for vm in ["vm2", "vm3"] {
         c.ok(create(vm));

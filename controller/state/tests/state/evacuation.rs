@@ -32,7 +32,7 @@ struct World {
     planner: Planner,
     pools: BTreeMap<String, PoolStatus>,
     now_ms: u64,
-    /// Why each migration is aborted; `None`: they succeed.
+    /// The error code with which every migration is aborted; `None` if migrations succeed.
     abort_with: Option<Code>,
 }
 
@@ -57,7 +57,7 @@ impl World {
         world
     }
 
-    /// vm1 cannot migrate, and host1 has just got the fault.
+    /// A world in which vm1 cannot migrate and `fault` has just begun on host1.
     fn stuck(fault: Fault, change: impl FnOnce(&mut VmSpec)) -> Self {
         let mut world = Self::with_vm1(change);
         world.abort_with = Some(Code::Stalled);
@@ -247,7 +247,7 @@ fn only_affected_vms_migrate_after_ten_seconds_and_none_returns() {
 }
 
 #[test]
-fn short_losses_do_not_add_up() {
+fn short_outages_do_not_accumulate() {
     let mut world = World::with_vm1(unchanged);
     for (fault, seconds) in [(Fault::Uplink, 9), (Fault::None, 1)].repeat(10) {
         world.set(&["host1"], fault);
@@ -257,7 +257,7 @@ fn short_losses_do_not_add_up() {
 }
 
 #[test]
-fn a_loss_by_most_hosts_is_only_reported() {
+fn outage_on_most_hosts_is_reported_without_evacuation() {
     for fault in [Fault::Uplink, Fault::PoolHangs] {
         let mut world = World::with_vm1(unchanged);
         world.set(&["host1"], fault);
@@ -270,7 +270,7 @@ fn a_loss_by_most_hosts_is_only_reported() {
 }
 
 #[test]
-fn a_pool_that_no_other_host_has_is_only_reported() {
+fn outage_of_an_unshared_pool_is_reported_without_evacuation() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     for host in ["host2", "host3"] {
         world.c.ok(Kind::RegisterHost(HostSpec {
@@ -283,7 +283,7 @@ fn a_pool_that_no_other_host_has_is_only_reported() {
 }
 
 #[test]
-fn the_last_host_to_recover_gets_the_whole_time() {
+fn last_host_in_an_outage_gets_the_full_timeout() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.set(&HOSTS, Fault::PoolHangs);
     world.pass(300);
@@ -292,7 +292,7 @@ fn the_last_host_to_recover_gets_the_whole_time() {
 }
 
 #[test]
-fn a_new_leader_counts_again_and_keeps_the_outage() {
+fn new_leader_resets_the_timer_and_keeps_the_outage() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.pass(50);
     world.planner = Planner::default();
@@ -326,7 +326,7 @@ fn a_vm_whose_vmm_cannot_reach_ceph_restarts_elsewhere() {
 }
 
 #[test]
-fn a_guest_that_may_be_healthy_stays_and_says_why() {
+fn possibly_healthy_guest_is_not_restarted_and_shows_a_reason() {
     for fault in [Fault::Uplink, Fault::PoolUnmounted] {
         let mut world = World::stuck(fault, unchanged);
         world.report_disk_problem();
@@ -367,7 +367,7 @@ fn cancelled_migrations_cause_no_restart() {
 }
 
 #[test]
-fn a_vm_migrates_when_room_appears_late() {
+fn vm_migrates_when_capacity_becomes_available_later() {
     let mut world = World::with_vm1(unchanged);
     world.cordon("host2");
     world.cordon("host3");
@@ -379,7 +379,7 @@ fn a_vm_migrates_when_room_appears_late() {
 }
 
 #[test]
-fn a_full_pool_is_not_lost() {
+fn full_pool_is_not_an_outage() {
     let mut world = World::stuck(Fault::PoolFull, unchanged);
     world.report_disk_problem();
     world.assert_stays_for(300);
@@ -396,7 +396,7 @@ fn a_hanging_snapshot_does_not_prevent_the_restart() {
 }
 
 #[test]
-fn two_restarts_do_not_count_on_the_same_room() {
+fn two_restarts_do_not_reserve_the_same_capacity() {
     let mut world = World::with_vm1(|spec| spec.memory_mib = 500);
     world.add("vm2", |spec| spec.memory_mib = 500);
     world.c.ok(create("filler"));
@@ -409,7 +409,7 @@ fn two_restarts_do_not_count_on_the_same_room() {
 }
 
 #[test]
-fn a_waiting_vm_of_a_higher_priority_keeps_its_room() {
+fn waiting_vm_of_higher_priority_keeps_its_reserved_capacity() {
     let mut world = World::with_vm1(unchanged);
     world.cordon("host3");
     let spec = VmSpec {
@@ -429,7 +429,7 @@ fn a_waiting_vm_of_a_higher_priority_keeps_its_room() {
 }
 
 #[test]
-fn a_vmm_that_does_not_exit_is_given_up_after_its_lease() {
+fn hung_vmm_is_abandoned_after_its_lease_expires() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.assert_restarts_after_a_minute();
     assert!(world.c.granted("host1").is_empty());
@@ -440,7 +440,7 @@ fn a_vmm_that_does_not_exit_is_given_up_after_its_lease() {
 }
 
 #[test]
-fn a_vmm_that_a_keeper_extends_is_given_up_only_after_it_was_killed() {
+fn vmm_with_a_lease_keeper_is_abandoned_only_after_being_killed() {
     use drover_proto::v1::{KeeperTerms, StateSnapshot, WitnessRef};
     use prost::Message;
 
@@ -474,7 +474,7 @@ fn a_vmm_that_a_keeper_extends_is_given_up_only_after_it_was_killed() {
 }
 
 #[test]
-fn a_vmm_that_only_the_bmc_could_fence_is_not_given_up() {
+fn vmm_that_needs_bmc_fencing_is_not_abandoned() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.c.ok(Kind::SetHostBmc(drover_proto::v1::SetHostBmcRequest {
         name: "host1".into(),
@@ -589,7 +589,7 @@ fn nothing_is_planned_in_a_shutdown_a_grace_period_or_at_an_older_level() {
 }
 
 #[test]
-fn the_work_in_a_healthy_cluster_does_not_grow_with_its_vms() {
+fn planner_cost_in_a_healthy_cluster_is_independent_of_vm_count() {
     let mut world = World::at(EVACUATIONS);
     let rows = ["vm1", "vm2", "vm3"].map(|vm| {
         world.add(vm, unchanged);

@@ -1,4 +1,4 @@
-//! Volumes on exports of NBD servers: what one is, and where its VM can be.
+//! Volumes on NBD exports: their validation, and the placement of their VMs.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -19,7 +19,7 @@ fn on_export(name: &str, export: &str, change: impl Fn(&mut Volume)) -> Kind {
 }
 
 #[test]
-fn a_volume_on_an_export_is_in_no_pool_and_one_export_is_one_volume() {
+fn nbd_volume_has_no_pool_and_its_export_is_unique() {
     let mut c = Cluster::new();
     let made = c
         .ok(on_export("data", "nbd://10.0.0.5/data", |_| {}))
@@ -75,7 +75,7 @@ fn a_volume_on_an_export_is_in_no_pool_and_one_export_is_one_volume() {
             "{kind:?}: {fault}"
         );
     }
-    // Nobody is asked to remove what is on it.
+    // Deleting the volume does not remove the data on the export.
     c.ok(create_with_disks("vm1", &["data"]));
     c.run("vm1", "host1");
     c.ok(stop("vm1"));
@@ -91,7 +91,7 @@ fn a_volume_on_an_export_is_in_no_pool_and_one_export_is_one_volume() {
 }
 
 #[test]
-fn a_vm_with_an_export_is_only_where_hosts_reach_exports_and_has_no_snapshots() {
+fn vm_with_nbd_volume_needs_an_nbd_host_and_cannot_be_snapshotted() {
     let mut c = Cluster::new();
     for (host, exports) in [("host2", "it is switched off"), ("host3", "")] {
         c.ok(Kind::RegisterHost(HostSpec {
@@ -118,7 +118,7 @@ fn a_vm_with_an_export_is_only_where_hosts_reach_exports_and_has_no_snapshots() 
     let said = c.apply(take("vm1", "s")).unwrap_err();
     assert_eq!(said.code, Code::SnapshotUnavailable);
     assert!(said.message.contains("volume data on nbd://"), "{said}");
-    // What it only reads is in no snapshot anyway.
+    // A read-only export allows snapshots, because snapshots omit read-only disks.
     c.ok(create_with_disks("vm2", &["disc:ro"]));
     c.run("vm2", "host1");
     c.ok(take("vm2", "s"));

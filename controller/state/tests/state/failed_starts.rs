@@ -24,7 +24,7 @@ fn cancel(epoch: u64) -> Kind {
     })
 }
 
-/// `a` is starting on host1, which has more room than host2.
+/// The VM `a` is starting on host1, which has more free memory than host2.
 fn starting(create: Kind) -> Cluster {
     let mut c = Cluster::with_hosts(&[4_096, 512]);
     c.ok(create);
@@ -76,7 +76,7 @@ fn a_slow_host_gets_only_vms_that_fit_nowhere_else() {
 }
 
 #[test]
-fn a_start_on_a_slow_host_is_given_up_only_for_a_healthy_host() {
+fn start_on_a_slow_host_is_cancelled_only_if_a_healthy_host_exists() {
     let mut c = starting(create("a"));
     let is_given_up = |c: &Cluster| start_obstacle(&c.state, c.vm("a"), &|_| true).is_some();
     assert!(!is_given_up(&c));
@@ -87,7 +87,7 @@ fn a_start_on_a_slow_host_is_given_up_only_for_a_healthy_host() {
 }
 
 #[test]
-fn a_cancelled_start_moves_on_only_after_the_agents_report_and_tries_each_host_once() {
+fn cancelled_start_waits_for_the_agent_and_tries_each_host_once() {
     let mut c = starting(create("a"));
     for next in [&["a@host2"][..], &["a@host1"], &[]] {
         c.ok(cancel(c.epoch("a")));

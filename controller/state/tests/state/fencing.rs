@@ -1,5 +1,5 @@
-//! Random faults against a model of what really executes: hosts that lose power, are cut off, are installed anew; VMs with a lease and without. Whatever the
-//! cluster decides, no VM executes twice.
+//! Injects random faults (power loss, partition, reinstallation) into a model of the running VMMs, for VMs with and
+//! without a lease. Checks that no VM ever executes on two hosts at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,23 +19,23 @@ const VMS: [&str; 2] = ["vm1", "vm2"];
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// The agent renews the lease, and does what is desired.
+    /// The agent renews the lease and reconciles its desired state.
     Heartbeat(usize),
-    /// The lease of a host that was not heard of is over.
+    /// The lease of a silent host expires.
     Expire(usize),
     CutOff(usize),
     Heal(usize),
     PowerOff(usize),
     PowerOn(usize),
-    /// Its agent begins with an empty folder.
+    /// The host's agent restarts with an empty data folder.
     Reinstall(usize),
-    /// A person sees to it that nothing runs there, and says so.
+    /// An administrator ensures that nothing runs on the host, and confirms that it is off.
     ConfirmOff(usize),
     Create(usize, bool),
     Start(usize),
     Stop(usize),
     Set(usize, bool),
-    /// What a reconciler might propose.
+    /// A placement of a VM on a host, as a reconciler might propose it.
     Place(usize, usize),
     FailOver(usize, usize),
 }
@@ -60,7 +60,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A VMM.
+/// A simulated VMM process.
 #[derive(Debug)]
 struct Run {
     vm: String,
@@ -77,7 +77,7 @@ struct Machine {
     boot: u64,
     installation: u64,
     runs: Vec<Run>,
-    /// What each installation has ever started.
+    /// Every run ever started, as (installation, VM, epoch).
     started: BTreeSet<(u64, String, u64)>,
 }
 
@@ -99,7 +99,7 @@ impl World {
         world
     }
 
-    /// As the controllers take it: nobody else is a host that is up.
+    /// Registers the host. As in the controllers, another boot or installation cannot replace a host that is up.
     fn register(&mut self, host: usize) {
         let machine = &self.machines[host];
         let spec = HostSpec {
@@ -144,7 +144,7 @@ impl World {
             .collect();
         let own = machine.installation;
         for vm in &wanted.vms {
-            // Once for each epoch, whatever became of it.
+            // An agent starts each epoch only once, even if that run has ended.
             if machine.started.insert((own, vm.vm.clone(), vm.epoch)) {
                 machine.runs.push(Run {
                     vm: vm.vm.clone(),
@@ -288,7 +288,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_vm_executes_twice_whatever_hosts_do(steps in prop::collection::vec(step(), 1..150)) {
+    fn no_vm_executes_twice_under_random_host_faults(steps in prop::collection::vec(step(), 1..150)) {
         let mut world = World::new();
         for step in &steps {
             world.take(step);
@@ -299,9 +299,9 @@ proptest! {
         }
     }
 
-    /// The model is no empty one: VMs do get to run, and to run elsewhere.
+    /// Checks that the model is not vacuous: VMs do start, and do fail over.
     #[test]
-    fn once_all_is_well_what_is_wanted_runs(steps in prop::collection::vec(step(), 1..80)) {
+    fn all_desired_vms_run_after_the_faults_are_healed(steps in prop::collection::vec(step(), 1..80)) {
         let mut world = World::new();
         steps.iter().for_each(|step| world.take(step));
         for (host, name) in HOSTS.iter().enumerate() {
@@ -310,7 +310,7 @@ proptest! {
             world.take(&Step::ConfirmOff(host));
             world.take(&Step::Heal(host));
             world.take(&Step::PowerOn(host));
-            // It may have been lost too often.
+            // The host may be in quarantine after repeated losses.
             world.cluster.ok(Kind::ReleaseHost(ReleaseHostRequest {
                 name: (*name).to_owned(),
                 ..ReleaseHostRequest::default()

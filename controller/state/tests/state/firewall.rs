@@ -142,7 +142,7 @@ fn a_bad_or_outdated_policy_changes_nothing() {
 }
 
 #[test]
-fn groups_follow_labels_within_one_network() {
+fn firewall_groups_track_vm_labels_within_one_network() {
     let mut c = cluster();
     let group = |c: &Cluster| desired(&c.state, "host1").peers.remove(0).addresses;
     c.ok(create_network("far", 7, "10.8.0.0/24"));
@@ -190,7 +190,7 @@ fn all_hosts_of_a_network_get_its_declared_single_addresses() {
 }
 
 #[test]
-fn a_team_gets_no_address_that_a_rule_names() {
+fn team_cannot_take_an_address_used_in_a_firewall_rule() {
     let (mut c, token) = with_team();
     c.ok(create_network("lan", 0, "10.9.0.0/24"));
     c.ok(create_with_nics("web", &["lan,ip=10.9.0.50"]));
@@ -270,7 +270,7 @@ fn a_host_that_cannot_filter_gets_no_vm_with_a_policy() {
 }
 
 #[test]
-fn explain_judges_both_ends_by_name_or_address() {
+fn explain_evaluates_source_and_destination_by_name_or_address() {
     let mut c = cluster();
     let mut web = tier_policy("web", &["tcp tier=db"]);
     web.outbound = web.inbound.take();

@@ -222,7 +222,7 @@ fn scattered_volumes_are_gathered_where_most_of_their_data_is() {
 }
 
 #[test]
-fn unused_volumes_follow_vms_that_must_run_apart() {
+fn unused_volumes_follow_vms_with_anti_affinity() {
     let names = ["a", "b", "c"];
     let mut c = cluster(&names.map(|name| (name, "host1", 8)));
     for name in names {
@@ -259,7 +259,7 @@ fn used_volumes_stay_on_a_cordoned_host_and_the_reason_names_the_remedy() {
 }
 
 #[test]
-fn a_failed_gathering_is_repeated_after_a_growing_pause() {
+fn failed_volume_gathering_is_retried_with_backoff() {
     let mut c = cluster(&[("root", "host1", 8)]);
     c.ok(create_with("vm1", &["root"], |spec| spec.host = "host2".into()));
     for pause_ms in [GATHERING_PAUSE_MS, 2 * GATHERING_PAUSE_MS] {
@@ -286,7 +286,7 @@ fn a_shared_volume_is_not_taken_from_another_vm() {
     assert_eq!(gather(&mut c).0, ["vm2@host1"]);
     assert!(c.state.volume("tools").unwrap().moving.is_none());
 
-    // A pin would move it, but vm1 would have to fetch it back.
+    // Pinning vm3 to host3 would move `tools`, but vm1 would then have to move it back.
     c.ok(create_with("vm3", &["tools:ro"], |spec| {
         spec.host = "host3".into()
     }));
@@ -358,7 +358,7 @@ fn two_readers() -> Cluster {
 }
 
 #[test]
-fn readers_of_a_local_volume_leave_with_copies_and_the_last_takes_the_original() {
+fn migrating_readers_copy_a_shared_volume_and_the_last_moves_it() {
     let mut c = two_readers();
     let id = c.copying("vm1", "host2");
     for (host, name) in [("host1", "tools"), ("host2", "vm1-tools")] {
@@ -398,7 +398,7 @@ fn an_aborted_migration_deletes_the_copy_of_a_shared_volume() {
 }
 
 #[test]
-fn a_restored_cluster_keeps_an_own_copy_only_if_its_vm_runs_with_it() {
+fn cluster_restore_keeps_a_private_copy_only_if_its_vm_uses_it() {
     for is_committed in [false, true] {
         let mut old = two_readers();
         let id = old.copying("vm1", "host2");
@@ -416,7 +416,7 @@ fn a_restored_cluster_keeps_an_own_copy_only_if_its_vm_runs_with_it() {
 }
 
 #[test]
-fn uefi_variables_name_their_renamed_vm() {
+fn uefi_variables_record_the_new_name_of_a_renamed_vm() {
     let mut c = cluster(&[("root", "host1", 8)]);
     c.ok(create_with("vm1", &["root"], |spec| {
         spec.kernel.clear();
@@ -433,7 +433,7 @@ fn uefi_variables_name_their_renamed_vm() {
 }
 
 #[test]
-fn a_vm_that_has_started_since_the_backup_lacks_no_disk() {
+fn adopting_a_newer_run_clears_the_vms_lost_volumes() {
     let mut old = cluster(&[("root", "host1", 8)]);
     old.ok(create_with_disks("vm1", &["root"]));
     old.run("vm1", "host1");

@@ -1,4 +1,4 @@
-//! Networks with NAT: what they choose by themselves, and which host their VMs reach the outside by.
+//! NAT networks: their defaults, and the selection of their gateway host.
 
 use crate::common::*;
 use crate::unreachable::{HEARD, MISSING, note_unreachable};
@@ -42,7 +42,7 @@ fn gateway(c: &Cluster, name: &str) -> String {
 }
 
 #[test]
-fn a_network_with_nat_chooses_number_and_subnet_and_tells_its_gateways_name_servers() {
+fn nat_network_gets_default_vni_subnet_and_gateway_dns_servers() {
     let mut c = cluster();
     c.ok(nat("nat0", |_| ()));
     c.ok(nat("nat1", |_| ()));
@@ -76,7 +76,7 @@ fn a_network_with_nat_chooses_number_and_subnet_and_tells_its_gateways_name_serv
 }
 
 #[test]
-fn the_gateway_host_changes_only_when_it_is_lost_or_emptied() {
+fn gateway_host_changes_only_when_it_is_lost_or_drained() {
     let mut c = cluster();
     c.ok(nat("nat0", |_| ()));
     assert_eq!(gateway(&c, "nat0"), "host2");
@@ -102,7 +102,7 @@ fn the_gateway_host_changes_only_when_it_is_lost_or_emptied() {
 }
 
 #[test]
-fn an_unreachable_host_keeps_a_gateway_while_witnesses_hear_it_and_gets_none() {
+fn unreachable_host_heard_by_witnesses_keeps_but_gains_no_gateways() {
     let mut c = cluster();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: WITNESSES }));
     c.ok(nat("nat0", |_| ()));
@@ -128,7 +128,7 @@ fn an_unreachable_host_keeps_a_gateway_while_witnesses_hear_it_and_gets_none() {
 }
 
 #[test]
-fn a_bridge_of_the_hosts_has_its_gateway_on_a_host_that_offers_it() {
+fn bridged_network_gets_a_gateway_host_that_has_the_bridge() {
     let mut c = cluster();
     let mut spec = host_spec("host4");
     (spec.nat, spec.networks) = ("ok".into(), vec!["own".into()]);
@@ -149,7 +149,7 @@ fn nat_is_refused_in_a_vlan() {
 }
 
 #[test]
-fn a_guest_asks_by_dhcp_in_the_nat_network_of_its_default_route() {
+fn guest_uses_dhcp_in_the_nat_network_of_its_default_route() {
     let mut c = cluster();
     c.ok(nat("nat0", |_| {}));
     c.ok(nat("nat1", |_| {}));

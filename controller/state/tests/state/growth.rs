@@ -1,4 +1,4 @@
-//! Resizes that a host tries first, the limits of pools, and sizes that were recorded without either.
+//! Volume resizes that a host tests first, pool size limits, and sizes recorded before these checks existed.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -16,7 +16,7 @@ use crate::volume_moves::with_both_pools;
 
 const MIB: u64 = 1 << 20;
 
-/// An agent that tries sizes. The pool `default` allows 100 MiB, and `fast` 4 MiB.
+/// Registers an agent that tests new volume sizes. The pool `default` allows 100 MiB, and `fast` 4 MiB.
 fn upgraded(host: &str) -> Kind {
     let limit = |(pool, mib): (&str, u64)| PoolLimit {
         pool: pool.into(),
@@ -57,13 +57,13 @@ fn data(c: &Cluster) -> &Volume {
     c.state.volume("data").unwrap()
 }
 
-/// The size of `data` and the one that waits for its trial, MiB.
+/// The current size of `data` and its pending size, if any, in MiB.
 fn sizes(c: &Cluster) -> (u64, Option<u64>) {
     let growth = data(c).growth.map(|growth| growth.size_bytes / MIB);
     (data(c).size_bytes / MIB, growth)
 }
 
-/// The report of the host's trial, if it has one to make.
+/// The host's report on its resize test, or `None` if it has no such job.
 fn tried(c: &Cluster, host: &str, update: JobUpdate, file_mib: Option<u64>) -> Option<Kind> {
     let request = WatchDesiredRequest {
         knows_jobs: true,
@@ -85,7 +85,7 @@ fn passed(c: &Cluster, host: &str) -> Kind {
 }
 
 #[test]
-fn a_size_counts_only_after_its_trial() {
+fn resize_takes_effect_only_after_a_host_tests_it() {
     let mut c = cluster();
     c.ok(resize("data", 16));
     assert_eq!(sizes(&c), (8, Some(16)));
@@ -94,7 +94,7 @@ fn a_size_counts_only_after_its_trial() {
 }
 
 #[test]
-fn a_quota_charges_a_size_from_its_request_until_it_is_withdrawn() {
+fn pending_resize_counts_towards_the_quota_until_withdrawn() {
     let mut c = cluster();
     c.ok(update("vm1", |change| {
         change.set_labels = vec!["team=web".into()]
@@ -125,7 +125,7 @@ fn a_quota_charges_a_size_from_its_request_until_it_is_withdrawn() {
 }
 
 #[test]
-fn a_failed_trial_withdraws_the_request_and_lowers_no_size_that_fits() {
+fn failed_resize_test_withdraws_the_request_and_keeps_a_valid_size() {
     let mut c = cluster();
     c.ok(resize("data", 16));
     c.ok(passed(&c, "host2"));
@@ -158,7 +158,7 @@ fn reports_of_replaced_requests_and_lost_hosts_are_ignored() {
 }
 
 #[test]
-fn a_growth_waits_for_a_snapshot_that_began_after_it() {
+fn resize_waits_for_a_snapshot_that_started_later() {
     let mut c = cluster();
     c.ok(resize("data", 16));
     let early = passed(&c, "host2");

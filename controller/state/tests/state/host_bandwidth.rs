@@ -1,4 +1,4 @@
-//! Bandwidth limits of hosts: the shares that sources get, and the times of drains.
+//! Host bandwidth limits: each migration's share, and the effect on drain durations.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -42,7 +42,7 @@ fn limits_on(c: &Cluster, host: &str) -> Vec<u64> {
 }
 
 #[test]
-fn migrations_that_leave_a_host_share_its_limit_from_their_plan_on() {
+fn outgoing_migrations_share_the_host_limit_once_planned() {
     let mut c = cluster();
     let first = c.copying("a", "host2");
     assert_eq!(limits_on(&c, "host1"), [0]);
@@ -82,7 +82,7 @@ fn migrations_from_several_hosts_share_the_limit_of_their_target() {
 }
 
 #[test]
-fn a_lower_limit_of_the_policy_wins_and_the_dry_run_gets_the_rest() {
+fn lower_policy_limit_applies_and_dry_run_shows_remaining_bandwidth() {
     let mut c = cluster();
     c.ok(limit("host1", 100));
     let slow = MigrationPolicy {
@@ -131,7 +131,7 @@ fn a_post_copy_gets_the_bandwidth_of_the_cluster_while_its_source_is_drained() {
 }
 
 #[test]
-fn a_drain_expects_and_allows_the_time_that_the_limits_need() {
+fn drain_estimate_and_deadline_account_for_bandwidth_limits() {
     let mut c = cluster();
     let expected_ms = |c: &Cluster| drain::plan(&c.state, "host1").unwrap().expected_ms;
     assert!(expected_ms(&c) < 20_000);

@@ -1,4 +1,4 @@
-//! Renames, the adoption of volumes, and what their identities change in a restore of the cluster.
+//! Renames, volume adoption, and the use of volume identities in a cluster restore.
 
 use crate::adoption::{cluster, end, end_recovery, folder, recover, report_pool, restored, with_one};
 use crate::common::*;
@@ -57,7 +57,7 @@ fn marked(c: &Cluster) -> PoolVolume {
     found
 }
 
-/// `one` is stopped, and has the snapshot `first`. Returns its id.
+/// A cluster in which the VM `one` is stopped and has the snapshot `first`. Also returns the snapshot's id.
 fn with_snapshot() -> (Cluster, String) {
     let mut c = with_one();
     let id = c.ok(take("one", "first")).snapshot.unwrap().id;
@@ -68,7 +68,7 @@ fn with_snapshot() -> (Cluster, String) {
 }
 
 #[test]
-fn a_renamed_vm_continues_above_the_epochs_of_both_names() {
+fn renamed_vm_gets_an_epoch_above_those_of_both_names() {
     let mut c = with_one();
     assert_eq!(c.refused(rename_vm("one", "two")), Code::VmState);
     end(&mut c, "one", stop);
@@ -100,7 +100,7 @@ fn a_snapshot_restores_after_its_vm_and_volume_were_renamed() {
 }
 
 #[test]
-fn agents_keep_the_stored_name_and_a_new_volume_gets_another() {
+fn renamed_volume_keeps_its_stored_name_and_new_volume_avoids_it() {
     let mut c = with_one();
     assert_eq!(c.refused(rename_volume("db", "old")), Code::VolumeInUse);
     end(&mut c, "one", stop);
@@ -139,7 +139,7 @@ fn a_restored_cluster_follows_the_rename_of_a_running_vm() {
 }
 
 #[test]
-fn kept_data_is_listed_and_adopted_once_above_its_fencing_token() {
+fn kept_data_is_listed_and_adopted_once_with_a_higher_fencing_token() {
     let mut c = cluster();
     let found = PoolVolume {
         writer_generation: 1 << 45,
@@ -167,7 +167,7 @@ fn kept_data_is_listed_and_adopted_once_above_its_fencing_token() {
 }
 
 #[test]
-fn data_that_is_being_removed_or_written_or_is_of_another_cluster_is_not_adopted() {
+fn adoption_rejects_data_being_removed_in_use_or_from_another_cluster() {
     let mut c = cluster();
     let found = marked(&c);
     c.ok(forget("db", true));

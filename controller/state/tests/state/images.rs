@@ -25,7 +25,7 @@ fn with_images(host: &str, images: &[Image]) -> Kind {
 }
 
 #[test]
-fn a_host_whose_image_has_a_problem_gets_no_vm_that_boots_it() {
+fn placement_skips_a_host_whose_boot_image_is_unusable() {
     let mut c = Cluster::new();
     let kernel = image("linux", "bzimage", "", "");
     let archived = image(
@@ -40,7 +40,7 @@ fn a_host_whose_image_has_a_problem_gets_no_vm_that_boots_it() {
         "a disk image of another format; convert it",
         "qemu-img convert ram",
     );
-    // Kernels unpack it themselves.
+    // A compressed initrd is usable, because the kernel unpacks it.
     let packed = image("ram", "gz", "compressed; unpack it first", "gunzip ram");
     c.ok(with_images("host1", &[archived, packed.clone()]));
     c.ok(with_images("host2", &[kernel.clone(), disk]));
@@ -80,7 +80,7 @@ fn a_host_whose_image_has_a_problem_gets_no_vm_that_boots_it() {
 }
 
 #[test]
-fn a_usable_disk_image_of_any_format_is_no_kernel() {
+fn disk_image_of_any_format_is_rejected_as_a_kernel() {
     for kind in ["qcow2", "vmdk", "xz"] {
         let mut c = Cluster::new();
         c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
@@ -99,7 +99,7 @@ fn a_usable_disk_image_of_any_format_is_no_kernel() {
 }
 
 #[test]
-fn every_text_of_an_image_is_bounded() {
+fn image_text_fields_have_length_limits() {
     let mut c = Cluster::new();
     let long = "x".repeat(1_025);
     for bad in [

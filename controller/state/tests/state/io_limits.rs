@@ -45,7 +45,7 @@ fn of_disk(c: &Cluster) -> Option<[u32; 3]> {
 }
 
 #[test]
-fn a_change_keeps_the_other_values_and_the_burst_ends_with_the_last_rate() {
+fn limit_change_keeps_other_values_and_clears_burst_with_the_last_rate() {
     let mut c = with_vm();
     c.ok(limit(false, "", [Some(500), None, Some(10)]));
     c.ok(limit(false, "", [Some(0), Some(20), None]));
@@ -57,7 +57,7 @@ fn a_change_keeps_the_other_values_and_the_burst_ends_with_the_last_rate() {
 }
 
 #[test]
-fn neither_own_limits_nor_a_new_attachment_lift_the_limits_of_the_vm() {
+fn device_limits_and_reattachment_cannot_bypass_the_vm_limits() {
     let mut c = with_vm();
     c.ok(limit(false, "", [Some(500), None, Some(10)]));
     c.ok(limit(false, "data", [Some(9_000), Some(20), Some(60)]));
@@ -133,7 +133,7 @@ fn an_older_snapshot_is_restored_and_cloned_with_the_current_limits() {
 }
 
 #[test]
-fn a_backup_is_restored_with_the_current_limits_or_else_with_its_own() {
+fn backup_restore_prefers_current_io_limits_to_saved_limits() {
     let mut c = with_vm();
     limit_all(&mut c, 900);
     let source = backed_up(&mut c, "vm1");

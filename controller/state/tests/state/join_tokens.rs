@@ -47,7 +47,7 @@ fn join(token: &JoinToken, name: &str, keys: u8) -> Kind {
 }
 
 #[test]
-fn machines_join_as_often_as_a_token_allows_and_each_may_ask_again() {
+fn join_token_limits_its_uses_and_allows_retries() {
     let (mut c, token) = cluster_and_token(2);
     assert!(token.secret_hash.is_empty() && token.uses_left == 2);
     assert!(check_join_token(&c.state, &token.id, "s1", c.now_ms).is_ok());
@@ -67,7 +67,7 @@ fn machines_join_as_often_as_a_token_allows_and_each_may_ask_again() {
 }
 
 #[test]
-fn a_token_gives_neither_the_name_of_another_machine_nor_a_removed_one_nor_more_than_a_host() {
+fn host_token_rejects_taken_names_removed_names_and_controllers() {
     let (mut c, token) = cluster_and_token(9);
     c.ok(join(&token, "host5", 1));
     for taken in ["host1", "host5"] {
@@ -109,7 +109,7 @@ fn tokens_expire_and_their_number_is_bounded() {
 }
 
 #[test]
-fn two_tokens_give_one_name_only_after_the_first_is_revoked_and_each_use_is_audited_once() {
+fn name_reuse_requires_revoking_the_first_token_and_joins_are_audited() {
     let (mut c, first) = cluster_and_token(2);
     let second = c.ok(join_token("s2", 1)).join_token.unwrap();
     let ask = |c: &mut Cluster, kind| {

@@ -1,4 +1,4 @@
-//! VMs that run without a lease, and what becomes of VMs whose hosts are lost again and again.
+//! VMs that run without a lease, and VMs whose hosts are lost repeatedly.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -42,7 +42,7 @@ fn create_with(restart: RestartPolicy) -> Kind {
     Kind::CreateVm(CreateVm { spec, start: true })
 }
 
-/// Hosts whose agents name their installations, and vm1 running on host1.
+/// A cluster whose agents report installation ids, with vm1 running on host1.
 pub fn running(restart: RestartPolicy) -> Cluster {
     let mut c = Cluster::new();
     let level = FEATURE_LEVEL;
@@ -62,7 +62,7 @@ fn assume_without_lease(c: &Cluster, host: &str) -> bool {
 }
 
 #[test]
-fn a_vm_that_is_left_alone_waits_for_its_host_and_so_does_who_stops_it() {
+fn vm_without_a_lease_waits_for_its_lost_host_even_when_stopped() {
     let mut c = running(RestartPolicy::Never);
     assert!(assume_without_lease(&c, "host1"));
     c.ok(host_down("host1"));
@@ -88,7 +88,7 @@ fn a_vm_that_is_left_alone_waits_for_its_host_and_so_does_who_stops_it() {
 }
 
 #[test]
-fn a_shutdown_takes_back_a_start_that_waits_for_the_last_run_to_end() {
+fn shutdown_cancels_a_start_that_waits_for_the_previous_run() {
     let mut c = running(RestartPolicy::Never);
     c.ok(stop("vm1"));
     c.ok(start("vm1"));
@@ -113,7 +113,7 @@ fn a_vm_that_was_shutting_down_is_stopped_once_its_host_is_off() {
 }
 
 #[test]
-fn once_a_person_says_that_its_host_is_off_it_may_start_elsewhere_and_never_goes_on_there() {
+fn confirming_a_host_off_ends_the_run_and_allows_a_start_elsewhere() {
     let mut c = running(RestartPolicy::Never);
     assert_eq!(c.refused(confirm_off("host1")), Code::HostUp);
     c.ok(host_down("host1"));
@@ -131,7 +131,7 @@ fn once_a_person_says_that_its_host_is_off_it_may_start_elsewhere_and_never_goes
 }
 
 #[test]
-fn an_agent_that_was_installed_anew_does_not_answer_for_what_runs_without_a_lease() {
+fn reinstalled_agent_cannot_report_on_runs_without_a_lease() {
     let mut c = running(RestartPolicy::Never);
     c.ok(host_down("host1"));
     c.ok(agent("host1", "boot-1", "second"));
@@ -153,7 +153,7 @@ fn an_agent_that_was_installed_anew_does_not_answer_for_what_runs_without_a_leas
 }
 
 #[test]
-fn another_machine_under_the_name_says_nothing_of_it_and_a_restart_does() {
+fn run_without_a_lease_ends_on_host_reboot_but_not_on_host_replacement() {
     let mut c = running(RestartPolicy::Never);
     c.ok(host_down("host1"));
     let mut other = c.clone();
@@ -200,7 +200,7 @@ fn a_running_vm_fails_over_only_once_its_vmm_has_a_lease_again() {
 }
 
 #[test]
-fn a_vm_of_before_keeps_its_lease_until_someone_changes_it() {
+fn vm_from_an_older_level_keeps_its_lease_until_its_policy_is_set() {
     let mut c = Cluster::running();
     let level = FEATURE_LEVEL;
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -214,7 +214,7 @@ fn a_vm_of_before_keeps_its_lease_until_someone_changes_it() {
 }
 
 #[test]
-fn a_vm_runs_without_a_lease_once_its_hosts_agent_says_who_it_is() {
+fn vm_drops_its_lease_once_the_agent_reports_an_installation_id() {
     let mut c = Cluster::new();
     let level = FEATURE_LEVEL;
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -229,7 +229,7 @@ fn a_vm_runs_without_a_lease_once_its_hosts_agent_says_who_it_is() {
 }
 
 #[test]
-fn a_vm_that_hosts_seem_to_die_of_waits_for_a_person() {
+fn vm_suspected_of_crashing_hosts_needs_a_manual_start() {
     let mut c = running(RestartPolicy::OnFailure);
     let fail_over = |c: &mut Cluster, host: &str| {
         let epoch = c.epoch("vm1");
@@ -260,7 +260,7 @@ fn a_vm_that_hosts_seem_to_die_of_waits_for_a_person() {
 }
 
 #[test]
-fn a_batch_answers_each_command_and_holds_no_other_batch() {
+fn batch_answers_each_command_and_rejects_nested_batches() {
     let mut c = Cluster::running();
     let command = |kind| drover_proto::v1::Command {
         kind: Some(kind),

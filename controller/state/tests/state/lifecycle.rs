@@ -52,7 +52,7 @@ fn a_vm_is_created_placed_run_stopped_and_deleted() {
 }
 
 #[test]
-fn a_vm_of_a_deleted_ones_name_never_runs_at_an_epoch_that_was_used() {
+fn recreated_vm_never_reuses_an_epoch() {
     let mut c = Cluster::running();
     c.ok(delete("vm1"));
     assert!(c.vm("vm1").deleting);
@@ -65,7 +65,7 @@ fn a_vm_of_a_deleted_ones_name_never_runs_at_an_epoch_that_was_used() {
 }
 
 #[test]
-fn what_does_not_exist_or_cannot_be_is_refused_with_its_code() {
+fn missing_objects_and_invalid_requests_return_their_error_codes() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(create("vm1")), Code::VmExists);
     assert_eq!(c.refused(start("vm9")), Code::VmNotFound);
@@ -101,7 +101,7 @@ fn what_does_not_exist_or_cannot_be_is_refused_with_its_code() {
 }
 
 #[test]
-fn a_vm_too_large_for_any_host_is_told_why_of_every_host() {
+fn oversized_vm_error_gives_a_reason_for_each_host() {
     let mut c = Cluster::new();
     let fault = c.apply(create_with(|s| s.memory_mib = 4_096)).unwrap_err();
     for host in ["host1", "host2", "host3"] {
@@ -203,7 +203,7 @@ fn restarts_on_failure_are_counted_and_bounded() {
 }
 
 #[test]
-fn once_all_controllers_know_how_restarts_never_run_out_and_healthy_running_forgets_them() {
+fn newer_level_restarts_without_limit_and_healthy_run_resets_the_count() {
     let mut c = Cluster::new();
     let level = FEATURE_LEVEL;
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -228,7 +228,7 @@ fn once_all_controllers_know_how_restarts_never_run_out_and_healthy_running_forg
     assert_eq!(fail(&mut c, HEALTHY_MS), 1_000);
 }
 
-/// The agent's word that the guest of vm1 restarted itself.
+/// The agent's report that the guest of vm1 has rebooted.
 fn reset(host: &str, epoch: u64) -> Kind {
     let Kind::ReportVm(mut report) = report(host, "vm1", epoch, VmState::Failed) else {
         unreachable!("it is a report")
@@ -238,7 +238,7 @@ fn reset(host: &str, epoch: u64) -> Kind {
 }
 
 #[test]
-fn a_guest_that_restarts_itself_begins_again_where_it_was_moved_whatever_it_is_pinned_to() {
+fn rebooted_guest_restarts_on_its_current_host_despite_its_pin() {
     let mut c = Cluster::new();
     c.ok(create_with(|spec| spec.host = "host1".into()));
     c.run("vm1", "host1");
@@ -250,7 +250,7 @@ fn a_guest_that_restarts_itself_begins_again_where_it_was_moved_whatever_it_is_p
 }
 
 #[test]
-fn a_guest_that_restarts_itself_goes_on_in_a_new_run_whatever_its_policy() {
+fn guest_reboot_starts_a_new_run_under_any_restart_policy() {
     let mut c = Cluster::running();
     let reset = |epoch| reset("host1", epoch);
     c.ok(reset(1));
@@ -300,7 +300,7 @@ fn a_start_during_a_stop_waits_until_the_old_run_is_gone() {
 }
 
 #[test]
-fn a_host_that_is_down_holds_its_vms_until_it_is_up_again() {
+fn vms_stay_assigned_to_a_down_host_until_it_returns() {
     let mut c = Cluster::running();
     c.ok(create("vm2"));
     c.ok(place("vm2", "host1", 0));
@@ -336,7 +336,7 @@ fn a_vm_on_a_host_that_is_down_can_be_stopped_and_started_elsewhere() {
 }
 
 #[test]
-fn a_host_that_goes_down_ends_what_was_being_stopped_there() {
+fn host_down_completes_pending_vm_stops() {
     let mut c = Cluster::running();
     c.ok(delete("vm1"));
     c.ok(host_down("host1"));
@@ -363,7 +363,7 @@ fn a_hosts_reboot_fails_the_vms_it_ran() {
 }
 
 #[test]
-fn registering_again_changes_a_host_and_does_not_raise_it() {
+fn registering_again_updates_a_host_but_does_not_mark_it_up() {
     let mut c = Cluster::new();
     c.ok(host_down("host1"));
     let mut spec = host_spec("host1");
@@ -378,7 +378,7 @@ fn registering_again_changes_a_host_and_does_not_raise_it() {
 }
 
 #[test]
-fn the_same_request_id_gets_the_first_answer() {
+fn repeated_request_id_returns_the_original_response() {
     let mut c = Cluster::new();
     let first = c.apply_as("r1", create("vm1")).unwrap();
     c.run("vm1", "host1");
@@ -403,7 +403,7 @@ fn the_same_request_id_gets_the_first_answer() {
 }
 
 #[test]
-fn a_desired_state_changes_its_revision_exactly_when_it_changes() {
+fn desired_state_revision_changes_exactly_when_its_content_changes() {
     let mut c = Cluster::running();
     let host1 = desired(&c.state, "host1").revision;
     let host2 = desired(&c.state, "host2").revision;
@@ -433,7 +433,7 @@ fn a_cluster_is_formed_once() {
 }
 
 #[test]
-fn a_vm_that_was_forced_off_on_its_host_is_not_said_to_have_shut_down() {
+fn forced_off_vm_is_not_reported_as_shut_down() {
     for (level, why) in [(2, "the guest shut down"), (3, "it was forced off on its host")] {
         let mut c = Cluster::running();
         c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));

@@ -36,7 +36,7 @@ fn lose(machine: &str, link: LostLink) -> Kind {
 }
 
 #[test]
-fn a_migration_avoids_the_link_of_migration_ip_if_only_that_is_lost() {
+fn migration_uses_the_other_link_if_only_the_migration_link_is_lost() {
     for (network, losses, avoided) in [
         (1, vec![], Unspecified),
         (1, vec![("host1", First)], First),

@@ -75,7 +75,7 @@ fn small_changes_of_free_space_are_not_recorded() {
 }
 
 #[test]
-fn a_disk_moves_into_the_pool_of_its_kind_unless_that_lacks_room() {
+fn disk_moves_to_a_pool_of_the_same_kind_unless_it_is_full() {
     for (nvme_gib, expected) in [(20, "nvme-host2"), (5, "local-host2")] {
         let mut c = cluster(&[]);
         run_with_disk(&mut c, "nvme-host1");
@@ -86,7 +86,7 @@ fn a_disk_moves_into_the_pool_of_its_kind_unless_that_lacks_room() {
 }
 
 #[test]
-fn a_migration_prefers_the_host_with_more_room_but_refuses_none() {
+fn migration_prefers_hosts_with_more_pool_space_but_rejects_none() {
     let mut c = cluster(&[]);
     run_with_disk(&mut c, "local-host1");
     report_space(&mut c, "host2", [1, 1]);
@@ -185,7 +185,7 @@ fn a_clone_gets_the_requested_pool_and_never_that_of_a_dead_host() {
 }
 
 #[test]
-fn attaching_a_local_disk_is_reported_as_the_end_of_failover() {
+fn attaching_a_local_disk_warns_that_failover_is_impossible() {
     let mut c = cluster(&["default"]);
     c.ok(highly_available(create("vm1")));
     c.run("vm1", "host1");
@@ -203,7 +203,7 @@ fn attaching_a_local_disk_is_reported_as_the_end_of_failover() {
 }
 
 #[test]
-fn an_image_that_no_live_host_has_prevents_failover_until_one_returns() {
+fn failover_waits_until_a_host_with_the_image_is_up() {
     let mut c = cluster(&[]);
     c.ok(highly_available(create("vm1")));
     c.run("vm1", "host1");

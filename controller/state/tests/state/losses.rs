@@ -82,7 +82,7 @@ fn why(c: &Cluster) -> &str {
 }
 
 #[test]
-fn repeated_mass_losses_restart_hold_and_quarantine_nothing() {
+fn repeated_mass_losses_cause_no_restart_hold_or_quarantine() {
     let mut c = running(FEATURE_LEVEL);
     for _ in 0..=HOST_LOSSES_MAX {
         lose_together(&mut c, &HOSTS);
@@ -291,7 +291,7 @@ fn no_host_is_switched_off_in_a_grace_period_even_if_few_are_declared_down() {
 }
 
 #[test]
-fn a_host_must_be_switched_on_again_until_its_bmc_has_answered() {
+fn switch_on_order_persists_until_the_bmc_responds() {
     let mut c = running(FEATURE_LEVEL);
     switch_off(&mut c);
     assert_eq!(power_changes(&c), [PowerChange::On]);

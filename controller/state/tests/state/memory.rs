@@ -1,4 +1,4 @@
-//! How much of its memory a VM's guest is to have: what the specification says at each step.
+//! The balloon target of a VM: its specification after each step.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -20,7 +20,7 @@ fn set(vm: &str, memory_mib: u64) -> Kind {
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     let mut spec = VmSpec {
-        // The cluster's own to say.
+        // The cluster manages these fields, and ignores the client's values.
         memory_target_mib: 32,
         memory_revision: 9,
         ..vm_spec("vm1")
@@ -41,7 +41,7 @@ fn wanted(c: &Cluster) -> (u64, u64) {
 }
 
 #[test]
-fn each_change_has_a_revision_and_goes_to_the_host_and_the_same_again_changes_nothing() {
+fn balloon_change_raises_revision_reaches_host_and_is_idempotent() {
     let mut c = cluster();
     assert_eq!(wanted(&c), (0, 0));
     c.ok(set("vm1", 128));
@@ -59,7 +59,7 @@ fn each_change_has_a_revision_and_goes_to_the_host_and_the_same_again_changes_no
 }
 
 #[test]
-fn what_a_vm_was_not_created_for_is_refused() {
+fn invalid_balloon_requests_are_rejected() {
     let mut c = cluster();
     c.ok(create("vm2"));
     assert_eq!(c.refused(set("vm2", 128)), Code::VmState);
@@ -79,7 +79,7 @@ fn what_a_vm_was_not_created_for_is_refused() {
 }
 
 #[test]
-fn what_was_asked_for_outlives_runs_failures_and_migrations_and_counts_for_no_room() {
+fn balloon_target_survives_restarts_and_migrations_and_frees_no_capacity() {
     let mut c = cluster();
     c.ok(set("vm1", 64));
     let id = c.copying("vm1", "host2");
@@ -97,7 +97,7 @@ fn what_was_asked_for_outlives_runs_failures_and_migrations_and_counts_for_no_ro
 }
 
 #[test]
-fn what_the_guest_has_is_kept_as_long_as_its_run() {
+fn reported_guest_memory_is_kept_until_the_run_ends() {
     let mut c = cluster();
     let memory = VmMemory {
         target_mib: 64,
@@ -118,7 +118,7 @@ fn what_the_guest_has_is_kept_as_long_as_its_run() {
         ..ReportVmRequest::default()
     }));
     assert_eq!(c.vm("vm1").devices.as_ref().unwrap().memory, Some(memory));
-    // Its hosts read device model 1.
+    // The hosts support only device model 1.
     assert_eq!(c.refused(plan("vm1", "host2")), Code::NoHostFits);
     c.ok(stop("vm1"));
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
@@ -126,10 +126,10 @@ fn what_the_guest_has_is_kept_as_long_as_its_run() {
 }
 
 #[test]
-fn a_restored_guest_is_told_what_it_is_to_have_whatever_it_was_told_before_its_instant() {
+fn restored_guest_gets_a_newer_balloon_revision_than_its_snapshot() {
     let mut c = cluster();
     c.ok(take("vm1", "nightly"));
-    // Between what was asked for and the instant: the guest's state may have it.
+    // The target changes after the snapshot request but before the capture, so the snapshot may include it.
     c.ok(set("vm1", 32));
     let told = c.vm("vm1").spec.as_ref().unwrap().memory_revision;
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));

@@ -1,4 +1,4 @@
-//! Migrations in the log: order, outcome, and who holds the right to run at every entry.
+//! Migration log entries: their order, the outcome, and which host has the run permission after each entry.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -12,7 +12,7 @@ use drover_state::limits::MIGRATIONS_ENDED_MAX;
 use drover_state::{State, desired};
 
 #[test]
-fn a_migration_goes_through_its_phases_and_moves_the_right_to_run() {
+fn migration_passes_all_phases_and_transfers_the_run_permission() {
     let mut c = Cluster::running();
     let id = c.ok(plan("vm1", "host2")).migration.unwrap().id;
     assert_eq!(id, "m1");
@@ -62,7 +62,7 @@ fn a_migration_goes_through_its_phases_and_moves_the_right_to_run() {
 }
 
 #[test]
-fn what_brought_an_epoch_stays_known_until_the_next_one() {
+fn started_by_migration_is_kept_until_the_next_epoch() {
     let mut c = Cluster::running();
     let by = |c: &Cluster, host: &str| desired(&c.state, host).vms[0].started_by_migration.clone();
     assert_eq!(by(&c, "host1"), "", "it booted there");
@@ -71,7 +71,7 @@ fn what_brought_an_epoch_stays_known_until_the_next_one() {
     c.ok(commit(&first, "host2", "vm1", 2));
     c.ok(finish(&first, 5));
     assert_eq!(by(&c, "host2"), first);
-    // A later migration of the same epoch changes nothing about it, neither under way nor aborted.
+    // A later migration in the same epoch, active or aborted, does not change `started_by_migration`.
     let second = c.copying("vm1", "host3");
     let shown = desired(&c.state, "host2").vms[0].clone();
     assert_eq!(
@@ -90,7 +90,7 @@ fn what_brought_an_epoch_stays_known_until_the_next_one() {
 }
 
 #[test]
-fn what_cannot_be_moved_is_refused_with_its_code() {
+fn invalid_migration_requests_return_their_error_codes() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(plan("vm9", "host2")), Code::VmNotFound);
     assert_eq!(c.refused(plan("vm1", "host9")), Code::HostNotFound);
@@ -116,7 +116,7 @@ fn what_cannot_be_moved_is_refused_with_its_code() {
 }
 
 #[test]
-fn a_target_is_chosen_when_none_is_named_and_its_room_is_reserved() {
+fn migration_chooses_a_default_target_and_reserves_its_capacity() {
     let mut c = Cluster::running();
     for name in ["a", "b", "c"] {
         c.ok(create(name));
@@ -159,7 +159,7 @@ fn on_host1_with(profile: &str, features: [&[&str]; 3]) -> Cluster {
 }
 
 #[test]
-fn a_guest_never_lands_where_a_cpu_feature_that_it_sees_is_missing() {
+fn migration_rejects_a_target_missing_a_guest_cpu_feature() {
     let all: &[&str] = &["avx2", "sse4_2"];
     let mut c = on_host1_with("host", [all, &["sse4_2"], all]);
     let fault = c.apply(plan("vm1", "host2")).unwrap_err();
@@ -172,8 +172,8 @@ fn a_guest_never_lands_where_a_cpu_feature_that_it_sees_is_missing() {
 }
 
 #[test]
-fn a_baseline_guest_lands_only_where_there_is_as_much_of_the_level_as_at_its_source() {
-    // Only host1's popcnt and sse3 (under the kernel's other name for it) are seen by the guest; its avx2 is not.
+fn baseline_guest_needs_the_sources_baseline_features_on_the_target() {
+    // The guest sees only popcnt and sse3 (which Linux calls pni) of host1, not avx2.
     let source: &[&str] = &["avx2", "pni", "popcnt"];
     let mut c = on_host1_with("baseline", [source, &["avx2", "ssse3"], &["sse3", "popcnt"]]);
     let fault = c.apply(plan("vm1", "host2")).unwrap_err();
@@ -183,7 +183,7 @@ fn a_baseline_guest_lands_only_where_there_is_as_much_of_the_level_as_at_its_sou
 }
 
 #[test]
-fn a_guest_stays_with_its_cpus_vendor_whatever_else_the_target_has() {
+fn migration_rejects_a_target_with_another_cpu_vendor() {
     let (intel, amd): (&[&str], &[&str]) = (&["GenuineIntel", "sse4_2"], &["AuthenticAMD", "sse4_2"]);
     for profile in ["baseline", "host"] {
         let mut c = on_host1_with(profile, [intel, amd, &["sse4_2"]]);
@@ -191,7 +191,7 @@ fn a_guest_stays_with_its_cpus_vendor_whatever_else_the_target_has() {
         let fault = c.apply(plan("vm1", "host2")).unwrap_err();
         assert_eq!(fault.code, Code::NoHostFits);
         assert!(fault.message.contains("AuthenticAMD"), "{}", fault.message);
-        // Its agent is older, and does not say: the VMMs find out.
+        // The older agent of host3 reports no CPU vendor, so the check is left to the VMMs.
         assert_eq!(c.ok(plan("vm1", "host3")).migration.unwrap().to, "host3");
     }
 }
@@ -211,7 +211,7 @@ fn a_target_that_reads_only_older_save_state_is_refused() {
 }
 
 #[test]
-fn a_guest_is_offered_no_more_than_every_host_that_is_up_could_take_over() {
+fn guest_device_model_is_limited_to_what_all_live_hosts_support() {
     let mut c = Cluster::running();
     for (host, device_model) in [("host1", 9), ("host2", 7), ("host3", 8)] {
         let mut spec = host_spec(host);
@@ -265,7 +265,7 @@ fn phases_only_go_forward() {
 }
 
 #[test]
-fn the_first_of_commit_and_abort_wins_and_the_other_learns_it() {
+fn first_of_commit_and_abort_wins_and_the_loser_gets_the_outcome() {
     let mut c = Cluster::running();
     let id = c.copying("vm1", "host2");
     c.ok(abort(&id, "host1", Code::LinkLost));
@@ -315,7 +315,7 @@ fn a_commit_for_a_stale_epoch_is_refused() {
 }
 
 #[test]
-fn a_commit_by_anybody_but_the_target_for_its_vm_is_refused() {
+fn commit_with_the_wrong_host_or_vm_is_rejected() {
     let mut c = Cluster::running();
     c.ok(create("vm2"));
     let id = c.copying("vm1", "host2");
@@ -340,7 +340,7 @@ fn a_commit_to_a_host_that_is_down_is_refused() {
 }
 
 #[test]
-fn a_commit_from_a_source_host_that_is_down_saves_the_vm() {
+fn commit_succeeds_while_the_source_host_is_down() {
     let mut c = Cluster::running();
     let id = c.copying("vm1", "host2");
     c.ok(host_down("host1"));
@@ -364,7 +364,7 @@ fn a_source_that_fails_aborts_its_migration_in_the_same_entry() {
 }
 
 #[test]
-fn a_source_that_fails_after_the_commit_harms_nothing() {
+fn source_failure_after_the_commit_does_not_affect_the_vm() {
     let mut c = Cluster::running();
     let id = c.copying("vm1", "host2");
     c.ok(commit(&id, "host2", "vm1", 2));
@@ -384,7 +384,7 @@ fn a_source_that_fails_after_the_commit_harms_nothing() {
 }
 
 #[test]
-fn stopping_or_deleting_the_vm_aborts_what_is_not_committed() {
+fn stopping_or_deleting_a_vm_aborts_its_uncommitted_migration() {
     for kind in [stop("vm1"), delete("vm1")] {
         let mut c = Cluster::running();
         let id = c.copying("vm1", "host2");
@@ -399,7 +399,7 @@ fn stopping_or_deleting_the_vm_aborts_what_is_not_committed() {
 }
 
 #[test]
-fn old_migrations_are_forgotten_but_not_a_vms_last_one() {
+fn history_drops_old_migrations_but_keeps_each_vms_latest() {
     let mut c = Cluster::running();
     c.ok(create("vm2"));
     c.run("vm2", "host1");
@@ -416,7 +416,7 @@ fn old_migrations_are_forgotten_but_not_a_vms_last_one() {
 }
 
 #[test]
-fn a_migration_keeps_the_forecast_that_was_made_for_it_within_bounds() {
+fn migration_stores_its_forecast_truncated_to_the_limits() {
     let mut c = Cluster::running();
     let forecast = Forecast {
         total_ms: 900,

@@ -1,4 +1,4 @@
-//! Migration policies: which one wins, what they accept, and how they outlast snapshots.
+//! Migration policies: precedence, validation, and their handling in snapshot restores.
 
 use drover_proto::Code;
 use drover_proto::v1::MigrationNeed::{self, Optional, Required, Unspecified};
@@ -89,7 +89,7 @@ fn to_host2(c: &Cluster, need: MigrationNeed) -> PlanMigration {
     automatic_plan(&c.state, "vm1", "host2".into(), need)
 }
 
-/// What the planned migration gets, which its dry run must get too.
+/// The limits of the planned migration. Asserts that its dry run has the same limits.
 fn limits(c: &Cluster, plan: PlanMigration) -> Limits {
     let dry = preflight(&c.state, &plan).unwrap();
     assert!(dry.checks.iter().all(|check| check.outcome.is_ok()), "{dry:?}");
@@ -105,7 +105,7 @@ fn limits(c: &Cluster, plan: PlanMigration) -> Limits {
 }
 
 #[test]
-fn a_request_wins_over_the_vm_and_the_vm_over_the_cluster_in_both_directions() {
+fn request_overrides_vm_policy_and_vm_policy_overrides_cluster_policy() {
     let mut c = cluster();
     let plain = to_host2(&c, Unspecified);
     assert_eq!(limits(&c, plain.clone()), (100, 0, false, 0));
@@ -133,7 +133,7 @@ fn a_request_wins_over_the_vm_and_the_vm_over_the_cluster_in_both_directions() {
 }
 
 #[test]
-fn a_vm_that_must_leave_is_throttled_unless_a_policy_forbids_it() {
+fn mandatory_migration_throttles_unless_a_policy_forbids_it() {
     let mut c = cluster();
     assert_eq!(limits(&c, to_host2(&c, Required)), (100, 99, false, 0));
     c.ok(set_for_cluster(STRICT));
@@ -145,7 +145,7 @@ fn a_vm_that_must_leave_is_throttled_unless_a_policy_forbids_it() {
 }
 
 #[test]
-fn a_vm_that_could_stay_is_slowed_down_only_by_its_own_policy() {
+fn optional_migration_throttles_only_if_the_vm_policy_allows_it() {
     let mut c = cluster();
     c.ok(set_for_cluster(GENEROUS));
     assert_eq!(limits(&c, to_host2(&c, Optional)), (500, 0, false, 200));
@@ -154,7 +154,7 @@ fn a_vm_that_could_stay_is_slowed_down_only_by_its_own_policy() {
 }
 
 #[test]
-fn an_upgrade_inherits_only_the_downtime() {
+fn vmm_upgrade_inherits_only_the_downtime_limit() {
     let mut c = cluster();
     c.ok(set_for_vm("vm1", GENEROUS));
     let Kind::PlanMigration(plan) = upgrade("vm1", "host1") else {
@@ -175,7 +175,7 @@ fn a_target_without_post_copy_takes_a_vm_whose_policy_allows_it() {
 }
 
 #[test]
-fn a_change_during_a_migration_leaves_that_one_alone() {
+fn policy_change_does_not_affect_an_active_migration() {
     let mut c = cluster();
     let id = c.copying("vm1", "host2");
     let events = c.events_of(set_for_vm("vm1", GENEROUS));

@@ -76,7 +76,7 @@ fn an_empty_volume_gets_the_local_pool_of_its_first_host() {
 }
 
 #[test]
-fn the_hand_over_switches_the_copy_and_nothing_else_does() {
+fn only_the_hand_over_switches_a_volume_to_its_copy() {
     let mut c = with_local_disk();
     let old = data(&c);
     let id = c.copying("vm1", "host2");
@@ -100,7 +100,7 @@ fn the_hand_over_switches_the_copy_and_nothing_else_does() {
 }
 
 #[test]
-fn whatever_ends_the_migration_first_keeps_the_old_file_and_removes_the_copy() {
+fn aborted_migration_keeps_the_old_file_and_removes_the_copy() {
     let endings = [
         abort("m1", "host1", Code::LinkLost),
         stop("vm1"),
@@ -142,7 +142,7 @@ fn a_moving_disk_cannot_be_changed_and_one_with_snapshots_cannot_move() {
 }
 
 #[test]
-fn a_highly_available_vm_leaves_shared_storage_only_on_request_and_is_told() {
+fn ha_vm_leaves_shared_storage_only_on_request_and_with_a_warning() {
     let mut c = cluster(
         &["default"],
         highly_available(create_with_disks("vm1", &["data"])),
@@ -167,7 +167,7 @@ fn the_plan_of_a_drain_has_the_bytes_of_local_disks() {
 }
 
 #[test]
-fn a_drain_gets_the_time_to_copy_local_disks() {
+fn drain_deadline_includes_the_time_to_copy_local_disks() {
     let mut c = with_local_disk();
     let request = DrainHostRequest {
         name: "host1".into(),
@@ -191,7 +191,7 @@ fn a_host_with_volumes_in_its_pool_cannot_be_removed() {
 }
 
 #[test]
-fn a_volume_that_a_stopped_vm_reads_too_does_not_leave_its_other_disks() {
+fn volume_shared_with_a_stopped_vm_stays_with_that_vms_other_disks() {
     let mut c = cluster(&[], create_with_disks("vm1", &["data:ro"]));
     c.ok(create_volume("other", "local-host1", BYTES));
     c.ok(create_with_disks("vm2", &["other", "data:ro"]));

@@ -90,13 +90,13 @@ fn gateway(c: &Cluster) -> &str {
     &c.state.network("nat0").unwrap().gateway_host
 }
 
-/// nat0 as its gateway host gets it.
+/// The network nat0 in the desired state of its gateway host.
 fn served(c: &Cluster) -> Network {
     desired(&c.state, gateway(c)).gateways.remove(0)
 }
 
 #[test]
-fn a_forward_and_a_name_follow_their_vm_and_end_with_it() {
+fn port_forward_and_dns_name_follow_the_vm_and_are_deleted_with_it() {
     let mut c = cluster();
     c.ok(create_with_nics("db", &["nat0"]));
     c.ok(forward("nat0", false, 8443));
@@ -124,7 +124,7 @@ fn a_forward_and_a_name_follow_their_vm_and_end_with_it() {
 }
 
 #[test]
-fn a_forward_takes_no_port_that_is_needed_elsewhere() {
+fn port_forward_rejects_reserved_and_used_ports() {
     let mut c = cluster();
     c.ok(host("host3", |spec| spec.agent_addr = "127.0.0.1:9101".into()));
     c.ok(forward("nat0", false, 80));
@@ -169,7 +169,7 @@ fn a_floating_address_has_its_own_ports() {
 }
 
 #[test]
-fn a_floating_address_belongs_to_nobody_else() {
+fn floating_address_must_be_valid_and_unique() {
     let mut c = cluster();
     c.ok(float("nat0", "10.0.0.2"));
     c.ok(create_network("lan", 0, "10.0.0.0/24"));

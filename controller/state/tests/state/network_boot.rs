@@ -56,13 +56,13 @@ fn once_from_network() -> Kind {
 }
 
 #[test]
-fn a_network_entry_needs_feature_level_3() {
+fn network_boot_needs_feature_level_3() {
     assert_eq!(level_of(&new_vm(BootMode::Uefi, |_| ())), BOOT_CHOICES);
     assert_eq!(level_of(&once_from_network()), BOOT_CHOICES);
 }
 
 #[test]
-fn one_boot_from_the_network_does_not_choose_the_boot_mode() {
+fn one_time_network_boot_does_not_select_the_boot_mode() {
     let mut c = cluster();
     c.ok(create_volume("system", "", 8 << 20));
     c.ok(new_vm(BootMode::Auto, |spec| {
@@ -77,7 +77,7 @@ fn one_boot_from_the_network_does_not_choose_the_boot_mode() {
 }
 
 #[test]
-fn a_network_entry_chooses_uefi_and_is_refused_where_it_could_not_work() {
+fn network_boot_selects_uefi_and_rejects_unsupported_specs() {
     let mut c = cluster();
     for (create, words) in [
         (new_vm(BootMode::Bios, |_| ()), "only UEFI"),
@@ -117,7 +117,7 @@ fn a_network_entry_chooses_uefi_and_is_refused_where_it_could_not_work() {
 }
 
 #[test]
-fn only_a_host_with_a_new_vmm_and_agent_starts_the_vm_and_any_takes_it_over() {
+fn network_boot_needs_a_new_host_to_start_but_not_to_migrate() {
     let mut c = cluster();
     c.ok(new_vm(BootMode::Uefi, |_| ()));
     for (host, words) in [("host2", "network boot needs 12"), ("host3", "agent is too old")] {
@@ -130,7 +130,7 @@ fn only_a_host_with_a_new_vmm_and_agent_starts_the_vm_and_any_takes_it_over() {
 }
 
 #[test]
-fn the_network_is_not_added_if_no_host_could_boot_from_it() {
+fn enabling_network_boot_is_rejected_if_no_host_supports_it() {
     let mut c = cluster();
     register(&mut c, "host1", MODEL_GUESTS - 1, true);
     c.ok(new_vm(BootMode::Uefi, |spec| spec.boot_order.clear()));

@@ -1,4 +1,4 @@
-//! Networks and the NICs of VMs: addresses that are chosen, refused and given back, and the hosts that a VM may come to.
+//! Networks and NICs: address allocation, validation and release, and their effect on placement.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -66,7 +66,7 @@ fn a_network_gets_its_defaults_and_survives_a_snapshot() {
 }
 
 #[test]
-fn a_network_out_of_its_form_is_refused_by_field() {
+fn invalid_network_is_rejected_with_the_field_name() {
     let mut c = cluster();
     let with = |change: fn(&mut Network)| {
         let Kind::CreateNetwork(mut create) = create_network("n", 0, "10.9.0.0/24") else {
@@ -116,7 +116,7 @@ fn a_network_out_of_its_form_is_refused_by_field() {
 }
 
 #[test]
-fn a_network_with_a_vm_in_it_stays() {
+fn network_used_by_a_vm_cannot_be_deleted() {
     let mut c = cluster();
     c.ok(create_with_nics("vm1", &["lan"]));
     c.run("vm1", "host1");
@@ -135,7 +135,7 @@ fn a_network_with_a_vm_in_it_stays() {
 }
 
 #[test]
-fn addresses_are_chosen_unique_and_given_back_with_the_vm() {
+fn allocated_addresses_are_unique_and_released_with_the_vm() {
     let mut c = cluster();
     for vm in ["vm1", "vm2", "vm3", "vm4"] {
         c.ok(create_with_nics(vm, &["lan"]));
@@ -164,7 +164,7 @@ fn addresses_are_chosen_unique_and_given_back_with_the_vm() {
 }
 
 #[test]
-fn an_address_that_is_asked_for_is_had_or_refused_by_field() {
+fn requested_address_is_assigned_or_rejected_with_the_field_name() {
     let mut c = cluster();
     c.ok(create_with_nics(
         "vm1",
@@ -256,7 +256,7 @@ fn a_vm_goes_only_to_hosts_that_offer_its_networks() {
 }
 
 #[test]
-fn a_host_says_what_it_offers_in_a_form_that_is_checked() {
+fn networks_reported_by_a_host_are_validated() {
     let mut c = cluster();
     let with = |change: fn(&mut drover_proto::v1::HostSpec)| {
         let mut spec = host_spec("host1");
@@ -279,7 +279,7 @@ fn a_host_says_what_it_offers_in_a_form_that_is_checked() {
 }
 
 #[test]
-fn a_host_is_told_its_peers_from_the_moment_a_vm_is_to_come_to_them() {
+fn peer_list_includes_a_migration_target_once_it_is_preparing() {
     let mut c = cluster();
     let address = |host: &str| host_spec(host).vxlan;
     let peers = |c: &Cluster, host: &str| {
@@ -309,7 +309,7 @@ fn a_host_is_told_its_peers_from_the_moment_a_vm_is_to_come_to_them() {
 }
 
 #[test]
-fn a_repeated_request_gets_the_first_answer_and_a_replica_the_same_addresses() {
+fn address_allocation_is_idempotent_and_equal_on_replicas() {
     let mut c = cluster();
     let mut replica = c.clone();
     let first = c
@@ -329,7 +329,7 @@ fn a_repeated_request_gets_the_first_answer_and_a_replica_the_same_addresses() {
     assert_eq!(c.apply_as("r2", create_network("more", 0, "")).unwrap(), first);
 }
 
-/// A cluster whose controllers all know what networks give out.
+/// A cluster at the feature level `NETWORKS`.
 fn new_cluster() -> Cluster {
     let mut c = cluster();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: NETWORKS }));
@@ -361,7 +361,7 @@ fn list(values: &[&str]) -> Option<TextList> {
 }
 
 #[test]
-fn addresses_come_from_the_range_and_never_from_what_is_excluded_or_a_machine_of_the_cluster() {
+fn allocation_uses_the_range_and_skips_excluded_and_cluster_addresses() {
     let mut c = new_cluster();
     c.ok(Kind::NoteControllers(NoteControllers {
         addresses: vec!["10.2.0.12".into(), "fd00::1".into(), "c3.lan".into()],
@@ -403,7 +403,7 @@ fn addresses_come_from_the_range_and_never_from_what_is_excluded_or_a_machine_of
     }
     c.ok(create_with_nics("vm5", &["office,ip=10.2.0.200"]));
 
-    // A VM keeps what it has, whoever comes.
+    // Existing VMs keep their addresses.
     let set = |range: Option<&str>, excluded, dns| {
         Kind::SetNetwork(SetNetworkRequest {
             name: "office".into(),
@@ -442,7 +442,7 @@ fn addresses_come_from_the_range_and_never_from_what_is_excluded_or_a_machine_of
 }
 
 #[test]
-fn a_vlan_is_offered_with_its_trunk_by_agents_that_make_them_and_is_one_network() {
+fn vlan_is_unique_and_needs_its_trunk_and_agent_support() {
     let mut c = new_cluster();
     let office = |name: &str| network_with(name, |n| (n.trunk, n.vlan) = ("lan".into(), 20));
     c.ok(office("office"));
@@ -467,8 +467,7 @@ fn a_vlan_is_offered_with_its_trunk_by_agents_that_make_them_and_is_one_network(
 }
 
 #[test]
-fn tunnels_that_carry_too_little_or_are_of_another_kind_take_no_vm_and_those_that_are_gone_for_a_moment_keep_theirs()
- {
+fn unsuitable_tunnels_block_placement_but_brief_outages_keep_vms() {
     let mut c = new_cluster();
     let with = |name: &str, vxlan: &str, tunnel_mtu| {
         let mut spec = host_spec(name);
@@ -480,7 +479,7 @@ fn tunnels_that_carry_too_little_or_are_of_another_kind_take_no_vm_and_those_tha
     c.ok(with("host3", "10.0.0.3", 1430));
     c.ok(create_network("narrow", 8, ""));
     assert_eq!(c.state.network("narrow").unwrap().mtu, 1430, "all carry it");
-    // One that was made before hosts said what they carry goes on as it was.
+    // A network created before hosts reported their tunnel MTU keeps working.
     c.ok(create_with_nics("old", &["wide"]));
     c.run("old", "host3");
     c.ok(delete("old"));
@@ -510,7 +509,7 @@ fn tunnels_that_carry_too_little_or_are_of_another_kind_take_no_vm_and_those_tha
 }
 
 #[test]
-fn a_dry_run_counts_how_long_a_bridge_with_a_spanning_tree_forwards_nothing() {
+fn dry_run_includes_the_spanning_tree_forwarding_delay() {
     let mut c = Cluster::new();
     let mut spec = host_spec("host2");
     spec.forward_delays = vec![ForwardDelay {

@@ -112,7 +112,7 @@ fn declared_addresses_can_be_shared_but_are_never_assigned() {
 }
 
 #[test]
-fn a_running_nic_changes_only_to_a_network_with_its_mtu() {
+fn running_nic_can_switch_only_to_a_network_with_the_same_mtu() {
     let mut c = cluster();
     c.ok(create_network("other", 6, "10.2.0.0/24"));
     c.ok(create_network("lan", 0, ""));
@@ -181,7 +181,7 @@ fn restores_keep_the_current_options_and_copies_get_no_addresses() {
 }
 
 #[test]
-fn a_restore_that_moves_a_nic_back_says_so() {
+fn restore_emits_an_event_when_it_reverts_a_nic_address() {
     let mut c = cluster();
     c.ok(take("vm1", ""));
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
@@ -206,7 +206,7 @@ fn a_restore_that_moves_a_nic_back_says_so() {
 }
 
 #[test]
-fn events_name_the_new_address_of_a_changed_nic_and_of_a_deleted_vm_that_returns() {
+fn nic_change_and_deleted_vm_restore_events_show_the_new_address() {
     let mut c = cluster();
     let source = backed_up(&mut c, "vm1");
     c.ok(set_nic("vm1", |asked| asked.ip = Some("10.1.0.78".into())));
@@ -247,7 +247,7 @@ fn bridge(host: &str, network: &str, interface: &str) -> Kind {
 }
 
 #[test]
-fn a_bridge_reaches_its_host_and_stays_while_a_vm_uses_it() {
+fn bridge_is_sent_to_its_host_and_cannot_be_removed_while_in_use() {
     let mut c = cluster();
     c.ok(bridge("host1", "dmz", "br1"));
     assert_eq!(desired(&c.state, "host1").bridges[0].interface, "br1");

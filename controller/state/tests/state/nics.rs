@@ -1,4 +1,4 @@
-//! NICs that are attached and given up: what the specification says at each step, and whose addresses are whose.
+//! NIC attach and detach: the VM's specification and the ownership of addresses after each step.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -11,7 +11,7 @@ use drover_state::{State, desired};
 
 const OTHER: &str = "52:54:00:00:00:09";
 
-/// `network[,mac=…][,ip=…]`, as in `create_with_nics`.
+/// Attaches a NIC given as `network[,mac=…][,ip=…]`, as in `create_with_nics`.
 fn attach(vm: &str, nic: &str) -> Kind {
     let Kind::CreateVm(made) = create_with_nics(vm, &[nic]) else {
         unreachable!()
@@ -33,7 +33,7 @@ fn fault(c: &mut Cluster, kind: Kind) -> ApiError {
     c.fault(kind)
 }
 
-/// vm1 runs on host1 with a disk and a NIC in "lan"; "wide" is there as well, "dmz" offered by nobody.
+/// vm1 runs on host1 with a disk and a NIC in "lan". The network "wide" also exists; no host offers "dmz".
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(create_volume("a", "", 8 << 20));
@@ -60,7 +60,7 @@ fn slots(c: &Cluster) -> Vec<u32> {
     nics(c).iter().map(|nic| nic.slot).collect()
 }
 
-/// The VMM of vm1 has something in these slots and was told of `revision`.
+/// A device report: the VMM of vm1 has devices in these slots, and has received `revision`.
 fn has(c: &Cluster, revision: u64, slots: &[u32]) -> Kind {
     let device = |slot: &u32| VmDevice {
         slot: *slot,
@@ -82,7 +82,7 @@ fn has(c: &Cluster, revision: u64, slots: &[u32]) -> Kind {
 }
 
 #[test]
-fn a_nic_that_is_attached_has_addresses_of_its_own_and_a_slot_and_its_host_is_told_the_network() {
+fn attached_nic_gets_addresses_and_a_slot_and_its_host_gets_the_network() {
     let mut c = cluster();
     let answer = c.ok(attach("vm1", "wide")).vm.unwrap();
     let got = answer.spec.unwrap().nics.pop().unwrap();
@@ -110,7 +110,7 @@ fn a_nic_that_is_attached_has_addresses_of_its_own_and_a_slot_and_its_host_is_to
     assert_eq!(told, ["lan", "wide", "lan"]);
     assert_eq!(wanted.peers.len(), 1, "of the tunnel that its host is in now");
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
-    // A restart and a migration have them all.
+    // Migrations and restarts keep all NICs.
     let id = c.copying("vm1", "host2");
     assert_eq!(
         desired(&c.state, "host2").vms[0].spec.as_ref().unwrap().nics,
@@ -124,7 +124,7 @@ fn a_nic_that_is_attached_has_addresses_of_its_own_and_a_slot_and_its_host_is_to
 }
 
 #[test]
-fn addresses_are_the_vms_until_its_vmm_was_told_and_has_the_nic_no_more() {
+fn addresses_stay_reserved_until_the_vmm_confirms_the_nic_detach() {
     let mut c = cluster();
     c.ok(attach("vm1", &format!("lan,mac={OTHER},ip=10.1.0.5")));
     c.ok(detach("vm1", OTHER));
@@ -135,7 +135,7 @@ fn addresses_are_the_vms_until_its_vmm_was_told_and_has_the_nic_no_more() {
         assert_eq!(c.refused(delete_network("lan")), Code::NetworkInUse);
     };
     taken(&mut c);
-    // It lacks the NIC, but what was sent to attach it may still come.
+    // The VMM lacks the NIC, but the attach request may still arrive.
     c.ok(has(&c, 1, &[1, 2]));
     taken(&mut c);
     c.ok(has(&c, 2, &[1, 2, 3]));
@@ -149,12 +149,12 @@ fn addresses_are_the_vms_until_its_vmm_was_told_and_has_the_nic_no_more() {
 }
 
 #[test]
-fn one_that_is_never_given_up_is_the_vms_until_its_run_ends() {
+fn unreleased_nic_stays_attached_until_the_run_ends() {
     let mut c = cluster();
     c.ok(attach("vm1", "wide"));
     c.ok(detach("vm1", "lan"));
     c.ok(has(&c, 2, &[1, 2, 3]));
-    // A disk's revision that comes after says nothing of the NIC.
+    // Confirming a later disk detach does not complete the NIC's detach.
     c.ok(Kind::DetachDisk(DetachDisk {
         vm: "vm1".into(),
         volume: "a".into(),
@@ -166,7 +166,7 @@ fn one_that_is_never_given_up_is_the_vms_until_its_run_ends() {
 }
 
 #[test]
-fn nics_do_not_change_while_their_vm_is_moved_and_a_wish_goes_along() {
+fn migration_blocks_nic_changes_and_carries_a_pending_detach() {
     let mut c = cluster();
     c.ok(attach("vm1", "wide"));
     c.ok(detach("vm1", "wide"));
@@ -183,7 +183,7 @@ fn nics_do_not_change_while_their_vm_is_moved_and_a_wish_goes_along() {
 }
 
 #[test]
-fn what_cannot_be_attached_or_detached_is_refused_with_what_would_be_right() {
+fn invalid_nic_attach_and_detach_are_rejected_with_a_hint() {
     let mut c = cluster();
     c.ok(create_with_nics(
         "vm2",
@@ -262,7 +262,7 @@ fn a_repeated_request_attaches_once_and_a_replica_chooses_the_same_addresses() {
     c.ok(detach("vm1", &nics(&c)[1].mac));
     c.ok(detach("vm1", &nics(&c)[1].mac));
     assert_eq!(nics(&c)[1].detach_revision, 3, "asking again reminds");
-    // The addresses of one that has gone are free for the next.
+    // The addresses of a detached NIC are free for the next NIC.
     let (mac, ip) = (nics(&c)[1].mac.clone(), nics(&c)[1].ip.clone());
     c.ok(has(&c, 3, &[1, 2]));
     c.ok(attach("vm1", "lan"));
@@ -279,7 +279,7 @@ fn a_repeated_request_attaches_once_and_a_replica_chooses_the_same_addresses() {
 }
 
 #[test]
-fn a_snapshot_and_a_nic_that_comes_or_goes_exclude_each_other() {
+fn snapshot_and_nic_hot_plug_are_mutually_exclusive() {
     let mut c = cluster();
     c.ok(take("vm1", ""));
     for kind in [attach("vm1", "wide"), detach("vm1", "lan")] {

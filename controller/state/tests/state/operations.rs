@@ -111,7 +111,7 @@ fn record(c: &Cluster, id: &str) -> OperationRecord {
     c.state.operation(id).unwrap().record(&c.state, &|_| None)
 }
 
-/// Applies a command as a part of `operation`, and goes on with a state that was encoded and decoded.
+/// Applies a command as part of `operation`, then round-trips the state through its encoding.
 fn part(c: &mut Cluster, operation: &str, request_id: &str, kind: Kind) -> Result<CommandResponse, ApiError> {
     c.now_ms += 1;
     let command = Command {
@@ -128,7 +128,7 @@ fn part(c: &mut Cluster, operation: &str, request_id: &str, kind: Kind) -> Resul
     into_result(response)
 }
 
-/// The next report of a host or the leader: for work that has succeeded, and for work that has failed.
+/// The next report of a host or the leader, as a success and, where possible, as a failure.
 fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
     if let Some(job) = backup_jobs(state).pop() {
         return Some((
@@ -215,7 +215,7 @@ fn objects(c: &Cluster, with_failed: bool) -> Vec<String> {
     let volumes = volumes
         .filter(|volume| with_failed || volume.reason.is_none())
         .map(|volume| {
-            // Other content ids come from the time.
+            // Keep only restore numbers, because other content ids depend on the time.
             let restore = Some(volume.content_id).filter(|id| *id < 1_000);
             let is_busy = volume.importing || volume.moving.is_some();
             format!("volume {} {} {restore:?} {is_busy}", volume.name, volume.pool)
@@ -239,9 +239,9 @@ struct Case {
     kind: &'static str,
     prepare: Vec<Kind>,
     start: Kind,
-    /// The calls of its client.
+    /// The commands that the operation's client sends.
     calls: Vec<Kind>,
-    /// The number of objects that it adds.
+    /// The net number of objects that the operation adds.
     adds: isize,
 }
 
@@ -402,7 +402,7 @@ enum Mishap {
     Abandon,
 }
 
-/// Runs the operation and all other work to the end, with a mishap at one step. Returns its ID and the number of steps.
+/// Runs all work to completion, with a fault injected at one step. Returns the operation's ID and the step count.
 fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String, usize) {
     let id = part(c, "", "start", case.start.clone()).unwrap().operation;
     let mut calls = case.calls.iter();
@@ -440,7 +440,7 @@ fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String
 }
 
 #[test]
-fn every_kind_finishes_or_is_undone_whatever_happens_at_any_step() {
+fn every_operation_completes_or_rolls_back_after_a_fault_at_any_step() {
     for case in cases() {
         let mut prepared = cluster();
         for kind in &case.prepare {
@@ -520,7 +520,7 @@ fn a_clone_whose_name_was_taken_meanwhile_leaves_that_vm_alone() {
 }
 
 #[test]
-fn undoing_spares_what_others_have_used_or_created_again() {
+fn rollback_keeps_objects_that_others_used_or_recreated() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     for name in ["used", "again", "own"] {
@@ -544,7 +544,7 @@ fn undoing_spares_what_others_have_used_or_created_again() {
 }
 
 #[test]
-fn undoing_spares_a_later_vm_and_network_of_the_same_name() {
+fn rollback_keeps_a_newer_vm_and_network_of_the_same_name() {
     let mut c = cluster();
     c.ok(begin_operation("validation"));
     for (creation, deletion) in [
@@ -691,7 +691,7 @@ fn a_clone_outlives_its_token_but_not_the_access_of_its_user() {
 }
 
 #[test]
-fn undoing_a_clone_leaves_a_team_the_volume_that_the_clone_only_reads() {
+fn clone_rollback_keeps_team_ownership_of_a_read_only_volume() {
     let (mut c, token) = with_team();
     c.ok(create_with_disks("writer", &["spare"]));
     c.ok(create_with_disks("reader", &[]));
@@ -730,7 +730,7 @@ fn undoing_a_clone_leaves_a_team_the_volume_that_the_clone_only_reads() {
 }
 
 #[test]
-fn a_team_cannot_cancel_the_client_of_another_user_who_works_on_its_vm() {
+fn team_cannot_cancel_another_users_client_operation_on_its_vm() {
     let (mut c, token) = with_team();
     c.ok(begin_operation("vm-import"));
     for kind in [create_volume("new", "", MIB), take("vm1", "a")] {
@@ -748,7 +748,7 @@ fn a_team_cannot_cancel_the_client_of_another_user_who_works_on_its_vm() {
 }
 
 #[test]
-fn a_team_cannot_use_up_the_operations_of_the_cluster() {
+fn team_cannot_exhaust_the_cluster_operation_limit() {
     let (mut c, token) = with_team();
     c.ok(take("vm1", "a"));
     settle(&mut c);
@@ -762,7 +762,7 @@ fn a_team_cannot_use_up_the_operations_of_the_cluster() {
 }
 
 #[test]
-fn a_change_of_a_host_visits_no_running_operation() {
+fn host_change_does_not_scan_running_operations() {
     let visited_with = |operations: usize| {
         let mut c = cluster();
         for _ in 0..operations {
@@ -896,7 +896,7 @@ fn operations_need_feature_level_3() {
 }
 
 #[test]
-fn apply_visits_no_more_rows_with_a_full_history() {
+fn apply_cost_does_not_grow_with_a_full_history() {
     let mut c = cluster();
     let mut round = |number: usize| {
         let (operation, migration) = (format!("o{number}"), format!("m{number}"));
@@ -931,7 +931,7 @@ fn apply_visits_no_more_rows_with_a_full_history() {
 }
 
 #[test]
-fn an_import_without_its_vm_does_not_succeed_and_owns_no_clone() {
+fn import_fails_without_creating_its_vm_and_cannot_include_a_clone() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     let refusal = part(&mut c, "o1", "", clone_vm("vm1", "copy")).unwrap_err();
@@ -1007,7 +1007,7 @@ fn step_states(c: &Cluster, id: &str) -> Vec<StepState> {
     record(c, id).steps.iter().map(|step| step.state()).collect()
 }
 
-/// The code with which the operation's first waiting step explains itself.
+/// The reason code of the operation's first waiting step.
 fn waits_for(c: &Cluster, id: &str) -> String {
     let why = record(c, id).steps.into_iter().find_map(|step| step.waits_for);
     why.map(|why| why.code).unwrap_or_default()
@@ -1024,7 +1024,7 @@ fn expire_wait(c: &mut Cluster, id: &str) {
 }
 
 #[test]
-fn the_undoing_of_a_moving_volume_is_retried_until_its_time_limit() {
+fn rollback_of_a_moving_volume_is_retried_until_its_timeout() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     part(&mut c, "o1", "", from_image("new")).unwrap();
@@ -1089,7 +1089,7 @@ fn a_clone_deletes_its_snapshot_when_another_restore_has_released_it() {
 }
 
 #[test]
-fn an_image_is_removed_after_another_volume_was_filled_from_it() {
+fn image_clean_up_waits_for_another_volumes_import() {
     let mut waiting = formed("prod", 1_000);
     waiting.ok(begin_operation("vm-import"));
     part(&mut waiting, "o1", "", record_image("debian")).unwrap();
@@ -1174,7 +1174,7 @@ fn a_vm_that_is_deleted_during_its_clone_leaves_no_temporary_snapshot() {
 }
 
 #[test]
-fn a_team_whose_clone_would_join_a_foreign_group_gets_a_remedy_that_works() {
+fn clone_into_a_foreign_firewall_group_fails_with_a_working_remedy() {
     let (mut c, token) = with_team();
     c.ok(create("secret"));
     let rule = PlacementRule {
@@ -1224,7 +1224,7 @@ fn a_late_cancel_says_whether_and_how_the_operation_has_ended() {
 }
 
 #[test]
-fn a_team_cannot_flush_the_history() {
+fn team_cannot_evict_the_whole_operation_history() {
     let (mut c, token) = with_team();
     c.ok(take("vm1", "a"));
     settle(&mut c);

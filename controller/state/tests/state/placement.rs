@@ -1,4 +1,4 @@
-//! Where VMs may be: their placement rules, the cluster's policy, and hosts that come and go.
+//! VM placement: placement rules, the cluster's policy, and host changes.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -70,7 +70,7 @@ fn policy(failures_to_tolerate: u32, enforce: bool) -> Kind {
     })
 }
 
-/// The host on which the VM would start or go now.
+/// The host that placement would choose for the VM now.
 fn best(c: &Cluster, vm: &str) -> Option<String> {
     let hosts = explain(&c.state, vm).unwrap().hosts;
     hosts.into_iter().find(|fit| fit.best).map(|fit| fit.host)
@@ -83,7 +83,7 @@ fn obstacle(c: &Cluster, vm: &str, host: &str) -> String {
 }
 
 #[test]
-fn vms_that_are_to_be_apart_never_share_a_host_and_those_that_would_rather_do_when_they_must() {
+fn required_anti_affinity_is_strict_and_preferred_is_best_effort() {
     let mut c = Cluster::new();
     for (vm, host) in [("db1", "host1"), ("db2", "host2"), ("db3", "host3")] {
         c.ok(create_with(vm, &[rule(APART, "db", false)]));
@@ -98,7 +98,7 @@ fn vms_that_are_to_be_apart_never_share_a_host_and_those_that_would_rather_do_wh
         Code::NoHostFits,
         "nor does a migration"
     );
-    // One that only prefers it goes where fewest of its wishes are not met.
+    // With preferred anti-affinity, the VM goes to the host that violates the fewest preferences.
     c.ok(create_with("db5", &[rule(APART, "db", true)]));
     assert_eq!(best(&c, "db5").as_deref(), Some("host1"));
     c.ok(place("db5", "host1", 0));
@@ -106,7 +106,7 @@ fn vms_that_are_to_be_apart_never_share_a_host_and_those_that_would_rather_do_wh
 }
 
 #[test]
-fn vms_that_are_to_be_together_start_follow_each_other_and_come_back_together() {
+fn affinity_group_starts_migrates_and_returns_together() {
     let mut c = Cluster::new();
     for vm in ["web", "cache"] {
         c.ok(create_with(vm, &[rule(TOGETHER, "shop", false)]));
@@ -135,7 +135,7 @@ fn vms_that_are_to_be_together_start_follow_each_other_and_come_back_together() 
 }
 
 #[test]
-fn vms_that_are_to_be_together_start_elsewhere_together_when_their_host_is_lost() {
+fn affinity_group_fails_over_together() {
     let mut c = Cluster::new();
     for vm in ["web", "cache"] {
         c.ok(highly_available(create_with(
@@ -158,13 +158,13 @@ fn vms_that_are_to_be_together_start_elsewhere_together_when_their_host_is_lost(
 }
 
 #[test]
-fn a_group_leaves_only_for_a_host_that_has_room_for_all_of_it() {
+fn affinity_group_moves_only_to_a_host_that_fits_all_members() {
     let mut c = Cluster::new();
     for vm in ["web", "cache"] {
         c.ok(create_with(vm, &[rule(TOGETHER, "shop", false)]));
         c.run(vm, "host1");
     }
-    // host2 has room for one of them.
+    // host2 has capacity for only one member of the group.
     c.ok(Kind::CreateVm(CreateVm {
         spec: Some(VmSpec {
             memory_mib: 700,
@@ -183,7 +183,7 @@ fn a_group_leaves_only_for_a_host_that_has_room_for_all_of_it() {
 }
 
 #[test]
-fn labels_bind_and_are_one_a_key() {
+fn host_labels_constrain_placement_and_have_one_value_per_key() {
     let mut c = Cluster::new();
     let on_a = [rule(ON, "rack=a", false)];
     assert_eq!(
@@ -213,7 +213,7 @@ fn labels_bind_and_are_one_a_key() {
 }
 
 #[test]
-fn what_a_stopped_vm_is_can_be_changed_and_of_a_running_one_where_it_may_be() {
+fn resize_needs_a_stopped_vm_but_placement_can_change_while_running() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(change("vm1", |vm| vm.vcpus = 2)), Code::VmState);
     c.ok(change("vm1", |vm| {
@@ -264,9 +264,9 @@ fn no_spare(state: &State) -> String {
 }
 
 #[test]
-fn what_would_leave_no_host_for_a_lost_ones_vms_is_refused_with_the_figures() {
+fn admission_control_rejects_loss_of_failover_capacity_with_details() {
     let mut c = Cluster::new();
-    // Two of three hosts are full by two VMs each; what one of them had fits the third.
+    // Two of the three hosts are nearly full. The third host can take the VM of either one.
     for (vm, host) in [("a", "host1"), ("b", "host2")] {
         c.ok(sized(vm, 800));
         c.run(vm, host);
@@ -335,7 +335,7 @@ fn a_host_is_removed_only_when_nothing_needs_it_and_its_name_is_remembered() {
 }
 
 #[test]
-fn each_host_is_explained() {
+fn explain_reports_on_every_host() {
     let mut c = Cluster::running();
     let cordon = CordonHostRequest {
         name: "host2".into(),
@@ -349,8 +349,8 @@ fn each_host_is_explained() {
 }
 
 #[test]
-fn the_loss_of_the_largest_host_counts_although_others_are_fuller() {
-    // It would fit an empty small host, or none at all.
+fn spare_capacity_check_covers_the_loss_of_the_largest_host() {
+    // The VM `a` would fit an empty small host in the first case, and no small host in the second.
     for (small_mib, large_mib) in [(400, 300), (200, 700)] {
         let mut c = Cluster::new();
         for (vm, host) in [("b", "host2"), ("c", "host3")] {
@@ -368,8 +368,8 @@ fn the_loss_of_the_largest_host_counts_although_others_are_fuller() {
 }
 
 #[test]
-fn the_vms_of_one_drain_count_against_another() {
-    // With three hosts none would be spare, with four the two that are left would be too full.
+fn drain_capacity_check_includes_the_vms_of_other_drains() {
+    // With three hosts, no host would be spare. With four, the remaining two would be too full.
     for (fourth, memory_mib) in [(false, 100), (true, 600)] {
         let mut c = Cluster::new();
         if fourth {
@@ -399,7 +399,7 @@ fn the_vms_of_one_drain_count_against_another() {
 }
 
 #[test]
-fn a_resize_is_admitted_by_its_new_size_alone() {
+fn admission_control_counts_only_the_new_size_of_a_resized_vm() {
     let mut c = Cluster::new();
     for (vm, host) in [("a", "host1"), ("b", "host2")] {
         c.ok(sized(vm, 600));
@@ -436,7 +436,7 @@ fn balancing_leaves_a_vm_alone_for_an_hour_after_its_migration() {
 }
 
 #[test]
-fn balancing_repairs_a_broken_rule_if_a_host_keeps_it() {
+fn balancing_fixes_a_rule_violation_if_a_compliant_host_exists() {
     let mut c = Cluster::new();
     c.ok(labels("host1", &["rack=a"], &[]));
     c.ok(create_with("vm1", &[rule(ON, "rack=a", false)]));

@@ -1,4 +1,4 @@
-//! Post-copy in the log: who holds what between the commit and the last page, and how it ends.
+//! Post-copy log entries: the roles of source and target between the commit and the last page, and the outcomes.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -71,7 +71,7 @@ fn the_source_keeps_its_memory_and_nothing_else_until_the_target_has_all_pages()
 }
 
 #[test]
-fn a_run_that_ends_before_its_pages_are_there_ends_the_migration_and_says_why() {
+fn run_ending_during_post_copy_ends_the_migration_with_a_reason() {
     let mut c = Cluster::running();
     let id = commit_with_pages_missing(&mut c, true);
     c.ok(missing(&id));
@@ -149,7 +149,7 @@ fn the_target_learns_from_the_sources_agent_that_the_source_has_ended() {
     c.ok(abort(&id, "host1", Code::PostCopyLost));
     assert!(target_knows_that_the_source_ended(&c));
     assert_ne!(desired(&c.state, "host2").revision, before);
-    // A source also ends after its last page.
+    // A source also exits normally after sending its last page, so the migration can still succeed.
     assert_eq!(c.phase(&id), MigrationPhase::PostCopy);
     c.ok(finish(&id, 5));
     assert_eq!(c.state.migration(&id).unwrap().reason, None);
@@ -173,7 +173,7 @@ fn a_source_whose_host_is_down_has_ended_only_when_the_host_is_confirmed_off() {
 }
 
 #[test]
-fn a_vm_that_loses_its_target_fails_over_into_its_own_room_on_the_source() {
+fn failover_after_target_loss_reuses_the_vms_capacity_on_the_source() {
     for level in [FAILOVER_TO_SOURCES - 1, FAILOVER_TO_SOURCES] {
         let mut c = Cluster::new();
         let spec = Some(VmSpec {
@@ -205,7 +205,7 @@ fn a_vm_that_loses_its_target_fails_over_into_its_own_room_on_the_source() {
 }
 
 #[test]
-fn pages_may_be_missing_at_the_commit_only_where_that_was_allowed() {
+fn commit_with_missing_pages_requires_post_copy_to_be_allowed() {
     let mut c = Cluster::running();
     let id = commit_with_pages_missing(&mut c, false);
     assert_eq!(c.refused(missing(&id)), Code::InvalidArgument);
@@ -216,7 +216,7 @@ fn want(id: &str) -> Kind {
     Kind::RequestPostCopy(RequestPostCopy { id: id.into() })
 }
 
-/// host2 says so of itself.
+/// Registers host2 with `told` as its reported post-copy support.
 fn says_of_post_copy(c: &mut Cluster, told: &str) {
     let spec = drover_proto::v1::HostSpec {
         post_copy: told.into(),
@@ -226,7 +226,7 @@ fn says_of_post_copy(c: &mut Cluster, told: &str) {
 }
 
 #[test]
-fn a_person_can_ask_for_post_copy_at_any_time_before_the_commit_where_it_is_allowed() {
+fn user_can_request_allowed_post_copy_at_any_time_before_the_commit() {
     let mut c = Cluster::running();
     let id = commit_with_pages_missing(&mut c, true);
     let before = desired(&c.state, "host1").revision;
@@ -250,7 +250,7 @@ fn a_person_can_ask_for_post_copy_at_any_time_before_the_commit_where_it_is_allo
 }
 
 #[test]
-fn post_copy_is_refused_where_it_was_not_allowed_and_where_the_target_cannot() {
+fn post_copy_is_rejected_if_not_allowed_or_unsupported_by_the_target() {
     let mut c = Cluster::running();
     let id = commit_with_pages_missing(&mut c, false);
     assert_eq!(c.refused(want(&id)), Code::PostCopyNotAllowed);
@@ -262,7 +262,7 @@ fn post_copy_is_refused_where_it_was_not_allowed_and_where_the_target_cannot() {
 }
 
 #[test]
-fn a_target_that_cannot_is_a_finding_that_refuses_nothing() {
+fn missing_post_copy_support_is_only_a_preflight_warning() {
     let mut c = Cluster::running();
     let plan = |allow_postcopy| PlanMigration {
         vm: "vm1".into(),

@@ -1,4 +1,4 @@
-//! A VM is off only if no run of it can exist, and none is due.
+//! A VM's power state is off only if no run can exist and no start is pending.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -40,7 +40,7 @@ fn stopped(host: &str, epoch: u64) -> Kind {
 }
 
 #[test]
-fn a_stop_during_a_migration_is_off_when_the_host_of_the_run_has_reported() {
+fn vm_stopped_during_migration_is_off_once_its_host_reports() {
     use VmPower::{Off, On};
     let mut c = running(create("vm1"));
     c.copying("vm1", "host2");
@@ -56,7 +56,7 @@ fn a_stop_during_a_migration_is_off_when_the_host_of_the_run_has_reported() {
 }
 
 #[test]
-fn on_a_lost_host_a_stop_is_off_only_with_a_lease_and_after_the_bmc() {
+fn stopped_vm_on_a_lost_host_is_off_only_with_a_lease_and_bmc_result() {
     use VmPower::{Off, On};
     let lose_and_stop = || [host_down("host1"), stop("vm1")];
     assert_eq!(after(&mut running(create("vm1")), lose_and_stop()), [On, On]);

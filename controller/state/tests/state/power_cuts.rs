@@ -91,7 +91,7 @@ fn fail_over() -> Kind {
 }
 
 #[test]
-fn a_vm_that_storage_fences_fails_over_without_a_power_cut() {
+fn vm_with_storage_fencing_fails_over_without_a_power_cut() {
     for disks in [&[][..], &["ceph"], &["ceph", "default:ro"]] {
         let mut lost = Lost::with(disks);
         assert_eq!(lost.cut(), Ok(PowerCut::Delayed), "{disks:?}");
@@ -107,7 +107,7 @@ fn a_vm_that_storage_fences_fails_over_without_a_power_cut() {
 }
 
 #[test]
-fn a_vm_that_writes_to_a_folder_waits_for_a_prompt_power_cut() {
+fn vm_writing_to_a_folder_pool_waits_for_an_immediate_power_cut() {
     for result in [None, Some(Code::BmcFailed)] {
         let mut lost = Lost::with(&["ceph", "default"]);
         assert_eq!(lost.cut(), Ok(PowerCut::Prompt));

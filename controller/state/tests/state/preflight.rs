@@ -1,4 +1,4 @@
-//! What is looked at before a VM is moved, and that the plan and its dry run look at the same.
+//! Migration preflight checks, which must be the same for a migration and its dry run.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -31,7 +31,7 @@ fn against(found: &Preflight) -> Vec<(&'static str, Code)> {
 }
 
 #[test]
-fn nothing_speaks_against_a_move_that_fits_and_every_check_says_what_it_found() {
+fn valid_migration_passes_preflight_and_each_check_reports_a_result() {
     let c = Cluster::running();
     let found = preflight(&c.state, &asked("vm1", "host2")).unwrap();
     assert_eq!(found.refusal(), None);
@@ -67,7 +67,7 @@ fn nothing_speaks_against_a_move_that_fits_and_every_check_says_what_it_found() 
 }
 
 #[test]
-fn all_that_speaks_against_a_move_is_found_at_once_and_the_plan_is_refused_by_the_first() {
+fn preflight_reports_all_failures_and_the_plan_returns_the_first() {
     let mut c = Cluster::running();
     c.ok(plan("vm1", "host3"));
     c.ok(host_down("host2"));
@@ -155,14 +155,14 @@ fn a_vsock_device_takes_a_slot_from_disks_and_nics() {
             .contains("24 disks and 4 NICs, at most 27 together"),
         "{refused}"
     );
-    // Refused for what is not there, no more for its slots.
+    // These specifications pass the slot check, and fail only because their volumes do not exist.
     for spec in [with(23, true), with(24, false)] {
         assert_eq!(c.refused(create(spec)), Code::VolumeNotFound);
     }
 }
 
 #[test]
-fn the_plan_answers_each_move_as_the_dry_run_does() {
+fn migration_plan_and_dry_run_give_the_same_result() {
     let mut c = Cluster::running();
     c.ok(create("vm2"));
     c.ok(host_down("host3"));
@@ -207,7 +207,7 @@ fn a_named_target_in_quarantine_is_refused_until_it_is_released() {
     c.ok(plan("vm1", "host2"));
 }
 
-/// Released controllers accept it, and their logs must be applied alike.
+/// Released controllers accept a quarantined target, and replaying their logs must give the same state.
 #[test]
 fn a_named_target_in_quarantine_is_accepted_at_feature_level_1() {
     with_quarantined_host(1).ok(plan("vm1", "host2"));

@@ -1,5 +1,5 @@
-//! Random logs keep the invariants: at most one runner, epochs that only rise by one, room respected, phases forward,
-//! refusals without trace, replicas equal with and without a snapshot between.
+//! Invariants of random logs: a VM runs on at most one host, epochs rise by one, capacity is respected, phases only
+//! advance, rejected commands change nothing, and replicas are equal with or without a state snapshot in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,30 +24,30 @@ use proptest::prelude::*;
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 const VOLUMES: [&str; 3] = ["vol1", "vol2", "vol3"];
-/// "lan" has four addresses to give, "net" none.
+/// The test networks as (name, VNI, subnet). "lan" has four assignable addresses, and "net" has none.
 const NETWORKS: [(&str, u32, &str); 3] = [
     ("lan", 0, "10.1.0.0/29"),
     ("net", 5, ""),
     ("wide", 6, "10.2.0.0/16"),
 ];
-/// How far back a step's snapshot may lie.
+/// The number of most recent snapshots that a step can refer to.
 const SNAPSHOTS: usize = 4;
 const VMS: [&str; 4] = ["vm1", "vm2", "vm3", "vm4"];
 
-/// One step, its numbers still relative: epochs to the VM's, migrations to the newest.
+/// One random step. Epochs are relative to the VM's epoch, and migrations to the newest migration.
 #[derive(Clone, Debug)]
 enum Step {
     Create(usize, u64, Vec<(usize, bool)>, Vec<(usize, u8)>),
     CreateNetwork(usize),
     DeleteNetwork(usize),
-    /// Of an image where that is said.
+    /// Creates a volume, from an image if the flag is set.
     CreateVolume(usize, u64, bool),
     DeleteVolume(usize, bool),
-    /// By a host, of this content or another, filled or not.
+    /// A host's import report, for the current or another content id, with success or failure.
     Filled(usize, usize, bool, bool),
     Start(usize),
     Stop(usize),
-    /// Forced or not.
+    /// Restarts a VM, by force if the flag is set.
     Restart(usize, bool),
     ForceOff(usize),
     Update(usize, UpdateVmRequest),
@@ -67,7 +67,7 @@ enum Step {
     AttachNic(usize, usize),
     DetachDisk(usize, prop::sample::Index),
     DetachNic(usize, prop::sample::Index),
-    /// What its VMM has: slots, by a bit each; how far behind it was told.
+    /// A device report: the VM, a bitmask of occupied slots, and the number of revisions by which the VMM lags.
     Has(usize, u32, u64),
     Down(usize),
     Unreachable(usize, Option<Code>),
@@ -87,11 +87,11 @@ enum Step {
     Removed(usize),
     CloneVm(usize, usize),
     BeginOperation,
-    /// The oldest active operation but so many is cancelled.
+    /// Cancels the active operation with this index, counted from the oldest.
     Cancel(usize),
-    /// The leader ends a wait.
+    /// The leader times out a waiting operation.
     Expire,
-    /// What somebody wants of a host, or the leader finds of its drain.
+    /// A drain command for a host, from a user or from the leader.
     Drain(usize, usize, DrainStep),
 }
 
@@ -189,7 +189,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Some settings, mostly valid ones.
+/// Generates VM updates, most of them valid.
 fn settings() -> impl Strategy<Value = UpdateVmRequest> {
     let text = |values: [&'static str; 3]| {
         prop::option::weighted(
@@ -226,7 +226,7 @@ fn settings() -> impl Strategy<Value = UpdateVmRequest> {
         )
 }
 
-/// A boot mode instead of the kernel, a CD or a device for the next boot.
+/// Generates updates that replace the kernel with a boot mode, change the CD, or set `boot_once`.
 fn boot_options() -> impl Strategy<Value = UpdateVmRequest> {
     let cdrom = prop::sample::select(vec!["setup.iso", "tools.iso", "", "probe"]).prop_map(str::to_owned);
     let options = (
@@ -286,7 +286,7 @@ fn skewed(value: u64, skew: i64) -> u64 {
     value.saturating_add_signed(skew)
 }
 
-/// The newest snapshot but `back`.
+/// The snapshot `back` positions before the newest.
 fn recent(state: &State, back: usize) -> Snapshot {
     let all: Vec<&Snapshot> = state.snapshots().collect();
     all.iter()
@@ -303,7 +303,7 @@ fn spec(state: &State, vm: usize) -> drover_proto::v1::VmSpec {
         .unwrap_or_default()
 }
 
-/// The command that a step means in this state.
+/// Converts a step into a command for this state.
 fn resolve(state: &State, step: &Step) -> Kind {
     let epoch = |vm: usize| state.vm(VMS[vm]).map_or(0, epoch_of);
     let newest = |back: u64| {
@@ -323,7 +323,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
             let spec = request.spec.as_mut().unwrap();
             spec.memory_mib = memory_mib;
             spec.set_balloon(Balloon::On);
-            // Some ask for addresses that another has, or that the allocation comes to.
+            // Some NICs request addresses that are in use, or that the allocator will reach.
             let asked = |&(network, with): &(usize, u8)| {
                 let (name, _, subnet) = NETWORKS[network];
                 let mut nic = VmNic {
@@ -561,7 +561,7 @@ fn resolve(state: &State, step: &Step) -> Kind {
     }
 }
 
-/// What must hold between a state and the one before it, and what has been granted so far.
+/// Checks the invariants between consecutive states, and records all grants so far.
 #[derive(Default)]
 struct Watch {
     granted: BTreeMap<(String, u64), String>,
@@ -617,7 +617,7 @@ fn epoch_monotonic(before: &State, after: &State) {
     }
 }
 
-/// Of the two VMMs of an upgrade, one has the grant: the one whose epoch the placement has.
+/// During an upgrade, only the VMM with the placement's epoch has the grant.
 fn upgrades_stay_on_their_host(before: &State, after: &State) {
     for migration in after.migrations().filter(|migration| migration.is_upgrade()) {
         let Some((was, now)) = before.vm(&migration.vm).zip(after.vm(&migration.vm)) else {
@@ -637,7 +637,7 @@ fn upgrades_stay_on_their_host(before: &State, after: &State) {
     }
 }
 
-/// A restart belongs to a run of a VM that should run, says what it waits for, and is given up only for a stop.
+/// A restarting VM has a run, is desired to run, and has a reason. Only a stop cancels the restart.
 fn restarts_lead_to_the_next_run(before: &State, after: &State, step: &Step) {
     for vm in after.vms() {
         let name = &vm.spec.as_ref().unwrap().name;
@@ -689,8 +689,8 @@ fn updates_are_whole(state: &State, asked: &UpdateVmRequest) {
     assert!(is_whole, "{asked:?} gave {spec:?}");
 }
 
-/// A VM has what its boot mode needs, its variables are its last disk and have no other use, and its CD changes only with a
-/// revision, which never goes back.
+/// A VM has the devices that its boot mode needs. Its UEFI variables are its last disk and have no other use. Its CD
+/// changes only together with the CD revision, which never decreases.
 fn boot_devices_fit_the_mode(before: &State, after: &State) {
     for vm in after.vms() {
         let spec = vm.spec.as_ref().unwrap();
@@ -740,7 +740,7 @@ fn capacity_respected(state: &State) {
     }
 }
 
-/// Every disk has its volume, every host that may run it has the volume told, and a volume with a writer has no other user.
+/// Every disk's volume exists and is sent to each host that may run the VM. A written volume has no other user.
 fn volumes_have_one_writer_or_only_readers(state: &State) {
     let mut users: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for disk in state.vms().flat_map(|vm| &vm.spec.as_ref().unwrap().disks) {
@@ -762,8 +762,8 @@ fn volumes_have_one_writer_or_only_readers(state: &State) {
     }
 }
 
-/// Every NIC has its network and a MAC and an address of its own, the address neither the subnet's ends nor its gateway; every host
-/// that may run it is told the networks, and of a VXLAN network exactly the other hosts that hold a VM in it.
+/// Every NIC has a network, a unique MAC and a unique IP that is not the network, broadcast or gateway address. Each
+/// host that may run the VM gets its networks, and as VXLAN peers exactly the other hosts with a VM in the network.
 fn nics_have_networks_and_addresses_of_their_own(state: &State) {
     let (mut macs, mut ips) = (BTreeSet::new(), BTreeSet::new());
     let nics: Vec<&VmNic> = state
@@ -817,8 +817,8 @@ fn nics_have_networks_and_addresses_of_their_own(state: &State) {
     }
 }
 
-/// One snapshot at a time is taken of a run, of that run and no other, and nothing moves it meanwhile; what a VM waits to begin as stays, and
-/// it begins nothing else.
+/// A run has at most one snapshot in progress, which belongs to that run and blocks migrations. A pending restore keeps
+/// its snapshot ready, and blocks migrations and new snapshots of the VM.
 fn snapshots_are_of_a_run_that_nothing_moves(state: &State) {
     for snapshot in state.snapshots() {
         let vm = state.vm(&snapshot.vm);
@@ -854,8 +854,8 @@ fn snapshots_are_of_a_run_that_nothing_moves(state: &State) {
     }
 }
 
-/// Which content a volume has changes only when a restored run begins, to a number that no volume had before but the others of that run; what
-/// a run is told to use, nobody is told to remove.
+/// A volume's content id changes only when a restored run begins, to a new id shared only by that run's volumes.
+/// Content that a run uses is never scheduled for removal.
 fn contents_change_only_when_a_restored_run_begins(before: &State, after: &State, step: &Step) {
     let mut changed = Vec::new();
     for vm in after.vms() {
@@ -886,8 +886,8 @@ fn contents_change_only_when_a_restored_run_begins(before: &State, after: &State
     }
 }
 
-/// No VM has a volume that is filled, one host at most is asked for it, and nobody is told to remove what is put there. A clone that has not begun
-/// has every NIC that its guest remembers.
+/// An importing volume has no VM, at most one import host, and no pending removal. A clone that has not started keeps
+/// all NICs of its snapshot.
 fn nobody_has_what_is_not_whole_yet(state: &State) {
     let all: Vec<_> = HOSTS.iter().map(|host| desired(state, host)).collect();
     for vm in state.vms() {
@@ -918,7 +918,7 @@ fn nobody_has_what_is_not_whole_yet(state: &State) {
     }
 }
 
-/// With firmware, CDs and an image that volumes can be made of, on two hosts.
+/// A cluster in which two hosts have firmware, CDs and an importable disk image.
 fn cluster() -> State {
     let mut cluster = Cluster::new();
     for host in ["host1", "host2"] {
@@ -931,7 +931,7 @@ fn cluster() -> State {
         });
         cluster.ok(Kind::RegisterHost(spec));
     }
-    // VMs can migrate to the third one, unless they have a CD.
+    // VMs can migrate to host3, unless they have a CD.
     cluster.ok(Kind::RegisterHost(HostSpec {
         device_model: 11,
         supports_firmware: true,
@@ -940,8 +940,8 @@ fn cluster() -> State {
     cluster.state
 }
 
-/// Slots are all counted or all written down, each once; and while a run goes on, nothing leaves its specification but what was to be
-/// given up, by a report that was made after the VMM was told, and does not name it.
+/// Slots are unique, and either all implicit or all explicit. During a run, a device leaves the specification only
+/// after a detach request, through a report that acknowledges the request and omits the device.
 fn what_a_run_has_leaves_by_its_vmms_word_only(before: &State, after: &State, kind: &Kind) {
     let pieces = |spec: &drover_proto::v1::VmSpec| {
         let disks = spec
@@ -1019,7 +1019,7 @@ fn migrations_go_forward(before: &State, after: &State) {
     }
 }
 
-/// `after_ms`: since these tests were written, so that contents are numbered as they are.
+/// Builds a command at `after_ms` after a realistic base time, so that content ids have realistic values.
 fn command(after_ms: u64, request_id: String, kind: Kind) -> Command {
     Command {
         now_ms: 1_796_000_000_000 + after_ms,
@@ -1096,7 +1096,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic_the_snapshots_decoder(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
+    fn state_snapshot_decoder_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         if let Ok(state) = State::decode(&bytes) {
             prop_assert_eq!(State::decode(&state.encode()).unwrap(), state);
         }

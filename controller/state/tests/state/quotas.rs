@@ -117,7 +117,7 @@ fn a_quota_below_the_usage_prevents_only_growth() {
 }
 
 #[test]
-fn a_clone_needs_room_for_its_temporary_snapshot() {
+fn clone_needs_quota_for_its_temporary_snapshot() {
     let (mut c, _) = with_team();
     c.ok(quota([0, 0, 258]));
     let fault = c.fault(clone_vm("vm1", "vm2"));
@@ -127,7 +127,7 @@ fn a_clone_needs_room_for_its_temporary_snapshot() {
 }
 
 #[test]
-fn a_pending_restore_frees_nothing_that_its_cancellation_needs() {
+fn pending_restore_keeps_the_quota_needed_to_cancel_it() {
     let (mut c, _) = with_team();
     take_snapshot(&mut c);
     stop_vm1(&mut c);

@@ -1,4 +1,4 @@
-//! A message that quotes another one as a string loses its arguments, and teams then read them.
+//! Quoting a message as a plain string drops its argument markers, so the arguments cannot be hidden from teams.
 
 use std::fs;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! A host's reboots: what they end, and that news from before one comes too late to be another.
+//! Host reboots: the runs that they end, and the rejection of delayed messages from an earlier boot.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -14,11 +14,11 @@ fn registered(boot_id: &str) -> Kind {
     Kind::RegisterHost(spec)
 }
 
-/// Where a boot is named: in a heartbeat or in a registration.
+/// The two commands that carry a boot id: a heartbeat and a registration.
 const NEWS: [fn(&str) -> Kind; 2] = [|boot_id| host_up("host1", boot_id), registered];
 
 #[test]
-fn news_from_before_a_reboot_is_refused_and_ends_nothing() {
+fn message_from_an_earlier_boot_is_rejected_and_ends_no_run() {
     for reboots in NEWS {
         for late in NEWS {
             let mut c = Cluster::running();
@@ -39,7 +39,7 @@ fn news_from_before_a_reboot_is_refused_and_ends_nothing() {
 }
 
 #[test]
-fn a_host_that_is_down_is_not_raised_by_news_from_before_its_reboot() {
+fn message_from_an_earlier_boot_does_not_mark_a_host_up() {
     let mut c = Cluster::running();
     c.ok(host_up("host1", "boot-2"));
     c.ok(host_down("host1"));
@@ -50,7 +50,7 @@ fn a_host_that_is_down_is_not_raised_by_news_from_before_its_reboot() {
 }
 
 #[test]
-fn only_the_last_boots_are_kept_and_a_snapshot_holds_them() {
+fn boot_id_history_is_bounded_and_survives_a_state_snapshot() {
     let mut c = Cluster::new();
     for boot in 2..=EARLIER_BOOTS_MAX + 3 {
         c.ok(host_up("host1", &format!("boot-{boot}")));
@@ -65,7 +65,7 @@ fn only_the_last_boots_are_kept_and_a_snapshot_holds_them() {
 }
 
 #[test]
-fn a_boot_id_without_bound_is_refused() {
+fn overlong_boot_id_is_rejected() {
     let mut c = Cluster::new();
     assert_eq!(
         c.refused(host_up("host1", &"b".repeat(2_000))),
@@ -74,7 +74,7 @@ fn a_boot_id_without_bound_is_refused() {
 }
 
 #[test]
-fn an_installation_without_bound_is_refused() {
+fn overlong_installation_id_is_rejected() {
     let mut spec = host_spec("host1");
     spec.installation = "x".repeat(2_000);
     let fault = Cluster::new().apply(Kind::RegisterHost(spec)).unwrap_err();
@@ -82,7 +82,7 @@ fn an_installation_without_bound_is_refused() {
 }
 
 #[test]
-fn an_agent_that_was_installed_anew_ends_what_ran_on_its_host() {
+fn agent_reinstallation_ends_the_runs_on_its_host() {
     let registered = |installation: &str| {
         let mut spec = host_spec("host1");
         spec.installation = installation.into();
@@ -132,7 +132,7 @@ fn with_first_boot_down() -> Cluster {
 }
 
 #[test]
-fn a_registration_that_another_boot_has_overtaken_is_refused() {
+fn registration_is_rejected_if_another_boot_registered_first() {
     for (first, late) in replacing_first_boot("boot-3")
         .into_iter()
         .zip(replacing_first_boot("boot-2"))
@@ -146,7 +146,7 @@ fn a_registration_that_another_boot_has_overtaken_is_refused() {
 }
 
 #[test]
-fn a_registration_that_a_removal_has_overtaken_is_refused() {
+fn registration_is_rejected_if_the_host_was_removed_meanwhile() {
     for late in replacing_first_boot("boot-1") {
         let mut c = with_first_boot_down();
         c.ok(Kind::RemoveHost(RemoveHostRequest {

@@ -7,7 +7,7 @@ use drover_proto::v1::{FinishMigration, Receipt};
 use drover_state::levels::{FEATURE_LEVEL, level_of, receipt_for_level};
 use prost::Message;
 
-/// The messages within a receipt at level 2: the number of each, and that of its last field.
+/// The nested messages of a receipt at level 2, as (field number in the receipt, highest nested field number).
 const LEVEL_2_PARTS: [(usize, usize); 4] = [(4, 7), (11, 5), (13, 2), (20, 5)];
 const FIELD_NUMBER_MAX: usize = 999;
 /// Protobuf's wire type of strings and messages.
@@ -23,7 +23,7 @@ fn field(number: usize, wire_type: usize, value: usize, content: &[u8]) -> Vec<u
     bytes
 }
 
-/// Receipts in which only this field is set, of the receipt itself or of its `part`. Empty if there is no such field.
+/// Receipts with only field `number` set, at the top level or in the nested message `part`. Empty if it is unknown.
 fn receipts_with(part: Option<usize>, number: usize) -> Vec<Receipt> {
     let decode = |bytes: Vec<u8>| {
         let bytes = match part {

@@ -1,4 +1,4 @@
-//! The times of earlier migrations that a plan passes to the stop rule.
+//! The timings of earlier migrations that a plan passes to the pre-copy stop rule.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -14,7 +14,7 @@ fn cluster(level: u32) -> Cluster {
     c
 }
 
-/// Migrates vm1 with a commit of `commit_us`, a pause of a tenth of that, and a state of a fifth.
+/// Migrates vm1 with a commit time of `commit_us`. The pause takes a tenth of that time, the device state a fifth.
 fn migrate(c: &mut Cluster, to: &str, commit_us: u64) {
     migrate_over(c, to, commit_us, 0);
 }
@@ -38,7 +38,7 @@ fn migrate_over(c: &mut Cluster, to: &str, commit_us: u64, round_trip_us: u64) {
     }));
 }
 
-/// Pause, state and commit in a plan for vm1.
+/// The expected pause, device state and commit times in a migration plan for vm1, in microseconds.
 fn expected(c: &Cluster, to: &str) -> [u32; 3] {
     let planned = c.clone().ok(plan("vm1", to)).migration.unwrap();
     let options = planned.options.unwrap();
@@ -51,7 +51,7 @@ fn go_to_host2_and_back(c: &mut Cluster, commit_us: u64) {
 }
 
 #[test]
-fn a_plan_expects_the_median_of_its_own_source_and_target() {
+fn plan_uses_the_median_timings_of_its_source_and_target() {
     let mut c = cluster(ROUTE_TIMES);
     let commits = [6_000, 900_000, 800_000, 5_000, 7_000].map(|commit_us| {
         go_to_host2_and_back(&mut c, commit_us);
@@ -64,7 +64,7 @@ fn a_plan_expects_the_median_of_its_own_source_and_target() {
 }
 
 #[test]
-fn the_round_trip_is_the_newest_measured_one_of_either_direction() {
+fn plan_uses_the_latest_round_trip_time_in_either_direction() {
     let mut c = cluster(ROUTE_TIMES);
     let measured = [("host2", 300), ("host1", 20_000), ("host2", 0), ("host1", 200)];
     let known = measured.map(|(to, time_us)| {
@@ -87,7 +87,7 @@ fn the_times_of_a_slow_migration_expire() {
 }
 
 #[test]
-fn a_long_history_does_not_add_to_the_work_of_a_plan() {
+fn planning_cost_does_not_grow_with_the_migration_history() {
     let work = |earlier: usize| {
         let mut c = cluster(ROUTE_TIMES);
         for _ in 0..earlier {

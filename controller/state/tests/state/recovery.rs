@@ -1,4 +1,4 @@
-//! A cluster that was formed anew goes on from a backup, which is older than what its hosts know.
+//! Recovery of a new cluster from a backup that is older than the state of its hosts.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -12,7 +12,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use drover_state::limits::RESTORE_GAP;
 use drover_state::{State, desired, grants};
 
-/// As a backup is sent.
+/// The chunk size for uploading a backup, in bytes.
 const PIECE: usize = 1_000;
 
 pub fn formed(id: &str, now_ms: u64) -> Cluster {
@@ -82,7 +82,7 @@ fn the_largest_backup_is_accepted_from_feature_level_2_on() {
     }
 }
 
-/// Three hosts, a VM on each when the backup is made; and a new cluster that has it.
+/// A new cluster restored from a backup of three hosts with one VM each.
 fn restored() -> Cluster {
     let mut old = formed("prod", 1_000);
     for host in ["host1", "host2", "host3"] {
@@ -160,7 +160,7 @@ fn an_adopted_run_gets_a_lease_revision_above_those_of_an_earlier_restore() {
 }
 
 #[test]
-fn a_registration_that_a_restore_has_overtaken_is_refused() {
+fn registration_is_rejected_if_a_backup_was_restored_meanwhile() {
     let mut c = restored();
     for host in ["host1", "host4"] {
         let registration = Kind::UpdateHost(UpdateHost {
@@ -175,7 +175,7 @@ fn a_registration_that_a_restore_has_overtaken_is_refused() {
 }
 
 #[test]
-fn vms_are_where_their_hosts_say_whatever_the_backup_knows() {
+fn host_reports_override_the_vm_placement_in_the_backup() {
     let mut c = restored();
     assert!(c.state.hosts().all(|host| host.state() == HostState::Down));
     assert_eq!(c.refused(stop("vm1")), Code::Recovering);
@@ -207,7 +207,7 @@ fn vms_are_where_their_hosts_say_whatever_the_backup_knows() {
     }
     assert!(c.state.volume("data").is_some_and(|volume| volume.initialized));
     assert_eq!(c.vm("vm4").optional_cpu_features, ["pcid"], "its guest sees it");
-    // host3 may have a later run of any of them.
+    // No grants yet: host3 may have a later run of any of these VMs.
     assert!(c.granted("host1").is_empty());
     assert_eq!(c.state.recovery().expect("it recovers").hosts, ["host3"]);
     assert!(c.state.awaits_report_of("host3") && !c.state.awaits_report_of("host1"));
@@ -232,7 +232,7 @@ fn vms_are_where_their_hosts_say_whatever_the_backup_knows() {
 }
 
 #[test]
-fn of_two_hosts_that_have_a_vm_the_one_with_the_later_run_keeps_it() {
+fn later_run_wins_when_two_hosts_report_the_same_vm() {
     for late_first in [false, true] {
         let mut c = restored();
         let mut hosts = [("host1", 1), ("host2", 4)];
@@ -248,7 +248,7 @@ fn of_two_hosts_that_have_a_vm_the_one_with_the_later_run_keeps_it() {
 }
 
 #[test]
-fn a_host_that_is_gone_is_given_up_by_a_person_and_comes_back_to_nothing() {
+fn host_confirmed_off_does_not_regain_its_vm_when_it_returns() {
     let mut c = restored();
     c.ok(says("host1", vec![run("vm1", 1)], &[]));
     c.ok(says("host2", vec![run("vm2", 1)], &[]));
@@ -263,14 +263,14 @@ fn a_host_that_is_gone_is_given_up_by_a_person_and_comes_back_to_nothing() {
     c.ok(place("vm3", "host1", c.epoch("vm3")));
     let epoch = c.epoch("vm3");
     c.ok(report("host1", "vm3", epoch, VmState::Running));
-    // It was not off after all.
+    // host3 was not off after all.
     c.ok(says("host3", vec![run("vm3", 1)], &[]));
     is_on(&c, "vm3", "host1", epoch);
     assert!(desired(&c.state, "host3").vms.is_empty());
 }
 
 #[test]
-fn a_host_that_comes_late_has_its_vms_unless_others_took_their_place() {
+fn late_host_keeps_its_vms_unless_they_were_started_elsewhere() {
     let mut c = restored();
     for host in ["host1", "host2", "host3"] {
         c.ok(says(host, Vec::new(), &[]));
@@ -279,18 +279,18 @@ fn a_host_that_comes_late_has_its_vms_unless_others_took_their_place() {
     c.ok(start("vm2"));
     c.ok(place("vm2", "host2", c.epoch("vm2")));
     let epoch = c.epoch("vm2");
-    // It has spoken before: what came since is not over because it did not name it then.
+    // host2 has already reported, so a repeated report does not end the runs that began since.
     c.ok(says("host2", Vec::new(), &[]));
     assert_eq!(c.vm("vm2").state(), VmState::Starting);
     c.ok(report("host2", "vm2", epoch, VmState::Running));
-    // Both had moved there after the backup.
+    // vm1 and vm2 had moved to host4 after the backup.
     c.ok(says("host4", vec![run("vm1", 2), run("vm2", 2)], &[]));
     is_on(&c, "vm1", "host4", 2);
     is_on(&c, "vm2", "host2", epoch);
 }
 
 #[test]
-fn a_source_that_waits_for_a_migration_which_the_backup_does_not_know_reads_its_abort() {
+fn source_receives_an_abort_for_a_migration_missing_from_the_backup() {
     let mut c = restored();
     let migration = Migration {
         id: "m30".into(),
@@ -320,7 +320,7 @@ fn a_source_that_waits_for_a_migration_which_the_backup_does_not_know_reads_its_
 }
 
 #[test]
-fn whatever_a_host_says_the_state_stays_within_its_bounds() {
+fn host_reports_cannot_exceed_the_state_limits() {
     let mut c = restored();
     let absurd = vec![run("vm1", u64::MAX), run("../x", 1), run("vm9", 1)];
     c.ok(says("host1", absurd, &[("vm2", u64::MAX), ("", 1)]));
@@ -331,7 +331,7 @@ fn whatever_a_host_says_the_state_stays_within_its_bounds() {
 }
 
 #[test]
-fn what_is_no_backup_of_this_cluster_or_comes_out_of_turn_changes_nothing() {
+fn invalid_foreign_or_out_of_order_backup_upload_changes_nothing() {
     let old = formed("other", 1_000);
     let mut c = formed("prod", 5_000);
     let before = c.state.clone();
@@ -372,7 +372,7 @@ fn below_level_2_writer_generations_rise_by_a_fixed_gap() {
 }
 
 #[test]
-fn a_restore_keeps_the_hold_of_the_feature_level_only_at_the_level_of_the_backup() {
+fn restore_keeps_the_feature_level_hold_only_if_the_levels_match() {
     for (level, is_held) in [(2, true), (FEATURE_LEVEL, false)] {
         let mut lost = formed_at_level("prod", 1_000, 2);
         lost.ok(Kind::CreateUser(drover_proto::feature_hold::hold(String::new())));

@@ -147,7 +147,7 @@ fn the_revision_of_a_deleted_vm_does_not_match_its_successor() {
 }
 
 #[test]
-fn a_new_vm_has_its_own_snapshot_names_and_cannot_become_its_predecessor() {
+fn recreated_vm_does_not_inherit_the_deleted_vms_snapshots() {
     let mut c = cluster();
     let old = web_with_snapshot(&mut c, create_with_disks("web", &["data"]));
     end_web(&mut c, delete);
@@ -244,7 +244,7 @@ fn snapshots_keep_the_last_labels_of_their_deleted_vm() {
 }
 
 #[test]
-fn a_snapshot_prevents_the_deletion_of_what_its_restore_needs() {
+fn snapshot_blocks_deletion_of_its_dependencies() {
     let mut c = cluster();
     let Kind::CreateVm(mut web) = create_with_disks("web", &["data", "base:ro"]) else {
         unreachable!()
@@ -272,7 +272,7 @@ fn a_snapshot_prevents_the_deletion_of_what_its_restore_needs() {
 }
 
 #[test]
-fn an_image_is_kept_for_the_specification_that_a_cancelled_restore_brings_back() {
+fn image_needed_to_cancel_a_restore_cannot_be_deleted() {
     let mut c = cluster();
     c.ok(create("web"));
     let mut state = StateSnapshot::decode(c.state.encode().as_slice()).unwrap();
@@ -315,7 +315,7 @@ fn a_refused_host_removal_names_every_obstacle() {
 }
 
 #[test]
-fn a_late_note_does_not_put_a_deleted_vm_into_a_drain() {
+fn late_drain_update_does_not_add_a_deleted_vm() {
     let mut c = cluster();
     c.ok(drain("host1"));
     c.ok(Kind::NoteDrain(NoteDrain {
@@ -328,7 +328,7 @@ fn a_late_note_does_not_put_a_deleted_vm_into_a_drain() {
 }
 
 #[test]
-fn the_upgrade_gives_a_vm_its_own_records_and_not_those_of_its_predecessor() {
+fn uuid_upgrade_skips_the_records_of_a_deleted_vm_of_the_same_name() {
     let mut c = cluster_at(1);
     web_with_snapshot(&mut c, create("web"));
     c.ok(plan("web", "host2"));
@@ -380,7 +380,7 @@ fn the_upgrade_removes_deleted_vms_from_drains() {
 }
 
 #[test]
-fn the_invariant_notices_missing_targets_and_records_of_another_vm() {
+fn reference_check_detects_dangling_and_misattributed_records() {
     let mut c = cluster();
     c.ok(create_with_disks("web", &["data"]));
     c.run("web", "host1");
@@ -399,7 +399,7 @@ fn the_invariant_notices_missing_targets_and_records_of_another_vm() {
     }
 }
 
-/// Kinds of steps in [`commands`].
+/// The number of step kinds in [`commands`].
 const STEP_KINDS: u8 = 20;
 
 /// The commands of one step. Steps complete their operation, and each kind of object has two names, so that short logs
@@ -480,7 +480,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 200, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_log_that_reuses_names_breaks_a_reference(
+    fn name_reuse_never_breaks_a_reference(
         steps in prop::collection::vec((0..STEP_KINDS, 0..2_usize, 0..2_usize), 1..100),
     ) {
         let mut c = cluster();

@@ -36,7 +36,7 @@ fn with_a_taken_at_10() -> Cluster {
 }
 
 #[test]
-fn a_repeated_spec_causes_no_event_and_outranks_a_delayed_one() {
+fn repeated_registration_emits_no_event_and_supersedes_older_ones() {
     let mut c = with_a_taken_at_10();
     assert!(c.events_of(registration(spec("a", 30))).is_empty());
     assert_eq!(register(&mut c, spec("b", 20)), "a");
@@ -46,14 +46,14 @@ fn a_repeated_spec_causes_no_event_and_outranks_a_delayed_one() {
 }
 
 #[test]
-fn a_spec_without_a_time_is_stored_and_keeps_the_order() {
+fn registration_without_a_timestamp_is_stored_and_keeps_the_order() {
     let mut c = with_a_taken_at_10();
     assert_eq!(register(&mut c, spec("older agent", 0)), "older agent");
     assert_eq!(register(&mut c, spec("b", 5)), "older agent");
 }
 
 #[test]
-fn another_boot_or_installation_begins_a_new_order() {
+fn new_boot_or_installation_resets_the_registration_order() {
     let rebooted = HostSpec {
         boot_id: "boot-2".into(),
         ..spec("b", 5)
@@ -77,7 +77,7 @@ fn another_boot_or_installation_begins_a_new_order() {
 }
 
 #[test]
-fn a_time_needs_its_feature_level() {
+fn registration_timestamp_needs_its_feature_level() {
     assert_eq!(level_of(&registration(spec("a", 10))), ORDERED_REGISTRATIONS);
     assert!(level_of(&registration(spec("a", 0))) < ORDERED_REGISTRATIONS);
 }

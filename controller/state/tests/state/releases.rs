@@ -1,4 +1,4 @@
-//! `apply` gives each release's own result for the logs that it wrote: see `tests/logs/README.md`.
+//! Replaying a log written by an earlier release gives the same state as in that release: see `tests/logs/README.md`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -65,14 +65,14 @@ fn assert_same(log: &Path, replayed: &[u8], recorded: &[u8]) {
 }
 
 #[test]
-fn each_released_log_gives_the_state_that_its_release_derived() {
+fn replaying_a_released_log_reproduces_its_recorded_state() {
     for log in logs() {
         assert_same(&log, &replayed(&log).encode(), &recorded(&log).encode());
     }
 }
 
 #[test]
-fn the_logs_contain_the_situations_whose_rules_have_changed_since() {
+fn recorded_logs_cover_the_behaviour_changed_since_their_release() {
     let mut seen = BTreeSet::new();
     for state in logs().iter().map(|log| recorded(log)) {
         let events = state.events_after(0, usize::MAX);

@@ -98,7 +98,7 @@ fn a_graceful_restart_presses_the_button_and_starts_the_next_run_on_the_same_hos
     assert_eq!(status(&c), (VmState::Running, "host2", 1, true));
     assert_eq!(desired(&c.state, "host2").vms[0].shutdown, 1);
     assert_eq!(c.granted("host2"), ["vm1@1"]);
-    // Another leader needs nothing but the state.
+    // Simulates a leader change: the restart continues from the replicated state alone.
     c.state = State::decode(&c.state.encode()).unwrap();
     c.ok(ended());
     assert_eq!(status(&c), STARTS_AGAIN);
@@ -146,7 +146,7 @@ fn a_guest_that_ignores_the_button_is_awaited_until_the_restart_is_forced() {
 }
 
 #[test]
-fn a_run_that_ends_otherwise_completes_the_restart() {
+fn run_ending_for_another_reason_completes_the_restart() {
     for end in [failed(Code::GuestTripleFault), host_up("host2", "boot-2")] {
         let mut c = running();
         c.ok(graceful());
@@ -179,7 +179,7 @@ fn a_stop_shutdown_or_deletion_cancels_the_restart() {
 }
 
 #[test]
-fn a_vm_without_a_run_is_started_only_if_it_should_run() {
+fn restart_starts_an_inactive_vm_only_if_it_is_desired_to_run() {
     let mut c = running();
     c.ok(take("vm1", "nightly"));
     c.ok(news("host2", "s1", 1, SnapshotUpdate::Done));
@@ -195,7 +195,7 @@ fn a_vm_without_a_run_is_started_only_if_it_should_run() {
 }
 
 #[test]
-fn a_migration_carries_a_graceful_restart_along_and_is_aborted_by_a_forced_one() {
+fn graceful_restart_survives_migration_and_forced_restart_aborts_it() {
     let mut c = running();
     let id = c.copying("vm1", "host3");
     let mut moving = c.clone();
@@ -300,7 +300,7 @@ fn a_restored_backup_restarts_nothing() {
 }
 
 #[test]
-fn a_vm_that_could_not_start_again_keeps_running() {
+fn restart_is_rejected_if_the_vm_could_not_start_again() {
     let mut c = running();
     c.ok(Kind::UpdateVm(UpdateVmRequest {
         vm: "vm1".into(),

@@ -28,7 +28,7 @@ fn changed_report(host: &str, state: &State, change: impl FnOnce(&mut HostRuns))
     Kind::AdoptHost(report)
 }
 
-/// The report of a host that was last in touch with `state`.
+/// The report of a host whose last desired state came from `state`.
 fn reports(host: &str, state: &State, running: Option<bool>) -> Kind {
     changed_report(host, state, |runs| {
         runs.vms.iter_mut().for_each(|run| run.running = running);
@@ -39,7 +39,7 @@ fn end_by_itself() -> Kind {
     Kind::EndRecovery(EndRecoveryRequest::default())
 }
 
-/// The backup's hosts report what they had in `state`, and the recovery ends without a confirmation.
+/// Reports the runs in `state` for all hosts of the backup, and ends the recovery without a confirmation.
 fn recover(c: &mut Cluster, state: &State, running: Option<bool>) {
     for host in HOSTS {
         c.ok(reports(host, state, running));
@@ -213,7 +213,7 @@ fn a_new_vm_starts_before_the_confirmation_only_with_new_volumes() {
 }
 
 #[test]
-fn a_recovery_ends_without_a_host_only_if_that_is_confirmed_off() {
+fn recovery_skips_a_missing_host_only_if_it_is_confirmed_off() {
     let mut old = cluster();
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-1".into(),
@@ -251,7 +251,7 @@ fn the_level_of_the_restoring_cluster_decides_whether_a_confirmation_is_needed()
 }
 
 #[test]
-fn a_late_host_with_the_running_guest_replaces_the_frozen_one() {
+fn late_report_of_a_running_guest_replaces_the_frozen_run() {
     for (successor, is_down) in [("one", false), ("two", false), ("one", true), ("two", true)] {
         let mut old = with_one();
         let backup = old.state.clone();
@@ -274,7 +274,7 @@ fn a_late_host_with_the_running_guest_replaces_the_frozen_one() {
 }
 
 #[test]
-fn a_running_guest_does_not_wait_for_its_expired_run_whichever_is_reported_first() {
+fn expired_run_does_not_block_the_running_guest_in_any_report_order() {
     for is_expired_first in [false, true] {
         let mut old = with_one();
         let backup = old.state.clone();
@@ -320,7 +320,7 @@ fn with_stray_run(is_reported_first: bool) -> Cluster {
 }
 
 #[test]
-fn the_winner_of_a_volume_waits_until_the_agent_has_ended_the_other_run() {
+fn winner_of_a_volume_conflict_waits_for_the_stray_run_to_end() {
     for is_reported_first in [false, true] {
         let mut c = with_stray_run(is_reported_first);
         assert_eq!(stopping(&c, "host1"), ["one@1"]);
@@ -392,7 +392,7 @@ fn a_host_with_a_stray_run_is_not_replaced_or_removed_until_it_is_off() {
 }
 
 #[test]
-fn data_without_a_vm_is_left_alone_before_the_confirmation() {
+fn unattached_data_is_protected_until_the_final_confirmation() {
     let old = cluster();
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, None);
@@ -417,7 +417,7 @@ fn data_without_a_vm_is_left_alone_before_the_confirmation() {
 }
 
 #[test]
-fn a_refusal_marks_the_name_of_the_waiting_vm() {
+fn error_marks_the_waiting_vm_name_as_an_argument() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, Some(false));
@@ -430,7 +430,7 @@ fn a_refusal_marks_the_name_of_the_waiting_vm() {
 }
 
 #[test]
-fn the_volume_of_a_refused_run_is_not_attached_until_that_has_ended() {
+fn volume_of_a_stray_run_cannot_be_attached_until_the_run_ends() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
     c.ok(confirm_restore());

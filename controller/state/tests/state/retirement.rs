@@ -21,14 +21,14 @@ use crate::operations::clone_vm;
 use crate::world::{BYTES, HOSTS, Pools, World, drain_with_data, is_of_host1, remove_host1};
 
 const SEEDS: u64 = 120;
-/// Users' commands before the administrator begins.
+/// The number of random user commands before the administrator begins.
 const COMMANDS: usize = 80;
-/// Drains or removals after which the administrator gives up.
+/// The maximum number of drain or removal attempts.
 const ATTEMPTS_MAX: usize = 8;
-/// Enough for all work in progress to end.
+/// The number of rounds that suffices for all work in progress to end.
 const SETTLING_ROUNDS: usize = 10;
 
-/// Some of these are missing in each cluster.
+/// The pool names for random commands. Each test cluster lacks some of these pools.
 const POOLS: [&str; 9] = [
     "",
     "",
@@ -41,7 +41,7 @@ const POOLS: [&str; 9] = [
     "ceph1",
 ];
 
-/// One of the names; empty if there is none.
+/// A random element of `names`; empty if there is none.
 fn pick(w: &mut World, names: &[String]) -> String {
     names.get(w.roll(names.len().max(1))).cloned().unwrap_or_default()
 }
@@ -82,7 +82,7 @@ fn end_run(w: &World, name: &str, code: Code) -> Option<Kind> {
     Some(report_failure(host_of(vm), name, epoch_of(vm), code))
 }
 
-/// A command for a snapshot.
+/// A random command for an existing snapshot.
 fn snapshot_command(w: &mut World, new_name: &str, pool: &str) -> Option<Kind> {
     let ids: Vec<String> = w.c.state.snapshots().map(|found| found.id.clone()).collect();
     let id = pick(w, &ids);
@@ -162,7 +162,7 @@ fn user_command(w: &mut World) -> Option<Kind> {
     })
 }
 
-/// Sends random commands, of which many are refused. The cluster works in between.
+/// Sends random commands, many of which are rejected, with simulation rounds in between.
 fn act(w: &mut World, commands: usize) {
     for _ in 0..commands {
         if w.roll(3) == 0 {
@@ -228,7 +228,7 @@ fn situations(state: &State) -> BTreeSet<&'static str> {
     found.map(|(_, kind)| kind).collect()
 }
 
-/// Whether the snapshot may be that of a clone. On Ceph it is not linked.
+/// Whether the snapshot may be a clone's temporary snapshot. On Ceph, such a snapshot is not marked `linked`.
 fn may_be_temporary(snapshot: &Snapshot) -> bool {
     snapshot.linked || snapshot.of_stopped_vm && snapshot.pool == "ceph1"
 }

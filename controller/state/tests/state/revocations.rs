@@ -87,7 +87,7 @@ fn a_member_loses_only_its_older_certificates() {
 }
 
 #[test]
-fn a_full_list_makes_room_only_for_a_removal_or_when_an_entry_has_expired() {
+fn full_revocation_list_evicts_only_expired_entries_or_for_a_removal() {
     let mut c = cluster();
     for number in 0..REVOKED_CONTROLLERS_MAX {
         c.ok(revoke(&format!("controller/c{number}")));
@@ -157,7 +157,7 @@ fn a_removed_controller_cannot_return_with_its_join_token() {
 }
 
 #[test]
-fn a_backup_is_not_restored_on_controllers_of_a_ca_that_it_revokes() {
+fn restore_is_rejected_if_the_backup_revokes_the_controllers_ca() {
     let (mut lost, mut c) = (cluster(), cluster());
     let hosts: Vec<_> = lost.state.hosts().filter_map(|host| host.spec.clone()).collect();
     for spec in hosts {

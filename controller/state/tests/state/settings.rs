@@ -38,7 +38,7 @@ fn the_host_timeout_covers_earlier_leases_until_the_last_change_has_ended() {
 }
 
 #[test]
-fn a_backup_knows_a_bound_for_leases_that_are_set_after_it() {
+fn maximum_host_timeout_covers_leases_set_after_the_backup() {
     let mut c = Cluster::with_hosts(&[1_024]);
     let bound_ms = c.state.host_timeout_ms_max();
     c.ok(lease(3_500));

@@ -1,4 +1,4 @@
-//! Snapshots and restores: what each command does and refuses, and what is whose at each step.
+//! Snapshots and restores: the effects and errors of each command, and the ownership of data at each step.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -25,7 +25,7 @@ fn cluster() -> Cluster {
     c
 }
 
-/// With the snapshot `nightly`, s1, ready, and vm1 stopped.
+/// A cluster in which vm1 is stopped and has the ready snapshot `nightly` (id s1).
 fn with_snapshot() -> Cluster {
     let mut c = cluster();
     c.ok(take("vm1", "nightly"));
@@ -34,7 +34,7 @@ fn with_snapshot() -> Cluster {
     c
 }
 
-/// Like [`with_snapshot`], with all features in use.
+/// Like [`with_snapshot`], at the newest feature level.
 fn upgraded_with_snapshot() -> Cluster {
     let mut c = with_snapshot();
     let level = FEATURE_LEVEL;
@@ -77,19 +77,19 @@ fn removed(c: &mut Cluster, host: &str) {
     }
 }
 
-/// The number of the restore that a content comes from; 0: it is of its volume's making.
+/// The restore number in a content id, or 0 if the content dates from the volume's creation.
 fn restored(content: u64) -> u64 {
     if content < 1_000_000 { content } else { 0 }
 }
 
-/// Content and size of a volume.
+/// A volume's restore number, and its size in MiB.
 fn content(c: &Cluster, volume: &str) -> (u64, u64) {
     let volume = c.state.volume(volume).unwrap();
     (restored(volume.content_id), volume.size_bytes / MIB)
 }
 
 #[test]
-fn a_snapshot_is_desired_of_its_run_until_it_is_ready() {
+fn snapshot_stays_in_the_desired_state_until_it_is_ready() {
     let mut c = cluster();
     let taken = c.ok(take("vm1", "nightly")).snapshot.unwrap();
     assert_eq!(
@@ -111,14 +111,14 @@ fn a_snapshot_is_desired_of_its_run_until_it_is_ready() {
     );
     assert!(desired(&c.state, "host1").vms[0].snapshot.is_none());
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
-    // Nothing that comes late changes it.
+    // A late report does not change a ready snapshot.
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Failed));
     assert_eq!(phase(&c, "s1"), SnapshotPhase::Ready);
     assert!(removals(&c, "host1").is_empty());
 }
 
 #[test]
-fn names_are_a_vms_own_and_numbers_the_clusters() {
+fn snapshot_names_are_per_vm_and_ids_are_cluster_wide() {
     let mut c = cluster();
     c.ok(create("vm2"));
     c.run("vm2", "host2");
@@ -158,7 +158,7 @@ fn a_vm_has_a_bounded_number_of_snapshots() {
 }
 
 #[test]
-fn a_snapshot_and_whatever_changes_the_vm_exclude_each_other() {
+fn snapshot_and_vm_changes_are_mutually_exclusive() {
     let mut c = cluster();
     c.ok(create_volume("more", "", MIB));
     let attach = || {
@@ -195,7 +195,7 @@ fn a_snapshot_and_whatever_changes_the_vm_exclude_each_other() {
 }
 
 #[test]
-fn only_of_one_that_runs_where_it_can_be_a_snapshot_is_taken() {
+fn snapshot_requires_a_running_vm_on_a_host_with_the_pool() {
     let mut c = cluster();
     c.ok(report("host1", "vm1", 1, VmState::Paused));
     assert_eq!(c.refused(take("vm1", "")), Code::VmState);
@@ -213,7 +213,7 @@ fn only_of_one_that_runs_where_it_can_be_a_snapshot_is_taken() {
 }
 
 #[test]
-fn a_run_that_ends_or_is_not_to_be_counted_on_fails_its_snapshot_and_what_it_left_is_removed() {
+fn ended_or_lost_run_fails_its_snapshot_and_partial_data_is_removed() {
     let ends: [(&str, Kind, Code); 5] = [
         (
             "fails",
@@ -260,7 +260,7 @@ fn a_run_that_ends_or_is_not_to_be_counted_on_fails_its_snapshot_and_what_it_lef
 }
 
 #[test]
-fn a_snapshot_is_listed_until_its_folder_is_removed_by_whoever_has_the_pool() {
+fn deleted_snapshot_is_listed_until_a_host_removes_its_folder() {
     let mut c = cluster();
     c.ok(take("vm1", ""));
     c.ok(drop_snapshot("vm1", "s1"));
@@ -289,7 +289,7 @@ fn a_snapshot_is_listed_until_its_folder_is_removed_by_whoever_has_the_pool() {
 }
 
 #[test]
-fn a_restore_in_place_changes_no_volume_before_it_begins_and_all_of_them_then() {
+fn in_place_restore_switches_all_volumes_atomically_when_it_begins() {
     let mut c = with_snapshot();
     c.ok(Kind::ResizeVolume(ResizeVolume {
         name: "data".into(),
@@ -312,7 +312,7 @@ fn a_restore_in_place_changes_no_volume_before_it_begins_and_all_of_them_then() 
     );
     let pending = wanted.restore.unwrap();
     assert_eq!((pending.number, pending.source.unwrap().id.as_str()), (2, "s1"));
-    // Neither another run's word, nor another restore's.
+    // Requests with the wrong host, epoch or restore number are ignored.
     for wrong in [
         begin("host1", "vm1", 2, 2),
         begin("host2", "vm1", 1, 2),
@@ -332,7 +332,7 @@ fn a_restore_in_place_changes_no_volume_before_it_begins_and_all_of_them_then() 
     assert_eq!(c.refused(delete_volume("data")), Code::VolumeInUse);
     removed(&mut c, "host1");
     assert!(removals(&c, "host1").is_empty());
-    // From here on it is as any other: what it wrote since stays.
+    // The restore is complete, so later starts keep the data that the VM has written since.
     c.ok(report("host2", "vm1", 2, VmState::Failed));
     c.ok(start("vm1"));
     c.ok(place("vm1", "host1", 2));
@@ -343,7 +343,7 @@ fn a_restore_in_place_changes_no_volume_before_it_begins_and_all_of_them_then() 
 }
 
 #[test]
-fn a_restore_that_fails_before_it_begins_is_tried_again_and_a_stop_has_the_vm_as_it_was() {
+fn restore_is_retried_after_an_early_failure_and_reverted_by_a_stop() {
     let mut c = with_snapshot();
     c.ok(restore("vm1", "s1", ""));
     assert_eq!(c.refused(drop_snapshot("vm1", "s1")), Code::SnapshotInUse);
@@ -386,7 +386,7 @@ fn set_priority(priority: VmPriority) -> Kind {
     })
 }
 
-/// Since its snapshot, vm1 has got more memory, a high priority, the volume `more` and a NIC, and has given `base` up.
+/// Since its snapshot, vm1 has gained memory, a high priority, the volume `more` and a NIC, and has detached `base`.
 fn changed_since_snapshot() -> Cluster {
     let mut c = upgraded_with_snapshot();
     c.ok(Kind::ChangeVm(ChangeVmRequest {
@@ -452,7 +452,7 @@ fn a_vm_keeps_its_volumes_and_addresses_until_its_restore_begins() {
 }
 
 #[test]
-fn nothing_begins_on_a_host_that_is_declared_down() {
+fn restore_does_not_begin_on_a_host_that_is_down() {
     let mut c = with_snapshot();
     c.ok(restore("vm1", "s1", ""));
     c.ok(place("vm1", "host1", 1));
@@ -464,7 +464,7 @@ fn nothing_begins_on_a_host_that_is_declared_down() {
 }
 
 #[test]
-fn what_cannot_be_restored_in_place_is_refused_with_what_can_be_done() {
+fn impossible_in_place_restore_is_rejected_with_a_remedy() {
     let mut c = with_snapshot();
     assert_eq!(c.refused(restore("vm1", "other", "")), Code::SnapshotNotFound);
     c.ok(start("vm1"));
@@ -474,7 +474,7 @@ fn what_cannot_be_restored_in_place_is_refused_with_what_can_be_done() {
     c.ok(take("vm1", "again"));
     stopped(&mut c);
     assert_eq!(c.refused(restore("vm1", "again", "")), Code::SnapshotNotReady);
-    // What it only reads is not in the snapshot.
+    // Read-only volumes are not in the snapshot.
     c.ok(delete("vm1"));
     c.ok(create_with_disks("vm2", &["base"]));
     c.run("vm2", "host1");
@@ -486,7 +486,7 @@ fn what_cannot_be_restored_in_place_is_refused_with_what_can_be_done() {
 }
 
 #[test]
-fn a_volume_that_another_vm_has_is_not_restored_into() {
+fn restore_does_not_overwrite_a_volume_of_another_vm() {
     let mut c = upgraded_with_snapshot();
     c.ok(Kind::DetachDisk(drover_proto::v1::DetachDisk {
         vm: "vm1".into(),
@@ -514,7 +514,7 @@ fn a_volume_that_another_vm_has_is_not_restored_into() {
 }
 
 #[test]
-fn a_volume_that_was_made_anew_is_not_restored_into() {
+fn restore_does_not_overwrite_a_recreated_volume() {
     let mut c = with_snapshot();
     let before = c.state.volume("data").unwrap().writer_generation;
     c.ok(Kind::DetachDisk(drover_proto::v1::DetachDisk {
@@ -525,7 +525,7 @@ fn a_volume_that_was_made_anew_is_not_restored_into() {
     c.now_ms += 1;
     c.ok(create_volume("data", "", 8 * MIB));
     assert_eq!(c.refused(restore("vm1", "s1", "")), Code::VolumeChanged);
-    // Whoever had it before never has a later turn at its file than whoever gets it now.
+    // The recreated volume's writer generation is never below that of the deleted volume.
     assert!(c.state.volume("data").unwrap().writer_generation >= before);
     c.ok(create_with_disks("vm2", &["data"]));
     c.run("vm2", "host1");
@@ -533,7 +533,7 @@ fn a_volume_that_was_made_anew_is_not_restored_into() {
 }
 
 #[test]
-fn a_clone_has_volumes_of_its_own_beside_the_original_which_runs() {
+fn clone_gets_its_own_volumes_while_the_original_runs() {
     let mut c = cluster();
     c.ok(take("vm1", "nightly"));
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
@@ -561,7 +561,7 @@ fn a_clone_has_volumes_of_its_own_beside_the_original_which_runs() {
 }
 
 #[test]
-fn a_clone_that_never_ran_takes_its_volumes_along_and_a_stop_does_not_end_it() {
+fn unstarted_clone_survives_a_stop_and_is_deleted_with_its_volumes() {
     let mut c = with_snapshot();
     c.ok(restore("vm1", "nightly", "vm2"));
     c.ok(stop("vm2"));
@@ -603,7 +603,7 @@ fn a_clones_names_and_addresses_are_checked() {
 }
 
 #[test]
-fn a_clone_with_addresses_of_its_own_gets_nics_for_those_that_its_guest_is_to_give_up() {
+fn clone_with_new_addresses_gets_replacement_nics() {
     let mut c = Cluster::new();
     c.ok(create_network("lan", 0, "10.1.0.0/24"));
     c.ok(create_with_nics("vm1", &["lan"]));
@@ -624,7 +624,7 @@ fn a_clone_with_addresses_of_its_own_gets_nics_for_those_that_its_guest_is_to_gi
     assert_ne!(remembered.slot, own.slot);
     let revisions = (remembered.detach_revision, own.attach_revision);
     assert_eq!(revisions, (spec.devices_revision, spec.devices_revision));
-    // However often it is tried before it begins, it has what its guest remembers.
+    // The clone keeps the snapshot's NICs through any number of failed start attempts.
     c.ok(place("vm2", "host1", 0));
     c.ok(report("host1", "vm2", 1, VmState::Failed));
     c.ok(start("vm2"));
@@ -634,7 +634,7 @@ fn a_clone_with_addresses_of_its_own_gets_nics_for_those_that_its_guest_is_to_gi
     c.ok(report("host1", "vm2", 2, VmState::Failed));
     assert_eq!(c.vm("vm2").spec.as_ref().unwrap().nics, spec.nics);
     c.ok(start("vm2"));
-    // Nobody else gets what either has, and the original keeps its own.
+    // A third VM gets different addresses than the clone and the original, and the original keeps its addresses.
     let taken = |c: &Cluster| {
         let nics = ["vm1", "vm2", "vm3"].map(|vm| c.vm(vm).spec.clone().unwrap().nics);
         let plugged = nics.into_iter().flatten().filter(|nic| !nic.unplugged);
@@ -647,7 +647,7 @@ fn a_clone_with_addresses_of_its_own_gets_nics_for_those_that_its_guest_is_to_gi
     all.dedup();
     assert_eq!(all.len(), 3);
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
-    // What its guest has given up, or its run took along, is gone.
+    // An old NIC is removed when the guest releases it or the run ends.
     c.ok(place("vm2", "host1", 2));
     let number = c.vm("vm2").restore.as_ref().unwrap().number;
     c.ok(begin("host1", "vm2", 3, number));
@@ -666,7 +666,7 @@ fn a_clone_with_addresses_of_its_own_gets_nics_for_those_that_its_guest_is_to_gi
 }
 
 #[test]
-fn a_restored_run_goes_where_what_its_guest_saw_is() {
+fn restored_run_is_placed_only_on_a_compatible_host() {
     let mut c = Cluster::new();
     let host = |name: &str, change: &dyn Fn(&mut HostSpec)| {
         let mut spec = host_spec(name);
@@ -705,7 +705,7 @@ fn a_restored_run_goes_where_what_its_guest_saw_is() {
 }
 
 #[test]
-fn a_restored_vm_keeps_its_policy_and_its_pin_and_gets_back_the_rest() {
+fn restore_keeps_policy_and_pin_and_reverts_other_settings() {
     let mut c = Cluster::new();
     let mut spec = VmSpec {
         host: "host2".into(),
@@ -736,7 +736,7 @@ fn a_restored_vm_keeps_its_policy_and_its_pin_and_gets_back_the_rest() {
 }
 
 #[test]
-fn a_clone_gets_the_labels_of_the_snapshots_vm_and_not_of_another_one_with_its_name() {
+fn clone_inherits_labels_from_its_source_vm_not_a_same_named_vm() {
     let mut c = Cluster::new();
     let create = |label: &str| {
         let spec = VmSpec {
@@ -772,7 +772,7 @@ fn a_clone_gets_the_labels_of_the_snapshots_vm_and_not_of_another_one_with_its_n
 }
 
 #[test]
-fn a_reason_from_a_host_is_bounded() {
+fn failure_reason_from_a_host_is_truncated() {
     let mut c = cluster();
     c.ok(take("vm1", ""));
     let Kind::ReportSnapshot(mut failed) = news("host1", "s1", 1, SnapshotUpdate::Failed) else {
@@ -805,6 +805,6 @@ fn a_volume_that_a_snapshot_reads_grows_only_after_the_snapshot_is_deleted() {
         name: "nightly".into(),
     }));
     c.ok(resize("base", 9));
-    // Logs of released versions have such entries.
+    // Older feature levels accept the resize, because logs of released versions contain such entries.
     with_snapshot().ok(resize("base", 9));
 }

@@ -1,4 +1,4 @@
-//! Who gets room first, in which order VMs return after a power cut, and autostart.
+//! The start queue: capacity reservation by priority, the start order after a power cut, and autostart.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -56,7 +56,7 @@ fn with_start_delay() -> Cluster {
 }
 
 #[test]
-fn a_lost_vm_reserves_room_against_lower_priorities_during_the_grace_period() {
+fn lost_vm_reserves_capacity_over_lower_priorities_in_the_grace_period() {
     let mut c = Cluster::with_hosts(&[1_024; 3]);
     for (name, host, priority) in [
         ("low1", "host1", Low),
@@ -78,7 +78,7 @@ fn a_lost_vm_reserves_room_against_lower_priorities_during_the_grace_period() {
 }
 
 #[test]
-fn a_vm_on_a_silent_host_reserves_room_until_the_host_answers() {
+fn vm_on_a_silent_host_reserves_capacity_until_the_host_answers() {
     let mut c = Cluster::with_hosts(&[1_024; 2]);
     c.run_new("high", "host1", 900, High);
     c.ok(create("new"));
@@ -87,7 +87,7 @@ fn a_vm_on_a_silent_host_reserves_room_until_the_host_answers() {
 }
 
 #[test]
-fn a_restarting_vm_without_a_lease_reserves_room_only_while_it_waits_for_a_bmc() {
+fn restarting_vm_without_a_lease_reserves_capacity_only_during_bmc_wait() {
     for (has_bmc, expected) in [(true, "new:no_host_fits"), (false, "new@host2")] {
         let mut c = Cluster::with_hosts(&[1_024; 2]);
         let spec = Some(VmSpec {
@@ -133,7 +133,7 @@ fn an_affinity_group_fails_over_to_a_host_with_room_for_all_members() {
     assert_eq!(c.serve_queue(&[]), ["a@host3", "b@host3"]);
 }
 
-/// The group of `first` and `last` has lost its host in a power cut, and `between` its run on host1.
+/// After a power cut, the affinity group of `first` and `last` has lost its host; `between` has lost its run on host1.
 fn with_a_vm_between_two_group_members(host3_mib: u64) -> Cluster {
     let mut c = Cluster::with_hosts(&[1_024, 1_024, host3_mib]);
     c.run_new("between", "host1", 400, Normal);
@@ -148,7 +148,7 @@ fn with_a_vm_between_two_group_members(host3_mib: u64) -> Cluster {
 }
 
 #[test]
-fn a_vm_leaves_its_own_host_to_a_waiting_member_of_a_group_only_if_it_fits_elsewhere() {
+fn vm_yields_its_host_to_an_affinity_group_only_if_it_fits_elsewhere() {
     assert_eq!(
         with_a_vm_between_two_group_members(512).serve_queue(&[]),
         ["first@host1", "between@host3", "last@host1"]
@@ -160,7 +160,7 @@ fn a_vm_leaves_its_own_host_to_a_waiting_member_of_a_group_only_if_it_fits_elsew
 }
 
 #[test]
-fn room_is_not_left_to_a_group_at_the_cost_of_a_vm_of_a_higher_priority() {
+fn affinity_group_does_not_take_capacity_from_a_higher_priority_vm() {
     let mut c = with_a_vm_between_two_group_members(512);
     let spec = Some(VmSpec {
         memory_mib: 384,
@@ -197,7 +197,7 @@ fn a_vm_keeps_its_only_host_if_others_of_its_priority_can_go_elsewhere() {
 }
 
 #[test]
-fn priorities_return_to_their_hosts_one_start_delay_apart() {
+fn vms_restart_on_their_hosts_with_a_delay_between_priorities() {
     let mut c = with_start_delay();
     cut_power(&mut c, &["host1", "host2", "host3"]);
     end_grace_period(&mut c);
@@ -214,7 +214,7 @@ fn priorities_return_to_their_hosts_one_start_delay_apart() {
 }
 
 #[test]
-fn lower_priorities_wait_for_a_missing_host_only_for_a_while() {
+fn lower_priorities_wait_for_a_missing_host_until_a_timeout() {
     let mut c = with_start_delay();
     cut_power(&mut c, &["host1", "host2"]);
     end_grace_period(&mut c);
@@ -279,7 +279,7 @@ fn a_users_start_skips_the_start_delay() {
     );
 }
 
-/// The starts and the waiting VMs of a plan, and how often it has examined a host.
+/// The numbers of starts, waiting VMs and host checks in one plan.
 fn cost_of_plan(c: &Cluster) -> (usize, usize, usize) {
     let looks = Cell::new(0);
     let situation = Situation {
@@ -304,14 +304,14 @@ fn run_many(c: &mut Cluster, count: usize, host: &str, priority: drover_proto::v
 }
 
 #[test]
-fn vms_that_wait_for_their_busy_host_do_not_each_search_for_a_free_one() {
+fn vms_waiting_for_their_busy_host_do_not_scan_other_hosts() {
     let mut c = Cluster::with_hosts(&[65_536; 3]);
     run_many(&mut c, 40, "host1", Normal);
     cut_power(&mut c, &["host1", "host3"]);
     end_grace_period(&mut c);
     let (starts, _, looks) = cost_of_plan(&c);
     assert_eq!(starts, drover_state::start_queue::BOOTS_AT_ONCE_MAX);
-    // Each VM examines its own host twice, or once if that is busy.
+    // Each VM checks its own host twice, or once if the host is busy.
     assert!(looks < 40 * 2, "{looks} looks");
 }
 
@@ -335,7 +335,7 @@ fn a_plan_chooses_hosts_for_a_bounded_number_of_held_vms() {
 }
 
 #[test]
-fn a_vm_that_fits_only_if_a_reservation_lapses_keeps_lower_priorities_out() {
+fn vm_blocked_only_by_a_reservation_blocks_lower_priorities() {
     let mut c = Cluster::with_hosts(&[1_024; 3]);
     c.run_new("high", "host1", 512, High);
     c.run_new("normal", "host2", 576, Normal);

@@ -29,7 +29,7 @@ fn team_images(is_open: bool) -> Kind {
 }
 
 #[test]
-fn disk_images_are_closed_to_teams_unless_an_administrator_opens_them() {
+fn teams_cannot_use_disk_images_unless_an_administrator_allows_it() {
     let (mut c, token) = with_team();
     let role = RoleBinding {
         role: Role::Viewer.into(),
@@ -50,7 +50,7 @@ fn disk_images_are_closed_to_teams_unless_an_administrator_opens_them() {
 }
 
 #[test]
-fn a_team_neither_sees_nor_copies_images_that_were_brought_for_one_vm() {
+fn team_cannot_see_or_copy_images_imported_for_a_single_vm() {
     let (mut c, token) = with_team();
     c.ok(team_images(true));
     let record = Command {
@@ -118,7 +118,7 @@ fn a_team_cancels_only_the_imports_of_its_own_volumes() {
 }
 
 #[test]
-fn only_an_operator_of_the_cluster_exceeds_a_teams_number_of_volumes() {
+fn only_a_cluster_operator_can_exceed_the_team_volume_limit() {
     let (mut c, token) = with_team();
     let for_team = |number: usize| {
         let volume = Some(Volume {

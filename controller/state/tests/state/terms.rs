@@ -1,4 +1,4 @@
-//! The chosen witnesses, hosts' terms, and the timeouts that follow from them.
+//! Witness selection, the terms of the hosts' lease keepers, and the resulting timeouts.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -62,7 +62,7 @@ fn timeout_ms(c: &Cluster) -> u64 {
     c.state.timeout_ms_of(c.state.host("host1").unwrap())
 }
 
-/// host1 has its first terms.
+/// A cluster in which host1 has been offered its first keeper terms.
 fn cluster() -> Cluster {
     let mut c = Cluster::with_hosts(&[]);
     c.ok(Kind::RegisterHost(with_keeper("host1")));

@@ -113,7 +113,7 @@ fn host_for(c: &Cluster, name: &str) -> Option<String> {
 }
 
 #[test]
-fn the_target_gets_the_job_and_the_source_the_offer_while_both_are_up() {
+fn transfer_is_sent_to_source_and_target_only_while_both_are_up() {
     let mut c = stopped();
     begin_move(&mut c, "data", "local-host2");
     let offer = desired(&c.state, "host1").offers.remove(0);
@@ -150,7 +150,7 @@ fn a_snapshot_does_not_prevent_a_migration_with_its_disks() {
 }
 
 #[test]
-fn a_snapshot_that_returns_is_stored_under_a_new_id() {
+fn snapshot_moved_back_to_its_pool_is_stored_under_a_new_id() {
     let mut c = stopped();
     for host in ["host2", "host1"] {
         c.ok(move_snapshot("a", &format!("local-{host}")));
@@ -176,7 +176,7 @@ fn deleting_a_moving_snapshot_removes_both_copies() {
 }
 
 #[test]
-fn a_snapshot_does_not_move_away_from_its_restore() {
+fn snapshot_cannot_move_while_a_restore_needs_it() {
     let mut c = stopped();
     c.ok(restore("vm1", "a", ""));
     let fault = c.fault(move_snapshot("a", "local-host2"));
@@ -186,7 +186,7 @@ fn a_snapshot_does_not_move_away_from_its_restore() {
 }
 
 #[test]
-fn a_restore_first_brings_its_snapshot_to_the_volumes() {
+fn restore_first_moves_the_snapshot_to_the_host_of_the_volumes() {
     for (clone, vm, volume) in [("", "vm1", "data"), ("vm2", "vm2", "vm2-data")] {
         let mut c = left_behind();
         let id = c.ok(restore("vm1", "a", clone)).operation;
@@ -235,7 +235,7 @@ fn a_restored_cluster_keeps_the_copy_of_a_snapshot_that_was_moving_in_the_backup
     lost.ok(move_snapshot("a", "local-host2"));
     let moving = snapshot(&lost);
     let first = moving.moving.as_ref().unwrap().number;
-    // The move was committed after the backup, or a further one was too.
+    // After the backup, either this move was committed, or a second move was committed as well.
     for number in [first, first + 1] {
         let mut c = restored(&lost.state, &lost);
         let late = c.apply(snapshot_copied("", &moving, Some(Code::Internal)));

@@ -1,4 +1,4 @@
-//! Hosts that the leader does not hear but cannot declare down.
+//! Hosts that the leader cannot reach but cannot declare down.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -85,7 +85,7 @@ fn end_switch_off(since_ms: u64, failure: Option<Code>) -> Kind {
 }
 
 #[test]
-fn only_changes_of_a_host_that_is_up_are_events() {
+fn reachability_events_are_emitted_only_for_changes_of_an_up_host() {
     let mut c = running();
     let events = c.events_of(note_unreachable("host1", HEARD));
     assert!(
@@ -158,7 +158,7 @@ fn a_cluster_shutdown_does_not_wait_for_an_unreachable_host() {
 }
 
 #[test]
-fn a_fence_lasts_until_the_host_is_down_or_heard_again() {
+fn fencing_lasts_until_the_host_is_down_or_reachable_again() {
     assert_eq!(running().refused(fence("host1")), Code::HostUp);
     for end in [
         host_down("host1"),
@@ -224,7 +224,7 @@ fn a_bmc_acts_only_while_witnesses_are_missing() {
 }
 
 #[test]
-fn a_power_cut_is_prompt_only_after_the_leases_are_known_to_have_expired() {
+fn power_cut_is_immediate_only_after_the_leases_have_expired() {
     let mut c = with_bmc(None);
     c.ok(create_volume("db", "", 1 << 20));
     c.ok(highly_available(create_with_disks("vm2", &["db"])));

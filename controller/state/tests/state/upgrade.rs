@@ -1,4 +1,4 @@
-//! Upgrades in the log: a migration whose source and target are two VMMs of one host, by the same rules.
+//! VMM upgrades in the log. An upgrade is a migration between two VMMs on one host, and follows the same rules.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -11,7 +11,7 @@ use drover_state::levels::KVM_CPUS;
 use drover_state::preflight::preflight;
 use drover_state::{State, desired};
 
-/// Plans an upgrade and brings it to where the target listens; its id.
+/// Plans an upgrade, advances it until the target listens, and returns its id.
 fn upgrading(c: &mut Cluster, vm: &str, host: &str) -> String {
     let id = c.ok(upgrade(vm, host)).migration.unwrap().id;
     c.ok(advance(&id, MigrationPhase::Preparing, ""));
@@ -20,7 +20,7 @@ fn upgrading(c: &mut Cluster, vm: &str, host: &str) -> String {
 }
 
 #[test]
-fn an_upgrade_goes_through_the_same_phases_and_moves_the_right_to_run_to_the_next_epoch_on_the_same_host() {
+fn upgrade_passes_the_migration_phases_and_raises_the_epoch_in_place() {
     let mut c = Cluster::running();
     let id = c.ok(upgrade("vm1", "host1")).migration.unwrap().id;
     assert_eq!(desired(&c.state, "host1").vms.len(), 1, "only planned");
@@ -116,7 +116,7 @@ fn memory_is_counted_once_on_a_host_where_two_vmms_share_it() {
 }
 
 #[test]
-fn what_cannot_be_upgraded_is_refused_with_its_code() {
+fn invalid_upgrade_requests_return_their_error_codes() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(upgrade("vm9", "host1")), Code::VmNotFound);
     assert_eq!(c.refused(upgrade("vm1", "host2")), Code::InvalidArgument);
@@ -169,7 +169,7 @@ fn what_cannot_be_upgraded_is_refused_with_its_code() {
 }
 
 #[test]
-fn an_agent_or_a_vmm_from_before_upgrades_is_told_of_beforehand() {
+fn preflight_rejects_an_agent_or_vmm_without_upgrade_support() {
     let mut c = Cluster::running();
     let plan = PlanMigration {
         vm: "vm1".into(),
@@ -200,7 +200,7 @@ fn an_agent_or_a_vmm_from_before_upgrades_is_told_of_beforehand() {
 }
 
 #[test]
-fn a_target_address_is_of_the_kind_that_the_migration_has() {
+fn target_address_type_must_match_the_migration_kind() {
     let mut c = Cluster::running();
     let id = c.ok(upgrade("vm1", "host1")).migration.unwrap().id;
     c.ok(advance(&id, MigrationPhase::Preparing, ""));
@@ -226,7 +226,7 @@ fn a_target_address_is_of_the_kind_that_the_migration_has() {
 }
 
 #[test]
-fn the_host_of_an_upgrade_that_is_declared_down_gets_no_commit() {
+fn upgrade_cannot_commit_on_a_host_that_is_down() {
     let mut c = Cluster::running();
     let id = upgrading(&mut c, "vm1", "host1");
     c.ok(host_down("host1"));
@@ -237,7 +237,7 @@ fn the_host_of_an_upgrade_that_is_declared_down_gets_no_commit() {
 }
 
 #[test]
-fn a_request_that_is_repeated_after_the_vm_moved_has_the_first_answer() {
+fn upgrade_request_repeated_after_a_move_returns_the_original_response() {
     let mut c = Cluster::running();
     let first = c.apply_as("r1", upgrade("vm1", "host1")).unwrap();
     c.ok(abort("m1", "", Code::Cancelled));

@@ -50,7 +50,7 @@ fn set(vcpus: u32) -> Kind {
 }
 
 #[test]
-fn the_numbers_of_a_new_vm_are_checked() {
+fn vcpu_counts_of_a_new_vm_are_validated() {
     let mut c = cluster();
     for (vcpus, max_vcpus, field) in [
         (129, 0, "spec.vcpus"),
@@ -98,7 +98,7 @@ fn a_running_vm_gets_more_vcpus_up_to_its_maximum() {
 }
 
 #[test]
-fn an_addition_waits_for_a_snapshot_and_a_migration() {
+fn vcpu_hot_plug_is_rejected_during_a_snapshot_or_migration() {
     let mut c = running();
     c.ok(take("vm1", "before"));
     assert_eq!(c.refused(set(3)), Code::SnapshotActive);
@@ -109,7 +109,7 @@ fn an_addition_waits_for_a_snapshot_and_a_migration() {
 }
 
 #[test]
-fn an_addition_needs_room_on_the_host() {
+fn vcpu_hot_plug_needs_capacity_on_the_host() {
     let mut c = running();
     c.ok(sized("large", 125, 0));
     c.run("large", "host1");
@@ -122,7 +122,7 @@ fn an_addition_needs_room_on_the_host() {
 }
 
 #[test]
-fn older_hosts_take_no_vm_with_a_maximum() {
+fn older_hosts_cannot_run_a_vm_with_max_vcpus() {
     let mut c = running();
     register(&mut c, "host2", 11, true);
     register(&mut c, "host3", 12, false);
@@ -160,7 +160,7 @@ fn uefi_with_1_tib_needs_a_cpu_profile_with_large_pages() {
 }
 
 #[test]
-fn a_guest_with_an_agent_port_moves_only_to_hosts_that_build_it() {
+fn guest_with_an_agent_port_migrates_only_to_hosts_that_support_it() {
     let mut c = cluster();
     let spec = Some(VmSpec {
         guest_agent: true,

@@ -123,7 +123,7 @@ fn every_command_that_can_change_the_data_invalidates_an_export() {
 }
 
 #[test]
-fn an_nbd_volume_is_refused_with_the_command_that_copies_it() {
+fn nbd_volume_export_is_rejected_with_a_suggested_copy_command() {
     let mut c = Cluster::new();
     let volume = Some(Volume {
         name: "data".into(),

@@ -1,4 +1,4 @@
-//! Moves of volumes between pools: which copy counts, and which is removed.
+//! Volume moves between pools: which copy is used afterwards, and which is removed.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -49,7 +49,7 @@ pub fn move_to(name: &str, pool: &str) -> Kind {
     })
 }
 
-/// Returns the content id of the copy.
+/// Starts a volume move, and returns the content id of the copy.
 pub fn begin_move(c: &mut Cluster, name: &str, pool: &str) -> u64 {
     c.ok(move_to(name, pool))
         .volume
@@ -88,7 +88,7 @@ pub fn removals(c: &Cluster) -> Vec<(String, u64)> {
 }
 
 #[test]
-fn the_old_file_is_removed_only_after_the_copy_counts() {
+fn old_file_is_removed_only_after_the_move_commits() {
     let mut c = cluster();
     let old = data(&c);
     let copy = begin_move(&mut c, "data", "fast");
@@ -109,7 +109,7 @@ fn the_old_file_is_removed_only_after_the_copy_counts() {
 }
 
 #[test]
-fn a_start_a_cancel_and_a_failure_each_win_against_a_later_report() {
+fn late_copy_report_is_ignored_after_a_start_cancel_or_failure() {
     type Ending = fn(&mut Cluster, u64);
     let endings: [(Ending, &str); 3] = [
         (|c, _| run_again(c, "vm1", "host1"), "volume_in_use"),
@@ -136,7 +136,7 @@ fn a_start_a_cancel_and_a_failure_each_win_against_a_later_report() {
 }
 
 #[test]
-fn an_earlier_move_cannot_end_the_next_one() {
+fn report_for_an_earlier_move_does_not_end_the_current_move() {
     let mut c = cluster();
     let first = begin_move(&mut c, "data", "fast");
     c.ok(cancel(0));
@@ -147,7 +147,7 @@ fn an_earlier_move_cannot_end_the_next_one() {
 }
 
 #[test]
-fn another_host_takes_over_and_without_one_the_move_says_why_it_waits() {
+fn move_is_reassigned_to_another_host_or_waits_with_a_reason() {
     let mut c = cluster();
     let copy = begin_move(&mut c, "data", "fast");
     let orders =
@@ -162,7 +162,7 @@ fn another_host_takes_over_and_without_one_the_move_says_why_it_waits() {
 }
 
 #[test]
-fn a_moving_volume_is_not_changed_otherwise() {
+fn moving_volume_rejects_other_changes() {
     let mut c = cluster();
     begin_move(&mut c, "data", "fast");
     c.ok(create_volume("free", "", MIB));
@@ -184,7 +184,7 @@ fn a_moving_volume_is_not_changed_otherwise() {
 }
 
 #[test]
-fn a_move_is_refused_with_its_obstacle() {
+fn impossible_move_is_rejected_with_a_reason() {
     let mut c = cluster();
     assert_eq!(c.refused(move_to("none", "fast")), Code::VolumeNotFound);
     assert_eq!(c.refused(move_to("data", "slow")), Code::PoolNotFound);

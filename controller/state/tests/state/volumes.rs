@@ -1,4 +1,4 @@
-//! Volumes: who may have one, where a VM that has one may be, and when it goes.
+//! Volumes: attachment rules, their effect on placement, and deletion.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -14,7 +14,7 @@ use drover_state::{State, desired};
 
 const MIB: u64 = 1 << 20;
 
-/// host3 lacks the pool; volume data is there.
+/// A cluster with the volume `data`, whose pool host3 lacks.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RegisterHost(HostSpec {
@@ -35,7 +35,7 @@ fn refusal(c: &mut Cluster, kind: Kind) -> (Code, String) {
 }
 
 #[test]
-fn a_volume_is_made_of_what_was_asked_for_and_of_the_leaders_clock() {
+fn new_volume_has_the_requested_fields_and_the_leaders_timestamp() {
     let mut c = cluster();
     let Kind::CreateVolume(mut create) = create_volume("more", "default", MIB) else {
         unreachable!()
@@ -53,7 +53,7 @@ fn a_volume_is_made_of_what_was_asked_for_and_of_the_leaders_clock() {
 }
 
 #[test]
-fn a_volume_out_of_its_form_is_refused_by_field() {
+fn invalid_volume_is_rejected_with_the_field_name() {
     let mut c = cluster();
     let invalid = Code::InvalidArgument;
     for (kind, wanted) in [
@@ -106,7 +106,7 @@ fn a_volume_that_is_written_to_belongs_to_one_vm() {
 }
 
 #[test]
-fn what_a_deleted_volume_held_is_removed_by_one_host_that_reaches_it_unless_it_is_to_be_kept() {
+fn one_host_removes_a_deleted_volumes_data_unless_it_is_kept() {
     let removals = |c: &Cluster, host: &str| desired(&c.state, host).removals;
     let mut c = cluster();
     c.ok(create_volume("kept", "", MIB));
@@ -123,7 +123,7 @@ fn what_a_deleted_volume_held_is_removed_by_one_host_that_reaches_it_unless_it_i
     assert_eq!((removals(&c, "host2").len(), removals(&c, "host3").len()), (0, 0));
     c.ok(host_down("host1"));
     assert_eq!(removals(&c, "host2"), ordered);
-    // One of its name has a file of its own, whoever removes the other however late.
+    // A new volume of the same name gets its own file, so a late removal of the old file cannot affect it.
     let other = c.ok(create_volume("data", "", MIB)).volume.unwrap();
     assert_ne!(other.content_id, ordered[0].content_id);
     c.ok(content_removed("data", ordered[0].content_id));
@@ -133,10 +133,10 @@ fn what_a_deleted_volume_held_is_removed_by_one_host_that_reaches_it_unless_it_i
 }
 
 #[test]
-fn no_two_contents_of_a_name_have_one_number_also_within_a_millisecond_and_where_the_clock_goes_back() {
+fn content_ids_are_unique_even_if_the_clock_stalls_or_steps_back() {
     let mut c = cluster();
     let mut seen = std::collections::BTreeSet::new();
-    // Each step takes a millisecond here: 2 back, one is made in that of the one before.
+    // Each command takes 1 ms, so going back 2 ms creates a volume at the same time as the previous volume.
     for back in [0, 2, 2, 500] {
         c.ok(delete_volume("data"));
         c.now_ms -= back;
@@ -184,7 +184,7 @@ fn news(name: &str, content: u64, news: VolumeUpdate) -> Kind {
 }
 
 #[test]
-fn a_volume_of_an_image_is_nobodys_until_a_host_has_filled_it() {
+fn volume_cannot_be_used_until_its_image_is_imported() {
     let mut c = cluster();
     let debian = [image("debian", "d1", 3 * MIB - 512)];
     for host in ["host1", "host2", "host3"] {
@@ -206,7 +206,7 @@ fn a_volume_of_an_image_is_nobodys_until_a_host_has_filled_it() {
         assert_eq!(refusal(c, Kind::ResizeVolume(grown)).0, Code::VolumeNotReady);
     };
     not_ready(&mut c);
-    // It is another host's to fill where the first is down or has another image by now, and nobody's where none has it.
+    // The import moves to another host if the first is down or its image changed. It waits if no host has the image.
     has_images(&mut c, "host1", &[image("debian", "d2", 3 * MIB)]);
     assert_eq!(fills(&c, "host1").len(), 0);
     assert_eq!(fills(&c, "host2").len(), 1);
@@ -230,11 +230,11 @@ fn a_volume_of_an_image_is_nobodys_until_a_host_has_filled_it() {
 }
 
 #[test]
-fn a_volume_that_could_not_be_filled_says_why_until_it_is_deleted_and_what_there_is_of_it_goes() {
+fn failed_import_keeps_its_reason_and_deletion_removes_partial_data() {
     let mut c = cluster();
     has_images(&mut c, "host1", &[image("debian", "d1", MIB)]);
     let made = c.ok(create_of("root", "debian", 2 * MIB)).volume.unwrap();
-    // By the host that is asked, not by one that was.
+    // Only the currently assigned host can report a failure.
     has_images(&mut c, "host2", &[image("debian", "d1", MIB)]);
     c.ok(host_down("host1"));
     assert!(!c.ok(news("root", made.content_id, VolumeUpdate::Failed)).current);
@@ -257,7 +257,7 @@ fn a_volume_that_could_not_be_filled_says_why_until_it_is_deleted_and_what_there
 }
 
 #[test]
-fn an_image_that_no_volume_can_be_made_of_is_refused_by_field() {
+fn unusable_import_image_is_rejected_with_the_field_name() {
     let mut c = cluster();
     has_images(
         &mut c,
@@ -292,7 +292,7 @@ fn an_image_that_no_volume_can_be_made_of_is_refused_by_field() {
 }
 
 #[test]
-fn the_refusal_of_what_is_no_disk_image_says_what_to_do_with_it() {
+fn importing_a_non_disk_image_fails_with_a_remedy() {
     let mut c = cluster();
     let packed = Image {
         kind: "initrd".into(),
@@ -314,7 +314,7 @@ fn the_refusal_of_what_is_no_disk_image_says_what_to_do_with_it() {
 }
 
 #[test]
-fn a_vm_that_is_being_deleted_has_its_volume_until_it_is_gone() {
+fn vm_keeps_its_volume_until_its_deletion_completes() {
     let mut c = cluster();
     c.ok(create_with_disks("vm1", &["data"]));
     c.run("vm1", "host1");
@@ -328,7 +328,7 @@ fn a_vm_that_is_being_deleted_has_its_volume_until_it_is_gone() {
 }
 
 #[test]
-fn disks_out_of_their_form_are_refused_by_field() {
+fn invalid_disks_are_rejected_with_the_field_name() {
     let mut c = cluster();
     let volume = "spec.disks.volume".to_owned();
     assert_eq!(
@@ -422,7 +422,7 @@ fn a_failed_vm_is_placed_again_only_where_its_pool_is() {
 }
 
 #[test]
-fn a_host_is_told_the_volumes_of_its_vms_and_whether_they_were_used() {
+fn desired_state_lists_volumes_and_whether_they_are_initialized() {
     let mut c = cluster();
     c.ok(create_with_disks("vm1", &["data"]));
     c.ok(place("vm1", "host1", 0));
@@ -444,7 +444,7 @@ fn a_host_is_told_the_volumes_of_its_vms_and_whether_they_were_used() {
 }
 
 #[test]
-fn a_repeated_request_for_a_volume_gets_the_first_answer() {
+fn repeated_volume_request_returns_the_original_response() {
     let mut c = cluster();
     let first = c.apply_as("r1", create_volume("more", "", MIB)).unwrap();
     assert_eq!(c.apply_as("r1", create_volume("more", "", MIB)).unwrap(), first);

@@ -74,7 +74,7 @@ fn work(c: &mut Cluster, kind: Kind) -> (Vec<Topic>, u64) {
 }
 
 #[test]
-fn ten_times_the_hosts_need_no_more_work_for_a_change() {
+fn cost_of_a_change_does_not_grow_with_ten_times_the_hosts() {
     let (mut small, mut large) = (cluster(20), cluster(200));
     let changes = [
         update("new", |change| change.priority = 1),
@@ -102,7 +102,7 @@ fn ten_times_the_hosts_need_no_more_work_for_a_change() {
 }
 
 #[test]
-fn a_host_that_joins_a_network_sends_its_members_only_the_peers() {
+fn host_joining_a_network_updates_only_the_peer_lists_of_other_hosts() {
     let mut c = cluster(10);
     let mut known = desired(&c.state, "h0");
     for kind in life("new", "h7", "net0") {
@@ -117,7 +117,7 @@ fn a_host_that_joins_a_network_sends_its_members_only_the_peers() {
 }
 
 #[test]
-fn policies_and_groups_wake_only_the_hosts_concerned() {
+fn firewall_changes_wake_only_the_affected_hosts() {
     let mut c = cluster(20);
     let host = |name: &str| Topic::Host(name.to_owned());
     c.ok(set_tier("a0", "db"));

@@ -1,4 +1,4 @@
-//! Three hosts with agents, a leader and the files in their pools, for tests that follow work to its end.
+//! A simulation of three hosts, their agents and pool files, and a leader, for tests that run work to completion.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use crate::volume_moves::copied;
 pub const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 pub const BYTES: u64 = 8 << 20;
 const ROUND_MS: u64 = 2_000;
-/// Far more than any drain here needs, and less than its deadline.
+/// The round limit for a drain: far more than any test needs, but shorter than the drain's deadline.
 const ROUNDS_MAX: usize = 200;
 
 /// The pools that each host has besides `local-HOST`.
@@ -34,7 +34,7 @@ pub enum Pools {
     Ceph,
 }
 
-/// Pool, name and content.
+/// A file in a pool, as (pool, stored name, content id).
 type File = (String, String, u64);
 
 fn file_of(volume: &Volume) -> File {
@@ -200,7 +200,7 @@ impl World {
         self.c.ok(Kind::RegisterHost(spec));
     }
 
-    /// Everybody takes a step.
+    /// Advances the clock, and lets the agents and the leader each take one step.
     pub fn round(&mut self) {
         self.c.now_ms += ROUND_MS;
         for host in HOSTS {
@@ -222,7 +222,7 @@ impl World {
         (0..count).for_each(|_| self.round());
     }
 
-    /// Plays until the drain of host1 has ended, and calls `watch` after each round. Returns why it has failed, if it has.
+    /// Runs rounds until the drain of host1 ends, calling `watch` after each. Returns the failure reason, if any.
     pub fn finish_drain(&mut self, watch: impl Fn(&Self)) -> Option<String> {
         for _ in 0..ROUNDS_MAX {
             if self.phase() != DrainPhase::Moving {
@@ -241,7 +241,7 @@ impl World {
         }
     }
 
-    /// No reference is broken, and all data has its file.
+    /// Asserts that no reference is broken and that all recorded data has a file.
     pub fn check(&self) {
         let state = &self.c.state;
         assert_eq!(broken_references(state), [""; 0]);
@@ -280,7 +280,7 @@ impl World {
         }
     }
 
-    /// Returns the report.
+    /// Runs a job on the host, and returns its report.
     fn do_job(&mut self, host: &str, work: Option<Work>) -> Kind {
         match work {
             Some(Work::Removal(removal)) => {
@@ -333,7 +333,7 @@ impl World {
         }
     }
 
-    /// Returns whether that has succeeded.
+    /// Writes the file to its pool. Returns whether the write succeeded.
     fn write(&mut self, file: File) -> bool {
         let is_written = file.0 != self.full_pool && !self.fails();
         self.files.extend(is_written.then_some(file));

@@ -1,4 +1,4 @@
-//! A small cluster's state and short words for its commands.
+//! A small test cluster, and builders for its commands.
 
 mod starts;
 
@@ -71,7 +71,7 @@ pub fn host_with_firmware(name: &str) -> HostSpec {
     spec
 }
 
-/// What is installed on every host, and runs on it.
+/// The VMM build that is installed and running on every test host.
 pub fn vmm_build() -> VmmBuild {
     VmmBuild {
         version: "0.1.0".into(),
@@ -89,7 +89,7 @@ pub fn vm_spec(name: &str) -> VmSpec {
     }
 }
 
-/// One state and a clock that only rises.
+/// A cluster state with a monotonic clock.
 #[derive(Clone)]
 pub struct Cluster {
     pub state: State,
@@ -109,7 +109,7 @@ impl Cluster {
         cluster
     }
 
-    /// With vm1 running on host1 at epoch 1.
+    /// A cluster with vm1 running on host1 at epoch 1.
     pub fn running() -> Self {
         let mut cluster = Self::new();
         cluster.ok(create("vm1"));
@@ -142,12 +142,12 @@ impl Cluster {
         self.apply(kind).unwrap()
     }
 
-    /// The refusal's code.
+    /// Applies a command that must be rejected, and returns the error code.
     pub fn refused(&mut self, kind: Kind) -> Code {
         self.fault(kind).code
     }
 
-    /// The refusal; the state must not have changed, except for the audit log.
+    /// Applies a command that must be rejected, and returns the error. Asserts that only the audit log changed.
     pub fn fault(&mut self, kind: Kind) -> ApiError {
         let before = without_audit(&self.state);
         let fault = self.apply(kind).unwrap_err();
@@ -162,7 +162,7 @@ impl Cluster {
         self.ok(report(host, vm, epoch + 1, VmState::Running));
     }
 
-    /// Plans a migration and brings it to PRE_COPY; its id.
+    /// Plans a migration, advances it to PRE_COPY, and returns its id.
     pub fn copying(&mut self, vm: &str, to: &str) -> String {
         let id = self.ok(plan(vm, to)).migration.unwrap().id;
         self.ok(advance(&id, MigrationPhase::Preparing, ""));
@@ -201,7 +201,7 @@ impl Cluster {
     }
 }
 
-/// The state but for the audit log, which also records refusals.
+/// The state without the audit log, which also records rejected commands.
 pub fn without_audit(state: &State) -> StateSnapshot {
     StateSnapshot {
         audit: Vec::new(),
@@ -246,7 +246,7 @@ pub fn delete(name: &str) -> Kind {
     Kind::DeleteVm(DeleteVm { name: name.into() })
 }
 
-/// vm with these disks: names, `:ro` behind those that it only reads.
+/// Creates a VM with these volumes as disks. The suffix `:ro` makes a disk read-only.
 pub fn create_with_disks(vm: &str, disks: &[&str]) -> Kind {
     let disk = |text: &&str| VmDisk {
         volume: text.trim_end_matches(":ro").into(),
@@ -262,7 +262,7 @@ pub fn create_with_disks(vm: &str, disks: &[&str]) -> Kind {
     })
 }
 
-/// `volume`: its name, with `:ro` behind it if the VM only reads it.
+/// Attaches a volume by name. The suffix `:ro` makes the disk read-only.
 pub fn attach_disk(vm: &str, volume: &str) -> Kind {
     Kind::AttachDisk(drover_proto::v1::AttachDisk {
         vm: vm.into(),
@@ -299,7 +299,7 @@ pub fn delete_volume(name: &str) -> Kind {
     })
 }
 
-/// A host has removed the content of this number.
+/// A host's report that it has removed the volume content with this id.
 pub fn content_removed(volume: &str, content: u64) -> Kind {
     Kind::ReportSnapshot(ReportSnapshotRequest {
         host: "host1".into(),
@@ -314,7 +314,7 @@ pub fn content_removed(volume: &str, content: u64) -> Kind {
     })
 }
 
-/// vm with these NICs: `network[,mac=…][,ip=…]`.
+/// Creates a VM with these NICs, each given as `network[,mac=…][,ip=…]`.
 pub fn create_with_nics(vm: &str, nics: &[&str]) -> Kind {
     let nic = |text: &&str| {
         let mut parts = text.split(',');
@@ -339,7 +339,7 @@ pub fn create_with_nics(vm: &str, nics: &[&str]) -> Kind {
     })
 }
 
-/// A network with a subnet, or without one when that is empty; of kind vxlan unless `vni` is 0.
+/// Creates a network. An empty `subnet` means none; a nonzero `vni` makes it a VXLAN network.
 pub fn create_network(name: &str, vni: u32, subnet: &str) -> Kind {
     let mut network = Network {
         name: name.into(),
@@ -374,7 +374,7 @@ pub fn drop_snapshot(vm: &str, name: &str) -> Kind {
     })
 }
 
-/// In place, or as the new VM `clone`.
+/// Restores a snapshot as the new VM `clone`, or in place if `clone` is empty.
 pub fn restore(vm: &str, snapshot: &str, clone: &str) -> Kind {
     Kind::RestoreVm(RestoreVm {
         vm: vm.into(),
@@ -385,7 +385,7 @@ pub fn restore(vm: &str, snapshot: &str, clone: &str) -> Kind {
     })
 }
 
-/// As the new VM `clone`, with addresses of its own.
+/// Restores a snapshot as the new VM `clone`, with new addresses.
 pub fn clone_anew(vm: &str, snapshot: &str, clone: &str) -> Kind {
     Kind::RestoreVm(RestoreVm {
         vm: vm.into(),
@@ -458,7 +458,7 @@ pub fn report(host: &str, vm: &str, epoch: u64, state: VmState) -> Kind {
     })
 }
 
-/// The run has failed for this reason.
+/// A host's report that the run has failed with `code`.
 pub fn report_failure(host: &str, vm: &str, epoch: u64, code: Code) -> Kind {
     Kind::ReportVm(ReportVmRequest {
         host: host.into(),
@@ -544,7 +544,7 @@ pub fn host_up(host: &str, boot_id: &str) -> Kind {
     })
 }
 
-/// The same command, for a VM with `--restart on-failure`.
+/// Sets `--restart on-failure` in a `CreateVm` command.
 pub fn highly_available(mut create: Kind) -> Kind {
     if let Kind::CreateVm(create) = &mut create {
         create

@@ -1,4 +1,4 @@
-//! A cluster at the newest feature level, whose leader starts what the queue plans.
+//! A test cluster at the newest feature level that applies the start queue's plans.
 
 use std::collections::BTreeMap;
 
