@@ -1,7 +1,7 @@
 //! Decides which backup work begins next. It runs on the leader, because it reads all VMs, which `apply` must not do.
 //!
-//! Restores come first, then the other requests of users, then retries, and then the scheduled work that has waited longest.
-//! Scheduled work becomes an operation only when its turn has come.
+//! Restores come first, then the other requests of users, then retries, and then the scheduled work that has waited
+//! longest. Scheduled work becomes an operation only when the concurrency limits allow it to start.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{BackupTask, Command, ScheduleBackup, StartBackupTask, Vm};
@@ -14,10 +14,10 @@ use crate::state::backups::{TaskBy, is_read, policy_of};
 use crate::state::index::VmBy;
 use crate::vms::uuid::uuid_of;
 
-/// Commands of one plan; the next one has the rest.
+/// Maximum number of commands in one plan. The remaining work goes into the next plan.
 const COMMANDS_MAX: usize = 64;
 
-/// Each command is tried on a copy of the state, so that the later ones see which places are taken.
+/// Each command is applied to a copy of the state, so that later commands see which concurrency slots are in use.
 struct Plan {
     state: State,
     now_ms: u64,
@@ -78,7 +78,7 @@ pub fn plan(state: &State, now_ms: u64, with_schedule: bool) -> Vec<Kind> {
     plan.commands
 }
 
-/// The work that is due in stores with room, sorted by the event since which it has not been done.
+/// The due work in stores below their concurrency limit, longest waiting first (by event number).
 fn due_work(state: &State, now_ms: u64) -> Vec<(u64, ScheduleBackup)> {
     let work = |uuid: &str, store: &str, policy: &str| ScheduleBackup {
         uuid: uuid.to_owned(),

@@ -42,7 +42,7 @@ pub const NETWORKS: u32 = 1;
 /// Guests are shown CPU features beyond their profile that all hosts have.
 pub const OPTIONAL_CPU_FEATURES: u32 = 1;
 
-/// Any problem of an image keeps VMs away, not only the kind "invalid".
+/// VMs cannot use an image with any reported problem. Below this level only the kind "invalid" is rejected.
 pub const IMAGE_PROBLEMS: u32 = 1;
 
 /// Users, roles and tokens, the audit log, and labels of VMs. `Command.from`, `token` and `if_match` are set only from this
@@ -52,7 +52,7 @@ pub const ACCESS: u32 = 1;
 /// A migration to a named host is refused if that host is in quarantine. Below this level only a selected target is checked.
 pub const QUARANTINED_TARGETS: u32 = 2;
 
-/// Migrations record whether their source was cordoned; the others are kept for balancing.
+/// Migrations record whether their source was cordoned; those from uncordoned hosts are kept for balancing.
 pub const CORDONED_SOURCES: u32 = 2;
 
 /// A grace period after most hosts were lost together; quarantine spares the last usable hosts and VMs whose host returns.
@@ -61,13 +61,13 @@ pub const GRACE_PERIODS: u32 = 2;
 /// `apply` refuses another boot or installation under the name of a host that is up.
 pub const TAKEOVER_CHECKS: u32 = 2;
 
-/// `apply` refuses a registration that the removal of its host, or the registration of another boot, has overtaken.
+/// `apply` rejects a stale registration: its host has since been removed, or has registered with another boot.
 pub const HOST_UPDATES: u32 = 2;
 
-/// `apply` ignores the spec of a registration that a later one of the same boot has overtaken.
+/// `apply` ignores the spec of a registration if a later registration of the same boot was already applied.
 pub const ORDERED_REGISTRATIONS: u32 = 3;
 
-/// An agent that returns with its data folder, after another installation had the host, keeps its runs without a lease.
+/// An agent that returns with its data folder after another installation replaced it keeps its lease-free runs.
 pub const RETURNING_AGENTS: u32 = 2;
 
 /// The state records that a host must be switched on again.
@@ -85,26 +85,26 @@ pub const DRAINS_YIELD: u32 = 2;
 /// A restore gives adopted runs a higher lease revision than any that their VMMs can have seen.
 pub const RESTORED_LEASES: u32 = 2;
 
-/// After a restore of the cluster, VMs that no host reports are held and the pools' volumes are adopted. No run begins while
-/// another VM may write to its volume. A snapshot is restored only into volumes that its VM still has, and cancelling that
-/// brings the VM's specification back.
+/// After a restore of the cluster, VMs that no host reports are held and the pools' volumes are adopted. No run begins
+/// while another VM may write to its volume. A snapshot is restored only into volumes that its VM still has, and a
+/// cancelled restore reverts the VM's specification.
 pub const SAFE_RESTORES: u32 = 2;
 
-/// Every backup that can be made can be restored. Below this level only those of up to half the size.
+/// Cluster backups up to the maximum size can be restored. Below this level the limit is half that size.
 pub const LARGE_BACKUPS: u32 = 2;
 
-/// A shutdown ends with a stopped VM. Before, the VM stayed pending once its host was known to be off, and started again if
-/// a stop and a start had come just before.
+/// A shutdown always leaves the VM stopped. Below this level the VM stayed pending once its host was known to be off,
+/// and restarted if a stop and a start had just preceded the shutdown.
 pub const LOST_SHUTDOWNS: u32 = 2;
 
 /// The CPU profile `cluster`, which is the default.
 pub const CLUSTER_CPUS: u32 = 2;
 
-/// Guests in networks with NAT are configured by DHCP, and a host without tunnels is refused with the remedy.
+/// Guests in NAT networks are configured by DHCP, and the error for a host without tunnels says how to fix it.
 pub const NAT_DEFAULTS: u32 = 2;
 
-/// VMs have UUIDs, by which their snapshots, migrations and events refer to them. A snapshot prevents the deletion of what
-/// its restore needs.
+/// VMs have UUIDs, by which their snapshots, migrations and events refer to them. A snapshot prevents the deletion of
+/// the objects that its restore needs.
 pub const IDENTITIES: u32 = 2;
 
 /// Boot modes, the UEFI variables, the boot order and the CD-ROM drive.
@@ -117,16 +117,16 @@ pub const VOLUME_MOVES: u32 = 2;
 /// can get another pool. Every new obstacle to a failover causes an event.
 pub const LOCAL_POOLS: u32 = 3;
 
-/// Each user has request ids of its own.
+/// Request ids are scoped per user.
 pub const USERS_REQUEST_IDS: u32 = 2;
 
 /// `Command.if_match` can list several revisions, separated by commas.
 pub const REVISION_LISTS: u32 = 2;
 
-/// Certificates can be revoked, those of removed controllers are, and the renewal of root's is audited.
+/// Certificates can be revoked. Removing a controller revokes its certificate. Renewing root's certificate is audited.
 pub const REVOCATIONS: u32 = 2;
 
-/// A volume that snapshots read cannot be resized, and a team keeps the volumes that it takes from its VMs.
+/// A volume that snapshots read cannot be resized, and a team keeps the volumes that it detaches from its VMs.
 pub const TEAM_VOLUMES: u32 = 2;
 
 /// A clone gets the placement rules that its source has now.
@@ -136,7 +136,7 @@ pub const CLONED_RULES: u32 = 2;
 /// from this level on.
 pub const CHECKED_CALLERS: u32 = 3;
 
-/// Teams list images, create and delete their volumes, and keep those of a VM that anybody deletes. They can have quotas.
+/// Teams can list images, create and delete volumes, and have quotas. They keep the volumes of their deleted VMs.
 pub const TEAM_STORAGE: u32 = 3;
 
 /// The state records problems of hosts and the hosts on which a VM has failed, and overdue starts are cancelled.
@@ -148,7 +148,7 @@ pub const SECOND_LINKS: u32 = 3;
 /// Autostart, and starts in the order of priority after a power cut.
 pub const AUTOSTART: u32 = 3;
 
-/// A restore that raises the feature level of its backup drops the backup's hold of that level.
+/// A cluster restore that raises the backup's feature level also releases the backup's feature level hold.
 pub const ENDED_HOLDS: u32 = 3;
 
 /// Only VMs that their storage does not fence wait for a BMC, and a power cut that no VM needs is cancelled.
@@ -169,20 +169,20 @@ pub const DEPARTURES: u32 = 3;
 /// A run that is adopted after a restore does not prove that its volumes have files: it may still be starting.
 pub const ADOPTED_STARTS: u32 = 3;
 
-/// Guests with the CPU profile `host` do not need those flags of their first host that they cannot see.
+/// Guests with the CPU profile `host` do not require CPU flags of their first host that are invisible to guests.
 pub const HOST_ONLY_FLAGS: u32 = 3;
 
 /// Hosts report their TSC rate, address width and KVM's CPU features, runs record them, and placement compares them. An
 /// upgrade is refused if the installed VMM has too low a device model.
 pub const KVM_CPUS: u32 = 3;
 
-/// A migration expects the times of recent ones between the same hosts, instead of those of the whole cluster.
+/// A migration's time estimates come from recent migrations between the same two hosts, not from the whole cluster.
 pub const ROUTE_TIMES: u32 = 3;
 
 /// Migration policies of the cluster and of VMs. Drains and evacuations throttle.
 pub const MIGRATION_POLICIES: u32 = 3;
 
-/// Receipts contain the parts of the commit and the link's round trip.
+/// Receipts contain a breakdown of the commit time, and the link's round-trip time.
 pub const RECEIPT_DETAILS: u32 = 3;
 
 /// The forecast in a migration's record has ranges and inputs.
@@ -191,21 +191,21 @@ pub const FORECAST_RANGES: u32 = 3;
 /// A post-copy records that its source has ended, so that its target does not wait for a new connection.
 pub const ENDED_SOURCES: u32 = 3;
 
-/// A VM that is lost during a post-copy may fail over into the room that it holds on the source.
+/// A VM that is lost during a post-copy may fail over into the capacity reserved for it on the source.
 pub const FAILOVER_TO_SOURCES: u32 = 3;
 
-/// The event of a post-copy that was lost has the reason.
+/// The event for a failed post-copy includes the reason.
 pub const POST_COPY_REASONS: u32 = 3;
 
 /// Reasons and events have typed arguments. [`crate::prepare_messages`] removes them from commands below this level.
 pub const TYPED_REASONS: u32 = 3;
 
-/// A host tries a volume's new size before it counts, and pools have a largest file size.
+/// A host tests a volume's new size before the resize is committed, and pools have a maximum file size.
 pub const GROWTH_TRIALS: u32 = 3;
-/// A snapshot that a pending detach prevents is refused with the advice to repeat the detach. Refusals are replicated state.
+/// If a pending detach blocks a snapshot, the error advises repeating the detach. Errors are replicated state.
 pub(crate) const DETACH_REMEDY: u32 = 3;
 
-/// The volumes of a clone get names that fit and are free.
+/// The volumes of a clone get unused names within the length limit.
 pub const CLONE_VOLUME_NAMES: u32 = 3;
 
 /// The devices with which a run was started count as attached before its agent has reported them.
@@ -231,7 +231,7 @@ pub const VOLUME_IDENTITIES: u32 = 3;
 /// with its data, or keep its record for a reinstallation. A cordoned host gets new volumes only on request.
 pub const HOST_DATA: u32 = 3;
 
-/// Old migrations are dropped by an index, and recent moves have a limit of their own.
+/// Old migrations are pruned through an index, and recent moves have a separate limit.
 pub const INDEXED_HISTORY: u32 = 3;
 
 /// Detached disks keep their places in the boot order, users choose the boot disk, and VMs boot from the network.
@@ -243,10 +243,10 @@ pub const GUEST_CRASHES: u32 = 3;
 /// Guests boot with device model 12, which the previous release cannot run. A run's model is kept across a hand-over.
 pub const GUEST_DEVICES: u32 = 3;
 
-/// VMs have up to 128 vCPUs, and get more while they run. Memory that UEFI cannot address is refused.
+/// VMs have up to 128 vCPUs, and support vCPU hot-plug. Memory that UEFI cannot address is refused.
 pub const LARGE_VMS: u32 = 3;
 
-/// VMs have a port for the guest agent, which freezes their file systems for snapshots of only disks.
+/// VMs have a port for the guest agent, which freezes their file systems for disk-only snapshots.
 pub const GUEST_AGENT: u32 = 3;
 
 /// Backup stores and policies, and the operations that take and restore backups of VMs.
@@ -261,10 +261,10 @@ pub const FIREWALL: u32 = 3;
 /// NICs have a link state and allowances. NAT networks have isolation, port forwards, floating addresses and names.
 pub const NETWORK_OPTIONS: u32 = 3;
 
-/// The labels of a host change in one command with its BMC.
+/// One command can change both a host's labels and its BMC.
 const LABELS_WITH_BMC: u32 = 2;
 
-/// The level that a controller needs to apply the command: the one in state.proto, unless it uses a later field.
+/// The feature level needed to apply the command: as declared in state.proto, or higher if it uses a newer field.
 pub fn level_of(kind: &Kind) -> u32 {
     let host = match kind {
         Kind::RegisterHost(spec) => level_of_host(spec),
@@ -303,7 +303,7 @@ fn has_io_fields(kind: &Kind) -> bool {
     }
 }
 
-/// The level of a host's fields in every command that has them. The fields of levels 1 and 2 count only in `RegisterHost`.
+/// The feature level that a host spec's fields need. Fields of levels 1 and 2 are checked only in `RegisterHost`.
 fn level_of_host(spec: &HostSpec) -> u32 {
     let fields = [
         (spec.kvm_cpu.is_some(), KVM_CPUS),
@@ -466,7 +466,7 @@ fn uses_network_options(network: &Network) -> bool {
     before != *network
 }
 
-/// Disk images of other hypervisors and compressed ones are refused as kernels, although they have no problem.
+/// Compressed images and disk images of other hypervisors are rejected as kernels, although they are valid images.
 pub const CONVERTED_IMAGES: u32 = 2;
 
 /// Keepers extend leases through witnesses. A host that only witnesses hear is unreachable, and can be fenced.

@@ -11,8 +11,8 @@
 //! or unordered maps. So all replicas that apply the same log hold the same bytes, with or without a snapshot in
 //! between. It checks every command again, because other entries may have been committed between proposal and commit.
 //!
-//! What it does not do: it takes no decisions. Reconcilers handle timeouts, placement and retries, and propose commands
-//! like any other client.
+//! This crate initiates nothing. Reconcilers handle timeouts, placement and retries, and propose commands like any
+//! other client.
 //!
 //! The comment of `state/references.rs` says what happens to each stored reference when its target is deleted.
 
@@ -90,10 +90,10 @@ pub use vms::restore_waits::with_restore_wait;
 pub use vms::run_cpu::UnscaledRates;
 pub use vms::uuid::uuid_of;
 
-/// Checks the name of a new image by the rule for the images of VMs and volumes.
+/// Validates the name of a new image, by the same rule as the image names in VMs and volumes.
 ///
 /// # Errors
-/// `invalid_argument` of `field`.
+/// `invalid_argument` for `field`.
 pub fn check_image_name(field: &str, name: &str) -> Result<(), drover_proto::ApiError> {
     fields::image_name(field, name)
 }

@@ -1,4 +1,4 @@
-//! What teams use of their quotas, and whether a change exceeds one.
+//! Computes each team's quota usage, and checks whether a change exceeds a quota.
 //!
 //! | object | counts | for the labels of |
 //! | --- | --- | --- |
@@ -21,7 +21,7 @@ use crate::state::index::{By, VmBy};
 use crate::state::{State, specs_of};
 use crate::storage::snapshots::{is_usable, labels_of_snapshot, snapshot_spec, volume_for_run};
 
-/// What a quota limits.
+/// A resource that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
     Vcpus,
@@ -52,7 +52,7 @@ pub(crate) struct Excess {
 }
 
 impl State {
-    /// The quotas whose labels are `wanted`, by label, with their usage.
+    /// The quotas whose labels pass the filter `wanted`, sorted by label, with their usage.
     pub fn quotas_with_usage(&self, wanted: impl Fn(&String) -> bool) -> Vec<Quota> {
         let quotas = self.quotas.values().filter(|quota| wanted(&quota.label));
         quotas.map(|quota| self.quota_with_usage(quota)).collect()
@@ -66,7 +66,7 @@ impl State {
     }
 }
 
-/// The first limit above which the usage has grown. `before` is a copy of `after` from earlier in the same command.
+/// The first quota limit that an increase in usage exceeds. `before` is the state from earlier in the same command.
 pub(crate) fn find_excess(before: &State, after: &State) -> Option<Excess> {
     let mut changed = Objects {
         vms: after.vms.changed_keys().cloned().collect(),
@@ -169,7 +169,7 @@ impl Objects {
     }
 }
 
-/// The labels for which an object counts, and what it uses.
+/// The labels to which an object is charged, and the resources that it uses.
 type Charge<'a> = (&'a [String], QuotaResources);
 
 fn charge_for_vm(vm: &Vm) -> Charge<'_> {

@@ -11,18 +11,18 @@ use crate::levels::TYPED_REASONS;
 use crate::state::{State, host_of, spec_of};
 use crate::vms::uuid::uuid_of;
 
-/// The VM's name, for a message that is not only about this VM.
+/// The VM's name as a typed argument, for messages whose readers may lack access to this VM.
 pub(crate) fn vm_name(vm: &Vm) -> Text {
     Text::vm(&spec_of(vm).name, uuid_of(vm))
 }
 
-/// "`name` of VM", for a message that is not only about the snapshot's VM.
+/// "`name` of VM" as a typed argument, for messages whose readers may lack access to the snapshot's VM.
 pub(crate) fn snapshot_name(snapshot: &Snapshot, name: &str) -> Text {
     let uuid = snapshot.spec.as_ref().map_or("", |spec| spec.uuid.as_str());
     Text::about_vm(&format!("{name} of {}", snapshot.vm), &snapshot.vm, uuid)
 }
 
-/// "message [code]", as events quote a reason.
+/// Formats a reason for an event: the message, then the code in brackets.
 pub(crate) fn with_code(why: &Reason) -> Text {
     text![why, " [", &why.code, "]"]
 }
@@ -32,7 +32,7 @@ pub(crate) fn unsuitable(cause: Obstacle, explanation: impl Into<Text>) -> ApiEr
     ApiError::typed(Code::NoHostFits, Text::obstacle(cause, explanation))
 }
 
-/// Any refusal of a host as one obstacle. Its cause is the one that it names, or else follows from its code.
+/// Converts a host's placement error to one obstacle. The cause comes from the error's arguments, or else its code.
 pub(crate) fn obstacle_of(fault: &ApiError) -> Text {
     let text = Text::from(fault);
     let mut arguments = text.arguments().iter();
@@ -58,7 +58,7 @@ pub(crate) fn obstacle_of(fault: &ApiError) -> Text {
     Text::obstacle(cause, text)
 }
 
-/// A new reason as the state stores it: typed from [`TYPED_REASONS`] on, even if it has no arguments.
+/// Converts a new reason to its stored form: typed from level [`TYPED_REASONS`] on, even if it has no arguments.
 pub(crate) fn stored(feature_level: u32, mut why: Reason) -> Reason {
     if feature_level < TYPED_REASONS {
         why.remove_details();
@@ -70,7 +70,7 @@ pub(crate) fn stored(feature_level: u32, mut why: Reason) -> Reason {
     why
 }
 
-/// Makes the command's messages fit for the log. Call it before proposing: older controllers stop at an entry with details.
+/// Adapts the command's messages to the feature level. Call it before proposing: older controllers stop at details.
 pub fn prepare_messages(state: &State, command: &mut Command) {
     if state.feature_level() < TYPED_REASONS {
         return command.remove_details();
@@ -86,8 +86,8 @@ pub fn prepare_messages(state: &State, command: &mut Command) {
     type_report(state, &host, command);
 }
 
-/// Gives arguments to the plain texts of an agent and its VMMs: each word that is the name of a VM on `host`, or of one that
-/// migrates there. No other VM is known to them. Figures about storage become arguments too.
+/// Adds typed arguments to the plain-text messages of an agent and its VMMs: storage figures, and the names of VMs that
+/// are on `host` or migrating there. The agent knows no other VMs.
 pub fn type_report(state: &State, host: &str, report: &mut impl Messages) {
     let is_there = |vm: &&Vm| {
         host_of(vm) == host

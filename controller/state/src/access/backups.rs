@@ -1,5 +1,5 @@
-//! What requests for backups are about. The API knows only the request. `apply` also knows the backup that the leader has
-//! found, and checks what a VM would get from it like the request for a new VM.
+//! Authorization scopes of backup requests. The API knows only the request. `apply` also knows the backup that the
+//! leader has found, and checks the restored VM like a request to create a VM.
 
 use std::borrow::Cow;
 
@@ -14,7 +14,7 @@ use crate::fields::quoted;
 use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
 use crate::state::State;
 
-/// The backups of the VM with this UUID, which the request calls `asked`.
+/// The backups of the VM with this UUID. `asked` is the name or UUID given in the request.
 pub(crate) fn backups_of<'a>(state: &'a State, uuid: &str, asked: &str) -> Target<'a> {
     let labels = state.backup_owner(uuid).map(|(_, labels)| labels);
     one_of(labels, backups_not_found(asked))
@@ -68,13 +68,13 @@ pub(crate) fn attachment_scope<'a>(state: &'a State, attach: &'a AttachVmBackup)
     unless_pool(&asked.pool, vec![source, vm(state, "to", &asked.to)])
 }
 
-/// The network in which a restore puts the NICs that were in `from`. Empty: it leaves them out.
+/// The network to which a restore maps the NICs of network `from`. Empty if the restore omits them.
 pub(crate) fn mapped<'a>(asked: &'a RestoreVmBackupRequest, from: &'a str) -> &'a str {
     let mapping = asked.networks.iter().find(|mapping| mapping.from == from);
     mapping.map_or(from, |mapping| mapping.to.as_str())
 }
 
-/// The refusal is the same whether or not the network exists.
+/// The error is the same whether or not the network exists.
 fn restored_network<'a>(state: &'a State, name: &str) -> Target<'a> {
     let message = format!(
         "none of your VMs is in network {}; choose another one with `--network OLD=NEW`, omit the NICs with `--network OLD=` (REST: `networks`), or ask an operator of the whole cluster to restore the backup",
@@ -92,7 +92,7 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
     let Some((asked, saved)) = restore.asked.as_ref().zip(saved) else {
         return Scope::Cluster;
     };
-    // `apply` refuses so many. Until then each would cost a list of VMs.
+    // `apply` rejects this many NICs or rules. Checking them here would build a list of VMs for each.
     if saved.nics.len() > NICS_MAX || saved.rules.len() > PLACEMENT_RULES_MAX {
         return Scope::Cluster;
     }

@@ -1,7 +1,7 @@
 //! The images that teams see and can create volumes from.
 //!
-//! An image has no owner. So teams get disk images only with `Settings.team_images`, and never those that were brought for one
-//! VM, which may hold another team's data.
+//! An image has no owner. So teams get disk images only with `Settings.team_images`, and never those that were uploaded
+//! for one VM, which may hold another team's data.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ pub(super) fn is_for_all_teams(state: &State, name: &str) -> bool {
     !is_temporary && !is_download(name) && !is_of_vm_import(name)
 }
 
-/// Whether `ctl vm import` uses such names: `import-…` for disks and `VM-cd-TAG.iso` for CDs. The CD outlives the operation,
-/// and so does a disk whose removal has failed.
+/// Whether `ctl vm import` generates names of this form: `import-…` for disks and `VM-cd-TAG.iso` for CDs. The CD
+/// outlives the operation, and so does a disk whose removal has failed.
 fn is_of_vm_import(name: &str) -> bool {
     let cd = name
         .strip_suffix(".iso")
@@ -38,7 +38,7 @@ fn is_of_vm_import(name: &str) -> bool {
     name.starts_with("import-") || cd.is_some_and(|(_, tag)| is_tag(tag))
 }
 
-/// The images that the caller sees, by name and digest.
+/// The images visible to the caller, sorted by name and digest.
 pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage> {
     let mut files: BTreeMap<(&str, &str), ListedImage> = BTreeMap::new();
     for host in state.hosts() {

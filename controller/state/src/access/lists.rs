@@ -11,7 +11,7 @@ impl State {
         self.users.get(name)
     }
 
-    /// The user whom an identity provider knows by this subject.
+    /// The user with this single sign-on subject.
     pub fn user_of_sso_subject(&self, subject: &str) -> Option<&User> {
         let mut users = self.users.values();
         users.find(|user| !subject.is_empty() && user.sso_subject == subject)
@@ -23,7 +23,7 @@ impl State {
     }
 }
 
-/// The user for responses.
+/// The user without its password hash, for API responses.
 pub fn user_without_secrets(user: &User) -> User {
     User {
         has_password: !user.password_hash.is_empty(),
@@ -32,7 +32,7 @@ pub fn user_without_secrets(user: &User) -> User {
     }
 }
 
-/// The token for responses.
+/// The token without its secret's hash, for API responses.
 pub fn token_without_secrets(token: &Token) -> Token {
     Token {
         secret_hash: Vec::new(),
@@ -40,7 +40,7 @@ pub fn token_without_secrets(token: &Token) -> Token {
     }
 }
 
-/// The join token for responses.
+/// The join token without its secrets, for API responses.
 pub fn join_token_without_secrets(token: &JoinToken) -> JoinToken {
     JoinToken {
         secret_hash: Vec::new(),
@@ -54,7 +54,7 @@ pub fn list_users(state: &State) -> Vec<User> {
     state.users.values().map(user_without_secrets).collect()
 }
 
-/// The tokens of a user, or of all if `user` is empty, newest first.
+/// The tokens of a user, or of all users if `user` is empty, newest first.
 pub fn list_tokens(state: &State, user: &str) -> Vec<Token> {
     let of_user = |token: &&Token| user.is_empty() || token.user == user;
     let shown = state.tokens.values().filter(of_user).map(token_without_secrets);
@@ -63,7 +63,7 @@ pub fn list_tokens(state: &State, user: &str) -> Vec<Token> {
     tokens
 }
 
-/// The audit records that are asked for.
+/// One page of the audit records that match the request.
 pub fn list_audit(state: &State, asked: &ListAuditRequest) -> ListAuditResponse {
     let audit = &state.audit;
     let limit = match usize::try_from(asked.limit).unwrap_or(AUDIT_PAGE_MAX) {

@@ -1,4 +1,4 @@
-//! Who may do what: users, their roles, and tokens. The rules only; `apply::access` changes what they read.
+//! Authorization rules for users, roles and tokens. `apply::access` changes the state that these rules read.
 //!
 //! ```text
 //!   token ── hash, expiry ──> its user ── not disabled ──> Permissions ── may(role, labels of a VM)

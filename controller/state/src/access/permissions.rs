@@ -7,11 +7,11 @@ use crate::fields::invalid;
 use crate::limits::ROLES_MAX;
 use crate::requests::labels::check_label;
 
-/// What a caller may do. With a token, both its user's roles and its own must allow it.
+/// A caller's permissions. With a token, both the user's roles and the token's roles must allow an action.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Permissions {
     user: Vec<RoleBinding>,
-    /// Empty: all that the user may do.
+    /// The token's roles. Empty if the token does not restrict its user.
     token: Vec<RoleBinding>,
 }
 
@@ -34,7 +34,7 @@ impl Permissions {
     }
 
     /// Whether the caller has at least this role: for the VM with these labels, or, if `vm_labels` is `None`, for
-    /// everything else in the cluster. Who creates or relabels a VM needs the role for the labels before and after.
+    /// everything else in the cluster. Creating or relabelling a VM needs the role for both the old and the new labels.
     pub fn may(&self, role: Role, vm_labels: Option<&[String]>) -> bool {
         self.allow(|binding| {
             let concerns =
@@ -43,7 +43,7 @@ impl Permissions {
         })
     }
 
-    /// Whether there can be VMs for which the caller has this role. It may list VMs then, and sees only those.
+    /// Whether the caller has this role for the cluster or for any label. VM lists then show only the matching VMs.
     pub fn may_for_some_vms(&self, role: Role) -> bool {
         self.allow(|binding| includes(binding.role(), role))
     }
@@ -57,8 +57,8 @@ impl Permissions {
         self.user.iter().any(&allows) && (self.token.is_empty() || self.token.iter().any(&allows))
     }
 
-    /// What the caller may do, as role bindings. Leaves out what it may do only with VMs that have two certain labels,
-    /// one from the user's roles and one from the token's.
+    /// The caller's effective role bindings. Omits permissions that require a VM to have two different labels, one from
+    /// the user's roles and one from the token's.
     pub fn roles(&self) -> Vec<RoleBinding> {
         if self.token.is_empty() {
             return self.user.clone();
@@ -84,18 +84,18 @@ impl Permissions {
     }
 }
 
-/// Roles include all roles before them. Nobody has, and nothing needs, an unspecified one.
+/// A role includes all lower roles. Always false if `needed` is unspecified.
 fn includes(has: Role, needed: Role) -> bool {
     needed != Role::Unspecified && has >= needed
 }
 
-/// By label, with the highest role of each.
+/// Sorts the bindings by label, and keeps only the highest role for each label.
 fn sort(roles: &mut Vec<RoleBinding>) {
     roles.sort_by(|one, other| (&one.vms, other.role).cmp(&(&other.vms, one.role)));
     roles.dedup_by(|next, first| next.vms == first.vms);
 }
 
-/// The roles that add something to the others.
+/// The role bindings without those that another binding implies.
 pub fn without_implied(mut roles: Vec<RoleBinding>) -> Vec<RoleBinding> {
     sort(&mut roles);
     let everywhere = roles
@@ -109,7 +109,7 @@ pub fn without_implied(mut roles: Vec<RoleBinding>) -> Vec<RoleBinding> {
 /// Checks and sorts the role bindings of a user or token.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub fn check_roles(field: &str, roles: &[RoleBinding]) -> Result<Vec<RoleBinding>, ApiError> {
     if roles.len() > ROLES_MAX {
         let message = format!(
@@ -165,14 +165,14 @@ mod tests {
     }
 
     #[test]
-    fn a_role_includes_those_before_it_and_a_label_restricts_it_to_vms_that_have_it() {
+    fn role_includes_lower_roles_and_label_limits_it_to_matching_vms() {
         let web = labels(&["env=prod", "team=web"]);
         let db = labels(&["team=db"]);
         let (web, db) = (Some(web.as_slice()), Some(db.as_slice()));
         let everywhere = [role(Role::Operator, "")];
         let mixed = [role(Role::Viewer, ""), role(Role::Operator, "team=web")];
         let of_web = [role(Role::VmUser, "team=web")];
-        /// Roles of the user and of the token, the needed one, labels of the VM, and whether that is allowed.
+        /// User roles, token roles, required role, VM labels, and whether access is allowed.
         type Case<'a> = (
             &'a [RoleBinding],
             &'a [RoleBinding],
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_role_of_a_newer_version_allows_nothing() {
+    fn unknown_role_allows_nothing() {
         let newer = RoleBinding {
             role: 9,
             vms: String::new(),
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn bindings_are_checked_and_the_highest_role_of_a_label_counts() {
+    fn check_roles_validates_and_keeps_highest_role_per_label() {
         let given = [
             role(Role::Viewer, "team=web"),
             role(Role::Operator, "team=web"),
@@ -258,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_token_never_allows_more_than_its_user_may(
+        fn token_never_exceeds_user_permissions(
             user in any_roles(), token in any_roles(), vm in any_vm(), needed in prop::sample::select(&ROLES[..]),
         ) {
             let (vm, both) = (vm.as_deref(), Permissions::new(&user, &token));
@@ -266,13 +266,13 @@ mod tests {
             let of_token = token.is_empty() || Permissions::new(&token, &[]).may(needed, vm);
             prop_assert_eq!(both.may(needed, vm), of_user && of_token);
             prop_assert!(!both.may(needed, vm) || both.may_for_some_vms(needed));
-            // What the caller is told that it may do is true.
+            // `roles()` never reports a permission that the caller lacks.
             let told = Permissions::new(&both.roles(), &[]).may(needed, vm);
             prop_assert!(!told || both.may(needed, vm));
         }
 
         #[test]
-        fn sorting_roles_changes_nothing(roles in any_roles(), vm in any_vm(), needed in prop::sample::select(&ROLES[..])) {
+        fn sorting_roles_preserves_permissions(roles in any_roles(), vm in any_vm(), needed in prop::sample::select(&ROLES[..])) {
             let mut sorted = roles.clone();
             sort(&mut sorted);
             let may = |roles: &[RoleBinding]| Permissions::new(roles, &[]).may(needed, vm.as_deref());

@@ -1,6 +1,6 @@
-//! Whether a caller may make a request. The API asks before it proposes a command, and `apply` asks again.
+//! Authorization of requests. The API checks before it proposes a command, and `apply` checks again.
 //!
-//! The answers for commands, including the text of a refusal, are therefore part of the replicated state. Changing one,
+//! The results for commands, including error messages, are therefore part of the replicated state. Changing a result,
 //! here or in `scope` and `targets`, needs a new feature level.
 
 use std::borrow::Cow;
@@ -15,7 +15,7 @@ use super::tokens::recheck_token;
 use crate::limits::LABELS_MAX;
 use crate::state::State;
 
-/// A caller whose credentials are valid, and its permissions in one state.
+/// An authenticated caller and its current permissions.
 #[derive(Clone, Debug)]
 pub struct Principal<'a> {
     /// Name in the audit log, such as `user/ada`.
@@ -28,7 +28,7 @@ pub struct Principal<'a> {
     pub now_ms: u64,
 }
 
-/// The permissions of the caller `name`, who has shown the token with this id, or else a certificate.
+/// The permissions of the caller `name`, authenticated by the token with this id, or else by a certificate.
 ///
 /// # Errors
 /// `unauthenticated`: the token is not valid any more. `denied`: the certificate is revoked.
@@ -115,7 +115,7 @@ impl Principal<'_> {
         let (Some(before), [labels]) = (target.labels_before, target.vms.as_slice()) else {
             return Ok(());
         };
-        // `apply` refuses so many labels. Each would cost a pass over the users here.
+        // `apply` rejects this many labels. Checking them here would scan all users for each label.
         if labels.len() > LABELS_MAX {
             return Ok(());
         }
@@ -129,8 +129,8 @@ impl Principal<'_> {
         Err(ApiError::new(Code::Denied, message).field(target.refusal.field.clone()))
     }
 
-    /// Whether the caller may give `label` to a VM, which then has `labels`: it is an operator by that label, or no role
-    /// or quota names it.
+    /// Whether the caller may add `label` to a VM, which then has `labels`. True if the caller is an operator for that
+    /// label, or if no role or quota names the label.
     pub(crate) fn may_give(&self, state: &State, label: &str, labels: &[String]) -> bool {
         let operates = |labels: &[String]| self.permissions.may(Role::Operator, Some(labels));
         // The user's role can name one label, and its token's role another.
@@ -139,17 +139,17 @@ impl Principal<'_> {
         };
         let is_own =
             self.owns_label(label) && (operates(&[label.to_owned()]) || labels.iter().any(completes));
-        // The VM would use up the quota of a team that has no users yet.
+        // Quotas are checked too, or the VM could use up the quota of a team that has no users yet.
         is_own || !self.is_in_a_role(state, label) && !state.quotas.contains_key(label)
     }
 
-    /// Users create their own tokens, so a label that only the token names is not theirs.
+    /// Whether the user is an operator for `label`. Token roles are ignored, because users create their own tokens.
     pub(crate) fn owns_label(&self, label: &str) -> bool {
         let alone = [label.to_owned()];
         self.permissions.of_user().may(Role::Operator, Some(&alone))
     }
 
-    /// Tokens count only if their user operates the whole cluster. Otherwise any user could reserve labels by creating tokens.
+    /// Tokens count only for cluster-wide operators. Otherwise any user could reserve labels by creating tokens.
     fn is_in_a_role(&self, state: &State, label: &str) -> bool {
         let names_it =
             |roles: &[RoleBinding]| roles.iter().any(|role| !label.is_empty() && role.vms == label);
@@ -162,13 +162,13 @@ impl Principal<'_> {
     }
 }
 
-/// `vm-user`
+/// The role's name for messages, such as `vm-user`.
 fn role_word(role: Role) -> String {
     let name = role.as_str_name().trim_start_matches("ROLE_");
     name.to_ascii_lowercase().replace('_', "-")
 }
 
-/// `viewer, operator of VMs with team=web`
+/// Formats role bindings for messages, such as `viewer, operator of VMs with team=web`.
 fn in_words(roles: &[RoleBinding]) -> String {
     let one = |binding: &RoleBinding| match binding.vms.as_str() {
         "" => role_word(binding.role()),

@@ -1,4 +1,4 @@
-//! What a request is about, for callers whose roles are for some VMs only. Roles for everything need no such question.
+//! The objects that each request accesses. Needed only to authorize callers whose roles are limited to some VMs.
 
 use std::borrow::Cow;
 
@@ -17,13 +17,13 @@ use crate::state::State;
 use crate::storage::snapshots::labels_of_snapshot;
 use crate::storage::volume_content::exported_snapshot;
 
-/// What a request is about.
+/// The objects that a request accesses.
 pub enum Scope<'a> {
-    /// Hosts, networks, images, users, the cluster: it takes a role for everything.
+    /// Hosts, networks, images, users or the cluster. Requires a cluster-wide role.
     Cluster,
-    /// The handler looks at each object itself.
+    /// The handler checks access to each object itself.
     Visible,
-    /// VMs and what belongs to them: the caller needs its role for all of these.
+    /// VMs and their resources. The caller needs the role for every target.
     Vms(Vec<Target<'a>>),
 }
 
@@ -76,7 +76,7 @@ impl Scoped for rpc::CreateVm {
         let Some(spec) = &request.spec else {
             return Scope::Cluster;
         };
-        // `apply` refuses it. Until then each device would cost a list of all VMs that have the same one.
+        // `apply` rejects this many devices. Checking them here would list all VMs that share each device.
         if spec.disks.len() > DISKS_MAX || spec.nics.len() > NICS_MAX {
             return Scope::Cluster;
         }
@@ -194,7 +194,7 @@ impl Scoped for rpc::SetNic {
                 .into_iter()
                 .flat_map(|vm| &vm.spec)
                 .flat_map(|spec| &spec.nics);
-            // They were allowed for the NIC's current network.
+            // The NIC's allowances were granted only for its current network.
             let moves_them = nics.any(|nic| is_named(nic) && nic.has_allowances() && nic.network != *name);
             targets.extend(allowances("network", moves_them));
         }
@@ -202,7 +202,7 @@ impl Scoped for rpc::SetNic {
     }
 }
 
-/// With them a guest could pass for another machine.
+/// Allowances need a cluster-wide operator, because they let a guest impersonate another machine.
 fn allowances<'a>(field: &str, are_given: bool) -> Option<Target<'a>> {
     are_given.then(|| {
         beyond_teams(
@@ -257,7 +257,7 @@ impl Scoped for rpc::DeleteVolume {
         {
             targets.push(beyond_teams("name", "deleting a volume on an NBD export"));
         } else if !request.remove_content {
-            // The data would fill the pool, and count for no quota.
+            // Data that is kept would fill the pool without counting against any quota.
             targets.push(beyond_teams(
                 "remove_content",
                 "keeping the data of a deleted volume",
@@ -369,7 +369,7 @@ impl Scoped for rpc::CancelOperation {
     }
 }
 
-/// A user reaches the operations that its own client drives. Without a `caller`, that check is left to `apply`.
+/// A user may cancel the operations that its own client runs. Without a `caller`, that check is left to `apply`.
 pub(crate) fn cancel_scope<'a>(state: &'a State, id: &str, caller: Option<&str>) -> Scope<'a> {
     match state.operation(id).and_then(|found| found.client()) {
         Some(client) if caller.is_none_or(|caller| caller == client) => Scope::Visible,
@@ -420,7 +420,7 @@ fn changed<'a>(
 ) -> Vec<Target<'a>> {
     let mut targets = vec![vm(state, "vm", name)];
     let known = state.vm(name).map(labels_of).unwrap_or_default();
-    // What cannot be changed is refused later.
+    // An invalid label change is rejected later.
     if let Ok(labels) = changed_labels(known, ("set_labels", set), ("remove_labels", remove))
         && labels != known
     {
@@ -438,7 +438,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_vm_with_more_devices_than_any_has_is_about_no_vms() {
+    fn creating_vm_with_too_many_devices_has_cluster_scope() {
         let scope_of = |nics: usize, disks: usize| {
             let spec = VmSpec {
                 nics: vec![VmNic::default(); nics],

@@ -15,7 +15,7 @@ use crate::fields::invalid;
 pub const HASH_BYTES: usize = blake3::OUT_LEN;
 /// Random bytes of a secret.
 const SECRET_BYTES: usize = 32;
-/// Bytes of the hash in a token's id: enough that no two of a cluster are equal.
+/// Number of hash bytes in a token's id: enough to avoid collisions within a cluster.
 const ID_BYTES: usize = 6;
 const PREFIX: &str = "drover_";
 
@@ -24,10 +24,10 @@ pub fn new_secret(random: [u8; SECRET_BYTES]) -> String {
     URL_SAFE_NO_PAD.encode(random)
 }
 
-/// Checks the format of a secret that a client has made. The message does not contain it.
+/// Checks the format of a client-generated secret. The error message does not contain the secret.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub fn check_secret(field: &str, secret: &str) -> Result<(), ApiError> {
     let decoded = URL_SAFE_NO_PAD.decode(secret);
     if decoded.is_ok_and(|bytes| bytes.len() == SECRET_BYTES) {
@@ -37,7 +37,7 @@ pub fn check_secret(field: &str, secret: &str) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// What the state holds instead of the secret.
+/// The hash that the state stores instead of the secret.
 pub fn hash_secret(secret: &str) -> Vec<u8> {
     blake3::hash(secret.as_bytes()).as_bytes().to_vec()
 }
@@ -57,7 +57,7 @@ pub(crate) fn id_of(hash: &[u8]) -> String {
     id
 }
 
-/// A token as its owner gets it.
+/// The token string that is shown to its owner.
 pub fn token_text(id: &str, secret: &str) -> String {
     format!("{PREFIX}{id}_{secret}")
 }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tokens_text_has_its_id_and_secret() {
+    fn token_text_contains_id_and_secret() {
         let secret = new_secret([0xff; SECRET_BYTES]);
         assert!(secret.contains('_'), "it may contain the separator");
         assert_eq!(check_secret("secret", &secret), Ok(()));
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn weak_secrets_and_other_texts_are_refused_without_being_shown() {
+    fn malformed_secrets_and_tokens_are_rejected_and_not_echoed() {
         for bad in ["", "hunter2", &"a".repeat(42), &"=".repeat(43)] {
             let fault = check_secret("secret", bad).unwrap_err();
             assert!(bad.is_empty() || !fault.message.contains(bad), "{fault}");

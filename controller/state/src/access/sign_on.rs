@@ -1,4 +1,4 @@
-//! Which user a person is whom an identity provider has confirmed.
+//! Maps the identities that a single sign-on provider has authenticated to users.
 
 use drover_proto::v1::User;
 use drover_proto::{ApiError, Code};
@@ -7,7 +7,7 @@ use crate::limits::NAME_BYTES_MAX;
 use crate::state::State;
 use crate::state::digest::digest;
 
-/// The subject of the person with this id at the provider: the one that a user already has, else that of today's issuer.
+/// The SSO subject for the provider's user `id`: an existing user's subject, else a new one with the current issuer.
 pub fn subject_of(state: &State, issuer: &str, former_issuers: &[String], id: &str) -> String {
     let at = |issuer: &str| format!("{issuer} {id}");
     (std::iter::once(issuer)
@@ -17,8 +17,8 @@ pub fn subject_of(state: &State, issuer: &str, former_issuers: &[String], id: &s
     .unwrap_or_else(|| at(issuer))
 }
 
-/// The name of a person at the first log-in: `wanted`, with a suffix if another person of single sign-on has that name, or if
-/// it is `reserved`. `apply` refuses the name of a local user.
+/// The user name for a first SSO login: `wanted`, with a suffix if another SSO user has that name or if it equals
+/// `reserved`. `apply` refuses the name of a local user.
 ///
 /// # Errors
 /// `denied` if the person may have a user already, under another issuer or id. A second user would undo a ban of the first.
@@ -59,7 +59,7 @@ pub fn name_of_new_user(
     Ok(if is_taken { distinct } else { wanted.to_owned() })
 }
 
-/// The issuer and its id of the person.
+/// Splits an SSO subject into the issuer and the user id.
 fn parts(subject: &str) -> (&str, &str) {
     subject.split_once(' ').unwrap_or(("", subject))
 }

@@ -1,7 +1,7 @@
-//! The objects of a request, and the VMs through which a role for some VMs reaches them.
+//! The objects of a request, and the VMs whose labels decide whether a label-scoped role may access them.
 //!
-//! Using an object needs the role for one VM that has it. Changing it needs the role for all that depend on it. A device that is
-//! being detached cannot be passed on to another VM, because the guest decides how long that takes.
+//! Using an object needs the role for one VM that has it; changing it needs the role for all dependent VMs. A device
+//! that is being detached cannot be attached to another VM, because the guest decides how long a detach takes.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,15 +21,15 @@ use crate::storage::images::{image_on, is_download};
 use crate::storage::local_pools::pool_owner;
 use crate::storage::snapshots::labels_of_snapshot;
 
-/// A VM, or something that VMs have.
+/// An object to authorize: a VM, or a resource that VMs use.
 pub struct Target<'a> {
-    /// The labels of each VM that has it.
+    /// The labels of each VM that uses the object.
     pub(crate) vms: Vec<Cow<'a, [String]>>,
-    /// Whether the caller needs its role for all of them, or for one.
+    /// Whether the caller needs the role for all of `vms`, instead of for at least one.
     pub(crate) needs_all: bool,
-    /// For callers who see none of the VMs, or with `needs_all` lack the role for any. It names none of them.
+    /// Error if the caller sees none of the VMs, or with `needs_all` lacks the role for any. It names no VM.
     pub(crate) refusal: ApiError,
-    /// For a VM that gets labels: those that it has already. The caller must be allowed to give it the others.
+    /// The current labels of a VM that gets new labels. The caller must be allowed to add each new label.
     pub(crate) labels_before: Option<&'a [String]>,
 }
 
@@ -49,13 +49,13 @@ fn all_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) ->
     }
 }
 
-/// The refusal of a request whose `field` names an unknown object. `what` explains it.
+/// The error for a request whose `field` names an unknown object. `what` explains it.
 pub fn not_found(code: Code, field: &str, value: &str, what: &str) -> ApiError {
     let shown: String = value.chars().take(80).collect();
     ApiError::new(code, format!("{field} is {shown:?}; {what}")).field(field)
 }
 
-/// The same refusal for an object of others as for a name that nothing has.
+/// The error for an object that is hidden from the caller or does not exist. The two cases look the same.
 fn hidden(code: Code, field: &str, name: &str) -> ApiError {
     not_found(code, field, name, "nothing that your roles show has this name")
 }
@@ -71,7 +71,7 @@ pub(super) fn vm<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
     )
 }
 
-/// A VM as it is to be.
+/// The target for a VM with the labels that it will have after the request.
 pub(super) fn new_vm<'a>(field: &str, before: &'a [String], labels: Cow<'a, [String]>) -> Target<'a> {
     let message = "your roles are for VMs with certain labels, and this VM would have none of them";
     Target {
@@ -89,7 +89,7 @@ pub(super) fn migration<'a>(state: &'a State, id: &str) -> Target<'a> {
     one_of(vm.map(labels_of), hidden(Code::MigrationNotFound, "id", id))
 }
 
-/// Each VM of the operation. One without VMs needs a role for the whole cluster.
+/// One target for each VM of the operation. An operation without VMs needs a cluster-wide role.
 pub(super) fn operation<'a>(state: &'a State, id: &str) -> Vec<Target<'a>> {
     let vms = state
         .operation(id)
@@ -125,7 +125,7 @@ pub(super) fn network<'a>(state: &'a State, field: &str, name: &str) -> Target<'
     one_of(vms.map(labels_of), hidden(Code::NetworkNotFound, field, name))
 }
 
-/// The labels of the VMs that have the volume as a disk that `counts`; without any VM, those for which it is kept.
+/// The labels of each VM whose disk on the volume satisfies `counts`; the volume's `kept_for` if no VM uses it.
 fn holders<'a>(state: &'a State, name: &str, counts: fn(&VmDisk) -> bool) -> Vec<&'a [String]> {
     let mut vms = state.vms_with_volume(name).peekable();
     if vms.peek().is_none() {
@@ -145,7 +145,7 @@ pub(super) fn volume<'a>(state: &'a State, field: &str, name: &str) -> Target<'a
     )
 }
 
-/// Like [`volume`], for a further disk.
+/// Like [`volume`], but ignores disks that are being detached.
 fn attachable<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
     one_of(
         holders(state, name, |disk| disk.detach_revision == 0),
@@ -159,13 +159,13 @@ pub(super) fn teams<'a>(field: &str, labels: &'a [String]) -> Target<'a> {
     all_of(labels.chunks(1), denied(field, message))
 }
 
-/// What no role for some VMs allows.
+/// A target for an action that needs a cluster-wide operator.
 pub(super) fn beyond_teams<'a>(field: &str, what: &str) -> Target<'a> {
     let message = format!("{what} needs an operator of the whole cluster");
     one_of(None, denied(field, message))
 }
 
-/// The image of a new volume, unless every team may use it. One that does not exist gets the same refusal.
+/// A target that denies the image of a new volume, unless all teams may use it. A missing image gets the same error.
 pub(super) fn private_image<'a>(state: &State, field: &str, name: &str) -> Option<Target<'a>> {
     if !name.is_empty() && !state.settings().team_images {
         let message = "teams cannot create volumes from images; an administrator can allow it with `ctl cluster set --team-images on`";
@@ -191,11 +191,11 @@ pub(super) fn readers<'a>(state: &'a State, field: &str, name: &str, change: &st
     )
 }
 
-/// A volume for a new disk.
+/// The targets for attaching a volume as a new disk.
 pub(super) fn disk<'a>(state: &'a State, field: &str, name: &str, read_only: bool) -> Vec<Target<'a>> {
     let mut targets = vec![attachable(state, field, name)];
     if !read_only {
-        // `apply` would accept it if the last reader were detached in the meantime.
+        // `apply` would accept a writable disk if the last reader were detached in the meantime.
         let message = format!("your VMs only read volume {name}: attach it as {name}:ro");
         let refusal = ApiError::new(Code::VolumeInUse, message).field(field);
         targets.push(one_of(holders(state, name, |disk| !disk.read_only), refusal));
@@ -204,7 +204,7 @@ pub(super) fn disk<'a>(state: &'a State, field: &str, name: &str, read_only: boo
     targets
 }
 
-/// The read-only volumes that a migration to the host `to`, or to any if that is empty, would take into another pool.
+/// The read-only volumes that a migration to host `to` (any host if empty) would move to another pool.
 pub(super) fn moved_volumes<'a>(state: &'a State, vm: &Vm, to: &str) -> Vec<Target<'a>> {
     let host = |name: &str| state.host(name).and_then(|host| host.spec.as_ref());
     let moves = |volume: &&Volume| match host(to) {
@@ -225,7 +225,7 @@ pub(super) fn moved_volumes<'a>(state: &'a State, vm: &Vm, to: &str) -> Vec<Targ
         .collect()
 }
 
-/// The networks and existing volumes that a restore gives to a VM. They may have been taken away since the snapshot.
+/// The networks and existing volumes that a restore attaches. The caller may have lost access since the snapshot.
 pub(super) fn restored_devices<'a>(state: &'a State, saved: &VmSpec, in_place: bool) -> Vec<Target<'a>> {
     let lost = |target: Target<'a>, kind: &str, name: &str| {
         let message = format!(
@@ -255,7 +255,7 @@ pub(super) fn restored_devices<'a>(state: &'a State, saved: &VmSpec, in_place: b
     disks.chain(nics).collect()
 }
 
-/// The members of the placement groups that a VM with the rules `now` joins. A new member limits the hosts of all others.
+/// The members of the placement groups in `asked` that are not in `now`. A new member restricts their placement.
 pub(super) fn groups<'a>(
     state: &'a State,
     field: &str,
@@ -266,14 +266,14 @@ pub(super) fn groups<'a>(
     joined_groups(state, field, asked, now, remedy)
 }
 
-/// Like [`groups`], for a clone, which cannot choose its rules. `has_source`: they come from a VM, not from a snapshot.
+/// Like [`groups`], for a clone, which inherits its rules: from a VM if `has_source`, else from a snapshot.
 pub(super) fn groups_of_clone<'a>(
     state: &'a State,
     field: &str,
     rules: &'a [PlacementRule],
     has_source: bool,
 ) -> Vec<Target<'a>> {
-    // The audit log stores the refusal.
+    // The audit log stores the error message, so it must stay the same at lower feature levels.
     if state.feature_level() < OPERATIONS {
         return groups(state, field, rules, &[]);
     }
@@ -314,7 +314,7 @@ fn joined_groups<'a>(
         .collect()
 }
 
-/// An image of another kind that is to be loaded as an initrd. The guest could read it, and it may be anybody's disk.
+/// The target for loading a non-initrd image as an initrd. The guest could read it, and it may be another team's disk.
 pub(super) fn initrd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target<'a>> {
     let mut copies = state.hosts().filter_map(|host| image_on(host, name));
     if name.is_empty() || copies.all(|image| image.kind == "initrd") {

@@ -1,4 +1,4 @@
-//! Which tokens are accepted.
+//! Validation of API tokens and join tokens.
 
 use drover_proto::v1::{JoinToken, Token, User};
 use drover_proto::{ApiError, Code};
@@ -11,14 +11,14 @@ use crate::state::State;
 /// A token that is valid now, and its user.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct TokenOwner<'a> {
-    /// Whose it is.
+    /// The user who owns the token.
     pub user: &'a User,
     /// The token.
     pub token: &'a Token,
 }
 
 impl TokenOwner<'_> {
-    /// What the token allows.
+    /// The token's effective permissions.
     pub fn permissions(&self) -> Permissions {
         Permissions::new(&self.user.roles, &self.token.roles)
     }
@@ -75,7 +75,7 @@ pub fn recheck_token<'a>(state: &'a State, id: &str, now_ms: u64) -> Result<Toke
     }
 }
 
-/// Finds the join token with this id and secret. `UseJoinToken` takes a use of it.
+/// Finds the join token with this id and secret. `UseJoinToken` consumes one of its uses.
 ///
 /// # Errors
 /// `unauthenticated`: unknown or expired.

@@ -1,7 +1,7 @@
-//! Whose backups a name means, and what the cluster knows about them without asking a store.
+//! Resolves VM names to their backups, and reports the backup status without querying a store.
 //!
-//! Backups belong to a UUID. Teams reach them by the labels that its VM has now, or had at its deletion, and never by what a
-//! repository says. So the backups of a VM that this cluster does not remember need a role for the whole cluster.
+//! Backups belong to a VM's UUID. Team access depends on the VM's labels, now or at its deletion, and never on data
+//! from a repository. So the backups of a VM unknown to this cluster need a cluster-wide role.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::state::index::VmBy;
 use crate::state::{State, spec_of};
 use crate::vms::uuid::{self, uuid_of};
 
-/// The refusal for an unknown VM, and for one whose backups the caller may not see.
+/// The error for an unknown VM, and for one whose backups the caller may not see.
 pub fn backups_not_found(vm: &str) -> ApiError {
     let message = format!(
         "no backups of a VM {} were found; for a deleted VM, specify its UUID from `ctl backup list`",
@@ -34,7 +34,7 @@ impl State {
         self.vms.find(VmBy::Uuid, uuid).next()
     }
 
-    /// The UUIDs that a name or a UUID can mean: the VM that has the name, or else the deleted ones that had it last.
+    /// Resolves a VM name or UUID to UUIDs: that of the existing VM, or else those of deleted VMs with this name.
     pub fn backed_up_uuids(&self, vm: &str) -> Vec<String> {
         if let Some(vm) = self.vm(vm) {
             return vec![uuid_of(vm).to_owned()];
@@ -47,7 +47,7 @@ impl State {
         uuids.into_iter().collect()
     }
 
-    /// The name and the labels of the VM with this UUID, or its last ones. `None`: the cluster does not remember it.
+    /// The current or last known name and labels of the VM with this UUID. `None` if the VM is unknown.
     pub fn backup_owner(&self, uuid: &str) -> Option<(&str, &[String])> {
         if let Some(spec) = self.vm_with_uuid(uuid).map(spec_of) {
             return Some((spec.name.as_str(), spec.labels.as_slice()));
@@ -64,7 +64,7 @@ impl State {
             .collect()
     }
 
-    /// The status of each VM in each store, and then those of deleted VMs. `wanted` gets the UUID and the labels of a VM.
+    /// The backup status of each VM in each store, deleted VMs last. `wanted` filters VMs by UUID and labels.
     pub fn backup_statuses(&self, wanted: impl Fn(&str, &[String]) -> bool) -> Vec<BackupStatus> {
         let mut statuses = Vec::new();
         for vm in self.vms().filter(|vm| wanted(uuid_of(vm), &spec_of(vm).labels)) {
@@ -87,7 +87,7 @@ impl State {
         statuses
     }
 
-    /// The blocks that the last audits of the store's existing VMs have found changed without a mark.
+    /// Number of changed blocks that change tracking missed, per the last audits of the store's existing VMs.
     pub fn untracked_blocks(&self, store: &str) -> u64 {
         let records = self.backups.records.values();
         let own = records.filter(|record| record.store == store && record.deleted_event == 0);
@@ -113,7 +113,7 @@ impl State {
             policies: (policies.iter())
                 .map(|stored| policy_of(stored).name.clone())
                 .collect(),
-            // A restored cluster may have found it running.
+            // The record may say "deleted" for a VM that a restored cluster has since found running.
             vm_deleted: false,
             overdue: policies.iter().any(is_overdue),
             ..record.map(|record| self.status_of(record)).unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The scheduled work. A run of a policy is one log entry. Its VMs are then due until their backups begin, which needs no queue.
+//! Scheduled backup work. A policy run is one log entry. Its VMs stay due until their backups begin, without a queue.
 
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{
@@ -15,7 +15,7 @@ use crate::vms::uuid::uuid_of;
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// The last run of the policy that the VM has had, if a later one is due.
+/// The last policy run that handled the VM (0 if none). `None` unless a backup for a later run is due.
 pub(crate) fn due_since(state: &State, stored: &StoredBackupPolicy, vm: &Vm) -> Option<u64> {
     let policy = policy_of(stored);
     if policy.paused || !selects(policy, vm) {
@@ -37,7 +37,7 @@ fn active_policies<'a>(state: &'a State, store: &str, uuid: &str) -> Vec<&'a Bac
     policies.filter(|policy| !policy.paused).collect()
 }
 
-/// The rules by which the VM's backups are deleted now. A policy without a rule keeps all of its backups.
+/// The retention rules that now apply to the VM's backups. A policy without a rule keeps all of its backups.
 pub(crate) fn retention(state: &State, store: &str, uuid: &str) -> Vec<PolicyRetention> {
     let settings = state.backups.stores.get(store).map(store_of);
     if settings.is_none_or(|settings| settings.append_only) {
@@ -54,10 +54,10 @@ pub(crate) fn retention(state: &State, store: &str, uuid: &str) -> Vec<PolicyRet
         .collect()
 }
 
-/// The number of parts in which the repository is verified, if its daily check is due. 0: that only renews Object Lock.
+/// The number of parts for verifying the repository, if its daily check is due. 0 means only renew Object Lock.
 pub(crate) fn daily_check(state: &State, record: &BackupRecord, now_ms: u64) -> Option<u32> {
     let lock_days = store_of(state.backups.stores.get(&record.store)?).object_lock_days;
-    // A lock is renewed well before it ends.
+    // Object Lock is renewed well before it expires.
     let interval_ms = if lock_days == 1 { DAY_MS / 3 } else { DAY_MS };
     // The clock may have been set back.
     if record.last_good.is_none() || now_ms.abs_diff(record.checked_ms) < interval_ms {
@@ -68,7 +68,7 @@ pub(crate) fn daily_check(state: &State, record: &BackupRecord, now_ms: u64) -> 
     days.min().or((lock_days > 0).then_some(0))
 }
 
-/// The task for scheduled work, if that is due and its turn has come.
+/// The task for scheduled work, if the work is due and the concurrency limits allow it.
 pub(crate) fn scheduled_task(state: &State, asked: &ScheduleBackup, now_ms: u64) -> Option<BackupTask> {
     let (uuid, store) = (asked.uuid.as_str(), asked.store.as_str());
     if !has_room(state, store, &asked.policy)
@@ -103,12 +103,12 @@ pub(crate) fn scheduled_task(state: &State, asked: &ScheduleBackup, now_ms: u64)
         prunes,
         ..new_task(state, store, uuid, work)
     };
-    // With any other obstacle the operation begins, so that it can say why it waits or fails.
+    // After any other error the operation is still created, so that it can report why it waits or fails.
     let must_queue = host_for(state, &task).is_err_and(|fault| is_queued(&fault));
     (!must_queue).then_some(task)
 }
 
-/// Whether the last pruning has not succeeded, and a policy will try it again.
+/// Whether the last pruning did not succeed, and a policy will retry it.
 pub(crate) fn is_pruning_failing(state: &State, record: &BackupRecord) -> bool {
     !record.last_pruner.is_empty() && !retention(state, &record.store, &record.uuid).is_empty()
 }

@@ -1,10 +1,10 @@
 //! Backups of VMs: the rules. `apply::backups` changes the state, and [`crate::backup_planner`] decides what begins next.
 //!
-//! | file | what |
+//! | file | content |
 //! | --- | --- |
 //! | `settings` | checks of stores and policies, and the secrets that a worker gets |
-//! | `catalog` | whose backups a name means, and their status |
-//! | `saved` | checks of what a repository says |
+//! | `catalog` | lookup of backups by VM name, and their status |
+//! | `saved` | validation of metadata from a repository |
 //! | `tasks` | which host can do a task, and when an attempt is no longer valid |
 //! | `due` | the scheduled work |
 //! | `pools` | the pools of restored volumes |

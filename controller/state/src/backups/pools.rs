@@ -1,4 +1,4 @@
-//! The pools of the volumes that are filled from a backup. Their original pools may be lost.
+//! Chooses pools for the volumes that are restored from a backup. Their original pools may be lost.
 
 use drover_proto::v1::{Host, Volume};
 use drover_proto::{ApiError, Code};
@@ -12,8 +12,8 @@ use crate::state::digest::digest;
 use crate::storage::growth::check_fits;
 use crate::storage::pool_choice::{HostPools, is_open};
 
-/// Gives all `volumes` pools of one host: the requested pool, or else their own as far as possible. With `only_host`, of that
-/// host.
+/// Assigns all `volumes` to pools of a single host: the requested pool, or else their original pools where possible.
+/// `only_host` restricts the choice to that host.
 pub(crate) fn choose_pools(
     state: &State,
     requested: &str,

@@ -1,4 +1,4 @@
-//! Checks what a repository says. Every host that has had a job of a VM can write anything into that VM's repository.
+//! Validates metadata from a repository. Any host that has run a VM's backup job can write to that VM's repository.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ use crate::vms::{boot, uuid};
 
 /// Characters of a backup's ID.
 const ID_CHARS: usize = 8;
-/// UEFI variables count for no quota, so a backup must not declare a large disk as such.
+/// Maximum size of UEFI variables in a backup. They count against no quota, so a large disk must not pose as them.
 const VARIABLES_BYTES_MAX: u64 = 32 * UEFI_VARIABLES_BYTES;
 
 fn damaged(fault: ApiError) -> ApiError {
@@ -81,7 +81,7 @@ pub(crate) fn source_uuid(source: Option<&BackupSource>) -> &str {
 /// A backup whose description has passed the checks of a new VM.
 pub(crate) struct Saved {
     pub(crate) backup: VmBackup,
-    /// Without its specification. Its volumes have the names of its disks and valid sizes.
+    /// The backed-up VM, with its specification moved to `spec`. Its volumes match its disks and have valid sizes.
     pub(crate) vm: BackedUpVm,
     pub(crate) spec: VmSpec,
 }
@@ -102,7 +102,7 @@ impl Saved {
     }
 }
 
-/// Validates like `CreateVm`, and then puts back what the guest must find again: slots, devices and the variables.
+/// Validates like `CreateVm`, then restores the guest-visible settings: slots, devices and UEFI variables.
 fn checked_spec(level: u32, mut saved: VmSpec) -> Result<VmSpec, ApiError> {
     saved.nics.retain(|nic| !nic.unplugged);
     saved.host.clear();

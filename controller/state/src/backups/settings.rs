@@ -20,15 +20,15 @@ use crate::requests::labels::check_labels;
 use crate::state::State;
 use crate::state::backups::store_of;
 
-/// The days of a policy, from Monday on.
+/// Weekday names in a policy's schedule, starting with Monday.
 pub const WEEKDAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 /// Hexadecimal digits of a recovery key.
 const KEY_DIGITS: usize = 64;
-/// Hexadecimal digits of its fingerprint.
+/// Hexadecimal digits of a recovery key's fingerprint.
 const KEY_ID_DIGITS: usize = 16;
 
 impl State {
-    /// All backup stores, by name, without their secrets.
+    /// All backup stores, sorted by name, without their secrets.
     pub fn backup_stores(&self) -> impl Iterator<Item = &BackupStore> {
         self.backups.stores.values().map(store_of)
     }
@@ -36,7 +36,7 @@ impl State {
     /// The store with its secrets. An empty name means the only store.
     ///
     /// # Errors
-    /// `backup_not_found` or `invalid_argument`, of `field`.
+    /// `backup_not_found` or `invalid_argument` for `field`.
     pub fn backup_store(&self, field: &str, name: &str) -> Result<&StoredBackupStore, ApiError> {
         let stores = &self.backups.stores;
         if name.is_empty() && stores.len() > 1 {
@@ -63,13 +63,13 @@ impl State {
         found.ok_or_else(|| ApiError::new(Code::BackupNotFound, message).field(field))
     }
 
-    /// All backup policies, by name.
+    /// All backup policies, sorted by name.
     pub fn backup_policies(&self) -> impl Iterator<Item = &StoredBackupPolicy> {
         self.backups.policies.values()
     }
 }
 
-/// The leader may propose a command shortly before it raises the level.
+/// Checks that the feature level allows backups. The leader may propose a command just before it raises the level.
 pub(crate) fn check_enabled(state: &State) -> Result<(), ApiError> {
     let level = state.feature_level();
     if level >= BACKUPS {
@@ -80,7 +80,7 @@ pub(crate) fn check_enabled(state: &State) -> Result<(), ApiError> {
     Err(ApiError::new(Code::ProtocolVersion, message))
 }
 
-/// The store as the request would leave it.
+/// Validates the request and returns the resulting store.
 ///
 /// # Errors
 /// `invalid_argument`, `backup_name_taken`, `backup_not_found`, `protocol_version`. No message contains a secret.
@@ -167,7 +167,7 @@ fn key_id(key: &str) -> String {
     hash.to_hex()[..KEY_ID_DIGITS].to_owned()
 }
 
-/// The URL is not quoted, because a wrong one may contain a password.
+/// Validates the store's location. Errors omit the URL, because an invalid URL may contain a password.
 fn check_location(store: &BackupStore, credentials: &BackupCredentials) -> Result<(), ApiError> {
     let url = store.url.as_str();
     fields::text("store.url", url)?;
@@ -313,7 +313,7 @@ pub(crate) fn check_freeze(field: &str, freeze: i32) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// How a worker reaches the store.
+/// The settings and credentials with which a worker accesses the store.
 pub fn store_access(stored: &StoredBackupStore) -> StoreAccess {
     let store = stored.store.clone().unwrap_or_default();
     StoreAccess {
@@ -339,10 +339,10 @@ pub fn repository_access(stored: &StoredBackupStore, folder: String) -> Reposito
     RepositoryAccess { folder, password }
 }
 
-/// A job's or a worker's failure as it is shown. Teams do not see its text, which may name the store's server or folder.
+/// Prepares a job's or worker's error for display. Teams see only a summary: the text may name a server or folder.
 pub fn store_fault(store: &str, fault: ApiError) -> ApiError {
     let summary = match fault.code {
-        // Only agents and VMMs use these codes, for what concerns the VM.
+        // Only agents and VMMs use these codes, for errors about the VM.
         Code::VmState
         | Code::VmStopped
         | Code::MigrationActive
@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_worker_is_only_for_administrators() {
+    fn worker_error_text_is_hidden_from_teams() {
         let words = "cannot read /srv/backups/vms";
         for code in [
             Code::StoreFull,

@@ -6,9 +6,9 @@
 //!      └───── interrupted: after a delay ──┴── any other failure, or the last attempt ──> failed
 //! ```
 //!
-//! A filled restore has one more attempt for each of its `image_hosts`, whose failure does not fail the task.
+//! After a restore has filled its volumes, it makes one more attempt on each of its `image_hosts`. These may fail.
 //!
-//! A backup holds no lock on its VM. Any change that could make it wrong ends its attempt in the same log entry.
+//! A backup does not lock its VM. Any change that could invalidate the backup ends its attempt in the same log entry.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -41,7 +41,7 @@ pub(crate) fn is_queued(fault: &ApiError) -> bool {
     fault.code == Code::OperationConflict
 }
 
-/// Whether waiting does not help against a refusal of [`host_for`].
+/// Whether an error from [`host_for`] is permanent, so that retrying is useless.
 pub(crate) fn is_fatal(fault: &ApiError) -> bool {
     matches!(
         fault.code,
@@ -49,7 +49,7 @@ pub(crate) fn is_fatal(fault: &ApiError) -> bool {
     )
 }
 
-/// Whether a refusal of [`host_for`] is due to work that ends by itself, however long it takes.
+/// Whether an error from [`host_for`] is transient: caused by other work that will eventually finish.
 pub(crate) fn is_passing(fault: &ApiError) -> bool {
     is_queued(fault)
         || matches!(
@@ -66,7 +66,7 @@ fn is_host_fault(code: Code) -> bool {
     )
 }
 
-/// Whether the host has failed at the task, or may become one of the few that try it.
+/// Whether the host may try the task: it has tried before, or the limit of hosts has not been reached.
 fn may_try(task: &BackupTask, host: &Host) -> bool {
     let tried: BTreeSet<&str> = task.failed_hosts.iter().map(String::as_str).collect();
     tried.len() < BACKUP_HOSTS_TRIED_MAX || tried.contains(host_name(host))
@@ -79,7 +79,7 @@ fn failures_on(task: &BackupTask, host: &Host) -> usize {
         .count()
 }
 
-/// Ranks the hosts by their failures at the task. A host gets two attempts in a row, unless the second one is hopeless.
+/// Ranks a host by its failures at the task. It gets two attempts in a row, or one if the error is host-specific.
 fn standing(task: &BackupTask, host: &Host) -> (bool, Reverse<usize>) {
     let last = task.interruption.as_ref().and_then(|why| Code::parse(&why.code));
     let in_a_row = if last.is_some_and(is_host_fault) { 1 } else { 2 };
@@ -92,7 +92,7 @@ pub(crate) fn may_succeed_elsewhere(state: &State, task: &BackupTask, code: Code
     is_host_fault(code) && !matches!(work_of(task), Work::Take(_)) && state.hosts().any(is_next)
 }
 
-/// The hosts that get a restored kernel or initrd which no host has. They reach the VM's disks, so a job tells them little.
+/// The hosts that receive a restored kernel or initrd that no host has. All can already read the VM's disks.
 pub(crate) fn image_hosts(state: &State, task: &BackupTask) -> Vec<String> {
     let is_new = |image: &str| state.hosts().all(|host| image_on(host, image).is_none());
     let has_new = restored_images(task).into_iter().any(is_new);
@@ -176,9 +176,9 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
             (standing(task, host), closeness(host))
         }),
         Work::Maintain(_) => choose(state, state.hosts(), |host| {
-            // Among equal hosts it is the same one every day.
+            // A stable hash breaks ties, so the same host is chosen every day.
             let turn = digest(format!("{}/{}", host_name(host), task.uuid).as_bytes());
-            // Object Lock is renewed without restic too.
+            // A host without restic can still renew Object Lock.
             let has_restic = host.spec.as_ref().is_some_and(|spec| !spec.lacks_restic);
             let mut failed = record.into_iter().flat_map(|record| &record.failed_hosts);
             let has_failed = failed.any(|name| name == host_name(host));
@@ -199,7 +199,7 @@ pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a st
     Err(ApiError::new(Code::RepositoryLocked, message))
 }
 
-/// Whether the store, and the policy if there is one, allow another job.
+/// Whether the concurrency limits of the store, and of the policy if any, allow another job.
 pub(crate) fn has_room(state: &State, store: &str, policy: &str) -> bool {
     let backups = &state.backups;
     let is_below = |by, name: &str, limit: u32| limit == 0 || backups.count(by, name) < limit as usize;
@@ -272,7 +272,7 @@ fn host_for_backup<'a>(state: &'a State, vm: &Vm) -> Result<&'a str, ApiError> {
     choose(state, state.hosts().filter(reaches), has_images)
 }
 
-/// The least busy one of the hosts that reach the data. Of those that are up, only the ones with the highest `preference` count.
+/// Chooses the least busy of the `hosts` that are up and have the highest `preference`.
 fn choose<'a, P: Ord>(
     state: &State,
     hosts: impl Iterator<Item = &'a Host>,
@@ -325,7 +325,7 @@ fn check_readable(state: &State, vm: &Vm) -> Result<(), ApiError> {
     check_free(Intent::BackUp, "vm", vm)?;
     let name = &spec_of(vm).name;
     if let Some(lost) = vm.lost_volumes.first() {
-        // Retention would replace the backups that have the disk.
+        // Otherwise retention would replace the backups that still contain the lost disk.
         let message = format!("{name} has lost its volume {lost}: restore the VM, or detach that volume");
         return Err(ApiError::new(Code::VolumeNotFound, message).field("vm"));
     }
@@ -384,7 +384,7 @@ pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), Api
     Err(ApiError::new(Code::VolumeChanged, message))
 }
 
-/// Fails if the running attempt cannot go on, or if its result could be wrong.
+/// Fails if the running attempt cannot continue, or if its result could be wrong.
 pub(crate) fn check_attempt(state: &State, task: &BackupTask) -> Result<(), ApiError> {
     if !state.host(&task.host).is_some_and(|host| can_work(task, host)) {
         let message = format!(

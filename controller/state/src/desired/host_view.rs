@@ -1,8 +1,8 @@
 //! Revisions of the hosts' desired states, and answers that omit what an agent already has.
 //!
-//! A desired state has a *base*, which only its own VMs and jobs change, the *peers* of each network, and the *groups* of
-//! VMs that its firewall rules and name servers need. Their digests are computed at their first use, and kept until an entry
-//! touches them. So a heartbeat does not compute a desired state.
+//! A desired state has three parts: a *base*, which depends only on the host's VMs and jobs, the *peers* of each
+//! network, and the *groups* of VMs that firewall rules and name servers need. Their digests are cached from first use
+//! until a log entry invalidates them, so a heartbeat does not compute a desired state.
 
 use std::sync::Arc;
 
@@ -67,7 +67,7 @@ fn base_of(state: &State, host: &str, desired: &HostDesired) -> Base {
     }
 }
 
-/// The desired state of one host, before it is put into an answer.
+/// The desired state of one host, from which responses to its agent are built.
 pub struct HostView<'a> {
     state: &'a State,
     host: &'a str,
@@ -91,7 +91,7 @@ impl<'a> HostView<'a> {
         }
     }
 
-    /// The host's [`grants`]. They depend only on the host, its VMs and a recovery, all of which reset its base.
+    /// The host's [`grants`]. They depend only on the host, its VMs and a recovery, all of which invalidate the base.
     pub fn grants(&self) -> Vec<VmRef> {
         debug_assert_eq!(self.base.grants, grants(self.state, self.host));
         self.base.grants.clone()
@@ -128,7 +128,7 @@ impl<'a> HostView<'a> {
         self.base.groups.iter().filter_map(move |(network, selector)| {
             let known = self.state.views.groups.get(network).cloned().unwrap_or_default();
             let group = known.get(selector, || members(self.state, network, selector));
-            // An entry without selector and names would be a list of tunnel endpoints.
+            // Omit an empty name list: the agent would mistake it for a list of tunnel endpoints.
             (selector != NAMES || !group.0.names.is_empty()).then_some(group)
         })
     }
@@ -144,7 +144,7 @@ impl<'a> HostView<'a> {
         })
     }
 
-    /// The desired state, without the parts that the request names as seen.
+    /// The desired state, without the parts whose revisions the agent already has.
     pub fn answer(mut self, request: &WatchDesiredRequest) -> HostDesired {
         let mut desired = match request.seen_base_revision == self.base.revision {
             true => HostDesired::default(),

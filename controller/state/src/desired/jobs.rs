@@ -42,7 +42,7 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
         .collect()
 }
 
-/// The transfers whose data other hosts may read from this one. All are listed, because each target selects its own first ones.
+/// The transfers that other hosts may read from `host`. The list is complete, as each target picks which to run first.
 pub(super) fn offers_of(state: &State, host: &str) -> Vec<Transfer> {
     let is_offered = |transfer: &Transfer| transfer.from == host && transfer.to != host;
     let mut offers: Vec<Transfer> = all_transfers(state).filter(is_offered).collect();
@@ -59,8 +59,8 @@ fn all_transfers(state: &State) -> impl Iterator<Item = Transfer> {
         .chain(snapshots.filter_map(move |snapshot| state.snapshot_transfer(snapshot)))
 }
 
-/// What the host must remove. Each item is assigned to one host that is up and has the pool, preferably the one
-/// that created it.
+/// The snapshots and volume data that the host must remove. Each item is assigned to one host that is up and has the
+/// pool, preferably the one that created it.
 fn removals(state: &State, host: &str) -> Vec<Removal> {
     let snapshots = state.snapshots.find(By::Task, "");
     let snapshots = snapshots

@@ -152,8 +152,8 @@ fn is_active(vm: &Vm) -> bool {
     )
 }
 
-/// The specification without the cloud-init options; the host gets the generated seed files instead. Its
-/// `boot_once` is that of this run: one that was set later is for the next run.
+/// The specification without the cloud-init options; the host gets the generated seed files instead. `boot_once` has
+/// the current run's value, because a value set later applies to the next run.
 fn spec_for_agent(state: &State, vm: &Vm, host: &str) -> VmSpec {
     VmSpec {
         cpu_profile: crate::vms::cpu::profile_for_agent(state, host, &spec_of(vm).cpu_profile).to_owned(),
@@ -181,7 +181,7 @@ fn volumes_of(state: &State, vm: &Vm) -> Vec<Volume> {
         .collect()
 }
 
-/// The volume as the target of a migration gets it.
+/// The volume at its location after the move, for the target of a migration.
 fn after_move(volume: Volume) -> Volume {
     volume.move_target().unwrap_or(volume)
 }
@@ -205,7 +205,7 @@ fn source_addr(state: &State, vm: &Vm, host: &str, migration: Option<&Migration>
     }
 }
 
-/// The migration that brought the current run, or empty if the VM booted.
+/// The migration that started the current run, or empty if the VM booted.
 fn arrival_migration(vm: &Vm) -> &str {
     vm.placement
         .as_ref()

@@ -10,7 +10,7 @@ pub(super) fn jobs_to_lists(desired: &mut HostDesired) {
             Work::Removal(removal) => desired.removals.push(removal),
             Work::ImageImport(volume) => desired.image_imports.push(volume),
             Work::VolumeMove(volume) => desired.volume_moves.push(volume),
-            // Its agent knows jobs, and gets it with the next call that says so.
+            // These go only to agents that support jobs, on their next request with `knows_jobs`.
             Work::DiskSnapshot(_) | Work::DiskRestore(_) => {}
             Work::Transfer(_) | Work::VolumeGrowth(_) | Work::Backup(_) => {}
         }

@@ -1,7 +1,7 @@
-//! Finds who is concerned by a log entry, from the rows that it changed. Only these hosts and background tasks wake up.
+//! Derives the affected topics from the rows that a log entry changed. Only their hosts and background tasks wake up.
 //!
-//! A topic too many costs a little time. A missing one leaves a host with an outdated desired state, so everything that
-//! `desired` reads must be followed here. The tests compare with a recomputation after each command.
+//! An extra topic costs a little time. A missing topic leaves a host with a stale desired state, so every input of
+//! `desired` must be tracked here. The tests compare with a recomputation after each command.
 
 use std::collections::BTreeSet;
 
@@ -15,20 +15,20 @@ use crate::state::index::{By, VmBy, footprint};
 use crate::state::{State, awaits_removal, host_of, is_importing, second_host, spec_of, specs_of};
 use crate::storage::transfers::Route;
 
-/// A part of the state that somebody waits for.
+/// A part of the state that a host or background task watches for changes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Topic {
     /// Includes all other topics.
     Everything,
     /// Hosts, the policy, the witnesses, a grace period, a recovery or a cluster shutdown.
     Cluster,
-    /// VMs wait for a host, and something has changed that they may depend on.
+    /// A change that may affect VMs that are waiting for a host.
     Starts,
     /// A migration.
     Migrations,
     /// A VM whose guest was asked to shut down.
     Shutdowns,
-    /// A host has a drain, and something has changed that it may depend on.
+    /// A change that may affect a host's drain.
     Drains,
     /// A stored operation.
     Operations,
@@ -38,7 +38,7 @@ pub enum Topic {
     Host(String),
     /// The hosts in this network.
     Peers(String),
-    /// The addresses in this network of the VMs with this selector; without one, the names of all its VMs.
+    /// Network and selector: the addresses of the selected VMs. With an empty selector, the names of the network's VMs.
     Group(String, String),
 }
 
@@ -52,7 +52,7 @@ struct Changes {
     snapshots: BTreeSet<u64>,
     removals: BTreeSet<(String, u64)>,
     operations: BTreeSet<u64>,
-    /// Also those whose store or policy may have changed.
+    /// Includes tasks whose store or policy may have changed.
     backup_tasks: BTreeSet<u64>,
 }
 
@@ -117,7 +117,7 @@ fn has_new_policies(before: &State, after: &State) -> bool {
     !before.firewall_policies.is_shared_with(&after.firewall_policies)
 }
 
-/// Whether the gateways of isolated networks must block other addresses.
+/// Whether the cluster addresses that the gateways of isolated networks block have changed.
 fn has_new_cluster_addresses(before: &State, after: &State, changes: &Changes) -> bool {
     let is_export = |name: &String| {
         [before, after]
@@ -170,7 +170,7 @@ fn tasks(before: &State, after: &State, changes: &Changes) -> BTreeSet<Topic> {
     topics.into_iter().flatten().collect()
 }
 
-/// Whether a change of a VM can give a start or a drain something to do. Their periodic runs cover the rare other cases.
+/// Whether a VM's change can unblock a pending start or a drain. Periodic reconciliation covers the rare other cases.
 fn concerns_planning(old: Option<&Vm>, new: Option<&Vm>) -> bool {
     let Some((old, new)) = old.zip(new) else {
         return true;
@@ -254,7 +254,7 @@ impl Dependents<'_> {
             .iter()
             .for_each(|name| self.changed_host(name, other));
         if !changes.hosts.is_empty() || !changes.vms.is_empty() {
-            // A growth waits while one of the volume's VMs is busy.
+            // A volume resize waits while one of the volume's VMs is busy.
             self.hosts(
                 state
                     .growing_volumes()
@@ -262,7 +262,7 @@ impl Dependents<'_> {
             );
         }
         if !changes.hosts.is_empty() {
-            // Any task may have passed to another host.
+            // Any task may have been reassigned to another host.
             state
                 .volumes
                 .find(By::Task, "")
@@ -307,7 +307,7 @@ impl Dependents<'_> {
         }
     }
 
-    /// Hosts get the declared addresses of a network only while it has any.
+    /// Refreshes a network's hosts when it gains its first or loses its last declared address.
     fn first_declarations(&mut self, vm: &Vm, other: &State) {
         for nic in specs_of(vm).flat_map(|spec| &spec.nics) {
             if !nic.addresses.is_empty() && !has_declarations(other, &nic.network) {
@@ -320,12 +320,12 @@ impl Dependents<'_> {
         let state = self.state;
         self.hosts([name]);
         self.hosts(sources_sharing(state, name));
-        // The targets of its migrations have its address, to read connections.
+        // Migration targets need this host's address to fetch its tracked connections.
         if !state.firewall_policies.is_empty() && links_of(state, name) != links_of(other, name) {
             let outgoing = state.migrations().filter(|migration| migration.from == name);
             self.hosts(outgoing.map(|migration| &*migration.to));
         }
-        // A drain changes the limits of the host's post-copies, and with them the shares on their targets.
+        // A drain changes the bandwidth limits of the host's post-copies, and so the bandwidth shares on their targets.
         let active = state.migrations.find(By::Host, name);
         for migration in active.filter(|migration| migration.phase() == MigrationPhase::PostCopy) {
             self.hosts([&*migration.to]);

@@ -15,16 +15,16 @@ use super::{Direction, INBOUND, OUTBOUND};
 use crate::fields::invalid;
 use crate::state::spec_of;
 
-/// Paths of one answer, and NICs with one address that are looked at.
+/// Maximum number of paths in a response, and of NICs considered for one address.
 const PATHS_MAX: usize = 64;
 
-/// A NIC, or a machine outside the cluster.
+/// One end of a connection: a NIC, or a machine outside the cluster.
 struct End<'a> {
     vm: Option<&'a Vm>,
-    /// Empty without a VM.
+    /// The NIC's network. Empty for a machine outside the cluster.
     network: &'a str,
     addresses: Vec<Cidr>,
-    /// Whether the request names its address.
+    /// Whether the request specifies this end by its IP address.
     is_given: bool,
 }
 
@@ -38,7 +38,7 @@ fn blocks_of(nic: &VmNic) -> Vec<Cidr> {
     addresses_of(nic).filter_map(|text| text.parse().ok()).collect()
 }
 
-/// The pairs of one family. If there is none, one end must use an address that the cluster does not know.
+/// Source and destination pairs of the same IP family. If none exists, one end's address is unknown (`None`).
 fn address_pairs(from: &End<'_>, to: &End<'_>) -> Vec<[Option<Cidr>; 2]> {
     let mut pairs = Vec::new();
     for source in &from.addresses {
@@ -58,7 +58,7 @@ fn address_pairs(from: &End<'_>, to: &End<'_>) -> Vec<[Option<Cidr>; 2]> {
 }
 
 impl<'a> FirewallReader<'a> {
-    /// The verdicts for a new connection. Ends that share networks are assumed to use those.
+    /// The verdicts for a new connection. If both ends share networks, the connection is assumed to use them.
     ///
     /// # Errors
     /// `invalid_argument`, `vm_not_found`, `nic_not_found`; `denied` if a team names none of its VMs.
@@ -103,7 +103,7 @@ impl<'a> FirewallReader<'a> {
         Ok(FirewallExplanation { paths })
     }
 
-    /// The NICs of a VM, or those with an address. A hidden VM counts only in a network of the VM `other`.
+    /// Resolves a VM name or IP address to NICs. A hidden VM is included only in a network of the VM `other`.
     fn ends(&self, field: &str, text: &str, other: &str) -> Result<Vec<End<'a>>, ApiError> {
         let Ok(address) = text.parse::<IpAddr>() else {
             let vm = self.vm(field, text)?;
@@ -185,7 +185,7 @@ impl<'a> FirewallReader<'a> {
         }
     }
 
-    /// `None` if no policy of the end filters this direction.
+    /// The verdict at one end of the connection. `None` if none of its policies filters this direction.
     fn judge(
         &self,
         end: &End<'a>,

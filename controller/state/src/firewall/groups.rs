@@ -1,4 +1,4 @@
-//! The addresses for which a selector stands in a network, its declared addresses, and the names of its VMs.
+//! Groups of a network: the addresses that match a selector, the declared addresses, and the VM names.
 //!
 //! Stopped VMs count too, so that starts, migrations and failovers change no group. Addresses that hosts learn from a
 //! guest's packets never count.
@@ -13,11 +13,11 @@ use crate::state::firewall_policies::peers_in;
 use crate::state::index::VmBy;
 use crate::state::{State, spec_of};
 
-/// In place of a selector: the list of names for a gateway host.
+/// Pseudo-selector for the list of VM names that a gateway host needs.
 pub(crate) const NAMES: &str = "";
 
 impl State {
-    /// Drops all cached groups. Only those of current selectors are kept up to date, so a new selector needs this.
+    /// Drops all cached groups. Required when a selector is added, because only selectors in use are kept up to date.
     pub(crate) fn forget_groups(&mut self) {
         self.views.groups = self
             .networks
@@ -79,7 +79,7 @@ pub(crate) fn members(state: &State, network: &str, selector: &str) -> NetworkPe
     group
 }
 
-/// Network and selector of each group that a host needs. An older agent gets none: it would take them for tunnel endpoints.
+/// Network and selector of each group that a host needs. None for older agents, which would read them as tunnel endpoints.
 pub(crate) fn needed_by(state: &State, host: &str, desired: &HostDesired) -> BTreeSet<(String, String)> {
     let Some(agent) = state.host(host).and_then(|host| host.spec.as_ref()) else {
         return BTreeSet::new();
@@ -103,13 +103,13 @@ pub(crate) fn needed_by(state: &State, host: &str, desired: &HostDesired) -> BTr
     groups
 }
 
-/// Network and selector of the VM's groups that may differ with `other`, another version of that VM.
+/// Network and selector of each group that may differ between `vm` and `other`, another version of the same VM.
 pub(crate) fn changed_by<'a>(state: &'a State, vm: &'a Vm, other: Option<&Vm>) -> Vec<(&'a str, &'a str)> {
     fn key(nic: &VmNic) -> (&String, &String, &Vec<String>) {
         (&nic.network, &nic.ip, &nic.addresses)
     }
     let labels = &spec_of(vm).labels;
-    // With other addresses it counts as another VM.
+    // If the addresses changed, all of the VM's groups are affected.
     let same = other
         .filter(|other| plugged_nics(other).map(key).eq(plugged_nics(vm).map(key)))
         .map(spec_of);

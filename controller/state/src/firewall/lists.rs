@@ -1,5 +1,5 @@
-//! Policies and their status, as a reader may see them. A team sees the policies of its VMs, without other teams' VMs and
-//! selectors.
+//! Policies and their status, filtered by the caller's permissions. A team sees the policies of its VMs, without other
+//! teams' VMs and selectors.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use crate::state::{State, host_of, occupies, spec_of};
 
 pub(super) const HIDDEN: &str = "(hidden)";
 
-/// One reader's view of the firewall.
+/// The firewall state that is visible to one caller.
 pub struct FirewallReader<'a> {
     pub(super) state: &'a State,
     permissions: &'a Permissions,
@@ -75,7 +75,7 @@ impl<'a> FirewallReader<'a> {
         }
     }
 
-    /// The policies with their members, by name.
+    /// The policies with their members, sorted by name.
     pub fn policies(&self) -> Vec<FirewallPolicy> {
         let state = self.state;
         let visible = state
@@ -97,7 +97,7 @@ impl<'a> FirewallReader<'a> {
         policies
     }
 
-    /// The VMs that have policies, by name. `report_of` finds the recent report of a VM's run.
+    /// The VMs that have policies, sorted by name. `report_of` finds the recent report of a VM's run.
     ///
     /// # Errors
     /// `firewall_policy_not_found`, `vm_not_found`
@@ -149,7 +149,7 @@ impl<'a> FirewallReader<'a> {
         Ok(rows)
     }
 
-    /// A host's words may quote the rules of any VM.
+    /// Hides the host's problem text from teams, because it may quote the rules of any VM.
     fn shown_report(&self, mut report: FirewallReport) -> FirewallReport {
         if !report.problem.is_empty() && !self.sees_everything() {
             "the host reports a problem; a viewer of the whole cluster sees it"

@@ -23,12 +23,12 @@ const INBOUND: Direction = |policy| policy.inbound.as_ref();
 const OUTBOUND: Direction = |policy| policy.outbound.as_ref();
 
 impl State {
-    /// The policies that select a VM, by name.
+    /// The policies that select a VM, sorted by name.
     pub(crate) fn firewall_policies_of(&self, spec: &VmSpec) -> Vec<&FirewallPolicy> {
         self.firewall_policies.selecting(&spec.labels)
     }
 
-    /// Whether the VM's host has anything to filter.
+    /// Whether the VM has both a NIC and a firewall policy.
     pub(crate) fn needs_firewall(&self, spec: &VmSpec) -> bool {
         !spec.nics.is_empty() && !self.firewall_policies_of(spec).is_empty()
     }
@@ -55,7 +55,7 @@ impl State {
         Some(firewall)
     }
 
-    /// The VMs with all labels of `selector`, by name. Those outside `network` may be left out.
+    /// The VMs with all labels of `selector`, sorted by name. Those outside `network` may be left out.
     pub(crate) fn selected_vms(&self, selector: &str, network: Option<&str>) -> Vec<&Vm> {
         let labels = selector.split(',').map(|label| (VmBy::Label, label));
         let tags = labels.chain(network.map(|name| (VmBy::Network, name)));
@@ -74,7 +74,7 @@ pub(crate) fn host_problem(host: &Host) -> Option<&str> {
     }
 }
 
-/// Whether the host can enforce the VM's policies. The message continues after the host's name.
+/// Whether the host can enforce the VM's policies. Error messages omit the host's name.
 pub(crate) fn check_host(state: &State, spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
     match host_problem(host).filter(|_| state.needs_firewall(spec)) {
         Some(why) => Err(unsuitable(

@@ -1,4 +1,4 @@
-//! Checks a policy, and brings it into its stored form.
+//! Validates and normalizes a firewall policy.
 
 use drover_proto::firewall::{
     CLUSTER_RULES_MAX, PEERS_MAX, POLICIES_MAX, POLICY_BYTES_MAX, RULES_MAX, Rule, parse_selector,

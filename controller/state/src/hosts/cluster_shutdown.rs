@@ -6,8 +6,8 @@
 //!                   └────────── a lost host returns with VMs ───────┘
 //! ```
 //!
-//! The VMs stay desired to run, and wait as pending. So no list of them is needed, and a VM that a user stops in the meantime
-//! stays stopped. The leader asks [`next_step`] whether to propose an entry, and `apply` asks again.
+//! The VMs keep `desired_running`, and wait as pending. So no list of them is needed, and a VM that a user stops in the
+//! meantime stays stopped. The leader asks [`next_step`] whether to propose an entry, and `apply` asks again.
 
 use drover_proto::v1::{ClusterShutdown, ShutdownPhase, Vm, VmState};
 use drover_proto::{ApiError, Code};
@@ -15,7 +15,7 @@ use drover_proto::{ApiError, Code};
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::vms::checks::priority_rank;
 
-/// Guests that one log entry shuts down, so that it does not delay the following entries.
+/// Maximum number of guests that one log entry shuts down, so that it does not delay later entries.
 pub(crate) const VMS_AT_ONCE_MAX: usize = 1_024;
 
 /// A step of a cluster shutdown.
@@ -47,7 +47,7 @@ pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
     if phase != shutdown.phase() {
         return Some(Step::Enter(phase));
     }
-    // A VMM that is slow to exit must not use up the time of the higher priorities.
+    // Skip stopping VMs: a VMM that is slow to exit must not delay the shutdown of higher-priority VMs.
     let guests = running.into_iter().filter(|vm| vm.state() != VmState::Stopping);
     let lowest = guests.clone().map(priority_rank).max()?;
     let is_asked = |vm: &Vm| vm.shutdown != 0 && (1..=shutdown.force_after_ms).contains(&vm.force_after_ms);
@@ -59,7 +59,7 @@ pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
     (!due.is_empty()).then_some(Step::ShutDown(due))
 }
 
-/// Whether an agent would act on the request. The shutdown does not wait for the other VMs.
+/// Whether an agent can shut the VM down now. The cluster shutdown waits only for such VMs.
 fn can_shut_down(state: &State, vm: &Vm) -> bool {
     state.host_is_reachable(host_of(vm)) && state.agent_has_run(vm)
 }
@@ -78,7 +78,7 @@ fn rebooted_hosts(state: &State) -> usize {
     rebooted.filter(|host| state.host_is_reachable(host)).count()
 }
 
-/// The shutdown with its numbers of VMs, for users.
+/// The cluster shutdown with its counts of running and unreachable VMs, for display.
 pub fn progress(state: &State) -> Option<ClusterShutdown> {
     let mut shutdown = state.shutdown()?.clone();
     for vm in state.vms().filter(|vm| occupies(vm)) {

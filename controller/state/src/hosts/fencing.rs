@@ -1,4 +1,4 @@
-//! Which VMs of a lost host need its power cut, and how soon.
+//! Decides whether the VMs of a lost host require a power cut through its BMC, and how soon.
 //!
 //! | VM | after the host is declared down | waits for the BMC |
 //! | --- | --- | --- |
@@ -6,8 +6,8 @@
 //! | with a lease, writes to a folder or to NBD | is frozen, but the host may still complete a write | yes |
 //! | without a lease | may be healthy: perhaps only the agent is silent | yes |
 //!
-//! A power cut ends all guests of the host. So it is prompt only if a VM of the second kind gains by it, and there is none
-//! of the third. All guests of an unreachable host are of the third kind, because their leases may be valid.
+//! A power cut ends all guests of the host. So it is immediate only if a VM of row 2 benefits and the host has no VM of
+//! row 3. All guests of an unreachable host belong to row 3, because their leases may be valid.
 
 use drover_proto::v1::{Host, HostState, Vm, VmDisk};
 use drover_proto::{ApiError, Code};
@@ -18,13 +18,13 @@ use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::snapshots::start_purpose;
 use crate::vms::checks::is_highly_available;
 
-/// How long a lost host has to return before a [`PowerCut::Delayed`], ms. Enough for a slow restart of its agent.
+/// How long a lost host has to return before a [`PowerCut::Delayed`], in ms. Enough for a slow restart of its agent.
 pub const POWER_CUT_DELAY_MS: u64 = 60_000;
 
 /// When a lost host must be switched off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerCut {
-    /// At once.
+    /// Switch the host off immediately.
     Prompt,
     /// After [`POWER_CUT_DELAY_MS`].
     Delayed,
@@ -33,9 +33,9 @@ pub enum PowerCut {
 /// When the switch-off that was scheduled at `since_ms` is due.
 ///
 /// # Errors
-/// - `host_up`: it is not scheduled any more.
-/// - `host_down`: it waits for the end of a grace period or of a cluster shutdown.
-/// - `cancelled`: no VM needs it any more.
+/// - `host_up`: the switch-off is no longer scheduled.
+/// - `host_down`: the switch-off waits for the end of a grace period or of a cluster shutdown.
+/// - `cancelled`: no VM needs the switch-off any more.
 /// - `bmc_failed`: most hosts are down or unreachable, so the controllers are probably the ones that are cut off.
 pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, ApiError> {
     let refused = |code, message: String| Err(ApiError::new(code, message).field("host"));
@@ -84,12 +84,12 @@ pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, A
     })
 }
 
-/// Whether a BMC may switch the host off: it is down, or nobody can tell whether it runs.
+/// Whether a BMC may switch the host off: it is down, or its state is unknown for lack of witnesses.
 pub(crate) fn is_lost(host: &Host) -> bool {
     host.state() == HostState::Down || host.lacks_witnesses()
 }
 
-/// Whether a VM still depends on the host. That includes one that fits no other: the host may hang until it is restarted.
+/// Whether a VM still needs the power cut. Includes VMs that fit no other host: a hung host may need the restart.
 pub(crate) fn is_needed(state: &State, host: &str) -> bool {
     state.feature_level < SELECTIVE_FENCING
         || state
@@ -102,7 +102,7 @@ fn may_run_guests(state: &State, host: &str) -> bool {
     is_unreachable || state.vms_on(host).any(|vm| occupies(vm) && vm.without_lease)
 }
 
-/// The reason of a lost VM with a lease, if it waits for the BMC.
+/// The status message for a lost VM with a lease, if the VM is waiting for the BMC.
 pub(crate) fn explain_wait(state: &State, vm: &Vm) -> Option<String> {
     if state.feature_level < SELECTIVE_FENCING || !is_highly_available(vm) || !awaits_power_cut(state, vm) {
         return None;
@@ -120,21 +120,21 @@ pub(crate) fn explain_wait(state: &State, vm: &Vm) -> Option<String> {
     ))
 }
 
-/// Whether the VM's lost run counts as over only when the BMC has answered. That includes a run that was stopped after the
-/// loss.
+/// Whether the VM's lost run is considered ended only after the BMC has answered. Also applies to a run that was
+/// stopped after its host was lost.
 pub fn awaits_power_cut(state: &State, vm: &Vm) -> bool {
     let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
     let since_ms = bmc.map_or(0, |bmc| bmc.switching_off_ms);
     since_ms != 0 && (occupies(vm) || vm.changed_ms >= since_ms) && !is_fenced_by_storage(state, vm)
 }
 
-/// Whether the administrator relies on a BMC to keep the VM's host from writing late. The end of the lease is not enough then.
+/// Whether fencing the VM relies on its host's BMC to prevent late writes. Lease expiry alone is then not enough.
 pub(crate) fn relies_on_bmc(state: &State, vm: &Vm) -> bool {
     state.host(host_of(vm)).is_some_and(|host| host.bmc.is_some()) && !is_fenced_by_storage(state, vm)
 }
 
-/// Only Ceph counts. Whether a folder fences depends on its file system and on settings that the cluster cannot see, and an
-/// NBD server does not fence at all.
+/// Only Ceph is trusted to fence writers. Fencing in a folder pool depends on its file system and on settings that the
+/// cluster cannot see, and an NBD server does not fence at all.
 fn is_fenced_by_storage(state: &State, vm: &Vm) -> bool {
     let is_fenced = |disk: &VmDisk| {
         let volume = state.volume(&disk.volume);

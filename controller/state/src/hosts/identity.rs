@@ -5,7 +5,7 @@
 //!   host is down  the next agent that registers becomes the host; earlier runs are over, and the old agent is refused
 //! ```
 //!
-//! An empty id, from an older agent, matches any. While a host has stray runs, no other installation becomes that host.
+//! An empty id, from an older agent, matches any id. No other installation can take over a host with stray runs.
 
 use drover_proto::v1::Vm;
 use drover_proto::{ApiError, Code};
@@ -14,7 +14,7 @@ use crate::hosts::id_changed;
 use crate::state::{State, host_of};
 use crate::vms::restore_waits::until_strays_end;
 
-/// Whether an agent with these ids may become the host: only if VMs of a previous one can no longer run.
+/// Checks that an agent with these ids may take over the host: the previous agent's VMs must be unable to run.
 ///
 /// # Errors
 /// `host_name_taken`
@@ -34,7 +34,7 @@ pub fn check_takeover(state: &State, host: &str, boot_id: &str, installation: &s
     Ok(())
 }
 
-/// Whether the ids are those of the host, if it is known.
+/// Checks that the ids match the registered host. An unknown host passes.
 ///
 /// # Errors
 /// `host_name_taken`

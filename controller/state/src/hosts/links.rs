@@ -14,9 +14,9 @@ fn agent_addrs(host: &Host) -> Option<[SocketAddr; 2]> {
 }
 
 impl State {
-    /// Whether `link` may be lost between two hosts, while their other link works.
+    /// Whether `link` may be down between two hosts, while their other link works.
     ///
-    /// The loss of a whole network is recorded only for the controllers, so their links count unless a host has lost one.
+    /// A network-wide outage is recorded only for controllers, so their links decide if neither host has lost one.
     fn must_avoid(&self, link: LostLink, hosts: [&Host; 2]) -> bool {
         if hosts.into_iter().any(|host| agent_addrs(host).is_none()) {
             return false;
@@ -29,7 +29,7 @@ impl State {
         !losses.is_empty() && losses.iter().all(|lost| *lost == link)
     }
 
-    /// The link of the target's `migration_ip`, if a migration must avoid it. Nothing is known about a third network.
+    /// The link that carries the target's `migration_ip`, if a migration must avoid it. Other networks are not tracked.
     pub(crate) fn lost_migration_link(&self, from: &str, to: &str) -> Option<LostLink> {
         let (source, target) = (self.host(from)?, self.host(to).filter(|_| from != to)?);
         let ip: IpAddr = target.spec.as_ref()?.migration_ip.parse().ok()?;

@@ -1,4 +1,4 @@
-//! What a host offers, as far as its agent has reported it, and its condition.
+//! Capabilities and status of hosts, as reported by their agents.
 
 pub mod cluster_shutdown;
 pub mod fencing;
@@ -24,7 +24,7 @@ pub fn has_pool(host: &Host, pool: &str) -> bool {
     pools.unwrap_or_default().iter().any(|has| has == pool)
 }
 
-/// [`has_pool`] for a volume that is still to be created. The message continues after the host's name.
+/// [`has_pool`] for a volume that is still to be created. Error messages omit the host's name.
 pub(crate) fn check_pool(host: &Host, pool: &str) -> Result<(), ApiError> {
     if has_pool(host, pool) {
         return Ok(());
@@ -55,12 +55,12 @@ pub fn drain_phase(host: &Host) -> DrainPhase {
     host.drain.as_ref().map_or(DrainPhase::Unspecified, Drain::phase)
 }
 
-/// Whether the host must run no VMs, not even those it has.
+/// Whether a drain requires all VMs to leave the host.
 pub(crate) fn is_drained(host: &Host) -> bool {
     matches!(drain_phase(host), DrainPhase::Moving | DrainPhase::Empty)
 }
 
-/// A host stays down while its BMC switches it off.
+/// Fails while the host's BMC is switching it off. The host must stay down during that time.
 ///
 /// # Errors
 /// `host_down`

@@ -13,7 +13,7 @@ use crate::state::{State, host_of, spec_of};
 use crate::storage::volumes;
 use crate::vms::checks::is_highly_available;
 
-/// Something that guests need from their host.
+/// A pool or network uplink that guests need from their host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resource {
     Pool(String),
@@ -109,7 +109,7 @@ pub(crate) fn is_in_pool(state: &State, volume: &str, pool: &str) -> bool {
     state.volume(volume).is_some_and(|volume| volume.pool == pool)
 }
 
-/// Whether an evacuation has set this reason of a VM.
+/// Whether a VM's reason was set by an evacuation: a lost pool or network.
 pub(crate) fn is_outage(why: &Reason) -> bool {
     why.code == Code::PoolLost.as_str() || why.code == Code::NetworkLost.as_str()
 }
@@ -123,7 +123,7 @@ pub(crate) fn must_leave(state: &State, spec: &VmSpec, host: &str) -> bool {
     })
 }
 
-/// Whether the VM's run may be ended for the loss of this pool, as far as the state can tell.
+/// Whether the replicated state allows ending the VM's run because its host has lost this pool.
 pub(crate) fn may_end_run(state: &State, vm: &Vm, pool: &str) -> bool {
     let has_lost_pool = |host: &Host| host.is_reachable() && host.outage.is_some() && !has_pool(host, pool);
     is_highly_available(vm)

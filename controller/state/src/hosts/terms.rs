@@ -1,11 +1,11 @@
-//! A host's terms: the witnesses that its keeper calls, and the lease that they extend.
+//! A host's keeper terms: the witnesses that its keeper contacts, and the duration of the lease that they extend.
 //!
 //! ```text
 //!   [old] ── OfferTerms ──> [old, new] ── the keeper reports `new`; a longer old lease has expired ── ConfirmTerms ──> [new]
 //! ```
 //!
-//! The leader respects all of a host's terms before it declares the host down. A reboot drops them, because a keeper stores
-//! none. A host that loses its keeper keeps them until then, because the process may still run.
+//! The leader honours all of a host's terms before declaring it down. A reboot drops the terms, because a keeper does
+//! not persist them. If a host loses its keeper, the terms stay until a reboot, because the process may still run.
 
 use std::net::SocketAddr;
 
@@ -16,26 +16,26 @@ use crate::fields::{invalid, quoted};
 use crate::hosts::host_name;
 use crate::state::{State, specs_of};
 
-/// Witnesses of a host.
+/// Maximum number of witnesses of a host.
 pub(crate) const WITNESSES_MAX: usize = 5;
-/// Addresses of a witness: one for each link.
+/// Maximum number of addresses of a witness: one for each link.
 const ADDRS_MAX: usize = 2;
-/// Bytes of an address. The longest IPv6 address fits, with its scope and port.
+/// Maximum length of an address, in bytes. The longest IPv6 address fits, with its scope and port.
 const ADDR_BYTES_MAX: usize = 64;
-/// Least timeout of a host that writes to an NBD export, ms. Its kernel retransmits a write for up to 3 s.
+/// Minimum timeout of a host that writes to an NBD export, in ms. Its kernel retransmits a write for up to 3 s.
 const NBD_TIMEOUT_MS_MIN: u64 = 4_000;
 
 impl State {
-    /// The chosen witnesses. Empty: new terms extend nothing.
+    /// The chosen witnesses. If empty, new keeper terms do not extend leases.
     pub fn witnesses(&self) -> &[WitnessRef] {
         &self.witnesses
     }
 
-    /// How long the leader and the witnesses must not have heard this host before it is declared down, ms.
+    /// How long the host must be silent to both the leader and the witnesses before it is declared down, in ms.
     pub fn timeout_ms_of(&self, host: &Host) -> u64 {
         let of_terms = host.terms.iter().map(extension_ms);
         let timeout_ms = of_terms.fold(self.host_timeout_ms(), u64::max);
-        // VMs that have stopped or are migrating count too: their last writes may still be on their way.
+        // VMs that have stopped or are migrating count too: their last writes may still be in flight.
         let has_writer = || {
             let mut vms = self.vms_involving(host_name(host)).into_iter();
             vms.any(|vm| self.writes_to_export(vm))
@@ -83,7 +83,7 @@ pub fn latest_number(host: &Host) -> u64 {
     host.terms.last().map_or(0, |terms| terms.number)
 }
 
-/// How long an extension under these terms can last, with its drift margin, ms.
+/// Maximum duration of a lease extension under these terms, including the drift margin, in ms.
 pub fn extension_ms(terms: &KeeperTerms) -> u64 {
     match terms.witnesses.is_empty() {
         true => 0,

@@ -1,4 +1,4 @@
-//! What unreachable hosts mean for the VMs and the work on them. The entries are in `apply::unreachable`.
+//! Effects of unreachable hosts on VMs and operations. `apply::unreachable` handles the log entries.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{Host, KeeperTerms, MigrationPhase, Reason, Vm};
@@ -34,7 +34,7 @@ impl State {
         Some(stored(self.feature_level, fault.into()))
     }
 
-    /// Whether the VM's lease ends without grants. A keeper extends it for as long as the VMM lives.
+    /// Whether withholding grants lets the VM's lease expire. A keeper would extend it for as long as the VMM runs.
     pub(crate) fn lease_runs_out(&self, vm: &Vm) -> bool {
         let extends = |terms: &KeeperTerms| !terms.witnesses.is_empty();
         vm.vmm_killed || (self.host(host_of(vm))).is_some_and(|host| !host.terms.iter().any(extends))

@@ -1,4 +1,4 @@
-//! Which volumes can follow a VM that does not run with them to a host, and into which pools. Derived from the state alone;
+//! Decides which volumes can follow a VM that is not using them to another host, and into which pools.
 //! `scheduling::vm_moves` chooses the host, and `moving_disks` is the counterpart for running VMs.
 
 use drover_proto::v1::{Host, MovedDisk, VmSpec, Volume};
@@ -54,8 +54,8 @@ pub(crate) fn ready_followers<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Vo
     volumes
 }
 
-/// The [`ready_followers`] that the cluster moves by itself for a start. A volume that a VM has used, or that several VMs have,
-/// is among them only if no host could ever start the VM otherwise.
+/// The [`ready_followers`] that the cluster moves automatically to start the VM. A volume that has been used, or is
+/// attached to several VMs, is included only if no host could ever start the VM otherwise.
 pub(crate) fn gatherable<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Volume> {
     let is_settled = |volume: &Volume| {
         volume.initialized || is_shared(state, volume) || pool_owner(state, &volume.pool).is_none()
@@ -95,7 +95,7 @@ pub(crate) fn takes_followers(host: &Host) -> bool {
     supports_transfers(host) && local_pool(host).or(default_pool(host)).is_some()
 }
 
-/// The specification without the disks of these volumes. Placement then judges a host as if it had them.
+/// The specification without the disks of these volumes, so that placement ignores their pools.
 pub(crate) fn without(spec: &VmSpec, volumes: &[&Volume]) -> VmSpec {
     let mut spec = spec.clone();
     spec.disks
@@ -103,8 +103,8 @@ pub(crate) fn without(spec: &VmSpec, volumes: &[&Volume]) -> VmSpec {
     spec
 }
 
-/// The moves after which `host` reaches all volumes of the VM. With `into`, all move into that pool, except those that other
-/// VMs read too and that the host reaches. Messages continue after the host's name.
+/// The volume moves that give `host` access to all volumes of the VM. With `into`, all volumes move to that pool,
+/// except shared volumes that the host can already access. Error messages omit the host's name.
 pub(crate) fn moves_to(
     state: &State,
     spec: &VmSpec,
@@ -120,7 +120,7 @@ pub(crate) fn moves_to(
         let pool = match into {
             _ if volume.is_on_export() => None,
             Some(pool) => (reached.is_err() || !is_shared(state, volume)).then_some(pool),
-            // Every host has a pool on Ceph, except for a while.
+            // Volumes on Ceph do not move: a host lacks a Ceph pool only temporarily.
             None if reached.is_ok() || state.ceph_pools.contains_key(&volume.pool) => None,
             None => pools
                 .best(bytes, volume.size_bytes, &volume.pool)
@@ -156,7 +156,7 @@ pub(crate) fn check_moves(state: &State, vm: &str, moves: &[MovedDisk]) -> Resul
     Ok(())
 }
 
-/// The checked [`moves_to`] that nobody has requested. Only `allowed` volumes move.
+/// Computes and validates [`moves_to`] for an automatic move. Only `allowed` volumes move.
 pub(crate) fn automatic_moves(
     state: &State,
     spec: &VmSpec,

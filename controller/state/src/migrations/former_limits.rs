@@ -1,7 +1,7 @@
-//! Finds the migrations that may have run under a host's bandwidth limit that no longer applies. Their durations predict
-//! nothing.
+//! Finds the migrations that may have run under a host's bandwidth limit that no longer applies. Their durations are
+//! useless for forecasts.
 //!
-//! Shares are not stored, so the events tell when a limit changed. A change is forgotten with its event.
+//! Bandwidth shares are not stored, so limit changes are read from the events, for as long as those are kept.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +10,12 @@ use drover_proto::v1::Migration;
 use crate::migrations::host_bandwidth::{LIMIT_EVENT, host_limit};
 use crate::state::State;
 
-/// For each host, the period in which it had other limits than now, in Unix ms.
+/// For each host, the period in which its bandwidth limit differed from the current one, in Unix ms.
 #[derive(Debug)]
 pub struct FormerLimits<'a>(BTreeMap<&'a str, (u64, u64)>);
 
 impl<'a> FormerLimits<'a> {
-    /// Reads all events once.
+    /// Builds the periods in one pass over the events.
     pub fn of(state: &'a State) -> Self {
         let mut changes: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
         for event in state.events.values().filter(|event| event.kind == LIMIT_EVENT) {
@@ -36,7 +36,7 @@ impl<'a> FormerLimits<'a> {
         Self(periods.collect())
     }
 
-    /// Whether the migration overlapped such a period of its source or its target.
+    /// Whether the migration ran while its source or target had a former bandwidth limit.
     pub fn affected(&self, migration: &Migration) -> bool {
         let hosts = [migration.from.as_str(), migration.to.as_str()];
         let mut periods = hosts.into_iter().filter_map(|host| self.0.get(host));

@@ -1,8 +1,8 @@
-//! Bounds the history of migrations without reading it.
+//! Prunes the migration history through an index, without scanning it.
 //!
-//! A migration is *spare* if it has ended and is not the last one of its VM, whose source may still ask for the outcome. That
-//! depends on two tables, so it is no tag of a row: the index is brought up to date after each log entry, and built again when a
-//! state is decoded.
+//! A migration is *spare* if it has ended and is not its VM's last migration, whose source may still ask for the
+//! outcome. This depends on two tables, so a row tag cannot express it. A separate index is updated after each log
+//! entry, and rebuilt when a state is decoded.
 
 use std::collections::BTreeSet;
 

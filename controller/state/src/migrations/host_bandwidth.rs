@@ -1,14 +1,14 @@
 //! Divides a host's bandwidth limit among its migrations.
 //!
-//! The migrations that leave a host share its limit equally, and so do those that arrive. One whose own limit is below its
-//! share leaves the rest to the others. A migration gets the lowest of its own limit and its shares on the two hosts. It
-//! cannot use what another one leaves because of that one's other host: every share would then depend on the whole cluster.
+//! A host's outgoing migrations share its limit equally, as do its incoming ones. A migration whose own limit is below
+//! its share leaves the rest to the others. Each gets the lowest of its own limit and its shares on both hosts. Bandwidth
+//! left unused because of a peer host's limit is not redistributed: every share would then depend on the whole cluster.
 //!
-//! Shares are not stored. They are derived for the desired state of the source, which enforces them. A migration counts from
-//! its plan on, two log entries before it sends, so the others slow down before it begins.
+//! Shares are not stored. They are derived for the desired state of the source, which enforces them. A migration gets a
+//! share once it is planned, two log entries before it sends, so the others slow down before it begins.
 //!
-//! A post-copy cannot be cancelled, so nothing else would keep a low limit of its own from holding up the drain of its source.
-//! During a drain it gets the limit of the cluster's policy, if that is higher.
+//! A post-copy cannot be cancelled, so a low bandwidth limit on it could stall the drain of its source. During a drain
+//! it therefore gets the limit of the cluster's policy, if that is higher.
 
 use drover_proto::v1::{DrainPhase, Migration, MigrationOptions, MigrationPhase};
 
@@ -25,7 +25,7 @@ pub(crate) fn host_limit(state: &State, host: &str) -> Option<u64> {
     Some(state.host(host)?.migration_bandwidth_mib_s).filter(|mib_s| *mib_s > 0)
 }
 
-/// The lowest of a migration's own limit and the whole limits of its hosts, in MiB/s.
+/// The lowest of a migration's own limit and the undivided limits of its hosts, in MiB/s.
 pub(crate) fn limit_alone(state: &State, found: &Preflight) -> Option<u64> {
     let limits = [
         own_limit(Some(found.options)),
@@ -39,7 +39,7 @@ fn own_limit(options: Option<MigrationOptions>) -> Option<u64> {
     Some(options?.bandwidth_mib_s).filter(|mib_s| *mib_s > 0)
 }
 
-/// The own limit of a migration that has begun.
+/// The bandwidth limit of an active migration before host limits are applied, in MiB/s.
 fn current_own_limit(state: &State, migration: &Migration) -> Option<u64> {
     let own = own_limit(migration.options)?;
     let delays_drain = migration.phase() == MigrationPhase::PostCopy
@@ -69,8 +69,8 @@ pub(crate) fn sources_sharing<'a>(state: &'a State, target: &str) -> Vec<&'a str
     arriving.map(|migration| migration.from.as_str()).collect()
 }
 
-/// The highest rate at which migrations with these limits of their own stay within `total`. At least 1, because 0 would mean no
-/// limit.
+/// The highest per-migration rate that keeps migrations with `own_limits` within `total`. At least 1, because 0 would
+/// mean no limit.
 fn share(total: u64, mut own_limits: Vec<u64>) -> u64 {
     own_limits.sort_unstable();
     let (mut left, mut count) = (total, own_limits.len() as u64);
@@ -101,7 +101,7 @@ fn lowered_limit(state: &State, vm: &str, (from, to): (&str, &str), own: Option<
     shares.into_iter().flatten().min().filter(|mib_s| *mib_s < own)
 }
 
-/// The migration as its source gets it: with the bandwidth limit that applies now.
+/// The migration with its current bandwidth limit, for the source's desired state.
 pub(crate) fn with_current_limit(state: &State, migration: &Migration) -> Migration {
     let mut limited = migration.clone();
     let hosts = (migration.from.as_str(), migration.to.as_str());
@@ -113,7 +113,7 @@ pub(crate) fn with_current_limit(state: &State, migration: &Migration) -> Migrat
     limited
 }
 
-/// The limit in MiB/s that a migration of `vm` would get from its hosts if it began now; `None` unless that is below its own.
+/// The bandwidth share in MiB/s that a migration of `vm` would get now. `None` unless it is below its own limit.
 pub fn share_if_planned(state: &State, vm: &str, found: &Preflight) -> Option<u64> {
     if found.from == found.to {
         return None;
@@ -129,7 +129,7 @@ mod tests {
     const NONE: u64 = u64::MAX;
 
     #[test]
-    fn migrations_share_equally_what_slower_ones_leave() {
+    fn unused_bandwidth_is_shared_equally_among_other_migrations() {
         assert_eq!(share(100, vec![NONE]), 100);
         assert_eq!(share(100, vec![NONE; 3]), 33);
         assert_eq!(share(100, vec![NONE, 10, NONE]), 45);

@@ -20,7 +20,7 @@ use crate::levels::MIGRATION_POLICIES;
 use crate::limits::{BANDWIDTH_MIB_S_MAX, MAX_DOWNTIME_MS_MAX, THROTTLE_PERCENT_MAX};
 use crate::state::{State, spec_of};
 
-/// The plan of a migration that the cluster begins by itself. `to` is empty if placement is to choose.
+/// The plan for an automatic migration. If `to` is empty, placement chooses the target.
 pub fn automatic_plan(state: &State, vm: &str, to: String, need: MigrationNeed) -> PlanMigration {
     let mut plan = PlanMigration {
         vm: vm.to_owned(),
@@ -33,12 +33,12 @@ pub fn automatic_plan(state: &State, vm: &str, to: String, need: MigrationNeed) 
     plan
 }
 
-/// The settings of the plan itself.
+/// The migration settings that the plan specifies explicitly.
 pub(crate) fn requested_policy(plan: &PlanMigration) -> MigrationPolicy {
     MigrationPolicy::from(plan.options.unwrap_or_default()).or(plan.overrides.unwrap_or_default())
 }
 
-/// The settings of the plan, and those that it inherits.
+/// The plan's migration settings, merged with the policies of the VM and the cluster.
 pub fn effective_policy(state: &State, plan: &PlanMigration) -> MigrationPolicy {
     let requested = requested_policy(plan);
     if state.feature_level() < MIGRATION_POLICIES {

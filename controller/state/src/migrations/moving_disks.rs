@@ -1,4 +1,4 @@
-//! Which disks move with a running VM, and into which pool. Derived from the state alone; the migration's entries move them.
+//! Decides which disks move with a running VM, and into which pool. The migration's log entries perform the moves.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{Host, MovedDisk, Obstacle, RestartPolicy, VmSpec, Volume};
@@ -24,20 +24,20 @@ use crate::vms::slots::assign_slots;
 /// The disks that a migration may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Selection<'a> {
-    /// Those in pools that only the source has. Any other pool may be missing on the target only for a while.
+    /// Disks in pools that only the source has. The target may lack any other pool only temporarily.
     Local,
-    /// Those that the target cannot reach.
+    /// Disks that the target cannot reach.
     Unreachable,
-    /// All, into this pool. Volumes that other VMs read too stay if the target reaches them.
+    /// All disks, into this pool. Volumes that other VMs read too stay if the target reaches them.
     Into(&'a str),
     /// One volume, and the UEFI variables that follow it, into this pool.
     Volume(&'a str, &'a str),
 }
 
-/// The disks that move if the VM migrates from `from` to `to`. Messages continue after the target's name.
+/// The disks that move if the VM migrates from `from` to `to`. Error messages omit the target's name.
 ///
 /// # Errors
-/// A volume that is not selected or cannot move is out of the target's reach.
+/// The target cannot access a volume that is not selected or cannot move.
 pub(crate) fn moving_disks(
     state: &State,
     spec: &VmSpec,
@@ -87,7 +87,7 @@ pub(crate) fn moving_disks(
             Selection::Into(pool) => {
                 (state.vms_with_volume(&volume.name).nth(1).is_none() || reached.is_err()).then_some(pool)
             }
-            // Every host has a pool on Ceph, except for a while.
+            // Volumes on Ceph do not move: a host lacks a Ceph pool only temporarily.
             _ if reached.is_ok() || state.ceph_pools.contains_key(&volume.pool) => None,
             Selection::Local if pool_owner(state, &volume.pool).is_none() => None,
             Selection::Local | Selection::Unreachable => pools
@@ -130,7 +130,7 @@ pub(crate) fn moving_disks(
     Ok(moved)
 }
 
-/// Where a host without local pools puts the disks that come to it: the default pool, else its only one.
+/// The pool for incoming disks on a host without local pools: the default pool, else the host's only pool.
 pub(super) fn default_pool(host: &Host) -> Option<&str> {
     let only = match host.spec.as_ref().map(|spec| spec.pools.as_slice()) {
         Some([only]) => Some(only.as_str()),

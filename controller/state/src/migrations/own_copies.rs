@@ -1,5 +1,5 @@
-//! A migrating VM gets its own copy of a read-only local volume that other VMs need where it is. The entries are in
-//! `apply::own_copies`.
+//! A migrating VM gets its own copy of a read-only local volume that other VMs need in its current pool. The log
+//! entries are in `apply::own_copies`.
 //!
 //! The copy is a new volume. Only the target's desired state names it before the commit, so both agents see an ordinary
 //! moving disk.
@@ -24,7 +24,7 @@ pub(super) fn stays_for_others(state: &State, vm: &str, volume: &Volume, to: &st
             || check_no_vm_stranded(state, &volume.name, to, vm).is_err())
 }
 
-/// The name of the VM's copy of `volume`. `earlier`: the disks that the same migration takes along.
+/// The name of the VM's copy of `volume`. `earlier`: the disks that the same migration already moves.
 pub(super) fn copy_name(
     state: &State,
     vm: &str,
@@ -42,7 +42,7 @@ pub(super) fn copy_name(
     volume_of_clone(state, vm, volume, &taken)
 }
 
-/// The volume that has the move of this disk.
+/// The name of the volume on which this disk's move is recorded: the copy if there is one, else the original.
 pub(crate) fn moving_volume(disk: &MovedDisk) -> &str {
     match disk.copy.as_str() {
         "" => &disk.volume,
@@ -58,7 +58,7 @@ pub(crate) fn use_copy(disks: &mut [VmDisk], moved: &MovedDisk) {
     }
 }
 
-/// An incoming VM with its copies in the place of their originals.
+/// The desired state of an incoming VM, with its private volume copies in place of the originals.
 pub(crate) fn with_own_copies(state: &State, mut vm: VmDesired) -> VmDesired {
     for moved in vm.migration.iter_mut().flat_map(|migration| &mut migration.disks) {
         let Some(copy) = state.volume(&moved.copy).and_then(Volume::move_target) else {

@@ -24,34 +24,34 @@ use crate::scheduling::purpose::Purpose;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::vms::checks::wrong_vm_state;
 
-/// The only check that refuses nothing: without post-copy support the migration uses only pre-copy.
+/// The only check whose failure is not fatal: without post-copy support the migration uses only pre-copy.
 const POST_COPY: &str = "post_copy";
 
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreflightCheck {
-    /// Its stable name: `options`, `migration`, `state`, `target`, `other_host`, `host_up`, `memory`, `vcpus`,
-    /// `images`, `cpu`, `device_model`, `post_copy`; `pools` if the VM has disks, `cdrom` if it has a CD, `networks`
-    /// if it has NICs, `snapshot` if one is being taken; for upgrades also `installed` and `running`.
+    /// The stable name: `options`, `migration`, `state`, `target`, `other_host`, `host_up`, `memory`, `vcpus`,
+    /// `images`, `cpu`, `device_model`, `post_copy`; `pools` if the VM has disks, `cdrom` if it has a CD, `networks` if
+    /// it has NICs, `snapshot` if one is being taken; for upgrades also `installed` and `running`.
     pub check: &'static str,
-    /// What was found, or why the migration is refused.
+    /// A description of the passed check, or the error that rejects the migration.
     pub outcome: Result<String, ApiError>,
 }
 
-/// All results, in the order in which a plan is refused.
+/// The results of all preflight checks, in order. A plan is rejected with the first failure.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Preflight {
     /// The VM's current host; empty if it never started.
     pub from: String,
     /// The target: the requested one or the best one; empty if there is none.
     pub to: String,
-    /// The options with the policies of the VM and the cluster; unchanged if they are invalid.
+    /// The options merged with the policies of the VM and the cluster; unchanged if they are invalid.
     pub options: MigrationOptions,
     /// The disks that move with the VM.
     pub disks: Vec<MovedDisk>,
     /// The checks.
     pub checks: Vec<PreflightCheck>,
-    /// How long the guest has no network after the migration, because of a bridge with a spanning tree, seconds.
+    /// Network outage of the guest after the migration, caused by a bridge's spanning tree protocol, in seconds.
     pub network_delay_s: u32,
 }
 
@@ -75,7 +75,7 @@ impl Preflight {
         })
     }
 
-    /// Adds the times that the stop rule expects at `now_ms` to the options. No check depends on them.
+    /// Adds the pause, state and commit times expected at `now_ms` to the options. No check depends on them.
     #[must_use]
     pub fn with_recent_times(mut self, state: &State, now_ms: u64) -> Self {
         set_times(state, &self.from, &self.to, now_ms, &mut self.options);
@@ -171,8 +171,8 @@ pub(crate) fn preflight_with(
     Ok(found)
 }
 
-/// Whether the target supports post-copy, if that is allowed. If only a policy allows it, a target without it is no
-/// problem: the migration then goes as if it was not allowed.
+/// Checks that the target supports post-copy, if post-copy is allowed. If only a policy allows it, the check passes on
+/// a target without support, and the migration uses only pre-copy.
 fn check_post_copy(state: &State, plan: &PlanMigration, found: &mut Preflight) {
     let Some(host) = state.host(&found.to).filter(|_| found.options.allow_postcopy) else {
         return;
@@ -241,7 +241,7 @@ fn select_target(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Prefl
     }
 }
 
-/// [`placement::target_checks`]; notes the disks that move.
+/// Runs [`placement::target_checks`], and records the disks that move in `found`.
 fn target_checks(
     state: &State,
     vm: &Vm,
@@ -343,7 +343,7 @@ fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
     }
 }
 
-/// A target was given: checks everything about it.
+/// Runs all checks on an explicitly requested target.
 fn check_target(state: &State, vm: &Vm, name: &str, disks: Selection<'_>, found: &mut Preflight) {
     let (from, to) = (found.from.clone(), found.to.clone());
     let refused = |code, message: String| Err(ApiError::new(code, message).field("to"));

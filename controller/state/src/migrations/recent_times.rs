@@ -1,26 +1,26 @@
-//! The times of pause, state and commit that a migration's stop rule expects, from the receipts of earlier migrations.
+//! Estimates the pause, device state and commit times for a migration's stop rule from earlier receipts.
 //!
-//! Each is the median of the newest receipts from the same source to the same target, because the times depend on both
-//! hosts and on their links. Receipts expire: a time that is too long aborts migrations, and an aborted one measures
-//! nothing that could replace it. Without a receipt the time is 0, and the VMM uses its own estimate.
+//! Each estimate is the median of the newest receipts for the same source and target, because the times depend on both
+//! hosts and their links. Receipts expire: an overestimate aborts migrations, and aborted migrations yield no new
+//! measurements. Without a receipt the time is 0, and the VMM uses its own estimate.
 //!
-//! The round trip between two hosts is only for forecasts, because a migration measures its own.
+//! The round-trip time between two hosts is used only for forecasts, because a migration measures its own.
 
 use drover_proto::v1::{Blackout, MigrationOptions};
 
 use crate::levels::ROUTE_TIMES;
 use crate::state::{State, blackout_of};
 
-/// Receipts from which a time is computed.
+/// Maximum number of receipts used for an estimate.
 const RECEIPTS_MAX: usize = 8;
-/// Age at which a receipt expires, ms. A correction of the cluster's clock keeps ages up to an hour.
+/// Age at which a receipt expires, in ms. A correction of the cluster's clock preserves ages of up to an hour.
 const EXPIRY_MS: u64 = 3_600_000;
 
-/// A part of the blackout, µs. Each has a limit, so that one slow hour leaves some of the allowed blackout for pages.
+/// Extracts one part of a blackout, in µs. Each is capped, so that slow samples still leave blackout time for pages.
 type Part = fn(&Blackout) -> u32;
 
 const COMMIT: Part = |blackout| at_most(40_000, blackout.commit.saturating_add(blackout.resume));
-/// Without flushing disks, which depends on the VM.
+/// The pause time, excluding the disk flush, which depends on the VM.
 const PAUSE: Part = |blackout| at_most(20_000, blackout.pause.saturating_sub(blackout.flush));
 const STATE: Part = |blackout| at_most(20_000, blackout.state);
 
@@ -28,7 +28,7 @@ fn at_most(limit_us: u32, us: u64) -> u32 {
     u32::try_from(us).unwrap_or(limit_us).min(limit_us)
 }
 
-/// Sets the times in the options of a migration that is planned at `now_ms`.
+/// Sets the estimated times in the options of a migration that is planned at `now_ms`.
 pub(crate) fn set_times(state: &State, from: &str, to: &str, now_ms: u64, options: &mut MigrationOptions) {
     let time = |part| match state.feature_level() >= ROUTE_TIMES {
         true => median_of_route(state, from, to, now_ms, part),
@@ -37,7 +37,7 @@ pub(crate) fn set_times(state: &State, from: &str, to: &str, now_ms: u64, option
     (options.commit_us, options.pause_us, options.state_us) = (time(COMMIT), time(PAUSE), time(STATE));
 }
 
-/// Of an even number of receipts the lower median, so that one slow migration of two does not count.
+/// Uses the lower median for an even number of receipts, so that one slow migration out of two is ignored.
 fn median_of_route(state: &State, from: &str, to: &str, now_ms: u64, part: Part) -> u32 {
     let newest = state.measured_migrations(from, to, RECEIPTS_MAX).into_iter();
     let recent = newest.filter(|migration| now_ms.saturating_sub(migration.changed_ms) < EXPIRY_MS);
@@ -46,8 +46,8 @@ fn median_of_route(state: &State, from: &str, to: &str, now_ms: u64, part: Part)
     times.get(times.len().saturating_sub(1) / 2).copied().unwrap_or(0)
 }
 
-/// The round trip between two hosts in the newest receipt of either direction that has one, µs; 0 if there is none.
-/// It is the shortest of several measurements already, so a median would only follow a change of the link later.
+/// The round-trip time between two hosts, in µs, from the newest receipt in either direction; 0 if unknown. It is
+/// already the minimum of several measurements, so a median would only react more slowly to link changes.
 pub fn round_trip_us(state: &State, one: &str, other: &str) -> u64 {
     [(one, other), (other, one)]
         .into_iter()
@@ -58,7 +58,7 @@ pub fn round_trip_us(state: &State, one: &str, other: &str) -> u64 {
         .map_or(0, |(_, time_us)| time_us)
 }
 
-/// The rule below [`ROUTE_TIMES`].
+/// The cluster-wide estimate that is used below feature level [`ROUTE_TIMES`].
 fn second_largest_of_cluster(state: &State, part: Part) -> u32 {
     let newest = state.migrations_with_receipts(RECEIPTS_MAX, |migration| blackout_of(migration).is_some());
     let mut times: Vec<u32> = newest.into_iter().filter_map(blackout_of).map(part).collect();
@@ -66,7 +66,7 @@ fn second_largest_of_cluster(state: &State, part: Part) -> u32 {
     times.get(1).or(times.first()).copied().unwrap_or(0)
 }
 
-/// Time for commit and resume in the cluster's last migrations, µs. Plans use it below [`ROUTE_TIMES`].
+/// Time for commit and resume in the cluster's last migrations, µs. Plans use it below feature level [`ROUTE_TIMES`].
 pub fn commit_us(state: &State) -> u32 {
     second_largest_of_cluster(state, COMMIT)
 }

@@ -1,4 +1,4 @@
-//! Addresses of NICs: which ones a network has, which are free, and which one a NIC gets.
+//! Validation and allocation of the MAC and IP addresses of NICs.
 //!
 //! An allocation is not stored separately: an address is taken as long as a VM's specification names it, so deleting
 //! the VM or detaching the NIC frees it. A MAC is derived from cluster, VM and slot: VMs of two clusters on one segment
@@ -241,7 +241,7 @@ fn reserved_by_others(state: &State, network: &Network, vm: &str) -> Vec<Range> 
     nics.flat_map(|nic| reserved_by(nic, network)).collect()
 }
 
-/// The addresses that firewall rules treat differently from others in the pool. A team's VM would get their rights with one.
+/// The pool addresses that firewall rules single out. A team's VM with such an address would gain its access.
 fn named_by_rules(state: &State, pool: &AddressPool) -> Vec<Range> {
     let blocks = state.firewall_policies.peer_blocks().iter();
     blocks
@@ -259,7 +259,7 @@ pub(crate) fn is_used_by_nic(state: &State, network: &Network, ip: Ipv4Addr) -> 
             .any(|range| range.contains(ip.to_bits()))
 }
 
-/// Refuses new declarations of what is assigned to another VM or to a NAT gateway. `taken`: the other VMs' addresses.
+/// Rejects newly declared addresses that belong to another VM or a NAT gateway. `taken`: the other VMs' addresses.
 fn check_declared(
     state: &State,
     vm: &str,
@@ -329,7 +329,7 @@ pub(crate) fn prefix(network: &Network) -> Option<u32> {
 /// Checks the format of a spec's NICs and normalizes MACs and IP addresses. References are checked elsewhere.
 ///
 /// # Errors
-/// `invalid_argument`, by field.
+/// `invalid_argument`, naming the field.
 pub(crate) fn check_nics(spec: &mut VmSpec) -> Result<(), ApiError> {
     let plugged = spec.nics.iter().filter(|nic| !nic.unplugged).count();
     if plugged > NICS_MAX {
@@ -595,7 +595,7 @@ fn free_mac(cluster: &str, vm: &str, at: usize, is_taken: impl Fn(&str) -> bool)
     loop {
         let [a, b, c, d] = number.to_be_bytes();
         let mac = mac_text([MAC_PREFIX[0], MAC_PREFIX[1], a, b, c, d]);
-        // There are four billion MACs, and a cluster has some ten thousand NICs.
+        // The loop ends: there are four billion MACs, and a cluster has only tens of thousands of NICs.
         if !is_taken(&mac) {
             return mac;
         }
@@ -608,7 +608,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subnet_is_read_in_one_spelling_only() {
+    fn subnet_parser_accepts_only_canonical_form() {
         let subnet = Subnet::parse("10.1.2.0/24").unwrap();
         assert_eq!(subnet.first_host(), Ipv4Addr::new(10, 1, 2, 1));
         for (ip, within) in [
@@ -638,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mac_is_six_bytes_of_one_interface() {
+    fn mac_parser_accepts_only_six_byte_unicast_addresses() {
         assert_eq!(
             parse_mac("52:54:00:AB:0c:01").map(mac_text).unwrap(),
             "52:54:00:ab:0c:01"
@@ -659,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_mac_is_taken_where_one_is_in_use_and_an_allocated_one_is_local_and_unicast() {
+    fn allocated_mac_is_unused_local_and_unicast() {
         let first = free_mac("c", "vm1", 0, |_| false);
         let second = free_mac("c", "vm1", 0, |mac| mac == first);
         assert_ne!(first, second);

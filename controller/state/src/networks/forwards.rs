@@ -1,4 +1,4 @@
-//! Port forwards into NAT networks, and the ports that they must leave alone.
+//! Port forwards into NAT networks, and the reserved ports that they cannot use.
 //!
 //! Any host can become the gateway of any network. So the networks without a floating address share one set of ports, with
 //! each other and with the programs of all hosts. A floating address has all its ports to itself.
@@ -50,7 +50,7 @@ pub(crate) fn ports_of(host: &HostSpec) -> impl Iterator<Item = u32> {
         .map(|address| u32::from(address.port()))
 }
 
-/// Who else needs this port of the hosts' own addresses.
+/// The service or other network that already uses this port on the hosts' own addresses.
 fn user_of(state: &State, network: &str, udp: bool, port: u32) -> Option<String> {
     let mut hosts = state.hosts().filter_map(|host| host.spec.as_ref());
     let user = match (udp, port) {
@@ -75,7 +75,7 @@ fn user_of(state: &State, network: &str, udp: bool, port: u32) -> Option<String>
 /// Refuses a forward of `network` whose port is needed outside that network.
 ///
 /// # Errors
-/// `address_in_use` of `field`.
+/// `address_in_use` for `field`.
 pub(crate) fn check_port(
     state: &State,
     network: &Network,
@@ -90,7 +90,7 @@ pub(crate) fn check_port(
     Ok(())
 }
 
-/// The refusal of a forward whose port `user` needs.
+/// The error for a port forward whose port is already used by `user`.
 pub fn port_in_use(forward: &PortForward, user: &str) -> ApiError {
     let message = format!(
         "port {} of the hosts is used by {user}; forward another port, or use a floating address (`ctl network set --floating-address`)",

@@ -35,7 +35,7 @@ const SUBNET_CHOSEN_FIRST: u32 = 10 << 24 | 64 << 16;
 /// Fills in the defaults of a NAT network before it is validated.
 ///
 /// # Errors
-/// `invalid_argument`, by field.
+/// `invalid_argument`, naming the field.
 pub(crate) fn fill_defaults(state: &State, network: &mut Network) -> Result<(), ApiError> {
     network.gateway_host.clear();
     if !network.nat {
@@ -85,7 +85,7 @@ fn free_subnet(state: &State, name: &str) -> Option<String> {
     })
 }
 
-/// Whether the host would enforce the network's options, and stay reachable. Names are not essential: see
+/// Whether the host would enforce the network's options, and stay reachable. Name resolution is optional: see
 /// [`State::with_name_servers`].
 fn serves_options(host: &Host, network: &Network) -> bool {
     if !network.isolate && network.forwards.is_empty() && network.floating_address.is_empty() {
@@ -98,7 +98,7 @@ fn serves_options(host: &Host, network: &Network) -> bool {
 /// The gateway host of a NAT network that a user creates or changes.
 ///
 /// # Errors
-/// `network_unavailable` if an old agent stands in the way of the network's options.
+/// `network_unavailable` if the gateway's agent is too old for the network's options.
 pub(crate) fn gateway_for_options(state: &State, network: &Network) -> Result<String, ApiError> {
     let next = select_gateway(state, network);
     let before = state.network(&network.name);
@@ -111,7 +111,7 @@ pub(crate) fn gateway_for_options(state: &State, network: &Network) -> Result<St
         }
     };
     let gets_names = network.resolves_names && before.is_none_or(|before| !before.resolves_names);
-    // An unreachable gateway would go on without the options.
+    // An unreachable gateway would keep forwarding without the options.
     let is_obstacle = |host: &Host| {
         let is_replaced = host.is_reachable() && state.host(&next).is_some_and(is_supported);
         !is_supported(host) && (gets_names || !serves_options(host, network)) && !is_replaced
@@ -136,7 +136,7 @@ pub(crate) fn select_gateway(state: &State, network: &Network) -> String {
     };
     let stays = |host: &Host| can(host) && host.is_reachable() && host.drain.is_none();
     let current = state.host(&network.gateway_host);
-    // A host that witnesses hear still forwards packets, and its agent could not give up the gateway's address.
+    // A host that witnesses hear still forwards packets, and its agent could not release the gateway's address.
     if current.is_some_and(|host| stays(host) || can(host) && host.is_heard_by_witnesses()) {
         return network.gateway_host.clone();
     }
@@ -190,7 +190,7 @@ impl State {
             .collect()
     }
 
-    /// The network as the hosts of its VMs get it.
+    /// The network as it appears in the desired state of its VMs' hosts, without the gateway options.
     pub(crate) fn for_vm_host(&self, network: &Network) -> Network {
         let mut network = self.with_name_servers(network);
         network.clear_gateway_options();

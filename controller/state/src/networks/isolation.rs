@@ -1,4 +1,4 @@
-//! The cluster's public addresses, from which isolated networks are kept away. Gateways block the private ranges anyway.
+//! The cluster's public addresses, which isolated networks may not reach. Gateways always block the private ranges.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -7,8 +7,8 @@ use crate::networks::addresses::machine_addresses;
 use crate::state::State;
 use crate::state::index::By;
 
-/// Those of hosts, controllers, BMCs, NBD servers and backup stores, sorted. The state cannot resolve a server's name, and
-/// does not know the servers behind a pool.
+/// The public addresses of hosts, controllers, BMCs, NBD servers and backup stores, sorted. The state cannot resolve a
+/// server's name, and does not know the servers behind a pool.
 pub(crate) fn cluster_addresses(state: &State) -> Vec<String> {
     let bmcs = state
         .hosts()

@@ -25,12 +25,12 @@ use crate::limits::{
 use crate::networks::addresses::{Range, Subnet};
 use crate::state::{State, specs_of};
 
-/// The MTU of a plain Ethernet, bytes.
+/// The MTU of a plain Ethernet, in bytes.
 const MTU_ETHERNET: u32 = 1_500;
-/// The MTU of a VXLAN tunnel over it, bytes.
+/// The MTU of a VXLAN tunnel over plain Ethernet, in bytes.
 const MTU_VXLAN: u32 = MTU_ETHERNET - MTU_VXLAN_OVERHEAD;
 impl State {
-    /// All networks, by name, with the VMs that have a NIC in them and the hosts that offer them.
+    /// All networks, sorted by name, with the VMs that have a NIC in them and the hosts that offer them.
     pub fn networks_with_users(&self) -> Vec<Network> {
         let mut users: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
         for (vm, nic) in self.nics() {
@@ -51,7 +51,7 @@ impl State {
         self.networks.values().map(with_users).collect()
     }
 
-    /// The MTU that the tunnels of all hosts support, bytes; at most that over plain Ethernet.
+    /// The MTU that the tunnels of all hosts support, in bytes; at most `MTU_VXLAN`.
     fn tunnel_mtu(&self) -> u32 {
         let specs = self.hosts.values().filter_map(|host| host.spec.as_ref());
         let specs = specs.map(|spec| spec.tunnel_mtu).filter(|mtu| *mtu >= MTU_MIN);
@@ -79,7 +79,7 @@ fn bounded(field: &str, value: u32, min: u32, max: u32) -> Result<(), ApiError> 
 /// Validates a network and fills in its defaults.
 ///
 /// # Errors
-/// `invalid_argument`, by field.
+/// `invalid_argument`, naming the field.
 pub(crate) fn check_network(state: &State, asked: Option<&Network>) -> Result<Network, ApiError> {
     let mut network = asked.cloned().unwrap_or_default();
     (network.created_ms, network.vms, network.hosts) = (0, Vec::new(), Vec::new());
@@ -170,7 +170,7 @@ fn check_vlan(network: &Network) -> Result<(), ApiError> {
 /// Changes range, exclusions and name servers; `None` keeps a value. `of` is the prefix of the field names in errors.
 ///
 /// # Errors
-/// `invalid_argument`, by field; then part of the network may be changed.
+/// `invalid_argument` naming the field. The network may then be partly changed.
 pub(crate) fn set_addressing(
     network: &mut Network,
     of: &str,
@@ -286,7 +286,7 @@ fn check_subnet(network: &mut Network) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether the host offers the networks of the spec's NICs. The message continues after the host's name.
+/// Whether the host offers the networks of the spec's NICs. Error messages omit the host's name.
 ///
 /// # Errors
 /// `network_unavailable`.
@@ -353,7 +353,7 @@ fn check_tunnels(state: &State, network: &Network, host: &Host) -> Result<(), Ap
             spec.tunnel_mtu, network.name, network.mtu, spec.tunnel_mtu
         ));
     }
-    // All hosts must use the IP version of the first one. So any two reach each other, without checking every VM.
+    // All hosts must use the first host's IP version, so any two can reach each other without a check per VM.
     let mut others = state
         .hosts
         .iter()
@@ -376,7 +376,7 @@ pub(crate) fn tunnel_of(host: &Host) -> Option<IpAddr> {
 /// Validates and sorts the networks that a host reports.
 ///
 /// # Errors
-/// `invalid_argument`, by field.
+/// `invalid_argument`, naming the field.
 pub(crate) fn check_host(spec: &mut HostSpec) -> Result<(), ApiError> {
     if spec.networks.len() > HOST_NETWORKS_MAX {
         let message = format!(

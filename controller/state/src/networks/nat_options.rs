@@ -15,7 +15,7 @@ use crate::state::State;
 /// Validates and normalizes the options of a new or changed network. `of` is the prefix of the field names in errors.
 ///
 /// # Errors
-/// `invalid_argument` or `address_in_use`, by field.
+/// `invalid_argument` or `address_in_use`, naming the field.
 pub(crate) fn check(state: &State, network: &mut Network, of: &str) -> Result<(), ApiError> {
     if let Some(option) = network.nat_option().filter(|_| !network.nat) {
         let message = format!(

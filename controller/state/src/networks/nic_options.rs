@@ -1,4 +1,4 @@
-//! The link state and the allowed addresses, MACs and VLANs of NICs: the hosts that enforce them, and what a restore keeps.
+//! NIC options (link state; allowed addresses, MACs and VLANs): host support, and their handling in a restore.
 
 use drover_proto::v1::{Host, VmSpec};
 use drover_proto::{ApiError, Code};
@@ -10,7 +10,7 @@ pub(crate) fn is_supported(host: &Host) -> bool {
         .is_some_and(|spec| spec.supports_network_options)
 }
 
-/// The refusal of `what` by an older agent. The message continues after the host's name.
+/// Rejects the feature `what` if the host's agent is too old. Error messages omit the host's name.
 pub(crate) fn check_supported(host: &Host, what: &str) -> Result<(), ApiError> {
     if is_supported(host) {
         return Ok(());
@@ -19,8 +19,8 @@ pub(crate) fn check_supported(host: &Host, what: &str) -> Result<(), ApiError> {
     Err(ApiError::new(Code::NetworkUnavailable, message))
 }
 
-/// Gives the NICs of `saved` the options that they have `now`, so that a restore brings back nothing that was withdrawn.
-/// If the VM is gone, only an operator of the whole cluster gets the saved allowances.
+/// Copies the current NIC options from `now` into `saved`, so that a restore does not bring back revoked allowances. If
+/// the VM was deleted, only a cluster-wide operator gets the saved allowances.
 pub(crate) fn keep_current(now: Option<&VmSpec>, saved: &mut VmSpec, is_team: bool) {
     if now.is_none() && !is_team {
         return;

@@ -14,7 +14,7 @@ use crate::state::{State, spec_of};
 use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
 use crate::vms::restore_waits::check_runs_nowhere_else;
 
-/// What is happening to a VM or a volume.
+/// An activity in progress on a VM or a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Deletion,
@@ -23,22 +23,22 @@ pub(crate) enum Activity {
     Restore,
     /// A device is being attached or detached.
     DeviceChange,
-    /// A volume is being filled from an image, or that has failed.
+    /// An image import into the volume is in progress or has failed.
     Import,
     Move,
     /// The VM may run on a machine that a restored cluster does not control.
     UnknownRun,
 }
 
-/// What somebody wants to do.
+/// A requested action, to be checked against the activities in progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Intent<'a> {
     /// Starting or shutting down a VM, or changing its settings.
     Change,
     ChangeDevices,
-    /// Changing these settings, which only the next run gets.
+    /// Changing the named settings, which take effect only in the next run.
     ChangeNextRun(&'a str),
-    /// Giving a VM new UEFI variables for those that it has lost.
+    /// Replacing a VM's lost UEFI variables with new ones.
     ReplaceVariables,
     /// Changing the memory target of a VM whose specification a restore has replaced.
     ChangeRestoredMemory,
@@ -53,34 +53,34 @@ pub(crate) enum Intent<'a> {
     SnapshotDevices(u32),
     /// Reading the disks for a backup.
     BackUp,
-    /// Attaching disks as soon as work that ends by itself allows it.
+    /// Attaching disks once a migration or snapshot in progress has finished.
     AwaitDevices,
     /// Moving a snapshot to another pool.
     MoveSnapshot,
     /// Restoring a clone in place.
     RestoreClone,
-    /// Resizing this volume, for each VM that has it.
+    /// Resizing the named volume. Checked for each VM that uses it.
     ResizeShared(&'a str),
-    /// Resizing a volume, for the first VM that has it: only that one can be a writer.
+    /// Resizing a volume. Checked only for the volume's first VM, because no other VM can be a writer.
     ResizeWritten,
-    /// Moving a volume that the VM has, without its migration.
+    /// Moving one of the VM's volumes without migrating the VM.
     MoveDisk,
-    /// Moving a VM that does not run to another host.
+    /// Moving a stopped VM to another host.
     MoveVm,
-    /// Taking this disk along in a migration.
+    /// Moving a disk as part of a migration.
     MigrateDisk,
     /// Exporting a volume that the VM writes to. The volumes of a new clone have no files until its restore has begun.
     ExportDisk,
     /// Attaching, exporting, resizing or moving a volume.
     UseVolume,
-    /// Detaching or deleting a volume, or taking it along in a migration.
+    /// Detaching or deleting a volume, or moving it as part of a migration.
     ReleaseVolume,
-    /// Renaming a VM or a volume, or changing the data of a volume, also for each VM that has it.
+    /// Renaming a VM or a volume, or changing a volume's data. Also checked for each VM that uses the volume.
     Rename,
 }
 
 impl Intent<'_> {
-    /// The activities that prevent it. The first one found is the refusal.
+    /// The activities that conflict with this intent. The first one found determines the error.
     fn conflicts(self) -> &'static [Activity] {
         use Activity::{Deletion, DeviceChange, Import, Migration, Move, Restore, Snapshot, UnknownRun};
         match self {
@@ -113,7 +113,7 @@ pub(crate) trait Busy {
     fn check_without(&self, activity: Activity, intent: Intent<'_>, field: &str) -> Result<(), ApiError>;
 }
 
-/// Each activity of the object that prevents `intent`, with its refusal of `field`.
+/// Each activity of the object that prevents `intent`, with an error that names `field`.
 pub(crate) fn conflicts(intent: Intent<'_>, field: &str, object: &impl Busy) -> Vec<(Activity, ApiError)> {
     let refusal =
         |activity: &Activity| Some((*activity, object.check_without(*activity, intent, field).err()?));
@@ -142,8 +142,8 @@ pub(crate) fn check_no_operation(state: &State, code: Code, subject: &str) -> Re
     Err(ApiError::new(code, message).field("name"))
 }
 
-/// Refuses a volume of a stopped VM that a snapshot or a clone still reads, because a change would fail these. The VM's record
-/// does not show them.
+/// Rejects a stopped VM's volume while a snapshot or clone is still copying it, because a change would make the copy
+/// fail. Such copies do not appear in the VM's record.
 pub(crate) fn check_not_being_copied(state: &State, field: &str, volume: &Volume) -> Result<(), ApiError> {
     let mut readers = state.snapshots.find(By::Task, READS_VOLUMES_TASK);
     if !readers.any(|snapshot| snapshot.saved_volumes().any(|(_, then)| then.name == volume.name)) {

@@ -11,10 +11,10 @@ pub(crate) struct OperationKind {
     pub(crate) name: &'static str,
     /// The command that starts the operation also starts the first step. Empty: a client's calls are the steps.
     pub(crate) steps: &'static [&'static dyn Action],
-    /// The role that cancelling needs: the one that starting needs.
+    /// The role needed to cancel the operation: the same as to start it.
     pub(crate) role: Role,
-    /// Whether an object stays that has failed or was stopped. Clients of the calls that start these kinds read the
-    /// outcome from the object.
+    /// Whether the object is kept after the operation has failed or was cancelled. Clients that start these kinds of
+    /// operation read the outcome from the object.
     pub(crate) keeps_failed: bool,
 }
 

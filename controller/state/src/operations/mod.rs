@@ -1,4 +1,4 @@
-//! Long-running operations: what they consist of, and how they are read. `apply::operations` advances them.
+//! Long-running operations: their kinds, steps and records. `apply::operations` advances them.
 //!
 //! ```text
 //!   RUNNING ── last step done, or the client has finished ──> clean-up ──> SUCCEEDED

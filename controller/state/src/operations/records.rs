@@ -15,7 +15,7 @@ use crate::state::{State, is_committed, is_ended, occupies};
 use crate::storage::host_data::{Item, bytes_on};
 use crate::vms::uuid::uuid_of;
 
-/// What the ID of a drain has before the name of its host.
+/// Prefix of a drain's operation ID. The host name follows.
 const DRAIN_PREFIX: &str = "drain-";
 
 /// The ID of the host's drain.
@@ -29,7 +29,7 @@ type Progress<'a> = &'a dyn Fn(&ProgressSource) -> Option<SnapshotProgress>;
 /// An operation of any kind.
 #[derive(Clone, Copy, Debug)]
 pub enum Operation<'a> {
-    /// One that the engine advances.
+    /// A stored operation, which the engine advances.
     Stored(&'a StoredOperation),
     /// A migration.
     Migration(&'a Migration),
@@ -48,7 +48,7 @@ impl State {
         stored.or_else(|| self.migration(id).map(Operation::Migration))
     }
 
-    /// All operations, or only the active ones. Those that have not ended come first, and each group has the newest first.
+    /// All operations, or only the active ones. Sorted with active operations first, then newest first.
     pub fn operations(&self, only_active: bool) -> Vec<Operation<'_>> {
         let hosts = self.hosts_with_drains();
         let drains = hosts.filter_map(|host| Some(Operation::Drain(host_name(host), host.drain.as_ref()?)));
@@ -72,7 +72,7 @@ impl State {
 }
 
 impl<'a> Operation<'a> {
-    /// Whether it has not ended.
+    /// Whether the operation is still in progress.
     pub fn is_active(self) -> bool {
         match self {
             Self::Stored(operation) => is_active(operation),
@@ -89,7 +89,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The objects that it works on, such as `vm/web`.
+    /// The objects that the operation works on, such as `vm/web`.
     pub fn subjects(self) -> Vec<String> {
         match self {
             Self::Stored(operation) => operation.subjects.clone(),
@@ -107,8 +107,8 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The labels of each of its VMs; the last ones of a deleted VM. A role for some VMs must cover all of them, and does not
-    /// reach an operation without VMs. The labels of a volume that is created for a team count like those of a VM.
+    /// The labels of each of the operation's VMs (last known labels if deleted), and of a volume that it creates for a
+    /// team. A label-scoped role must match all of them, and gives no access if the list is empty.
     pub fn labels(self, state: &'a State) -> Vec<&'a [String]> {
         match self {
             Self::Stored(operation) => (operation.vms.iter())
@@ -123,7 +123,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The user whose calls are its steps, if it has one.
+    /// The user whose API calls make up the operation's steps, if it is client-driven.
     pub fn client(self) -> Option<&'a str> {
         match self {
             Self::Stored(operation) if is_client_driven(operation) => Some(operation.requested_by.as_str()),
@@ -131,7 +131,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// The role that cancelling it needs.
+    /// The role needed to cancel the operation.
     pub(crate) fn role(self) -> Role {
         match self {
             Self::Stored(operation) => kind_of(operation).role,
@@ -150,7 +150,7 @@ impl<'a> Operation<'a> {
         }
     }
 
-    /// Its record, with the progress that `progress` finds for the running step.
+    /// The operation's record, with the progress that `progress` finds for the running step.
     pub fn record(self, state: &State, progress: Progress<'_>) -> OperationRecord {
         let mut record = match self {
             Self::Stored(operation) => of_stored(state, operation, progress),
@@ -195,7 +195,7 @@ fn of_stored(state: &State, operation: &StoredOperation, progress: Progress<'_>)
         }
     };
     let shown = match operation.state() {
-        // It has done its work, and removes what it needs no more.
+        // The work has succeeded, and only temporary objects are being removed.
         OperationState::Undoing if operation.reason.is_none() => OperationState::Running,
         other => other,
     };
@@ -281,7 +281,7 @@ fn parent_of(state: &State, migration: &Migration) -> Option<String> {
     is_planned_by_it.then(|| drain_id(&migration.from))
 }
 
-/// The state of the step that an operation in this state has reached.
+/// The state of an operation's last step, derived from the operation's state.
 fn last_step(state: OperationState) -> StepState {
     match state {
         OperationState::Running => StepState::Running,
@@ -291,7 +291,7 @@ fn last_step(state: OperationState) -> StepState {
     }
 }
 
-/// How much of the host's data has left, including the parts of the moves in progress.
+/// Progress of moving the host's data away, including the bytes already copied by active moves.
 fn data_progress(state: &State, host: &str, drain: &Drain, progress: Progress<'_>) -> SnapshotProgress {
     let left_bytes = bytes_on(state, host);
     let bytes_total = drain.data_bytes.max(left_bytes);

@@ -1,4 +1,4 @@
-//! The stored operations and their index. `apply` finds them only through the index, so the history costs it nothing.
+//! The stored operations and their index. `apply` finds them only through the index, and never scans the history.
 
 use drover_proto::v1::{OperationState, StoredOperation, StoredStep};
 use drover_proto::{ApiError, Code, text};
@@ -8,27 +8,27 @@ use crate::state::State;
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP};
 use crate::state::collections::{Row, Tag};
 
-/// The tags of operations.
+/// Index keys of the operations table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum OperationBy {
     Active,
-    /// A subject of an active operation.
+    /// Active operations, by subject.
     Subject,
-    /// An active operation that a client drives.
+    /// Active client-driven operations.
     Client,
-    /// The user who has started an active operation.
+    /// Active operations, by the user who started them.
     User,
-    /// An operation during its clean-up.
+    /// Operations that are cleaning up.
     Undoing,
-    /// In the order in which they ended.
+    /// Ended operations, in the order in which they ended.
     Ended,
-    /// The same for one user whose roles are for some VMs only.
+    /// Ended operations of users with label-scoped roles, by user.
     EndedOfTeamUser,
-    /// The same for the backups and the maintenance that the leader has scheduled.
+    /// Ended backup and maintenance operations that the leader scheduled.
     EndedScheduled,
-    /// The UUID of one of its VMs.
+    /// Operations by the UUID of each of their VMs.
     Vm,
-    /// The ID of a migration that is a part of it.
+    /// Operations by the ID of each of their migrations.
     Migration,
 }
 
@@ -87,7 +87,7 @@ pub(crate) fn id_of(operation: &StoredOperation) -> String {
     format!("o{}", operation.number)
 }
 
-/// The refusal for an unknown operation, and for one that the caller may not see.
+/// The error for an unknown operation, and for one that the caller may not see.
 pub fn operation_not_found(id: &str) -> ApiError {
     let message = format!("operation {} not found, or it ended long ago", quoted(id));
     ApiError::new(Code::OperationNotFound, message).field("id")

@@ -1,4 +1,4 @@
-//! What operations wait for. `apply` has no clock of its own, so the leader measures these waits.
+//! Queries for waiting operations. `apply` has no clock, so the leader enforces their timeouts.
 
 use drover_proto::v1::{OperationState, StepState, StoredOperation};
 
@@ -20,7 +20,7 @@ impl State {
         if work.waits_for.is_none() {
             work.waits_for = self.check_not_unreachable(&work.host).err().map(Into::into);
         }
-        // Its command was refused, and is retried.
+        // The step's command was rejected and is being retried, so a timeout applies.
         work.is_limited |= running.is_some_and(|step| step.problem.is_some());
         work
     }

@@ -16,7 +16,7 @@ pub fn labels_of(vm: &Vm) -> &[String] {
 /// Checks the format of one label.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub(crate) fn check_label(field: &str, label: &str) -> Result<(), ApiError> {
     if drover_proto::firewall::is_label(label) {
         return Ok(());
@@ -35,7 +35,7 @@ fn key(label: &str) -> &str {
 /// Checks and sorts the labels of a new object.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub(crate) fn check_labels(field: &str, labels: &mut [String]) -> Result<(), ApiError> {
     labels.iter().try_for_each(|label| check_label(field, label))?;
     check_count(field, labels.len())?;
@@ -57,13 +57,13 @@ fn check_count(field: &str, count: usize) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// A list of a request, with the name of its field.
+/// The name and values of a list field in a request.
 pub type Field<'a> = (&'a str, &'a [String]);
 
 /// The labels after a change. `remove` may have keys or whole labels.
 ///
 /// # Errors
-/// `invalid_argument`, of one of the two fields.
+/// `invalid_argument`, for one of the two fields.
 pub fn changed_labels(
     labels: &[String],
     (set_field, set): Field<'_>,
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_replaces_and_removes_by_key() {
+    fn label_change_replaces_and_removes_by_key() {
         let labels = list(&["env=prod", "team=web"]);
         let change = |set: &[&str], remove: &[&str]| {
             changed_labels(&labels, ("set", &list(set)), ("remove", &list(remove)))

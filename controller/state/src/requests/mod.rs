@@ -1,4 +1,4 @@
-//! What all requests share: the checks of their format, their subjects, revisions and keys for retries.
+//! Common request handling: format validation, subjects, revisions and idempotency keys.
 
 pub(crate) mod labels;
 mod request_keys;

@@ -1,4 +1,4 @@
-//! Revisions of objects: digests of what users specify, to detect that an object was changed since it was read.
+//! Revisions of objects: digests of user-specified fields, to detect that an object was changed since it was read.
 
 use drover_proto::v1::{Cordon, Host, Network, Policy, User, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
@@ -10,12 +10,12 @@ use crate::requests::subjects::POLICY;
 use crate::state::digest::digest;
 use crate::state::{State, spec_of};
 
-/// What has a revision: 16 hex digits that change with what users specify, not with what happens to the object. The same for
-/// an object in the state and in a response.
+/// An object with a revision: 16 hex digits that change with its user-specified fields, but not with its status. The
+/// revision is the same in the state and in a response.
 ///
-/// Not made from secrets: whoever sees a revision could guess short ones.
+/// Secrets are excluded, because short secrets could be guessed from the revision.
 pub trait Revised {
-    /// Only what users specify.
+    /// The encoded user-specified fields.
     fn specification(&self) -> Vec<u8>;
 
     /// The revision.
@@ -26,7 +26,7 @@ pub trait Revised {
 
 impl Revised for VmSpec {
     fn specification(&self) -> Vec<u8> {
-        // The options may be secret; `cloud_init_revision` stands for them.
+        // The cloud-init options may be secret; `cloud_init_revision` reflects their changes instead.
         let cloud_init = None;
         Self {
             cloud_init,

@@ -1,4 +1,4 @@
-//! What each command is about: for the audit log, and for `if_match`.
+//! The name and subject of each command, for the audit log, and for `if_match`.
 
 use drover_proto::v1::NoteAction;
 use drover_proto::v1::command::Kind;

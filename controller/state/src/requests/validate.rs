@@ -26,7 +26,7 @@ use crate::scheduling::affinity;
 use crate::state::default_settings;
 use crate::vms::{boot, cloud, io_limits, vcpus};
 
-/// CPU profiles by name; the first that a cluster knows is its default.
+/// CPU profile names. The first one that the cluster's feature level supports is the default.
 const CPU_PROFILES: [&str; 5] = [CLUSTER_PROFILE, "baseline", "x86-64-v2", "x86-64-v3", "host"];
 
 /// The CPU profile of this name at a feature level; the default if `name` is empty.
@@ -116,8 +116,8 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     Ok(spec)
 }
 
-/// Checks the names of the boot images. A VM needs a kernel or a disk to boot from, unless it has firmware or may get one
-/// for its CD.
+/// Checks the names of the boot images. A VM needs a kernel or a disk to boot from, unless it has firmware or may get
+/// firmware for its CD.
 fn images(spec: &VmSpec) -> Result<(), ApiError> {
     let needs_no_disk = spec.firmware().is_some() || spec.boot() == BootMode::Auto && !spec.cdrom.is_empty();
     if !spec.kernel.is_empty() {
@@ -217,7 +217,7 @@ pub(crate) fn volume(asked: Option<&Volume>) -> Result<Volume, ApiError> {
     })
 }
 
-/// A volume on an NBD export, whose size was already probed.
+/// Validates a volume on an NBD export, whose size was already probed.
 fn volume_on_export(asked: Volume) -> Result<Volume, ApiError> {
     let export = export("volume.export", &asked.export)?;
     for (field, value) in [("volume.pool", &asked.pool), ("volume.image", &asked.image)] {
@@ -249,7 +249,7 @@ fn volume_on_export(asked: Volume) -> Result<Volume, ApiError> {
 /// Parses the URI of an NBD export.
 ///
 /// # Errors
-/// `invalid_argument`, of `field`.
+/// `invalid_argument` for `field`.
 pub fn export(field: &str, uri: &str) -> Result<Export, ApiError> {
     uri.parse()
         .map_err(|why| invalid(field, format!("{field} {why}")))
@@ -358,7 +358,7 @@ fn more_local_pools(spec: &HostSpec) -> Result<Vec<String>, ApiError> {
     Ok(pools)
 }
 
-/// A short list of names, sorted. Each VM may have a copy of those of optional CPU features: see [`crate::vms::cpu`].
+/// Sorts, deduplicates and bounds a list of names. Each VM may store a copy of CPU features: see [`crate::vms::cpu`].
 pub(crate) fn sorted_names(field: &str, names: &[String], most: usize) -> Result<Vec<String>, ApiError> {
     if names.len() > most || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let message = format!(
@@ -515,7 +515,7 @@ pub(crate) fn upgrade_options(
     self::options(options, settings)
 }
 
-/// Fills in default settings and checks that all of them fit together.
+/// Fills in default settings and checks that they are consistent.
 pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError> {
     const HOUR_MS: u64 = 3_600_000;
     let given = settings.copied().unwrap_or_default();
@@ -596,14 +596,14 @@ mod tests {
     }
 
     #[test]
-    fn a_good_spec_gets_its_defaults() {
+    fn valid_spec_gets_defaults() {
         let full = vm_spec(0, Some(&spec())).unwrap();
         assert_eq!(full.cpu_profile, "baseline");
         assert_eq!(full.restart(), RestartPolicy::Never);
     }
 
     #[test]
-    fn a_bad_field_is_named_with_its_value() {
+    fn spec_error_names_invalid_field_and_value() {
         type Change = fn(&mut VmSpec);
         let cases: [(&str, Change, &str); 12] = [
             ("spec.name", |s| s.name = "Vm_1".into(), "\"Vm_1\""),
@@ -648,7 +648,7 @@ mod tests {
     }
 
     #[test]
-    fn options_out_of_bounds_are_refused_by_field_and_value() {
+    fn out_of_range_option_error_names_field_and_value() {
         let asked = |change: fn(&mut MigrationOptions)| {
             let mut asked = MigrationOptions::default();
             change(&mut asked);
@@ -689,7 +689,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_go_unencrypted_only_where_the_policy_allows_it() {
+    fn plaintext_migration_requires_cluster_setting() {
         let plain = MigrationOptions {
             plaintext: true,
             ..MigrationOptions::default()
@@ -708,7 +708,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_filled_from_the_lease() {
+    fn default_settings_derive_from_lease_duration() {
         let full = settings(Some(&Settings {
             lease_ms: 2_000,
             ..Settings::default()

@@ -24,7 +24,7 @@ pub fn restart_order(vm: &Vm) -> (u8, Reverse<u64>) {
     (priority_rank(vm), Reverse(spec_of(vm).memory_mib))
 }
 
-/// VMs that a message names before it counts the rest.
+/// Maximum number of VMs named in a message. The rest are only counted.
 const NAMED_MAX: usize = 8;
 
 /// Host failures to simulate: the policy's number, or 1 if there is none.
@@ -44,9 +44,9 @@ fn capacity_mib(host: &Host) -> u64 {
 /// Which hosts a simulation loses first.
 #[derive(Clone, Copy)]
 enum Loss {
-    /// Their VMs need the most capacity.
+    /// Hosts with the most used memory first.
     Fullest,
-    /// They take the most capacity with them.
+    /// Hosts with the most capacity first.
     Largest,
 }
 
@@ -87,7 +87,7 @@ fn could_restart(state: &State, spec: &VmSpec) -> bool {
     placement::check_feasible(state, &smallest, Purpose::Start, is_left).is_ok()
 }
 
-/// The VMs that would not find a host after the failures that the policy names; `None` if all would.
+/// The VMs that would not find a host after the failures that the policy must tolerate; `None` if all would.
 pub fn missing_capacity(state: &State) -> Option<Reason> {
     let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
     let first = sizes.next();
@@ -111,7 +111,7 @@ fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
         if let Some(host) = later.hosts.get_mut(&largest) {
             host.set_state(HostState::Down);
         }
-        // In the order of a failover.
+        // Place the VMs in the same order as a failover.
         let mut vms: Vec<&Vm> = later.vms_on(&largest).filter(|vm| occupies(vm)).collect();
         vms.sort_by_key(|vm| restart_order(vm));
         let vms: Vec<VmSpec> = vms.into_iter().map(|vm| spec_of(vm).clone()).collect();
@@ -174,24 +174,24 @@ fn simulate_start(state: &mut State, spec: &VmSpec) {
 }
 
 /// Whether the policy allows one more VM of this specification to run, in addition to those that are already requested.
-/// A VM that fits no host is not a matter of spare capacity.
+/// A VM that fits no host is ignored by this check.
 ///
 /// # Errors
-/// `no_host_fits`, with the numbers.
+/// `no_host_fits`, describing the missing capacity.
 pub fn admit_start(state: &State, spec: &VmSpec) -> Result<(), ApiError> {
     admit(state, spec, "start")
 }
 
-/// Whether the policy allows all these VMs to start together, which takes hardly longer to check than one. Their names
-/// must differ.
+/// Whether the policy allows all these VMs to start together. Costs about as much as checking one VM. The VMs must have
+/// distinct names.
 pub fn admits_all(state: &State, specs: &[&VmSpec]) -> bool {
     missing_with(state, specs).is_none()
 }
 
-/// Whether the policy would allow a VM to run with this size; 0 leaves a value unchanged. It may always shrink.
+/// Whether the policy would allow a VM to run with this size; 0 leaves a value unchanged. Shrinking is always allowed.
 ///
 /// # Errors
-/// `no_host_fits`, with the numbers.
+/// `no_host_fits`, describing the missing capacity.
 pub fn admit_resize(state: &State, vm: &str, vcpus: u32, memory_mib: u64) -> Result<(), ApiError> {
     let grows = |vm: &&Vm| occupies(vm) && spec_of(vm).can_add_vcpus_up_to(vcpus);
     if let Some(mut grown) = state.vm(vm).filter(grows).cloned() {
@@ -200,7 +200,7 @@ pub fn admit_resize(state: &State, vm: &str, vcpus: u32, memory_mib: u64) -> Res
         later.vms.insert(vm.to_owned(), grown);
         return enforce(state, missing_with(&later, &[]), &format!("cannot resize {vm}"));
     }
-    // `apply` refuses the others.
+    // `apply` rejects unknown VMs, and any other resize of a running VM.
     let Some(now) = state.vm(vm).filter(|vm| !occupies(vm)).map(spec_of) else {
         return Ok(());
     };
@@ -225,7 +225,7 @@ fn admit(state: &State, spec: &VmSpec, action: &str) -> Result<(), ApiError> {
     )
 }
 
-/// The capacity that an enforced policy would miss with these VMs. Each replaces a waiting VM of the same name.
+/// The spare capacity missing under an enforced policy if these VMs start. Each replaces a waiting VM of the same name.
 fn missing_with(state: &State, specs: &[&VmSpec]) -> Option<Reason> {
     if !state.policy().enforce {
         return None;

@@ -30,12 +30,12 @@ pub(crate) struct Rules<'a> {
 
 struct Rule<'a> {
     rule: &'a PlacementRule,
-    /// Other members of the group: one per host. For affinity without those on lost hosts, so that a VM can restart
+    /// Other members of the group, one per host. Affinity rules omit members on lost hosts, so that a VM can restart
     /// elsewhere.
     others: BTreeMap<&'a str, &'a VmSpec>,
     /// Affinity members on the source host, which will follow this VM.
     followers: Vec<&'a VmSpec>,
-    /// Whether the source host has lost something that this VM needs.
+    /// Whether the source host has lost a pool or uplink that this VM needs.
     is_evacuated: bool,
 }
 
@@ -119,7 +119,7 @@ impl<'a> Rules<'a> {
     /// The number of preferences that the host does not meet.
     ///
     /// # Errors
-    /// `no_host_fits`: a required rule is not met. The message continues after the host's name.
+    /// `no_host_fits`: a required rule is not met. Error messages omit the host's name.
     pub(crate) fn check(&self, state: &State, host: &Host) -> Result<u32, ApiError> {
         let mut unmet = 0;
         for rule in &self.rules {
@@ -170,7 +170,7 @@ impl Rule<'_> {
                 if self.others.contains_key(name) {
                     return None;
                 }
-                // The first member that leaves a drained or evacuated host follows no other.
+                // The first member to leave a drained or evacuated host is not held back by the others.
                 let stay = |from: &str| {
                     let is_left = state.host(from).is_some_and(|from| from.cordon.is_some());
                     !is_left && !self.is_evacuated && drain_phase(host) != DrainPhase::Returning
@@ -220,7 +220,7 @@ pub fn broken_rules(state: &State, vm: &Vm) -> Vec<String> {
     texts.iter().map(|text| text.full().to_owned()).collect()
 }
 
-/// [`broken_rules`] with their arguments.
+/// [`broken_rules`] as texts with typed arguments.
 pub fn broken_rule_texts(state: &State, vm: &Vm) -> Vec<Text> {
     let Some(host) = state.host(host_of(vm)).filter(|_| occupies(vm)) else {
         return Vec::new();

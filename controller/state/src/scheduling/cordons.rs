@@ -1,4 +1,4 @@
-//! The VMs that start on a host although it is cordoned, because their disks are there and they could start nowhere else.
+//! Cordon exceptions: VMs that may start on a cordoned host, because their disks are there and nowhere else.
 
 use drover_proto::Code;
 use drover_proto::v1::{DrainPhase, Host, Vm, VmSpec, VmState};
@@ -28,7 +28,7 @@ pub(crate) fn is_rebooting(state: &State, vm: &Vm, host: &str) -> bool {
         && is_bound_to(state, spec_of(vm), host)
 }
 
-/// Whether the host's cordon does not keep this waiting VM away.
+/// Whether this waiting VM may start on the host despite its cordon.
 pub(crate) fn ignores_cordon(state: &State, vm: &Vm, host: &Host) -> bool {
     let name = host_name(host);
     // The volumes of a pending restore cannot move, so the drain lets it run and then migrates the VM.

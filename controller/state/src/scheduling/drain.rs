@@ -22,18 +22,18 @@ use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::host_data::{Item, allocated_on, bytes_on, data_on};
 use crate::storage::local_pools::pool_owner;
 
-/// Recent migrations that the estimate is based on.
+/// Number of recent migrations that the estimate is based on.
 const RECENT_MIGRATIONS: usize = 8;
 /// Bandwidth until a migration has been measured: a link of 1 Gbit/s, as in the forecast of a migration.
 const ASSUMED_MIB_PER_S: u64 = 110;
-/// Processors of a host for each of its migrations, whose page streams must leave most of them to the guests.
+/// Host CPUs per concurrent migration. The page streams must leave most CPUs to the guests.
 const CPUS_PER_MIGRATION: u32 = 4;
-/// A single migration would leave the link idle during its preparation.
+/// Minimum migration concurrency. A single migration would leave the link idle during its preparation.
 const AT_ONCE_MIN: u32 = 2;
-/// More migrations only share the same link, and each converges more slowly.
+/// Maximum migration concurrency. More migrations would share the same link, and each would converge more slowly.
 const AT_ONCE_MAX: u32 = 8;
 
-/// How many migrations of drains may leave a host at a time, and how many may arrive.
+/// Maximum number of concurrent drain migrations from a host, and likewise to a host.
 pub fn migrations_at_once(state: &State, host: &str) -> usize {
     let capacity = state.host(host).and_then(|host| host.spec.as_ref()?.capacity);
     let cpus = capacity.map_or(0, |capacity| capacity.cpus);
@@ -74,17 +74,17 @@ impl MigrationSpeed {
     }
 }
 
-/// The assumed time to copy disks, ms.
+/// The assumed time to copy disks, in ms.
 fn copy_ms(bytes: u64) -> u64 {
     (bytes >> 20) * 1_000 / ASSUMED_MIB_PER_S
 }
 
-/// The time that a bandwidth limit needs for `bytes`, ms; 0 without a limit.
+/// Time to transfer `bytes` at the bandwidth limit, in ms; 0 without a limit.
 fn limited_ms(bytes: u64, limit_mib_s: Option<u64>) -> u64 {
     limit_mib_s.map_or(0, |mib_s| (bytes >> 20) * 1_000 / mib_s)
 }
 
-/// The default time limit for moving these VMs from or to `host`, ms.
+/// The default time limit for moving these VMs from or to `host`, in ms.
 pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator<Item = &'a Vm>) -> u64 {
     let specs: Vec<_> = vms.map(spec_of).collect();
     let disks = specs.iter().flat_map(|spec| &spec.disks);
@@ -96,12 +96,12 @@ pub(crate) fn default_limit_ms<'a>(state: &State, host: &str, vms: impl Iterator
     (DRAIN_MS + disks_ms.chain(memory_ms).sum::<u64>()).min(DRAIN_MS_MAX)
 }
 
-/// The time that a drain gets in addition for the host's data, ms. The disks of running VMs count again, as a margin.
+/// Extra time that a drain gets to move the host's data, in ms. Disks of running VMs are counted twice, as a margin.
 pub(crate) fn data_limit_ms(state: &State, host: &str) -> u64 {
     leaving_ms(state, host, bytes_on(state, host))
 }
 
-/// The assumed time to copy data from the host, ms.
+/// The assumed time to copy data from the host, in ms.
 fn leaving_ms(state: &State, host: &str, bytes: u64) -> u64 {
     copy_ms(bytes).max(limited_ms(bytes, host_limit(state, host)))
 }
@@ -111,7 +111,7 @@ fn sent(migration: &Migration) -> Option<u64> {
     Some(migration.receipt.as_ref()?.bytes)
 }
 
-/// The bytes of memory that a migration of the VM is expected to send: as many as its last one, or as recent ones for their size.
+/// Expected bytes of memory that the VM's migration sends: as in its last migration, else scaled from recent ones.
 fn expected_bytes(vm: &Vm, last: Option<&Migration>, speed: Option<&MigrationSpeed>) -> u64 {
     let per_mib = speed.map_or(1 << 20, |speed| speed.sent_bytes / speed.memory_mib);
     last.and_then(sent)
@@ -247,8 +247,8 @@ fn data_left(later: &mut State, host: &str, disks: Vec<MovedDisk>) -> Vec<Planne
     data_on(later, host).into_iter().map(planned).collect()
 }
 
-/// Fills in the target or the obstacle of each item. The volumes of each group begin to move in the simulated state, so that they
-/// take room and attract their snapshots.
+/// Fills in the target pool or the obstacle of each item. Each group's volume moves are started in the simulated state,
+/// so that they use pool space and their snapshots follow them.
 fn choose_pools(later: &mut State, host: &str, data: &mut [PlannedData]) {
     if let Some(drained) = later.hosts.get_mut(host) {
         let drain = drained.drain.get_or_insert_default();
@@ -287,7 +287,7 @@ fn choose_pools(later: &mut State, host: &str, data: &mut [PlannedData]) {
     }
 }
 
-/// The shortest time in which the bandwidth limits of the source and of the targets let all bytes pass, ms.
+/// Minimum time to transfer all bytes under the bandwidth limits of the source and the targets, in ms.
 fn host_limits_ms(state: &State, source: &str, bytes_by_target: &BTreeMap<String, u64>) -> u64 {
     let leaving = bytes_by_target.values().copied().fold(0, u64::saturating_add);
     bytes_by_target
@@ -316,10 +316,10 @@ fn total_ms(state: &State, plan: &DrainPlan) -> u64 {
     ends_ms.into_iter().max().unwrap_or_default()
 }
 
-/// Whether the policy allows to drain a host. Slow with many VMs, so not for [`crate::apply`].
+/// Whether the policy allows draining a host. Slow with many VMs, so not for [`crate::apply`].
 ///
 /// # Errors
-/// `no_host_fits`, with the numbers.
+/// `no_host_fits`, describing the missing capacity.
 pub fn admit(state: &State, host: &str) -> Result<(), ApiError> {
     if !state.policy().enforce {
         return Ok(());

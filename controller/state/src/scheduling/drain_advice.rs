@@ -1,4 +1,4 @@
-//! What an administrator can do about a VM whose limits keep it from leaving a drained host.
+//! Advice for administrators when a VM's migration limits keep it from leaving a drained host.
 //!
 //! A team may give its VMs any migration policy, and a drain obeys it. So the drain's reasons name the settings that are
 //! stricter than the cluster's, and the command that removes them.

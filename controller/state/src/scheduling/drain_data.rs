@@ -1,10 +1,10 @@
 //! Where a drain moves the volumes and snapshots of its host.
 //!
-//! Local volumes that VMs connect form a group, which goes to one host. A snapshot goes to its VM's volumes. No target is
-//! stored: the host that has most of a group wins, so the first move attracts the others, under any leader and whatever has
-//! appeared since. If a group's host fails repeatedly, the volumes that it has got move on with the rest.
+//! Local volumes that share a VM form a group, which moves to one host. A snapshot follows its VM's volumes. No target
+//! is stored: the host with most of the group wins, so later moves follow the first, even if the leader or the hosts
+//! change. If a target fails repeatedly, the volumes already there move on with the rest.
 //!
-//! The volumes of one VM leave in one commit. Its pin stays, like that of a running VM that a drain migrates.
+//! All volumes of one VM move in one commit. The VM's host pin is kept, as when a drain migrates a running VM.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,18 +38,18 @@ use crate::storage::transfers::supports_transfers;
 use crate::storage::volume_moves::check_drained_move;
 use crate::vms::cpu::check_cpu;
 
-/// Failed moves of an item after which a pool is given up.
+/// Number of failed moves of an item to one pool after which that pool is no longer tried.
 const POOL_ATTEMPTS_MAX: usize = 3;
-/// Failed moves after which an item is given up: with two targets, the fault is probably the source's.
+/// Number of failed moves after which an item is no longer retried: if two targets fail, the source is likely at fault.
 const ATTEMPTS_MAX: usize = 2 * POOL_ATTEMPTS_MAX;
-/// Time from the start of a failed move to that of the next, times their number.
+/// Retry delay from the start of a failed move, in ms, multiplied by the number of failures.
 const RETRY_BACKOFF_MS: u64 = 2_000;
 
 /// The next step for one item.
 pub(super) enum Step<'a> {
-    /// Into this pool.
+    /// Move the item into this pool.
     Move(&'a str),
-    /// Work is in progress that ends by itself.
+    /// Wait for work in progress to finish.
     Wait,
     /// A VM or another item must move first.
     Follow,
@@ -59,9 +59,9 @@ pub(super) enum Step<'a> {
 /// The next step for all data of the host.
 pub(super) enum Outlook {
     Move(DrainData),
-    /// Enough moves are in progress.
+    /// The limit of concurrent moves or operations is reached.
     Full,
-    /// No move can begin. `is_busy`: that may change by itself.
+    /// No move can begin now. `is_busy` is set if work in progress may unblock a move.
     Idle {
         is_busy: bool,
         obstacle: Option<Reason>,
@@ -92,7 +92,7 @@ impl<'a> DataDrain<'a> {
         }
     }
 
-    /// `at_once`: the most moves that may be in progress.
+    /// Decides the next step for the host's data, with at most `at_once` concurrent moves.
     pub(super) fn outlook(&self, at_once: usize) -> Outlook {
         let state = self.state;
         let is_active = |entry: &&DrainedData| {
@@ -154,7 +154,7 @@ impl<'a> DataDrain<'a> {
                     to_pool: (*pool).to_owned(),
                     ..MovedDisk::default()
                 }),
-                // A running VM reads it too, and takes it along.
+                // A running VM also reads this volume, and its migration will move it.
                 Step::Follow => {}
                 Step::Wait | Step::Stuck(_) => return None,
             }
@@ -191,7 +191,7 @@ impl<'a> DataDrain<'a> {
         groups
     }
 
-    /// The steps for the items of a group, in order. An item is left out if it is in place, or waits for the others.
+    /// The steps for the items of a group, in order. An item is left out if it need not move, or waits for other items.
     pub(super) fn steps(&self, group: &[Item<'a>]) -> Vec<(Item<'a>, Step<'a>)> {
         let leaving = || group.iter().copied().filter(|item| self.must_leave(*item));
         let hindered: Vec<(Item<'a>, Step<'a>)> = leaving()
@@ -205,7 +205,7 @@ impl<'a> DataDrain<'a> {
             let why = "no other host that takes VMs has a pool; add one, or run `ctl host uncordon HOST`";
             return leaving().map(|item| (item, Step::Stuck(why.into()))).collect();
         };
-        // The group is forgotten once this host's part has left, so the parts on other hosts go first.
+        // The group is no longer tracked once this host's items have left, so items on other hosts move first.
         moves.sort_by_key(|(item, _)| self.must_leave(*item));
         let mut steps = Vec::new();
         for (item, pool) in moves {
@@ -214,14 +214,14 @@ impl<'a> DataDrain<'a> {
                 _ if self.must_leave(item) => steps.push((item, step)),
                 Step::Move(_) => steps.push((item, step)),
                 Step::Wait => return vec![(item, step)],
-                // A part that cannot leave another host must not keep this one from being emptied.
+                // An item that is stuck on another host must not block the drain of this host.
                 Step::Follow | Step::Stuck(_) => {}
             }
         }
         steps
     }
 
-    /// What keeps the item from moving now, whatever the target is.
+    /// The step for an item that cannot move to any target now. `None` if it can move.
     fn hindrance(&self, item: Item<'a>) -> Option<Step<'a>> {
         match item {
             _ if item.moving().is_some() => Some(Step::Wait),
@@ -323,7 +323,7 @@ impl<'a> DataDrain<'a> {
         }
     }
 
-    /// The best host for the group. If none could start its VMs, the data still leaves.
+    /// The best target host for the group. The data moves even if no host could start the group's VMs.
     fn destination(&self, group: &[Item<'a>]) -> Option<Destination<'a>> {
         let state = self.state;
         let (specs, near) = (self.specs_without(group), self.pool_of_owner(group));
@@ -382,7 +382,7 @@ impl<'a> DataDrain<'a> {
         volumes.next().map(|volume| Item::Volume(volume).final_pool())
     }
 
-    /// A pool of the host for each item that it does not reach: `near`, a local pool with room, a shared pool, or any other.
+    /// Picks a pool for each item that the host cannot access: `near`, else a local one with space, a shared one, or any.
     fn moves_to(&self, group: &[Item<'a>], host: &'a Host, near: Option<&'a str>) -> Option<Destination<'a>> {
         let state = self.state;
         let offered: &'a [String] = &host.spec.as_ref()?.pools;
@@ -414,14 +414,14 @@ impl<'a> DataDrain<'a> {
     }
 }
 
-/// Whether a host works on the restore of a VM without a run, or is about to start it.
+/// Whether the restore of a VM without a run is progressing: a host is working on it, or can start the VM.
 fn restore_advances(state: &State, vm: &Vm) -> bool {
     let operation = state.stored_operation(&state.operation_of_vm(vm));
     operation.is_some_and(|operation| !state.current_work(operation).host.is_empty())
         || vm.state() == VmState::Pending && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok()
 }
 
-/// Whether the VM could start on the host if that were empty.
+/// Whether the VM could start on the host if the host were empty.
 fn check_start(state: &State, spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
     has_labels(spec, host)?;
     check_feasible_on(state, spec, Purpose::Start, host)?;

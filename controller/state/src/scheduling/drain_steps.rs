@@ -27,13 +27,13 @@ use crate::scheduling::placement::{Purpose, select_host_among};
 use crate::state::{State, epoch_of, host_of, occupies};
 use crate::storage::host_data::{describe_data_on, has_files};
 
-/// After a guest's time to shut down, for the force-off and the agent's report of it.
+/// Time allowed after a guest's shutdown timeout for the force-off and the agent's report, in ms.
 pub const FORCE_OFF_MS: u64 = 30_000;
 /// After this many aborted migrations a VM is stuck, until its migration policy changes.
 pub const ATTEMPTS_MAX: usize = 3;
-/// Backoff after an aborted migration, times their number.
+/// Backoff after an aborted migration, in ms, multiplied by the number of aborts.
 const RETRY_BACKOFF_MS: u64 = 2_000;
-/// An obstacle that lasts this long is not temporary.
+/// Time after which an obstacle is treated as permanent, in ms.
 pub const STUCK_AFTER_MS: u64 = 10_000;
 
 /// The next command of each host's drain at the cluster's time `now_ms`.
@@ -74,11 +74,11 @@ struct HostDrain<'a> {
 /// The next step for one VM.
 enum Next {
     Move(PlanMigration),
-    /// It cannot migrate, and that will not change by itself.
+    /// The VM cannot migrate, and waiting will not help.
     Stuck(Reason),
     /// Try again later.
     Later,
-    /// Its target receives enough migrations already. The VMs behind it wait too, so that the order is kept.
+    /// The target is at its limit of concurrent migrations. Later VMs wait too, to preserve the order.
     TargetBusy,
 }
 
@@ -92,7 +92,7 @@ impl HostDrain<'_> {
             return self.end(Some(ApiError::new(Code::HostDown, "the host was lost")));
         }
         let vms = leave_order(self.state, self.host);
-        // A VM may be migrating to this host, or still need its pages.
+        // A VM may be migrating to this host, or still be fetching post-copy pages from it.
         let touches = |migration: &&Migration| migration.from == self.host || migration.to == self.host;
         let under_way = self.state.active_migrations().find(touches);
         let on_host = self.state.vms_on(self.host);
@@ -126,7 +126,7 @@ impl HostDrain<'_> {
         self.plan_moves(&vms, has_data)
     }
 
-    /// The next migration, or else the next move of data, or else what becomes of all that is stuck.
+    /// Plans the next migration, or else the next data move, or else handles stuck VMs and data.
     fn plan_moves(&self, vms: &[&Vm], has_data: bool) -> Option<Kind> {
         let leaving = vms.iter().filter(|vm| !vm.migration.is_empty()).count();
         let at_once = migrations_at_once(self.state, self.host);
@@ -184,7 +184,7 @@ impl HostDrain<'_> {
         }
         let gives_up = match self.drain.on_stuck() {
             OnStuck::Fail => stuck.len() == vms.len(),
-            // No shutdown helps data.
+            // Shutting VMs down does not unblock stuck data.
             OnStuck::Stop => vms.is_empty(),
             _ => false,
         };
@@ -199,12 +199,12 @@ impl HostDrain<'_> {
         )))
     }
 
-    /// Whether an obstacle that was noted at this time is not temporary.
+    /// Whether an obstacle first recorded at `since_ms` has lasted long enough to be treated as permanent.
     fn is_lasting(&self, since_ms: Option<u64>) -> bool {
         since_ms.is_some_and(|since_ms| self.now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS)
     }
 
-    /// What is left at the deadline.
+    /// Describes the VMs, migration or data that remain on the host at the deadline.
     fn explain_delay(&self, vms: &[&Vm], under_way: Option<&Migration>) -> String {
         if !vms.is_empty() {
             let names: Vec<&str> = vms.iter().map(|vm| name_of(vm)).collect();
@@ -235,8 +235,8 @@ impl HostDrain<'_> {
         }
     }
 
-    /// A VM to shut down because the deadline has passed. Each only once, so that the drain ends even if a user starts
-    /// the VM again.
+    /// A VM to shut down because the deadline has passed. Each VM is chosen only once, so that the drain ends even if a
+    /// user starts the VM again.
     fn late_vm<'a>(&self, vms: &[&'a Vm]) -> Option<&'a Vm> {
         if self.drain.on_stuck() != OnStuck::Stop {
             return None;
@@ -250,8 +250,8 @@ impl HostDrain<'_> {
             .find(|vm| vm.desired_running && !was_stopped(vm))
     }
 
-    /// A user's shutdown takes the place of the drain's, but gives the guest no more time than that would have. A restart
-    /// does not.
+    /// Whether a user-requested shutdown has exceeded the time that the drain's own shutdown would have allowed. A
+    /// user-requested restart does not replace the drain's shutdown.
     fn has_ignored_users_shutdown(&self, vm: &Vm) -> bool {
         let stuck = self.entry(name_of(vm)).filter(|entry| entry.reason.is_some());
         let stuck_ms = stuck.map_or(u64::MAX, |entry| entry.since_ms.saturating_add(STUCK_AFTER_MS));
@@ -273,13 +273,13 @@ impl HostDrain<'_> {
             && self.now_ms < last_ms.saturating_add(SHUTDOWN_MS + FORCE_OFF_MS)
     }
 
-    /// Whether the host receives as many migrations as it may.
+    /// Whether the host has reached its limit of concurrent incoming migrations.
     fn is_busy(&self, target: &str) -> bool {
         let arrives = |migration: &&Migration| migration.to == target && !migration.is_upgrade();
         self.state.active_migrations().filter(arrives).count() >= migrations_at_once(self.state, target)
     }
 
-    /// The next VM that returns.
+    /// Plans the next step in returning VMs to the host after maintenance.
     fn plan_return(&self) -> Option<Kind> {
         let is_late = self.now_ms >= self.drain.deadline_ms;
         if !is_late && (!self.is_up || self.is_busy(self.host)) {
@@ -308,7 +308,7 @@ impl HostDrain<'_> {
             if !can_relocate(vm) {
                 continue;
             }
-            // One that has failed for good, or finds no host, must not hold the end up until the deadline.
+            // A VM that has failed permanently, or has no host, must not delay completion until the deadline.
             let next = match occupies(vm) {
                 true => self.plan_move(vm, self.host, &failed),
                 false => Next::Stuck(ApiError::new(Code::VmState, "it does not run").into()),
@@ -381,14 +381,14 @@ impl HostDrain<'_> {
         }
     }
 
-    /// Whether the plan would be accepted with another policy than the aborted migration had.
+    /// Whether the plan passes preflight, and its policy differs from that of the aborted migration.
     fn has_other_policy(&self, plan: &PlanMigration, aborted: &Migration) -> bool {
         let tried = MigrationPolicy::from(aborted.options.unwrap_or_default());
         preflight(self.state, plan)
             .is_ok_and(|found| found.refusal().is_none() && MigrationPolicy::from(found.options) != tried)
     }
 
-    /// The best host for a VM whose disks some hosts could not take during this drain; placement knows nothing of free space.
+    /// The best target among the hosts that have not rejected the VM's disks in this drain, such as for lack of space.
     fn other_target(&self, vm: &Vm) -> Option<String> {
         let recent = self.state.migrations().rev();
         let recent = recent.take_while(|migration| migration.created_ms >= self.drain.started_ms);

@@ -23,19 +23,19 @@ use crate::vms::boot::check_cd;
 use crate::vms::checks::is_highly_available;
 use crate::vms::cpu::check_cpu;
 
-/// Hosts whose obstacles a message names.
+/// Maximum number of hosts whose obstacles a message names.
 const HOSTS_NAMED_MAX: usize = 3;
-/// VMs that the cluster's message names. The search ends there, because each of them may cost a pass over all hosts.
+/// Maximum number of VMs named in the cluster's warning. The search stops there, as each VM may cost a scan of hosts.
 const VMS_NAMED_MAX: usize = 8;
-/// Suitable hosts that are remembered for VMs with the same needs.
+/// Maximum number of suitable hosts cached for VMs with the same requirements.
 const HINTS_MAX: usize = 4;
 
 /// The hosts that may take a VM.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Candidates {
-    /// All, whatever their condition is.
+    /// All registered hosts, in any state.
     Registered,
-    /// Those that take new VMs now.
+    /// Hosts that currently accept new VMs.
     Open,
 }
 
@@ -47,7 +47,7 @@ pub fn failover_obstacle(state: &State, vm: &Vm) -> Option<Reason> {
 
 /// Names the VMs that should run and have a [`failover_obstacle`]; `None` if there are none.
 pub fn vms_without_failover(state: &State) -> Option<Reason> {
-    // Without hints, each VM would pass the same unsuitable hosts again.
+    // Without hints, each VM would check the same unsuitable hosts again.
     let mut hints: BTreeMap<Vec<&String>, Vec<&Host>> = BTreeMap::new();
     let vms = state.vms().filter(|vm| is_highly_available(vm));
     let mut found = vms.filter_map(|vm| {
@@ -65,7 +65,7 @@ pub fn vms_without_failover(state: &State) -> Option<Reason> {
     Some(Text::join(named, ". ").into_reason(Code::NoHostFits.as_str()))
 }
 
-/// The names of the things that only some hosts may have.
+/// The VM's host requirements: the names of its images, CPU profile, pools, networks and host labels.
 fn needs<'a>(state: &'a State, spec: &'a VmSpec) -> Vec<&'a String> {
     let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
     let labels = (spec.rules.iter()).filter(|rule| rule.kind() == PlacementRuleKind::HostLabel);
@@ -153,7 +153,7 @@ pub(crate) fn obstacle<'a>(
     ))
 }
 
-/// Messages continue after the host's name.
+/// Checks that the host accepts new VMs. Error messages omit the host's name.
 fn check_open(host: &Host) -> Result<(), ApiError> {
     if !host.is_reachable() {
         return Err(ApiError::new(Code::HostDown, host.absence()));

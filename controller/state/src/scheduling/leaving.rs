@@ -23,7 +23,7 @@ pub fn leave_order<'a>(state: &'a State, host: &str) -> Vec<&'a Vm> {
     });
     let mut ordered: Vec<&Vm> = Vec::with_capacity(vms.len());
     while !vms.is_empty() {
-        // VMs with affinity leave one after the other, before others take the capacity next to them.
+        // VMs with affinity leave consecutively, before other VMs use up the capacity on their target.
         let first = vms.remove(0);
         let (group, rest) = vms.into_iter().partition(|vm| are_together(first, vm));
         ordered.push(first);
@@ -45,7 +45,7 @@ pub(crate) fn simulate_drains(state: &mut State, except: Option<&str>) {
         .filter(|vm| vm.desired_running)
         .cloned()
         .collect();
-    // Those that have a target come first.
+    // VMs that are already migrating come first.
     leaving.sort_by_key(|vm| vm.migration.is_empty());
     for vm in &leaving {
         let (spec, from) = (spec_of(vm), host_of(vm));

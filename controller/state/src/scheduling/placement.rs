@@ -4,11 +4,11 @@
 //! Used for starts and migrations, also to check a given target. The score spreads VMs: the host with the largest free
 //! share of memory wins, then the one with the most free vCPUs, then the first by name.
 //!
-//! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins. Even
-//! before preferences, hosts are avoided whose data folder is slow, on which the VM has just failed, or whose local pools lack
-//! room for the volumes that the VM brings.
+//! Placement rules (`affinity`) come first: required ones filter hosts, and the host that meets most preferences wins.
+//! Ahead of preferences, placement avoids hosts whose data folder is slow, on which the VM has just failed, or whose
+//! local pools lack room for the volumes that the VM brings.
 //!
-//! What it does not do: it never moves running VMs.
+//! Placement never moves running VMs.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -93,7 +93,7 @@ pub fn select_host_among(
             && let Ok(score) = evaluate(&hosts[at])
         {
             fits = true;
-            // Hosts are sorted by name, so the first of equal ones wins.
+            // Hosts are sorted by name, so the name breaks ties.
             best = best.max(is_free.then_some((score, Reverse(at))));
         }
     }
@@ -135,7 +135,7 @@ pub fn check_current_host(
 /// Whether a VM that runs on `host` could boot again now: there, unless the host is drained, or on another one.
 pub(crate) fn check_next_run(state: &State, spec: &VmSpec, host: &str) -> Result<(), ApiError> {
     let rules = Rules::new(state, spec, Purpose::Start);
-    // The VM's own run makes room for the next one.
+    // The VM's current run frees the capacity for its next run.
     let fits = |host| evaluate_host(state, spec, Purpose::Start, &rules, host, Usage::default()).is_ok();
     if state
         .host(host)
@@ -168,7 +168,7 @@ pub(crate) fn check_feasible(
     Err(no_suitable_host(state, spec, refusals.into_iter()))
 }
 
-/// Whether the host could run the VM if it were up and empty. Messages continue after the host's name.
+/// Whether the host could run the VM if it were up and empty. Error messages omit the host's name.
 pub(crate) fn check_feasible_on(
     state: &State,
     spec: &VmSpec,
@@ -189,7 +189,7 @@ pub(crate) fn check_feasible_on(
     check_device_model(state, spec, purpose, host)
 }
 
-/// `refusals` has one entry for each host.
+/// Builds the `no_host_fits` error from `refusals`, which has one entry for each host.
 fn no_suitable_host<'a>(
     state: &State,
     spec: &VmSpec,
@@ -217,7 +217,7 @@ fn no_suitable_host<'a>(
     ApiError::typed(Code::NoHostFits, message)
 }
 
-/// All checks, the cheapest and most obvious first. Messages continue after the host's name.
+/// All checks, the cheapest and most obvious first. Error messages omit the host's name.
 fn evaluate_host(
     state: &State,
     spec: &VmSpec,
@@ -247,7 +247,7 @@ fn evaluate_host(
     let mut score = check_group_capacity(spec, rules, host, usage)?;
     let unmet = rules.check(state, host)? + u32::from(boot::prefers_newer_host(spec, host));
     score.unmet_preferences = Reverse(unmet);
-    // The failures from before a running VM's start may be long past.
+    // Migrations ignore the VM's failed starts, which may be outdated.
     let starting = state
         .vm(&spec.name)
         .filter(|_| !matches!(purpose, Purpose::Migrate { .. }));
@@ -271,12 +271,12 @@ fn evaluate_host(
     Ok(score)
 }
 
-/// Ranks the signs that the VM would not start on the host; 0 if there are none.
+/// Scores the risk that the VM fails to start on the host; 0 if no risk is known.
 pub(crate) fn risk(vm: Option<&Vm>, host: &Host) -> usize {
     if drover_failpoints::seeded_bug("broken-host-attracts-vms") {
         return 0;
     }
-    // If it has failed on all hosts, it tries the one again whose failure is oldest.
+    // If the VM has failed on all hosts, the host with the oldest failure is retried.
     let failure = vm.and_then(|vm| {
         vm.failed_hosts
             .iter()
@@ -286,7 +286,7 @@ pub(crate) fn risk(vm: Option<&Vm>, host: &Host) -> usize {
     failure.map_or(0, |at| at + 1) + slowness
 }
 
-/// The message continues after the host's name.
+/// Rejects a host whose data folder is unusable. Error messages omit the host's name.
 pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
     match &host.problem {
         Some(why) if why.code == Code::DataFolderUnusable.as_str() => {
@@ -314,7 +314,7 @@ pub(crate) fn check_cordon(host: &Host) -> Result<(), ApiError> {
     host.cordon.as_ref().map_or(Ok(()), |cordon| Err(refusal(cordon)))
 }
 
-/// Messages continue after the host's name.
+/// The message for a cordoned host, to be appended to the host's name.
 pub(crate) fn cordon_message(name: &str, cordon: &Cordon) -> Text {
     let why = if cordon.reason.is_empty() {
         Text::default()
@@ -331,7 +331,7 @@ pub(crate) fn cordon_message(name: &str, cordon: &Cordon) -> Text {
     Text::obstacle(Obstacle::Cordon, message)
 }
 
-/// Messages continue after the host's name.
+/// The message for a quarantined host, to be appended to the host's name.
 pub(crate) fn quarantine_message(name: &str) -> Text {
     let message = format!(
         "in quarantine, lost {HOST_LOSSES_MAX} times within an hour; release it with `ctl host release {name}`"
@@ -350,7 +350,7 @@ fn check_pin(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), Api
     Ok(())
 }
 
-/// Free and total memory, MiB.
+/// Checks that the VM's memory fits. Returns the host's free and total memory, in MiB.
 fn check_memory(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u64, u64), ApiError> {
     let total = capacity_of(host).memory_mib;
     let free = total.saturating_sub(usage.memory_mib);
@@ -365,7 +365,7 @@ fn check_memory(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u64, u64), 
     Ok((free, total))
 }
 
-/// Free and total vCPUs.
+/// Checks that the VM's vCPUs fit. Returns the host's free and total vCPUs.
 fn check_vcpus(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u32, u32), ApiError> {
     let cpus = capacity_of(host).cpus;
     let total = cpus.saturating_mul(VCPUS_PER_CPU_MAX);
@@ -383,7 +383,7 @@ fn check_vcpus(spec: &VmSpec, host: &Host, usage: Usage) -> Result<(u32, u32), A
     Ok((free, total))
 }
 
-/// Whether the host has room for `added` more vCPUs of a VM that runs on it. The message continues after the host's name.
+/// Whether the host has capacity for `added` more vCPUs of a VM that runs on it. Error messages omit the host's name.
 pub(crate) fn check_added_vcpus(state: &State, host: &Host, added: u32) -> Result<(), ApiError> {
     let more = VmSpec {
         vcpus: added,
@@ -436,7 +436,7 @@ fn usage_for(state: &State, spec: &VmSpec, host: &str, usage: Usage) -> Usage {
     lost_vm(state, spec).map_or(usage, |lost| without_own_source(state, lost, host, usage))
 }
 
-/// A failover ends the VM's post-copy, so the room that the source holds is free for this VM, and only for it.
+/// A failover ends the VM's post-copy, so this VM alone may reuse the capacity reserved for it on the source.
 fn without_own_source(state: &State, lost: &Vm, host: &str, usage: Usage) -> Usage {
     if post_copy_source(state, lost, host).is_none_or(|migration| migration.is_upgrade()) {
         return usage;
@@ -479,8 +479,8 @@ fn capacity_score(spec: &VmSpec, host: &Host, usage: Usage) -> Option<Score> {
     })
 }
 
-/// The checks of [`evaluate_host`] for a migration target, each with its name and result, for the preflight. Messages
-/// continue after the host's name.
+/// The checks of [`evaluate_host`] for a migration target, each with its name and result, for the preflight. Error
+/// messages omit the host's name.
 pub(crate) fn target_checks(
     state: &State,
     spec: &VmSpec,
@@ -668,7 +668,7 @@ pub(crate) fn check_device_model(
     check_agent_port(spec, writes, host)
 }
 
-/// Whether the host's agent builds the guest agent's port, for a guest of this device model that already has it.
+/// Checks that the host supports the guest agent port, if a guest of this device model already has the port.
 fn check_agent_port(spec: &VmSpec, device_model: u32, host: &Host) -> Result<(), ApiError> {
     let has_port = spec.guest_agent && device_model >= MODEL_GUESTS;
     let Some(host) = host.spec.as_ref().filter(|_| has_port) else {

@@ -1,4 +1,4 @@
-//! Why a host is needed: the question that placement answers.
+//! The purpose of a placement: start, migration or restore.
 
 /// Why a host is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,15 +12,15 @@ pub enum Purpose<'a> {
     },
     /// A start from a snapshot: like for a migration, the host must offer everything that the guest has seen.
     Restore {
-        /// Its id.
+        /// The snapshot's id.
         snapshot: &'a str,
-        /// Its pool.
+        /// The snapshot's pool.
         pool: &'a str,
         /// The CPU features that the guest has seen.
         cpu_features: &'a [String],
-        /// Those beyond its CPU profile.
+        /// The guest's CPU features beyond its CPU profile.
         optional_cpu_features: &'a [String],
-        /// The device model that its saved state needs.
+        /// The device model that the snapshot's saved state needs.
         device_model: u32,
     },
 }

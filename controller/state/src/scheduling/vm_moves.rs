@@ -1,4 +1,4 @@
-//! The host to which the volumes of a VM that does not run are moved. The entries are in `apply::vm_moves`.
+//! Chooses the target host for the volumes of a stopped VM. `apply::vm_moves` handles the log entries.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,8 +22,8 @@ use crate::storage::pool_choice::{HostPools, shortage_on};
 use crate::storage::pool_space::wanted_bytes;
 use crate::vms::checks::wrong_vm_state;
 
-/// Among the hosts that could start the VM now if they had `volumes`, the one to which the least data must be copied. Hosts
-/// whose pools have room come first. `moves_to` returns `None` for a host that is ruled out.
+/// Among the hosts that could start the VM now if they had `volumes`, the one to which the least data must be copied.
+/// Hosts whose pools have enough space come first. `moves_to` returns `None` for a host that is ruled out.
 ///
 /// # Errors
 /// `no_host_fits` if the volumes are not the obstacle.
@@ -81,7 +81,7 @@ pub(crate) fn requested_moves(
             return Err(ApiError::new(Code::PoolNotFound, message).field("pool"));
         }
     }
-    // The pin follows.
+    // Ignore the VM's host pin, because the move updates it to the target.
     let spec = VmSpec {
         host: String::new(),
         ..spec_of(vm).clone()
@@ -110,8 +110,8 @@ pub(crate) fn requested_moves(
     Ok((to, moves))
 }
 
-/// Adapts the dry run of a live migration to a VM that does not run. The refusal stays. The other checks do not apply, and are
-/// replaced by the check `move`, which tells what `MoveVm` would do.
+/// Adapts a migration's dry run to a stopped VM. The failed `state` check is kept. The other checks do not apply, and
+/// are replaced by the check `move`, which describes what `MoveVm` would do.
 pub fn preview_vm_move(state: &State, plan: &PlanMigration, found: &mut Preflight) {
     let applies = !plan.upgrade
         && state.feature_level() >= FOLLOWING_VOLUMES
@@ -172,7 +172,7 @@ fn choose_target(state: &State, spec: &VmSpec, into: Option<&str>) -> Result<Str
     })
 }
 
-/// The moves to a host that could run the VM; it needs no free memory now. Messages continue after the host's name.
+/// The moves to `host`, if it could run the VM, ignoring current memory use. Error messages omit the host's name.
 fn check_target(
     state: &State,
     spec: &VmSpec,

@@ -10,22 +10,22 @@ use drover_proto::v1::{
 
 use crate::state::collections::{CopyOnWrite, Row, Table, Tag};
 
-/// The step that takes a backup. It knows its VM by the UUID, and so delays no rename.
+/// Name of the step that takes a backup. It refers to its VM by UUID, so it does not block renames.
 pub(crate) const TAKE_STEP: &str = "take-backup";
-/// The same for pruning, verification and deletion.
+/// Name of the step that prunes, verifies or deletes backups. It does not block renames either.
 pub(crate) const MAINTAIN_STEP: &str = "maintain-backups";
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Backups {
     pub(crate) stores: CopyOnWrite<BTreeMap<String, StoredBackupStore>>,
     pub(crate) policies: CopyOnWrite<BTreeMap<String, StoredBackupPolicy>>,
-    /// By UUID and store.
+    /// Backup records, by VM UUID and store name.
     pub(crate) records: Table<(String, String), BackupRecord>,
     pub(crate) tasks: Table<u64, BackupTask>,
 }
 
 impl Backups {
-    /// `None` without a store, so that such a state has the bytes of earlier versions.
+    /// The stored form. `None` without a backup store, so that the state encodes as in earlier versions.
     pub(super) fn stored(&self) -> Option<StoredBackups> {
         (!self.stores.is_empty()).then(|| StoredBackups {
             stores: self.stores.values().cloned().collect(),
@@ -100,7 +100,7 @@ pub(crate) fn restored_images(task: &BackupTask) -> Vec<&str> {
     names.filter(|name| !name.is_empty()).collect()
 }
 
-/// The volumes that the task fills, with their slots in the backup. The state gets them when all are complete.
+/// The volumes that the task restores, with their backup slots. They are added to the state when all are complete.
 pub(crate) fn staged(task: &BackupTask) -> Vec<(u32, &Volume)> {
     let Work::Read(read) = work_of(task) else {
         return Vec::new();
@@ -111,20 +111,20 @@ pub(crate) fn staged(task: &BackupTask) -> Vec<(u32, &Volume)> {
         .collect()
 }
 
-/// The tags of tasks.
+/// Index keys of the backup tasks table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TaskBy {
     /// The UUID of the repository's VM, and that of the VM that gets the disks.
     Vm,
-    /// The name of the VM that it restores.
+    /// The name of the VM that the task restores.
     Restores,
-    /// A volume that it reads while its VM is stopped, or fills.
+    /// A volume that the task restores, or reads from a stopped VM.
     Volume,
-    /// The stored name of a volume that it fills.
+    /// The stored name of a volume that the task restores.
     StoredName,
     Waiting,
     Scheduled,
-    /// This and the following are only for a running attempt.
+    /// The host of a running attempt. `Store` and `Policy` also index only running attempts.
     Host,
     Store,
     Policy,
@@ -162,10 +162,10 @@ impl Row for BackupTask {
     }
 }
 
-/// The tags of records.
+/// Index keys of the backup records table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RecordBy {
-    /// In the order of the deletions.
+    /// Records of deleted VMs, in order of deletion.
     Deleted,
     /// The last name of a deleted VM.
     Name,

@@ -28,7 +28,7 @@ use crate::state::{Pieces, Removals, Requests, SpareMigrations, State, migration
 /// Why the bytes are not a valid state.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeError {
-    /// Too large.
+    /// The encoded state exceeds the size limit.
     #[error("the state has {0} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed")]
     TooLarge(usize),
     /// Not a valid message.
@@ -301,7 +301,7 @@ impl State {
 }
 
 fn checked_revocations(list: Revocations) -> Result<Revocations, DecodeError> {
-    // One more for the replaced CAs.
+    // One extra entry is allowed for the replaced CAs.
     let is_valid = list.entries.len() <= REVOCATIONS_MAX + REVOKED_CONTROLLERS_MAX + 1
         && list.entries.is_sorted_by(|a, b| a.subject < b.subject);
     is_valid.then_some(list).ok_or(DecodeError::List("revocations"))
@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_state_survives_the_bytes() {
+    fn empty_state_round_trips_through_encoding() {
         let state = State::default();
         assert_eq!(State::decode(&state.encode()).unwrap(), state);
     }

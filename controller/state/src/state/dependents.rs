@@ -1,4 +1,4 @@
-//! What depends on an object that is to be deleted. `references` has the rules.
+//! Finds the dependents that block the deletion of an object. `references` documents the rules.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{Snapshot, Vm, VmSpec, Volume};
@@ -34,7 +34,7 @@ fn refuse_if_used(code: Code, object: &str, users: &[Text], remedy: &str) -> Res
     Err(ApiError::typed(code, message).field("name"))
 }
 
-/// Whether the snapshot can be restored only while the volume, which it does not contain, stays as it is now.
+/// Whether the snapshot depends on this read-only volume, which must stay unchanged for a restore.
 pub fn snapshot_reads(state: &State, snapshot: &Snapshot, volume: &str) -> bool {
     let is_this = |then: &Volume| {
         then.name == volume && state.volume(volume).is_some_and(|now| is_unchanged(now, then))
@@ -43,7 +43,7 @@ pub fn snapshot_reads(state: &State, snapshot: &Snapshot, volume: &str) -> bool 
     is_usable(snapshot) && disks.any(|(disk, then)| disk.read_only && is_this(then))
 }
 
-/// Refuses to resize a volume that snapshots read. It cannot shrink, so they could never be restored.
+/// Refuses to resize a volume that snapshots read. Volumes cannot shrink, so the snapshots could never be restored.
 pub(crate) fn check_volume_resizable(state: &State, name: &str) -> Result<(), ApiError> {
     let reads =
         |snapshot: &Snapshot| state.feature_level >= TEAM_VOLUMES && snapshot_reads(state, snapshot, name);
@@ -106,7 +106,7 @@ pub fn check_image_unused(state: &State, name: &str) -> Result<(), ApiError> {
     refuse_if_used(code, &format!("image {name}"), &found, remedy)
 }
 
-/// "HOST `what` (`found`): `remedy`", unless nothing was found.
+/// Formats "HOST `what` (`found`): `remedy`". `None` if `found` is empty.
 fn obstacle(host: &str, what: &str, found: &[String], remedy: &str) -> Option<String> {
     (!found.is_empty()).then(|| format!("{host} {what} ({}): {remedy}", listed(found)))
 }
@@ -123,7 +123,7 @@ fn names_of<'a>(vms: impl Iterator<Item = &'a Vm>) -> Vec<String> {
     vms.map(|vm| spec_of(vm).name.clone()).collect()
 }
 
-/// The runs and the active migrations of a host.
+/// Describes the VMs and active migrations that block the removal of a host.
 fn run_obstacles(state: &State, name: &str) -> [Option<String>; 2] {
     let placed = || state.vms_on(name).filter(|vm| occupies(vm));
     let migrations = state
@@ -157,7 +157,7 @@ pub(crate) fn check_host_without_runs(state: &State, name: &str) -> Result<(), A
     refuse_host(run_obstacles(state, name))
 }
 
-/// Refuses a host that has VMs, pinned VMs or active migrations, or data in pools that only it has unless that is abandoned.
+/// Rejects a host with VMs, pinned VMs or active migrations, or with data in local pools unless `abandons_data`.
 pub(crate) fn check_host_unused(state: &State, name: &str, abandons_data: bool) -> Result<(), ApiError> {
     let data = match abandons_data {
         true => users_of_data(state, name),
@@ -176,7 +176,7 @@ pub(crate) fn check_host_unused(state: &State, name: &str, abandons_data: bool) 
 
 fn data_obstacle(state: &State, name: &str) -> Option<String> {
     let (mut items, is_old) = (items_on(state, name), state.feature_level < HOST_DATA);
-    // Below that level, an unplaced volume counts too.
+    // Below feature level `HOST_DATA`, unplaced volumes also block the removal.
     items.retain(|item| {
         belongs_to(state, item.pool(), name) && (item.has_data() || is_old && matches!(item, Item::Volume(_)))
     });
@@ -192,7 +192,7 @@ fn data_obstacle(state: &State, name: &str) -> Option<String> {
     obstacle(name, "has data in its local pool", &data, &remedy)
 }
 
-/// VMs on other hosts can use the host's data if their agents have just lost one of its pools from their configuration.
+/// Lists VMs on other hosts that use this host's data. Possible if their agents just dropped a formerly shared pool.
 fn users_of_data(state: &State, name: &str) -> Option<String> {
     let users = data_on(state, name).into_iter().flat_map(|item| match item {
         Item::Volume(volume) => state.vms.find(VmBy::Volume, &volume.name),

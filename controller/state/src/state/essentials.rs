@@ -1,8 +1,8 @@
 //! The part of the state that controllers compare: who may run and write where, and who has access.
 //!
-//! The rest may differ for good after an upgrade, since the members applied some entries with different versions: these word
-//! events and reasons differently, and a newer one records more. It must not add events below its feature
-//! level, though: contents of volumes are numbered by them.
+//! The rest may differ permanently after an upgrade, because members applied some entries with different versions.
+//! Versions word events and reasons differently, and newer ones record more. A newer version must not add events below
+//! its feature level, though, because volume content IDs come from event numbers.
 
 use drover_proto::v1::{Host, HostSpec, Migration, Snapshot, StateSnapshot, Vm, Volume};
 use prost::Message;
@@ -10,7 +10,7 @@ use prost::Message;
 use crate::state::State;
 
 impl State {
-    /// Encodes what every version must derive alike from the same log.
+    /// Encodes the part of the state that all versions must derive identically from the same log.
     pub fn encode_essentials(&self) -> Vec<u8> {
         StateSnapshot {
             cluster_id: self.cluster_id.clone(),
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn states_differ_by_an_epoch_but_not_by_their_wording() {
+    fn essentials_include_epochs_but_not_reason_texts() {
         let essentials = with(1, "is down").encode_essentials();
         assert_eq!(with(1, "was lost").encode_essentials(), essentials);
         assert_ne!(with(2, "is down").encode_essentials(), essentials);

@@ -11,9 +11,9 @@ type ByName = BTreeMap<String, FirewallPolicy>;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct FirewallPolicies {
     by_name: ByName,
-    /// The policies' names, under the selectors of their members.
+    /// Policy names, indexed by each policy's VM selector.
     members: ByLabel,
-    /// The selectors among the peers, each under itself.
+    /// Index of the selectors that rules use as peers. Each selector is both key and value.
     peers: ByLabel,
     /// The addresses and CIDRs among the peers.
     blocks: BTreeSet<Cidr>,
@@ -30,7 +30,7 @@ impl FirewallPolicies {
         *self = std::mem::take(&mut self.by_name).into();
     }
 
-    /// The policies that select a VM with these labels, by name.
+    /// The policies that select a VM with these labels, sorted by name.
     pub(crate) fn selecting(&self, labels: &[String]) -> Vec<&FirewallPolicy> {
         let names = self.members.find(labels).into_iter();
         names.map(|name| &self.by_name[name]).collect()
@@ -88,7 +88,7 @@ pub(crate) fn peers_in(directions: [&Option<FirewallRules>; 2]) -> impl Iterator
 struct ByLabel(BTreeMap<String, BTreeSet<(String, String)>>);
 
 impl ByLabel {
-    /// Takes the label with the fewest entries, so that one which all selectors share, such as `env=prod`, gets few.
+    /// Indexes the entry under its least-used label, so that a common label such as `env=prod` gets few entries.
     fn add(&mut self, selector: &str, value: &str) {
         let entries = |label: &&str| self.0.get(*label).map_or(0, BTreeSet::len);
         let label = selector.split(',').min_by_key(entries).unwrap_or_default();
@@ -115,7 +115,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_index_finds_what_a_scan_finds(
+        fn index_lookup_matches_full_scan(
             selectors in prop::collection::vec(subsequence(&LABELS, 1..4), 0..12),
             labels in subsequence(&LABELS, 0..=5),
         ) {

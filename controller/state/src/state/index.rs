@@ -14,49 +14,49 @@ use crate::state::rows::{
     occupies, spec_bytes, spec_of, specs_of,
 };
 
-/// The tags of VMs.
+/// Index keys of the VMs table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum VmBy {
-    /// The host of its current or last run.
+    /// The host of the VM's current or last run.
     Host,
-    /// The host on which it boots. A restore does not count.
+    /// The host on which the VM is booting. Excludes restores.
     BootsOn,
     Volume,
     Network,
-    /// The network of a plugged NIC, with its IP address as the number.
+    /// The network of a plugged NIC, with its IP address as the sort number.
     Address,
     /// The network of a plugged NIC with declared addresses.
     Declares,
-    /// The own and the declared MACs of a plugged NIC.
+    /// The assigned and declared MACs of a plugged NIC.
     Mac,
     /// An affinity or anti-affinity group.
     Group,
     Label,
     Kernel,
-    /// Its initrd or CD.
+    /// The VM's initrd or CD.
     Medium,
-    /// The snapshot of its pending restore.
+    /// The snapshot of the VM's pending restore.
     Restore,
-    /// It has a pending restore of only its disks.
+    /// VMs with a pending disk-only restore.
     DiskRestore,
-    /// With the migration's number.
+    /// VMs that have a last migration, sorted by that migration's number.
     LastMigration,
     Migrating,
     Starting,
-    /// It should run, and has no run.
+    /// VMs that should be running but have no run.
     Waiting,
-    /// Its state is unknown.
+    /// VMs in the state `Unknown`.
     Lost,
     ShuttingDown,
     Uuid,
-    /// Its last crash has console output.
+    /// VMs whose last crash has stored console output.
     CrashConsole,
 }
 
 /// Used capacity of a host: its VMs, and those that are migrating to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Guest memory, MiB.
+    /// Guest memory, in MiB.
     pub memory_mib: u64,
     /// vCPUs.
     pub vcpus: u32,
@@ -71,10 +71,10 @@ impl Usage {
     }
 }
 
-/// Sums over all VMs, without their migrations.
+/// Totals over all VMs, excluding the capacity that migrations reserve.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct VmTotals {
-    /// By host.
+    /// Used capacity, by host.
     pub(crate) usages: Map<String, Usage>,
     /// Number of NICs in use, by network and host.
     pub(crate) nics: Map<String, Map<String, u32>>,
@@ -101,7 +101,7 @@ pub(crate) fn footprint(vm: &Vm) -> Option<Footprint<'_>> {
 }
 
 impl VmTotals {
-    /// `sign` is 1 or -1. The sums wrap, so that the sizes in a damaged backup cause no panic.
+    /// Adds (`sign` 1) or subtracts (-1) a run. The sums wrap, so that sizes from a corrupt backup cannot panic.
     fn add(&mut self, run: Option<Footprint<'_>>, sign: i32) {
         let Some(run) = run else { return };
         self.usages.adjust(run.host.to_owned(), |usage| {
@@ -195,33 +195,33 @@ impl Row for Vm {
     }
 }
 
-/// The tags of the other tables.
+/// Index keys of the host, volume, network, snapshot and migration tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum By {
-    /// A host has a drain; a volume must be filled; a snapshot must be removed.
+    /// Pending work: hosts with a drain, volumes to fill, and snapshots to remove.
     Task,
     /// A network's gateway host; source and target of a migration that has not ended.
     Host,
     /// The name of a snapshot's VM; a VM to which a network forwards a port.
     Vm,
-    /// A network is isolated.
+    /// Isolated networks.
     Isolated,
     FloatingAddress,
-    /// A volume is on an NBD export.
+    /// Volumes on NBD exports.
     Export,
-    /// A snapshot is being moved.
+    /// Snapshots that are being moved.
     Moving,
-    /// The pool of a volume or a snapshot, and the one into which it moves.
+    /// The current pool of a volume or snapshot, and the target pool of its move.
     Pool,
     /// A label for which a volume is kept, or that a snapshot has stored.
     Label,
-    /// The stored name of a volume that has another name.
+    /// A volume's stored name, if it differs from the volume's name.
     StoredName,
-    /// A migration has a receipt.
+    /// Migrations that have a receipt.
     Receipt,
 }
 
-/// Facts about all hosts. Each is computed at its first use after a host has changed.
+/// Cached values derived from all hosts. Each is recomputed on first use after a host has changed.
 #[derive(Debug, Default)]
 pub(crate) struct HostFacts {
     pub(crate) device_model: OnceLock<u32>,
@@ -236,7 +236,7 @@ pub(crate) struct HostFacts {
     pub(crate) pool_limits: OnceLock<BTreeMap<String, u64>>,
 }
 
-/// A cache is no part of the state's value.
+/// Caches are ignored when states are compared.
 impl PartialEq for HostFacts {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -258,13 +258,13 @@ impl Row for Host {
     }
 }
 
-/// The name under which [`By::Task`] finds the volumes with a growth.
+/// The name under which [`By::Task`] finds the volumes with a pending resize.
 pub(crate) const GROWTH_TASK: &str = "growth";
 
 /// The name under which [`By::Task`] finds the snapshots that are valid only while their volumes stay unchanged.
 pub(crate) const READS_VOLUMES_TASK: &str = "volumes";
 
-/// What the free space of a pool does not show yet.
+/// Pending use of a pool that its reported free space does not reflect yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct PoolLoad {
     /// Size of the volumes that are being imported or moved into the pool, in bytes.
@@ -273,7 +273,7 @@ pub(crate) struct PoolLoad {
     pub(crate) unused_volumes: u32,
 }
 
-/// `sign` is 1 or -1. The sums wrap, like those of [`VmTotals`].
+/// Adds (`sign` 1) or subtracts (-1) a volume's load. The sums wrap, like those of [`VmTotals`].
 fn add_load(loads: &mut Map<String, PoolLoad>, volume: &Volume, sign: i32) {
     let moves_to = volume.moving.as_ref().map(|moving| &moving.pool);
     if let Some(pool) = moves_to.or(is_importing(volume).then_some(&volume.pool)) {
@@ -291,7 +291,7 @@ fn add_load(loads: &mut Map<String, PoolLoad>, volume: &Volume, sign: i32) {
 
 impl Row for Volume {
     type By = By;
-    /// By pool.
+    /// Pending load, by pool.
     type Totals = Map<String, PoolLoad>;
 
     fn count(loads: &mut Self::Totals, old: Option<&Self>, new: Option<&Self>) {
@@ -399,10 +399,10 @@ impl Row for Snapshot {
     }
 }
 
-/// The pool of a content that must be removed.
+/// A row of the removals table: the name of the pool that holds the data to remove.
 impl Row for String {
     type By = ();
-    /// Number of contents by pool.
+    /// Number of pending removals, by pool.
     type Totals = Map<String, usize>;
 
     fn tags(&self) -> Vec<Tag<'_, ()>> {

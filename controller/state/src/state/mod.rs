@@ -37,7 +37,7 @@ use crate::state::collections::{CopyOnWrite, Map, Table};
 use crate::state::index::VmBy;
 use crate::state::view_cache::ViewCache;
 
-/// Old contents to remove: volume and content id, with the pool.
+/// Pending removals of old volume data: maps (volume, content id) to the pool.
 pub(crate) type Removals = Table<(String, u64), String>;
 
 /// The replicated state of one cluster. Equal logs give equal states, byte for byte once encoded. A copy is cheap at any size.
@@ -50,7 +50,7 @@ pub struct State {
     pub(crate) volumes: Table<String, Volume>,
     pub(crate) ceph_pools: CopyOnWrite<BTreeMap<String, CephPool>>,
     pub(crate) networks: Table<String, Network>,
-    /// By name, without their members.
+    /// Firewall policies by name. Their member lists are not stored.
     pub(crate) firewall_policies: CopyOnWrite<firewall_policies::FirewallPolicies>,
     pub(crate) snapshots: Table<u64, Snapshot>,
     pub(crate) removals: Removals,
@@ -68,7 +68,7 @@ pub struct State {
     pub(crate) next_snapshot: u64,
     pub(crate) feature_level: u32,
     pub(crate) policy: Policy,
-    /// By name, Unix milliseconds.
+    /// Removal time of each removed host, by name, in Unix milliseconds.
     pub(crate) removed_hosts: CopyOnWrite<BTreeMap<String, u64>>,
     pub(crate) awaited_controllers: BTreeMap<u64, AwaitedController>,
     /// The highest id that any controller has had.
@@ -77,7 +77,7 @@ pub struct State {
     pub(crate) recovery: CopyOnWrite<Option<Recovery>>,
     pub(crate) mass_loss: Option<MassLoss>,
     pub(crate) lease_change: Option<LeaseChange>,
-    /// The chosen witnesses. Those that a host uses are in its terms.
+    /// The currently chosen witnesses. Each host's keeper terms list the witnesses that it actually uses.
     pub(crate) witnesses: CopyOnWrite<Vec<WitnessRef>>,
     pub(crate) shutdown: CopyOnWrite<Option<ClusterShutdown>>,
     pub(crate) restored_backup: Option<RestoredBackup>,
@@ -85,7 +85,7 @@ pub struct State {
     pub(crate) restoring: Pieces,
     pub(crate) authority: Option<Authority>,
     pub(crate) revocations: CopyOnWrite<Revocations>,
-    /// Only members and awaited controllers are added.
+    /// Controllers whose certificates are to be revoked after they leave. Only members and awaited ones are added.
     pub(crate) leaving_controllers: BTreeSet<String>,
     /// The controllers that have lost a link.
     pub(crate) controller_links: BTreeMap<String, drover_proto::v1::LostLink>,
@@ -95,9 +95,9 @@ pub struct State {
     pub(crate) users: CopyOnWrite<BTreeMap<String, User>>,
     pub(crate) tokens: CopyOnWrite<BTreeMap<String, Token>>,
     pub(crate) join_tokens: CopyOnWrite<BTreeMap<String, JoinToken>>,
-    /// By label, without their usage.
+    /// Quotas by label. Their usage is not stored.
     pub(crate) quotas: CopyOnWrite<BTreeMap<String, Quota>>,
-    /// The newest, oldest first.
+    /// The most recent audit records, by sequence number.
     pub(crate) audit: Map<u64, AuditRecord>,
     pub(crate) clock: ClusterClock,
     pub(crate) views: ViewCache,
@@ -106,7 +106,7 @@ pub struct State {
 /// The numbers of the migrations that may be dropped: see [`crate::migrations::history`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct SpareMigrations {
-    /// Those that balancing must not reverse for a while.
+    /// Migrations that balancing must not reverse for a while.
     pub(crate) moves: Map<u64, ()>,
     pub(crate) others: Map<u64, ()>,
 }
@@ -138,7 +138,7 @@ impl PartialEq for Pieces {
     }
 }
 
-/// The newest responses by request id, oldest first.
+/// Cached responses to recent requests, by request id, with their insertion order.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Requests {
     pub(crate) order: QueueSync<String>,
@@ -206,12 +206,12 @@ impl State {
         &self.cluster_id
     }
 
-    /// The cluster's settings, complete.
+    /// The cluster's settings, with all defaults filled in.
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
-    /// How long every host may be silent before it is declared down, ms. See also [`State::timeout_ms_of`].
+    /// How long every host may be silent before it is declared down, in ms. See also [`State::timeout_ms_of`].
     pub fn host_timeout_ms(&self) -> u64 {
         let earlier_ms = self.lease_change.map_or(0, |change| change.earlier_timeout_ms);
         timeout_ms(self.settings).max(earlier_ms)
@@ -252,7 +252,7 @@ impl State {
         self.authority.as_ref()
     }
 
-    /// The id of its key; empty if certificates are renewed manually.
+    /// The id of the certificate authority's key; empty if certificates are renewed manually.
     pub fn authority_id(&self) -> &[u8] {
         self.authority.as_ref().map_or(&[], |authority| &authority.key_id)
     }
@@ -267,7 +267,7 @@ impl State {
         self.removed_hosts.get(host).copied()
     }
 
-    /// The lowest device model of the hosts that are up. A VM that needs no more can migrate to each of them.
+    /// The lowest device model of the hosts that are up. All of them support VMs up to this model.
     pub(crate) fn device_model(&self) -> u32 {
         let up = self.hosts.values().filter(|host| host.state() == HostState::Up);
         let specs = up.filter_map(|host| host.spec.as_ref());
@@ -275,12 +275,12 @@ impl State {
         *self.hosts.totals().device_model.get_or_init(lowest)
     }
 
-    /// All hosts, by name, without their usage: see [`State::hosts_with_usage`].
+    /// All hosts, sorted by name, without their usage: see [`State::hosts_with_usage`].
     pub fn hosts(&self) -> impl Iterator<Item = &Host> {
         self.hosts.values()
     }
 
-    /// One host.
+    /// The host with this name.
     pub fn host(&self, name: &str) -> Option<&Host> {
         self.hosts.get(name)
     }
@@ -296,17 +296,17 @@ impl State {
             .count()
     }
 
-    /// All VMs, by name.
+    /// All VMs, sorted by name.
     pub fn vms(&self) -> impl Iterator<Item = &Vm> {
         self.vms.values()
     }
 
-    /// The VMs behind this name, by name.
+    /// The VMs whose names sort after `name`, in order.
     pub fn vms_after(&self, name: &str) -> impl Iterator<Item = &Vm> + use<'_> {
         self.vms.after(name.to_owned())
     }
 
-    /// One VM.
+    /// The VM with this name.
     pub fn vm(&self, name: &str) -> Option<&Vm> {
         self.vms.get(name)
     }
@@ -316,12 +316,12 @@ impl State {
         self.volumes.get(name)
     }
 
-    /// All networks, by name, without the VMs and hosts that use them: see [`State::networks_with_users`].
+    /// All networks, sorted by name, without the VMs and hosts that use them: see [`State::networks_with_users`].
     pub fn networks(&self) -> impl Iterator<Item = &Network> {
         self.networks.values()
     }
 
-    /// One network.
+    /// The network with this name.
     pub fn network(&self, name: &str) -> Option<&Network> {
         self.networks.get(name)
     }
@@ -367,7 +367,7 @@ impl State {
         self.usages().get(host).copied().unwrap_or_default()
     }
 
-    /// All hosts, by name, with their used capacity.
+    /// All hosts, sorted by name, with their used capacity.
     pub fn hosts_with_usage(&self) -> Vec<(&Host, Usage)> {
         let usages = self.usages();
         // Both maps are sorted by name.
@@ -407,7 +407,7 @@ impl State {
     }
 }
 
-/// The host timeout that follows from these settings, ms.
+/// The host timeout that follows from these settings, in ms.
 pub(crate) fn timeout_ms(settings: Settings) -> u64 {
     settings.lease_ms.saturating_add(settings.drift_margin_ms)
 }
@@ -429,7 +429,7 @@ pub fn default_settings() -> Settings {
     }
 }
 
-/// The migration that brings the VM to this host, once the target should exist.
+/// The VM's uncommitted migration to this host, from the phase in which the target VMM should exist.
 pub(crate) fn incoming<'a>(state: &'a State, vm: &Vm, host: &str) -> Option<&'a Migration> {
     let migration = state.migration(&vm.migration)?;
     (second_host(migration) == Some(host) && !is_committed(migration)).then_some(migration)

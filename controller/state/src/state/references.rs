@@ -1,12 +1,12 @@
 //! Stored references, and what happens to them when their target is deleted and when its name is used again.
 //!
-//! A reference is of one of four kinds. *Refused*: it prevents the deletion, and the error lists it.
-//! *Removed*: the deletion removes it. *Stays*: it may dangle, and carries an identity, so it never resolves to a
-//! successor. *History*: a name that is only shown.
+//! A reference is of one of four kinds. *Refused*: it prevents the deletion, and the error lists it. *Removed*: the
+//! deletion removes it. *Stays*: it may dangle, and carries an identity, so it never resolves to a new object of the
+//! same name. *History*: a name that is only shown.
 //!
 //! | reference | on deletion | on reuse of the name |
 //! | --- | --- | --- |
-//! | snapshot → VM | stays, with the VM's last labels; the answer and event say so | by UUID |
+//! | snapshot → VM | stays, with the VM's last labels; the response and the event report it | by UUID |
 //! | migration, event → VM | stays; an active migration ends first | by UUID |
 //! | drain, port forward → VM | removed | |
 //! | `retired`, agents' reports, leader's freezes, forecasts, shutdown timers → VM | stays | by epoch, which continues |
@@ -16,11 +16,11 @@
 //! | snapshot → network, image, unchanged read-only volume | refused | |
 //! | snapshot → any other volume | stays; a clone needs no writable one | by creation time; restore refused |
 //! | removal, leader's import progress → volume | stays | by content id |
-//! | move → volume | refused; that of UEFI variables ends | by content id |
+//! | move → volume | refused; a move of UEFI variables ends | by content id |
 //! | move of a VM → VM, target host | stays; the operation is cancelled, or the pin does not follow | by UUID |
 //! | move → snapshot | the move ends | numbers are never reused |
 //! | volume → image | refused during the import, then history | by digest |
-//! | active operation → the object of a step | the step ends or gives the object up in the same command | by UUID, ID or creation time |
+//! | active operation → the object of a step | the step ends or releases the object in the same command | by UUID, ID or creation time |
 //! | operation → VM, for its visibility | stays, with the VM's last labels | by UUID |
 //! | backup record → VM | stays, with the VM's last name and labels | by UUID, which a restore can bring back |
 //! | backup policy, backup task → store | refused | |
@@ -41,10 +41,10 @@
 //!
 //! A rename rewrites the references of VMs, snapshots, migrations and drains, and waits for active operations.
 //!
-//! Three exceptions. Below [`IDENTITIES`], creation times stand in for UUIDs and snapshots prevent no deletion, so an
-//! older snapshot may name a missing network or image. After a restore of the cluster, a reported VM may be pinned to a
-//! host that has not reported, and a snapshot may name a network that was created again. Images are files on hosts, which
-//! can also be removed there.
+//! Three exceptions. Below feature level [`IDENTITIES`], creation times stand in for UUIDs and snapshots prevent no
+//! deletion, so an older snapshot may name a missing network or image. After a restore of the cluster, a reported VM
+//! may be pinned to a host that has not reported, and a snapshot may name a network that was created again. Images are
+//! files on hosts, which can also be removed there.
 
 use std::collections::BTreeMap;
 
@@ -58,9 +58,9 @@ use crate::state::{State, host_of, is_ended, occupies, spec_of, specs_of};
 use crate::storage::snapshots::{is_usable, snapshot_spec};
 use crate::vms::uuid::{self, uuid_of};
 
-/// Describes each reference that resolves to another object than the one that it was made for, or that dangles although
-/// it must not. A reference without an identity can resolve to a successor only after it has dangled, so callers check
-/// after every command. Empty below [`IDENTITIES`].
+/// Describes each reference that resolves to the wrong object, or dangles although it must not. A name-only reference
+/// must dangle before it can resolve to a new object of that name, so callers check after every command. Empty below
+/// feature level [`IDENTITIES`].
 pub fn broken_references(state: &State) -> Vec<String> {
     let mut broken = Broken::default();
     if state.feature_level < IDENTITIES {
@@ -209,7 +209,7 @@ impl Broken {
             &vm.snapshot,
         );
         if let Some(restore) = &vm.restore {
-            // A restore of a snapshot without a UUID was requested before the upgrade.
+            // The snapshot lacks a UUID only if its restore was requested before the upgrade.
             let fits = |source: &Snapshot| {
                 restore.clone
                     || snapshot_spec(source).uuid.is_empty()

@@ -22,8 +22,8 @@ pub(crate) fn spec_of(vm: &Vm) -> &VmSpec {
         .expect("every VM in the state was created with a spec")
 }
 
-/// The VM's specification, and the one that returns if its pending restore is cancelled. The volumes and addresses of both
-/// belong to it.
+/// The VM's specification, plus the previous one that cancelling a pending restore would bring back. The VM owns the
+/// volumes and addresses of both.
 pub(crate) fn specs_of(vm: &Vm) -> impl Iterator<Item = &VmSpec> {
     vm.spec.iter().chain(&vm.spec_before_restore)
 }
@@ -45,7 +45,7 @@ pub fn migration_number(id: &str) -> Option<u64> {
 
 /// Whether balancing must not move the VM back to this migration's source.
 pub(crate) fn forbids_return(migration: &Migration, now_ms: u64) -> bool {
-    /// Longer than a daily cycle of load.
+    /// Time for which a return is forbidden. Longer than a daily load cycle.
     const WEEK_MS: u64 = 7 * 24 * 3_600_000;
     is_committed(migration)
         && !migration.is_upgrade()
@@ -85,7 +85,7 @@ pub fn is_importing(volume: &Volume) -> bool {
     volume.importing && volume.reason.is_none()
 }
 
-/// The content that a host is to fill for the volume: from an image, or as the copy of a move.
+/// The ID of the content that a host must write for the volume: an image import, or the copy of a move.
 pub fn content_to_fill(volume: &Volume) -> Option<u64> {
     let moving = volume.moving.as_ref().filter(|moving| moving.awaits_copy());
     let moving = moving.map(|moving| moving.content_id);
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_read_in_one_spelling_only() {
+    fn snapshot_id_parser_accepts_only_canonical_form() {
         assert_eq!(snapshot_number("s7"), Some(7));
         for bad in [
             "",

@@ -1,5 +1,5 @@
-//! The cached parts of the hosts' desired states. `desired::host_view` computes them, and drops them when an entry touches
-//! them.
+//! The cached parts of the hosts' desired states. `desired::host_view` computes them, and invalidates them when a log
+//! entry affects them.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,18 +11,18 @@ use prost::Message;
 use crate::state::collections::Map;
 use crate::state::digest::digest;
 
-/// Values by name. Copies of the state share a cell as long as its value is the same for them.
+/// Lazily computed values, by name. Copies of the state share a cell until it is invalidated.
 pub(crate) type Cells<T> = Map<String, Arc<OnceLock<Arc<T>>>>;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ViewCache {
     pub(crate) bases: Cells<Base>,
     pub(crate) peers: Cells<Peers>,
-    /// By network.
+    /// Cached groups, by network.
     pub(crate) groups: Map<String, Arc<Groups>>,
 }
 
-/// A cache is no part of the state's value.
+/// Caches are ignored when states are compared.
 impl PartialEq for ViewCache {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -59,7 +59,7 @@ pub(crate) struct Base {
 /// The members of a group, with their digest.
 pub(crate) type Group = Arc<(NetworkPeers, u64)>;
 
-/// The groups of one network that hosts have needed so far, by selector. Cells for all possible ones would be too many.
+/// The cached groups of one network, by selector. Filled on demand, because there are too many possible selectors.
 #[derive(Debug, Default)]
 pub(crate) struct Groups(Mutex<Map<String, Group>>);
 
@@ -89,7 +89,7 @@ impl Groups {
 /// The tunnel endpoints of one network. All its hosts share this list.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    /// One for each host, sorted, with its text.
+    /// Each host's tunnel address with its text form, sorted.
     addresses: Vec<(IpAddr, String)>,
     pub(crate) digest: u64,
 }

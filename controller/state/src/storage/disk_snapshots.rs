@@ -1,8 +1,8 @@
-//! Snapshots without memory: which host copies the disks of a stopped VM, and which one restores them. The entries are in
-//! `apply::disk_snapshots`.
+//! Snapshots without memory: which host copies the disks of a stopped VM, and which one restores them. The log entries
+//! are in `apply::disk_snapshots`.
 //!
-//! No lock keeps a stopped VM's volumes still. Every change of their data is preceded by an entry that changes their records,
-//! and that entry fails the snapshot.
+//! A stopped VM's volumes are not locked. Every change of their data is preceded by a log entry that changes their
+//! records, and that entry makes the snapshot fail.
 
 use drover_proto::v1::{DiskRestore, Host, Restore, RestoredDisk, Snapshot, Vm, VmState, Volume};
 use drover_proto::{ApiError, Code};
@@ -15,7 +15,7 @@ use crate::operations::conflicts::{Intent, check_free};
 use crate::state::{State, spec_of};
 use crate::storage::snapshots::{is_unchanged, restore_for_agent, volume_for_run};
 
-/// Whether a snapshot of the VM is taken by a job.
+/// Whether the VM is stopped or failed, so that a host job takes its snapshot instead of a VMM.
 pub(crate) fn is_at_rest(state: &State, vm: &Vm) -> bool {
     let has_no_run = matches!(vm.state(), VmState::Stopped | VmState::Failed);
     state.feature_level() >= DISK_SNAPSHOTS && has_no_run && !vm.deleting
@@ -43,10 +43,10 @@ pub(crate) fn written_volumes<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator
     disks.filter_map(move |disk| state.volume(&disk.volume))
 }
 
-/// The hosts that can do a job in all these pools now; at least one.
+/// The hosts that can run a job in all these pools now. The list is never empty.
 ///
 /// # Errors
-/// `host_down` if only hosts that are down could; otherwise `pool_not_found` or `protocol_version`.
+/// `host_down` if all suitable hosts are down; otherwise `pool_not_found` or `protocol_version`.
 fn able_hosts<'a>(state: &'a State, pools: &[&str]) -> Result<Vec<&'a Host>, ApiError> {
     let has_pools = |host: &&Host| {
         let has_any = host.spec.as_ref().is_some_and(|spec| !spec.pools.is_empty());
@@ -83,7 +83,7 @@ pub(crate) fn place_snapshot(state: &State, vm: &Vm) -> Result<(String, String),
     written_volumes(state, vm).try_for_each(|volume| check_free(Intent::UseVolume, "vm", volume))?;
     let placed = written_volumes(state, vm).filter(|volume| !volume.unplaced);
     let pools: Vec<&str> = placed.map(|volume| volume.pool.as_str()).collect();
-    // Always the first: several hosts would take the lock of an RBD image from each other.
+    // Always use the first host: several hosts would compete for the lock of an RBD image.
     let host = able_hosts(state, &pools).map_err(|fault| fault.field("vm"))?[0];
     let on_ceph = pools.iter().find(|pool| state.ceph_pools.contains_key(**pool));
     let own = host.spec.iter().flat_map(|spec| &spec.pools);
@@ -110,12 +110,12 @@ pub(crate) fn check_volumes_unchanged(state: &State, snapshot: &Snapshot) -> Res
     Err(ApiError::new(Code::VolumeChanged, message))
 }
 
-/// The VM's pending restore, if that is of its disks only.
+/// The VM's pending restore, if it is disk-only.
 pub(crate) fn disk_restore_of(vm: &Vm) -> Option<&Restore> {
     vm.restore.as_ref().filter(|restore| restore.disks_only)
 }
 
-/// The host for the VM's restore: the one that has it as long as that can, and none while the snapshot moves.
+/// The host for the VM's disk restore, preferring the one already assigned. `None` while the snapshot is moving.
 ///
 /// # Errors
 /// `host_down` if the restore can wait; otherwise why it cannot succeed.

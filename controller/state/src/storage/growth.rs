@@ -1,5 +1,5 @@
-//! The sizes that pools allow, and which host tries a volume's new size. Derived from the state alone; the entries are in
-//! `apply::growth`.
+//! Pool size limits, and the choice of the host that tests a volume's new size. Derived from the state alone;
+//! `apply::growth` handles the log entries.
 
 use std::collections::BTreeMap;
 
@@ -14,19 +14,19 @@ use crate::state::index::{By, GROWTH_TASK};
 use crate::vms::restore_waits::check_detached_is_unused;
 
 impl State {
-    /// The volumes with a size that has yet to be tried.
+    /// The volumes with a pending resize whose new size a host has yet to test.
     pub(crate) fn growing_volumes(&self) -> impl Iterator<Item = &Volume> {
         self.volumes.find(By::Task, GROWTH_TASK)
     }
 
-    /// The host that tries the volume's new size now. None does while the size must not change.
+    /// The host that tests the volume's new size. `None` while the volume or one of its VMs is busy.
     pub(crate) fn growth_host(&self, volume: &Volume) -> Option<&str> {
         volume.growth?;
         check_idle(self, volume).ok()?;
         self.trial_host(&volume.pool)
     }
 
-    /// Why a growth waits; `None` if it does not.
+    /// The reason why the volume's resize is waiting, if it is.
     pub(crate) fn growth_pending_reason(&self, volume: &Volume) -> Option<String> {
         volume.growth?;
         if check_idle(self, volume).is_err() {
@@ -36,7 +36,7 @@ impl State {
         self.trial_host(&volume.pool).is_none().then(no_host)
     }
 
-    /// A host that can try sizes in the pool.
+    /// A host that can test new volume sizes in the pool.
     pub(crate) fn trial_host(&self, pool: &str) -> Option<&str> {
         let can = |host: &&Host| {
             let supports = host.spec.as_ref().is_some_and(|spec| spec.supports_growth_trials);
@@ -61,8 +61,8 @@ pub(crate) fn check_users_idle(state: &State, name: &str) -> Result<(), ApiError
     writer.map_or(Ok(()), |vm| check_free(Intent::ResizeWritten, "name", vm))
 }
 
-/// Refuses a volume of `bytes` in a pool in which no host can create such a file. Hosts have no limits below
-/// [`crate::levels::GROWTH_TRIALS`].
+/// Refuses a volume of `bytes` in a pool in which no host can create such a file. Hosts have no limits below feature
+/// level [`crate::levels::GROWTH_TRIALS`].
 pub(crate) fn check_fits(state: &State, field: &str, pool: &str, bytes: u64) -> Result<(), ApiError> {
     let facts = state.hosts.totals();
     match facts.pool_limits.get_or_init(|| pool_limits(state)).get(pool) {
@@ -88,7 +88,7 @@ fn pool_limits(state: &State) -> BTreeMap<String, u64> {
     limits
 }
 
-/// Whether the volume has a size that its file cannot have, so that no guest has seen that size.
+/// Whether the volume's recorded size exceeds its pool's file size limit, so no guest can have seen that size.
 pub(crate) fn is_oversized(state: &State, volume: &Volume) -> bool {
     check_fits(state, "", &volume.pool, volume.size_bytes).is_err()
 }

@@ -29,7 +29,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// Its name in events and operations.
+    /// The item's name in events and operations.
     pub(crate) fn subject(self) -> String {
         match self {
             Self::Volume(volume) => format!("volume/{}", volume.name),
@@ -37,7 +37,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// Its name in messages about its host, which teams do not read.
+    /// The item's name for messages about its host, which teams cannot see.
     pub(crate) fn description(self) -> String {
         match self {
             Self::Volume(volume) => format!("volume {}", volume.name),
@@ -52,7 +52,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// The target pool and the number of its move.
+    /// The target pool and the move number, if the item is being moved.
     pub(crate) fn moving(self) -> Option<(&'a str, u64)> {
         match self {
             Self::Volume(volume) => volume.moving.as_ref().map(|to| (to.pool.as_str(), to.content_id)),
@@ -60,7 +60,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// The pool that has it after its move, if it has one.
+    /// The target pool if the item is being moved, else its current pool.
     pub(crate) fn final_pool(self) -> &'a str {
         self.moving().map_or(self.pool(), |(pool, _)| pool)
     }
@@ -70,7 +70,7 @@ impl<'a> Item<'a> {
         self.moving().is_some_and(|(_, current)| current == number)
     }
 
-    /// Whether its content is the copy that the move with this number has made.
+    /// Whether the move with this number produced the item's current content.
     pub(crate) fn was_moved_by(self, number: u64) -> bool {
         match self {
             Self::Volume(volume) => volume.content_id == number,
@@ -92,7 +92,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// The room that it wants in another pool, and the size of its largest file.
+    /// The space that the item needs in another pool, and the size of its largest file, in bytes.
     pub(crate) fn needs(self, state: &State) -> (u64, u64) {
         match self {
             Self::Volume(volume) => (wanted_bytes(state, volume), volume.size_bytes),
@@ -123,7 +123,7 @@ pub(crate) fn is_bound_to(state: &State, spec: &VmSpec, host: &str) -> bool {
     volumes.any(|volume| !volume.unplaced && belongs_to(state, &volume.pool, host))
 }
 
-/// All records that name one of the host's own pools, also as the target of a move. Volumes come first.
+/// All volumes and snapshots that are in, or moving to, a pool that only this host has. Volumes come first.
 pub(crate) fn items_on<'a>(state: &'a State, host: &str) -> Vec<Item<'a>> {
     let pools = pools_lost_with(state, host);
     let (mut volumes, mut snapshots) = (Vec::new(), Vec::new());
@@ -146,14 +146,14 @@ pub(crate) fn data_on<'a>(state: &'a State, host: &str) -> Vec<Item<'a>> {
     items
 }
 
-/// The size of [`data_on`].
+/// The total size of the items of [`data_on`], in bytes.
 pub(crate) fn bytes_on(state: &State, host: &str) -> u64 {
     let sizes = data_on(state, host).into_iter().map(Item::size_bytes);
     sizes.fold(0, u64::saturating_add)
 }
 
-/// The estimated bytes that a copy of each item of [`data_on`] reads, by its subject. Only the use of a whole pool is known, so
-/// its thin volumes share that in proportion to their sizes.
+/// The estimated allocated bytes of each item of [`data_on`], by subject. Only the usage of a whole pool is known, so
+/// it is divided among the pool's thin volumes in proportion to their sizes.
 pub(crate) fn allocated_on(state: &State, host: &str) -> BTreeMap<String, u64> {
     let most = |item: Item<'_>| match item {
         Item::Volume(volume) if !volume.initialized && volume.image.is_empty() => 0,

@@ -10,7 +10,7 @@ use crate::hosts::host_name;
 use crate::levels::{CONVERTED_IMAGES, IMAGE_PROBLEMS};
 use crate::state::State;
 
-/// Kinds of compressed files. Kernels read such initial RAM disks, whatever their names end in.
+/// Kinds of compressed files. Kernels accept an initrd in these formats, regardless of its file extension.
 const COMPRESSED: [&str; 5] = ["gz", "xz", "zst", "lz4", "bz2"];
 /// Kinds of disk images that agents read themselves.
 const DISKS: [&str; 2] = ["disk", "qcow2"];
@@ -118,7 +118,7 @@ fn usable_image<'a>(
     Ok(image)
 }
 
-/// Whether the host has usable copies of the images that the VM boots. The message continues after the host's name.
+/// Whether the host has usable copies of the images that the VM boots. Error messages omit the host's name.
 pub(crate) fn check_images(state: &State, spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
     if !spec.kernel.is_empty() {
         usable_image(state, host, &spec.kernel, true)?;

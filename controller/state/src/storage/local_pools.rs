@@ -1,8 +1,8 @@
 //! Which pools belong to one host. `pool_choice` chooses among them.
 //!
-//! An agent declares its local pools, and only these get volumes without being named. Any other folder pool that only one host
-//! is configured with is just as lost with that host. So it counts as local for the data that it already contains: migrations
-//! take it along, and it prevents a failover and the host's removal.
+//! An agent declares its local pools, and only declared pools are chosen automatically for volumes. Any other folder
+//! pool configured on just one host would also be lost with that host. So its existing data is treated as local:
+//! migrations move the data, and it blocks failover and the host's removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,7 @@ fn declaring_host<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
     declares.then_some(host)
 }
 
-/// The host with which the pool would be lost; `None` for a shared pool.
+/// The only host that has the pool; `None` for a shared pool.
 pub(crate) fn pool_owner<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
     if let Some(host) = declaring_host(state, pool) {
         return Some(host);
@@ -65,13 +65,13 @@ fn only_hosts(state: &State) -> BTreeMap<String, Option<String>> {
     hosts
 }
 
-/// The pool's owner, if its agent is no longer configured with the pool. No host will reach it by itself.
+/// The pool's owner, if its agent is no longer configured with the pool. Waiting will not bring the pool back.
 pub(crate) fn dropped_by<'a>(state: &'a State, pool: &str) -> Option<&'a str> {
     let has_dropped = |owner: &&Host| owner.dropped_pools.iter().any(|dropped| dropped == pool);
     pool_owner(state, pool).filter(has_dropped).map(host_name)
 }
 
-/// All pools of the host. Those that it cannot use at the moment count, so that an outage makes no shared pool local.
+/// All pools of the host, including currently unusable ones, so that an outage cannot make a shared pool look local.
 pub(crate) fn named_pools(host: &Host) -> BTreeSet<&str> {
     let mut pools = BTreeSet::new();
     if let Some(spec) = &host.spec {

@@ -1,4 +1,4 @@
-//! Chooses a pool for data whose user has named none. Pure, like the placement of VMs.
+//! Chooses a pool when the user has not specified one. Pure, like the placement of VMs.
 
 use std::cmp::Reverse;
 
@@ -14,7 +14,7 @@ use crate::storage::growth::check_fits;
 use crate::storage::local_pools::{is_local, local_pools, named_pools, pool_owner};
 use crate::storage::pool_space::{load, room_bytes, shortage, wanted_bytes};
 
-/// The pools of one host, while several volumes are assigned to them.
+/// Tracks the free space in one host's pools while several volumes are assigned to them.
 pub(crate) struct HostPools<'a> {
     state: &'a State,
     host: &'a Host,
@@ -40,8 +40,8 @@ impl<'a> HostPools<'a> {
         taken.fold(room, |room, (_, bytes)| room.saturating_sub(*bytes))
     }
 
-    /// The local pool for `bytes` from the pool `from`: the one of the same kind if they fit, else the one with the most room.
-    /// Pools that allow no file of `file_bytes` come last.
+    /// The best local pool for `bytes` from the pool `from`: one of the same kind if the data fits, else the one with
+    /// the most free space. Pools that cannot hold a file of `file_bytes` come last.
     pub(crate) fn best(&self, bytes: u64, file_bytes: u64, from: &str) -> Option<&'a str> {
         local_pools(self.host).min_by_key(|pool| {
             let (room, is_same) = (self.room(pool), kind_of(pool) == kind_of(from));
@@ -100,7 +100,7 @@ pub(crate) fn is_open(host: &Host) -> bool {
     host.cordon.is_none() && host.quarantined_ms == 0
 }
 
-/// The host of a local pool, if it is cordoned and so gets only the volumes that users put there.
+/// The owner of a local pool, if that host is cordoned. It then gets volumes only on explicit request.
 pub(crate) fn cordoned_owner<'a>(state: &'a State, pool: &str) -> Option<&'a Host> {
     pool_owner(state, pool).filter(|host| host.cordon.is_some() && state.feature_level() >= HOST_DATA)
 }
@@ -116,8 +116,8 @@ pub(crate) fn check_not_cordoned(state: &State, pool: &str, image: &str) -> Resu
     Err(ApiError::new(Code::NoHostFits, message).field("volume.pool"))
 }
 
-/// A pool on an open host other than `except` for `bytes` from the pool `from`: a local pool in which they fit, else a shared
-/// pool, else the local pool with the most room. It allows a file of `file_bytes`.
+/// A pool on an available host other than `except` for `bytes` from pool `from`: a local pool with enough space, else a
+/// shared pool, else the local pool with the most space. The pool must allow a file of `file_bytes`.
 pub(crate) fn best_other_pool<'a>(
     state: &'a State,
     except: &str,
@@ -156,8 +156,8 @@ pub(crate) fn any_other_pool<'a>(state: &'a State, except: &str, file_bytes: u64
         .min_by_key(|pool| Reverse((is_local(state, pool), allows(state, pool, file_bytes))))
 }
 
-/// The local pool that replaces a missing default pool for a new volume. The volume's VM will run on that host, so among the
-/// hosts with room, the one with the most free memory for each volume that waits for its VM wins.
+/// The local pool for a new volume when there is no default pool. The volume's VM will run on that host, so among hosts
+/// with enough space, the one with the most free memory per still unused volume wins.
 pub(crate) fn instead_of_default<'a>(state: &'a State, volume: &Volume) -> Option<&'a str> {
     if volume.pool != POOL_DEFAULT || state.hosts().any(|host| has_pool(host, POOL_DEFAULT)) {
         return None;

@@ -20,10 +20,10 @@ use crate::vms::checks::wrong_vm_state;
 use crate::vms::slots::assign_slots;
 use crate::vms::uuid;
 
-/// Begins the names of the RBD images of every cluster.
+/// Name prefix of the RBD images that any Drover cluster creates.
 const IMAGE_PREFIX: &str = "drover.";
 
-/// What the cluster does with a content that is not the current one of its volume; `None`: nothing.
+/// Describes the removal, move or restore that uses this non-current content of a volume; `None` if it is unused.
 fn activity(state: &State, stored: &str, content_id: u64) -> Option<&'static str> {
     if state.removals.contains_key(&(stored.to_owned(), content_id)) {
         return Some("removed");
@@ -133,8 +133,8 @@ fn last_name<'a>(found: &'a PoolVolume, file: Option<&'a PoolFile>) -> &'a str {
     identity.map_or(found.name.as_str(), |identity| identity.name.as_str())
 }
 
-/// The data that the request names, unless the cluster uses it or is about to remove it. It must be checked before a host looks
-/// for the data: afterwards a removal may have ended.
+/// Returns the requested data's name, unless the cluster uses the data or is about to remove it. Call this before a
+/// host looks for the data, because a removal could otherwise finish unnoticed in between.
 ///
 /// # Errors
 /// `volume_in_use`, `invalid_argument`, `protocol_version`, `recovering`.
@@ -188,7 +188,7 @@ fn check_content_free(
     Err(ApiError::new(Code::VolumeInUse, message).field("data"))
 }
 
-/// The name of the adopting volume, and the stored name that the data must get first, if it cannot keep its own.
+/// The name of the adopting volume, and a new stored name if the data must be renamed first.
 pub fn adoption_target(
     state: &State,
     asked: &AdoptVolumeRequest,
@@ -210,7 +210,7 @@ pub fn adoption_target(
 /// Whether the volume may adopt the data; returns its file.
 ///
 /// # Errors
-/// The reason why it may not.
+/// The reason why the adoption is not allowed.
 pub fn check_adoption<'a>(state: &State, adopt: &'a AdoptVolume) -> Result<&'a PoolFile, ApiError> {
     let not_found = || invalid("data", "no host has found the data".to_owned());
     let (asked, found) = adopt

@@ -1,8 +1,8 @@
 //! The free space of local pools, as the state knows it.
 //!
-//! The leader records a figure only after it has changed by a part of itself, so a large cluster writes little, and a pool that
-//! is nearly full is known best. The data in a thin volume is known only by an upper bound. Therefore space ranks pools and
-//! hosts, and never refuses one: the host that copies decides whether the data fits.
+//! The leader records free space only after a relative change, so a large cluster writes few log entries and nearly
+//! full pools are tracked most precisely. Only an upper bound is known for a thin volume's data. So free space ranks
+//! pools and hosts but never excludes them: the copying host decides whether the data fits.
 
 use drover_proto::POOL_RESERVE_BYTES;
 use drover_proto::v1::{Host, LocalPoolSpace, NotePoolSpace, PoolStatus, Volume};
@@ -12,18 +12,18 @@ use crate::state::State;
 use crate::state::index::PoolLoad;
 use crate::storage::local_pools::{pool_owner, pools_lost_with};
 
-/// A figure is recorded again after a change by this part of it, and by at least [`STEP_BYTES_MIN`].
+/// Free space is recorded again when it changes by 1/`STEP_DIVISOR`, and by at least [`STEP_BYTES_MIN`].
 const STEP_DIVISOR: u64 = 16;
 const STEP_BYTES_MIN: u64 = 128 << 20;
 
-/// The room that an empty volume wants at most: enough for an operating system.
+/// Maximum space assumed for an empty volume, in bytes: enough for an operating system.
 const EMPTY_VOLUME_BYTES_MAX: u64 = 16 << 30;
 
 fn step_bytes(free_bytes: u64) -> u64 {
     (free_bytes / STEP_DIVISOR).max(STEP_BYTES_MIN)
 }
 
-/// The command that records the space which a host reports for its own pools; `None` if the state is close enough.
+/// The command that records the reported space of a host's local pools; `None` if the change is insignificant.
 pub fn pool_space_update(state: &State, host: &str, reported: &[PoolStatus]) -> Option<NotePoolSpace> {
     if state.feature_level() < LOCAL_POOLS || reported.is_empty() {
         return None;
@@ -61,12 +61,12 @@ fn recorded<'a>(host: &'a Host, pool: &str) -> Option<&'a LocalPoolSpace> {
     host.pool_space.iter().find(|space| space.pool == pool)
 }
 
-/// What the recorded space of the pool does not show yet.
+/// Pending use of the pool that its recorded free space does not reflect yet.
 pub(crate) fn load(state: &State, pool: &str) -> PoolLoad {
     state.volumes.totals().get(pool).copied().unwrap_or_default()
 }
 
-/// The bytes that the host's pool can still take; `u64::MAX` if that is unknown.
+/// The usable free space of the host's pool, in bytes; `u64::MAX` if unknown.
 pub(crate) fn room_bytes(state: &State, host: &Host, pool: &str) -> u64 {
     recorded(host, pool).map_or(u64::MAX, |space| {
         let usable = space.free_bytes.saturating_sub(POOL_RESERVE_BYTES);
@@ -74,7 +74,7 @@ pub(crate) fn room_bytes(state: &State, host: &Host, pool: &str) -> u64 {
     })
 }
 
-/// The room that the volume wants in another pool. Its data is at most its size, and at most all data in its pool.
+/// Estimated bytes that the volume needs in another pool: at most its size, and at most its current pool's usage.
 pub(crate) fn wanted_bytes(state: &State, volume: &Volume) -> u64 {
     if !volume.initialized && volume.image.is_empty() {
         return volume.size_bytes.min(EMPTY_VOLUME_BYTES_MAX);
@@ -87,7 +87,7 @@ pub(crate) fn wanted_bytes(state: &State, volume: &Volume) -> u64 {
     volume.size_bytes.min(used_bytes)
 }
 
-/// 0 if the bytes fit, and one more for each halving of the room. Pools with similar room rank the same.
+/// Logarithmic rank of a space shortage: 0 if `bytes` fit, plus one for each halving of the free space.
 pub(crate) fn shortage(bytes: u64, room_bytes: u64) -> u32 {
     if bytes <= room_bytes {
         return 0;

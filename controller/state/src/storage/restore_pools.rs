@@ -19,8 +19,8 @@ fn is_reachable(state: &State, pool: &str) -> bool {
     hosts.any(|host| host.is_reachable() && has_pool(host, pool))
 }
 
-/// The pool of the copy of each of the snapshot's volumes: the requested one, else [`usual_pool`]. If no host that is up has
-/// that, a new VM gets the snapshot's pool, or else the best other one. `snapshot` has the move that the restore begins.
+/// The pool for each restored volume: the requested one, else [`usual_pool`]. If that pool is unreachable, a clone gets
+/// the snapshot's pool, or else the best other pool. `snapshot` must include any move that the restore starts.
 pub(crate) fn new_pools(
     state: &State,
     snapshot: &Snapshot,
@@ -46,7 +46,7 @@ pub(crate) fn new_pools(
     snapshot.volumes.iter().map(pool_of).collect()
 }
 
-/// The pool of the original `then`, unless the snapshot has left its host.
+/// The pool of the original volume `then`, or the snapshot's pool if it has moved or no host has both pools.
 fn usual_pool<'a>(state: &State, snapshot: &'a Snapshot, then: &'a Volume) -> &'a str {
     let pool = final_pool(snapshot);
     let hosts: Vec<&Host> = state.hosts().filter(|host| has_pool(host, pool)).collect();
@@ -56,7 +56,7 @@ fn usual_pool<'a>(state: &State, snapshot: &'a Snapshot, then: &'a Volume) -> &'
     if has_moved || is_apart { pool } else { &then.pool }
 }
 
-/// The pool for a new VM whose volumes would otherwise be on a cordoned host. None if it reads a local volume.
+/// The pool for a new VM whose volumes would otherwise be on a cordoned host. `None` if the VM reads a local volume.
 fn instead_of_cordoned<'a>(state: &'a State, snapshot: &Snapshot) -> Option<&'a str> {
     let (mut host, mut bytes, mut largest) = (None, 0_u64, 0);
     for (disk, then) in snapshot_spec(snapshot).disks.iter().zip(&snapshot.volumes) {
@@ -73,7 +73,7 @@ fn instead_of_cordoned<'a>(state: &'a State, snapshot: &Snapshot) -> Option<&'a 
     best_other_pool(state, host_name(host?), bytes, largest, final_pool(snapshot))
 }
 
-/// The pool that the request names for the new volumes, or that replaces one of a cordoned host.
+/// The requested pool for the new volumes, or else a replacement for a pool on a cordoned host.
 pub(crate) fn requested_pool<'a>(
     state: &'a State,
     asked: &'a RestoreVm,
@@ -99,7 +99,7 @@ pub(crate) fn requested_pool<'a>(
     Ok(Some(pool))
 }
 
-/// An older agent restores a disk of a snapshot on Ceph only within its pool. The message continues after the host's name.
+/// Older agents restore a Ceph snapshot's disks only within its pool. Error messages omit the host's name.
 pub(crate) fn check_agent(
     state: &State,
     spec: &VmSpec,

@@ -1,4 +1,4 @@
-//! Which snapshots may move to another pool, and where a restore needs its snapshot. The entries are in
+//! Which snapshots may move to another pool, and where a restore needs its snapshot. The log entries are in
 //! `apply::snapshot_moves`.
 
 use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Vm, Volume};
@@ -125,8 +125,8 @@ pub(crate) fn check_not_read(state: &State, snapshot: &Snapshot) -> Result<(), A
     Err(ApiError::typed(Code::SnapshotInUse, message).field("name"))
 }
 
-/// The pool to which a restore must first move its snapshot; `None` if that is not needed, or would not help. It stays
-/// if one host has it, the volumes that the VM needs, and the pool `requested` for the new volumes.
+/// The pool to which a restore must first move its snapshot; `None` if a move is unnecessary or would not help. It is
+/// unnecessary if one host has the snapshot, the VM's volumes, and the `requested` pool for new volumes.
 pub(crate) fn destination_for_restore(
     state: &State,
     snapshot: &Snapshot,

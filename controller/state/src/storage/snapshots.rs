@@ -25,11 +25,11 @@ use crate::state::{State, epoch_of, host_of, spec_of};
 use crate::vms::cloud;
 
 impl State {
-    /// Finds a snapshot by the name of its VM, and its own name or id. A name means a snapshot of the VM that exists now;
-    /// only if there is no such VM, it means that of a deleted one.
+    /// Finds a snapshot by VM name and by snapshot name or id. A snapshot name refers to the existing VM of that name,
+    /// or to a deleted VM if no such VM exists.
     ///
     /// # Errors
-    /// `snapshot_not_found`, of `field`; `invalid_argument` if several deleted VMs have a snapshot of this name.
+    /// `snapshot_not_found` for `field`; `invalid_argument` if several deleted VMs have a snapshot of this name.
     pub fn snapshot_of(&self, vm: &str, name: &str, field: &str) -> Result<&Snapshot, ApiError> {
         let is_named = |snapshot: &&Snapshot| snapshot.name == name || snapshot.id == name;
         let named = self.snapshots.find(By::Vm, vm).filter(is_named);
@@ -95,7 +95,7 @@ impl State {
     }
 }
 
-/// The labels of the snapshot's VM, or those that it had if it was deleted. A clone gets them.
+/// The current or last known labels of the snapshot's VM. A clone inherits them.
 pub fn labels_of_snapshot<'a>(state: &'a State, snapshot: &'a Snapshot) -> &'a [String] {
     match state.vm_of_snapshot(snapshot) {
         Some(vm) => &spec_of(vm).labels,
@@ -108,7 +108,7 @@ pub(crate) fn is_usable(snapshot: &Snapshot) -> bool {
     matches!(snapshot.phase(), SnapshotPhase::Creating | SnapshotPhase::Ready)
 }
 
-/// The ID under which the snapshot's pool stores its files. Agents know a snapshot only by this.
+/// The ID under which the snapshot's pool stores its files. Agents know a snapshot only by this ID.
 pub(crate) fn files_id(snapshot: &Snapshot) -> String {
     match snapshot.copy_number {
         0 => snapshot.id.clone(),
@@ -116,7 +116,7 @@ pub(crate) fn files_id(snapshot: &Snapshot) -> String {
     }
 }
 
-/// The pool that has the snapshot after its move, if it has one.
+/// The target pool if the snapshot is being moved, else its current pool.
 pub(crate) fn final_pool(snapshot: &Snapshot) -> &str {
     match &snapshot.moving {
         Some(moving) => &moving.pool,
@@ -124,7 +124,7 @@ pub(crate) fn final_pool(snapshot: &Snapshot) -> &str {
     }
 }
 
-/// Whether the volume is the same as `then` in a snapshot, and has had no writer since.
+/// Whether the volume is unchanged since a snapshot recorded it as `then`, and has had no writer since.
 pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
     let marks = |volume: &Volume| {
         (
@@ -140,7 +140,7 @@ pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
 /// How the VM will start: fresh or from a snapshot.
 pub fn start_purpose<'a>(state: &'a State, vm: &Vm) -> Purpose<'a> {
     match state.restore_source(vm) {
-        // No host may read the files now, because the move's end removes them.
+        // No host may read the files now, because they are removed when the move finishes.
         Some((_, snapshot)) if snapshot.moving.is_some() => restore_from(snapshot, ""),
         // The VM boots after a job has restored its disks.
         Some((_, snapshot)) if snapshot.disks_only => restore_from(snapshot, ""),
@@ -163,7 +163,7 @@ fn restore_from<'a>(snapshot: &'a Snapshot, pool: &'a str) -> Purpose<'a> {
     }
 }
 
-/// Whether the host can restore the VM. The message continues after the host's name.
+/// Whether the host can restore the VM. Error messages omit the host's name.
 ///
 /// # Errors
 /// `pool_not_found`; `snapshot_in_use` while the snapshot moves, or a job restores it.
@@ -203,7 +203,7 @@ pub(crate) fn volume_for_run(state: &State, vm: &Vm, name: &str) -> Option<Volum
     Some(Volume {
         content_id: restore.number,
         size_bytes: then.size_bytes,
-        // An RBD image grows only with its next writer.
+        // An RBD image is resized only when its next writer opens it.
         initial_bytes: if snapshot.of_stopped_vm {
             then.initial_bytes
         } else {

@@ -1,8 +1,8 @@
 //! Translates between the names of volumes and their stored names.
 //!
-//! A rename touches no data: a volume keeps the name of its folder or RBD images, and agents know it only by that. So all that
-//! is sent to agents gets stored names, and their reports are translated back. A folder has one fencing token, so no two volumes
-//! have the same stored name, and a new volume whose name is stored already gets a numbered one.
+//! A rename touches no data: a volume keeps the name of its folder or RBD images (its stored name), the only name that
+//! agents know. Names are translated in messages to and from agents. A folder has one fencing token, so stored names
+//! must be unique: a new volume gets a numbered stored name if its name is taken.
 
 use std::collections::BTreeMap;
 
@@ -69,7 +69,7 @@ impl State {
                     .cloned()
                     .unwrap_or_else(|| free_name(&stored, is_free)),
             };
-            // An older agent drops the field.
+            // Older agents omit the volume's UUID.
             if let Some(known) =
                 known.filter(|known| known.created_ms == volume.created_ms && volume.uuid.is_empty())
             {
@@ -103,7 +103,7 @@ pub(crate) fn rename_disk(disk: &mut VmDisk, volume: &str) {
     volume.clone_into(&mut disk.volume);
 }
 
-/// Gives stored names to all volumes in a VM's desired state.
+/// Replaces volume names with stored names in a VM's desired state.
 pub(crate) fn vm_for_agent(mut desired: VmDesired) -> VmDesired {
     let volumes = &desired.volumes;
     let stored = |name: &str| {
@@ -137,7 +137,7 @@ pub(crate) fn vm_for_agent(mut desired: VmDesired) -> VmDesired {
     desired
 }
 
-/// Gives stored names to the volumes of a snapshot.
+/// Replaces volume names with stored names in a snapshot.
 pub(crate) fn use_stored_names(snapshot: &mut Snapshot) {
     let disks = snapshot.spec.iter_mut().flat_map(|spec| &mut spec.disks);
     for (disk, volume) in disks.zip(&mut snapshot.volumes) {
@@ -148,7 +148,7 @@ pub(crate) fn use_stored_names(snapshot: &mut Snapshot) {
     }
 }
 
-/// Gives stored names to the volumes of a job.
+/// Replaces volume names with stored names in a job.
 pub(crate) fn work_for_agent(mut work: Work) -> Work {
     match &mut work {
         Work::ImageImport(volume) | Work::VolumeMove(volume) | Work::VolumeGrowth(volume) => {
@@ -169,7 +169,7 @@ pub(crate) fn work_for_agent(mut work: Work) -> Work {
             }
             Some(backup_job::Work::Maintain(_)) | None => {}
         },
-        // It was ordered by the stored name.
+        // A removal already uses the stored name.
         Work::Removal(_) => {}
     }
     work

@@ -18,7 +18,7 @@ impl<'a> Route<'a> {
         [host_name(self.from), host_name(self.to)]
     }
 
-    /// A transfer on this route, without its data.
+    /// A transfer on this route, with its volume or snapshot not yet set.
     pub(crate) fn transfer(self, state: &State) -> Transfer {
         let is_remote = host_name(self.from) != host_name(self.to);
         let addr = match state.detour_to(self.from, self.to) {
@@ -34,7 +34,7 @@ impl<'a> Route<'a> {
     }
 }
 
-/// False for every host below [`crate::levels::TRANSFERS`].
+/// Whether the host supports transfers. Always false below feature level [`crate::levels::TRANSFERS`].
 pub(crate) fn supports_transfers(host: &Host) -> bool {
     host.spec.as_ref().is_some_and(|spec| spec.supports_transfers)
 }

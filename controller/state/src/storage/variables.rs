@@ -1,4 +1,4 @@
-//! UEFI variables belong in the pool of their VM's boot disk, so that they tie the VM to no further pool.
+//! UEFI variables are stored in the pool of their VM's boot disk, so that the VM depends on no additional pool.
 
 use drover_proto::v1::{VmDisk, VmSpec, Volume};
 
@@ -15,7 +15,7 @@ pub(crate) fn boot_volume<'a>(state: &'a State, spec: &VmSpec) -> Option<&'a Vol
     written.or_else(|| spec.guest_disks().find_map(in_pool))
 }
 
-/// The variables that move along if the volume `name` moves into `pool`. None follow a volume of several VMs.
+/// The UEFI variables volume that follows volume `name` into `pool`. `None` if several VMs share that volume.
 pub(crate) fn following_variables<'a>(state: &'a State, name: &str, pool: &str) -> Option<&'a Volume> {
     let mut vms = state.vms_with_volume(name);
     let spec = spec_of(vms.next()?);

@@ -56,7 +56,7 @@ pub fn volume_content(state: &State, request: &ExportVolumeRequest) -> Result<Vo
     })
 }
 
-/// How `qemu-img` opens a volume on an NBD export without the fencing token at its end, for a shell's single quotes.
+/// `qemu-img` options that open an NBD volume without its trailing fencing token, escaped for shell single quotes.
 fn qemu_options(volume: &Volume) -> Result<String, ApiError> {
     let export = validate::export("volume", &volume.export)?;
     let name = export.name.replace(',', ",,").replace('\'', r"'\''");

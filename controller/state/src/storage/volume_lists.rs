@@ -7,7 +7,7 @@ use crate::storage::local_pools::unavailable_reason;
 use crate::storage::volume_moves::group_of;
 
 impl State {
-    /// All volumes, by name, with the VMs that use them.
+    /// All volumes, sorted by name, with the VMs that use them.
     pub fn volumes_with_users(&self) -> Vec<Volume> {
         self.volumes_after("").collect()
     }
@@ -22,7 +22,7 @@ impl State {
     /// A copy of the volume with the VMs that use it, and with the reason why its import or move waits.
     pub fn with_users(&self, volume: &Volume) -> Volume {
         let users = self.vms_with_volume(&volume.name);
-        // The step of a group names its first volume.
+        // The operation step of a move group refers to the group's first volume.
         let first = group_of(volume).and_then(|group| self.volume(group.volumes.first()?));
         let moving = first.unwrap_or(volume).moving.as_ref();
         let new_content = moving.map(|moving| moving.content_id);

@@ -1,5 +1,5 @@
-//! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the entries are in
-//! `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
+//! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the log entries
+//! are in `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{Host, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};
@@ -24,7 +24,7 @@ impl State {
         self.local_move_host(volume).or_else(across)
     }
 
-    /// The hosts that copy a moving volume if none can do that alone.
+    /// The source and target hosts of a volume move, if no single host can perform it.
     pub(crate) fn volume_route(&self, volume: &Volume) -> Option<Route<'_>> {
         let to = copied_to(volume).filter(|_| self.local_move_host(volume).is_none())?;
         route(self, &volume.pool, to)
@@ -71,7 +71,7 @@ fn copied_to(volume: &Volume) -> Option<&str> {
     moving.map(|moving| moving.pool.as_str())
 }
 
-/// The volumes with which this one moves.
+/// The group of volumes that move together with this volume.
 pub(crate) fn group_of(volume: &Volume) -> Option<&MoveGroup> {
     volume.moving.as_ref()?.group.as_ref()
 }
@@ -84,8 +84,8 @@ fn no_host(volume: &Volume, to: &str) -> String {
     format!("no host that is up has both pool {} and pool {to}", volume.pool)
 }
 
-/// Whether the volume may move to the pool `to`. Returns the VM that runs with it, if there is one: then a migration must move
-/// it, which has further checks.
+/// Checks that the volume may move to the pool `to`. Returns the running VM that uses it, if any. In that case a
+/// migration must move the volume, with further checks.
 pub(crate) fn check_move<'a>(
     state: &'a State,
     volume: &Volume,
@@ -109,7 +109,7 @@ pub(crate) fn check_move_with<'a>(
     Ok(running)
 }
 
-/// Whether a drain may move a volume. That must leave even if its VMs are pinned, or cannot start near the new pool.
+/// Checks a volume move for a drain. The volume must leave even if its VMs are pinned, or could not start afterwards.
 pub(crate) fn check_drained_move(state: &State, volume: &Volume, to: &str) -> Result<(), ApiError> {
     check_unused_by_others(state, &volume.name, "")?;
     check_copy(state, volume, to).map(drop)
@@ -239,7 +239,7 @@ pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) ->
     Ok(())
 }
 
-/// Refuses a volume whose snapshots could not be restored into it after a move. Below [`TRANSFERS`] none can.
+/// Rejects a move that would make the volume's snapshots unrestorable. Below level [`TRANSFERS`] every move does.
 pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), ApiError> {
     let is_this = |then: &Volume| (&then.name, then.created_ms) == (&volume.name, volume.created_ms);
     let snapshots = state.snapshots().filter(|snapshot| is_usable(snapshot));

@@ -105,7 +105,7 @@ fn disk_image<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
     images.find(|image| image.name == name && image.disk_bytes > 0)
 }
 
-/// What to do about an image from which no volume can be created.
+/// Advice for the user when no volume can be created from this image.
 fn instead_of_disk(image: &Image) -> &'static str {
     match image.kind.as_str() {
         "initrd" => {
@@ -143,7 +143,7 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
         });
         if let Some((host, image)) = other {
             let host = host_name(host);
-            // Refusals are remembered in the state, so older controllers must give the same words.
+            // Errors are stored in the replicated state, so the text must match that of older controllers.
             let message = match state.feature_level() >= IMAGE_PROBLEMS {
                 true => format!(
                     "image {named} on {host} is not a disk image; {}",
@@ -190,7 +190,7 @@ pub(crate) fn resolve_image(state: &State, volume: &Volume) -> Result<ImageConte
     })
 }
 
-/// Whether the host has the pools of the VM's volumes. The message continues after the host's name.
+/// Whether the host has the pools of the VM's volumes. Error messages omit the host's name.
 ///
 /// # Errors
 /// `pool_not_found`, or that of [`check_nbd_support`].
@@ -215,7 +215,7 @@ pub(crate) fn check_pool_of(volume: &Volume, host: &Host) -> Result<(), ApiError
     Err(ApiError::new(Code::PoolNotFound, message))
 }
 
-/// Whether the host supports volumes on NBD exports. The message continues after the host's name.
+/// Whether the host supports volumes on NBD exports. Error messages omit the host's name.
 ///
 /// # Errors
 /// `protocol_version`; `no_host_fits` if it is disabled.

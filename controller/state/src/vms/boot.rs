@@ -1,4 +1,4 @@
-//! The rules for a VM's boot options, and what its firmware and its CD need of a host. `apply::boot` changes the state.
+//! Validates a VM's boot options, and the host requirements of its firmware and CD. `apply::boot` changes the state.
 
 use drover_proto::boot::{DEFAULT_ORDER, ISO_KIND, check_supported, check_uefi_addresses, check_uefi_memory};
 use drover_proto::text::with_space_figures;
@@ -52,7 +52,7 @@ pub(crate) fn change(
     }
     settle(level, now, spec)?;
     if now.boots_directly() && spec.boots_directly() {
-        // Unspecified means the same, so this is no change.
+        // An unspecified boot mode also means direct boot, so keep the stored value.
         spec.boot = now.boot;
     }
     Ok(())
@@ -75,10 +75,10 @@ fn cdrom_url(asked: &UpdateVmRequest) -> Result<String, ApiError> {
     })
 }
 
-/// Checks the options that differ from `now`, gives them one spelling, and decides whether the VM has a drive.
+/// Validates and normalizes the boot options that differ from `now`, and decides whether the VM has a CD-ROM drive.
 fn settle(level: u32, now: &VmSpec, spec: &mut VmSpec) -> Result<(), ApiError> {
     check_values(level, spec)?;
-    // An entry for one boot chooses no mode for good: it needs a lower role, and the next boot would fail.
+    // `boot_once` must not change the boot mode permanently: it needs a lower role, and the next boot would fail.
     let may_choose = now.boot != spec.boot || now.boot_order != spec.boot_order;
     if may_choose && spec.boot() == BootMode::Auto && spec.kernel.is_empty() && spec.has_network_entry() {
         spec.set_boot(BootMode::Uefi);
@@ -117,8 +117,8 @@ fn settle(level: u32, now: &VmSpec, spec: &mut VmSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Refuses a network entry that could not work, if the entry or the boot mode is new. An older one does not prevent other
-/// changes: a restore can change the mode, and the last NIC can be detached.
+/// Rejects a network boot entry that cannot work, if the entry or the boot mode is new. An existing entry does not
+/// block other changes: a restore can change the mode, and the last NIC can be detached.
 fn check_network_entry(now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
     let network = i32::from(BootDevice::Network);
     // A VM that changes to a direct boot keeps its order without using it.
@@ -224,14 +224,14 @@ pub(crate) fn check_kernel_options(spec: &VmSpec) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// Whether the host's VMM and agent know firmware and CD-ROM drives. The message continues after the host's name.
+/// Checks that the host's VMM and agent support firmware and CD-ROM drives. Error messages omit the host's name.
 fn check_version(host: &HostSpec) -> Result<(), ApiError> {
     let what = ("firmware and CD-ROM drives", "need");
     check_support(host, what, MODEL_FIRMWARE, host.supports_firmware)
 }
 
-/// Whether the host's VMM has `device_model`, and its agent knows `what`: a subject, with its form of the verb "need". The
-/// message continues after the host's name.
+/// Checks that the host's VMM supports `device_model` and its agent supports the feature `what`. `needs` is the verb
+/// for the error message, "need" or "needs". Error messages omit the host's name.
 pub(crate) fn check_support(
     host: &HostSpec,
     (what, needs): (&str, &str),
@@ -249,8 +249,8 @@ pub(crate) fn check_support(
     Err(unsuitable(Obstacle::OldHost, message))
 }
 
-/// Whether the VM has not chosen its mode, and the host is too old to find out which firmware it needs. Such a host can
-/// still boot it directly.
+/// Whether the VM's boot mode is `Auto` and the host is too old to detect the required firmware. Such a host can still
+/// boot the VM directly.
 pub(crate) fn prefers_newer_host(spec: &VmSpec, host: &Host) -> bool {
     spec.boot() == BootMode::Auto
         && host
@@ -259,8 +259,8 @@ pub(crate) fn prefers_newer_host(spec: &VmSpec, host: &Host) -> bool {
             .is_some_and(|host| check_version(host).is_err())
 }
 
-/// Whether the host knows the VM's devices, and has the firmware if the VM boots. A guest that is migrated or restored
-/// brings its firmware along. The message continues after the host's name.
+/// Whether the host supports the VM's devices, and has the firmware if the VM boots. A guest that is migrated or
+/// restored brings its firmware along. Error messages omit the host's name.
 pub(crate) fn check_firmware(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     let Some(host) = &host.spec else { return Ok(()) };
     if spec.cd_drive || spec.variables_volume().is_some() {
@@ -286,7 +286,7 @@ pub(crate) fn check_firmware(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -
     }
 }
 
-/// The host's copy of a CD. The message continues after the host's name.
+/// The host's copy of a CD. Error messages omit the host's name.
 fn usable_cd<'a>(host: &'a Host, name: &str) -> Result<&'a Image, ApiError> {
     let Some(image) = image_of(host, name) else {
         let message = format!("image {} missing", quoted(name));
@@ -309,8 +309,8 @@ fn usable_cd<'a>(host: &'a Host, name: &str) -> Result<&'a Image, ApiError> {
     }
 }
 
-/// Whether the host has the VM's CD; for a migration, with the content that the guest is reading. The message continues
-/// after the host's name.
+/// Whether the host has the VM's CD; for a migration, with the content that the guest is reading. Error messages omit
+/// the host's name.
 pub(crate) fn check_cd(
     state: &State,
     spec: &VmSpec,

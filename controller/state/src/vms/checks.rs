@@ -1,6 +1,6 @@
 //! Conditions of a VM that several commands check, and their errors.
 //!
-//! Commands ask [`crate::operations::conflicts`] whether a VM is busy; only that table calls the refusals for it here.
+//! Commands check whether a VM is busy through [`crate::operations::conflicts`], which calls the busy checks here.
 
 use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
 use drover_proto::{ApiError, Code, text};
@@ -13,7 +13,7 @@ pub(crate) fn is_highly_available(vm: &Vm) -> bool {
     spec_of(vm).restart() == RestartPolicy::OnFailure && vm.desired_running && !vm.deleting
 }
 
-/// Whether the VM starts elsewhere by itself when its host is lost.
+/// Whether the VM starts elsewhere automatically when its host is lost.
 pub fn fails_over(vm: &Vm) -> bool {
     is_highly_available(vm) && !vm.without_lease
 }

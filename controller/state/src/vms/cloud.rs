@@ -38,16 +38,16 @@ const KEY_TYPES: [&str; 4] = ["ssh-", "ecdsa-", "sk-ssh-", "sk-ecdsa-"];
 /// Feature level from which SSH keys may begin with options. The format of keys is then checked before the proposal only.
 const SSH_KEY_OPTIONS: u32 = 1;
 
-/// Fields of requests, for errors.
+/// Request field names for error messages.
 pub(crate) const USER_DATA: &str = "spec.cloud_init.user_data";
 pub(crate) const SSH_KEYS: &str = "spec.cloud_init.ssh_keys";
 pub(crate) const NETWORK_CONFIG: &str = "spec.cloud_init.network_config";
 
-/// Checks the cloud-init options by fixed rules, so that all versions accept the same entries. [`crate::vms::cloud_input`]
-/// checks them thoroughly before.
+/// Checks the cloud-init options by fixed rules, so that all versions accept the same entries.
+/// [`crate::vms::cloud_input`] checks them thoroughly before the proposal.
 ///
 /// # Errors
-/// `invalid_argument`, by field. Messages never contain user data.
+/// `invalid_argument`, naming the field. Messages never contain user data.
 pub(crate) fn check(spec: &VmSpec) -> Result<(), ApiError> {
     let Some(cloud) = &spec.cloud_init else {
         return Ok(());
@@ -70,7 +70,7 @@ pub(crate) fn check(spec: &VmSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks the sizes of what the cluster stores.
+/// Checks the sizes of the user data, SSH keys and network configuration.
 pub(crate) fn check_sizes(cloud: &CloudInit) -> Result<(), ApiError> {
     let keys = cloud.ssh_keys.iter().map(String::len).sum();
     for (field, bytes, most) in [
@@ -106,7 +106,7 @@ fn hostname(name: &str) -> Result<(), ApiError> {
     Err(invalid("spec.cloud_init.hostname", message))
 }
 
-/// The format of keys below [`SSH_KEY_OPTIONS`].
+/// Checks an SSH key's format, as required below feature level [`SSH_KEY_OPTIONS`].
 fn ssh_key(key: &str) -> Result<(), ApiError> {
     let mut words = key.split(' ');
     let is_type = |word: &str| KEY_TYPES.iter().any(|kind| word.starts_with(kind));
@@ -128,7 +128,7 @@ fn ssh_key(key: &str) -> Result<(), ApiError> {
 /// Whether all controllers can store the cloud-init data of another VM.
 ///
 /// # Errors
-/// `invalid_argument` of `field`, because the data of all VMs and snapshots is replicated; or of the SSH keys, if
+/// `invalid_argument` for `field`, because the data of all VMs and snapshots is replicated; or of the SSH keys, if
 /// older controllers would refuse them.
 pub(crate) fn check_total_bytes(state: &State, spec: &VmSpec, field: &str) -> Result<(), ApiError> {
     let Some(cloud) = &spec.cloud_init else {
@@ -164,7 +164,7 @@ fn check_space(state: &State, more_bytes: usize, field: &str) -> Result<(), ApiE
 /// Changes the cloud-init options, after removing all of them if `clear` is set.
 ///
 /// cloud-init applies the hostname at every boot, but the other options only once per instance id. So only a change of
-/// those gives the guest a new id, which also makes cloud-init replace its SSH host keys.
+/// those options gives the guest a new id, which also makes cloud-init replace its SSH host keys.
 pub(crate) fn change(spec: &mut VmSpec, clear: bool, asked: Option<&CloudInitChange>) {
     let kept = spec.cloud_init.clone().filter(|_| !clear);
     let cloud = match asked {
@@ -221,7 +221,7 @@ pub(crate) fn build_seed(state: &State, vm: &Vm) -> Option<CloudSeed> {
     })
 }
 
-/// The VM's first name and creation time, and the number of changes that cloud-init had to apply since.
+/// The cloud-init instance id: the VM's original name, its creation time, and the number of option changes since.
 fn instance_id(vm: &Vm) -> String {
     let spec = spec_of(vm);
     let created_ms = Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms);
@@ -236,7 +236,7 @@ fn instance_id(vm: &Vm) -> String {
     }
 }
 
-/// Instance id, hostname and SSH keys.
+/// Generates the `meta-data` file: instance id, hostname and SSH keys.
 fn meta_data(cloud: &CloudInit, vm: &str, instance_id: &str) -> String {
     let hostname = if cloud.hostname.is_empty() {
         vm
@@ -257,7 +257,7 @@ fn meta_data(cloud: &CloudInit, vm: &str, instance_id: &str) -> String {
     text
 }
 
-/// The NICs by MAC (network-config version 2). Without a subnet they use DHCP; booting waits only for the first NIC.
+/// Builds network-config version 2, matching NICs by MAC. Without a subnet they use DHCP; boot awaits only the first.
 fn network_config(state: &State, spec: &VmSpec) -> String {
     let mut text = String::new();
     let mut routed = false;
@@ -324,7 +324,7 @@ fn yaml_string(text: &str) -> String {
     quoted
 }
 
-/// The VM for responses: user data is replaced by its size, and what only placement needs is left out.
+/// The VM for responses: user data is replaced by its size, and internal fields are omitted.
 pub fn without_secrets(vm: &Vm) -> Vm {
     let mut vm = vm.clone();
     remove_secrets(vm.spec.as_mut());
@@ -339,7 +339,7 @@ pub fn without_secrets(vm: &Vm) -> Vm {
     vm
 }
 
-/// The snapshot for responses, likewise without user data.
+/// The snapshot for responses, without its user data.
 pub(crate) fn snapshot_without_secrets(snapshot: &Snapshot) -> Snapshot {
     let mut snapshot = snapshot.clone();
     remove_secrets(snapshot.spec.as_mut());
@@ -354,7 +354,7 @@ fn remove_secrets(spec: Option<&mut VmSpec>) {
     }
 }
 
-/// The snapshot for agents, which get the seed files with the VM.
+/// The snapshot for agents, without cloud-init data: agents get the seed files with the VM.
 pub(crate) fn snapshot_for_agent(snapshot: &Snapshot) -> Snapshot {
     let mut snapshot = snapshot.clone();
     if let Some(spec) = &mut snapshot.spec {
@@ -380,7 +380,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cloud_init_would_ignore_or_not_take_is_refused_by_field_and_without_a_secret() {
+    fn invalid_cloud_init_error_names_field_and_hides_secrets() {
         type Change = fn(&mut CloudInit);
         let cases: [(&str, Change, &str); 7] = [
             (
@@ -426,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn before_its_feature_level_a_key_has_no_options() {
+    fn ssh_key_options_are_rejected_below_their_feature_level() {
         ssh_key("ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ me@home").unwrap();
         for key in [
             "-----BEGIN OPENSSH PRIVATE KEY-----",
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_nothing_but_a_value() {
+    fn yaml_string_escapes_special_characters() {
         assert_eq!(yaml_string("a: [\"b\\\"]\n"), r#""a: [\"b\\\"]\u000a""#);
     }
 }

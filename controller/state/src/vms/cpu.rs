@@ -6,16 +6,16 @@
 //! | optional: PCID, controls of speculative execution, immunities | those that **all** hosts have at that moment; `host`: everything | `HostSpec.optional_cpu_features`, the VMM's names |
 //! | extensions: instructions beyond x86-64-v2 | the same, but only for the profile `cluster` | `HostSpec.cpu_extensions`, the VMM's names |
 //!
-//! A guest may use what it has seen until it boots again. So all are recorded with the run (`Vm.cpu_features`, and the last two in
-//! `Vm.optional_cpu_features`), stay through all hand-overs, and go into snapshots. A host that lacks one of them cannot
-//! take the guest over, also if it joined later; the next start chooses anew. The record of the profile `host` also has
-//! [flags that no guest sees](crate::vms::host_only_flags), which are ignored when hosts are compared.
+//! A guest may use any feature that it has seen until it reboots. So the features are recorded with the run (row 1 in
+//! `Vm.cpu_features`, the rest in `Vm.optional_cpu_features`), and kept across hand-overs and in snapshots. A host that
+//! lacks one cannot receive the guest, even if it joined later; the next start chooses again. The profile `host` also
+//! records [host-only flags](crate::vms::host_only_flags), which are ignored when hosts are compared.
 //!
 //! Linux's names only approximate what KVM offers. Where hosts report [KVM's own view](crate::vms::run_cpu), that is compared
 //! too, and replaces Linux's names for the profile `host`.
 //!
-//! A host that is down counts with its last report, because it may come back. One whose agent or VMM is too old to report
-//! optional features or extensions has none.
+//! A host that is down is included with its last report, because it may return. A host whose agent or VMM is too old to
+//! report optional features or extensions is treated as having none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,14 +52,14 @@ const LEVEL_V3_ADDED: &[&[&str]] = &[
     &["xsave", "osxsave"],
 ];
 
-/// What a guest has seen.
+/// The CPU features exposed to a guest.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GuestCpu {
-    /// Among the features of the host where it booted, with that host's vendor.
+    /// The guest-visible features of the host on which the guest booted, including the CPU vendor.
     pub features: Vec<String>,
     /// The optional features.
     pub optional: Vec<String>,
-    /// What it needs of KVM, if that is known.
+    /// The guest's KVM requirements, if known.
     pub run: Option<RunCpu>,
 }
 
@@ -92,8 +92,8 @@ fn offers(host: &Host, name: &String) -> bool {
     optional_of(host).binary_search(name).is_ok() || extensions_of(host).binary_search(name).is_ok()
 }
 
-/// The name under which the agent of `host` knows a profile. One that reports no extensions may be too old for `cluster`,
-/// which is the same as `baseline` there.
+/// The CPU profile name to send to the agent of `host`. An agent that reports no extensions may be too old for
+/// `cluster`, so it gets the equivalent `baseline`.
 pub(crate) fn profile_for_agent<'a>(state: &State, host: &str, profile: &'a str) -> &'a str {
     let knows_it = || {
         state
@@ -162,7 +162,7 @@ fn akin<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = &'a Host> 
 fn are_akin(here: Option<&str>, there: Option<&str>) -> bool {
     match (here, there) {
         (Some(here), Some(there)) => can_go_on(here, there),
-        // An older agent does not say.
+        // Older agents do not report the vendor.
         _ => true,
     }
 }
@@ -195,9 +195,9 @@ pub fn unscaled_tsc_rates(state: &State, host: &Host) -> Option<UnscaledRates> {
         .reduce(UnscaledRates::join)
 }
 
-/// What a guest of this profile gets when it boots on a host with this CPU, at the host's TSC rate.
+/// The CPU of a guest with this profile that boots on this host, at the host's TSC rate.
 fn booted_on(profile: &str, host: &KvmCpu) -> RunCpu {
-    // The profile `cluster` has those of level 3 among its extensions.
+    // The profile `cluster` gets the x86-64-v3 features as extensions instead.
     let is_of_v3 = |name: &str| LEVEL_V3_ADDED.iter().any(|names| names.contains(&name));
     let is_shown = |name: &&String| matches!(profile, "host" | "x86-64-v3") || !is_of_v3(name.as_str());
     RunCpu {
@@ -211,7 +211,7 @@ fn booted_on(profile: &str, host: &KvmCpu) -> RunCpu {
     }
 }
 
-/// What the guest of a running VM needs of KVM. Without a record, its host tells that only if the guest booted there.
+/// The KVM requirements of a running VM. If not recorded, they are inferred from its host only if it booted there.
 fn run_cpu_of(state: &State, vm: &Vm) -> Option<RunCpu> {
     let Some(host) = kvm_cpu_of(state.host(host_of(vm))) else {
         return vm.run_cpu.clone();
@@ -225,14 +225,14 @@ fn run_cpu_of(state: &State, vm: &Vm) -> Option<RunCpu> {
         None if has_moved || vm.restored != 0 => RunCpu::default(),
         None => booted_on(&spec_of(vm).cpu_profile, host),
     };
-    // Whatever rate the guest came with, this is the one that its VMM saves.
+    // Without TSC scaling, the VMM saves the host's TSC rate, regardless of the guest's earlier rate.
     if let Some(khz) = run_cpu::unscaled_khz(host) {
         run.tsc_khz = khz;
     }
     Some(run)
 }
 
-/// Those of `names` that all hosts akin to `host` have, sorted.
+/// The features in `names` that all vendor-compatible hosts have, sorted.
 fn common_features(state: &State, host: &Host, mut names: Vec<String>) -> Vec<String> {
     for other in akin(state, host) {
         names.retain(|name| offers(other, name));
@@ -241,15 +241,15 @@ fn common_features(state: &State, host: &Host, mut names: Vec<String>) -> Vec<St
     names
 }
 
-/// The optional features and extensions that other hosts of its kind have, and that guests do not see because `host` lacks
-/// them; sorted.
+/// The optional features and extensions that other vendor-compatible hosts have, and that guests do not see because
+/// `host` lacks them; sorted.
 pub fn cpu_features_lacking<'a>(state: &'a State, host: &'a Host) -> Vec<&'a str> {
     let of_others = akin(state, host).flat_map(|other| optional_of(other).iter().chain(extensions_of(other)));
     let lacking: BTreeSet<&String> = of_others.filter(|name| !offers(host, name)).collect();
     lacking.into_iter().map(String::as_str).collect()
 }
 
-/// What the guest sees in a run that begins on `host` now.
+/// The CPU features exposed to the guest in a run that begins on `host` now.
 pub(crate) fn for_new_run(state: &State, vm: &Vm, host: &str) -> GuestCpu {
     let Some(host) = state
         .host(host)
@@ -276,7 +276,7 @@ pub(crate) fn for_new_run(state: &State, vm: &Vm, host: &str) -> GuestCpu {
         run,
         features: visible_features(state, profile, features_of(Some(host))),
         optional: match profile.as_str() {
-            // It sees everything.
+            // The guest sees all features of its host.
             "host" => optional_of(host).to_vec(),
             CLUSTER_PROFILE => {
                 common_features(state, host, [optional_of(host), extensions_of(host)].concat())
@@ -286,10 +286,10 @@ pub(crate) fn for_new_run(state: &State, vm: &Vm, host: &str) -> GuestCpu {
     }
 }
 
-/// What the guest of a running VM has seen, for a snapshot.
+/// The CPU features exposed to a running VM's guest, to be stored in a snapshot.
 pub(crate) fn of_run(state: &State, vm: &Vm) -> GuestCpu {
     let features = match vm.cpu_features.as_slice() {
-        // Its run began before this was recorded.
+        // The run began before CPU features were recorded.
         [] => visible_features(
             state,
             &spec_of(vm).cpu_profile,
@@ -304,8 +304,8 @@ pub(crate) fn of_run(state: &State, vm: &Vm) -> GuestCpu {
     }
 }
 
-/// Whether the guest finds on the host what it has seen, and what its profile demands. Any host fits a guest that boots,
-/// if it has the level of the profile. The message continues after the host's name.
+/// Checks that the host has the CPU features that the guest has seen and that its profile requires. For a fresh boot
+/// only the profile's level is required. Error messages omit the host's name.
 ///
 /// # Errors
 /// `no_host_fits`
@@ -316,8 +316,8 @@ pub(crate) fn check_cpu(
     host: &Host,
 ) -> Result<(), ApiError> {
     let has = features_of(Some(host));
-    // If nothing was recorded, the guest may have seen all that its host has: this can refuse too much, but never too
-    // little.
+    // If nothing was recorded, assume that the guest has seen all features of its host. This may reject a suitable
+    // host, but never accepts an unsuitable one.
     let mut on_source: &[String] = &[];
     let (seen, optional): (&[String], &[String]) = match purpose {
         Purpose::Start => (&[], &[]),
@@ -352,14 +352,14 @@ pub(crate) fn check_cpu(
     };
     let run = run.unwrap_or_default();
     let kvm_cpu = kvm_cpu_of(Some(host));
-    // Only the profile `host` records these features, and they say exactly what Linux's flags approximate.
+    // Only the profile `host` records `other_features`. They are exact, so Linux's flags need not be checked.
     if kvm_cpu.is_none() || run.other_features.is_empty() {
         check_profile(state, &spec.cpu_profile, seen, has)?;
     }
     if let Some(kvm_cpu) = kvm_cpu {
         check_kvm(state, spec, purpose, &run, kvm_cpu)?;
     }
-    // An older VMM has fewer names for what it shows with this profile, too. It checks the guest's features itself.
+    // An older VMM reports fewer features than it exposes with this profile. It checks the guest's features itself.
     if let Purpose::Migrate { from } = purpose
         && spec.cpu_profile == "host"
         && extensions_of(host).is_empty()
@@ -423,9 +423,9 @@ fn refuse_missing(purpose: Purpose<'_>, missing: &[&str]) -> Result<(), ApiError
     Err(unsuitable(Obstacle::CpuFeatures, message))
 }
 
-/// Whether a host with these features `has` those of the profile. The levels are fixed lists (System V ABI, AMD64
-/// supplement, table 3.1). With the profiles "baseline" (level v2, as far as the host has it) and "host" (everything) they
-/// depend on what the guest has `seen`.
+/// Checks that the host features in `has` satisfy the profile. The levels are fixed lists (System V ABI, AMD64
+/// supplement, table 3.1). With the profiles "baseline" (level v2, as far as the host has it) and "host" (everything)
+/// they depend on what the guest has `seen`.
 fn check_profile(state: &State, profile: &str, seen: &[String], has: &[String]) -> Result<(), ApiError> {
     let lacks = |names: &&[&str]| !has_feature(has, names);
     let mut missing: Vec<&str> = Vec::new();

@@ -1,4 +1,4 @@
-//! The order of a VM's disks, of which the first is its boot disk. Slots have no part in it, and never change here.
+//! The order of a VM's disks; the first is the boot disk. Bus slots do not affect the order, and never change here.
 //!
 //! ```text
 //!   system, data ── detach system ──> (system), data ── attach system ──> system, data
@@ -10,9 +10,9 @@
 //!                                     other, (system), data
 //! ```
 //!
-//! A detached disk leaves a vacant place, to which a volume of its name returns. Any other volume comes last, except the
-//! first one after the boot disk's detach: that is its replacement. A boot ends the wait for a replacement, so that a later
-//! data disk does not displace the disk that the VM has come to boot.
+//! A detached disk leaves a vacant position, which a volume of the same name takes again. Other volumes are appended,
+//! except that the first one attached after the boot disk's detach replaces the boot disk. This exception ends at the
+//! next boot, so that a later data disk does not displace the disk from which the VM now boots.
 
 use drover_proto::v1::{DiskOrder, Vm, VmDisk};
 use drover_proto::{ApiError, Code};
@@ -23,13 +23,13 @@ use crate::levels::BOOT_CHOICES;
 use crate::limits::DISKS_MAX;
 use crate::state::spec_of;
 
-/// A place in the order.
+/// A position in the disk order.
 struct Place {
     volume: String,
     is_vacant: bool,
 }
 
-/// The places of the guest's disks and of the detached ones.
+/// The positions of the VM's attached and detached disks, in order.
 fn places(vm: &Vm) -> Vec<Place> {
     let place = |volume: &str, is_vacant| Place {
         volume: volume.to_owned(),
@@ -47,7 +47,7 @@ fn places(vm: &Vm) -> Vec<Place> {
     places
 }
 
-/// Records the vacant places, and what `order` says about the boot disk.
+/// Stores the vacant positions in the VM, along with the boot disk fields of `order`.
 fn store(vm: &mut Vm, places: Vec<Place>, mut order: DiskOrder) {
     let name = |place: Place| {
         if place.is_vacant {
@@ -63,12 +63,12 @@ fn store(vm: &mut Vm, places: Vec<Place>, mut order: DiskOrder) {
     vm.disk_order = Some(order).filter(|order| *order != DiskOrder::default());
 }
 
-/// The index of a volume's place.
+/// The index of a volume's position.
 fn find(places: &[Place], volume: &str) -> Option<usize> {
     places.iter().position(|place| place.volume == volume)
 }
 
-/// The number of places that hold a disk.
+/// The number of positions that hold a disk.
 fn occupied(places: &[Place]) -> usize {
     places.iter().filter(|place| !place.is_vacant).count()
 }
@@ -88,7 +88,7 @@ pub(crate) fn note_detach(level: u32, vm: &mut Vm, volume: &str) {
     }
 }
 
-/// Keeps the places of the disks that the caller is about to remove from the VM's specification.
+/// Keeps the positions of the disks that the caller is about to remove from the VM's specification.
 pub(crate) fn keep_places(level: u32, vm: &mut Vm, is_removed: impl Fn(&VmDisk) -> bool) {
     let removed = spec_of(vm).guest_disks().filter(|disk| is_removed(disk));
     let removed: Vec<String> = removed.map(|disk| disk.volume.clone()).collect();
@@ -97,7 +97,7 @@ pub(crate) fn keep_places(level: u32, vm: &mut Vm, is_removed: impl Fn(&VmDisk) 
     };
     note_detach(level, vm, first);
     let mut places = places(vm);
-    // An attached volume can have been renamed to the name of a vacant place.
+    // An attached volume can have been renamed to the name of a vacant position.
     places.retain(|place| !(place.is_vacant && removed.contains(&place.volume)));
     for place in &mut places {
         place.is_vacant |= removed.contains(&place.volume);
@@ -106,7 +106,7 @@ pub(crate) fn keep_places(level: u32, vm: &mut Vm, is_removed: impl Fn(&VmDisk) 
     store(vm, places, order);
 }
 
-/// Gives a place to a volume that the VM's specification does not have yet. Returns the number of disks before it.
+/// Assigns a position to a volume that is about to be attached. Returns the number of disks before it.
 pub(crate) fn take_place(vm: &mut Vm, volume: &str) -> usize {
     let mut places = places(vm);
     let mut order = vm.disk_order.take().unwrap_or_default();
@@ -139,7 +139,7 @@ pub(crate) fn take_place(vm: &mut Vm, volume: &str) -> usize {
     before
 }
 
-/// The guest has booted with the disks that the VM has now: a replacement stays the boot disk, and no other follows.
+/// Records a boot. A replacement boot disk becomes permanent, and later disks no longer replace the boot disk.
 pub(crate) fn note_boot(vm: &mut Vm) {
     let waiting = vm.disk_order.as_ref();
     let Some(order) = waiting.filter(|order| !order.detached_boot_disk.is_empty()) else {
@@ -180,7 +180,7 @@ pub(crate) fn check_boot_disk(vm: &Vm, kernel: &str, volume: &str) -> Result<(),
     Err(invalid(FIELD, message))
 }
 
-/// Moves a disk before all others, also before those that return later. Returns whether it was behind another disk.
+/// Moves a disk to the front, also ahead of vacant positions. Returns whether it was behind another disk.
 pub(crate) fn set_boot_disk(vm: &mut Vm, volume: &str) -> bool {
     let mut places = places(vm);
     if let Some(at) = (places.iter()).position(|place| !place.is_vacant && place.volume == volume) {
@@ -191,7 +191,7 @@ pub(crate) fn set_boot_disk(vm: &mut Vm, volume: &str) -> bool {
     let Some(at @ 1..) = spec.disks.iter().position(|disk| disk.volume == volume) else {
         return false;
     };
-    // Slots that follow from the list order would move with it.
+    // Make implicit slots explicit first, or reordering the list would change them.
     assign_slots(spec);
     spec.disks[..=at].rotate_right(1);
     true

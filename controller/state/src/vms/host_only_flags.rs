@@ -1,11 +1,11 @@
 //! Flags of `/proc/cpuinfo` that no guest depends on, even with the CPU profile `host`.
 //!
-//! They come and go with the host's kernel version, its command line and the firmware's settings. A flag that is not
-//! listed here is still required of a target, so an omission refuses too much, but never too little.
+//! These flags vary with the host's kernel version, command line and firmware settings. Unlisted flags are required of
+//! a target, so an omission may reject a suitable host, but never accepts an unsuitable one.
 //!
 //! The names are those of Linux's `arch/x86/include/asm/cpufeatures.h`.
 
-/// The kernel's notes about itself and its mitigations. They are no bits of CPUID.
+/// Synthetic flags that describe the kernel and its mitigations. They are not CPUID bits.
 #[rustfmt::skip]
 const KERNEL_NOTES: &[&str] = &[
     "amd_dcm", "cpuid", "cpuid_fault", "extd_apicid", "ibpb_exit_to_user", "invpcid_single", "nonstop_tsc_s3", "nopl",

@@ -1,7 +1,7 @@
 //! Rate limits of disks and NICs.
 //!
-//! The VM's limits bind its team: they apply to every device, so attaching one again changes nothing, and restores and
-//! clones take them from the VM as it is now. A device's own limits can only lower them, so they need no protection.
+//! A team cannot bypass the VM-wide limits: they apply to every device, even a reattached one, and restores and clones
+//! inherit the VM's current limits. Per-device limits can only be stricter, so they need no protection.
 
 use std::ops::RangeInclusive;
 
@@ -10,12 +10,12 @@ use drover_proto::v1::{IoLimits, IoLimitsChange, VmSpec};
 
 use crate::fields::invalid;
 
-/// At lower rates, a full queue would outlast the timeouts of guests.
+/// Allowed limits of operations per second. At lower rates, a full queue would cause timeouts in guests.
 const OPERATIONS_PER_S: RangeInclusive<u32> = 10..=10_000_000;
 const BANDWIDTH_MIB_S: RangeInclusive<u32> = 1..=1 << 20;
 const BURST_S: RangeInclusive<u32> = 1..=3_600;
 
-/// `now` with the change, if the result is valid. Errors name the fields below `parent`.
+/// Applies `change` to the limits `now`, and validates the result. Field names in errors start with `parent`.
 pub(crate) fn changed(
     parent: &str,
     now: Option<IoLimits>,
@@ -69,7 +69,7 @@ pub(crate) fn check(spec: &VmSpec) -> Result<(), ApiError> {
         .try_for_each(|limits| changed("limits", Some(limits), &IoLimitsChange::default()).map(drop))
 }
 
-/// `saved` with the limits that its VM has `now`. A device that the VM no longer has keeps its own.
+/// Copies the current I/O limits from `now` into `saved`. Devices that the VM no longer has keep their saved limits.
 pub(crate) fn with_limits_of(now: &VmSpec, mut saved: VmSpec) -> VmSpec {
     (saved.disk_limits, saved.nic_limits) = (now.disk_limits, now.nic_limits);
     for disk in &mut saved.disks {

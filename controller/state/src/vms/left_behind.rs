@@ -8,7 +8,7 @@ use crate::levels::IDENTITIES;
 use crate::operations::kinds::CLONE;
 use crate::state::{State, spec_of, specs_of};
 
-/// The snapshots that become those of a deleted VM; none below [`IDENTITIES`].
+/// The snapshots that remain after the VM is deleted; none below feature level [`IDENTITIES`].
 pub(crate) fn outliving_snapshots<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = &'a Snapshot> {
     let snapshots = state.snapshots_of(&spec_of(vm).name);
     snapshots.filter(move |snapshot| {
@@ -16,18 +16,18 @@ pub(crate) fn outliving_snapshots<'a>(state: &'a State, vm: &'a Vm) -> impl Iter
     })
 }
 
-/// Whether a clone has taken the snapshot, and is going to delete it.
+/// Whether a clone operation has taken the snapshot, and is going to delete it.
 fn is_temporary(state: &State, snapshot: &Snapshot) -> bool {
     let mut operations = state.operations_on(&format!("snapshot/{}", snapshot.id));
     operations.any(|operation| operation.kind == CLONE.name)
 }
 
-/// The volumes and snapshots that remain when the VM is deleted; `None` below [`IDENTITIES`].
+/// The volumes and snapshots that remain when the VM is deleted; `None` below feature level [`IDENTITIES`].
 pub(crate) fn left_behind(state: &State, vm: &Vm) -> Option<LeftBehind> {
     if state.feature_level < IDENTITIES {
         return None;
     }
-    // A clone that never ran takes its own volumes along.
+    // The new volumes of a clone that never ran are deleted with it.
     let stays = |volume: &&Volume| {
         vm.restore
             .as_ref()

@@ -1,4 +1,4 @@
-//! The rules for a single VM: how it boots, what its guest sees, and its condition.
+//! Rules for a single VM: boot options, guest-visible hardware, and status checks.
 
 pub(crate) mod boot;
 pub(crate) mod checks;

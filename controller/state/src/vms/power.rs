@@ -34,8 +34,8 @@ fn may_have_unknown_run(state: &State, vm: &Vm, now_ms: u64) -> bool {
     {
         return false;
     }
-    // After a restore below feature level 3, a host that has not reported may run any VM, and one that the backup does not
-    // know may run a held VM. An agent that has just reported gets two leases to end the runs that were not adopted.
+    // After a restore below feature level 3, a host that has not reported may run any VM, and a host missing from the
+    // backup may run a held VM. An agent that has just reported gets two lease periods to end unadopted runs.
     let since_ms = now_ms.saturating_sub(2 * state.settings().lease_ms);
     let mut recent = state
         .events

@@ -1,12 +1,12 @@
-//! What a VM waits for after a restore of the cluster, from [`crate::levels::WITNESSES`] on.
+//! Conditions that delay a VM after a cluster restore, from feature level [`crate::levels::WITNESSES`] on.
 //!
-//! Keepers extend leases without any controller, so no time proves that a guest of the lost cluster has stopped.
+//! Keepers extend leases without any controller, so no timeout proves that a guest of the lost cluster has stopped.
 //!
 //! | the VM | waits for |
 //! | --- | --- |
 //! | was reported with a valid run permission, or was created after the restore | nothing |
 //! | was reported in another state, or not at all | the final confirmation that all machines without a report are off |
-//! | has a stray run, or a volume of one | the end of the stray runs on that host |
+//! | has a stray run, or a volume that a stray run uses | the end of the stray runs on that host |
 //!
 //! A VM that waits gets no grant, begins no run, and has the power state "on".
 
@@ -16,7 +16,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::reasons::vm_name;
 use crate::state::{State, occupies, spec_of};
 
-/// Ends each message about the final confirmation.
+/// The instruction appended to each message about the final confirmation.
 pub(crate) const CONFIRM: &str = "An administrator must make sure that every machine that has not reported its VMs is powered off, and then confirm it: ctl cluster restore --end";
 
 impl State {
@@ -26,7 +26,7 @@ impl State {
             .is_some_and(|backup| backup.confirmed == Some(false))
     }
 
-    /// Describes what waits for the final confirmation, if that is still missing.
+    /// A message with the number of VMs that wait for the final confirmation. `None` if no confirmation is pending.
     pub fn awaited_confirmation(&self) -> Option<Reason> {
         if !self.awaits_confirmation() {
             return None;
@@ -63,8 +63,8 @@ pub(crate) fn check_runs_nowhere_else(field: &str, vm: &Vm) -> Result<(), ApiErr
     Err(ApiError::typed(Code::Recovering, text![vm_name(vm), wait]).field(field))
 }
 
-/// Refuses to move, resize or rename a detached volume that a run of the lost cluster may write to. The VMs of an attached
-/// one have [`check_runs_nowhere_else`].
+/// Refuses to move, resize or rename a detached volume that a run of the lost cluster may write to. Attached volumes
+/// are covered by [`check_runs_nowhere_else`].
 pub(crate) fn check_detached_is_unused(state: &State, name: &str) -> Result<(), ApiError> {
     match state.volume(name) {
         Some(volume) if state.vms_with_volume(name).next().is_none() => {
@@ -103,7 +103,7 @@ pub(crate) fn check_no_unknown_writer(
     Err(ApiError::new(Code::Recovering, message).field(field))
 }
 
-/// Says what ends the host's stray runs.
+/// A message fragment that explains how the host's stray runs can be ended.
 pub(crate) fn until_strays_end(host: &str) -> String {
     format!(
         "until the agent on {host} has ended outdated runs from before the restore. If {host} is lost, power it off and confirm that: ctl host confirm-off {host}"

@@ -1,7 +1,7 @@
-//! What a guest needs of its host's KVM: a TSC rate, an address width, and CPU features. Pure functions.
+//! A guest's KVM requirements: a TSC rate, an address width, and CPU features. Pure functions.
 //!
-//! Linux's flags do not tell these, so each host's VMM reports them ([`KvmCpu`]), and runs and snapshots record their part
-//! ([`RunCpu`]). What is unknown on either side refuses nothing; the target's VMM still checks it.
+//! Linux's flags do not include these values, so each host's VMM reports them ([`KvmCpu`]), and runs and snapshots
+//! record their requirements ([`RunCpu`]). Unknown values never reject a host; the target's VMM still checks them.
 //!
 //! A booting guest gets a TSC with which it can move to all present hosts:
 //!
@@ -19,7 +19,7 @@ use drover_proto::v1::{KvmCpu, RunCpu};
 /// Memory beyond 3 GiB lies above a hole of 1 GiB. No device has a higher address.
 const HOLE_MIB: u64 = 1024;
 
-/// The lowest and the highest TSC rate of the hosts that cannot scale it, kHz.
+/// The lowest and the highest TSC rate of the hosts that cannot scale it, in kHz.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UnscaledRates {
     /// The lowest rate.
@@ -29,7 +29,7 @@ pub struct UnscaledRates {
 }
 
 impl UnscaledRates {
-    /// Whether no rate fits all these hosts.
+    /// Whether the rates differ too much for a single TSC rate to suit all these hosts.
     pub fn differ(self) -> bool {
         !self.accept(self.max_khz)
     }
@@ -38,7 +38,7 @@ impl UnscaledRates {
         tsc_rates_match(khz, self.min_khz) && tsc_rates_match(khz, self.max_khz)
     }
 
-    /// The range of both.
+    /// The smallest range that covers both ranges.
     pub(crate) fn join(self, other: Self) -> Self {
         Self {
             min_khz: self.min_khz.min(other.min_khz),
@@ -52,7 +52,7 @@ pub(crate) fn unscaled_khz(host: &KvmCpu) -> Option<u32> {
     (!host.tsc_scaling && host.tsc_khz != 0).then_some(host.tsc_khz)
 }
 
-/// Sets the TSC of a guest that boots on `host`. `run` has that host's rate.
+/// Sets the TSC of a guest that boots on `host`. `run` must start with that host's rate.
 pub(crate) fn choose_tsc(run: &mut RunCpu, profile: &str, host: &KvmCpu, rates: UnscaledRates) {
     if rates.differ() {
         run.variable_tsc = profile != "host";
@@ -61,7 +61,7 @@ pub(crate) fn choose_tsc(run: &mut RunCpu, profile: &str, host: &KvmCpu, rates: 
     }
 }
 
-/// The record for agents, who need no features.
+/// A copy with only the TSC fields, for agents, which do not need the feature lists.
 pub(crate) fn tsc_only(run: &RunCpu) -> RunCpu {
     RunCpu {
         tsc_khz: run.tsc_khz,
@@ -82,7 +82,7 @@ pub(crate) fn tsc_obstacle(run: &RunCpu, host: &KvmCpu) -> Option<String> {
     })
 }
 
-/// Why the host cannot address a guest's memory. The width in the guest's CPUID may be larger: it has nothing there.
+/// Why the host cannot address the guest's memory. The guest's CPUID may show more bits, as nothing is mapped there.
 pub(crate) fn address_obstacle(memory_mib: u64, host: &KvmCpu) -> Option<String> {
     let end_mib = memory_mib.saturating_add(HOLE_MIB);
     let needed = (end_mib - 1).ilog2() + 21;

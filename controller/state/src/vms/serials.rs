@@ -1,7 +1,7 @@
 //! Serial numbers by which a guest tells its disks apart (`/dev/disk/by-id`).
 //!
-//! By default a disk's serial number is the start of its volume's name, because no more fits. Where another disk of the VM
-//! has the same, this one gets another, which is kept in its specification: every host, whatever its version, uses that.
+//! By default a disk's serial number is its volume's name, truncated to fit. If it collides with another disk of the
+//! VM, the disk gets a different serial number, stored in its specification so that hosts of any version use it.
 
 use std::iter;
 
@@ -9,10 +9,10 @@ use drover_proto::v1::{VmDisk, VmSpec};
 
 use crate::limits::SERIAL_BYTES_MAX;
 
-/// The feature level from which on a disk can get another serial number than its default.
+/// The feature level from which colliding default serial numbers are made unique.
 const DISTINCT_SERIALS: u32 = 1;
 
-/// The start of a name, or its end. Names of volumes are ASCII.
+/// The name truncated to at most `bytes` bytes. Volume names are ASCII.
 fn start(name: &str, bytes: usize) -> &str {
     name.get(..bytes).unwrap_or(name)
 }
@@ -26,7 +26,7 @@ pub(crate) fn serial_of(disk: &VmDisk) -> &str {
     }
 }
 
-/// Gives each disk from number `first` on a serial number that no disk before it has, unless the user has chosen it.
+/// Makes the serial number of each disk from index `first` on differ from all earlier ones, unless the user chose it.
 pub(crate) fn make_distinct(feature_level: u32, spec: &mut VmSpec, first: usize) {
     if feature_level < DISTINCT_SERIALS {
         return;
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_whose_names_begin_alike_have_serial_numbers_of_their_own() {
+    fn volumes_with_common_name_prefix_get_distinct_serials() {
         let disks = [
             ("customer-database-1-data", ""),
             ("customer-database-1-logs", ""),
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chosen_serial_number_stays_and_others_avoid_it() {
+    fn explicit_serial_is_kept_and_default_serials_avoid_it() {
         let long = "a-volume-with-a-long-name";
         let disks = [(long, "short"), ("short", ""), ("other", "short")];
         assert_eq!(serials(1, &disks), ["short", "short-2", "short"]);

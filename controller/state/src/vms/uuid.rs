@@ -8,16 +8,16 @@ use crate::state::State;
 
 /// Positions of the hyphens in the text form.
 const HYPHENS: [usize; 4] = [8, 13, 18, 23];
-/// Bytes of the text form.
+/// Length of a UUID's text form, in bytes.
 const TEXT_BYTES: usize = 36;
 
-/// The VM's UUID; empty below [`crate::levels::IDENTITIES`].
+/// The VM's UUID; empty below feature level [`crate::levels::IDENTITIES`].
 pub fn uuid_of(vm: &Vm) -> &str {
     vm.spec.as_ref().map_or("", |spec| spec.uuid.as_str())
 }
 
-/// The UUID of a VM that is created now. The event counter separates VMs of one name and millisecond, the number of the
-/// restore separates those after a restored backup, and the time of formation separates clusters of one name.
+/// The UUID of a new VM. The event counter distinguishes VMs with the same name and timestamp, the restore count those
+/// created after a cluster restore, and the formation time clusters with the same name.
 pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64) -> String {
     let restores = u64::from(state.lineage.restores);
     derive(state, name, [now_ms, restores, state.next_event])
@@ -30,12 +30,12 @@ pub(crate) fn for_existing_vm(state: &State, name: &str, vm: &Vm) -> String {
     derive(state, name, [created_ms, 0, 0])
 }
 
-/// The UUID of a volume that is created now. A slash keeps it apart from those of VMs.
+/// The UUID of a new volume. The prefix `volume/` prevents collisions with the UUIDs of VMs.
 pub(crate) fn for_new_volume(state: &State, name: &str, now_ms: u64) -> String {
     for_new_vm(state, &format!("volume/{name}"), now_ms)
 }
 
-/// The volume's UUID, or the one that it is going to get. Every backup of the volume gives the same.
+/// The volume's UUID, or the one that it will be assigned. The result is the same for every cluster backup.
 pub(crate) fn of_volume(state: &State, volume: &Volume) -> String {
     match volume.uuid.as_str() {
         "" => derive(
@@ -47,8 +47,8 @@ pub(crate) fn of_volume(state: &State, volume: &Volume) -> String {
     }
 }
 
-/// The UUID from which the generation ID of the VM's next or current run is derived; empty below [`GUEST_CRASHES`]. A pending
-/// restore has a new one. Its number can recur only after a cluster restore, or in another cluster.
+/// The UUID from which the generation ID of the VM's next or current run is derived; empty below [`GUEST_CRASHES`].
+/// Each restore gets a new one; restore numbers recur only after a cluster restore or in another cluster.
 pub(crate) fn generation_of(state: &State, vm: &Vm) -> String {
     match &vm.restore {
         _ if state.feature_level < GUEST_CRASHES => String::new(),

@@ -1,8 +1,8 @@
 //! The rules for the number of a VM's vCPUs.
 //!
-//! A guest boots with room for `max_vcpus`, which therefore changes only while the VM is stopped. Up to that number, `vcpus`
-//! can rise during a run: the specification holds the number, and the agent raises the VMM to it. A VMM that receives or
-//! restores a guest takes the number from the saved state, so an addition that is still pending follows the guest.
+//! A guest boots with slots for `max_vcpus`, which therefore changes only while the VM is stopped. Up to that limit,
+//! `vcpus` can rise during a run: the agent hot-plugs vCPUs to match the specification. A VMM that receives or restores
+//! a guest takes the count from the saved state, so a pending hot-plug continues there.
 //!
 //! Hosts' capacity and teams' quotas count `vcpus`, not the maximum.
 
@@ -31,7 +31,7 @@ pub(crate) fn check_count(level: u32, field: &str, vcpus: u32) -> Result<(), Api
     ))
 }
 
-/// Checks `max_vcpus`, which a request has in `field`.
+/// Validates `max_vcpus`. `field` is its name in the request.
 pub(crate) fn check_maximum(field: &str, spec: &VmSpec) -> Result<(), ApiError> {
     let (vcpus, maximum) = (spec.vcpus, spec.max_vcpus);
     if maximum == 0 || (vcpus..=VCPUS_MAX).contains(&maximum) {
@@ -43,7 +43,7 @@ pub(crate) fn check_maximum(field: &str, spec: &VmSpec) -> Result<(), ApiError> 
     Err(invalid(field, message))
 }
 
-/// Why a run with the specification `now` cannot get `vcpus`. Continues the refusal of the change.
+/// Explains why a running VM with the specification `now` cannot change to `vcpus`. Appended to the error message.
 pub(crate) fn why_not_while_running(now: &VmSpec, vcpus: u32) -> String {
     match now.max_vcpus {
         _ if vcpus < now.vcpus => "vCPUs cannot be removed from a running VM".to_owned(),
@@ -52,7 +52,7 @@ pub(crate) fn why_not_while_running(now: &VmSpec, vcpus: u32) -> String {
     }
 }
 
-/// Whether the host's VMM and agent support the VM's vCPUs. The message continues after the host's name.
+/// Whether the host's VMM and agent support the VM's vCPUs. Error messages omit the host's name.
 pub(crate) fn check_host(spec: &VmSpec, host: &Host) -> Result<(), ApiError> {
     let Some(host) = host.spec.as_ref().filter(|_| spec.uses_vcpu_options()) else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What the engine asks of a step.
+//! The interface between the operation engine and a step.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use crate::vms::uuid::uuid_of;
 
 /// The behaviour of a step. No method may scan a table: the engine calls them whenever a subject has changed.
 pub(crate) trait Action {
-    /// Stored in `StoredStep.action`, so it never changes.
+    /// The action's name. It is stored in `StoredStep.action`, so it must never change.
     fn name(&self) -> &'static str;
 
     fn title(&self, step: &StoredStep) -> String;
@@ -22,19 +22,19 @@ pub(crate) trait Action {
         None
     }
 
-    /// Records the object that the step's command has returned. Whatever `examine` reads must become a subject.
+    /// Records the object that the step's command returned. Every object that `examine` reads must become a subject.
     fn bind(&self, state: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize);
 
     fn examine(&self, _state: &State, _operation: &StoredOperation, _step: &StoredStep) -> Status {
         Status::Done
     }
 
-    /// Whether the step only tidies up. It then needs no access of the user, and its failure does not fail the operation.
+    /// Whether the step only cleans up. Such a step needs no user permissions, and cannot fail the operation.
     fn is_clean_up(&self) -> bool {
         false
     }
 
-    /// Who works on the running step, or what it waits for.
+    /// The host that executes the running step, or the reason why the step waits.
     fn work(&self, _state: &State, _step: &StoredStep) -> Work {
         Work::default()
     }
@@ -44,7 +44,7 @@ pub(crate) trait Action {
         step.state()
     }
 
-    /// Whose the object of a finished step is by now.
+    /// Whether the operation still owns the object of a finished step.
     fn claim(&self, _state: &State, _own: &OwnVms, _step: &StoredStep) -> Claim {
         Claim::Own
     }
@@ -54,17 +54,17 @@ pub(crate) trait Action {
         None
     }
 
-    /// For a step that the leader undoes: the refusal that it would get, if that ends by itself.
+    /// For a step that the leader undoes: returns the transient error that undoing it now would cause, if any.
     fn check_undo(&self, _state: &State, _step: &StoredStep) -> Result<(), ApiError> {
         Ok(())
     }
 
-    /// Whether the object of the failed step would wait for ever. It is then undone, even if its kind keeps failed objects.
+    /// Whether the failed step's object would wait forever. The step is then undone even with `keeps_failed`.
     fn is_stranded(&self, _state: &State, _step: &StoredStep) -> bool {
         false
     }
 
-    /// Whether the hosts have finished undoing it.
+    /// Whether the hosts have finished undoing the step.
     fn is_undone(&self, _state: &State, _step: &StoredStep) -> bool {
         true
     }
@@ -72,7 +72,7 @@ pub(crate) trait Action {
     fn layer(&self) -> Layer;
 }
 
-/// The order of undoing: an object goes before those that it may use.
+/// Undo order: an object is removed before the objects that it may depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Layer {
     Vm,
@@ -94,13 +94,13 @@ pub(crate) enum Status {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     Own,
-    /// It was deleted, and its name may be used again.
+    /// The object was deleted, and its name may be used again.
     Gone,
-    /// A VM from outside the operation uses it.
+    /// A VM from outside the operation uses the object.
     Taken,
 }
 
-/// The UUIDs of the VMs that go with an operation. Their use of its objects does not take these from it.
+/// The UUIDs of the VMs that an operation owns. Objects that only these VMs use remain owned by the operation.
 pub(crate) struct OwnVms(BTreeSet<String>);
 
 impl OwnVms {
@@ -115,7 +115,7 @@ impl OwnVms {
     }
 }
 
-/// Where the leader's memory has the progress of a step.
+/// The key under which the leader keeps a step's progress in memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProgressSource {
     /// The ID of a snapshot.
@@ -133,9 +133,9 @@ pub(crate) struct Work {
     pub(crate) host: String,
     pub(crate) progress: Option<ProgressSource>,
     pub(crate) waits_for: Option<Reason>,
-    /// Whether the step fails if this lasts too long.
+    /// Whether the wait has a timeout, after which the step fails.
     pub(crate) is_limited: bool,
-    /// The pools that it waits for.
+    /// The pools that the step waits for.
     pub(crate) pools: Vec<String>,
 }
 
@@ -159,7 +159,7 @@ impl Work {
     }
 }
 
-/// Whether a removal was refused because of work that ends by itself: a restore, a move, or the filling of a volume.
+/// Whether a removal failed for a transient reason: a restore, move or image import in progress.
 pub(crate) fn is_temporary(code: Code) -> bool {
     matches!(
         code,
@@ -171,7 +171,7 @@ pub(crate) fn cancelled(message: String) -> Status {
     Status::Failed(ApiError::new(Code::Cancelled, message).to_reason())
 }
 
-/// The failure with the reason that an object has recorded.
+/// A failed status with the reason that the step's object has recorded.
 pub(crate) fn failed(why: Option<&Reason>) -> Status {
     let unknown = || Reason::from(ApiError::new(Code::Internal, "no reason was recorded"));
     Status::Failed(why.cloned().unwrap_or_else(unknown))
@@ -204,7 +204,7 @@ pub(crate) fn bind_vm(vm: &Vm, operation: &mut StoredOperation, at: usize) {
     operation.steps[at].uuid.clone_from(&spec.uuid);
 }
 
-/// The VM of a step, and not a later one of its name.
+/// The step's VM. The UUID check excludes a newer VM with the same name.
 pub(crate) fn vm_of<'a>(state: &'a State, step: &StoredStep) -> Option<&'a Vm> {
     state.vm(&step.name).filter(|vm| uuid_of(vm) == step.uuid)
 }

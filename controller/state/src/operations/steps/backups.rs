@@ -1,4 +1,4 @@
-//! The steps of backups. `StoredStep.number` is that of the task, which `crate::backups::tasks` describes.
+//! The steps of backups. `StoredStep.number` is the number of the task, which `crate::backups::tasks` describes.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -15,7 +15,7 @@ use crate::operations::conflicts::{Intent, is_free};
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, awaits_commit, job_id, staged};
 use crate::state::{State, host_of, occupies, spec_of};
 
-/// A step whose work is a task.
+/// A step that runs a backup task.
 pub(crate) struct Task {
     name: &'static str,
     title: &'static str,
@@ -71,7 +71,7 @@ impl Action for Task {
         let Some(task) = task_of(state, step) else {
             return Status::Done;
         };
-        // Disks are attached after a migration or a snapshot that has begun meanwhile.
+        // If a migration or snapshot has started meanwhile, attaching the disks waits for it to finish.
         let is_ready = || {
             let vm = state.vm_with_uuid(&task.target);
             vm.is_none_or(|vm| is_free(Intent::AwaitDevices, vm))
@@ -98,14 +98,14 @@ impl Action for Task {
         }
     }
 
-    /// Contents that were committed stay with their VM.
+    /// Restored data that has been committed belongs to its VM and is not undone.
     fn claim(&self, state: &State, _: &OwnVms, step: &StoredStep) -> Claim {
         task_of(state, step).map_or(Claim::Taken, |_| Claim::Own)
     }
 
     fn undo(&self, state: &State, step: &StoredStep) -> Option<Kind> {
         let task = task_of(state, step)?;
-        // A task without a failure of its own has waited too long.
+        // A task without a recorded failure has timed out, so report the reason for its wait.
         let failure = task.failure.clone().or_else(|| self.work(state, step).waits_for);
         Some(Kind::EndBackupTask(EndBackupTask {
             task: task.number,
@@ -118,7 +118,7 @@ impl Action for Task {
     }
 }
 
-/// Gives the filled contents to their VM in one log entry. Access and quotas are checked again.
+/// Assigns the restored volumes to their VM in one log entry. Access and quotas are checked again.
 pub(crate) struct Commit;
 
 impl Action for Commit {
@@ -147,8 +147,8 @@ impl Action for Commit {
     }
 }
 
-/// Like [`Commit`], and then waits until a VM that runs has the disks. They stay in its specification if the hot-plug fails,
-/// as after `AttachDisk`.
+/// Like [`Commit`], then waits until the disks are hot-plugged if the VM is running. As with `AttachDisk`, they stay in
+/// its specification if the hot-plug fails.
 pub(crate) struct Attach;
 
 impl Action for Attach {
@@ -167,7 +167,7 @@ impl Action for Attach {
     fn bind(&self, _: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
         let Some(vm) = &response.vm else { return };
         bind_vm(vm, operation, at);
-        // A copy has another name than planned if a user has taken that one meanwhile.
+        // A copy gets a different name if a user has taken the planned name meanwhile.
         operation
             .subjects
             .retain(|subject| !subject.starts_with("volume/"));

@@ -1,7 +1,7 @@
 //! The objects that a client has created as a part of its operation.
 //!
-//! The engine asks for the claim after every command that concerns the object. So a step gives up its object before a
-//! successor can take the name, and for good once a VM from outside has used it.
+//! The engine checks ownership (`claim`) after every command that affects the object. So a step releases its object
+//! before a new object can reuse the name, and releases it permanently once an outside VM has used it.
 
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
@@ -16,7 +16,7 @@ use crate::state::State;
 use crate::state::dependents::check_image_unused;
 use crate::state::index::VmBy;
 
-/// The steps that a client's calls can be.
+/// The step types available to client-driven operations.
 pub(crate) const CLIENT_STEPS: &[&dyn Action] = &[&NewVm, &NewSnapshot, &NewVolume, &NewNetwork, &NewImage];
 
 fn claim_with<'a>(exists: bool, own: &OwnVms, mut users: impl Iterator<Item = &'a Vm>) -> Claim {
@@ -174,8 +174,8 @@ impl Action for NewNetwork {
 
 /// Images are files on hosts. The leader deletes them, and ends the step with `ReportImageRemoval`.
 ///
-/// The step owns its image from the first byte on, so it is stored as done. `StoredStep.number` is the result of the upload,
-/// or 0 while there is none.
+/// The step owns its image from the start of the upload, so it is stored as done. `StoredStep.number` is the result of
+/// the upload, or 0 while there is none.
 pub(crate) struct NewImage;
 
 impl NewImage {

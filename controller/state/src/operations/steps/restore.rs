@@ -1,4 +1,4 @@
-//! Starting a VM from a snapshot. `StoredStep.number` is that of the restore.
+//! Starting a VM from a snapshot. `StoredStep.number` is the restore's number.
 //!
 //! The commit point is `BeginRestore`: from then on the guest may have run, and nothing is undone. A snapshot without memory
 //! starts no VM; its commit point is the report of its job.
@@ -133,7 +133,7 @@ impl Action for Restore {
         let vm = vm_of(state, step).filter(|vm| is_pending(vm, step))?;
         let name = step.name.clone();
         Some(match vm.restore.as_ref()?.clone {
-            // It takes its volumes along.
+            // Deleting the VM also deletes its volumes.
             true => Kind::DeleteVm(DeleteVm { name }),
             false => Kind::StopVm(StopVm { name }),
         })
@@ -171,7 +171,7 @@ pub(crate) fn clone_request(operation: &StoredOperation) -> Option<&CloneVmReque
     }
 }
 
-/// Why the snapshot has not reached a pool from which the waiting VM can start. Anybody may have begun that move.
+/// The failure of a snapshot move that the waiting VM needs in order to start, whoever requested the move.
 fn failure_of_needed_move<'a>(state: &'a State, step: &StoredStep) -> Option<&'a Reason> {
     let vm = vm_of(state, step).filter(|vm| is_pending(vm, step))?;
     let (_, snapshot) = state.restore_source(vm)?;

@@ -1,6 +1,6 @@
 //! Moving a snapshot. `StoredStep.name` is the snapshot's ID, and `StoredStep.number` that of the move.
 //!
-//! `RestoreVm` may start a move together with its restore. Then both steps run from the start, and the VM waits for this one.
+//! `RestoreVm` may start a move together with its restore. Then both steps run from the start, and the VM waits for the move.
 
 use drover_proto::text::Text;
 use drover_proto::v1::command::Kind;
@@ -47,7 +47,7 @@ impl Action for Move {
     }
 
     fn examine(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Status {
-        // The engine then goes on to that step, and undoes this one. A stranded restore is this step's failure.
+        // If the restore failed, the engine proceeds to it and undoes the move. A stranded restore fails the move.
         let has_restore_failed = (operation.steps.get(1))
             .filter(|restore| !Restore.is_stranded(state, restore))
             .is_some_and(|restore| matches!(Restore.examine(state, operation, restore), Status::Failed(_)));

@@ -51,7 +51,7 @@ impl Action for Take {
         state.snapshot(&step.name).map(deletion)
     }
 
-    /// The removal does not depend on the operation, so that need not wait for a host to return.
+    /// The removal continues without the operation, so the operation need not wait for a host to return.
     fn is_undone(&self, state: &State, step: &StoredStep) -> bool {
         state.snapshot(&step.name).is_none_or(|snapshot| {
             !awaits_removal(snapshot) || state.removal_host(&snapshot.pool, &snapshot.host).is_none()
@@ -63,7 +63,7 @@ impl Action for Take {
     }
 }
 
-/// Deletes a snapshot; as a later step, the one that the first step has taken.
+/// Deletes a snapshot. As a later step, it deletes the snapshot that the first step took.
 pub(crate) struct Delete;
 
 impl Action for Delete {

@@ -1,4 +1,4 @@
-//! Moving volumes for a VM, and attaching one that has arrived.
+//! Steps that move a VM's volumes, and attach a volume after its move.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{CommandResponse, StoredOperation, StoredStep};
@@ -8,7 +8,7 @@ use super::volumes::Move;
 use crate::state::{State, spec_of};
 use crate::vms::uuid::uuid_of;
 
-/// Like [`Move`], but it ends with its VM. It has no volume if none has to move.
+/// Like [`Move`], but ends if its VM is deleted. The step has no volume if nothing needs to move.
 pub(crate) struct MoveDisks;
 
 impl Action for MoveDisks {
@@ -57,7 +57,7 @@ impl Action for MoveDisks {
     }
 }
 
-/// Repeats the `AttachDisk` that has started the operation. [`MoveDisks`] has just found that its VM is still the same.
+/// Reapplies the `AttachDisk` command that started the operation. [`MoveDisks`] has just verified the VM's identity.
 pub(crate) struct Attach;
 
 impl Action for Attach {

@@ -1,5 +1,5 @@
-//! Filling a volume from an image, and moving it. `StoredStep.number` is the ID of the new content. The first volume of
-//! a group stands for all, because their moves end together.
+//! Steps that import an image into a volume or move a volume. `StoredStep.number` is the new content ID. The first
+//! volume of a move group represents the whole group, because its moves end together.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

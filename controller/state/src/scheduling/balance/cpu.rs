@@ -1,15 +1,15 @@
-//! When a host's CPUs are contended, and when they have room for another VM.
+//! Decides whether a host's CPUs are contended, or have capacity for another VM.
 //!
 //! Demand is the CPU time that was used or waited for. A source is judged by its lowest figures and a target by its
-//! highest, and the thresholds are far apart, so that a move does not cause the next one.
+//! highest, and the thresholds are far apart, so that a move does not trigger another move.
 
 use std::collections::BTreeMap;
 
-/// How long contention must last.
+/// Minutes for which CPU contention must last before a VM is moved.
 pub const SUSTAINED_MINUTES: usize = 5;
-/// A host is contended from this wait on, in percent of its CPUs. Some may be idle, if VMs are restricted to others.
+/// CPU wait at which a host is contended, in percent of its CPUs. Some CPUs may be idle if VMs cannot use them.
 const CONTENDED_WAIT_PERCENT: u64 = 10;
-/// Highest demand of a target with the VM, in percent of its CPUs.
+/// Maximum CPU demand of a target after it receives the VM, in percent of its CPUs.
 const TARGET_DEMAND_PERCENT_MAX: u64 = 70;
 
 /// The CPU use of a VM or host during the last [`SUSTAINED_MINUTES`], in thousandths of a CPU.
@@ -39,7 +39,7 @@ impl CpuUse {
     }
 }
 
-/// The measured hosts and VMs. Older agents measure nothing.
+/// CPU measurements of hosts and VMs. Older agents report none.
 #[derive(Clone, Debug, Default)]
 pub struct CpuUses {
     /// Hosts by name.

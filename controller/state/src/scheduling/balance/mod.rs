@@ -1,8 +1,8 @@
 //! Suggests the few migrations that balance the hosts best.
 //!
-//! Each step repairs a placement rule, or else relieves a host with contended CPUs, or else evens out the assigned memory.
-//! A VM that has moved stays for an hour, and does not return for a week. That follows from the stored migrations, so
-//! it holds across elections, whatever is measured.
+//! Each step repairs a placement rule, or else relieves a host with contended CPUs, or else evens out the assigned
+//! memory. A VM that has moved stays for an hour, and does not return for a week. These cooldowns derive from the
+//! stored migrations, so they survive elections and ignore measurements.
 
 mod cpu;
 
@@ -22,19 +22,19 @@ use crate::scheduling::purpose::Purpose;
 use crate::state::{State, forbids_return, host_of, is_committed, is_ended, spec_of};
 use crate::storage::local_pools::has_local_disks;
 
-/// Migrations in one plan.
+/// Maximum number of migrations in one plan.
 const MOVES_MAX: usize = 8;
-/// Hosts are balanced if their loads differ by less, permille.
+/// Minimum difference in memory load at which two hosts are unbalanced, in permille.
 const IMBALANCE_PERMILLE_MIN: u64 = 200;
 /// A VM does not move again within this time.
 const MOVE_COOLDOWN_MS: u64 = 3_600_000;
-/// The same after a migration that did not converge: the busiest VM would be chosen again, and each attempt adds load.
+/// Cooldown after a migration that did not converge. The busiest VM would be chosen again, and each attempt adds load.
 const DIVERGED_COOLDOWN_MS: u64 = 24 * MOVE_COOLDOWN_MS;
-/// Time after a migration until the reports of both hosts show it.
+/// Delay until the CPU measurements of both hosts reflect a migration, in ms.
 const MEASURED_AFTER_MS: u64 = 30_000;
-/// A VM with a lower demand, in thousandths of a CPU, does not relieve its host.
+/// Minimum CPU demand of a VM that is worth moving, in thousandths of a CPU.
 const RELIEF_MILLICORES_MIN: u64 = 100;
-/// Pairs of a busy VM and a target that one search checks, which bounds its time if no target is suitable.
+/// Maximum number of (VM, target) pairs that one search checks. Bounds the search time if no target is suitable.
 const CPU_CANDIDATES_MAX: usize = 20_000;
 
 /// Used and total memory of a host.
@@ -225,7 +225,7 @@ impl Planner {
         vms
     }
 
-    /// Moves the VM that brings the fullest host and a target closest together, if that is worth a migration.
+    /// Plans the move that best evens out memory load between the fullest host and a target, if the gain is enough.
     fn memory_move(&self, loads: &[(String, Load)]) -> Option<BalanceMove> {
         let (from, full) = loads.last()?;
         let mut found: Option<(u64, BalanceMove)> = None;
@@ -237,7 +237,7 @@ impl Planner {
                 }
                 let (after_from, after_to) = (full.without(spec.memory_mib), empty.with(spec.memory_mib));
                 let higher = after_from.permille().max(after_to.permille());
-                // The gain must exceed what the next step would call unbalanced.
+                // The peak load must drop by at least a quarter of the imbalance threshold.
                 let gains = full.permille().saturating_sub(higher) >= IMBALANCE_PERMILLE_MIN / 4;
                 if !gains || found.as_ref().is_some_and(|(least, _)| *least <= higher) {
                     continue;

@@ -6,11 +6,11 @@
 //!                                                  └─ highly available, storage dead for 60 s, room elsewhere ──> restart
 //! ```
 //!
-//! This file tracks the hosts, and `steps` decides for each VM. Times are only in the leader's memory, so an election can
-//! only extend them.
+//! This file tracks the hosts, and `steps` decides for each VM. Timers exist only in the leader's memory, so an
+//! election can only lengthen a wait.
 //!
-//! What it does not do: it cordons nothing, because placement avoids a host for just the VMs that it cannot serve. It moves
-//! no VM back, so a flapping link moves each VM once.
+//! An evacuation cordons no host, because placement already avoids the host for the VMs that it cannot serve. It moves
+//! no VM back, so a flapping link moves each VM only once.
 
 mod steps;
 
@@ -28,29 +28,29 @@ use crate::levels::EVACUATIONS;
 use crate::limits::REASON_BYTES_MAX;
 use crate::state::State;
 
-/// How long a loss, or its end, must last to count, ms. Agents check every 5 s, so by then all affected hosts have reported.
+/// Debounce time for a loss or a recovery, in ms. Agents check every 5 s, so by then all affected hosts have reported.
 pub const SETTLE_MS: u64 = 10_000;
-/// Hosts that one run plans for; they take turns. Each of their VMs may cost a search among all hosts.
+/// Maximum number of hosts per planner run, chosen round-robin. Each of their VMs may cost a search of all hosts.
 const HOSTS_PER_RUN_MAX: usize = 16;
-/// Commands after which a run takes no further host. The leader proposes a limited number at once.
+/// Number of commands after which a planner run skips the remaining hosts. The leader limits its proposals.
 const COMMANDS_PER_RUN: usize = 64;
 
-/// The evacuations of one leader.
+/// The evacuation planner. Its state exists only in the current leader's memory.
 #[derive(Default)]
 pub struct Planner {
     hosts: BTreeMap<String, Outage>,
-    /// By VM.
+    /// Evacuation attempts, by VM name.
     attempts: BTreeMap<String, Attempts>,
     runs: u64,
 }
 
-/// A host that has lost something, or had until recently.
+/// A host's current or recently ended losses of pools and uplinks.
 #[derive(Default)]
 struct Outage {
     losses: BTreeMap<Resource, Loss>,
-    /// When the last loss was seen, or this leader first looked.
+    /// When a loss was last observed, or else when this leader first checked the host.
     seen_ms: u64,
-    /// The last run that planned for the host.
+    /// The number of the last planner run that handled the host.
     last_run: u64,
 }
 
@@ -63,7 +63,7 @@ impl Planner {
         now_ms: u64,
         pools: impl Fn(&str) -> Option<Vec<PoolStatus>>,
     ) -> Vec<Kind> {
-        // Storage and switches go down with the cluster, and nobody knows the majority while most hosts are silent.
+        // Storage and switches go down with the cluster, and the extent of a loss is unknown if most hosts are silent.
         let is_suspended =
             state.shutdown().is_some() || state.recovery().is_some() || state.grace_period().is_some();
         if is_suspended || state.feature_level() < EVACUATIONS {
@@ -75,7 +75,7 @@ impl Planner {
         let mut commands: Vec<Kind> = (self.hosts.iter())
             .filter_map(|(name, outage)| outage.note(state.host(name)?, now_ms))
             .collect();
-        // The VMs' commands rely on the recorded outage.
+        // Commands for VMs require the host's outage to be recorded in the state first.
         let is_due = |name: &str, outage: &Outage| {
             state.host(name).is_some_and(|host| host.outage.is_some())
                 && outage.evacuated(now_ms).next().is_some()
@@ -166,12 +166,12 @@ impl Outage {
             .filter(move |(_, loss)| now_ms >= loss.since_ms + SETTLE_MS)
     }
 
-    /// The losses for which VMs leave.
+    /// The losses that trigger an evacuation: settled, and not widespread.
     fn evacuated(&self, now_ms: u64) -> impl Iterator<Item = (&Resource, &Loss)> {
         self.settled(now_ms).filter(|(_, loss)| !loss.is_widespread)
     }
 
-    /// The command that brings `Host.outage` up to date, if it is not.
+    /// The command that updates `Host.outage`, if it is stale.
     fn note(&self, host: &Host, now_ms: u64) -> Option<Kind> {
         let name = host_name(host);
         let outage = self.describe(name, now_ms);

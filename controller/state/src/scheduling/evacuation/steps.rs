@@ -1,7 +1,7 @@
 //! The next step for each VM of a host that is being evacuated.
 //!
-//! A failed check of a pool does not prove that a guest suffers: its open files outlive a deleted mark, a lazy unmount and a
-//! removed keyring. So a restart needs more evidence: the folder hangs, or the VMM cannot reach Ceph either.
+//! A failed pool check does not prove that a guest is affected: open files survive a deleted pool marker, a lazy
+//! unmount and a removed keyring. So a restart also requires that the folder hangs, or the VMM cannot reach Ceph.
 
 use std::collections::BTreeMap;
 
@@ -29,18 +29,18 @@ use crate::state::index::By;
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
 use crate::vms::checks::priority_rank;
 
-/// How long a guest's storage must be dead before the VM is restarted, ms. Storage servers fail over in less.
+/// How long a guest's storage must be dead before the VM is restarted, in ms. Storage servers fail over faster.
 const RESTART_AFTER_MS: u64 = 60_000;
-/// How long a VMM has to exit after its lease has expired, ms. One that waits for its storage in the kernel may never.
+/// Time for a VMM to exit after its lease has expired, in ms. A VMM blocked on storage in the kernel may never exit.
 const EXIT_MS: u64 = 30_000;
-/// Pause after a refused migration, and after the first aborted one, ms.
+/// Retry delay after a refused migration, and after the first aborted one, in ms.
 const RETRY_MS: u64 = 5_000;
-/// The pause doubles with each abort this often, to about ten minutes: an attempt may slow the guest or pause it.
+/// Maximum number of times that the retry delay doubles, to about ten minutes. Each attempt may slow or pause a guest.
 const DOUBLINGS_MAX: u32 = 7;
 
 /// The uninterrupted loss of one resource by one host.
 pub(super) struct Loss {
-    /// The agent's first description. Later ones may differ in details, and each would be a log entry.
+    /// The agent's first description of the problem. Later ones are ignored, as each change would need a log entry.
     pub(super) problem: String,
     pub(super) is_widespread: bool,
     pub(super) since_ms: u64,
@@ -48,7 +48,7 @@ pub(super) struct Loss {
 }
 
 impl Loss {
-    /// The times begin again when a widespread loss ends: the last host to notice that must not count as alone for long.
+    /// Resets the timers when a widespread loss ends, so that the last host to recover is not evacuated at once.
     pub(super) fn update(known: Option<Self>, problem: &Problem, is_widespread: bool, now_ms: u64) -> Self {
         let known = known.filter(|known| known.is_widespread == is_widespread);
         let mut loss = known.unwrap_or_else(|| Self {
@@ -62,12 +62,12 @@ impl Loss {
     }
 }
 
-/// Keeps the time since which a condition holds.
+/// Records when a condition became true, and clears the time when it is false.
 fn track(since_ms: &mut Option<u64>, holds: bool, now_ms: u64) {
     *since_ms = holds.then(|| since_ms.unwrap_or(now_ms));
 }
 
-/// What was tried for one run.
+/// The evacuation attempts for one run of a VM.
 #[derive(Default)]
 pub(super) struct Attempts {
     epoch: u64,
@@ -79,11 +79,11 @@ pub(super) struct Attempts {
     next_ms: u64,
     /// Why the last migration was refused or aborted.
     obstacle: Option<Reason>,
-    /// The code of the obstacle in the VM's reason. Messages contain amounts that change all the time.
+    /// The obstacle code last recorded in the VM's reason. Messages are not compared: their numbers keep changing.
     noted_code: String,
     disk_problem_since_ms: Option<u64>,
     stopping_since_ms: Option<u64>,
-    /// The host that had room when the restart was planned.
+    /// The host that had capacity when the restart was planned.
     restart_host: Option<String>,
 }
 
@@ -118,7 +118,7 @@ impl Attempts {
         }
     }
 
-    /// A cancelled migration, or the loss of its target, says nothing about the next one.
+    /// Whether an obstacle blocks migration. A cancellation or a lost target does not predict another failure.
     fn cannot_migrate(&self) -> bool {
         let unrelated = [Code::Cancelled, Code::TargetDown].map(Code::as_str);
         self.obstacle
@@ -127,7 +127,7 @@ impl Attempts {
     }
 }
 
-/// A copy of the state in which the VMs that are being restarted use room on their next hosts.
+/// A copy of the state in which the VMs that are being restarted use capacity on their next hosts.
 pub(super) fn with_restarts(state: &State, attempts: &BTreeMap<String, Attempts>) -> State {
     let mut later = state.clone();
     for (name, attempts) in attempts {
@@ -145,12 +145,12 @@ pub(super) struct Steps<'a> {
     pub(super) host: &'a str,
     pub(super) losses: &'a [(&'a Resource, &'a Loss)],
     pub(super) now_ms: u64,
-    /// Whether another host answers, and has none of the losses.
+    /// Whether another host is responsive and has lost none of these resources.
     pub(super) is_target: &'a dyn Fn(&str) -> bool,
 }
 
 impl Steps<'_> {
-    /// `later` is `state` with the commands that were planned so far, because each takes room.
+    /// Plans the commands for the host's VMs. `later` is `state` with the capacity used by commands planned so far.
     pub(super) fn plan(
         &self,
         state: &State,
@@ -164,7 +164,7 @@ impl Steps<'_> {
         // Each VM gets its first attempt before another gets its second.
         let aborts = |vm: &Vm| all.get(&spec_of(vm).name).map_or(0, |attempts| attempts.aborts);
         vms.sort_by_key(|&(vm, _)| (aborts(vm), restart_order(vm)));
-        // Once for the host, because it may cost a search for each waiting VM.
+        // Reserve capacity only once per host, because it may cost a search for each waiting VM.
         if let Some(last) = vms.iter().map(|&(vm, _)| vm).max_by_key(|vm| priority_rank(vm)) {
             *later = reserved_before(later, last);
         }
@@ -268,7 +268,7 @@ impl Steps<'_> {
         let (pool, _) = self
             .pools()
             .find(|(pool, loss)| is_dead(pool, loss) && may_end_run(state, vm, pool))?;
-        // The obstacle of a migration that was only refused may be gone.
+        // If the migration was refused but never attempted, check again: the obstacle may be gone.
         let is_refused = || self.plan_migration(state, vm, "").is_err();
         if !attempts.cannot_migrate() || attempts.aborts == 0 && !is_refused() {
             return None;
@@ -323,7 +323,7 @@ fn is_busy(state: &State, host: &str) -> bool {
     state.migrations.tagged(By::Host, host).len() >= migrations_at_once(state, host)
 }
 
-/// Only on Ceph. Of a file, the VMM reports a full pool or an earlier failed flush, and neither means that the storage is dead.
+/// Whether the VMM reports a disk problem in this Ceph pool. File errors (full pool, failed flush) prove no outage.
 fn has_problem_in(state: &State, vm: &Vm, pool: &str) -> bool {
     let mut devices = vm.devices.iter().flat_map(|devices| &devices.devices);
     state.ceph_pools.contains_key(pool)

@@ -58,7 +58,7 @@ pub(super) fn claims<'a>(
     claims
 }
 
-/// Whether the VM has no run that can be counted on, and the cluster will begin the next without a further request.
+/// Whether the VM has no live run, and the cluster will start it automatically.
 pub(super) fn needs_host(state: &State, vm: &Vm) -> bool {
     vm.desired_running
         && match vm.state() {
@@ -89,7 +89,7 @@ fn is_due(state: &State, vm: &Vm, now_ms: u64) -> bool {
     }
 }
 
-/// The VMs that are about to lose their host: it has fallen silent, or cannot start them.
+/// The VMs that are about to lose their host, because it is unresponsive or cannot start them.
 fn endangered<'a>(state: &'a State, is_responsive: &dyn Fn(&str) -> bool) -> impl Iterator<Item = &'a Vm> {
     // A host that witnesses hear keeps its VMs until somebody fences it.
     let hosts = (state.hosts()).filter(|host| !host.is_heard_by_witnesses() || host.fenced_ms != 0);

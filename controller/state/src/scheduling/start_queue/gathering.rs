@@ -1,6 +1,6 @@
-//! What a VM that fits no host can gain by moving its local volumes.
+//! Decides whether moving its local volumes would let a VM start that currently fits no host.
 //!
-//! The pause after a failed move is derived from the VM's operations, so it outlasts a change of the leader.
+//! The backoff after a failed move is derived from the VM's operations, so it survives a leader change.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{Host, OperationState, StoredOperation, Vm};
@@ -18,16 +18,16 @@ use crate::state::{State, occupies, spec_of};
 use crate::storage::volume_moves::group_of;
 use crate::vms::uuid::uuid_of;
 
-/// The pause after a failed or cancelled move. Each further one doubles it, up to about an hour.
+/// Backoff after a failed or cancelled move, in ms. It doubles with each further failure, up to about an hour.
 pub const GATHERING_PAUSE_MS: u64 = 60_000;
 const DOUBLINGS_MAX: usize = 6;
 
 pub(super) enum Gathering {
     /// The volumes should move to this host.
     Begin(String),
-    /// They are moving to this host.
+    /// The volumes are moving to this host.
     Running(String),
-    /// They stay. The text continues the VM's reason, and may be empty.
+    /// The volumes do not move. The text, possibly empty, is appended to the VM's reason.
     Stay(Text),
 }
 
@@ -67,7 +67,7 @@ pub(super) fn gathering(
     Gathering::Stay(advice(state, vm))
 }
 
-/// The VM's last move, if it did not succeed and its pause has not ended.
+/// The VM's last move, if it did not succeed and its backoff has not expired.
 fn recent_failure<'a>(state: &'a State, vm: &Vm, now_ms: u64) -> Option<&'a StoredOperation> {
     let newest_first = state.operations.find(OperationBy::Vm, uuid_of(vm)).rev();
     let mut failures = newest_first
@@ -99,7 +99,7 @@ fn advice(state: &State, vm: &Vm) -> Text {
     }
 }
 
-/// The fault with `more` at its end, which survives the limit for stored reasons.
+/// Appends `more` to the error, truncating the original message so that the result fits in a stored reason.
 pub(super) fn continued(fault: ApiError, more: Text) -> ApiError {
     if more.full().is_empty() {
         return fault;

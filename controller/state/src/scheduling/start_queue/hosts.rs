@@ -14,8 +14,8 @@ use crate::storage::snapshots::start_purpose;
 use crate::storage::volumes::check_pools;
 use crate::vms::checks::{awaits_first_report, is_highly_available};
 
-/// VMs that boot on a host at a time. Starting all together takes longer, and delays those with a high priority. Restores
-/// may take long, so they do not count.
+/// Maximum number of concurrent boots per host. Starting all VMs together is slower, and delays high-priority VMs.
+/// Restores may take long, so they are not counted.
 pub const BOOTS_AT_ONCE_MAX: usize = 16;
 
 /// The host for a VM.
@@ -24,7 +24,7 @@ pub(super) enum Choice {
     Now(String),
     /// The VM should start on this host, which is busy.
     Later(String),
-    /// The hosts that fit may be dead.
+    /// All suitable hosts are unresponsive and may be down.
     OnlySilentHosts,
 }
 
@@ -36,8 +36,8 @@ pub(super) fn is_free(state: &State, host: &str, is_responsive: &dyn Fn(&str) ->
 /// A way to choose the host for a VM: [`choose`] or [`choose_sparing_groups`].
 pub(super) type Chooser = fn(&State, &Vm, &dyn Fn(&str) -> bool) -> Result<Choice, ApiError>;
 
-/// Like [`choose`], but the VM leaves the waiting members of an affinity group their room if it can start at once on an
-/// equally safe host. Those members can start only on the host of the others.
+/// Like [`choose`], but avoids capacity that the waiting members of an affinity group need, if the VM can start now on
+/// an equally safe host. Those members can start only on their group's host.
 pub(super) fn choose_sparing_groups(
     state: &State,
     vm: &Vm,
@@ -59,7 +59,7 @@ pub(super) fn choose_sparing_groups(
     })
 }
 
-/// Whether the VM would take the room that the waiting members of another affinity group need on the host.
+/// Whether the VM would use the capacity that the waiting members of another affinity group need on the host.
 fn splits_group(state: &State, vm: &Vm, host: &str) -> bool {
     let mut seen = BTreeSet::new();
     let mut members = state
@@ -105,7 +105,7 @@ pub(super) fn choose(
         .collect();
     let takes_group = |host: &str| is_responsive(host) && takes_all(state, vm, &followers, host);
 
-    // All VMs had room where they were, and some can run nowhere else.
+    // After a power cut, prefer the previous host: all VMs fitted there, and some can run nowhere else.
     let own = host_of(vm);
     if vm.ordered_start
         && risk_of(own) == 0
@@ -115,7 +115,7 @@ pub(super) fn choose(
         return Ok(choice(own.to_owned()));
     }
     let Some(best) = select(&takes_group)? else {
-        // A part of the group is better than none of it, and its highly available members matter most.
+        // No host fits the whole group. Start part of it, preferring a host that fits its highly available members.
         let vital: Vec<&Vm> = followers
             .iter()
             .copied()
@@ -137,14 +137,14 @@ pub(super) fn choose(
     if is_free(&best) {
         return Ok(Choice::Now(best));
     }
-    // A host that starts nothing is never busy.
+    // Do not fall back to a riskier host: a broken host that starts no VMs always appears free.
     let other = select(&|host| is_free(host) && takes_group(host))?;
     Ok(other
         .filter(|host| risk_of(host) <= risk_of(&best))
         .map_or(Choice::Later(best), Choice::Now))
 }
 
-/// The other VMs that must share the VM's host, also through the other groups of those that need a host.
+/// The other VMs that must share the VM's host, including transitively through members that need a host.
 fn group_of<'a>(state: &'a State, vm: &'a Vm) -> Vec<&'a Vm> {
     let mut rules: Vec<_> = required_groups(vm).collect();
     let (mut members, mut next) = (BTreeMap::new(), 0);
@@ -189,7 +189,7 @@ pub(super) fn put(later: &mut State, vm: &Vm, host: &str, state: VmState) {
     later.vms.close();
 }
 
-/// Why the start of the VM should be given up on its host without waiting for the deadline, if there is a reason.
+/// The reason to cancel the VM's start on its host before the deadline, if any.
 pub fn start_obstacle(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bool) -> Option<String> {
     let host = state.host(host_of(vm))?;
     if let Err(fault) = check_data_folder(host) {
@@ -203,7 +203,7 @@ pub fn start_obstacle(state: &State, vm: &Vm, is_responsive: &dyn Fn(&str) -> bo
         .filter(|_| boots)
         .map(|why| why.message.clone());
     let obstacle = problem.or_else(|| Some(check_pools(state, spec_of(vm), host).err()?.message))?;
-    // The start may still succeed, so it is given up only for a healthy host.
+    // The start may still succeed, so cancel it only if a healthy host can take the VM.
     let mut later = state.clone();
     for member in group_of(state, vm)
         .into_iter()

@@ -4,11 +4,11 @@
 //!   claims, by priority ──> each takes capacity in a copy of the state ──> starts, or reasons why VMs wait
 //! ```
 //!
-//! A VM that cannot start yet, such as one that waits for a grace period, takes its capacity in the copy too. So no VM of a
-//! lower priority gets it. `claims` lists the VMs, `hosts` chooses a host for one, `room` keeps the copy, and `order`
+//! A VM that cannot start yet, such as one that waits for a grace period, also reserves capacity in the copy, so that no
+//! lower-priority VM gets it. `claims` lists the VMs, `hosts` chooses a host for one, `room` keeps the copy, and `order`
 //! delays lower priorities after a power cut. `gathering` finds a host to which the volumes of a VM can follow it.
 //!
-//! What it does not do: it stops or moves no running VM to make room, and breaks no required placement rule.
+//! The queue never stops or moves a running VM to free capacity, and never breaks a required placement rule.
 
 mod claims;
 mod gathering;
@@ -37,21 +37,21 @@ use crate::storage::snapshots::start_purpose;
 use crate::vms::checks::priority_rank;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 
-/// Further orders that are tried if a VM loses its only hosts to others of its priority. Each costs a whole plan.
+/// Maximum number of reorderings tried if VMs of equal priority take a VM's only hosts. Each costs a whole plan.
 const RETRIES_MAX: usize = 4;
-/// Reservations in one plan; each costs a pass over the hosts. There are more only for a short time, after an election or the
-/// loss of many hosts, and lower priorities then wait. Failed VMs can wait for long, so the excess of those reserves nothing.
+/// Maximum reservations per plan; each costs a scan of the hosts. Exceeded only briefly, after an election or mass host
+/// loss, and lower priorities then wait. Failed VMs may wait long, so beyond the limit they are skipped.
 const RESERVATIONS_MAX: usize = 1_024;
 
-/// What the leader knows beyond the state.
+/// The leader's inputs to the planner that are not in the replicated state.
 pub struct Situation<'a> {
     /// The cluster's time, Unix milliseconds.
     pub now_ms: u64,
-    /// Whether a host has sent a heartbeat lately. The state calls a dead host up until its lease has expired.
+    /// Whether a host has sent a recent heartbeat. The state lists a dead host as up until its lease expires.
     pub is_responsive: &'a dyn Fn(&str) -> bool,
-    /// The problems in the hosts' latest heartbeats, which the state has only later, or not at its feature level.
+    /// Problems from the hosts' latest heartbeats. The state records them later, or never at a low feature level.
     pub problems: &'a BTreeMap<String, Reason>,
-    /// The most starts in one plan.
+    /// Maximum number of starts in one plan.
     pub starts_max: usize,
 }
 
@@ -86,7 +86,7 @@ pub fn plan<'a>(state: &'a State, situation: &Situation<'_>) -> Plan<'a> {
     let mut best = assign(state, &queue, situation, choose);
     let mut displaced = best.displaced.clone();
     let mut fewest = count_by_priority(&queue, &displaced);
-    // Another order does not help the member of a group whose room was taken by a VM of a higher priority.
+    // Reordering does not help an affinity group member whose capacity was taken by a higher-priority VM.
     if displaced
         .iter()
         .any(|at| required_groups(queue[*at].vm).next().is_some())
@@ -130,7 +130,7 @@ fn with_problems(state: &State, situation: &Situation<'_>) -> State {
     let mut state = state.clone();
     for (name, problem) in situation.problems {
         let host = state.hosts.get_mut(name);
-        // `apply` judges by the recorded problem until the next one is in the log.
+        // Keep a recorded problem: `apply` uses it until the new problem is in the log.
         if let Some(host) = host.filter(|host| host.problem.is_none()) {
             host.problem = Some(problem.clone());
         }
@@ -160,7 +160,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, cho
     let (mut room, mut plan) = (Room::new(state), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
     let (mut is_untouched, mut reservations) = (true, 0);
-    // Only a start makes a host busy, so the answer lasts until the next one.
+    // Cached until the next planned start, because only a start makes a host busy.
     let mut has_free_host = None;
     let find_free_host = |later: &State| {
         let mut hosts = later.hosts.keys();
@@ -175,7 +175,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, cho
             plan.waiting.extend(is_due.then_some((vm, fault)));
             continue;
         }
-        // No later VM can start, so this one needs no reservation. The first few get one, to show a lack of capacity.
+        // No later VM can start, so skip the reservation. Earlier VMs still reserve, to reveal missing capacity.
         if is_due && at >= RESERVATIONS_MAX && Some(at) > last_unordered && order.holds(vm) {
             plan.waiting.push((vm, held(vm)));
             continue;
@@ -241,7 +241,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, cho
     plan
 }
 
-/// The reason of a VM that [`StartOrder`] holds.
+/// The reason shown for a VM that [`StartOrder`] delays.
 fn held(vm: &Vm) -> ApiError {
     let message = format!(
         "{} waits until the VMs of a higher priority have started, and for the start delay",

@@ -1,12 +1,12 @@
 //! The order of starts after a power cut or a cluster shutdown. It concerns only VMs with `Vm.ordered_start`.
 //!
-//! Such a VM waits for those of a higher priority:
+//! Such a VM waits for VMs of a higher priority:
 //!
 //! - that have a host and are about to start;
 //! - whose host may still return: during the grace period, and with a start delay for up to [`BOOT_WAIT_MS`];
 //! - that have started less than the start delay ago.
 //!
-//! A VM that fits no host, or whose start has failed, delays nobody.
+//! A VM that fits no host, or whose start has failed, delays no other VM.
 
 use std::cell::OnceCell;
 
@@ -16,13 +16,13 @@ use crate::limits::BOOT_WAIT_MS;
 use crate::state::{State, occupies};
 use crate::vms::checks::{fails_over, has_autostart, priority_rank};
 
-/// The highest priority that others wait for, as a rank; `u8::MAX` for none.
+/// Tracks the highest priority rank that other VMs must wait for; `u8::MAX` if there is none.
 pub(super) struct StartOrder<'a> {
     state: &'a State,
     now_ms: u64,
-    /// Among the VMs that are lost or have started. Computed only if a VM asks, because it can take a pass over all VMs.
+    /// The rank among lost or recently started VMs. Computed lazily, because it can require a scan of all VMs.
     in_state: OnceCell<u8>,
-    /// Among the VMs that were passed to [`StartOrder::note`].
+    /// The rank among the VMs that were passed to [`StartOrder::note`].
     in_plan: u8,
 }
 
@@ -43,7 +43,7 @@ impl<'a> StartOrder<'a> {
             && self.in_plan.min(*self.in_state.get_or_init(|| self.awaited())) < priority_rank(vm)
     }
 
-    /// The plan has found a host for the VM, which `starts` now or later.
+    /// Records that the plan has found a host for the VM. `starts` is true if the VM starts now.
     pub(super) fn note(&mut self, vm: &Vm, starts: bool) {
         let has_delay = self.state.settings.start_delay_ms > 0;
         if vm.ordered_start && (if starts { has_delay } else { !occupies(vm) }) {

@@ -1,7 +1,7 @@
 //! The capacity that is left while a plan is made.
 //!
-//! The reservation of a VM lapses if its host returns. A VM that has found no room behind it then fits after all, unless
-//! smaller VMs of a lower priority have filled the gap. So such a VM closes its host to lower priorities.
+//! A VM's reservation is dropped if its host returns. A VM displaced by that reservation then fits, unless smaller,
+//! lower-priority VMs have taken the capacity. So a displaced VM blocks its candidate host for lower priorities.
 
 use drover_proto::v1::{Vm, VmState};
 
@@ -15,7 +15,7 @@ use crate::vms::checks::priority_rank;
 pub(super) struct Room<'a> {
     /// The state with all starts and reservations so far.
     pub(super) later: State,
-    /// The same without the reservations that may lapse; `None` until there is one.
+    /// Like `later`, but without tentative reservations. `None` until the first tentative reservation.
     certain: Option<State>,
     /// The VMs of the current priority that fit only into `certain`, with their hosts.
     next_in_line: Vec<(&'a Vm, String)>,
@@ -30,7 +30,7 @@ impl<'a> Room<'a> {
         }
     }
 
-    /// Must precede the choice of a host for `vm`.
+    /// Reserves capacity for displaced VMs of a higher priority. Call it before choosing a host for `vm`.
     pub(super) fn turn_to(&mut self, vm: &Vm) {
         let is_higher = |(other, _): &(&Vm, String)| priority_rank(other) < priority_rank(vm);
         if self.next_in_line.first().is_some_and(is_higher) {
@@ -42,7 +42,7 @@ impl<'a> Room<'a> {
 
     /// Gives the VM capacity on the host. Unless the VM `starts`, it does not count as a boot.
     pub(super) fn take(&mut self, Claim { vm, is_due }: Claim<'_>, host: &str, starts: bool) {
-        // A failed VM is certain to start after its pause.
+        // A failed VM is certain to start after its backoff.
         if !is_due && vm.state() != VmState::Failed {
             self.certain.get_or_insert_with(|| self.later.clone());
         } else if let Some(certain) = &mut self.certain {
@@ -56,7 +56,7 @@ impl<'a> Room<'a> {
         put(&mut self.later, vm, host, state);
     }
 
-    /// The VM fits no host because of the VMs before it.
+    /// Records that the VM fits no host because of earlier VMs in the queue.
     pub(super) fn note_displaced(&mut self, Claim { vm, is_due }: Claim<'a>) {
         let Some(certain) = &mut self.certain else {
             return;

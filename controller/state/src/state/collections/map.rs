@@ -121,7 +121,7 @@ impl<K: Ord + Clone, V: Clone> Map<K, V> {
         self.0.insert_mut(key, Box::new(value));
     }
 
-    /// Inserts a value, and drops the first ones beyond `len_max`.
+    /// Inserts a value, then evicts the lowest keys until at most `len_max` entries remain.
     pub(crate) fn push(&mut self, key: K, value: V, len_max: usize) {
         self.insert(key, value);
         while let Some((first, _)) = self.0.first().filter(|_| self.len() > len_max) {
@@ -165,7 +165,7 @@ mod tests {
     use super::Map;
 
     #[test]
-    fn the_stack_that_an_insertion_needs_does_not_multiply_the_size_of_the_value_by_the_depth() {
+    fn inserting_large_values_does_not_overflow_small_stack() {
         let fill = || {
             let mut map = Map::default();
             for key in 0..5_000 {

@@ -1,4 +1,4 @@
-//! Containers whose copies cost the same at any size. So readers work on a copy of the state, and never block `apply`.
+//! Containers that clone in constant time. So readers work on a copy of the state, and never block `apply`.
 
 mod map;
 mod table;
@@ -15,7 +15,7 @@ pub(crate) use self::table::{Row, Table, Tag};
 pub(crate) struct CopyOnWrite<T>(Arc<T>);
 
 impl<T> CopyOnWrite<T> {
-    /// Whether neither was borrowed for a change since one was copied from the other.
+    /// Whether both values still share one allocation: neither was mutably borrowed since the clone.
     pub(crate) fn is_shared_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }

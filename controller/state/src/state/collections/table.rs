@@ -1,7 +1,7 @@
 //! A map that keeps an index of its rows, and records which of them were changed.
 //!
-//! No caller has to maintain the index. `get_mut` hands a row out, so at most one row, the *open* one, may differ from the index.
-//! The next change of another row closes it. A query in between uses a corrected copy of the index.
+//! The index is maintained automatically. It may be stale for one row only, the *open* row that `get_mut` last
+//! returned. Changing another row closes that row. Until then, queries use a corrected copy of the index.
 
 use std::borrow::{Borrow, Cow};
 use std::collections::BTreeSet;
@@ -10,14 +10,14 @@ use std::ops::Deref;
 
 use super::Map;
 
-/// A property by which a row is found: its kind, a name, and a number by which the rows are sorted.
+/// An index key of a row: its kind, a name, and a number by which the matching rows are sorted.
 pub(crate) type Tag<'a, By> = (By, &'a str, u64);
 
 /// The value of a [`Table`].
 pub(crate) trait Row: Clone + PartialEq {
-    /// The kinds of its tags.
+    /// The kinds of index keys for this row type.
     type By: Copy + Ord + Debug;
-    /// Figures about all rows.
+    /// Aggregates over all rows.
     type Totals: Clone + Default + PartialEq + Debug;
 
     fn tags(&self) -> Vec<Tag<'_, Self::By>>;
@@ -26,7 +26,7 @@ pub(crate) trait Row: Clone + PartialEq {
     fn count(_totals: &mut Self::Totals, _old: Option<&Self>, _new: Option<&Self>) {}
 }
 
-/// Numbers and keys of the rows with one tag.
+/// The sort numbers and keys of all rows with a given tag.
 type Tagged<K> = Map<(u64, K), ()>;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -64,7 +64,7 @@ pub(crate) struct Table<K: Ord, V: Row> {
     open: Option<(K, Map<K, V>)>,
     /// The keys that the current command may have changed.
     changed: BTreeSet<K>,
-    /// The same for the earlier commands of a batch.
+    /// The keys that earlier commands of the batch may have changed.
     changed_earlier: BTreeSet<K>,
 }
 
@@ -201,7 +201,7 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
         self.changed.iter()
     }
 
-    /// Counts a row among the [`Self::changed_keys`], because something that refers to it has changed.
+    /// Adds a row to [`Self::changed_keys`], because an object that refers to it has changed.
     pub(crate) fn touch(&mut self, key: K) {
         self.changed.insert(key);
     }

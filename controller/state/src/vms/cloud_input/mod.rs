@@ -1,11 +1,11 @@
-//! What users give a VM for cloud-init, checked as cloud-init reads it and put right where its meaning is clear.
+//! Validates cloud-init input the way cloud-init parses it, and fixes mistakes whose intent is clear.
 //!
 //! ```text
 //!   request ──> prepare (here, with a YAML parser) ──> log ──> apply (sizes and first lines only, see `cloud`)
 //! ```
 //!
 //! `apply` must not use this module: members of different versions apply the same entries, and the next version of a
-//! parser may accept others. Messages never contain user data, because it may hold secrets.
+//! parser may accept different input. Messages never contain user data, because it may hold secrets.
 
 mod ssh_key;
 mod yaml;
@@ -22,8 +22,8 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 const MIME_HEADER_BYTES: usize = 4096;
 const TEMPLATE: &str = "## template: jinja";
 
-/// Below this feature level a controller of the first release may have stored a request as it came. A repetition must be
-/// equal to it, so the request is only checked.
+/// Feature level from which requests are normalized. Below it they are only validated: a first-release controller may
+/// have stored a request unmodified, and a retry must match the stored request.
 pub const REWRITES: u32 = 1;
 
 /// Headers of user data. cloud-init ignores their case and blank lines before them.
@@ -39,14 +39,14 @@ const HEADERS: [(&str, Format); 9] = [
     ("MIME-Version:", Format::Mime),
 ];
 
-/// What follows a header.
+/// The format of the user data after its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
     /// YAML with a mapping at the top level.
     Config,
     /// YAML with a list at the top level.
     Archive,
-    /// A message with parts, which are not checked.
+    /// A multipart MIME message. Its parts are not validated.
     Mime,
     /// Anything else.
     Text,
@@ -54,11 +54,11 @@ enum Format {
 
 /// Checks the cloud-init options of a VM and brings them into the form that cloud-init reads.
 ///
-/// Removes byte order marks, Windows line ends and blank lines at the beginning, and writes SSH keys with single blanks.
-/// A second call changes nothing, so a request may pass several controllers.
+/// Removes byte order marks, Windows line ends and blank lines at the beginning, and writes SSH keys with single
+/// blanks. Idempotent, so a request may pass through several controllers.
 ///
 /// # Errors
-/// `invalid_argument`, by field, with the line and character, the cause and the remedy.
+/// `invalid_argument`, naming the field, with the line and character, the cause and the remedy.
 pub fn prepare(spec: Option<&mut VmSpec>) -> Result<(), ApiError> {
     let Some(cloud) = spec.and_then(|spec| spec.cloud_init.as_mut()) else {
         return Ok(());
@@ -139,7 +139,7 @@ fn user_data(data: &[u8]) -> Result<Vec<u8>, String> {
     Ok(clean.into_bytes())
 }
 
-/// Whether a first line announces a Jinja template. cloud-init finds it only in one spelling.
+/// Whether a first line announces a Jinja template. cloud-init itself recognizes only one spelling.
 fn is_template(line: &str) -> bool {
     let words = line.strip_prefix("##").map(str::to_ascii_lowercase);
     let kind = words
@@ -148,7 +148,7 @@ fn is_template(line: &str) -> bool {
     kind.is_some_and(|kind| kind.trim() == "jinja")
 }
 
-/// Replaces Windows line ends if the first line has one; a program's name would end with a carriage return.
+/// Converts CRLF to LF if the first line ends in CRLF. Otherwise a script's interpreter name would end with a CR.
 fn unix_lines(text: &str) -> String {
     let first = text.split('\n').next().unwrap_or_default();
     if first.ends_with('\r') {
@@ -158,7 +158,7 @@ fn unix_lines(text: &str) -> String {
     }
 }
 
-/// Refuses another kind of top level. An empty document is none: it configures nothing.
+/// Rejects a document whose top-level node is not of the expected kind. An empty document is accepted.
 fn expect_root(outline: &Outline, expected: &Node, description: &str) -> Result<(), String> {
     match &outline.root {
         Some((node, (line, character))) if node != expected => Err(format!(
@@ -214,7 +214,7 @@ fn check_network_version(outline: &Outline) -> Result<(), String> {
     }
 }
 
-/// The keys of all entries, one each. An entry may be a whole file.
+/// Splits the entries into individual SSH keys. An entry may be a whole file.
 fn ssh_keys(entries: &[String]) -> Result<Vec<String>, ApiError> {
     let refuse = |message: String| Err(invalid(SSH_KEYS, message));
     let mut keys = Vec::new();

@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 const RSA_BITS_MIN: usize = 1024;
 const COPY: &str = "copy the whole line of the .pub file";
 
-/// A field of a key, after its type. Each has its length before it.
+/// A length-prefixed field of a key blob, after the key type.
 #[derive(Clone, Copy, Debug)]
 enum Part {
     /// The name of a curve.
@@ -56,7 +56,7 @@ const TYPES: [(&str, Option<&[Part]>); 16] = [
     ("ssh-xmss-cert-v01@openssh.com", None),
 ];
 
-/// What is wrong with a file that is no list of public keys; the message has nothing of its content.
+/// An error message if the text is a private key or in another key format. The message never quotes the text.
 pub(super) fn other_format(text: &str) -> Option<&'static str> {
     if text.contains("PRIVATE KEY") || text.contains("PuTTY-User-Key-File") {
         return Some("this is a private key, expected the public key from the .pub file");
@@ -68,7 +68,7 @@ pub(super) fn other_format(text: &str) -> Option<&'static str> {
 /// Checks a key and separates its fields by single blanks.
 ///
 /// # Errors
-/// The character, the cause and the remedy.
+/// A message with the character position, the cause and the remedy.
 pub(super) fn clean(line: &str) -> Result<String, String> {
     let line = line.trim();
     if let Some(at) = line.find(|char: char| char.is_control() && char != '\t') {
@@ -108,18 +108,18 @@ pub(super) fn clean(line: &str) -> Result<String, String> {
     Ok(filled.join(" "))
 }
 
-/// The first word, and what follows the blanks after it.
+/// Splits the text into its first word and the rest, without the whitespace between them.
 fn split_word(text: &str) -> (&str, &str) {
     let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
     (word, rest.trim_start())
 }
 
-/// Number of the character at a byte offset, from 1.
+/// The 1-based character position of a byte offset.
 fn character(line: &str, offset: usize) -> usize {
     line.char_indices().take_while(|(at, _)| *at < offset).count() + 1
 }
 
-/// Whether a word is or wants to be a key type. No option begins like one.
+/// Whether a word looks like a key type, valid or not. No key option has any of these prefixes.
 fn is_type(word: &str) -> bool {
     ["ssh-", "ecdsa-", "sk-"]
         .iter()
@@ -184,13 +184,13 @@ fn check_blob(blob: &[u8], name: &str, parts: Option<&[Part]>) -> Result<(), Str
     Err(format!("the key has {} bytes too many; {COPY}", rest.len()))
 }
 
-/// A field with its length in four bytes before it, and what follows.
+/// Splits off a field with a four-byte length prefix. Returns the field and the remaining bytes.
 fn split_field(blob: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = blob.split_first_chunk::<4>()?;
     rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)
 }
 
-/// Bits of a number without its leading zeros.
+/// The bit length of a big-endian number, without leading zeros.
 fn bits(number: &[u8]) -> usize {
     let zeros = number.iter().take_while(|byte| **byte == 0).count();
     let first = number.get(zeros).map_or(0, |byte| byte.leading_zeros() as usize);

@@ -52,7 +52,7 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, ApiError>, field: &str, 
 }
 
 #[test]
-fn user_data_as_people_save_it_becomes_what_cloud_init_reads() {
+fn user_data_header_bom_and_line_endings_are_normalized() {
     for (given, stored) in [
         ("\n \r\n#cloud-config\na: b\n", "#cloud-config\na: b\n"),
         ("\u{feff}#cloud-config\na: b\n", "#cloud-config\na: b\n"),
@@ -96,7 +96,7 @@ fn yaml_that_cloud_init_reads_is_accepted_unchanged() {
 }
 
 #[test]
-fn user_data_that_cloud_init_would_ignore_is_refused_with_its_place_and_a_remedy() {
+fn invalid_user_data_is_rejected_with_position_and_remedy() {
     let refused = |data: &[u8], expected: &str| assert_refused(with_user_data(data), USER_DATA, expected);
     refused(
         b"#cloud-config\nhostname: k\xfcche\n",
@@ -154,7 +154,7 @@ fn user_data_that_cloud_init_would_ignore_is_refused_with_its_place_and_a_remedy
 }
 
 #[test]
-fn hostile_yaml_costs_little() {
+fn deep_nesting_and_alias_bombs_do_not_exhaust_yaml_parser() {
     let nested = format!("#cloud-config\na: {}", "[".repeat(15_000));
     assert_refused(with_user_data(nested), USER_DATA, "line 2");
     let mut aliases = "#cloud-config\na0: &a0 [x]\n".to_owned();
@@ -166,7 +166,7 @@ fn hostile_yaml_costs_little() {
 }
 
 #[test]
-fn a_network_configuration_has_a_version_that_cloud_init_knows() {
+fn network_config_requires_supported_version() {
     for good in [
         "version: 2\nethernets: {}\n",
         "network:\n  version: 2\n  ethernets:\n    eth0:\n      dhcp4: true\n",
@@ -309,7 +309,7 @@ proptest! {
     }
 
     #[test]
-    fn a_key_that_lost_its_end_is_refused(length in 0..68_usize) {
+    fn truncated_ssh_key_is_rejected(length in 0..68_usize) {
         let key = ed25519();
         prop_assert_eq!(key.len(), 68);
         let line = format!("ssh-ed25519 {} ana", &key[..length]);
@@ -317,14 +317,14 @@ proptest! {
     }
 
     #[test]
-    fn any_line_is_refused_or_has_a_form_that_stays(line in "(ssh-rsa |no-pty |\"|\\\\|[ -~\t]|\\PC){0,60}") {
+    fn ssh_key_normalization_is_idempotent(line in "(ssh-rsa |no-pty |\"|\\\\|[ -~\t]|\\PC){0,60}") {
         if let Ok(key) = ssh_key::clean(&line) {
             prop_assert_eq!(ssh_key::clean(&key), Ok(key.clone()));
         }
     }
 
     #[test]
-    fn a_second_controller_changes_nothing(
+    fn user_data_normalization_is_idempotent(
         data in "[\u{feff}\n]{0,2}(#cloud-config|#!/bin/sh|## Template: jinja)\r?\n([a-c]: |- |[\\[\\]{}\"'#&*!|>%@\t\r\n ]|\\PC){0,40}",
     ) {
         if let Ok(first) = with_user_data(data) {

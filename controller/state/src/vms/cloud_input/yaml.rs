@@ -1,4 +1,4 @@
-//! Checks YAML by the rules of cloud-init's parser, and tells what is at its top.
+//! Checks YAML by the rules of cloud-init's parser, and returns an outline of its top levels.
 //!
 //! cloud-init reads YAML with PyYAML, which is stricter than YAML 1.2: no tabs between words, no unknown tags, no
 //! lists as keys, one document. The parser here only reports events: aliases are never expanded, and it limits the
@@ -8,10 +8,10 @@ use std::ops::Range;
 
 use granit_parser::{ErrorKind, Event, Parser, ScalarStyle, ScanError, Tag};
 
-/// Line and character, both from 1.
+/// Line and character position, both 1-based.
 pub(super) type Position = (usize, usize);
 
-/// Values below more keys are not in the outline.
+/// Maximum key depth of the values recorded in the outline.
 const OUTLINE_DEPTH: usize = 2;
 /// Tags that PyYAML's safe loader knows.
 const TAGS: [&str; 12] = [
@@ -32,7 +32,7 @@ const NO_BREAK_SPACE: char = '\u{a0}';
 const TAB: &str = "a tab, where cloud-init allows only spaces; replace it";
 const NO_BREAK: &str = "a no-break space, where YAML needs a normal one; replace it";
 
-/// A value, without what is in it.
+/// A YAML node, without its children.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Node {
     /// A mapping.
@@ -48,7 +48,7 @@ pub(super) enum Node {
 }
 
 impl Node {
-    /// What the node is, for messages.
+    /// The node's kind, for error messages.
     pub(super) fn description(&self) -> &'static str {
         match self {
             Self::Mapping => "a mapping",
@@ -67,7 +67,7 @@ impl Node {
     }
 }
 
-/// The top of a document.
+/// The top levels of a YAML document.
 #[derive(Debug, Default)]
 pub(super) struct Outline {
     /// The top level, unless the document is empty.
@@ -76,7 +76,7 @@ pub(super) struct Outline {
 }
 
 impl Outline {
-    /// The value below these keys. As in PyYAML, the last one counts if a key repeats.
+    /// The value at this key path. As in PyYAML, the last value wins if a key repeats.
     pub(super) fn value(&self, path: &[&str]) -> Option<(&Node, Position)> {
         let found = self.values.iter().rev().find(|(keys, ..)| keys == path);
         found.map(|(_, node, at)| (node, *at))
@@ -231,8 +231,8 @@ fn stray_tab(text: &str, verbatim: &[Range<usize>]) -> Option<usize> {
     None
 }
 
-/// A tab or no-break space in the indentation of the last two of these lines that are not blank: the parser may notice
-/// it only in the next line.
+/// Finds a tab or no-break space in the indentation of the last two non-blank lines up to line `lines`. Two lines are
+/// checked because the parser may report the error one line late.
 fn wrong_indentation(text: &str, lines: usize, verbatim: &[Range<usize>]) -> Option<String> {
     let mut start = 0;
     let mut found = Vec::new();
@@ -273,7 +273,7 @@ fn explain(text: &str, verbatim: &[Range<usize>], error: &ScanError) -> String {
     problem(at, &format!("{}; {remedy}", error.kind()))
 }
 
-/// Line and character of a byte offset, both from 1.
+/// The 1-based line and character position of a byte offset.
 pub(super) fn position(text: &str, offset: usize) -> (usize, usize) {
     let before = text.get(..offset).unwrap_or(text);
     let line = before.matches('\n').count() + 1;
