@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_that_daylight_saving_skips_runs_after_the_gap() {
+    fn backup_scheduled_in_a_daylight_saving_gap_runs_after_the_gap() {
         let mut stored = policy("Europe/Berlin", "02:30", &[], "2027-03-27T00:00");
         assert_eq!(
             runs(&mut stored, "2027-03-27T00:00", "2027-03-30T00:00"),
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_a_year_behind_for_an_hour_repeats_no_run() {
+    fn backup_is_not_repeated_after_the_clock_was_a_year_behind() {
         let mut stored = policy("UTC", "02:00", &[], "2027-01-01T00:00");
         assert_eq!(runs(&mut stored, "2027-01-01T00:00", "2027-01-01T03:00").len(), 1);
         assert!(runs(&mut stored, "2026-01-01T12:00", "2026-01-01T13:00").is_empty());
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_a_year_ahead_suppresses_no_run() {
+    fn backups_run_on_schedule_after_the_clock_was_a_year_ahead() {
         let mut stored = policy("UTC", "02:00", &[], "2027-01-01T12:00");
         assert_eq!(runs(&mut stored, "2028-01-01T12:00", "2028-01-01T13:00").len(), 1);
         assert_eq!(

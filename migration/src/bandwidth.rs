@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_change_keeps_the_delay_of_charged_bytes() {
+    fn token_bucket_applies_a_new_rate_only_to_later_bytes() {
         let mut bucket = TokenBucket::new(MIB);
         assert_eq!(bucket.wait(Duration::ZERO, MIB), Duration::ZERO);
         bucket.set_rate(10 * MIB);

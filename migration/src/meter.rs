@@ -82,7 +82,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn a_handshake_is_not_reported_as_a_rate() {
+    fn reported_rate_is_zero_for_a_handshake_sized_transfer() {
         assert_eq!(reported_rate(90, Duration::ZERO), 0);
         assert_eq!(reported_rate(MIB, Duration::from_millis(500)), 2 * MIB);
     }

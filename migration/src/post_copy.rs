@@ -440,7 +440,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(32))]
 
         #[test]
-        fn only_new_missing_pages_are_declared(
+        fn add_missing_announces_only_newly_missing_pages(
             known in prop::collection::btree_set(0..PAGES, 0..20),
             written in prop::collection::btree_set(0..PAGES, 0..20),
         ) {
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn awaited_pages_are_requested_again_before_the_others() {
+    fn faulted_pages_are_requested_first_also_on_retry() {
         let (now, mut pages) = (
             Duration::ZERO,
             MissingPages::new(Duration::ZERO, PageSet::full(4)),

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_reboots_only_after_answering_a_later_heartbeat() {
+    fn reboot_ends_the_run_only_after_a_newer_heartbeat_is_answered() {
         let mut reboots = waiting();
         for earlier_or_the_keepers in [Some(99), None] {
             answered(&mut reboots, earlier_or_the_keepers);

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_total_of_a_post_copy_lasts_until_the_last_page() {
+    fn receipt_total_time_includes_the_post_copy_phase() {
         let (ready_at, ms) = (Instant::now(), Duration::from_millis);
         let received = Received {
             receipt: Receipt {

@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lower_and_a_higher_epoch_are_refused_alike() {
+    fn grant_rejects_a_mismatched_epoch() {
         let mut permission = RunPermission::new_cold_start(EPOCH);
         for epoch in [EPOCH - 1, EPOCH + 1] {
             assert_eq!(
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_revision_renews_the_lease_but_cannot_waive_it() {
+    fn grant_with_an_older_revision_cannot_disable_the_lease() {
         let revised = |deadline, without_lease, revision| GrantRequest {
             lease_revision: Some(revision),
             ..grant(EPOCH, deadline, without_lease)
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_revision_imposes_a_lease_despite_an_earlier_deadline() {
+    fn grant_with_a_newer_revision_reenables_the_lease() {
         let revised = |deadline, without_lease, revision| GrantRequest {
             lease_revision: Some(revision),
             ..grant(EPOCH, deadline, without_lease)

@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn the_seal_waits_for_a_lease_and_fails_when_the_vm_ends() {
+    fn sealing_a_snapshot_fails_after_the_vm_has_ended() {
         let mut snapshots = Snapshots::default();
         snapshots.begin("s1").unwrap();
         snapshots.pause().unwrap();

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn same_guest_requires_committed_hand_overs() {
+    fn is_same_guest_requires_a_committed_migration_for_each_epoch() {
         use MigrationPhase::{Aborted, Committed, Done, PostCopy};
         let migrations = [migration(5, Committed), migration(4, Done), migration(3, Aborted)];
         assert!(is_same_guest(&[migration(2, PostCopy)], 1, 2));

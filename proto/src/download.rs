@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn attempts_without_data_are_limited() {
+    fn download_retries_without_progress_are_limited() {
         let mut progress = begun();
         for _ in 0..2 {
             let attempts = (0..100).take_while(|_| progress.on_interruption(Interruption::stalled()).is_ok());

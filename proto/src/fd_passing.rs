@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_round_trips() {
+    fn every_message_kind_round_trips() {
         for (kind, _) in Kind::ALL {
             let message = encode(kind, "/pool/vol/data.raw");
             assert_eq!(decode(&message), Ok((kind, "/pool/vol/data.raw")));

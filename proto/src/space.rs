@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_that_leaves_exactly_the_reserve_fits() {
+    fn space_check_accepts_a_copy_that_leaves_exactly_the_reserve() {
         let space = Space::new(20 * GIB, 600 * MIB);
         assert_eq!(space.check(88 * MIB), Ok(()));
         assert_eq!(
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn one_copy_stops_just_above_the_reserve_and_rarely_measures() {
+    fn space_guard_stops_a_copy_just_above_the_reserve() {
         let free = Cell::new(GIB);
         let measurements = fill(&[Guard::for_copy()], &free);
         assert!(measurements < 100, "{measurements}");
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn concurrent_copies_keep_full_reserve_and_guests_keep_half() {
+    fn space_guard_stops_copies_at_the_reserve_and_guests_at_half_of_it() {
         let free = Cell::new(GIB + 20 * MIB);
         fill(&[(); 16].map(|()| Guard::for_copy()), &free);
         assert!((512 * MIB..528 * MIB).contains(&free.get()), "{free:?}");

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_request_from_async_code_gets_its_response() {
+    async fn http_client_works_inside_an_async_runtime() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut request = HttpRequest::default();
         *request.uri_mut() = format!("http://{}/", listener.local_addr().unwrap())

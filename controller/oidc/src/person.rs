@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_found_in_the_shapes_that_providers_use() {
+    fn groups_are_parsed_from_array_string_object_and_nested_claims() {
         for (name, claims) in [
             ("groups", json!({"groups": ["ops", 7]})),
             ("groups", json!({"groups": "ops"})),

@@ -135,7 +135,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster};
 
     #[test]
-    fn a_bmc_is_checked_hourly_sooner_after_a_failure_and_never_with_rejected_credentials() {
+    fn bmc_check_interval_depends_on_the_last_result() {
         let mut state = cluster();
         apply(
             &mut state,

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bmc_that_may_have_restarted_gets_the_command_again() {
+    fn power_off_command_is_resent_after_a_bmc_failure() {
         let mut evidence = Evidence::default();
         evidence.on_reading(at(0), &on());
         evidence.on_accepted(at(1));

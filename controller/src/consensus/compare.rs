@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_run_another_program_are_not_compared() {
+    fn state_digests_of_different_builds_are_not_compared() {
         let (new, old) = (own_program(), 7);
         let (leader, _) = digests_of(old);
         leader.note(100, b"another wording", 3);

@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_needs_a_majority_of_each_configuration() {
+    fn leader_confirmation_needs_a_majority_of_each_configuration() {
         let sent = Instant::now();
         let confirmed = |configs: &[[u64; 3]], rounds: &[(u64, u64)]| {
             let membership = Membership::new(configs.iter().map(|ids| (*ids).into()).collect(), ());
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn confirm_ignores_earlier_rounds_and_other_votes() {
+    fn leader_confirmation_ignores_earlier_rounds_and_other_terms() {
         let (rounds, vote) = (Rounds::default(), Vote::new_committed(2, 1));
         let earlier = rounds.want();
         let mut waiting = Box::pin(rounds.confirm(vote));

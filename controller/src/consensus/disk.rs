@@ -170,7 +170,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_recent_and_much_faster_write_outpaces_the_leader() {
+    fn disk_counts_as_faster_than_leaders_only_after_a_recent_fast_write() {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let outpaces = |begun, took, pending: &[u64]| {
             let writes = Writes {

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_continues_the_time_of_a_member_that_kept_running() {
+    fn new_leader_adopts_the_log_time_of_a_running_member() {
         assert_eq!(first_day(5, 7, 30), 7);
     }
 

@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn non_empty_peer_never_seen_empty_indicates_an_existing_cluster() {
+    fn new_member_detects_an_existing_cluster_from_a_peer_with_data() {
         let newcomer = Newcomer::new(false, Formation::default());
         assert!(!newcomer.on_recall_response(&peer(2), answer(true)));
         assert!(!newcomer.on_recall_response(&peer(2), answer(false)));
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_member_adopts_only_a_group_id_proposed_by_an_empty_peer() {
+    fn new_member_accepts_only_a_formation_id_from_another_new_member() {
         let newcomer = Newcomer::new(false, Formation::default());
         newcomer.add_empty_peer(1, 7);
         newcomer.add_empty_peer(3, 8);

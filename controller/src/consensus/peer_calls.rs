@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn another_voter_completes_the_quorum_if_a_supporter_hangs() {
+    fn election_ends_without_waiting_for_a_hung_voter() {
         let three = [[1, 2, 3]];
         assert!(ends(&three, None, Some(Ballot::Granted)));
         assert!(ends(&three, Some(Ballot::Granted), None));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn denied_vote_is_final_only_from_a_supporter_or_with_a_higher_vote() {
+    fn denied_vote_is_classified_as_refusal_or_abstention() {
         let refusal = |term, is_supporter| {
             let answer = v1::VoteResponse {
                 vote: Some(wire::vote_to_proto(&Vote::new(term, 3))),

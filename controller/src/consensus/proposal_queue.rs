@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hand_over_does_not_wait_for_routine_entries() {
+    fn hand_over_command_bypasses_queued_routine_commands() {
         let now = Instant::now();
         let mut queue = queue(now);
         assert_eq!(queue.take(in_flight(0, 2), now), Some((HandOver, vec!["commit"])));
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_commands_are_written_after_queued_hand_overs_on_timeout() {
+    fn queue_flushes_all_held_commands_after_the_hold_timeout() {
         let now = Instant::now();
         let mut queue = queue(now);
         queue.push(Routine, "later", now + HOLD_MAX / 2);

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heartbeats_are_regular_for_one_window_after_a_change_and_then_rare() {
+    fn heartbeat_rate_drops_while_the_log_is_idle() {
         let (mut now, step) = (Instant::now(), Duration::from_millis(100));
         let mut quiet = Quiet::new(10 * step, now);
         let mut count = |quiet: &mut Quiet, index| {

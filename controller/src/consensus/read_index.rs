@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn callers_share_the_round_that_begins_after_they_called() {
+    async fn concurrent_reads_share_the_next_read_index_round() {
         let Stage { rounds, begun, ends } = stage();
         let call = || {
             let rounds = rounds.clone();

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_receipt_goes_into_the_histograms() {
+    fn finished_migration_is_recorded_in_the_histograms() {
         let finished = MigrationCounters::default();
         let mut done = Migration {
             receipt: Some(drover_proto::v1::Receipt {

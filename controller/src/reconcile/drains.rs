@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stuck_vm_gets_another_attempt_when_its_policy_changes() {
+    fn drain_retries_a_stuck_vm_when_its_migration_policy_changes() {
         let mut state = draining(&[("web", 100)], OnStuck::Wait);
         let level = MIGRATION_POLICIES;
         apply(&mut state, Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_vm_does_not_block_the_return_after_maintenance() {
+    fn failed_vm_does_not_block_restoring_a_drained_host() {
         let mut state = draining(&[("web", 100)], OnStuck::Fail);
         let step = |state: &mut State, unix_ms| {
             let next = Drains.plan(state, at(unix_ms)).remove(0);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guest_that_ignores_its_restart_is_shut_down_by_the_drain() {
+    fn drain_stops_a_guest_that_ignores_a_restart_request() {
         let mut state = draining(&[("deaf", 400)], OnStuck::Stop);
         let restart = drover_proto::v1::RestartVmRequest {
             name: "deaf".into(),

@@ -50,7 +50,7 @@ mod tests {
     use crate::reconcile::tests_support::{apply, cluster, seconds_until_command};
 
     #[test]
-    fn each_leader_waits_for_the_whole_earlier_lease() {
+    fn leader_change_restarts_the_wait_for_the_old_lease() {
         let (mut state, mut task) = (cluster(), LeaseChanges::default());
         for lease_ms in [Some(20_000), Some(4_000)] {
             apply(

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_returns_during_its_power_cut_stays_unreachable() {
+    fn host_stays_unreachable_while_its_bmc_power_off_is_pending() {
         let (state, task, now) = (cluster(), Leases::new(Arc::default()), Instant::now());
         let mut host = state.host("host1").unwrap().clone();
         host.unreachable = Some(explain("host1", &host, Obstacle::WitnessesMissing));
@@ -326,13 +326,13 @@ mod tests {
     }
 
     #[test]
-    fn a_grace_period_begins_once_the_witnesses_confirm_that_most_hosts_are_silent() {
+    fn grace_period_begins_when_witnesses_report_most_hosts_silent() {
         let begin = Kind::BeginGracePeriod(BeginGracePeriod { lost: 2, hosts: 3 });
         assert_eq!(plan_after_answers([6_000, 6_000, 100]), [begin]);
     }
 
     #[test]
-    fn hosts_that_witnesses_hear_do_not_count_towards_a_grace_period() {
+    fn grace_period_is_skipped_if_most_hosts_still_reach_witnesses() {
         let down = Kind::HostDown(HostDown { host: "host1".into() });
         assert_eq!(plan_after_answers([6_000, 100, 100]), [down]);
     }
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn host_timeout_uses_the_longer_lease_in_its_keeper_terms() {
+    fn host_timeout_uses_the_old_lease_while_the_keeper_still_has_it() {
         let mut state = cluster_with_witnesses();
         let shorten = UpdateSettingsRequest {
             lease_ms: Some(2_000),

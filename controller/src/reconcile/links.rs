@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_loss_of_one_machines_link_is_attributed_to_it() {
+    fn link_loss_is_attributed_to_the_machine_whose_paths_all_fail() {
         for name in ["c2", "h1"] {
             assert_eq!(blamed(|from, to| from == name || to == name, ""), [name]);
         }

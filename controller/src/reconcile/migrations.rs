@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn moving_disks_may_stall_for_a_minute_unless_the_guest_is_paused() {
+    fn disk_copy_may_stall_for_a_minute_unless_the_guest_is_paused() {
         let mut copying = migration(MigrationPhase::PreCopy);
         copying.disks.push(Default::default());
         let after = |stalled_ms, paused_ms| code(&copying, times(99_000, stalled_ms, paused_ms), true);

@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_are_checked_only_at_their_expiry_until_a_host_is_silent() {
+    fn lease_task_is_idle_until_a_lease_expires() {
         let (state, mut now) = (tests_support::cluster(), tests_support::now());
         let mut leases = leases::Leases::new(tests_support::memory());
         leases.begin(1);

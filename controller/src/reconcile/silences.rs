@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_witnesses_is_lost_without_a_query() {
+    fn silent_host_without_witnesses_is_declared_lost_immediately() {
         for terms in [vec![], vec![terms(1, "")]] {
             let (leader, queries) = Leader::suspecting(&terms);
             assert!(leader.is_lost() && queries.is_empty());
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_is_lost_once_a_majority_of_each_set_is_silent() {
+    fn declaring_a_host_lost_needs_a_majority_of_each_witness_set() {
         let (mut leader, queries) = Leader::suspecting(&[terms(1, "abc"), terms(2, "cde")]);
         assert_eq!(queries.len(), 5);
         for at in [0, 2, 3] {
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fence_is_sent_at_once_and_repeated() {
+    fn fence_request_is_sent_to_witnesses_immediately_and_repeated() {
         let terms = [terms(1, "abc")];
         let (mut leader, queries) = Leader::suspecting(&terms);
         assert!(queries[0].request.fenced.is_empty());

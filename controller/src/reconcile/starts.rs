@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_is_not_rewritten_when_only_free_memory_changes() {
+    fn pending_reason_is_not_rewritten_when_only_free_memory_changes() {
         let mut state = cluster();
         let mut commands_after = |name, memory_mib| {
             let spec = Some(vm_spec(name, memory_mib));

@@ -45,7 +45,7 @@ fn wall_ms() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_an_entry_from_the_future_vms_restart_and_the_time_is_corrected() {
+async fn cluster_recovers_from_a_log_entry_with_a_future_timestamp() {
     let mut cluster = Cluster::start(1, &patient()).await;
     let level = || cluster.node(0).read(|state| state.feature_level());
     until("the newest level", || (level() == FEATURE_LEVEL).then_some(())).await;
@@ -82,7 +82,7 @@ async fn after_an_entry_from_the_future_vms_restart_and_the_time_is_corrected() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_forms_if_only_its_lease_is_configured() {
+async fn cluster_starts_with_lease_ms_as_its_only_setting() {
     for lease_ms in [1_000, 500_000] {
         let mut timing = patient();
         timing["settings"] = serde_json::json!({"lease_ms": lease_ms});

@@ -39,7 +39,7 @@ async fn three_controllers_elect_a_leader_and_replicate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_neither_writes_nor_confirms_reads_and_names_the_leader() {
+async fn follower_rejects_writes_and_reads_with_the_leaders_address() {
     let cluster = Cluster::start(3, &patient()).await;
     cluster.propose(register("host1")).await;
     let leader = cluster.leader().await;
@@ -183,7 +183,7 @@ async fn a_minority_neither_commits_nor_confirms_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_leader_leads_only_after_it_has_applied_what_it_had_logged() {
+async fn restarted_leader_applies_its_log_before_leading() {
     let mut timing = patient();
     // The leader must not resign before it has logged the entry.
     timing["raft"]["election_max_ms"] = 15_000.into();

@@ -11,7 +11,7 @@ use crate::support::{Cluster, soon, until, usual};
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn heartbeats_of_a_copy_do_not_keep_a_lost_host_up() {
+async fn heartbeats_with_another_boot_id_do_not_keep_a_host_up() {
     let cluster = Cluster::start(1, &usual()).await;
     cluster.leader().await;
     let mut host1 = agent(&cluster, 0, "host1");

@@ -106,7 +106,7 @@ async fn restore(cluster: &Cluster, state: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn controllers_of_two_formations_do_not_mix() {
+async fn controllers_of_separately_formed_clusters_do_not_share_state() {
     let mut cluster = formed(3, "old").await;
     cluster.stop_all().await;
     for at in 0..3 {
@@ -146,7 +146,7 @@ async fn controllers_of_two_formations_do_not_mix() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_of_another_formation_or_of_an_older_version_change_nothing() {
+async fn peer_calls_with_a_wrong_or_missing_formation_id_are_rejected() {
     let cluster = formed(1, "host1").await;
     let (term, formation) = (cluster.node(0).status().term, formation_of(&cluster, 0).await);
     let mut raft = RaftClient::new(as_controller(&cluster, 0));
@@ -187,7 +187,7 @@ async fn calls_of_another_formation_or_of_an_older_version_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_agents_of_the_clusters_lineage_are_answered() {
+async fn agent_calls_from_another_cluster_or_restore_are_rejected() {
     let cluster = formed(3, "host1").await;
     let leader = cluster.leader().await;
     let before = cluster.node(leader).read(State::lineage);
@@ -252,7 +252,7 @@ async fn only_agents_of_the_clusters_lineage_are_answered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_large_backup_passes_through_a_follower() {
+async fn large_backup_can_be_downloaded_through_a_follower() {
     let cluster = formed(3, "host1").await;
     let state = cluster.node(0).read(State::encode);
     let mut state = v1::StateSnapshot::decode(state.as_slice()).unwrap();

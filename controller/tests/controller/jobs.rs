@@ -108,7 +108,7 @@ async fn only_the_host_that_has_a_job_can_report_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_can_fail_and_a_removal_cannot() {
+async fn failure_report_is_accepted_for_import_jobs_but_not_removal_jobs() {
     let (cluster, mut host1) = importing().await;
     let import = with_jobs(&mut host1).await.jobs.remove(0);
     let failed = v1::ReportJobRequest {

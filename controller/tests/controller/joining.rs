@@ -93,7 +93,7 @@ async fn host_join_token_grants_only_one_host_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_joins_only_the_cluster_of_its_token_and_only_under_a_new_name() {
+async fn controller_join_rejects_a_wrong_cluster_or_a_duplicate_name() {
     let (_cluster, token) = cluster_and_token(true).await;
     let other = ClusterCa::create(CLUSTER).unwrap();
     let misled = JoinText::new(

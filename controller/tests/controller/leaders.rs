@@ -60,7 +60,7 @@ async fn a_restarted_leader_does_not_resume_its_term() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_may_have_been_replaced_drops_no_final_report() {
+async fn leader_without_a_quorum_rejects_completion_reports() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let client = agent(&cluster, leader, "host1");
@@ -157,7 +157,7 @@ async fn a_former_leader_that_caught_up_by_snapshot_can_lead_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quorum_of_a_joint_configuration_elects_without_a_majority_of_all_members() {
+async fn joint_configuration_elects_a_leader_with_two_shared_voters() {
     let (mut files, mut listeners) = Files::new(3, &patient()).await;
     files.add(&patient(), 2).await;
     let node = |at: usize| v1::RaftNode {

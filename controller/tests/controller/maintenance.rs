@@ -19,7 +19,7 @@ async fn single() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_enforced_policy_refuses_starts_resizes_and_drains() {
+async fn enforced_failover_capacity_blocks_starts_resizes_and_drains() {
     let cluster = single().await;
     let mut admin = user(&cluster, 0);
     let policy = v1::SetPolicyRequest {
@@ -98,7 +98,7 @@ async fn a_removed_host_returns_only_with_a_new_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_without_a_leader_gives_a_stale_backup() {
+async fn get_backup_with_allow_stale_works_without_a_leader() {
     let mut cluster = Cluster::start(3, &patient()).await;
     cluster.propose(support::register("host1")).await;
     let leader = cluster.leader().await;
@@ -112,7 +112,7 @@ async fn a_controller_without_a_leader_gives_a_stale_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_host_that_shuts_down_shortens_the_deadline_of_a_users_drain() {
+async fn host_shutdown_shortens_the_deadline_of_a_running_drain() {
     let cluster = single().await;
     let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));
     register(&mut host1, "host1", "127.0.0.1:1").await;

@@ -94,7 +94,7 @@ fn a_mass_loss_is_noticed_at_the_first_expired_lease() {
 }
 
 #[test]
-fn recovered_hosts_count_only_towards_the_current_mass_loss() {
+fn single_host_failure_after_recovery_is_not_a_mass_loss() {
     let leader = Leader::new(5, 0);
     leader.hears(&HOSTS[1..], 4..=5);
     assert_eq!(leader.lost(5_501), Some((5, 5)));
@@ -142,7 +142,7 @@ async fn populate(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_a_mass_loss_and_a_new_leader_only_the_vm_of_the_dead_host_restarts() {
+async fn after_a_full_outage_only_the_dead_hosts_vm_fails_over() {
     let mut cluster = Cluster::start(1, &usual()).await;
     until("the feature level is raised", || {
         (cluster.node(0).read(State::feature_level) >= GRACE_PERIODS).then_some(())

@@ -395,7 +395,7 @@ async fn report_every_figure(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_keeps_its_released_metrics() {
+async fn leader_exports_all_metrics_of_earlier_releases() {
     let cluster = Cluster::start(1, &patient()).await;
     migration_in_pre_copy(&cluster, cluster.leader().await).await;
     report_every_figure(&cluster).await;

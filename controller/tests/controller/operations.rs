@@ -22,7 +22,7 @@ fn part_of<T>(id: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_leader_abandons_the_operation_of_a_silent_client_and_removes_its_objects() {
+async fn new_leader_rolls_back_an_operation_after_its_idle_timeout() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;

@@ -44,7 +44,7 @@ async fn recovery_with_a_missing_host_needs_confirmation_but_no_lease_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_confirmation_is_accepted_after_the_recovery_and_reported_terms_are_adopted() {
+async fn recovery_can_be_confirmed_after_it_has_ended() {
     let cluster = Cluster::start(1, &patient()).await;
     restore_own_backup(&cluster).await;
     let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));
@@ -107,7 +107,7 @@ async fn volumes_that_a_host_finds_in_its_pool_are_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_end_of_a_refused_run_is_recorded_although_its_epoch_is_outdated() {
+async fn stop_report_with_an_old_epoch_clears_a_stray_vm_run() {
     let cluster = Cluster::start(1, &patient()).await;
     restore_own_backup(&cluster).await;
     let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));

@@ -66,7 +66,7 @@ fn assert_refused<T: std::fmt::Debug>(result: Result<T, Status>, words: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_revoked_name_is_refused_on_open_connections_and_its_next_certificate_works() {
+async fn revoking_an_identity_rejects_only_its_existing_certificates() {
     let (cluster, leader) = start(3).await;
     let (mut admin, ada) = (
         user(&cluster, (leader + 1) % 3),
@@ -169,7 +169,7 @@ async fn the_renewal_of_roots_certificate_is_audited() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_controller_and_its_root_are_refused_even_when_the_name_is_used_again() {
+async fn removed_controllers_certificates_stay_revoked_after_name_reuse() {
     let (mut cluster, leader) = start(3).await;
     let gone = (leader + 1) % 3;
     user(&cluster, leader)

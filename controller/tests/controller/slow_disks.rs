@@ -161,7 +161,7 @@ async fn a_follower_with_a_hung_disk_refuses_tokens() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_is_writing_a_higher_vote_confirms_no_older_leader() {
+async fn member_rejects_the_old_leader_while_persisting_a_newer_vote() {
     let (mut cluster, leader) = start().await;
     let (member, term) = ((leader + 1) % 3, cluster.node(leader).status().term);
     let credentials = credentials(&cluster, IdentityKind::Controller, &name(leader));

@@ -233,7 +233,7 @@ async fn keeper_with_lost_or_unknown_terms_gets_the_latest_terms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_keeper_terms_block_grants_even_for_an_unregistered_keeper() {
+async fn heartbeat_with_unknown_keeper_terms_gets_no_lease() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut host1 = agent(&cluster, 0, "host1");
@@ -303,7 +303,7 @@ async fn a_hand_over_grants_no_lease_to_a_keeper_with_unknown_terms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_host_cannot_register_while_its_keeper_may_have_terms() {
+async fn unknown_host_cannot_register_with_known_boot_id_set() {
     let cluster = Cluster::start(1, &patient()).await;
     cluster.leader().await;
     let mut host1 = agent(&cluster, 0, "host1");

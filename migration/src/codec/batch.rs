@@ -368,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_sends_each_page_once_either_with_content_or_as_zero() {
+    fn batch_encodes_each_page_exactly_once() {
         let mut batch = Batch::default();
         for _ in 0..2 {
             batch.begin(5);
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn the_checksum_of_pages_without_crc_covers_everything_but_their_content() {
+    fn seal_pages_without_crc_checksums_only_the_metadata() {
         let mut batch = Batch::default();
         batch.begin(1);
         batch.add(Run { first: 7, count: 3 }, |_, out| out.fill(9));
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_of_zero_pages_is_one_run_and_no_data() {
+    fn batch_encodes_zero_pages_as_one_range_without_data() {
         let mut batch = Batch::default();
         batch.begin(1);
         batch.add(Run { first: 0, count: 256 }, |_, out| out.fill(0));

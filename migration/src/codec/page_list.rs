@@ -208,7 +208,7 @@ mod tests {
         }
 
         #[test]
-        fn any_payload_is_read_or_refused(payload in prop::collection::vec(0_u8..3, 0..64)) {
+        fn decode_handles_arbitrary_payloads_without_panic(payload in prop::collection::vec(0_u8..3, 0..64)) {
             if let Ok(list) = PageList::decode(&payload) {
                 prop_assert!((PAGE_SIZE..=BATCH_PAGES * PAGE_SIZE).contains(&list.content_bytes()));
             }

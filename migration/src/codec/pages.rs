@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pages_frame_must_contain_as_many_pages_as_its_header_and_runs_announce() {
+    fn decode_rejects_a_pages_frame_with_a_wrong_page_count() {
         let frame = |pages: u32, data: usize, runs: &[(u64, u64)]| {
             let mut payload = Vec::new();
             for number in [1, pages, u32::try_from(runs.len()).unwrap(), 0] {

@@ -147,7 +147,7 @@ fn an_idle_guest_is_switched_over_after_the_first_round() {
 }
 
 #[test]
-fn a_slow_writer_gets_extra_rounds_until_the_last_pages_take_milliseconds() {
+fn low_dirty_rate_converges_to_a_final_round_under_2_ms() {
     let end = Model::new(256 * MIB, 100 * MIB, 1000 * MIB).play(&intent(100));
     assert_eq!(end.decision, Decision::Switchover);
     let last = time(end.sample.remaining, end.sample.bandwidth);
@@ -155,7 +155,7 @@ fn a_slow_writer_gets_extra_rounds_until_the_last_pages_take_milliseconds() {
 }
 
 #[test]
-fn a_hot_set_that_fits_is_switched_over_without_endless_extra_rounds() {
+fn small_working_set_switches_over_within_the_extra_round_limit() {
     let end = Model::new(64 * MIB, 10_000 * MIB, 1000 * MIB).play(&intent(100));
     assert_eq!(end.decision, Decision::Switchover);
     assert!(end.sample.round <= 1 + EXTRA_ROUNDS_MAX, "{end:?}");
@@ -278,7 +278,7 @@ fn measured_times_replace_the_defaults() {
 }
 
 #[test]
-fn measured_times_take_at_most_half_of_the_limit() {
+fn measured_costs_are_capped_at_half_of_the_downtime_limit() {
     let after_slow_migrations = |max_downtime_ms| {
         Costs::default().with_measured_times(&MigrationOptions {
             max_downtime_ms,
@@ -325,7 +325,7 @@ fn a_limit_below_the_shortest_possible_blackout_is_refused_with_a_suggestion() {
 }
 
 #[test]
-fn a_guest_that_writes_faster_than_the_network_is_throttled_by_the_measured_rates() {
+fn throttle_is_computed_from_dirty_rate_and_bandwidth() {
     let throttled = Intent {
         max_throttle: 99,
         ..intent(100)
@@ -389,7 +389,7 @@ fn a_hot_set_over_a_slow_network_converges_in_few_throttle_steps() {
 }
 
 #[test]
-fn a_missed_deadline_aborts_unless_the_blackout_fits() {
+fn missed_deadline_aborts_unless_the_downtime_limit_is_met() {
     let with = |ms| Intent {
         deadline: Some(Duration::from_millis(ms)),
         max_throttle: 90,
@@ -408,7 +408,7 @@ fn a_missed_deadline_aborts_unless_the_blackout_fits() {
 }
 
 #[test]
-fn slow_convergence_is_not_an_abort() {
+fn trend_does_not_report_slow_convergence_as_stuck() {
     let mut trend = Trend::default();
     let mut remaining = 1000 * MIB;
     for second in 0..30 {

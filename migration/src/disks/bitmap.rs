@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_disk_gets_coarser_marks_instead_of_more_memory() {
+    fn bitmap_of_a_huge_disk_is_capped_at_8_mib() {
         for (bytes, bytes_per_bit) in [(1 << 40, 16 << 10), (64 << 40, 1 << 20)] {
             let end = bytes - 512;
             let mut bitmap = Bitmap::new(end, end);

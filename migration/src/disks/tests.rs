@@ -301,7 +301,7 @@ fn a_flush_covers_the_writes_before_it() {
 }
 
 #[test]
-fn the_bandwidth_limit_returns_after_a_flush_but_not_after_the_pause() {
+fn uncap_for_suspends_the_bandwidth_limit_temporarily() {
     let (mirror, hour) = (Mirror::default(), Duration::from_secs(3600));
     let is_delayed = || mirror.delay(Instant::now() + hour);
     mirror.uncap_for(hour);
@@ -313,7 +313,7 @@ fn the_bandwidth_limit_returns_after_a_flush_but_not_after_the_pause() {
 }
 
 #[test]
-fn bytes_that_are_exempt_from_the_bandwidth_limit_do_not_delay_later_ones() {
+fn uncapped_copy_is_not_charged_to_the_rate_limiter() {
     let (from, to, mirror) = (Memory::new(MIB), Memory::new(MIB), Mirror::default());
     from.fill(&mirror, 0, MIB, 1);
     let (one, other) = UnixStream::pair().unwrap();
@@ -345,7 +345,7 @@ fn a_pool_without_space_is_refused_before_anything_is_copied() {
 }
 
 #[test]
-fn a_target_that_becomes_full_ends_the_mirror_and_lets_the_guest_write() {
+fn full_target_disk_fails_the_mirror_without_blocking_the_guest() {
     let (from, to, mirror) = (Memory::new(BYTES), Memory::new(BYTES), Mirror::default());
     let after_pass = || {
         to.is_full.store(true, Ordering::SeqCst);

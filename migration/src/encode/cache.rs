@@ -196,7 +196,7 @@ mod tests {
     proptest! {
         /// Checks against a model of the target that every delta applies, for any mix of encodings.
         #[test]
-        fn the_cache_always_equals_the_target(
+        fn deltas_from_the_cache_reproduce_guest_pages_on_the_target(
             steps in prop::collection::vec((0_u64..200, any::<u8>(), 0_usize..PAGE_SIZE, 0_u8..8), 1..400),
         ) {
             let cache = Cache::new(SHARDS * 2 * PAGE_SIZE);

@@ -398,7 +398,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_selected_method_is_never_slower_than_none_nor_much_slower_than_the_best(scenario in scenarios(), now in 0_usize..3) {
+        fn select_method_is_within_25_percent_of_the_fastest_method(scenario in scenarios(), now in 0_usize..3) {
             let now = [None, Some(Method::Lz4), Some(Method::Zstd)][now];
             let chosen = select_method(Some(scenario.bandwidth), scenario.workers, scenario.method_stats.map(Some), now);
             let best = [None, Some(Method::Lz4), Some(Method::Zstd)].map(|method| scenario.ns(method)).into_iter().min().unwrap();
@@ -415,7 +415,7 @@ mod tests {
         }
 
         #[test]
-        fn a_whole_migration_is_hardly_slower_than_uncompressed_and_the_selection_is_stable(scenario in scenarios()) {
+        fn automatic_compression_slows_a_migration_by_at_most_5_percent(scenario in scenarios()) {
             let (took, chosen) = simulate(&scenario, 2000);
             let plain = Duration::from_nanos(scenario.ns(None) * 2000);
             // The margin covers sampling: both methods compress 1/32 of every 32nd batch.
@@ -531,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn deltas_are_tried_on_a_slow_network_and_disabled_if_pages_are_rewritten_completely() {
+    fn auto_mode_uses_deltas_only_on_slow_links_with_a_good_hit_rate() {
         let slow = Some(100 * MIB);
         let delta_stats = |known, deltas| DeltaStats { known, deltas };
         assert!(use_deltas(CompressionMode::Auto, slow, delta_stats(0, 0)));

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn narrowing_cuts_the_upper_end_and_keeps_the_estimate() {
+    fn narrowed_range_contains_the_estimate_and_spans_at_most_4x() {
         for ((low, estimate, high), expected) in [
             ((10, 15, 30), (10, 30)),
             ((10, 15, 100), (10, 40)),

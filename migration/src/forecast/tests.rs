@@ -49,7 +49,7 @@ fn the_working_set_is_interpolated_between_the_measured_points() {
 }
 
 #[test]
-fn a_guest_that_walks_through_its_memory_is_extrapolated_linearly() {
+fn growing_working_set_is_extrapolated_linearly() {
     let working_set = hot(1024, 100).working_set;
     assert_eq!(working_set.bytes_within(ms(5000)), 500 * MIB);
 }
@@ -67,7 +67,7 @@ fn deferral_shortens_the_forecast_of_a_busy_guest() {
 }
 
 #[test]
-fn ranges_follow_the_bandwidth_unless_it_is_capped() {
+fn bandwidth_limit_narrows_the_forecast_duration_range() {
     let ranges = |intent: Intent| {
         let reported = forecast(&hot(0, 0), &intent);
         (
@@ -108,7 +108,7 @@ fn a_dirty_rate_just_below_the_bandwidth_predicts_extra_rounds() {
 }
 
 #[test]
-fn a_round_trip_counts_once_in_the_blackout_the_handshake_and_each_round() {
+fn forecast_adds_round_trip_time_to_blackout_and_total_time() {
     let over = |time| forecast_with_round_trip(&hot(0, 0), &Intent::default(), ms(time));
     let (near, far) = (over(1), over(21));
     assert_eq!(far.blackout_us - near.blackout_us, 20_000);
@@ -183,7 +183,7 @@ fn a_forecast_suggests_a_downtime_only_once() {
 }
 
 #[test]
-fn a_guest_that_shares_its_processors_with_the_streams_writes_less() {
+fn forecast_lowers_the_dirty_rate_under_cpu_contention() {
     let threads = |processors, vcpus, streams| Threads {
         processors,
         vcpus,

@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn the_save_time_of_an_early_state_is_bounded_despite_slow_pages() {
+    fn slow_pages_do_not_widen_the_save_time_bounds_of_an_early_state() {
         assert_eq!(early(&frame()).1, (ms(107), ms(128)));
     }
 
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn without_early_state_the_save_time_follows_the_last_pages() {
+    fn save_time_bounds_default_to_last_page_and_state_arrival() {
         let mut times = SwitchoverTimes::default();
         times.last_pages_written(ms(160), false);
         assert_eq!(times.state_arrived(ms(181), &frame()), 5_000);

@@ -558,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_whose_host_answers_has_a_longer_timeout() {
+    fn idle_timeout_is_extended_while_the_peer_host_is_reachable() {
         let control = control();
         let slow_stream = |slices| SlowStream {
             host_lives: true,

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn the_memory_arrives_and_the_socket_works_in_both_directions() {
+    fn connect_local_passes_the_memory_descriptor_to_the_listener() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("handover.sock");
         let listener = LocalListener::bind(&path).unwrap();

@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_only_updates_its_key_is_refused() {
+    fn receiver_rejects_too_many_consecutive_key_updates() {
         let (mut client, mut end) = pair();
         for _ in 0..40 {
             client.conn.refresh_traffic_keys().unwrap();

@@ -205,7 +205,7 @@ fn watched() -> (Control, std::sync::Arc<Mutex<Vec<StreamProgress>>>) {
 }
 
 #[test]
-fn a_stream_with_a_fiftieth_of_the_bandwidth_gets_few_pages() {
+fn slow_stream_carries_less_data_than_fast_streams() {
     const FAST: u64 = 8 << 20;
     let cluster = Cluster::new();
     for plaintext in [false, true] {

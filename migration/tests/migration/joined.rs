@@ -826,7 +826,7 @@ fn restless(trouble: Trouble, seeds: u64) -> impl Iterator<Item = Plan> {
 }
 
 #[test]
-fn a_guest_that_writes_too_fast_is_throttled_until_it_converges_and_released_at_the_pause() {
+fn throttling_makes_a_fast_writing_guest_converge() {
     let mut throttled = 0;
     for plan in restless(Trouble::None, 40) {
         let without = play(Plan {
@@ -873,7 +873,7 @@ fn the_throttle_is_released_however_the_attempt_ends() {
 }
 
 #[test]
-fn a_vm_that_fails_to_restore_leaves_the_source_paused_with_the_targets_reason() {
+fn target_restore_error_is_reported_to_the_paused_source() {
     for plan in swept(Trouble::Target(Flaw::Restore), 20) {
         let world = play(plan);
         let Some(Outcome::FailedPaused(fault)) = world.outcome else {

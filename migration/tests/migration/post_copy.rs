@@ -726,7 +726,7 @@ fn check(plan: &Plan) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
-    fn the_guest_finds_every_page_intact_or_the_loss_is_reported(plan in plans()) {
+    fn post_copy_preserves_memory_or_reports_the_vm_as_lost(plan in plans()) {
         check(&plan);
     }
 }
@@ -765,7 +765,7 @@ fn a_source_that_drops_deferred_pages_in_the_first_round_is_refused() {
 /// After the first round the target has every page, and cannot detect that one is stale.
 #[test]
 #[should_panic(expected = "had left it")]
-fn the_harness_detects_a_source_that_drops_deferred_pages_at_the_switchover() {
+fn harness_detects_deferred_pages_dropped_at_switchover() {
     sabotage(|plan| {
         (plan.look, plan.step_us) = (Look::AllTaken, 8000);
         (plan.look_after, plan.switch_after) = (BATCHES + 1, BATCHES + 7);

@@ -100,7 +100,7 @@ fn check_link(target: &mut TargetProtocol, now: Duration, source_ended: bool) ->
 }
 
 #[test]
-fn a_discard_is_refused_unless_it_was_negotiated_and_the_round_has_no_pages() {
+fn target_rejects_an_unnegotiated_or_mid_round_discard() {
     let mut target = greeted(feature::ALL & !feature::EARLY_DISCARD);
     assert_eq!(tell(&mut target, discard(1)), Some(Code::BadFrame));
     let mut target = greeted(feature::ALL);
@@ -132,7 +132,7 @@ fn discarded_pages_are_reported_as_remaining() {
 }
 
 #[test]
-fn a_page_that_was_neither_sent_nor_discarded_is_noticed() {
+fn target_detects_a_page_that_was_neither_sent_nor_discarded() {
     let mut target = greeted(feature::ALL);
     assert_eq!(tell(&mut target, discard(u64::MAX - 1)), None);
     assert_eq!(
@@ -162,7 +162,7 @@ fn the_reconnect_wait_is_reported_and_times_out() {
 }
 
 #[test]
-fn only_an_answer_of_the_source_restarts_the_timeout() {
+fn reconnect_timeout_resets_only_after_the_source_replies() {
     for (is_answered, end) in [(false, Some(Code::PostCopyLost)), (true, None)] {
         let mut target = running(feature::ALL);
         assert_eq!(cut(&mut target, START), None);

@@ -448,7 +448,7 @@ fn drip(mut stream: TcpStream, begun: &mpsc::Sender<()>) {
 }
 
 #[test]
-fn slow_unknown_peers_do_not_keep_the_source_out() {
+fn slow_handshakes_of_other_peers_do_not_block_the_source() {
     // More than the listener's limit of concurrent handshakes.
     const STRANGERS: usize = 20;
     let cluster = Cluster::new();
@@ -483,7 +483,7 @@ fn slow_unknown_peers_do_not_keep_the_source_out() {
 }
 
 #[test]
-fn a_target_that_sends_single_bytes_does_not_delay_a_cancel() {
+fn cancel_interrupts_a_slow_tls_handshake() {
     let cluster = Cluster::new();
     let host1 = cluster.host("host1");
     let stranger = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();

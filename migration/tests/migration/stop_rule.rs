@@ -73,13 +73,13 @@ fn the_time_to_fetch_the_dirty_log_counts_towards_the_blackout() {
 }
 
 #[test]
-fn one_slow_fetch_costs_only_another_round() {
+fn one_slow_dirty_log_fetch_delays_the_pause_by_one_round() {
     let protocol = protocol(MigrationOptions::default());
     assert_eq!(paused_after(protocol, 1, &[500, 5]), Ok(2));
 }
 
 #[test]
-fn the_round_trip_within_a_measured_state_time_counts_once() {
+fn blackout_estimate_does_not_double_count_the_round_trip() {
     let options = MigrationOptions {
         state_us: 30_000,
         ..MigrationOptions::default()
@@ -142,7 +142,7 @@ fn flights(features: u32, round_trip: Duration) -> Vec<Vec<Kind>> {
 }
 
 #[test]
-fn the_state_waits_for_the_last_acknowledgement_only_with_an_older_target() {
+fn early_state_feature_sends_vm_state_before_the_last_ack() {
     use Kind::{Hello, RoundEnd, State};
     let short = Duration::from_micros(100);
     assert_eq!(
@@ -153,7 +153,7 @@ fn the_state_waits_for_the_last_acknowledgement_only_with_an_older_target() {
 }
 
 #[test]
-fn a_high_latency_link_gets_state_sized_padding_before_the_pause() {
+fn source_sends_padding_before_the_pause_on_a_high_latency_link() {
     use Kind::{Padding, RoundEnd, State};
     let long = Duration::from_millis(20);
     assert_eq!(
@@ -187,7 +187,7 @@ fn the_stop_rule_follows_a_changed_bandwidth_limit() {
 }
 
 #[test]
-fn a_long_pass_of_discards_is_acknowledged_in_parts_before_the_pause() {
+fn source_waits_for_an_ack_after_every_64_discard_frames() {
     // 40 GiB, which are 160 frames.
     const MANY: u64 = 10 << 20;
     let mut params = source_params(1, false);

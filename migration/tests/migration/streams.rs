@@ -107,7 +107,7 @@ fn damaged_or_missing_content_of_a_page_list_ends_the_attempt() {
 }
 
 #[test]
-fn a_sparse_guest_is_sent_in_few_frames_and_writes_to_its_holes_are_not_lost() {
+fn sparse_guest_memory_migrates_intact_with_little_traffic() {
     let cluster = Cluster::new();
     for (streams, plaintext) in [(2, false), (2, true), (0, false)] {
         let (source_vm, target_vm) = (FakeVm::new(PAGES), FakeVm::new(PAGES));
@@ -306,7 +306,7 @@ fn migrate_with_trouble(
 }
 
 #[test]
-fn a_stream_that_breaks_ends_the_attempt_on_both_sides_and_the_guest_runs_on() {
+fn broken_page_stream_fails_the_migration_with_the_guest_running() {
     for (trouble, codes) in [
         // The chunk with the first byte may also contain the start of the next frame.
         (Trouble::CutAfter(1), &[Code::LinkLost, Code::BadFrame][..]),

@@ -19,7 +19,7 @@ fn code<T: std::fmt::Debug>(result: Result<T, ApiError>) -> Code {
 }
 
 #[test]
-fn an_increment_builds_on_the_last_backup_and_stores_only_its_changes() {
+fn incremental_backup_stores_only_changed_blocks() {
     let (fixture, mut disk) = (Fixture::new(), sample(1, 20 * BLOCK + 512));
     let (first, original) = (fixture.take(&whole_stream(&disk)[..]).unwrap(), disk.clone());
     let second = fixture.increment(&mut disk, 2, &[3]).unwrap();
@@ -58,7 +58,7 @@ fn latest_backup_follows_creation_order_if_the_clock_goes_back() {
 }
 
 #[test]
-fn a_repeated_job_returns_its_backup() {
+fn backup_job_is_idempotent() {
     let Fixture { folder: _folder, vm } = Fixture::new();
     let mut work = vm.backup_work("", 1);
     work.job = "job".into();
@@ -95,7 +95,7 @@ fn audit_counts_and_stores_untracked_changes() {
 }
 
 #[test]
-fn a_retry_reuses_a_checkpoint_that_listings_do_not_show() {
+fn interrupted_backup_resumes_from_its_checkpoint() {
     let mut fixture = Fixture::new();
     fixture.vm.timing.checkpoint = Duration::ZERO;
     let (size, blocks) = (2 * SEGMENT as u64, sample(1, 8 * BLOCK));
@@ -116,7 +116,7 @@ fn a_retry_reuses_a_checkpoint_that_listings_do_not_show() {
 }
 
 #[test]
-fn damage_to_the_parent_begins_a_new_generation() {
+fn backup_starts_a_new_generation_if_the_previous_backup_is_corrupt() {
     for kind in ["snapshots", "index", "keys", "data"] {
         let (fixture, disk) = (Fixture::new(), sample(1, 2 * BLOCK));
         fixture.vm.write_backup(&disk, "", 1).unwrap();
@@ -215,7 +215,7 @@ fn opening_a_store_requires_its_key_and_folder() {
 }
 
 #[test]
-fn a_lost_or_short_pack_is_not_inherited() {
+fn backup_starts_a_new_generation_after_a_missing_or_truncated_pack() {
     for is_deleted in [false, true] {
         let (fixture, disk) = (Fixture::new(), sample(1, 4 * BLOCK));
         fixture.vm.write_backup(&disk, "", 1).unwrap();
@@ -237,7 +237,7 @@ fn a_lost_or_short_pack_is_not_inherited() {
 }
 
 #[test]
-fn no_repository_is_created_without_the_key_check() {
+fn backup_fails_if_the_key_check_repository_is_missing() {
     let fixture = Fixture::new();
     fs::remove_dir_all(fixture.folder.path().join("key-check/1")).unwrap();
     assert_eq!(code(fixture.vm.write_backup(&[1], "", 1)), Code::StoreRefused);

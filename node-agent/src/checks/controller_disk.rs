@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_machine_with_a_controller_gets_the_warning() {
+    fn check_warns_if_a_pool_shares_a_disk_with_a_controller() {
         let folder = tempfile::tempdir().unwrap();
         let found = || check("fast", folder.path(), &folder.path().join("agent"));
         assert_eq!(found(), None);

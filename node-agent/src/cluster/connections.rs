@@ -319,7 +319,7 @@ mod tests {
         r#"[{"tap":"dvt","mac":[82,84,0,0,0,1],"network":"lan","mtu":1500,"allow_spoofing":false}]"#;
 
     #[tokio::test]
-    async fn target_waits_for_its_first_pull_with_a_timeout() {
+    async fn target_wait_for_the_first_conntrack_copy_times_out() {
         let (context, _files) = idle_agent().await;
         let incoming = VmDesired {
             vm: "web".into(),

@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn repeated_call_keeps_only_attempts_newer_than_the_last_success() {
+    async fn repeated_call_cancels_attempts_older_than_the_answered_one() {
         let fleet = Fleet::new();
         let mut asking = fleet.controllers.repeated_call("test", |_| fleet.called());
         let (first, ()) = tokio::join!(asking.answer(ATTEMPT), async {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_takes_longer_after_each_relapse_until_the_folder_is_stable() {
+    fn recovery_needs_more_good_probes_after_repeated_failures() {
         let mut health = Health::default();
         for _ in 0..2 {
             for needed in [5, 10, 20, 30, 30] {

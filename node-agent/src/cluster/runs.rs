@@ -283,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_volume_that_has_left_ceph_is_reported_as_absent_there() {
+    fn volume_moved_out_of_ceph_is_reported_absent_from_the_ceph_pool() {
         let found = |pool: &str, name: &str, files: usize| PoolVolume {
             pool: pool.into(),
             name: name.into(),
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_counts_as_deleted_only_if_its_pool_was_listed_and_no_pool_has_it() {
+    fn is_deleted_requires_a_listed_pool_and_no_files_in_any_pool() {
         let volume = Volume {
             name: "vars".into(),
             pool: "a".into(),

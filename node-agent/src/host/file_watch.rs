@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_change_of_a_path_causes_an_event_and_reading_causes_none() {
+    async fn watch_reports_path_changes_but_not_reads() {
         let root = tempfile::tempdir().unwrap();
         let [folder, file, other] = ["bin", "bin/program", "other"].map(|name| root.path().join(name));
         let events = Events::open().unwrap();

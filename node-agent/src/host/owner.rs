@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn simultaneous_claims_of_a_new_folder_get_the_same_installation() {
+    fn concurrent_folder_claims_return_the_same_installation_id() {
         let (dir, start) = (tempfile::tempdir().unwrap(), std::sync::Barrier::new(8));
         let claim_together = || {
             start.wait();

@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn epoch_starts_only_once_even_after_a_restart() {
+    fn begin_rejects_a_used_epoch_even_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let id = VmmId::start("vm1", 3);
         let (mut store, found) = open(dir.path());
@@ -613,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_without_its_marker_was_never_started() {
+    fn open_ignores_a_vmm_folder_without_a_marker_file() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("vms/vm1/e2-start")).unwrap();
         let (mut store, found) = open(dir.path());

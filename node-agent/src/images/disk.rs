@@ -284,7 +284,7 @@ pub(super) mod tests {
         gzip -1 < a > a.gz; xz -0 < a > a.xz; zstd < a > a.zst";
 
     #[test]
-    fn a_signature_behind_the_compressed_data_is_ignored() {
+    fn trailing_signature_in_a_gzip_image_is_ignored() {
         let script = format!(
             "{COMPRESS}; (cat a.gz; echo '# signature of the publisher') > text.img.gz
             (cat a.gz; head -c 300 a; printf FWx0; head -c 12 a) > fwtool.img.gz"
@@ -301,7 +301,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn corruption_is_not_mistaken_for_a_signature() {
+    fn open_rejects_a_compressed_image_with_a_corrupt_tail() {
         let script = format!(
             "{COMPRESS}; for e in gz xz zst; do
                 (head -c -4 a.$e; echo 'bad!# signature of the publisher') > end.img.$e

@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_without_vmms_is_called_once_per_lease_while_it_reaches_its_witnesses() {
+    fn idle_keeper_is_polled_less_often_while_witnesses_are_reachable() {
         let (mut request, mut report) = (ConfigureKeeperRequest::default(), KeeperReport::default());
         assert_eq!(calls(request.clone(), report.clone(), 60), 12);
         report.unreached_addrs.push("10.0.0.1:7102".to_owned());
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keeper_with_vmms_is_called_once_per_heartbeat_and_more_often_without_heartbeats() {
+    fn active_keeper_is_polled_more_often_when_heartbeats_stop() {
         let request = ConfigureKeeperRequest {
             vmm_folders: vec![b"vm1".to_vec()],
             ..ConfigureKeeperRequest::default()

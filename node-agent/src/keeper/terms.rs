@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn offered_terms_are_reported_only_after_the_keeper_has_acknowledged_them() {
+    fn keeper_terms_are_reported_only_after_acknowledgement() {
         let mut known = KnownTerms::new(OLD);
         known.offered(OLD, terms(3), None);
         known.offered(OLD, terms(1), None);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_survive_a_change_of_the_cluster_only_if_they_were_reported_to_it() {
+    fn joining_a_new_cluster_requires_reporting_the_keeper_terms() {
         let mut known = KnownTerms::new(OLD);
         assert!(!known.enter(NEW, true, false), "an earlier keeper may have terms");
         assert!(known.adopt(&status(7, 2)));
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_agent_keeps_the_lost_clusters_keeper_until_it_has_registered() {
+    fn restarted_agent_adopts_the_keeper_of_the_previous_cluster() {
         let mut known = KnownTerms::new(NEW);
         assert!(known.adopt(&status(7, 2)));
         assert!(known.are_foreign_to(NEW));

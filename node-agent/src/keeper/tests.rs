@@ -107,7 +107,7 @@ async fn unresponsive_keeper_is_killed_before_reporting_to_a_restored_cluster() 
 }
 
 #[tokio::test]
-async fn grants_are_dropped_while_the_keeper_has_the_terms_of_another_cluster() {
+async fn grants_are_dropped_if_the_keeper_belongs_to_another_cluster() {
     let (context, _files) = idle_agent().await;
     let handle = KeeperHandle::new(None, Lineage::default());
     handle.change(|known| known.terms.push(KeeperTerms::default()));
@@ -219,7 +219,7 @@ async fn treatment_of(status: KeeperStatus) -> [&'static str; 2] {
 }
 
 #[tokio::test]
-async fn a_keeper_with_the_terms_of_another_cluster_is_killed_before_it_is_configured() {
+async fn keeper_of_another_cluster_is_killed_instead_of_configured() {
     let foreign = KeeperStatus {
         terms: Some(KeeperTerms::default()),
         lineage: Some(RESTORED),

@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tap_changes_its_bridge_while_it_is_down_and_does_not_lower_the_mtu() {
+    fn tap_is_set_down_and_given_the_new_mtu_before_changing_bridges() {
         let (names, key) = (Names::new("c", "host1"), VmmId::start("vm1", 1));
         let wanted = |network| {
             let runs = BTreeMap::from([(key.clone(), vec![nic(&names, &key, 0, network)])]);

@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn undesired_snapshot_is_cancelled_only_from_a_confirmed_state() {
+    fn cancelling_a_snapshot_requires_a_confirmed_desired_state() {
         let vmm = observed_vmm(VmmState::Running, knows("s7", SnapshotStage::Running));
         assert_eq!(step(&desired(None), &vmm, false), "Confirm");
         assert_eq!(step(&desired(None), &vmm, true), "cancel s7");

@@ -233,7 +233,7 @@ fn exit_of_a_migrated_vm_is_reported_despite_a_later_migration() {
 }
 
 #[test]
-fn migrated_vmm_is_kept_before_it_answers_despite_a_later_migration() {
+fn migrated_vmm_is_not_destroyed_while_starting_or_unresponsive() {
     for later in later_migrations().map(Some).chain([None]) {
         for process in [ProcessState::Starting, ProcessState::Unresponsive] {
             let silent = observed_vmm(VmmId::incoming("vm1", 2, "m1"), process);
@@ -330,7 +330,7 @@ fn target_exit_after_the_commit_fails_the_vm() {
 }
 
 #[test]
-fn a_target_learns_of_its_commit_from_the_desired_state_too() {
+fn target_confirms_its_epoch_when_the_desired_state_shows_a_commit() {
     let by = migration("m1", "host2", HOST, 4, MigrationPhase::Committed);
     let target = observed_vmm(VmmId::incoming("vm1", 4, "m1"), responsive(VmmState::Ready));
     let actions = reconcile(&arrived(4, "m1", Some(by)), &observed(vec![target]));
@@ -964,7 +964,7 @@ fn the_target_of_a_post_copy_is_told_that_its_source_has_ended() {
 }
 
 #[test]
-fn post_copy_source_gets_the_commit_and_runs_while_desired() {
+fn post_copy_source_is_kept_until_it_leaves_the_desired_state() {
     let newest = migration("m3", HOST, "host2", 3, MigrationPhase::PostCopy);
     let desired = HostDesired {
         revision: 1,

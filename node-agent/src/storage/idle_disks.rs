@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_keeps_its_content_when_the_volume_changes_and_the_job_is_repeated() {
+    fn repeated_save_does_not_overwrite_the_first_copy() {
         let dir = tempfile::tempdir().unwrap();
         let ((volume, file), path) = (used_volume(dir.path()), dir.path().join("disk-1.raw"));
         save((dir.path(), &volume), &path, false, &|_| false).unwrap_err();
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_file_of_the_full_size_is_linked() {
+    fn save_hard_links_only_a_full_size_volume_file() {
         let dir = tempfile::tempdir().unwrap();
         let (volume, file) = used_volume(dir.path());
         let resized = Volume {

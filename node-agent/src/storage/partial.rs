@@ -273,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_resumes_only_at_an_intact_checkpoint_of_its_own_data() {
+    fn copy_restarts_if_its_checkpoint_is_corrupt_or_stale() {
         let dir = tempfile::tempdir().unwrap();
         let open = || {
             PartialFile::open(&dir.path().join("memory"), "host1")

@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_volume_exports_with_a_short_file_or_none() {
+    fn export_handles_a_64_tib_volume_with_a_short_or_missing_file() {
         if !require(&[Capability::QemuUtils]) {
             return;
         }

@@ -575,7 +575,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removal_and_import_share_a_slot_only_for_the_same_content() {
+    fn removal_and_import_of_the_same_volume_file_share_a_job_slot() {
         let slot = |work: Work| {
             slot_of(&Action::RunJob {
                 job: Box::new(Job::from(work)),

@@ -527,7 +527,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn support_by_waits_for_pending_cpu_features() {
+    async fn vmm_support_query_waits_for_pending_cpu_features() {
         let installed = InstalledVmm::new(Path::new("drover-vmm"), "--sandbox".to_owned());
         let now = Instant::now();
         assert_eq!(installed.support_by(now, now).await, VmmSupport::default());

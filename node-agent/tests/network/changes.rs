@@ -160,7 +160,7 @@ fn dns_name_change_bumps_the_revision_without_rewriting_rules() {
 }
 
 #[test]
-fn networks_get_one_zone_when_they_come_to_share_a_bridge() {
+fn networks_moved_to_the_same_bridge_share_a_conntrack_zone() {
     in_namespace(async || {
         ip("link add br0 up type bridge");
         ip("link add br1 up type bridge");
@@ -198,7 +198,7 @@ fn slow_start_applies_changes_made_during_the_start() {
 }
 
 #[test]
-fn bridges_from_the_cluster_never_take_an_interface_with_an_address() {
+fn bridge_setup_rejects_an_uplink_that_has_a_host_address() {
     in_namespace(async || {
         ip("link add br0 up type bridge");
         ip("link add free0 up type veth peer name used0");
@@ -245,7 +245,7 @@ fn bridges_from_the_cluster_never_take_an_interface_with_an_address() {
 }
 
 #[test]
-fn a_long_script_is_applied_whole_if_the_agent_stops_after_starting_nft() {
+fn nft_receives_the_whole_script_even_if_the_agent_stalls() {
     in_namespace(async || {
         let padding = "# Longer than a pipe holds.\n".repeat(5000);
         let script = format!("add table ip first\n{padding}add table ip second\n");

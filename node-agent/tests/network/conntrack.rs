@@ -70,7 +70,7 @@ fn fifty_thousand_connections_move_to_another_namespace() {
 }
 
 #[test]
-fn deleting_spares_other_connections_and_zones() {
+fn delete_removes_only_matching_entries_in_the_given_zone() {
     in_namespace(async || {
         let entries: Vec<_> = (0..7).map(entry).collect();
         table::merge(ZONE, &entries).unwrap();
@@ -151,7 +151,7 @@ fn sources_of(zone: u16) -> Vec<u8> {
 }
 
 #[test]
-fn each_copy_removes_the_connections_that_have_ended_since_the_previous_one() {
+fn repeated_conntrack_copy_removes_ended_connections() {
     in_namespace(async || {
         let ([nic, ..], mut copies) = (three_nics().await, Copies::default());
         table::merge(nic.zone, &[between(9, 2)]).unwrap();

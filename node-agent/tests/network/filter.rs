@@ -76,7 +76,7 @@ fn may_claim(pair: &mut Pair, source: &str) -> [bool; 2] {
 }
 
 #[test]
-fn a_nic_cannot_use_an_address_that_only_others_have_declared() {
+fn filter_drops_source_addresses_declared_only_by_other_nics() {
     in_namespace(async || {
         let networks = agent().await;
         let mut pair = Pair::new(&networks, 1, "lan").await;
@@ -118,7 +118,7 @@ fn a_nic_cannot_use_an_address_that_only_others_have_declared() {
 }
 
 #[test]
-fn a_host_reports_whether_it_enforces_policies_and_refuses_them_otherwise() {
+fn firewall_policy_requires_bridge_conntrack_support() {
     in_namespace(async || {
         let networks = agent().await;
         let supported = Capability::BridgeConntrack.missing().is_none();
@@ -141,7 +141,7 @@ fn a_host_reports_whether_it_enforces_policies_and_refuses_them_otherwise() {
 }
 
 #[test]
-fn the_next_pass_repairs_changed_rules_and_the_ruleset_stays_readable() {
+fn update_restores_flushed_filter_rules() {
     in_namespace(async || {
         let networks = agent().await;
         let mut pair = Pair::new(&networks, 1, "lan").await;

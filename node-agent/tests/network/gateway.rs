@@ -148,7 +148,7 @@ fn receives_nothing(socket: &UdpSocket) -> bool {
 }
 
 #[test]
-fn a_forward_serves_the_outside_the_host_and_guests_until_it_is_removed() {
+fn port_forward_accepts_external_host_and_guest_clients() {
     in_namespace(async || {
         let site = Site::new(Network {
             isolate: true,
@@ -254,7 +254,7 @@ fn new_forward_applies_to_an_existing_udp_flow() {
 }
 
 #[test]
-fn a_forward_captures_neither_a_port_of_the_host_nor_routed_traffic() {
+fn port_forward_does_not_intercept_host_ports_or_routed_traffic() {
     in_namespace(async || {
         let site = Site::new(forwarding(false, "10.70.0.5")).await;
         // The VM does not listen, so a captured connection would be refused.
@@ -353,7 +353,7 @@ fn isolation_holds_while_the_rules_are_flushed() {
 }
 
 #[test]
-fn a_bridged_gateway_without_local_nics_shields_its_host_also_during_a_flush() {
+fn isolated_bridge_gateway_blocks_guest_traffic_to_the_host() {
     in_namespace(async || {
         // Otherwise the kernel itself may drop what arrives on a bridge without an address.
         for devices in ["all", "default"] {
@@ -399,7 +399,7 @@ fn a_bridged_gateway_without_local_nics_shields_its_host_also_during_a_flush() {
 }
 
 #[test]
-fn a_guest_at_its_limit_of_connections_leaves_room_for_others() {
+fn nat_connection_limit_applies_per_guest() {
     in_namespace(async || {
         let site = Site::new(nat()).await;
         let server = udp_socket(&site.outside, "203.0.113.1:80");
@@ -509,7 +509,7 @@ fn the_gateway_resolves_its_vms_and_forwards_other_names_by_udp_and_tcp() {
 }
 
 #[test]
-fn queries_go_to_the_upstream_server_when_the_agent_stops_renewing_its_rules() {
+fn dns_falls_back_to_upstream_when_the_agent_rules_expire() {
     in_namespace(async || {
         let site = Site::new(Network {
             isolate: true,
@@ -605,7 +605,7 @@ fn succeed(outside: &Namespace, network: Network) -> std::thread::JoinHandle<()>
 }
 
 #[test]
-fn a_floating_address_outlives_the_lease_until_another_host_claims_it() {
+fn floating_address_is_kept_after_lease_expiry_until_takeover() {
     in_namespace(async || {
         let network = Network {
             floating_address: FLOATING.into(),
@@ -647,7 +647,7 @@ fn a_floating_address_outlives_the_lease_until_another_host_claims_it() {
 }
 
 #[test]
-fn a_floating_address_outlives_the_agent_until_another_host_claims_it() {
+fn floating_address_keeps_working_after_agent_exit_until_takeover() {
     in_namespace(async || {
         let network = Network {
             floating_address: FLOATING.into(),

@@ -203,7 +203,7 @@ fn heard(echoes: &AtomicU64, more: u64, when: &str) {
 }
 
 #[test]
-fn a_gateway_and_a_tap_get_their_macs_back_after_udev_has_replaced_them() {
+fn gateway_and_tap_macs_are_restored_after_an_external_change() {
     in_namespace(async || {
         ip("link set lo up");
         let networks = Networks::new(&config("host1", &json!({"vxlan": {"address": "127.0.0.1"}}))).await;

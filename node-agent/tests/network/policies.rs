@@ -184,7 +184,7 @@ fn deny_all_policy_allows_arp_and_dhcp_but_no_vlan_bypass() {
 }
 
 #[test]
-fn deny_all_policy_allows_multicast_joins_but_no_routable_exception() {
+fn deny_all_policy_allows_only_link_local_control_traffic() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, closed()).await;
         for (protocol, from, to, hops, passes) in [
@@ -209,7 +209,7 @@ fn deny_all_policy_allows_multicast_joins_but_no_routable_exception() {
 
 /// A packet can miss the map while the rules are being rewritten.
 #[test]
-fn a_packet_that_misses_the_map_of_nics_is_dropped() {
+fn packets_are_dropped_if_the_nic_lookup_rule_is_missing() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, closed()).await;
         for chain in ["senders", "receivers"] {
@@ -264,7 +264,7 @@ fn neighbour_of_a_spoofing_vm_has_its_own_connection_limit() {
 }
 
 #[test]
-fn only_ip_packets_get_a_zone() {
+fn conntrack_zone_is_assigned_only_to_ip_packets() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, inbound(&["tcp/80"])).await;
         // Between the choice of the zone and the tracking, a frame with a zone is `new`.
@@ -326,7 +326,7 @@ fn removing_a_rule_or_a_member_ends_its_connections_both_ways() {
 }
 
 #[test]
-fn only_allowed_connections_survive_the_first_policy() {
+fn new_policy_keeps_only_the_existing_connections_that_it_allows() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, inbound(&["tcp/80"])).await;
         let [allowed, forbidden] = [80, 22].map(|port| to_vm(TCP, port).later());
@@ -342,7 +342,7 @@ fn only_allowed_connections_survive_the_first_policy() {
 }
 
 #[test]
-fn equal_subnets_share_no_conntrack_and_unfiltered_vms_are_untracked() {
+fn networks_with_the_same_subnet_do_not_share_conntrack_entries() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         let mut other = Pair::new(&networks, 3, "dmz").await;
         pair.set(&networks, inbound(&[])).await;
@@ -357,7 +357,7 @@ fn equal_subnets_share_no_conntrack_and_unfiltered_vms_are_untracked() {
 }
 
 #[test]
-fn a_refused_update_keeps_the_previous_rules_and_affects_no_other_nic() {
+fn rejected_rule_update_keeps_the_previous_rules_of_the_nic() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, inbound(&["tcp/80"])).await;
         let mut nic = networks.nics_of(&key(1)).remove(0);
@@ -377,7 +377,7 @@ fn a_refused_update_keeps_the_previous_rules_and_affects_no_other_nic() {
 }
 
 #[test]
-fn a_port_stays_closed_through_an_agent_restart_and_a_flush() {
+fn blocked_port_stays_blocked_after_agent_restart_and_ruleset_flush() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, inbound(&["tcp/80"])).await;
         let nics = [1, 2].map(|number| (number, networks.nics_of(&key(number)).remove(0)));

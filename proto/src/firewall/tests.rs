@@ -68,7 +68,7 @@ proptest! {
     }
 
     #[test]
-    fn disjoint_blocks_have_each_address_once(blocks in vec((any::<u8>(), 24..=32_u8), 0..12)) {
+    fn disjoint_cidr_blocks_cover_each_address_exactly_once(blocks in vec((any::<u8>(), 24..=32_u8), 0..12)) {
         let address = |last: u8| IpAddr::from([10, 0, 0, last]);
         let disjoint = Cidr::disjoint(blocks.iter().map(|&(last, prefix)| Cidr::new(address(last), prefix).unwrap()));
         for last in 0..=u8::MAX {

@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn excess_numbers_are_covered_by_the_last_argument() {
+    fn numbers_beyond_the_argument_limit_merge_into_the_last_argument() {
         let message = "7 ".repeat(1_000) + "end";
         let arguments = covered(Text::from(message).into_reason("disk_unusable"));
         assert_eq!(arguments.len(), ARGUMENTS_MAX);
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn an_untyped_reason_gets_no_details() {
+    fn mark_storage_figures_skips_a_reason_without_details() {
         let mut reason = Reason::from(ApiError::new(Code::DiskUnusable, "777 left"));
         mark_storage_figures(&mut reason);
         assert!(reason.details.is_empty());

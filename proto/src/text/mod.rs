@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_survive_quoting_and_storing() {
+    fn message_arguments_survive_nesting_and_conversion_to_a_reason() {
         let fault = ApiError::typed(Code::VolumeInUse, text!["größe: ", Text::vm("db", "u1")]);
         let reason = text!["failed: ", &fault, ", ", Text::capacity(7)].into_reason("internal");
         assert_eq!(reason.message, "failed: größe: db, 7");
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_follow_edits() {
+    fn argument_ranges_are_adjusted_on_replace_and_truncate() {
         let text = text!["spec.mac is used by ", Text::vm("secret", "u1"), "; omit it"];
         let text = text.replace_first("spec.mac", "mac");
         assert_eq!(covered(&text), [(ArgumentKind::Vm, "secret")]);
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn mismatched_details_make_the_message_one_unknown_argument() {
+    fn mismatched_details_mark_the_whole_message_as_unspecified() {
         let mut reason = Text::vm("db", "u1").into_reason("internal");
         reason.message.insert_str(0, "VM ");
         assert_eq!(
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_arguments_make_the_message_one_unknown_argument() {
+    fn invalid_arguments_mark_the_whole_message_as_unspecified() {
         for (start, end, name_bytes) in [(0, 1, 2), (2, 9, 2), (3, 2, 2), (0, 2, NAME_BYTES_MAX + 1)] {
             let details = MessageDetails {
                 message_bytes: 4,
@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn the_free_space_of_a_pool_is_an_argument() {
+    fn free_space_error_marks_its_sizes_as_capacity_arguments() {
         let fault = crate::check_free_space("pool a", 777 << 20, 999 << 20).unwrap_err();
         let figures = ["777", "999", "512"].map(|figure| (ArgumentKind::Capacity, figure));
         assert_eq!(covered(&Text::from(&fault)), figures);

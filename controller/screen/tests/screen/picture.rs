@@ -33,7 +33,7 @@ fn a_png_has_the_pixels_of_the_picture() {
 }
 
 #[test]
-fn an_invalid_response_changes_nothing() {
+fn invalid_screen_response_leaves_the_picture_unchanged() {
     let mut picture = Picture::default();
     picture.apply(&screen(1, 3, 3, |_, _| 1)).unwrap();
     let before = (picture.request(), picture.to_png());

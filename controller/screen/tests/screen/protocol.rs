@@ -66,7 +66,7 @@ fn invalid_messages_are_refused() {
 }
 
 #[test]
-fn a_clipboard_is_skipped() {
+fn clipboard_messages_are_ignored() {
     let mut viewer = Viewer::new(Us, &[]);
     let key = [4, 1, 0, 0, 0, 0, 0, b'a'];
     viewer

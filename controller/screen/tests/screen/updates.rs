@@ -22,7 +22,7 @@ fn watching() -> Viewer {
 }
 
 #[test]
-fn a_new_vmm_causes_an_update_of_the_differing_tiles_only() {
+fn update_after_a_vmm_change_contains_only_changed_tiles() {
     let mut viewer = watching();
     viewer.painter.apply(&screen(2, 130, 70, |_, _| GREY)).unwrap();
     assert_eq!(viewer.changes(), None);
@@ -37,7 +37,7 @@ fn a_new_vmm_causes_an_update_of_the_differing_tiles_only() {
 }
 
 #[test]
-fn a_viewer_gets_only_the_latest_picture_and_only_when_it_asks() {
+fn update_request_returns_only_the_latest_picture() {
     let mut viewer = watching();
     for blue in 1..=3 {
         viewer.painter.apply(&screen(1, 130, 70, |_, _| blue)).unwrap();
@@ -57,7 +57,7 @@ fn a_full_request_is_always_answered() {
 }
 
 #[test]
-fn a_guest_without_a_picture_is_black_at_the_previous_size() {
+fn missing_picture_is_drawn_black_at_the_previous_size() {
     let mut viewer = watching();
     viewer.painter.apply(&screen(2, 0, 0, |_, _| 0)).unwrap();
     assert!(viewer.changes().is_some());

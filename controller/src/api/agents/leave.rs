@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_no_guest_needs_is_released() {
+    fn controller_may_shut_down_if_no_guest_depends_on_it() {
         assert_eq!(held(&ALL, None, true), None);
         assert_eq!(held(&ONE_ABSENT, None, false), None);
         assert_eq!(
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn controller_is_needed_while_another_host_drains() {
+    fn controller_shutdown_waits_while_another_host_drains() {
         assert_eq!(
             held(&ONE_ABSENT, Some(Stage::Leaving), false),
             Some((false, false))
@@ -225,13 +225,13 @@ mod tests {
     }
 
     #[test]
-    fn earlier_drain_delays_the_release_without_stopping_guests() {
+    fn controller_shutdown_waits_for_a_host_that_drained_earlier() {
         assert_eq!(held(&ALL, Some(Stage::Released), true), Some((false, false)));
         assert_eq!(held(&ALL, Some(Stage::Maintenance), true), Some((false, true)));
     }
 
     #[test]
-    fn the_last_controller_of_a_quorum_waits_long_only_if_another_can_return() {
+    fn controller_shutdown_waits_if_it_would_break_the_quorum() {
         assert_eq!(held(&ONE_ABSENT, None, true), Some((true, false)));
         assert_eq!(held(&["leader", "joining"], None, true), Some((true, true)));
     }

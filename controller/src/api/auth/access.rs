@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_user_updates_only_the_balloon_target_and_labels_stay_within_the_role() {
+    fn update_vm_restricts_the_editable_fields_by_role() {
         let update = |has, priority, labels: &[&str]| {
             let request = UpdateVmRequest {
                 request_id: "r1".into(),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn new_vms_need_a_label_of_the_role() {
+    fn create_vm_requires_a_label_in_the_callers_scope() {
         let create = |label: &str| {
             let request = CreateVmRequest {
                 spec: Some(labelled("vm1", label)),

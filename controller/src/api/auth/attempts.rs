@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_another_address_nor_another_name_gets_around_the_limit() {
+    fn login_limit_applies_per_user_and_per_address() {
         let (attempts, now) = (Attempts::default(), Instant::now());
         exhaust(&attempts, "ada", address(1), now);
         assert!(attempts.begin("ada", address(2), now).is_err());
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_pause_is_announced_only_after_its_attempt_has_failed() {
+    fn retry_after_grows_only_after_the_pending_login_fails() {
         let (attempts, begun) = (Attempts::default(), Instant::now());
         exhaust(&attempts, "ada", address(1), begun);
         let now = begun + PAUSE_MIN;
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_tables_are_bounded() {
+    fn login_attempt_tables_are_limited_in_size() {
         let (attempts, now) = (Attempts::default(), Instant::now());
         for number in 0..ENTRIES_MAX {
             let from = IpAddr::from(u32::try_from(number).unwrap().to_be_bytes());

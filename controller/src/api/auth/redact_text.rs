@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_for_a_cordon_is_hidden_whatever_it_says() {
+    fn cordon_reason_is_always_redacted() {
         let message = "h1: cordoned (secret runs on it: wait); uncordon it with `ctl host uncordon h1`";
         assert_eq!(redacted("no_host_fits", message, |_| true), "host cordoned");
         let message = message.replace("secret runs on it: wait", "network card");

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_without_roles_may_do_more_than_one_with_roles() {
+    fn is_within_rejects_broader_roles_and_unrestricted_tokens() {
         let shown = [role(Role::VmUser, ""), role(Role::Operator, "team=web")];
         for within in [
             role(Role::Viewer, ""),

@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_caller_waits_for_one_queued_request_of_each_other_caller() {
+    async fn queued_requests_are_served_round_robin_by_caller() {
         let (turns, order) = (Turns::new(1), RefCell::new(String::new()));
         let work = async |caller: &str| {
             let _turn = turns.take(caller).await;

@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_backups_is_a_warning_only_while_a_store_exists() {
+    fn check_warns_of_missing_backup_support_only_if_a_store_exists() {
         let result = |supports_backups, has_store| {
             let spec = HostSpec {
                 supports_backups,
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_restic_is_a_warning() {
+    fn backup_check_warns_if_restic_is_missing() {
         let spec = HostSpec {
             supports_backups: true,
             lacks_restic: true,

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_network_without_isolation_is_a_warning() {
+    fn isolation_check_warns_if_a_network_is_not_isolated() {
         let remedy = |isolate| {
             isolation(&Network {
                 name: "nat0".into(),

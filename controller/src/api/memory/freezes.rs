@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_vm_is_shown_as_paused_in_that_run_and_term_only() {
+    fn frozen_vm_is_shown_as_paused_until_epoch_or_term_changes() {
         let freezes = Freezes::default();
         freezes.note(TERM, "vm1", (3, 5), true, None);
         assert_eq!(freezes.merge(Some(TERM), at(3)).state(), VmState::Paused);

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_minute_contains_a_short_burst() {
+    fn last_minute_average_includes_a_short_cpu_burst() {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut series = LoadSeries::new(cpu(600), start);
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn load_is_sustained_after_five_minutes_until_it_drops() {
+    fn sustained_cpu_demand_requires_five_minutes_of_load() {
         let start = Instant::now();
         let mut series = LoadSeries::new(cpu(3_000), start);
         let mut report = |seconds, millicores| {

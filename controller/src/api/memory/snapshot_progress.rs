@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_is_bounded() {
+    fn snapshot_progress_table_is_cleared_when_full() {
         let table = SnapshotTable::default();
         for number in 0..=ENTRIES_MAX as u64 {
             table.note((String::new(), number), SnapshotProgress::default());

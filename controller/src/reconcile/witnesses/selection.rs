@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_activated_once_most_hosts_have_reached_it() {
+    fn witness_set_is_activated_once_most_hosts_can_reach_it() {
         let mut leader = Leader::new(4);
         leader.survey(0, 2, &[]);
         leader.survey(1, 3, &[]);
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_candidate_of_a_large_cluster_gets_time_for_all_handshakes() {
+    fn witness_probe_timeout_is_longer_in_a_large_cluster() {
         let hosts = 96;
         for (slow_s, is_chosen) in [(11, true), (12, false)] {
             let mut leader = Leader::new(hosts);
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn neither_a_new_leader_nor_a_lost_link_changes_a_witness_with_two_addresses() {
+    fn witness_keeps_both_addresses_after_leader_change_or_link_loss() {
         let mut leader = with_second_ip("10.1.0.3");
         leader.survey(0, 2, &[]);
         leader.activate(0);

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn old_terms_stay_until_the_keeper_reports_the_new_ones() {
+    fn old_lease_terms_are_kept_until_the_keeper_confirms_new_ones() {
         let mut leader = Leader::new();
         leader.report_latest(0);
         leader.choose("bcd");
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_of_the_old_terms_do_not_shorten_the_wait_for_their_lease() {
+    fn wait_for_the_old_lease_starts_when_the_keeper_confirms_the_new_one() {
         let mut leader = Leader::new();
         leader.report_latest(0);
         let shorten = UpdateSettingsRequest {

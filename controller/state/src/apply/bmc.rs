@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vm_without_a_lease_waits_until_its_lost_host_is_off() {
+    fn vm_without_lease_is_rescheduled_only_after_bmc_power_off() {
         let mut state = host1_is_lost();
         let orders = power_orders(&state);
         assert_eq!(
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn host_is_powered_on_again_only_if_it_was_on_at_the_first_order() {
+    fn bmc_powers_host_back_on_only_if_it_was_initially_on() {
         let (on, off) = (order(), order_for_a_host_that_is_off());
         for (orders, is_switched_on) in [([&on, &off], true), ([&off, &on], false)] {
             let mut state = host1_is_lost();
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn after_unconfirmed_switch_off_only_vms_with_a_lease_fail_over() {
+    fn only_leased_vms_fail_over_if_bmc_power_off_fails() {
         let mut state = host1_is_lost();
         change(&mut state, end(Some("no route"))).unwrap();
         assert!(needs_failover(&state, state.vm("a").unwrap()));

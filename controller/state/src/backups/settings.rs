@@ -395,7 +395,7 @@ mod tests {
 
     /// RFC 4231, test case 2.
     #[test]
-    fn a_password_is_the_hmac_of_the_last_component_of_the_folder() {
+    fn repository_password_is_hmac_of_folder_name() {
         let stored = StoredBackupStore {
             recovery_key: "Jefe".into(),
             ..StoredBackupStore::default()
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_has_two_digits_for_hours_and_minutes() {
+    fn time_parser_accepts_only_hh_mm() {
         assert_eq!(["00:00", "23:59"].map(minutes_of), [Some(0), Some(1_439)]);
         for bad in ["", "2:00", "24:00", "02:60", "+2:00", "02:00:00", "0é:0"] {
             assert_eq!(minutes_of(bad), None, "{bad}");

@@ -129,7 +129,7 @@ mod tests {
         }
 
         #[test]
-        fn the_text_form_of_version_8_is_valid(
+        fn uuid_validation_accepts_only_well_formed_version_8_text(
             text in "[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}",
             at in 0..TEXT_BYTES,
         ) {

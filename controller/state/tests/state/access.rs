@@ -162,7 +162,7 @@ fn invalid_user_is_rejected_with_the_field_name() {
 }
 
 #[test]
-fn a_request_id_that_comes_with_another_password_is_refused() {
+fn request_id_reuse_with_different_password_is_rejected() {
     let mut c = cluster();
     let first = c.apply_as("r1", create_user("ann")).unwrap();
     assert_eq!(c.apply_as("r1", create_user("ann")).unwrap(), first);
@@ -382,7 +382,7 @@ fn audit_of(c: &Cluster) -> Vec<AuditRecord> {
 }
 
 #[test]
-fn each_change_that_a_user_asked_for_is_recorded_once_with_its_result() {
+fn audit_log_records_each_user_request_once() {
     let mut c = cluster();
     c.ok(create("vm1"));
     let start = Command {
@@ -639,7 +639,7 @@ fn restored_vm_keeps_its_current_access_labels() {
 }
 
 #[test]
-fn a_backup_brings_users_and_tokens_back_but_no_sessions_and_no_join_tokens() {
+fn cluster_restore_invalidates_sessions_but_keeps_api_tokens() {
     let mut old = cluster();
     old.ok(create_user("ann"));
     let (program, browser) = (token(&mut old, "ann", "s1"), log_in(&mut old, "ann", "s2"));

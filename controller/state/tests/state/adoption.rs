@@ -212,7 +212,7 @@ fn uefi_variables_deleted_after_the_backup_are_recreated_at_start() {
 }
 
 #[test]
-fn a_deleted_vm_is_held_and_its_successor_keeps_the_volume() {
+fn recovery_reassigns_volume_from_deleted_vm_to_running_vm() {
     for hosts in [["host1", "host2", "host3"], ["host3", "host2", "host1"]] {
         let mut old = with_one();
         let backup = old.state.clone();
@@ -232,7 +232,7 @@ fn a_deleted_vm_is_held_and_its_successor_keeps_the_volume() {
 }
 
 #[test]
-fn vms_that_would_start_by_themselves_are_held_and_stopped_ones_stay_stopped() {
+fn recovery_does_not_start_vms_that_no_host_reported() {
     let mut old = with_one();
     for vm in ["waits", "stopped"] {
         old.ok(create(vm));
@@ -251,7 +251,7 @@ fn vms_that_would_start_by_themselves_are_held_and_stopped_ones_stay_stopped() {
 }
 
 #[test]
-fn level_2_holds_a_vm_without_a_lease_once_its_host_is_off() {
+fn level_2_recovery_does_not_restart_vm_of_powered_off_host() {
     let mut old = cluster_at_level(2);
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-1".into(),
@@ -271,7 +271,7 @@ fn level_2_holds_a_vm_without_a_lease_once_its_host_is_off() {
 }
 
 #[test]
-fn later_reported_run_wins_a_volume_conflict() {
+fn recovery_assigns_contested_volume_to_most_recently_started_vm() {
     for disk in ["db", "db:ro"] {
         for stale_first in [false, true] {
             let mut old = with_one();
@@ -299,7 +299,7 @@ fn later_reported_run_wins_a_volume_conflict() {
 }
 
 #[test]
-fn frozen_guest_does_not_resume_if_its_volume_had_a_later_writer() {
+fn recovery_does_not_resume_guest_whose_volume_has_changed() {
     let mut old = with_one();
     let backup = old.state.clone();
     old.ok(host_down("host1"));
@@ -319,7 +319,7 @@ fn frozen_guest_does_not_resume_if_its_volume_had_a_later_writer() {
 }
 
 #[test]
-fn a_vm_that_was_releasing_a_volume_loses_only_the_disk() {
+fn recovery_completes_pending_detach_without_stopping_vm() {
     let mut old = with_one();
     let backup = old.state.clone();
     old.ok(detach_disk("one", "db"));
@@ -346,7 +346,7 @@ fn a_vm_that_was_releasing_a_volume_loses_only_the_disk() {
 }
 
 #[test]
-fn address_conflict_is_won_by_the_latest_owner() {
+fn recovery_assigns_duplicate_address_to_newer_vm() {
     for nic in ["lan,ip=10.1.0.9", "lan,mac=52:54:00:00:00:09"] {
         for is_frozen in [false, true] {
             let mut old = cluster();
@@ -368,7 +368,7 @@ fn address_conflict_is_won_by_the_latest_owner() {
 }
 
 #[test]
-fn no_run_begins_while_another_vm_has_its_volume() {
+fn vm_does_not_start_while_another_vm_uses_its_volume() {
     // An earlier version's restore has left two VMs with the volume.
     let mut c = with_one();
     c.ok(create("two"));
@@ -381,7 +381,7 @@ fn no_run_begins_while_another_vm_has_its_volume() {
 }
 
 #[test]
-fn late_host_report_does_not_revive_vms_that_users_ended() {
+fn late_host_report_does_not_restart_stopped_or_deleted_vm() {
     for command in [stop, delete] {
         let mut old = with_one();
         let backup = old.state.clone();
@@ -403,7 +403,7 @@ fn late_host_report_does_not_revive_vms_that_users_ended() {
 }
 
 #[test]
-fn late_host_report_does_not_replace_a_granted_run() {
+fn late_host_report_does_not_take_over_vm_running_elsewhere() {
     let mut old = with_one();
     let backup = old.state.clone();
     end(&mut old, "one", stop);
@@ -418,7 +418,7 @@ fn late_host_report_does_not_replace_a_granted_run() {
 }
 
 #[test]
-fn late_host_report_adopts_new_vms_that_cannot_have_been_replaced() {
+fn late_host_report_resumes_only_new_non_ha_vms_without_conflicts() {
     let mut old = cluster();
     let backup = old.state.clone();
     old.ok(create("stays"));
@@ -579,7 +579,7 @@ fn no_op_start_does_not_prevent_adoption_from_a_late_host() {
 }
 
 #[test]
-fn a_snapshot_restore_that_began_after_the_backup_keeps_its_files() {
+fn recovery_keeps_volume_data_of_snapshot_restored_after_backup() {
     for (clone, vm, volume) in [("", "one", "db"), ("copy", "copy", "copy-db")] {
         let mut old = with_snapshot();
         old.ok(restore("one", "s1", clone));
@@ -718,7 +718,7 @@ fn a_missing_invalid_or_taken_uuid_in_a_report_is_not_adopted() {
 }
 
 #[test]
-fn the_report_of_an_older_agent_keeps_the_instance_id_of_cloud_init() {
+fn report_from_old_agent_preserves_cloud_init_instance_id() {
     let mut old = cluster();
     old.ok(create("one"));
     old.ok(update("one", |asked| asked.cloud_init = Some(Default::default())));
@@ -809,7 +809,7 @@ fn no_uuid_is_used_twice_if_a_backup_is_restored_twice() {
 }
 
 #[test]
-fn a_vm_of_the_backup_does_not_get_a_new_volume_of_the_same_name() {
+fn recovery_does_not_attach_recreated_volume_to_old_vm() {
     let mut old = with_one();
     end(&mut old, "one", stop);
     let backup = old.state.clone();
@@ -891,7 +891,7 @@ fn copy_in_another_pool_is_adopted_only_if_written_or_original_is_gone() {
 }
 
 #[test]
-fn a_moved_volume_is_found_by_a_late_host_and_an_outdated_copy_does_not_win() {
+fn late_host_reports_select_newest_copy_of_moved_volume() {
     let mut old = with_one();
     old.ok(Kind::RegisterHost(with_both_pools("host2")));
     end(&mut old, "one", stop);
@@ -943,7 +943,7 @@ fn unfinished_volume_move_of_a_migration_is_not_adopted() {
 }
 
 #[test]
-fn an_adopted_start_may_still_create_the_file_of_its_volume() {
+fn volume_of_adopted_starting_vm_is_uninitialized_until_vm_runs() {
     let mut lost = cluster();
     let backup = lost.state.clone();
     lost.ok(create_with_disks("one", &["db"]));

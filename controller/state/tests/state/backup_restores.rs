@@ -42,7 +42,7 @@ fn saved_spec(source: &mut BackupSource) -> &mut VmSpec {
 }
 
 #[test]
-fn a_restore_in_place_switches_to_the_contents_of_its_last_attempt() {
+fn retried_in_place_restore_uses_data_of_last_attempt() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     assert_eq!(c.refused(restore_as(&source, "")), Code::VmState);
@@ -103,7 +103,7 @@ fn in_place_restore_uses_another_pool_if_the_original_is_gone() {
 }
 
 #[test]
-fn a_new_vm_shares_only_its_serial_numbers_with_the_original() {
+fn restore_as_new_vm_assigns_new_uuid_and_addresses() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     complete(&mut c, restore_as(&source, "vm2"));
@@ -156,7 +156,7 @@ fn warns_of(events: &[String], hosts: &str) -> bool {
 }
 
 #[test]
-fn a_lost_kernel_is_restored_on_each_host_with_the_pools_of_the_vm() {
+fn restore_copies_missing_kernel_to_all_eligible_hosts() {
     let mut c = with_vm();
     let mut apart = backup_host("host4");
     apart.pools.retain(|pool| pool != "fast");
@@ -177,7 +177,7 @@ fn a_lost_kernel_is_restored_on_each_host_with_the_pools_of_the_vm() {
 }
 
 #[test]
-fn a_restore_succeeds_without_the_hosts_that_fail_to_get_its_kernel() {
+fn restore_succeeds_with_warning_if_kernel_copy_fails() {
     let mut filled = with_vm();
     let id = restore_with_lost_kernel(&mut filled);
     end_job(&mut filled, None);
@@ -256,7 +256,7 @@ fn deleted_vm_restored_under_a_new_name_keeps_snapshots_and_old_volume() {
 }
 
 #[test]
-fn a_restore_whose_vm_name_was_taken_meanwhile_changes_nothing() {
+fn restore_rolls_back_if_vm_name_is_taken_concurrently() {
     let mut c = with_vm();
     let source = backed_up(&mut c, "vm1");
     let id = c.ok(restore_as(&source, "vm2")).operation;
@@ -287,7 +287,7 @@ fn attached_backup_does_not_share_a_folder_with_a_same_named_volume() {
 }
 
 #[test]
-fn backup_attachment_ends_at_hot_plug_or_run_end_and_keeps_the_copy() {
+fn backup_attach_operation_waits_for_hot_plug_or_vm_stop() {
     let mut filled = with_vm();
     let source = backed_up(&mut filled, "vm1");
     let id = filled.ok(attach_backup(&source, "vm1")).operation;
@@ -352,7 +352,7 @@ fn give_away(vm: &str) -> Kind {
 }
 
 #[test]
-fn a_team_gains_no_label_network_or_image_through_a_backup() {
+fn backup_restore_cannot_bypass_team_permissions() {
     let (mut c, token, mut source) = team_with_backup();
     c.ok(create_network("net", 5, ""));
     saved_spec(&mut source).labels = vec!["team=db".into()];

@@ -164,7 +164,7 @@ fn object_lock_renewal_stays_on_the_fallback_host() {
 }
 
 #[test]
-fn a_host_without_restic_takes_backups_and_leaves_maintenance_to_another() {
+fn maintenance_job_skips_host_without_restic() {
     let mut c = with_vm();
     let mut spec = backup_host("host1");
     spec.lacks_restic = true;
@@ -235,7 +235,7 @@ fn store_used_by_a_policy_or_operation_cannot_be_removed() {
 }
 
 #[test]
-fn a_migration_interrupts_a_backup_which_continues_on_the_target_with_a_new_id() {
+fn backup_interrupted_by_migration_restarts_on_target() {
     let mut c = with_vm();
     let id = c.ok(back_up("vm1")).operation;
     let first = only_job(&c);
@@ -258,7 +258,7 @@ fn a_migration_interrupts_a_backup_which_continues_on_the_target_with_a_new_id()
 }
 
 #[test]
-fn the_backup_of_a_stopped_vm_survives_a_rename_but_not_a_start() {
+fn backup_of_stopped_vm_is_interrupted_by_start_but_not_rename() {
     let mut c = with_vm();
     halt(&mut c, "vm1");
     let id = c.ok(back_up("vm1")).operation;
@@ -543,7 +543,7 @@ fn lost_pruning_host_blocks_writers_until_confirmed_off() {
 }
 
 #[test]
-fn prune_retries_on_the_lock_holder_and_keeps_the_last_good_backup() {
+fn prune_retries_on_host_that_holds_repository_lock() {
     let mut c = with_vm();
     c.ok(set_policy(keep_three));
     begin_run(&mut c);

@@ -97,7 +97,7 @@ fn contention_moves_nothing_to_a_busy_or_unmeasured_host() {
 }
 
 #[test]
-fn memory_is_not_balanced_onto_busy_cpus() {
+fn memory_balancing_skips_hosts_with_busy_cpus() {
     let c = cluster(&[(0, 256), (0, 256), (1, 16), (2, 16)]);
     assert_eq!(moves(&c, CpuUses::default()).len(), 1);
     assert_eq!(moves(&c, measure(&c, &[500, 500, 1_000, 1_000])), []);

@@ -542,7 +542,7 @@ fn cd_drive_requires_its_slots_to_be_free() {
 }
 
 #[test]
-fn host_needs_firmware_only_for_boot_but_always_device_model_and_cd() {
+fn uefi_migration_requires_device_model_and_iso_but_not_firmware() {
     let mut c = running(BootMode::Uefi);
     let id = snapshot(&mut c, "before");
     type Change = fn(&mut HostSpec);
@@ -645,7 +645,7 @@ fn restore_reinserts_the_cd_with_a_higher_revision_and_keeps_the_image() {
 }
 
 #[test]
-fn boot_once_is_used_by_exactly_the_next_run_that_boots() {
+fn boot_once_applies_only_to_next_successful_boot() {
     use BootDevice::{Cdrom, Unspecified};
     // `boot_once` in the stored specification and in the agent's desired state.
     let once = |c: &Cluster| {

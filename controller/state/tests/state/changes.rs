@@ -342,7 +342,7 @@ fn if_match_guards_every_setting() {
 }
 
 #[test]
-fn new_user_data_is_stored_once_and_shown_nowhere() {
+fn user_data_does_not_leak_into_logs_or_responses() {
     let mut c = stopped();
     let set = |data: &str| update("vm1", |asked| cloud(asked).user_data = data.into());
     c.apply_as("r1", set("password: swordfish")).unwrap_err();

@@ -122,7 +122,7 @@ fn ids_of_volumes_rise_after_the_time_was_set_back() {
 }
 
 #[test]
-fn a_correction_keeps_the_instance_id_of_cloud_init() {
+fn clock_correction_preserves_cloud_init_instance_id() {
     let mut c = cluster();
     let mut spec = host_spec("host1");
     spec.device_model = u32::from(u8::MAX);

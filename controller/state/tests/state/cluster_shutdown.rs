@@ -52,7 +52,7 @@ fn power_off(c: &mut Cluster, order: &[&str]) {
 }
 
 #[test]
-fn guests_stop_in_reverse_order_and_return_after_all_hosts_have_rebooted() {
+fn vms_restart_after_cluster_shutdown_once_all_hosts_reboot() {
     let mut c = shutting_down(running());
     power_off(&mut c, &VMS);
     c.ok(stop("normal"));
@@ -70,7 +70,7 @@ fn guests_stop_in_reverse_order_and_return_after_all_hosts_have_rebooted() {
 }
 
 #[test]
-fn the_reboot_of_a_minority_does_not_end_the_shutdown() {
+fn cluster_shutdown_stays_active_until_most_hosts_reboot() {
     let mut c = shutting_down(running());
     power_off(&mut c, &VMS);
     for (host, ends) in [("host1", false), ("host2", true)] {
@@ -93,7 +93,7 @@ fn vms_restart_even_if_power_failed_before_their_shutdown() {
 }
 
 #[test]
-fn a_lost_host_causes_no_failover_and_its_guests_are_shut_down_when_it_returns() {
+fn host_loss_during_cluster_shutdown_does_not_trigger_failover() {
     let mut c = shutting_down(running());
     c.ok(host_down("host3"));
     assert_eq!(c.serve_queue(&[]), ["high:cluster_shutdown"]);

@@ -171,7 +171,7 @@ fn the_profile_of_a_stopped_vm_can_be_changed() {
 }
 
 #[test]
-fn cluster_cpu_profile_is_hidden_from_released_controllers() {
+fn cluster_cpu_profile_is_unavailable_at_feature_level_1() {
     for kind in [
         create_as("vm1", "cluster"),
         set_profile("vm1", "host"),
@@ -187,7 +187,7 @@ fn cluster_cpu_profile_is_hidden_from_released_controllers() {
 }
 
 #[test]
-fn host_missing_a_guest_cpu_feature_is_no_target_until_a_restart() {
+fn missing_cpu_feature_blocks_migration_until_vm_restarts() {
     let all: &[&str] = &["pcid", "ssbd"];
     let mut c = cluster([all, all, all]);
     c.ok(create("vm1"));
@@ -392,7 +392,7 @@ fn report_cpus(c: &mut Cluster, cpus: [KvmCpu; 3]) {
 }
 
 #[test]
-fn a_new_guest_gets_a_tsc_that_fits_all_hosts() {
+fn new_guest_gets_tsc_rate_supported_by_all_hosts() {
     let (slow, fast) = (2_000_000, 2_600_000);
     for (cpus, feature) in [
         ([(fast, true), (slow, true), (slow, true)], "tsc_khz=2600000"),
@@ -493,7 +493,7 @@ fn cpu_features_listed_by_linux_but_not_by_kvm_count_as_missing() {
 }
 
 #[test]
-fn a_guest_can_return_to_a_kernel_or_vmm_without_flush_l1d() {
+fn missing_flush_l1d_feature_does_not_block_migration() {
     let mut c = cluster([&[]; 3]);
     for name in ["host1", "host2", "host3"] {
         let mut cpu = kvm(2_000_000, true);
@@ -518,7 +518,7 @@ fn a_guest_can_return_to_a_kernel_or_vmm_without_flush_l1d() {
 }
 
 #[test]
-fn a_host_must_be_able_to_address_all_memory() {
+fn placement_rejects_host_with_too_few_address_bits() {
     let mut c = cluster([&[]; 3]);
     let narrow = KvmCpu {
         address_bits: 30,

@@ -134,7 +134,7 @@ fn oldest_crash_console_output_is_evicted_at_the_limit() {
 }
 
 #[test]
-fn an_nmi_reaches_only_the_run_that_it_was_sent_to() {
+fn pending_nmi_is_cleared_when_vm_fails() {
     let mut c = running(GUEST_CRASHES);
     c.ok(nmi());
     let first = desired(&c.state, "host1").vms[0].nmi;
@@ -183,7 +183,7 @@ fn device_model_12_is_not_offered_while_a_rollback_is_possible() {
 }
 
 #[test]
-fn a_run_keeps_its_device_model_across_a_hand_over() {
+fn migration_preserves_device_model() {
     let mut c = running(GUEST_CRASHES);
     c.ok(runs_with_model(10));
     let id = c.copying("vm1", "host2");

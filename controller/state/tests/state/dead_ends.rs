@@ -46,7 +46,7 @@ fn detaching() -> World {
 }
 
 #[test]
-fn a_guest_migrates_with_a_disk_that_it_does_not_release() {
+fn pending_disk_detach_does_not_block_drain() {
     let mut w = detaching();
     w.c.ok(drain_with_data());
     let outcome = w.finish_drain(|w| assert_eq!(w.c.vm("vm1").state(), VmState::Running));
@@ -65,7 +65,7 @@ fn migrating_a_disk_with_a_pending_detach_needs_an_upgraded_agent() {
 }
 
 #[test]
-fn the_release_of_a_disk_aborts_the_migration_that_copies_it() {
+fn completed_disk_detach_aborts_storage_migration() {
     let mut w = running();
     w.c.ok(detach_disk("vm1", "data"));
     let id = w.c.ok(plan("vm1", "host2")).migration.unwrap().id;
@@ -76,7 +76,7 @@ fn the_release_of_a_disk_aborts_the_migration_that_copies_it() {
 }
 
 #[test]
-fn the_data_of_a_dropped_pool_can_be_brought_back_or_deleted() {
+fn data_in_unconfigured_pool_blocks_host_removal_until_moved_or_deleted() {
     let mut w = World::new(Pools::SecondLocal, 0);
     w.c.ok(create_volume("data", "nvme-host1", BYTES));
     w.c.ok(create_with_disks("vm1", &["data"]));

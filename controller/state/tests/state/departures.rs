@@ -24,12 +24,12 @@ fn quorum_ends(restart: RestartPolicy) -> Cluster {
 }
 
 #[test]
-fn guest_without_a_lease_keeps_running_when_the_quorum_ends() {
+fn planned_quorum_loss_does_not_shut_down_vm_without_lease() {
     assert_eq!(quorum_ends(RestartPolicy::Never).vm("vm1").shutdown, 0);
 }
 
 #[test]
-fn leased_vm_restarts_after_the_departure_unless_a_user_stopped_it() {
+fn leased_vm_restarts_after_planned_quorum_loss_unless_user_stopped_it() {
     for end in [host_down("host2"), uncordon("host2"), drain_host("host2")] {
         for expected in [VmState::Pending, VmState::Stopped] {
             let mut c = quorum_ends(RestartPolicy::OnFailure);
@@ -46,7 +46,7 @@ fn leased_vm_restarts_after_the_departure_unless_a_user_stopped_it() {
 }
 
 #[test]
-fn a_vm_that_its_host_shut_down_starts_again_unless_a_user_has_stopped_it() {
+fn vm_restarts_after_host_shutdown_unless_user_stopped_it() {
     let reboot = || agent("host1", "boot-2", "first");
     for (before, expected) in [
         (vec![], VmState::Pending),
@@ -71,7 +71,7 @@ fn a_vm_that_its_host_shut_down_starts_again_unless_a_user_has_stopped_it() {
 }
 
 #[test]
-fn a_guest_that_powers_off_after_the_departure_has_ended_starts_again() {
+fn guest_restarts_if_it_powers_off_after_departing_host_is_down() {
     let mut c = quorum_ends(RestartPolicy::OnFailure);
     c.ok(host_down("host2"));
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
@@ -79,7 +79,7 @@ fn a_guest_that_powers_off_after_the_departure_has_ended_starts_again() {
 }
 
 #[test]
-fn a_withdrawn_shutdown_announces_no_forced_restart() {
+fn cancelled_host_departure_clears_force_off_timeout() {
     let mut c = quorum_ends(RestartPolicy::OnFailure);
     c.ok(uncordon("host2"));
     let vm = c.vm("vm1");
@@ -88,7 +88,7 @@ fn a_withdrawn_shutdown_announces_no_forced_restart() {
 }
 
 #[test]
-fn one_entry_shuts_down_a_bounded_number_of_guests() {
+fn stop_leased_vms_limits_shutdowns_per_command() {
     let mut c = Cluster::with_hosts(&[65_536; 31]);
     for number in 0..1_030 {
         let host = format!("host{}", 2 + number % 30);
@@ -159,7 +159,7 @@ fn controllers_do_not_count_as_remaining_witnesses() {
 }
 
 #[test]
-fn witness_majority_must_remain_under_both_old_and_new_terms() {
+fn vm_needs_quorum_if_old_or_new_witness_set_lacks_majority() {
     assert!(!needs_quorum(&[&[1, 2, 3], &[1, 2, 4]], vec![]));
     assert!(needs_quorum(&[&[1, -2, -3], &[1, 2, 4]], vec![]));
     assert!(needs_quorum(&[&[1, 2, 3], &[]], vec![]));

@@ -130,7 +130,7 @@ fn take_frozen(disks_only: bool, freeze: i32) -> Kind {
 }
 
 #[test]
-fn a_required_freeze_allows_only_a_quiesced_snapshot() {
+fn snapshot_fails_if_required_filesystem_freeze_is_missing() {
     for (freeze, quiesced, phase) in [
         (FreezePolicy::Auto, false, SnapshotPhase::Ready),
         (FreezePolicy::Require, true, SnapshotPhase::Ready),
@@ -153,7 +153,7 @@ fn a_required_freeze_allows_only_a_quiesced_snapshot() {
 }
 
 #[test]
-fn a_required_freeze_is_refused_with_memory_and_ignored_for_a_stopped_vm() {
+fn required_freeze_applies_only_to_disk_snapshot_of_running_vm() {
     let (mut c, require) = (running(true), i32::from(FreezePolicy::Require));
     assert_eq!(c.fault(take_frozen(false, require)).field, "freeze");
     assert_eq!(c.fault(take_frozen(true, 9)).field, "freeze");
@@ -173,7 +173,7 @@ fn the_guest_agents_port_changes_only_while_the_vm_is_stopped() {
 }
 
 #[test]
-fn a_start_fails_the_snapshot_of_a_stopped_vm() {
+fn starting_vm_aborts_pending_offline_snapshot() {
     let mut c = stopped();
     assert!(c.ok(take("vm1", "a")).snapshot.unwrap().disks_only);
     let late = reports(&c).remove(0);
@@ -216,7 +216,7 @@ fn a_failed_restore_keeps_the_volumes_and_cancels_a_waiting_start() {
 }
 
 #[test]
-fn another_host_takes_over_a_restore() {
+fn restore_job_is_reassigned_when_its_host_goes_down() {
     let mut c = stopped();
     c.ok(take("vm1", "a"));
     finish_jobs(&mut c);

@@ -54,7 +54,7 @@ fn drain_and_its_plan_list_the_data_left_on_the_host() {
 }
 
 #[test]
-fn a_stopped_vm_and_its_snapshot_go_to_the_host_that_the_plan_names() {
+fn drain_moves_stopped_vm_and_snapshot_to_planned_host() {
     let mut w = stopped();
     let mut spec = w.c.state.host("host2").unwrap().spec.clone().unwrap();
     spec.images.retain(|image| image.name != "probe");

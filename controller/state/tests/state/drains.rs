@@ -88,7 +88,7 @@ fn cordoned_host_accepts_no_new_vms_and_keeps_its_current_vms() {
 }
 
 #[test]
-fn drain_records_moved_vms_and_returns_the_requested_ones() {
+fn host_restore_moves_back_only_selected_vms() {
     for (only, none, back) in [(vec![], false, 2), (vec!["vm2"], false, 1), (vec![], true, 0)] {
         let mut c = Cluster::running();
         c.ok(create("vm2"));
@@ -129,7 +129,7 @@ fn drain_records_moved_vms_and_returns_the_requested_ones() {
 }
 
 #[test]
-fn ended_drain_keeps_its_moves_and_cordon_and_can_be_restarted() {
+fn restarting_aborted_drain_keeps_list_of_moved_vms() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(abort_drain()), Code::VmState);
     c.ok(drain_host("host1"));
@@ -184,7 +184,7 @@ fn shut_down_by_drain(level: u32) -> Cluster {
 }
 
 #[test]
-fn the_end_of_a_drain_starts_no_vm_that_its_user_has_stopped() {
+fn finished_drain_does_not_restart_vm_stopped_by_user() {
     let shutdown = Kind::ShutdownVm(ShutdownVm {
         name: "vm1".into(),
         force_after_ms: 0,
@@ -217,7 +217,7 @@ fn the_end_of_a_drain_starts_no_vm_that_its_user_has_stopped() {
 }
 
 #[test]
-fn the_end_of_a_drain_starts_no_guest_that_has_since_shut_down_by_itself() {
+fn finished_drain_does_not_restart_guest_that_shut_itself_down() {
     let mut c = shut_down_by_drain(DRAINS_YIELD);
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
     c.ok(start("vm1"));
@@ -228,7 +228,7 @@ fn the_end_of_a_drain_starts_no_guest_that_has_since_shut_down_by_itself() {
 }
 
 #[test]
-fn the_end_of_a_drain_starts_no_new_vm_with_the_name_of_a_deleted_one() {
+fn finished_drain_does_not_start_recreated_vm() {
     let mut c = shut_down_by_drain(DRAINS_YIELD);
     c.ok(delete("vm1"));
     c.ok(report("host1", "vm1", 1, VmState::Stopped));
@@ -262,7 +262,7 @@ fn deleted_vm_is_removed_from_the_drains_return_list() {
 }
 
 #[test]
-fn a_vm_that_has_left_meanwhile_is_not_shut_down_for_the_drain() {
+fn drain_does_not_shut_down_already_migrated_vm() {
     let mut c = Cluster::running();
     c.ok(drain_host("host1"));
     carry(&mut c, "vm1", "host2");
@@ -342,7 +342,7 @@ fn rebooting_guest_stays_on_a_cordoned_host() {
 }
 
 #[test]
-fn partial_host_restore_is_idempotent_during_and_after_the_return() {
+fn host_restore_of_selected_vms_is_idempotent() {
     let mut c = Cluster::running();
     c.ok(drain_host("host1"));
     carry(&mut c, "vm1", "host2");
@@ -357,7 +357,7 @@ fn partial_host_restore_is_idempotent_during_and_after_the_return() {
 }
 
 #[test]
-fn highly_available_vms_leave_before_larger_ones() {
+fn drain_migrates_highly_available_vms_first() {
     let mut c = Cluster::running();
     let spec = Some(VmSpec {
         memory_mib: 64,

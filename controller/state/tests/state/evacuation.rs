@@ -221,7 +221,7 @@ fn in_group(spec: &mut VmSpec) {
 }
 
 #[test]
-fn only_affected_vms_migrate_after_ten_seconds_and_none_returns() {
+fn outage_evacuates_only_affected_vms_after_ten_seconds() {
     for fault in [Fault::Uplink, Fault::PoolUnmounted, Fault::PoolHangs] {
         let mut world = World::with_vm1(|spec| spec.set_restart(RestartPolicy::Never));
         world.add("other", without_devices);
@@ -283,7 +283,7 @@ fn outage_of_an_unshared_pool_is_reported_without_evacuation() {
 }
 
 #[test]
-fn last_host_in_an_outage_gets_the_full_timeout() {
+fn restart_timeout_begins_only_when_other_hosts_recover() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.set(&HOSTS, Fault::PoolHangs);
     world.pass(300);
@@ -326,7 +326,7 @@ fn a_vm_whose_vmm_cannot_reach_ceph_restarts_elsewhere() {
 }
 
 #[test]
-fn possibly_healthy_guest_is_not_restarted_and_shows_a_reason() {
+fn failed_evacuation_does_not_restart_possibly_healthy_guest() {
     for fault in [Fault::Uplink, Fault::PoolUnmounted] {
         let mut world = World::stuck(fault, unchanged);
         world.report_disk_problem();
@@ -348,7 +348,7 @@ fn possibly_healthy_guest_is_not_restarted_and_shows_a_reason() {
 }
 
 #[test]
-fn only_a_highly_available_writer_that_can_start_elsewhere_is_restarted() {
+fn evacuation_does_not_restart_non_ha_pinned_or_read_only_vms() {
     let changes: [fn(&mut VmSpec); 3] = [
         |spec| spec.set_restart(RestartPolicy::Never),
         |spec| spec.host = "host1".into(),
@@ -487,7 +487,7 @@ fn vmm_that_needs_bmc_fencing_is_not_abandoned() {
 }
 
 #[test]
-fn apply_refuses_an_outdated_restart() {
+fn stale_evacuate_command_is_rejected() {
     let restart = |expected_epoch, abandon| {
         Kind::EvacuateVm(EvacuateVm {
             vm: "vm1".into(),
@@ -524,7 +524,7 @@ fn an_affinity_group_migrates_together() {
 }
 
 #[test]
-fn an_affinity_group_does_not_block_its_own_restart() {
+fn evacuation_restarts_affinity_group_on_another_host() {
     let mut world = World::with_vm1(in_group);
     world.add("vm2", in_group);
     world.abort_with = Some(Code::Stalled);
@@ -571,7 +571,7 @@ fn other_migrations_count_towards_the_limit_of_a_host() {
 }
 
 #[test]
-fn nothing_is_planned_in_a_shutdown_a_grace_period_or_at_an_older_level() {
+fn evacuation_is_disabled_by_shutdown_grace_period_or_old_level() {
     let grace_period = Kind::BeginGracePeriod(BeginGracePeriod { lost: 2, hosts: 3 });
     let shutdown = Kind::ShutdownCluster(Default::default());
     for (level, change) in [

@@ -48,7 +48,7 @@ fn failed_starts_alternate_between_hosts_and_back_off_once_all_were_tried() {
 }
 
 #[test]
-fn an_unusable_host_takes_neither_starts_nor_migrations_until_it_recovers() {
+fn unhealthy_host_is_excluded_from_placement_until_it_recovers() {
     let mut c = Cluster::with_hosts(&[4_096, 512]);
     c.run_new("resident", "host2", 512, Normal);
     let events = c.events_of(problem("host1", Some(Code::DataFolderUnusable)));
@@ -104,7 +104,7 @@ fn cancelled_start_waits_for_the_agent_and_tries_each_host_once() {
 }
 
 #[test]
-fn a_late_cancellation_leaves_a_running_guest_alone() {
+fn start_cancellation_is_rejected_once_vm_is_running() {
     let mut c = starting(create("a"));
     assert_eq!(c.refused(cancel(0)), Code::StaleEpoch);
     c.report_run("a", VmState::Running);

@@ -92,7 +92,7 @@ fn policies_and_host_support_need_their_feature_level() {
 }
 
 #[test]
-fn a_bad_or_outdated_policy_changes_nothing() {
+fn invalid_or_stale_firewall_policy_is_rejected() {
     let mut c = cluster();
     let crowded = format!("any{}", " 10.0.0.1".repeat(PEERS_MAX + 1));
     for (policy, field, words) in [
@@ -164,7 +164,7 @@ fn firewall_groups_track_vm_labels_within_one_network() {
 }
 
 #[test]
-fn all_hosts_of_a_network_get_its_declared_single_addresses() {
+fn extra_nic_addresses_except_subnets_are_sent_to_peer_hosts() {
     let mut c = cluster();
     c.ok(Kind::RegisterHost(HostSpec {
         supports_network_options: true,

@@ -129,7 +129,7 @@ fn commit_with_disks(c: &mut Cluster, id: &str, vm: &str, host: &str) {
 }
 
 #[test]
-fn a_stopped_vm_moves_with_all_its_volumes_and_its_pin_at_once() {
+fn offline_move_switches_volumes_and_host_pin_atomically() {
     let mut c = stopped();
     assert!(
         c.fault(plan("vm1", "host2"))
@@ -153,7 +153,7 @@ fn a_stopped_vm_moves_with_all_its_volumes_and_its_pin_at_once() {
 }
 
 #[test]
-fn a_move_that_ends_halfway_leaves_the_vm_on_its_old_host() {
+fn interrupted_offline_move_leaves_vm_on_source_host() {
     type Ending = fn(&mut Cluster, &str);
     let endings: [Ending; 3] = [
         |c, id| drop(c.ok(cancel(id))),
@@ -175,7 +175,7 @@ fn a_move_that_ends_halfway_leaves_the_vm_on_its_old_host() {
 }
 
 #[test]
-fn a_copy_from_before_a_reboot_of_its_host_is_checked_again() {
+fn volume_copy_is_rechecked_after_target_host_reboots() {
     let mut c = stopped();
     c.ok(move_vm("vm1", "host2", ""));
     report_copy(&mut c, "host2", "root", VolumeUpdate::Filled);
@@ -222,7 +222,7 @@ fn scattered_volumes_are_gathered_where_most_of_their_data_is() {
 }
 
 #[test]
-fn unused_volumes_follow_vms_with_anti_affinity() {
+fn unused_volumes_are_moved_to_satisfy_anti_affinity() {
     let names = ["a", "b", "c"];
     let mut c = cluster(&names.map(|name| (name, "host1", 8)));
     for name in names {
@@ -239,7 +239,7 @@ fn unused_volumes_follow_vms_with_anti_affinity() {
 }
 
 #[test]
-fn used_volumes_stay_on_a_cordoned_host_and_the_reason_names_the_remedy() {
+fn vm_start_does_not_move_used_volumes_off_cordoned_host() {
     let mut c = stopped();
     c.ok(update("vm1", |vm| vm.host = Some(String::new())));
     c.ok(create_volume("new", "local-host2", 1 << 30));
@@ -278,7 +278,7 @@ fn failed_volume_gathering_is_retried_with_backoff() {
 }
 
 #[test]
-fn a_shared_volume_is_not_taken_from_another_vm() {
+fn vm_start_does_not_move_volume_shared_with_another_vm() {
     let mut c = cluster(&[("tools", "host1", 8), ("a", "host1", 64), ("b", "host2", 64)]);
     c.ok(create_with_disks("vm1", &["a", "tools:ro"]));
     c.ok(stop("vm1"));
@@ -321,7 +321,7 @@ fn an_attachment_fails_if_its_vm_has_migrated_meanwhile() {
 }
 
 #[test]
-fn uefi_variables_follow_the_boot_disk_and_no_other() {
+fn uefi_variables_move_only_with_boot_disk() {
     let mut c = cluster(&[("root", "host1", 8), ("data", "host1", 8)]);
     c.ok(create_with("vm1", &["root", "data"], |spec| {
         spec.kernel.clear();
@@ -358,7 +358,7 @@ fn two_readers() -> Cluster {
 }
 
 #[test]
-fn migrating_readers_copy_a_shared_volume_and_the_last_moves_it() {
+fn migration_copies_read_only_volume_while_another_vm_uses_it() {
     let mut c = two_readers();
     let id = c.copying("vm1", "host2");
     for (host, name) in [("host1", "tools"), ("host2", "vm1-tools")] {
@@ -456,7 +456,7 @@ fn adopting_a_newer_run_clears_the_vms_lost_volumes() {
 }
 
 #[test]
-fn an_unplaced_volume_moves_with_its_vm_as_the_dry_run_says() {
+fn offline_move_assigns_unplaced_volume_to_target_pool() {
     for disks in [&["new"][..], &["new", "root"][..]] {
         let mut c = cluster(&[("root", "host1", 8)]);
         c.ok(create_volume("new", "", 8 << 20));

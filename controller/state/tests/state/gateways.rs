@@ -102,7 +102,7 @@ fn gateway_host_changes_only_when_it_is_lost_or_drained() {
 }
 
 #[test]
-fn unreachable_host_heard_by_witnesses_keeps_but_gains_no_gateways() {
+fn unreachable_but_live_host_keeps_gateways_and_gets_no_new_ones() {
     let mut c = cluster();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: WITNESSES }));
     c.ok(nat("nat0", |_| ()));

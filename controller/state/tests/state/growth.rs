@@ -125,7 +125,7 @@ fn pending_resize_counts_towards_the_quota_until_withdrawn() {
 }
 
 #[test]
-fn failed_resize_test_withdraws_the_request_and_keeps_a_valid_size() {
+fn failed_resize_keeps_previous_volume_size() {
     let mut c = cluster();
     c.ok(resize("data", 16));
     c.ok(passed(&c, "host2"));
@@ -190,7 +190,7 @@ fn sizes_beyond_the_limit_of_a_pool_are_refused_with_the_limit() {
 }
 
 #[test]
-fn a_volume_that_was_resized_beyond_the_limit_gets_the_size_of_its_file() {
+fn oversized_volume_record_is_reset_to_actual_file_size() {
     let mut c = old_cluster();
     c.ok(resize("data", 12));
     c.ok(resize("data", 2_000));
@@ -209,7 +209,7 @@ fn a_volume_that_was_resized_beyond_the_limit_gets_the_size_of_its_file() {
 }
 
 #[test]
-fn only_a_volume_that_was_created_beyond_the_limit_may_shrink() {
+fn volume_can_shrink_only_if_created_above_pool_size_limit() {
     let mut c = old_cluster();
     c.ok(create_volume("large", "", 2_000 * MIB));
     c.ok(upgraded("host2"));

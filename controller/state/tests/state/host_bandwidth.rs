@@ -101,7 +101,7 @@ fn lower_policy_limit_applies_and_dry_run_shows_remaining_bandwidth() {
 }
 
 #[test]
-fn a_post_copy_gets_the_bandwidth_of_the_cluster_while_its_source_is_drained() {
+fn drain_replaces_post_copy_bandwidth_limit_with_cluster_limit() {
     let mut c = cluster();
     let policy = |mib_s| MigrationPolicy {
         bandwidth_mib_s: Some(mib_s),
@@ -157,7 +157,7 @@ fn a_limit_needs_a_known_host_a_valid_value_and_feature_level_3() {
 }
 
 #[test]
-fn only_migrations_under_a_former_limit_are_ignored_in_forecasts() {
+fn forecast_ignores_migrations_under_outdated_bandwidth_limit() {
     let mut c = cluster();
     let migrate = |c: &mut Cluster, vm: &str, to: &str| {
         let id = c.copying(vm, to);

@@ -68,7 +68,7 @@ fn with_snapshot() -> (Cluster, String) {
 }
 
 #[test]
-fn renamed_vm_gets_an_epoch_above_those_of_both_names() {
+fn vm_rename_does_not_reuse_epochs() {
     let mut c = with_one();
     assert_eq!(c.refused(rename_vm("one", "two")), Code::VmState);
     end(&mut c, "one", stop);
@@ -121,7 +121,7 @@ fn renamed_volume_keeps_its_stored_name_and_new_volume_avoids_it() {
 }
 
 #[test]
-fn a_restored_cluster_follows_the_rename_of_a_running_vm() {
+fn cluster_restore_detects_vm_renamed_after_backup() {
     let mut lost = with_one();
     let backup = lost.state.clone();
     end(&mut lost, "one", stop);
@@ -139,7 +139,7 @@ fn a_restored_cluster_follows_the_rename_of_a_running_vm() {
 }
 
 #[test]
-fn kept_data_is_listed_and_adopted_once_with_a_higher_fencing_token() {
+fn kept_data_of_deleted_volume_can_be_adopted_once() {
     let mut c = cluster();
     let found = PoolVolume {
         writer_generation: 1 << 45,
@@ -191,7 +191,7 @@ fn adoption_rejects_data_being_removed_in_use_or_from_another_cluster() {
 }
 
 #[test]
-fn a_volume_that_moved_away_and_back_after_the_backup_stays_attached() {
+fn recovery_keeps_moved_volume_attached_if_its_identity_matches() {
     let mut lost = with_one();
     end(&mut lost, "one", stop);
     for (has_identity, disks) in [(true, 1), (false, 0)] {
@@ -232,7 +232,7 @@ fn the_newest_copy_of_a_snapshot_that_moved_after_the_backup_is_found() {
 }
 
 #[test]
-fn a_volume_is_not_replaced_by_the_data_of_another_one() {
+fn adoption_rejects_replacing_volume_with_another_volumes_data() {
     let mut c = cluster();
     let found = marked(&c);
     c.ok(forget("db", false));

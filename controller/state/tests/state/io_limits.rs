@@ -45,7 +45,7 @@ fn of_disk(c: &Cluster) -> Option<[u32; 3]> {
 }
 
 #[test]
-fn limit_change_keeps_other_values_and_clears_burst_with_the_last_rate() {
+fn burst_setting_is_kept_until_all_rate_limits_are_removed() {
     let mut c = with_vm();
     c.ok(limit(false, "", [Some(500), None, Some(10)]));
     c.ok(limit(false, "", [Some(0), Some(20), None]));
@@ -110,7 +110,7 @@ fn invalid_limits_are_refused_with_the_valid_range() {
 }
 
 #[test]
-fn a_change_during_a_migration_reaches_both_hosts() {
+fn io_limit_change_during_migration_is_sent_to_both_hosts() {
     let mut c = with_vm();
     c.copying("vm1", "host2");
     limit_all(&mut c, 100);

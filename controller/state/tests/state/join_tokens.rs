@@ -109,7 +109,7 @@ fn tokens_expire_and_their_number_is_bounded() {
 }
 
 #[test]
-fn name_reuse_requires_revoking_the_first_token_and_joins_are_audited() {
+fn host_name_is_reserved_until_its_join_token_is_revoked() {
     let (mut c, first) = cluster_and_token(2);
     let second = c.ok(join_token("s2", 1)).join_token.unwrap();
     let ask = |c: &mut Cluster, kind| {

@@ -169,7 +169,7 @@ fn run_without_a_lease_ends_on_host_reboot_but_not_on_host_replacement() {
 }
 
 #[test]
-fn a_running_vm_fails_over_only_once_its_vmm_has_a_lease_again() {
+fn enabling_failover_takes_effect_after_vmm_confirms_lease() {
     let mut c = running(RestartPolicy::Never);
     c.ok(set("vm1", RestartPolicy::OnFailure));
     assert!(!assume_without_lease(&c, "host1"));

@@ -203,7 +203,7 @@ fn restarts_on_failure_are_counted_and_bounded() {
 }
 
 #[test]
-fn newer_level_restarts_without_limit_and_healthy_run_resets_the_count() {
+fn restart_backoff_grows_until_vm_runs_stably() {
     let mut c = Cluster::new();
     let level = FEATURE_LEVEL;
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -414,7 +414,7 @@ fn desired_state_revision_changes_exactly_when_its_content_changes() {
 }
 
 #[test]
-fn a_cluster_is_formed_once() {
+fn cluster_cannot_be_reinitialized_with_different_id() {
     let init = |id: &str| {
         Kind::InitCluster(InitCluster {
             cluster_id: id.into(),

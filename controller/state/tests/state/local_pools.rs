@@ -86,7 +86,7 @@ fn disk_moves_to_a_pool_of_the_same_kind_unless_it_is_full() {
 }
 
 #[test]
-fn migration_prefers_hosts_with_more_pool_space_but_rejects_none() {
+fn migration_prefers_host_with_more_free_pool_space() {
     let mut c = cluster(&[]);
     run_with_disk(&mut c, "local-host1");
     report_space(&mut c, "host2", [1, 1]);
@@ -127,7 +127,7 @@ fn volumes_from_an_image_spread_over_the_hosts() {
 }
 
 #[test]
-fn a_plain_pool_is_local_until_another_host_is_configured_with_it() {
+fn pool_counts_as_local_until_second_host_configures_it() {
     let mut c = cluster(&[]);
     c.ok(Kind::RegisterHost(spec_with_pools("host1", &["extra"])));
     c.ok(create_volume("data", "extra", GIB));
@@ -219,7 +219,7 @@ fn failover_waits_until_a_host_with_the_image_is_up() {
 }
 
 #[test]
-fn the_plan_of_a_drain_counts_no_more_data_than_the_pool_contains() {
+fn drain_estimate_caps_disk_bytes_at_pool_usage() {
     let mut c = cluster(&[]);
     run_with_disk(&mut c, "local-host1");
     let expected_ms = |c: &Cluster| {

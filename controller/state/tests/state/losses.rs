@@ -119,7 +119,7 @@ fn only_the_first_returning_host_extends_the_grace_period() {
 }
 
 #[test]
-fn the_first_host_to_return_from_a_long_outage_does_not_get_the_vms_of_the_others() {
+fn failover_is_delayed_when_first_host_returns_from_mass_outage() {
     let mut c = running(FEATURE_LEVEL);
     lose_together(&mut c, &["host1", "host2"]);
     elapse(&mut c);
@@ -132,7 +132,7 @@ fn the_first_host_to_return_from_a_long_outage_does_not_get_the_vms_of_the_other
 }
 
 #[test]
-fn quarantine_spares_half_of_the_hosts() {
+fn at_most_half_of_hosts_are_quarantined() {
     for (level, expected) in [(FAILOVER, &HOSTS[..]), (FEATURE_LEVEL, &HOSTS[..1])] {
         let mut c = running(level);
         for host in HOSTS {
@@ -143,7 +143,7 @@ fn quarantine_spares_half_of_the_hosts() {
 }
 
 #[test]
-fn quarantine_spares_the_last_host_that_is_up() {
+fn last_live_host_is_not_quarantined() {
     let mut c = running(FEATURE_LEVEL);
     c.ok(host_down("host2"));
     c.ok(host_down("host3"));
@@ -155,7 +155,7 @@ fn quarantine_spares_the_last_host_that_is_up() {
 }
 
 #[test]
-fn a_vm_that_survives_the_loss_of_its_host_is_not_suspected() {
+fn lost_host_counter_ignores_outage_that_vm_survives() {
     let mut c = running(FEATURE_LEVEL);
     flap(&mut c, "host1", 2);
     let vm = c.vm("vm1");
@@ -177,7 +177,7 @@ fn failed_over(level: u32) -> Cluster {
 }
 
 #[test]
-fn a_run_that_ends_on_a_live_host_resets_the_count_of_lost_hosts() {
+fn vm_exit_on_live_host_resets_lost_host_counter() {
     for (level, expected) in [(FAILOVER, 1), (FEATURE_LEVEL, 0)] {
         for end in [VmState::Stopped, VmState::Failed] {
             let mut c = failed_over(level);
@@ -203,7 +203,7 @@ fn a_long_run_resets_the_count_of_lost_hosts() {
 }
 
 #[test]
-fn a_host_that_crashes_twice_counts_once_against_a_vm() {
+fn lost_host_counter_counts_same_host_once() {
     let mut c = running(FEATURE_LEVEL);
     c.ok(host_down("host1"));
     c.ok(host_up("host1", "boot-2"));
@@ -215,7 +215,7 @@ fn a_host_that_crashes_twice_counts_once_against_a_vm() {
 }
 
 #[test]
-fn a_host_that_has_returned_cannot_be_taken_over() {
+fn second_agent_cannot_register_as_reconnected_host() {
     let takeovers = [
         agent("boot-2", "first"),
         agent("boot-1", "second"),
@@ -234,7 +234,7 @@ fn a_host_that_has_returned_cannot_be_taken_over() {
 }
 
 #[test]
-fn a_replaced_agent_cannot_bring_its_host_up() {
+fn heartbeat_from_replaced_agent_is_rejected() {
     let mut c = running(FEATURE_LEVEL);
     c.ok(host_down("host1"));
     c.ok(agent("boot-1", "second"));
@@ -279,7 +279,7 @@ fn power_changes(c: &Cluster) -> Vec<PowerChange> {
 }
 
 #[test]
-fn no_host_is_switched_off_in_a_grace_period_even_if_few_are_declared_down() {
+fn bmc_power_off_waits_until_grace_period_ends() {
     let mut c = running(FEATURE_LEVEL);
     c.ok(Kind::BeginGracePeriod(BeginGracePeriod { lost: 3, hosts: 3 }));
     let since_ms = lose_host_with_bmc(&mut c);
@@ -315,7 +315,7 @@ fn switch_on_order_persists_until_the_bmc_responds() {
 }
 
 #[test]
-fn an_agent_that_gets_its_data_folder_back_keeps_its_vms_without_a_lease() {
+fn vm_without_lease_recovers_when_original_agent_reconnects() {
     let mut c = running(FEATURE_LEVEL);
     c.ok(create("alone"));
     c.ok(start("alone"));

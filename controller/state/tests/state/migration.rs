@@ -229,7 +229,7 @@ fn guest_device_model_is_limited_to_what_all_live_hosts_support() {
 }
 
 #[test]
-fn phases_only_go_forward() {
+fn migration_rejects_out_of_order_phase_changes() {
     let mut c = Cluster::running();
     let id = c.ok(plan("vm1", "host2")).migration.unwrap().id;
     assert_eq!(
@@ -265,7 +265,7 @@ fn phases_only_go_forward() {
 }
 
 #[test]
-fn first_of_commit_and_abort_wins_and_the_loser_gets_the_outcome() {
+fn migration_commit_and_abort_are_mutually_exclusive() {
     let mut c = Cluster::running();
     let id = c.copying("vm1", "host2");
     c.ok(abort(&id, "host1", Code::LinkLost));
@@ -351,7 +351,7 @@ fn commit_succeeds_while_the_source_host_is_down() {
 }
 
 #[test]
-fn a_source_that_fails_aborts_its_migration_in_the_same_entry() {
+fn source_vm_failure_aborts_migration_immediately() {
     let mut c = Cluster::running();
     let id = c.copying("vm1", "host2");
     c.ok(report("host1", "vm1", 1, VmState::Failed));

@@ -164,7 +164,7 @@ fn vmm_upgrade_inherits_only_the_downtime_limit() {
 }
 
 #[test]
-fn a_target_without_post_copy_takes_a_vm_whose_policy_allows_it() {
+fn post_copy_is_disabled_if_target_does_not_support_it() {
     let mut c = cluster();
     c.ok(set_for_vm("vm1", GENEROUS));
     c.ok(Kind::RegisterHost(HostSpec {
@@ -236,7 +236,7 @@ fn restores_and_clones_get_the_policy_that_the_vm_has_now() {
 }
 
 #[test]
-fn older_controllers_get_no_entry_about_policies() {
+fn migration_policies_require_their_feature_level() {
     let old = Cluster::running();
     assert_eq!(level_of(&Kind::PlanMigration(to_host2(&old, Required))), 0);
     assert_eq!(limits(&old, to_host2(&old, Required)), (100, 0, false, 0));

@@ -76,7 +76,7 @@ fn an_empty_volume_gets_the_local_pool_of_its_first_host() {
 }
 
 #[test]
-fn only_the_hand_over_switches_a_volume_to_its_copy() {
+fn volume_switches_to_target_copy_only_at_migration_commit() {
     let mut c = with_local_disk();
     let old = data(&c);
     let id = c.copying("vm1", "host2");
@@ -120,7 +120,7 @@ fn aborted_migration_keeps_the_old_file_and_removes_the_copy() {
 }
 
 #[test]
-fn a_moving_disk_cannot_be_changed_and_one_with_snapshots_cannot_move() {
+fn disk_migration_conflicts_with_snapshots_and_disk_changes() {
     let mut c = with_local_disk();
     assert_eq!(c.refused(plan_into("host2", "none")), Code::PoolNotFound);
     assert_eq!(c.refused(plan_into("host2", "local-host3")), Code::NoHostFits);
@@ -161,7 +161,7 @@ fn ha_vm_leaves_shared_storage_only_on_request_and_with_a_warning() {
 }
 
 #[test]
-fn the_plan_of_a_drain_has_the_bytes_of_local_disks() {
+fn drain_plan_includes_local_disk_size() {
     let plan = drain::plan(&with_local_disk().state, "host1").unwrap();
     assert_eq!((&*plan.moves[0].to, plan.moves[0].disk_bytes), ("host2", BYTES));
 }

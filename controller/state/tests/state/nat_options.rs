@@ -153,7 +153,7 @@ fn port_forward_rejects_reserved_and_used_ports() {
 }
 
 #[test]
-fn a_floating_address_has_its_own_ports() {
+fn floating_address_allows_forwarding_reserved_host_port() {
     let mut c = cluster();
     c.ok(float("nat0", "10.0.0.2"));
     c.ok(forward("nat0", false, 22));
@@ -229,7 +229,7 @@ fn the_gateway_of_an_isolated_network_learns_the_public_addresses() {
 }
 
 #[test]
-fn a_seed_names_the_gateway_as_its_name_server() {
+fn cloud_init_uses_gateway_as_dns_server() {
     let mut c = cluster();
     let Kind::CreateVm(mut create) = create_with_nics("db", &["nat0", "nat1"]) else {
         unreachable!()
@@ -261,7 +261,7 @@ fn networks_with_the_same_subnet_get_different_gateway_hosts() {
 }
 
 #[test]
-fn a_cluster_restore_moves_a_gateway_only_if_its_host_stays_away() {
+fn cluster_restore_reassigns_gateway_if_its_host_does_not_report() {
     let mut old = formed("prod", 1_000);
     for name in ["host1", "host2"] {
         old.ok(host(name, |_| ()));

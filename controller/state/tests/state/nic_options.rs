@@ -53,7 +53,7 @@ fn nic<'a>(c: &'a Cluster, vm: &str) -> &'a VmNic {
 }
 
 #[test]
-fn lists_are_normalized_and_bad_values_are_refused() {
+fn nic_options_are_validated_and_normalized() {
     let mut c = cluster();
     let addresses = vec!["FD00::1".into(), "10.1.0.9/32".into(), "10.1.0.9".into()];
     for (kind, field) in [
@@ -141,7 +141,7 @@ fn a_nic_does_not_change_during_a_snapshot_or_a_migration() {
 }
 
 #[test]
-fn an_old_agent_gets_no_nic_with_options() {
+fn nic_options_are_rejected_on_host_with_old_agent() {
     let mut c = cluster();
     let down = |vm| set_nic(vm, |asked| asked.link_down = Some(true));
     c.ok(down("vm1"));
@@ -154,7 +154,7 @@ fn an_old_agent_gets_no_nic_with_options() {
 }
 
 #[test]
-fn restores_keep_the_current_options_and_copies_get_no_addresses() {
+fn extra_nic_addresses_are_kept_on_restore_but_not_cloned() {
     let mut c = cluster();
     c.ok(declare("vm1", "10.1.0.8"));
     c.ok(take("vm1", ""));
@@ -272,7 +272,7 @@ fn bridge_is_sent_to_its_host_and_cannot_be_removed_while_in_use() {
 }
 
 #[test]
-fn a_restore_names_the_vm_that_has_taken_its_address() {
+fn restore_address_conflict_error_names_conflicting_vm() {
     let mut c = cluster();
     c.ok(take("vm1", ""));
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));

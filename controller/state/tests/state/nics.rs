@@ -252,7 +252,7 @@ fn invalid_nic_attach_and_detach_are_rejected_with_a_hint() {
 }
 
 #[test]
-fn a_repeated_request_attaches_once_and_a_replica_chooses_the_same_addresses() {
+fn nic_attach_is_idempotent_and_deterministic() {
     let mut c = cluster();
     let mut replica = c.clone();
     let first = c.apply_as("r1", attach("vm1", "lan")).unwrap();

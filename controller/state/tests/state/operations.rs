@@ -85,7 +85,7 @@ pub fn cancel(id: &str) -> Kind {
     })
 }
 
-fn end_operation(id: &str, failure: Option<Code>) -> Kind {
+pub fn end_operation(id: &str, failure: Option<Code>) -> Kind {
     Kind::EndOperation(EndOperationRequest {
         id: id.into(),
         failure: failure.map(|code| ApiError::new(code, "said by the client").into()),
@@ -129,7 +129,7 @@ fn part(c: &mut Cluster, operation: &str, request_id: &str, kind: Kind) -> Resul
 }
 
 /// The next report of a host or the leader, as a success and, where possible, as a failure.
-fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
+pub fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
     if let Some(job) = backup_jobs(state).pop() {
         return Some((
             job_ended(&job, None),
@@ -155,7 +155,7 @@ fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
                 let say = |update| disks_restored(of, update);
                 (say(SnapshotUpdate::Done), Some(say(SnapshotUpdate::Failed)))
             }
-            (VmState::Pending, _) => (
+            (VmState::Pending, _) if state.shutdown().is_none() => (
                 place(name, "host2", epoch),
                 Some(pending(name, "all hosts are full")),
             ),
@@ -199,7 +199,7 @@ fn next_report(state: &State) -> Option<(Kind, Option<Kind>)> {
     ))
 }
 
-fn settle(c: &mut Cluster) {
+pub fn settle(c: &mut Cluster) {
     while let Some((kind, _)) = next_report(&c.state) {
         c.ok(kind);
     }
@@ -235,17 +235,18 @@ fn objects(c: &Cluster, with_failed: bool) -> Vec<String> {
     vms.chain(volumes).chain(snapshots).chain(networks).collect()
 }
 
-struct Case {
-    kind: &'static str,
-    prepare: Vec<Kind>,
-    start: Kind,
+pub struct Case {
+    pub kind: &'static str,
+    pub prepare: Vec<Kind>,
+    pub start: Kind,
     /// The commands that the operation's client sends.
-    calls: Vec<Kind>,
+    pub calls: Vec<Kind>,
     /// The net number of objects that the operation adds.
-    adds: isize,
+    pub adds: isize,
 }
 
-fn cases() -> Vec<Case> {
+/// Each kind of stored operation, for a cluster that has at least the objects of this file's.
+pub fn cases(cluster: fn() -> Cluster) -> Vec<Case> {
     let case = |kind, prepare, start, adds| Case {
         kind,
         prepare,
@@ -441,7 +442,7 @@ fn run(c: &mut Cluster, case: &Case, mishap: Option<(usize, Mishap)>) -> (String
 
 #[test]
 fn every_operation_completes_or_rolls_back_after_a_fault_at_any_step() {
-    for case in cases() {
+    for case in cases(cluster) {
         let mut prepared = cluster();
         for kind in &case.prepare {
             prepared.ok(kind.clone());
@@ -507,7 +508,7 @@ fn a_clone_that_cannot_succeed_is_refused_before_its_snapshot() {
 }
 
 #[test]
-fn a_clone_whose_name_was_taken_meanwhile_leaves_that_vm_alone() {
+fn clone_name_conflict_does_not_affect_existing_vm() {
     let mut c = cluster();
     c.ok(clone_vm("vm1", "vm2"));
     c.ok(create("vm2"));
@@ -563,7 +564,7 @@ fn rollback_keeps_a_newer_vm_and_network_of_the_same_name() {
 }
 
 #[test]
-fn a_clone_whose_guest_may_have_run_is_neither_cancelled_nor_deleted() {
+fn clone_is_not_rolled_back_once_its_guest_may_have_run() {
     let mut c = cluster();
     c.ok(clone_vm("vm1", "vm2"));
     while c.state.vm("vm2").is_none_or(|vm| vm.restored == 0) {
@@ -635,7 +636,7 @@ pub fn by_ada(c: &mut Cluster, token: &str, kind: Kind) -> Result<CommandRespons
 }
 
 #[test]
-fn a_clone_outlives_its_token_but_not_the_access_of_its_user() {
+fn clone_continues_after_logout_but_fails_if_user_loses_access() {
     let (mut started, token) = with_team();
     by_ada(&mut started, &token, clone_vm("vm1", "vm2")).unwrap();
     started.state = State::decode(&started.state.encode()).unwrap();
@@ -790,7 +791,7 @@ fn only_one_validation_runs_at_a_time() {
 }
 
 #[test]
-fn an_operation_whose_host_does_not_return_ends_and_says_why() {
+fn operation_times_out_if_its_host_stays_down() {
     let mut c = cluster();
     c.ok(from_image("new"));
     assert!(c.state.operations_with_limited_waits().is_empty());
@@ -840,7 +841,7 @@ fn removing_the_last_host_of_a_pool_ends_the_move_into_it() {
 }
 
 #[test]
-fn a_restored_cluster_ends_its_operations_and_deletes_nothing() {
+fn cluster_restore_fails_running_operations_without_rollback() {
     let mut old = cluster();
     old.ok(begin_operation("vm-import"));
     part(&mut old, "o1", "", create_volume("new", "", MIB)).unwrap();
@@ -944,7 +945,7 @@ fn import_fails_without_creating_its_vm_and_cannot_include_a_clone() {
 }
 
 #[test]
-fn a_pending_restore_and_a_pending_device_are_conflicts() {
+fn pending_restore_or_disk_attach_blocks_conflicting_requests() {
     let mut c = cluster();
     c.ok(take("vm1", "a"));
     settle(&mut c);
@@ -963,7 +964,7 @@ fn a_pending_restore_and_a_pending_device_are_conflicts() {
 }
 
 #[test]
-fn the_work_for_operations_grows_linearly_with_a_batch() {
+fn operation_tracking_cost_is_linear_in_batch_size() {
     let (idle, mut busy) = (cluster(), cluster());
     busy.ok(begin_operation("vm-import"));
     let visited = |c: &Cluster, commands: usize| {
@@ -1051,7 +1052,7 @@ fn rollback_of_a_moving_volume_is_retried_until_its_timeout() {
 }
 
 #[test]
-fn a_clone_deletes_its_snapshot_when_another_restore_has_released_it() {
+fn clone_cleanup_waits_until_temporary_snapshot_is_unused() {
     let mut started = cluster();
     started.ok(clone_vm("vm1", "vm2"));
     let (snapshot_is_done, _) = next_report(&started.state).unwrap();
@@ -1110,7 +1111,7 @@ fn image_clean_up_waits_for_another_volumes_import() {
 }
 
 #[test]
-fn the_step_of_an_image_is_done_only_after_its_upload() {
+fn image_import_step_completes_only_after_upload() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     for name in ["whole", "cut-off", "killed"] {
@@ -1137,7 +1138,7 @@ fn the_step_of_an_image_is_done_only_after_its_upload() {
 }
 
 #[test]
-fn a_cancelled_operation_awaits_the_result_of_each_upload_of_its_image() {
+fn cancelled_operation_waits_for_pending_image_uploads() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     let download = drover_state::download_name("cd");
@@ -1174,7 +1175,7 @@ fn a_vm_that_is_deleted_during_its_clone_leaves_no_temporary_snapshot() {
 }
 
 #[test]
-fn clone_into_a_foreign_firewall_group_fails_with_a_working_remedy() {
+fn team_cannot_clone_vm_whose_placement_group_has_hidden_vms() {
     let (mut c, token) = with_team();
     c.ok(create("secret"));
     let rule = PlacementRule {
@@ -1198,7 +1199,7 @@ fn clone_into_a_foreign_firewall_group_fails_with_a_working_remedy() {
 }
 
 #[test]
-fn a_late_cancel_says_whether_and_how_the_operation_has_ended() {
+fn cancelling_finished_operation_reports_its_outcome() {
     let mut c = cluster();
     c.ok(clone_vm("vm1", "vm2"));
     let mut failed = c.clone();

@@ -303,7 +303,7 @@ fn admission_control_rejects_loss_of_failover_capacity_with_details() {
 }
 
 #[test]
-fn a_host_is_removed_only_when_nothing_needs_it_and_its_name_is_remembered() {
+fn host_removal_is_rejected_while_vms_depend_on_it() {
     let mut c = Cluster::running();
     assert_eq!(c.refused(remove_host("host1")), Code::VmState, "it has a VM");
     assert_eq!(c.refused(remove_host("host9")), Code::HostNotFound);

@@ -42,7 +42,7 @@ fn missing(id: &str) -> Kind {
 }
 
 #[test]
-fn the_source_keeps_its_memory_and_nothing_else_until_the_target_has_all_pages() {
+fn source_memory_stays_reserved_until_post_copy_completes() {
     let mut c = Cluster::running();
     let id = commit_with_pages_missing(&mut c, true);
     assert!(c.ok(missing(&id)).current);
@@ -102,7 +102,7 @@ fn run_ending_during_post_copy_ends_the_migration_with_a_reason() {
 }
 
 #[test]
-fn the_event_of_a_lost_post_copy_has_its_reason_from_feature_level_3_on() {
+fn post_copy_failure_event_includes_reason_from_feature_level_3() {
     for (level, words) in [
         (POST_COPY_REASONS - 1, "no receipt"),
         (
@@ -133,7 +133,7 @@ fn target_knows_that_the_source_ended(c: &Cluster) -> bool {
 }
 
 #[test]
-fn the_target_learns_from_the_sources_agent_that_the_source_has_ended() {
+fn post_copy_target_is_notified_when_source_vmm_exits() {
     let mut c = Cluster::running();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
         level: ENDED_SOURCES,
@@ -156,7 +156,7 @@ fn the_target_learns_from_the_sources_agent_that_the_source_has_ended() {
 }
 
 #[test]
-fn a_source_whose_host_is_down_has_ended_only_when_the_host_is_confirmed_off() {
+fn post_copy_target_is_notified_when_source_host_is_confirmed_off() {
     let mut c = Cluster::running();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
         level: ENDED_SOURCES,

@@ -56,7 +56,7 @@ fn vm_stopped_during_migration_is_off_once_its_host_reports() {
 }
 
 #[test]
-fn stopped_vm_on_a_lost_host_is_off_only_with_a_lease_and_bmc_result() {
+fn stopped_vm_on_lost_host_is_reported_off_only_after_fencing() {
     use VmPower::{Off, On};
     let lose_and_stop = || [host_down("host1"), stop("vm1")];
     assert_eq!(after(&mut running(create("vm1")), lose_and_stop()), [On, On]);
@@ -89,7 +89,7 @@ fn stopped_vm_on_a_lost_host_is_off_only_with_a_lease_and_bmc_result() {
 }
 
 #[test]
-fn a_vm_that_will_start_by_itself_is_not_off_until_it_is_stopped() {
+fn vm_awaiting_automatic_restart_is_reported_as_starting() {
     use VmPower::{Off, On, Starting};
     let died = || report_failure("host1", "vm1", 1, Code::VmmDied);
     let available = || running(highly_available(create("vm1")));
@@ -116,7 +116,7 @@ fn a_vm_that_will_start_by_itself_is_not_off_until_it_is_stopped() {
 }
 
 #[test]
-fn after_a_restore_at_level_2_no_vm_is_off_while_a_host_may_run_it() {
+fn level_2_recovery_reports_possibly_running_vm_as_on() {
     use VmPower::{Off, On};
     let restored = |backup: &Cluster| {
         let mut c = formed_at_level("prod", 5_000, 2);

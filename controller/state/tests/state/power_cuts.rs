@@ -134,12 +134,12 @@ fn a_guest_without_a_lease_delays_the_power_cut() {
 }
 
 #[test]
-fn a_vm_that_fits_no_other_host_does_not_hasten_the_power_cut() {
+fn power_cut_is_delayed_if_vm_has_no_failover_target() {
     assert_eq!(Lost::with(&["own"]).cut(), Ok(PowerCut::Delayed));
 }
 
 #[test]
-fn an_ordered_power_cut_is_completed() {
+fn power_cut_cannot_be_cancelled_once_requested() {
     let mut lost = Lost::with(&[]);
     lost.c.ok(lost.order());
     lost.c.ok(fail_over());
@@ -148,7 +148,7 @@ fn an_ordered_power_cut_is_completed() {
 }
 
 #[test]
-fn a_stopped_vm_is_off_without_the_bmc_only_if_storage_fences_it() {
+fn stopping_vm_on_lost_host_needs_storage_fencing_or_power_cut() {
     for (disk, state, cut) in [
         ("ceph", VmPower::Off, Err(Code::Cancelled)),
         ("default", VmPower::On, Ok(PowerCut::Prompt)),
@@ -177,7 +177,7 @@ fn every_vm_waits_for_the_bmc_at_older_feature_levels() {
 }
 
 #[test]
-fn a_vm_that_was_being_restarted_when_its_host_was_lost_waits_for_the_bmc() {
+fn restarting_vm_on_lost_host_waits_for_bmc_result() {
     for outcome in [None, Some(Code::BmcFailed)] {
         let mut lost = Lost::with(&["default"]);
         for step in [

@@ -52,7 +52,7 @@ fn take_snapshot(c: &mut Cluster) {
 }
 
 #[test]
-fn every_kind_of_growth_is_refused_at_the_limit() {
+fn requests_that_exceed_quota_are_rejected() {
     let (mut c, token) = with_team();
     take_snapshot(&mut c);
     c.ok(create_of_team("idle"));
@@ -97,7 +97,7 @@ fn every_kind_of_growth_is_refused_at_the_limit() {
 }
 
 #[test]
-fn a_quota_below_the_usage_prevents_only_growth() {
+fn exceeded_quota_blocks_only_requests_that_increase_usage() {
     let (mut c, token) = with_team();
     c.ok(quota([1, 64, 0]));
     stop_vm1(&mut c);

@@ -77,7 +77,7 @@ fn plan_uses_the_latest_round_trip_time_in_either_direction() {
 }
 
 #[test]
-fn the_times_of_a_slow_migration_expire() {
+fn migration_timings_expire_after_one_hour() {
     let mut c = cluster(ROUTE_TIMES);
     go_to_host2_and_back(&mut c, 900_000);
     c.now_ms += 59 * 60_000;
@@ -109,7 +109,7 @@ fn planning_cost_does_not_grow_with_the_migration_history() {
 }
 
 #[test]
-fn older_levels_expect_the_second_largest_time_of_the_cluster() {
+fn older_feature_level_estimates_from_second_slowest_migration() {
     let mut c = cluster(ROUTE_TIMES - 1);
     let mut hosts = ["host2", "host1"].into_iter().cycle();
     let commits = [6_000, 900_000, 5_000, 7_000, 800_000].map(|commit_us| {

@@ -146,7 +146,7 @@ pub fn is_on(c: &Cluster, vm: &str, host: &str, epoch: u64) {
 }
 
 #[test]
-fn an_adopted_run_gets_a_lease_revision_above_those_of_an_earlier_restore() {
+fn lease_revision_increases_across_repeated_cluster_restores() {
     let backup = restored().state;
     let revision_after_restore = |now_ms| {
         let mut c = formed("prod", now_ms);
@@ -385,7 +385,7 @@ fn restore_keeps_the_feature_level_hold_only_if_the_levels_match() {
 }
 
 #[test]
-fn a_recovery_at_an_older_feature_level_outlasts_the_longest_lease() {
+fn maximum_host_timeout_exceeds_maximum_lease_at_level_2() {
     let state = formed_at_level("prod", 1_000, 2).state;
     assert!(state.host_timeout_ms_max() > drover_state::limits::LEASE_MS_MAX);
 }

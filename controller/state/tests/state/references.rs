@@ -137,7 +137,7 @@ fn uuids_differ_within_a_millisecond_and_between_clusters_of_one_name() {
 }
 
 #[test]
-fn the_revision_of_a_deleted_vm_does_not_match_its_successor() {
+fn recreated_vm_gets_different_revision() {
     let mut c = cluster();
     c.ok(create("web"));
     let read = revision(&c.state, "vm/web");
@@ -186,7 +186,7 @@ fn a_deleted_vms_snapshot_is_found_by_name_unless_that_is_ambiguous() {
 }
 
 #[test]
-fn snapshots_of_a_predecessor_do_not_count_against_the_limit() {
+fn snapshot_limit_ignores_deleted_vm_of_same_name() {
     let mut c = cluster();
     web_with_snapshot(&mut c, create("web"));
     for number in 2..=drover_state::limits::SNAPSHOTS_OF_VM_MAX {
@@ -288,7 +288,7 @@ fn image_needed_to_cancel_a_restore_cannot_be_deleted() {
 }
 
 #[test]
-fn a_refusal_lists_the_first_dependents_and_counts_the_others() {
+fn volume_in_use_error_truncates_long_vm_list() {
     let mut c = cluster();
     for number in 0..10 {
         c.ok(create_with_disks(&format!("vm{number}"), &["base:ro"]));

@@ -46,7 +46,7 @@ fn repeated_registration_emits_no_event_and_supersedes_older_ones() {
 }
 
 #[test]
-fn registration_without_a_timestamp_is_stored_and_keeps_the_order() {
+fn registration_without_timestamp_keeps_last_known_timestamp() {
     let mut c = with_a_taken_at_10();
     assert_eq!(register(&mut c, spec("older agent", 0)), "older agent");
     assert_eq!(register(&mut c, spec("b", 5)), "older agent");

@@ -105,7 +105,7 @@ fn recorded_logs_cover_the_behaviour_changed_since_their_release() {
 
 /// A released controller would stop at a command that was added to its level later.
 #[test]
-fn each_feature_level_keeps_its_released_commands_and_gets_no_more() {
+fn command_set_of_released_feature_level_is_unchanged() {
     macro_rules! all_kinds {
         ($($variant:ident $field:ident,)*) => { [$(Kind::$variant(Default::default())),*] };
     }

@@ -89,7 +89,7 @@ const STARTS_AGAIN: (VmState, &str, u64, bool) = (VmState::Starting, "host2", 2,
 const WAITS_FOR_A_HOST: (VmState, &str, u64, bool) = (VmState::Pending, "host2", 1, false);
 
 #[test]
-fn a_graceful_restart_presses_the_button_and_starts_the_next_run_on_the_same_host() {
+fn graceful_restart_shuts_down_guest_and_starts_it_on_same_host() {
     let mut c = running();
     assert_eq!(
         c.events_of(graceful()),
@@ -110,7 +110,7 @@ fn a_graceful_restart_presses_the_button_and_starts_the_next_run_on_the_same_hos
 }
 
 #[test]
-fn a_forced_restart_grants_no_run_until_the_old_vmm_has_ended() {
+fn forced_restart_waits_for_old_vmm_to_exit() {
     let mut c = running();
     c.ok(forced());
     assert_eq!(status(&c), (VmState::Stopping, "host2", 1, true));
@@ -126,7 +126,7 @@ fn a_forced_restart_grants_no_run_until_the_old_vmm_has_ended() {
 }
 
 #[test]
-fn a_guest_that_ignores_the_button_is_awaited_until_the_restart_is_forced() {
+fn graceful_restart_waits_for_guest_until_forced_or_timed_out() {
     let mut c = running();
     c.ok(graceful());
     assert!(reason(&c).starts_with("restarting: waiting for the guest to shut down"));
@@ -213,7 +213,7 @@ fn graceful_restart_survives_migration_and_forced_restart_aborts_it() {
 }
 
 #[test]
-fn the_next_run_stays_on_a_cordoned_host_but_follows_a_drain_or_a_pin() {
+fn restart_reschedules_vm_after_drain_or_pin_but_not_cordon() {
     let cordon = Kind::CordonHost(CordonHostRequest {
         name: "host2".into(),
         ..CordonHostRequest::default()
@@ -233,7 +233,7 @@ fn the_next_run_stays_on_a_cordoned_host_but_follows_a_drain_or_a_pin() {
 }
 
 #[test]
-fn the_shutdown_of_a_drain_replaces_the_restart() {
+fn shutdown_by_drain_cancels_pending_restart() {
     let mut c = running();
     c.ok(drain());
     c.ok(graceful());
@@ -250,7 +250,7 @@ fn the_shutdown_of_a_drain_replaces_the_restart() {
 }
 
 #[test]
-fn a_vm_without_a_lease_waits_for_its_lost_host() {
+fn restart_without_lease_waits_until_lost_host_is_confirmed_off() {
     for restart in [graceful(), forced()] {
         let mut c = running();
         c.ok(restart);
@@ -266,7 +266,7 @@ fn a_vm_without_a_lease_waits_for_its_lost_host() {
 }
 
 #[test]
-fn the_restart_of_a_vm_with_a_lease_continues_on_its_host_or_ends_by_failover() {
+fn restart_stays_pending_on_lost_host_until_failover() {
     let mut c = running_as(highly_available(create("vm1")));
     c.ok(graceful());
     c.ok(host_down("host2"));
@@ -286,7 +286,7 @@ fn the_restart_of_a_vm_with_a_lease_continues_on_its_host_or_ends_by_failover() 
 }
 
 #[test]
-fn a_restored_backup_restarts_nothing() {
+fn cluster_restore_discards_pending_vm_restart() {
     let mut old = running_as(highly_available(create("vm1")));
     old.ok(graceful());
     let mut c = formed("prod", 5_000);

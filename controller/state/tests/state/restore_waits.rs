@@ -85,7 +85,7 @@ fn terms(number: u64) -> KeeperTerms {
 }
 
 #[test]
-fn a_run_with_a_valid_permission_needs_no_confirmation() {
+fn running_vm_continues_without_restore_confirmation() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
     c.ok(reports("host1", &old.state, Some(true)));
@@ -99,7 +99,7 @@ fn a_run_with_a_valid_permission_needs_no_confirmation() {
 }
 
 #[test]
-fn the_end_of_a_recovery_says_whether_all_hosts_have_reported() {
+fn recovery_event_states_whether_all_hosts_reported() {
     let old = with_one();
     for (last, expected) in [
         (
@@ -131,7 +131,7 @@ fn a_host_that_has_not_reported_cannot_be_fenced() {
 }
 
 #[test]
-fn a_reported_run_may_hold_the_longest_lease_of_the_lost_controllers() {
+fn recovery_temporarily_raises_host_timeout_to_maximum() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, Some(true));
@@ -143,7 +143,7 @@ fn a_reported_run_may_hold_the_longest_lease_of_the_lost_controllers() {
 }
 
 #[test]
-fn a_frozen_run_and_one_of_an_older_agent_wait_for_the_confirmation() {
+fn possibly_frozen_vm_waits_for_restore_confirmation() {
     for running in [Some(false), None] {
         let old = with_one();
         let mut c = restored(&old.state, &old);
@@ -168,7 +168,7 @@ fn a_frozen_run_and_one_of_an_older_agent_wait_for_the_confirmation() {
 }
 
 #[test]
-fn a_waiting_vm_does_not_fail_over() {
+fn failover_waits_for_restore_confirmation() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, Some(false));
@@ -181,7 +181,7 @@ fn a_waiting_vm_does_not_fail_over() {
 }
 
 #[test]
-fn a_stopped_vm_is_not_off_and_does_not_start_before_the_confirmation() {
+fn stopped_vm_cannot_start_before_restore_confirmation() {
     let mut old = with_one();
     old.ok(take("one", ""));
     old.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
@@ -199,7 +199,7 @@ fn a_stopped_vm_is_not_off_and_does_not_start_before_the_confirmation() {
 }
 
 #[test]
-fn a_new_vm_starts_before_the_confirmation_only_with_new_volumes() {
+fn new_vm_cannot_use_existing_volume_before_restore_confirmation() {
     let old = cluster();
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, None);
@@ -240,7 +240,7 @@ fn recovery_skips_a_missing_host_only_if_it_is_confirmed_off() {
 }
 
 #[test]
-fn the_level_of_the_restoring_cluster_decides_whether_a_confirmation_is_needed() {
+fn restore_confirmation_depends_on_feature_level_of_new_cluster() {
     let old = formed_at_level("prod", 1_000, 2);
     assert!(restored(&old.state, &old).state.awaits_confirmation());
     assert!(!restored_at_level(&old.state, &old, 2).state.awaits_confirmation());
@@ -320,7 +320,7 @@ fn with_stray_run(is_reported_first: bool) -> Cluster {
 }
 
 #[test]
-fn winner_of_a_volume_conflict_waits_for_the_stray_run_to_end() {
+fn vm_waits_until_stale_vm_using_its_volume_stops() {
     for is_reported_first in [false, true] {
         let mut c = with_stray_run(is_reported_first);
         assert_eq!(stopping(&c, "host1"), ["one@1"]);
@@ -339,7 +339,7 @@ fn winner_of_a_volume_conflict_waits_for_the_stray_run_to_end() {
 }
 
 #[test]
-fn a_stray_run_on_a_lost_host_ends_by_a_confirmation_or_a_reboot() {
+fn host_reboot_or_confirm_off_releases_volume_of_stale_vm() {
     for proof in [confirm_off("host1"), host_up("host1", "boot-2")] {
         let mut c = with_stray_run(true);
         c.ok(host_down("host1"));
@@ -369,7 +369,7 @@ fn an_outdated_run_does_not_resume_when_its_host_returns() {
 }
 
 #[test]
-fn a_host_with_a_stray_run_is_not_replaced_or_removed_until_it_is_off() {
+fn host_with_stale_vm_cannot_be_replaced_until_confirmed_off() {
     let installed = |installation: &str| {
         Kind::RegisterHost(HostSpec {
             installation: installation.into(),
@@ -442,7 +442,7 @@ fn volume_of_a_stray_run_cannot_be_attached_until_the_run_ends() {
 }
 
 #[test]
-fn the_reported_terms_replace_those_of_the_backup() {
+fn host_report_overrides_lease_terms_from_backup() {
     let old = cluster();
     let mut backup = StateSnapshot::decode(old.state.encode().as_slice()).unwrap();
     backup.hosts[0].terms = vec![terms(1)];

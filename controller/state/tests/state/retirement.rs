@@ -335,7 +335,7 @@ fn for_each_seed(seeds: Range<u64>, mut run: impl FnMut(u64)) {
 }
 
 #[test]
-fn a_live_host_is_emptied_and_removed_without_losing_data_or_stopping_a_guest() {
+fn draining_and_removing_host_preserves_data_and_running_vms() {
     let mut seen = BTreeSet::new();
     for_each_seed(0..SEEDS, |seed| {
         let mut w = random_world(seed);
@@ -388,7 +388,7 @@ fn a_live_host_is_emptied_and_removed_without_losing_data_or_stopping_a_guest() 
 }
 
 #[test]
-fn an_unplaced_volume_leaves_a_removed_host_while_no_other_host_is_open() {
+fn host_removal_reassigns_unplaced_volume_even_to_unavailable_host() {
     let cordon: fn(&str) -> Kind = |host| {
         Kind::CordonHost(CordonHostRequest {
             name: host.into(),
@@ -428,7 +428,7 @@ fn disks_on_host1(state: &State) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_dead_host_is_removed_with_nothing_left_pending() {
+fn removing_dead_host_leaves_no_dangling_references() {
     for_each_seed(SEEDS..2 * SEEDS, |seed| {
         let mut w = random_world(seed);
         if w.roll(2) == 0 {

@@ -75,7 +75,7 @@ fn invalid_subjects_are_refused() {
 }
 
 #[test]
-fn a_member_loses_only_its_older_certificates() {
+fn revoking_active_controller_affects_only_its_older_certificates() {
     let (mut c, c2) = (cluster(), "controller/c2");
     assert!(!is_accepted_with(&mut c, certificate(c2, 0), revoke(c2)));
     assert!(is_accepted_with(&mut c, certificate(c2, 500), revoke(c2)));
@@ -87,7 +87,7 @@ fn a_member_loses_only_its_older_certificates() {
 }
 
 #[test]
-fn full_revocation_list_evicts_only_expired_entries_or_for_a_removal() {
+fn full_revocation_list_evicts_only_on_expiry_or_controller_removal() {
     let mut c = cluster();
     for number in 0..REVOKED_CONTROLLERS_MAX {
         c.ok(revoke(&format!("controller/c{number}")));
@@ -103,7 +103,7 @@ fn full_revocation_list_evicts_only_expired_entries_or_for_a_removal() {
 }
 
 #[test]
-fn a_restore_keeps_the_revocations_of_both_clusters_unless_they_cover_a_member() {
+fn cluster_restore_merges_revocations_except_for_current_controllers() {
     let (mut lost, mut c) = (cluster(), cluster());
     remove(&mut lost, "c2");
     remove(&mut lost, "c3");
@@ -126,7 +126,7 @@ fn a_restore_keeps_the_revocations_of_both_clusters_unless_they_cover_a_member()
 }
 
 #[test]
-fn a_clock_that_is_set_back_lifts_no_revocation() {
+fn revocation_persists_when_clock_is_set_back() {
     let mut c = cluster();
     c.ok(revoke("user/ada"));
     c.ok(Kind::SetClock(v1::SetClock {

@@ -20,7 +20,7 @@ fn end(c: &Cluster) -> Kind {
 }
 
 #[test]
-fn the_host_timeout_covers_earlier_leases_until_the_last_change_has_ended() {
+fn host_timeout_shrinks_only_after_latest_lease_change_completes() {
     let mut c = Cluster::with_hosts(&[1_024]);
     c.ok(lease(20_000));
     assert_eq!(c.state.host_timeout_ms(), 22_000);

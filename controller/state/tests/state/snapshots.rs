@@ -789,7 +789,7 @@ fn failure_reason_from_a_host_is_truncated() {
 }
 
 #[test]
-fn a_volume_that_a_snapshot_reads_grows_only_after_the_snapshot_is_deleted() {
+fn snapshot_blocks_resize_of_its_read_only_volume() {
     let resize = |name: &str, mib: u64| {
         Kind::ResizeVolume(ResizeVolume {
             name: name.into(),

@@ -113,7 +113,7 @@ fn restarting_vm_without_a_lease_reserves_capacity_only_during_bmc_wait() {
 }
 
 #[test]
-fn a_vm_that_fits_nowhere_blocks_no_lower_priority() {
+fn unplaceable_vm_does_not_block_lower_priority_vms() {
     let mut c = Cluster::with_hosts(&[2_048, 512]);
     c.run_new("high", "host1", 900, High);
     c.run_new("low", "host1", 256, Low);
@@ -180,7 +180,7 @@ fn affinity_group_does_not_take_capacity_from_a_higher_priority_vm() {
 }
 
 #[test]
-fn a_vm_keeps_its_only_host_if_others_of_its_priority_can_go_elsewhere() {
+fn failover_leaves_capacity_for_vm_with_only_one_eligible_host() {
     let mut c = Cluster::with_hosts(&[2_048, 1_024, 1_024]);
     for (name, host, memory_mib) in [
         ("free", "host1", 700),
@@ -316,7 +316,7 @@ fn vms_waiting_for_their_busy_host_do_not_scan_other_hosts() {
 }
 
 #[test]
-fn a_plan_chooses_hosts_for_a_bounded_number_of_held_vms() {
+fn start_planning_cost_is_bounded_with_many_delayed_vms() {
     let hosts: Vec<_> = (1..=40).map(|number| format!("host{number}")).collect();
     let mut c = Cluster::with_hosts(&[65_536; 40]);
     c.ok(Kind::UpdateSettings(UpdateSettingsRequest {
@@ -335,7 +335,7 @@ fn a_plan_chooses_hosts_for_a_bounded_number_of_held_vms() {
 }
 
 #[test]
-fn vm_blocked_only_by_a_reservation_blocks_lower_priorities() {
+fn vm_waiting_for_reserved_capacity_blocks_lower_priority_vms() {
     let mut c = Cluster::with_hosts(&[1_024; 3]);
     c.run_new("high", "host1", 512, High);
     c.run_new("normal", "host2", 576, Normal);

@@ -72,7 +72,7 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn a_host_has_at_most_two_terms_and_only_the_latest_can_be_confirmed() {
+fn host_keeps_old_lease_terms_until_it_confirms_new_terms() {
     let mut c = cluster();
     c.ok(offer("host1"));
     assert_eq!(terms_of(&c).len(), 1);
@@ -91,7 +91,7 @@ fn a_host_has_at_most_two_terms_and_only_the_latest_can_be_confirmed() {
 }
 
 #[test]
-fn a_host_that_loses_its_keeper_keeps_its_terms_until_it_reboots() {
+fn lease_terms_persist_without_lease_keeper_until_host_reboots() {
     let mut c = cluster();
     let before = terms_of(&c);
     c.ok(Kind::RegisterHost(host_spec("host1")));
@@ -134,7 +134,7 @@ fn a_short_lease_is_refused_while_witnesses_are_missing() {
 }
 
 #[test]
-fn the_timeout_covers_old_terms_and_writes_to_nbd_exports() {
+fn host_timeout_accounts_for_previous_lease_and_nbd_volumes() {
     let mut c = cluster();
     c.ok(lease(2_000));
     let id = c.state.lease_change().unwrap().id;

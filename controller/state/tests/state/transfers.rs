@@ -128,7 +128,7 @@ fn transfer_is_sent_to_source_and_target_only_while_both_are_up() {
 }
 
 #[test]
-fn a_move_between_hosts_names_the_agent_to_upgrade() {
+fn move_to_host_with_old_agent_is_rejected() {
     let mut c = stopped();
     register(&mut c, "host2", false);
     let volume = Kind::MoveVolume(MoveVolumeRequest {
@@ -206,7 +206,7 @@ fn restore_first_moves_the_snapshot_to_the_host_of_the_volumes() {
 }
 
 #[test]
-fn a_restore_and_the_move_of_its_snapshot_end_together() {
+fn cancelled_or_failed_restore_rolls_back_snapshot_move() {
     type Ending = fn(&mut Cluster, &str, &str);
     let endings: [(Ending, OperationState); 3] = [
         (|c, _, id| drop(c.ok(cancel(id))), OperationState::Cancelled),
@@ -230,7 +230,7 @@ fn a_restore_and_the_move_of_its_snapshot_end_together() {
 }
 
 #[test]
-fn a_restored_cluster_keeps_the_copy_of_a_snapshot_that_was_moving_in_the_backup() {
+fn cluster_restore_adopts_snapshot_moved_after_backup() {
     let mut lost = stopped();
     lost.ok(move_snapshot("a", "local-host2"));
     let moving = snapshot(&lost);

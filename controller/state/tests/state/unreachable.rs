@@ -101,7 +101,7 @@ fn reachability_events_are_emitted_only_for_changes_of_an_up_host() {
 }
 
 #[test]
-fn a_stop_on_an_unreachable_host_waits_and_names_the_remedy() {
+fn vm_stop_on_unreachable_host_stays_pending_with_hint() {
     for (why, remedy) in [
         (HEARD, "ctl host fence host1"),
         (MISSING, "ctl host confirm-off host1"),
@@ -181,7 +181,7 @@ fn fencing_lasts_until_the_host_is_down_or_reachable_again() {
 }
 
 #[test]
-fn a_host_that_witnesses_hear_cannot_be_confirmed_off() {
+fn confirm_off_is_rejected_while_witnesses_can_reach_host() {
     let fault = with_host1(HEARD).fault(confirm_off("host1"));
     assert_eq!(fault.code, Code::HeardByWitnesses);
     assert!(fault.message.contains("ctl host fence host1"), "{fault}");
@@ -211,7 +211,7 @@ fn a_rebooted_host_without_witnesses_registers_after_it_is_confirmed_off() {
 }
 
 #[test]
-fn a_bmc_acts_only_while_witnesses_are_missing() {
+fn unreachable_host_is_powered_off_only_if_witnesses_are_missing() {
     assert_eq!(power_orders(&with_bmc(HEARD).state), []);
     for why in [HEARD, None] {
         let mut c = with_bmc(MISSING);
@@ -248,7 +248,7 @@ fn an_unreachable_host_is_down_once_its_bmc_reports_off() {
 }
 
 #[test]
-fn a_failed_power_cut_ends_no_run_on_an_unreachable_host() {
+fn failed_power_cut_does_not_mark_vm_stopped() {
     let mut c = with_bmc(MISSING);
     let since_ms = c.now_ms;
     c.ok(stop("vm1"));

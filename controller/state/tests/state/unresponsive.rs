@@ -19,7 +19,7 @@ fn hangs(epoch: u64, hangs: bool) -> Kind {
 }
 
 #[test]
-fn a_hung_vmm_gets_one_event_and_a_reason_but_keeps_its_run() {
+fn hung_vmm_is_reported_once_without_stopping_vm() {
     let mut c = running(RestartPolicy::OnFailure);
     for (now, kind) in [(true, "vm.unresponsive"), (false, "vm.responsive")] {
         assert_eq!(level_of(&hangs(1, now)), 3);

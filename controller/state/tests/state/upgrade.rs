@@ -80,7 +80,7 @@ fn an_upgrade_to_a_lower_device_model_is_refused() {
 }
 
 #[test]
-fn whichever_of_commit_and_abort_comes_first_wins_in_an_upgrade_too() {
+fn upgrade_commit_and_abort_are_mutually_exclusive() {
     let mut c = Cluster::running();
     let first = upgrading(&mut c, "vm1", "host1");
     c.ok(abort(&first, "host1", Code::TargetFailed));

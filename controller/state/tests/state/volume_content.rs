@@ -52,7 +52,7 @@ fn a_volume_is_exported_only_after_its_writer_has_stopped() {
 }
 
 #[test]
-fn the_volume_of_a_waiting_clone_is_not_exported_as_empty() {
+fn export_rejects_volume_of_pending_clone() {
     let mut c = cluster();
     let clone = c.ok(restore("vm1", "nightly", "vm2")).vm.unwrap();
     let disks = clone.spec.unwrap().disks;

@@ -82,7 +82,7 @@ fn invalid_volume_is_rejected_with_the_field_name() {
 }
 
 #[test]
-fn a_volume_that_is_written_to_belongs_to_one_vm() {
+fn writable_volume_cannot_be_shared_between_vms() {
     let mut c = cluster();
     c.ok(create_with_disks("vm1", &["data"]));
     let in_use = (Code::VolumeInUse, "spec.disks.volume".to_owned());
@@ -404,7 +404,7 @@ fn a_vm_goes_only_to_hosts_that_have_the_pools_of_its_volumes() {
 }
 
 #[test]
-fn a_failed_vm_is_placed_again_only_where_its_pool_is() {
+fn failed_vm_is_rescheduled_only_on_host_with_its_pool() {
     let mut c = cluster();
     c.ok(create_with_disks("vm1", &["data"]));
     c.run("vm1", "host1");

@@ -142,7 +142,7 @@ async fn boot_and_cloud_init_options_are_set_kept_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_deletion_lists_what_it_leaves_behind() {
+async fn vm_deletion_response_lists_the_remaining_volumes() {
     let cluster = Cluster::start(1, &patient()).await;
     let program = with_vms(&cluster, 0, &["web"]).await;
     let volume = json!({"name": "data", "size_bytes": 1 << 20});
@@ -245,7 +245,7 @@ async fn audited(cluster: &Cluster, action: &str) -> Vec<(String, String, String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_outside_the_replicated_state_are_audited_and_made_once() {
+async fn image_and_controller_actions_are_audited_exactly_once() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let near = (leader + 1) % 3;

@@ -22,7 +22,7 @@ async fn send(socket: &mut Socket, data: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn output_still_arrives_after_the_client_has_finished() {
+async fn guest_output_arrives_after_the_client_closes_its_input() {
     let cluster = Cluster::start(3, &patient()).await;
     let near = (cluster.leader().await + 1) % 3;
     let (_guest, program) = running_vm(&cluster, near).await;

@@ -17,7 +17,7 @@ async fn status(http: &Http, path: &str) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_and_streams_end_without_a_quorum_but_certificates_work() {
+async fn controller_without_a_quorum_rejects_tokens_and_closes_streams() {
     let mut cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     let (alone, other) = ((leader + 1) % 3, (leader + 2) % 3);

@@ -8,7 +8,7 @@ use crate::support::http::Http;
 use crate::support::{Cluster, patient};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_viewer_sees_the_report_of_a_single_vm_as_plain_text() {
+async fn guest_agent_report_appears_in_vm_details_but_not_in_vm_lists() {
     let cluster = Cluster::start(1, &patient()).await;
     let (_guest, _operator) = running_vm(&cluster, 0).await;
     let viewer = Http::with_role(&cluster, 0, Role::Viewer).await;

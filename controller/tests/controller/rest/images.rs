@@ -36,7 +36,7 @@ async fn an_image_arrives_unchanged_and_is_replaced_only_on_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_failure_on_some_hosts_is_part_of_the_answer() {
+async fn upload_response_reports_failures_per_host() {
     let cluster = Cluster::start(1, &patient()).await;
     let (_guest, program) = running_vm(&cluster, 0).await;
     let without_space = serve_console(&cluster, "host2").await;
@@ -104,7 +104,7 @@ async fn an_invalid_upload_is_refused_before_its_body_is_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_host_stores_an_upload_that_differs_from_another_hosts_image() {
+async fn upload_is_rejected_if_any_host_has_a_conflicting_image() {
     let cluster = Cluster::start(1, &patient()).await;
     let (guest, program) = running_vm(&cluster, 0).await;
     let mut spec = host_spec("host2", &serve_console(&cluster, "host2").await);

@@ -10,7 +10,7 @@ use crate::support::http::Http;
 use crate::support::{Cluster, patient};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_team_limits_its_disk_but_cannot_lift_the_limits_of_its_vm() {
+async fn team_can_set_per_disk_limits_but_not_remove_vm_wide_limits() {
     let mut cluster = Cluster::start(1, &patient()).await;
     host(&cluster, 0, "host1", &reserved_addr().to_string()).await;
     let admin = Http::with_role(&cluster, 0, Role::Admin).await;

@@ -44,7 +44,7 @@ async fn committed_openapi_document_matches_the_served_one() {
 }
 
 #[test]
-fn every_operation_has_its_own_id_a_summary_and_known_names() {
+fn every_operation_has_a_unique_id_and_a_summary() {
     let document = document();
     let (mut ids, mut steps) = (BTreeSet::new(), BTreeSet::new());
     for (path, item) in document["paths"].as_object().unwrap() {

@@ -290,7 +290,7 @@ async fn reboot_drops_pending_input_and_vm_stop_closes_the_session() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn input_after_a_reboot_is_discarded_while_the_viewer_shows_the_old_guest() {
+async fn input_after_a_reboot_is_discarded_until_the_viewer_refreshes() {
     let rig = Rig::start(1).await;
     let mut viewer = Viewer::open(&rig.admin).await;
     let mut script = Viewer::connect(&rig.admin).await;

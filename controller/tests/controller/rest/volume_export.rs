@@ -20,7 +20,7 @@ async fn create_volume(program: &Http, name: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_download_of_a_volume_that_changes_stays_incomplete() {
+async fn volume_download_fails_if_the_volume_is_resized_meanwhile() {
     let cluster = Cluster::start(3, &patient()).await;
     let leader = cluster.leader().await;
     host(&cluster, leader, "host1", &serve_console(&cluster, "host1").await).await;
@@ -86,7 +86,7 @@ async fn only_an_operator_of_its_vm_downloads_a_volume() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_downloads_are_limited_in_number_and_end_with_the_callers_access() {
+async fn concurrent_volume_downloads_are_limited_per_caller() {
     let cluster = Cluster::start(1, &patient()).await;
     host(&cluster, 0, "host1", &serve_console(&cluster, "host1").await).await;
     let admin = Http::with_role(&cluster, 0, Role::Admin).await;

@@ -118,7 +118,7 @@ async fn team_cannot_add_labels_used_by_other_roles() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_shared_vm_keeps_its_labels_but_a_teams_clone_is_not_shared() {
+async fn clone_made_by_a_team_drops_the_labels_of_other_roles() {
     let mut teams = with_other_roles().await;
     let set_labels = ["ci=b", "group=b", "project=b"].map(str::to_owned);
     teams

@@ -141,7 +141,7 @@ async fn vm_transfer_and_deletion_by_the_old_team_never_both_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_vm_gets_no_volume_or_label_that_has_just_become_another_teams() {
+async fn pending_create_vm_fails_if_its_volume_or_label_changes_owner() {
     let mut teams = Teams::start().await;
     let mut spec = spec("web-2");
     spec.disks.push(disk("tools:ro"));

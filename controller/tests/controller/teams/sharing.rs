@@ -36,7 +36,7 @@ fn restore(clone: &str) -> v1::RestoreVmRequest {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_volume_that_others_read_is_neither_resized_nor_written() {
+async fn team_cannot_resize_or_write_a_volume_that_another_team_reads() {
     let mut t = Teams::start().await;
     let resize = || {
         message!(ResizeVolumeRequest {

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn passes_end_when_they_are_small_or_stop_shrinking_or_reach_the_limit() {
+    fn discard_passes_stop_on_few_pages_no_progress_or_the_pass_limit() {
         assert_eq!(passes(&[90_000, 4000, 100, 1]), 3);
         assert_eq!(passes(&[90_000, 4000, 4000, 1]), 3);
         assert_eq!(passes(&[9000, 8000, 7000, 6000, 5000, 4000, 3000]), PASSES_MAX);

@@ -117,7 +117,7 @@ proptest! {
     }
 
     #[test]
-    fn the_text_of_a_snapshot_is_printable_and_short(name in "(?s).{0,600}") {
+    fn snapshot_decode_sanitizes_and_truncates_text_fields(name in "(?s).{0,600}") {
         let backup = Snapshot::decode(&snapshot(&name).encode()).unwrap().unwrap().backup;
         let disk = &backup.disks[0];
         for text in [&backup.vm, &backup.policy, &backup.labels[0], &disk.name, &disk.full_read] {

@@ -183,7 +183,7 @@ mod tests {
     use crate::testing::TestVm;
 
     #[test]
-    fn a_small_index_that_repeats_one_blob_is_damaged() {
+    fn index_load_rejects_excessive_duplicate_entries() {
         let folder = tempfile::tempdir().unwrap();
         let vm = TestVm::in_folder(folder.path()).unwrap();
         let store = crate::store::open(&vm.store).unwrap();

@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn space_below_the_floor_stops_restic() {
+    fn free_space_check_fails_below_the_minimum() {
         let folder = std::env::temp_dir();
         let mut floor = SpaceFloor::of(&folder);
         floor.check().unwrap();

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_repeated_hour_counts_twice_and_its_day_once() {
+    fn retention_handles_the_repeated_daylight_saving_hour() {
         let times = [
             "2026-10-25T23:30+01:00",
             "2026-10-25T02:30+01:00",

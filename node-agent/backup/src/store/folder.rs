@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_hangs_fails_and_so_do_all_later_ones() {
+    fn folder_store_stays_unreachable_after_a_call_times_out() {
         let root = tempfile::tempdir().unwrap();
         let mut folder = Folder::new(&StoreAccess::default(), root.path().to_owned());
         folder.call_time_max = Duration::from_millis(10);

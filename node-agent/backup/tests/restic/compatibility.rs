@@ -89,7 +89,7 @@ fn restic_restores_a_saved_file() {
 }
 
 #[test]
-fn increments_continue_after_restic_has_repacked() {
+fn incremental_backup_works_after_a_restic_prune() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -152,7 +152,7 @@ fn incremental_backup_skips_large_data_indexes() {
 }
 
 #[test]
-fn a_full_read_finds_a_lost_pack_of_a_large_index() {
+fn full_backup_detects_a_missing_pack_in_a_large_index() {
     let (fixture, mut disk) = (Fixture::new(), vec![0; 2100 * BLOCK]);
     for (number, block) in disk.chunks_mut(BLOCK).enumerate() {
         block[..8].copy_from_slice(&(number + 1).to_le_bytes());
@@ -165,7 +165,7 @@ fn a_full_read_finds_a_lost_pack_of_a_large_index() {
 }
 
 #[test]
-fn a_damaged_pack_fails_the_restore_and_is_not_inherited() {
+fn restore_reports_a_corrupt_or_missing_pack() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -201,7 +201,7 @@ fn a_damaged_pack_fails_the_restore_and_is_not_inherited() {
 }
 
 #[test]
-fn keys_and_snapshots_that_restic_adds_do_no_harm() {
+fn backup_tolerates_keys_and_snapshots_added_by_restic() {
     if !require(&[Capability::Restic]) {
         return;
     }

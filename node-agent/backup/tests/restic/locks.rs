@@ -38,7 +38,7 @@ fn lock_elsewhere(fixture: &Fixture, exclusive: bool, age_minutes: i64) {
 }
 
 #[test]
-fn a_prune_during_a_backup_is_refused_also_after_a_refresh() {
+fn refreshed_backup_lock_blocks_restic_prune() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -63,7 +63,7 @@ fn a_prune_during_a_backup_is_refused_also_after_a_refresh() {
 }
 
 #[test]
-fn a_forced_prune_fails_the_backup_and_harms_no_other() {
+fn forced_prune_fails_only_the_backup_in_progress() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -128,7 +128,7 @@ fn an_exclusive_lock_refuses_jobs_but_not_listings() {
 }
 
 #[test]
-fn stale_exclusive_lock_is_kept_and_blocks_no_backup_or_restore() {
+fn stale_exclusive_lock_does_not_block_backup_or_restore() {
     if !require(&[Capability::Restic]) {
         return;
     }

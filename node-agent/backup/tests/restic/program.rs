@@ -107,7 +107,7 @@ fn a_worker_ends_when_nobody_reads_its_events() {
 }
 
 #[test]
-fn a_killed_worker_leaves_a_sound_repository_and_its_lock_is_removed() {
+fn repository_stays_usable_after_a_worker_is_killed() {
     if !require(&[Capability::Restic]) {
         return;
     }

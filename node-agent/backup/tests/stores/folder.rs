@@ -37,7 +37,7 @@ fn backups_are_pruned_and_verified() {
 }
 
 #[test]
-fn a_missing_or_empty_folder_does_not_become_a_store() {
+fn store_rejects_a_missing_or_uninitialized_folder() {
     let folder = tempfile::tempdir().unwrap();
     let missing = store::open(&access_to(&folder.path().join("missing"))).unwrap();
     assert_fails(
@@ -52,7 +52,7 @@ fn a_missing_or_empty_folder_does_not_become_a_store() {
 }
 
 #[test]
-fn the_folders_group_can_use_all_that_the_worker_and_restic_write() {
+fn files_in_a_group_shared_store_are_group_readable() {
     fn assert_shared(path: &Path) {
         let mode = fs::metadata(path).expect("it was listed").mode();
         assert_eq!(mode & 0o047, 0o040, "{}: {mode:o}", path.display());
@@ -75,7 +75,7 @@ fn the_folders_group_can_use_all_that_the_worker_and_restic_write() {
 }
 
 #[test]
-fn a_full_folder_keeps_its_files_and_no_partial_one() {
+fn write_to_a_full_folder_fails_without_leaving_a_partial_file() {
     if !require(&[Capability::Namespaces]) {
         return;
     }

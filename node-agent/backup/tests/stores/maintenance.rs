@@ -154,7 +154,7 @@ fn deleting_the_last_backup_is_allowed_and_idempotent() {
 }
 
 #[test]
-fn a_failing_prune_does_not_hide_damage() {
+fn maintenance_reports_damage_even_if_prune_fails() {
     let site = Site::new();
     back_up(&site.vm, 1).unwrap();
     let pack = site.files("data").pop().unwrap();
@@ -293,7 +293,7 @@ fn damaged_generation_is_replaced_and_deleted_with_its_last_backup() {
 }
 
 #[test]
-fn an_empty_new_generation_does_not_hide_the_damage() {
+fn maintenance_still_reports_damage_after_starting_a_new_generation() {
     if !require(&[Capability::Restic]) {
         return;
     }
@@ -342,7 +342,7 @@ fn the_password_is_only_on_restics_standard_input() {
 }
 
 #[test]
-fn a_stores_credentials_are_only_in_files_that_restic_inherits() {
+fn store_credentials_are_not_in_restic_arguments_or_environment() {
     if !require(&[Capability::Rclone, Capability::S3Server]) {
         return;
     }

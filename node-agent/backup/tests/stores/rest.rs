@@ -100,7 +100,7 @@ fn a_server_that_does_not_listen_is_unreachable() {
 }
 
 #[test]
-fn a_server_that_has_lost_its_storage_gets_no_backup() {
+fn backup_fails_if_the_server_storage_is_unexpectedly_empty() {
     if !require(&[Capability::Rclone]) {
         return;
     }

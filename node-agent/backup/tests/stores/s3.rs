@@ -60,7 +60,7 @@ fn throttled_requests_are_retried_and_listings_read_all_pages() {
 }
 
 #[test]
-fn wrong_settings_are_refused_with_their_remedy() {
+fn s3_configuration_errors_explain_the_fix() {
     if !require(&[Capability::S3Server]) {
         return;
     }

@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_guest_answers_after_the_client_has_finished() {
+    async fn relay_delivers_the_guest_reply_after_a_client_half_close() {
         let (near, mut guest) = tokio::io::duplex(64);
         let request = ConnectPortRequest {
             data: b"ping".to_vec(),

@@ -92,7 +92,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn vms_are_spread_until_the_cpus_of_the_nodes_are_taken() {
+    fn placement_spreads_vms_over_numa_nodes_with_free_cpus() {
         let nodes = placed(&two_nodes(), &[(4, 100), (2, 100), (4, 100), (4, 100), (3, 100)]);
         assert_eq!(nodes, [Some(0), Some(1), Some(1), None, Some(0)]);
     }

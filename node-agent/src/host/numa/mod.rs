@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_agent_finds_the_nodes_of_running_vmms() {
+    fn numa_placements_survive_an_agent_restart() {
         let (data, first, next) = (
             tempfile::tempdir().unwrap(),
             Placements::default(),

@@ -413,7 +413,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_full_pool_is_not_blamed_on_the_image() {
+    fn out_of_space_error_suggests_freeing_pool_space() {
         assert_eq!(
             failure("echo 'error while writing at byte 0: No space left on device' >&2; exit 1"),
             "bash has failed: error while writing at byte 0: No space left on device; free some space in the pool"

@@ -105,7 +105,7 @@ fn with_five_witnesses(vmm: VmmInfo) -> Rules {
 }
 
 #[test]
-fn late_round_or_unreachable_witness_calls_all_five_at_once() {
+fn round_calls_all_witnesses_if_it_is_late_or_one_is_unreachable() {
     for (unreached, began_ms, expected) in [(None, 1_000, 3), (None, 1_001, 5), (Some(4), 600, 5)] {
         let mut rules = with_five_witnesses(leased());
         rules.probed(
@@ -139,7 +139,7 @@ fn rounds_rotate_three_of_five_witnesses_and_call_all_after_a_failure() {
 }
 
 #[test]
-fn working_heartbeats_postpone_the_round() {
+fn successful_heartbeat_postpones_the_next_witness_round() {
     let mut rules = keeper_of(&[leased()]);
     assert_eq!(next_round_ms(&rules, START), Some(START + 600));
     configure(&mut rules, &request(1, START + 500));
@@ -217,7 +217,7 @@ fn a_late_answer_does_not_count_in_the_next_round() {
 }
 
 #[test]
-fn majority_under_old_terms_extends_no_lease() {
+fn witness_answers_are_ignored_after_the_keeper_terms_change() {
     let mut rules = keeper_of(&[leased()]);
     assert_eq!(
         round(&mut rules, START + 600, &[true, true], START + 600),
@@ -256,7 +256,7 @@ fn migration_target_is_polled_faster_until_its_first_grant() {
 }
 
 #[test]
-fn a_long_lease_needs_fewer_readings_and_probes() {
+fn long_lease_increases_the_poll_and_probe_intervals() {
     let (mut rules, mut long) = (Rules::default(), request(1, START));
     long.terms.as_mut().unwrap().lease_ms = 30_000;
     long.grant_deadline_boottime_ns = (START + 30_000) * MS;
@@ -282,7 +282,7 @@ fn older_terms_and_out_of_order_configurations_are_ignored() {
 }
 
 #[test]
-fn keep_running_resumes_the_named_run_until_a_later_heartbeat_is_answered() {
+fn keep_running_extends_the_lease_until_heartbeats_resume() {
     let [a, b] = ["a", "b"].map(|vm| info(vm, VmmState::Frozen, START));
     let mut rules = keeper_of(&[a.clone(), b.clone()]);
     rules.keep_running(vec![run("a")], 20_000 * MS).unwrap();
@@ -328,7 +328,7 @@ fn keep_running_refuses_a_run_that_may_belong_to_another_host() {
 }
 
 #[test]
-fn keep_running_does_not_revive_a_run_that_was_handed_over_since() {
+fn keep_running_does_not_extend_the_lease_of_a_migrated_vm() {
     let mut rules = keeper_of(&[leased()]);
     rules.keep_running(vec![run("a")], START * MS).unwrap();
     let source = info("a", VmmState::HandedOver, START + LEASE_MS);

@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn both_hosts_learn_the_outcome_and_remember_the_nics() {
+    fn handover_stage_follows_the_migration_on_source_and_target() {
         use VmRole::{Incoming, PostCopySource, Run};
         for (role, then, stage) in [
             (Run, Some(desired(Run, PreCopy)), Stage::PreCopy),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn no_handover_without_a_policy_or_for_a_local_or_past_migration() {
+    fn handover_is_skipped_for_unfiltered_local_or_finished_migrations() {
         let mut vms = [PreCopy, PreCopy, Done].map(|phase| desired(VmRole::Run, phase));
         vms[0].firewall = None;
         vms[1].migration.as_mut().unwrap().to = "host1".into();
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_target_may_read_connections_until_an_abort() {
+    fn connections_are_offered_only_to_the_migration_target() {
         let source = desired(VmRole::Run, PreCopy);
         let committed = after(source.clone(), None).unwrap();
         assert!(committed.is_offered("web", "host2"));

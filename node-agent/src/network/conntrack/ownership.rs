@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_provisional_copy_has_only_established_connections_and_expires() {
+    fn provisional_copy_keeps_only_established_tcp_connections() {
         let timeouts = [1, TCP_ESTABLISHED, 7].map(|tcp_state| {
             let entry = TrackedConnection {
                 tcp_state,

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_overlapping_ranges_need_another_map() {
+    fn overlapping_port_ranges_are_split_into_separate_maps() {
         let mut maps = PortMaps::default();
         for (first, last) in [(1, 5), (3, 3), (5, 9), (6, 7), (8, 8), (10, 20)] {
             maps.add(first, last, "v");

@@ -134,7 +134,7 @@ fn each_kind_of_firewall_gets_its_own_command() {
 }
 
 #[test]
-fn only_a_rule_that_concerns_the_traffic_allows_it() {
+fn firewall_check_ignores_accept_rules_for_unrelated_traffic() {
     for (rule, drops) in [
         (r#"iifname "docker0" oifname != "docker0" accept"#, [true, true]),
         (r#"oifname "lxcbr0" counter accept"#, [true, true]),

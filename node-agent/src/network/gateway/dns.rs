@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_guest_that_floods_uses_only_its_own_quota_until_the_next_period() {
+    fn dns_forwarding_quota_applies_per_guest_and_period() {
         let (mut quota, now) = (Quota::default(), Instant::now());
         let [flooding, other] = [5, 6].map(|host| IpAddr::from([10, 70, 0, host]));
         let forwarded = (0..2 * FORWARDS_PER_GUEST_MAX).filter(|_| quota.take(flooding, now));

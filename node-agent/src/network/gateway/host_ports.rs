@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ipv6_sockets_count_if_they_receive_ipv4() {
+    fn parse_accepts_ipv4_mapped_and_wildcard_ipv6_addresses() {
         let own = Some((Ipv4Addr::new(10, 0, 0, 1), 22));
         assert_eq!(parse("0100000A:0016"), own);
         assert_eq!(parse("0000000000000000FFFF00000100000A:0016"), own);

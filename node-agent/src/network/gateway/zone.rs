@@ -234,7 +234,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_damaged_query_gets_a_short_response_or_none(
+        fn response_to_a_corrupt_query_is_at_most_512_bytes(
             name in "web1|[a-z]{1,70}(\\.[a-z]{1,70}){0,5}\\.nat0\\.internal|5\\.0\\.70\\.10\\.in-addr\\.arpa",
             kind in 0_u16..16,
             changes in proptest::collection::vec((any::<usize>(), any::<u8>()), 0..4),

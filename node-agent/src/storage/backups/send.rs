@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_audit_has_all_blocks_and_marks_the_changed_ones() {
+    fn audit_stream_sends_all_blocks_and_flags_the_changed_ones() {
         let (disk, copy, marks) = transfer(Extent::Audit);
         assert!(copy == disk);
         assert_eq!(marks, MARKED);

@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_has_not_grown_yet_prevents_a_snapshot() {
+    fn snapshot_is_rejected_while_a_disk_resize_is_pending() {
         let snapshot = Snapshot {
             spec: Some(VmSpec {
                 disks: vec![VmDisk {

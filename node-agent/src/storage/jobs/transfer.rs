@@ -314,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_piece_must_advance_within_its_file() {
+    fn transfer_rejects_a_piece_with_an_invalid_offset_or_size() {
         let transfer = Transfer {
             snapshot: Some(SnapshotTransfer {
                 memory_bytes: 1 << 20,

@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_is_listed_and_removed_with_its_content() {
+    fn identity_file_is_listed_and_removed_with_the_volume_file() {
         let pool = pool();
         let listed = || {
             list(pool.path(), "default")
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_locked_or_missing_content_is_not_adopted() {
+    fn adoption_rejects_a_locked_or_missing_volume_file() {
         let pool = pool();
         let refusal = |data| {
             prepare_adoption(pool.path(), &request(data, "old.7"))
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn a_renamed_content_keeps_its_identity_and_replaces_no_file() {
+    fn adoption_renames_a_volume_file_without_overwriting() {
         let pool = pool();
         let identity = mark(pool.path());
         let found = prepare_adoption(pool.path(), &request("db.7", "old.7")).unwrap();

@@ -164,7 +164,7 @@ fn an_image_may_be_deleted_during_its_import_but_not_overwritten() {
 }
 
 #[test]
-fn a_pool_without_reflinks_keeps_no_base() {
+fn import_caches_no_base_image_without_reflink_support() {
     let Some(setup) = Setup::on_xfs(false) else { return };
     assert!(!copy::supports_reflinks(&setup.pool).unwrap());
     setup.import(&setup.volume(1, 9), "host1", &|_| true).unwrap();
@@ -172,7 +172,7 @@ fn a_pool_without_reflinks_keeps_no_base() {
 }
 
 #[test]
-fn later_volumes_are_clones_that_need_neither_the_image_nor_space() {
+fn later_imports_clone_the_cached_base_image() {
     let Some(setup) = Setup::on_xfs(true) else { return };
     let free = free_bytes(&setup.pool).unwrap();
     let first = setup.volume(1, 20);

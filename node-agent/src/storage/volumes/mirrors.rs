@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_discarded_copy_leaves_no_identity_and_a_complete_one_keeps_it() {
+    fn discard_removes_the_identity_file_only_of_an_incomplete_mirror() {
         for is_complete in [false, true] {
             let pool = tempfile::tempdir().unwrap();
             let identity = identity::file(&pool.path().join("data"), 7);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_whose_removal_was_ordered_cannot_be_completed() {
+    fn completing_a_removed_mirror_fails() {
         let pool = tempfile::tempdir().unwrap();
         begin(pool.path(), &volume(), false).unwrap();
         remove_content(pool.path(), "data", 7).unwrap();

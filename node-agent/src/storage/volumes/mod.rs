@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_grow_is_used_as_it_is() {
+    fn ensure_keeps_the_old_file_size_if_growing_fails() {
         let pool = tempfile::tempdir().unwrap();
         let path = ensure(pool.path(), &volume(false), "host1", &start(1)).unwrap();
         let resized = Volume {
@@ -615,7 +615,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_start_makes_a_thin_file_and_later_ones_leave_its_content_alone() {
+    fn ensure_creates_a_sparse_file_once_and_then_reuses_it() {
         let pool = tempfile::tempdir().unwrap();
         let path = ensure(pool.path(), &volume(false), "host1", &start(1)).unwrap();
         assert_eq!(path, pool.path().join("data/data.raw"));

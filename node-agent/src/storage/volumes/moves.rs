@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_file_is_an_empty_volume_only_if_no_vm_has_used_it() {
+    fn move_accepts_a_missing_source_file_only_for_an_unused_volume() {
         let mut moved = Move::new();
         fs::remove_file(moved.old()).unwrap();
         assert_eq!(
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cancelled_copy_and_a_locked_source_leave_nothing() {
+    fn move_leaves_no_files_if_cancelled_or_the_source_is_locked() {
         let moved = Move::new();
         assert_eq!(moved.copy("host1", &|_| false).unwrap_err().code, Code::VmStopped);
         let vmm = File::open(moved.old()).unwrap();

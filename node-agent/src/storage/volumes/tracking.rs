@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_volume_has_no_changes_except_its_growth() {
+    fn idle_volume_reports_only_added_blocks_as_changed() {
         let mut idle = Idle::backed_up();
         assert_eq!(idle.back_up("a", "b"), Ok(Vec::new()));
         idle.volume.size_bytes = 6 * BLOCK;
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crashed_run_a_modified_file_or_a_damaged_record_needs_one_full_read() {
+    fn invalid_change_tracking_record_forces_one_full_backup() {
         let expect = |idle: &Idle, cause: &str| {
             assert!(idle.back_up("a", "b").unwrap_err().contains(cause), "{cause}");
             assert_eq!(idle.back_up("b", "a"), Ok(Vec::new()));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_not_listed_and_is_removed_with_its_content() {
+    fn change_tracking_record_is_removed_with_the_volume_file() {
         let idle = Idle::backed_up();
         assert_eq!(list(idle.folder.path(), "default").unwrap()[0].files.len(), 1);
         remove_content(idle.folder.path(), "db", 7).unwrap();

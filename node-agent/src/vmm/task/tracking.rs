@@ -140,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_ended_run_with_tracked_disks_gets_time_to_flush() {
+    fn flush_timeout_applies_only_to_ended_vmms_with_change_tracking() {
         let limit = |state: VmmState, tracking: VmmTracking, code: Code| {
             flush_timeout(&VmmInfo {
                 state: state.into(),

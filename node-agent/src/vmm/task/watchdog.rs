@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_vmm_is_killed_after_30_s_and_an_excused_one_after_300_s() {
+    fn unresponsive_vmm_is_killed_after_its_30_s_or_300_s_timeout() {
         for (step, limit_s) in [(Step::Silent, 30), (Step::Excused, 300)] {
             assert!(!is_fatal(&[(step, limit_s - 1)]));
             assert!(is_fatal(&[(step, limit_s)]));

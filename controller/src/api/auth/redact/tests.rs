@@ -333,7 +333,7 @@ fn check_reads(seed: u64, state: &State, visible: &Visible<'_>) -> usize {
 }
 
 #[test]
-fn a_team_reads_no_name_of_another_team() {
+fn errors_reads_and_events_hide_other_teams_names() {
     let permissions = team();
     let (mut in_refusals, mut in_reads, mut in_events) = (0, 0, 0);
     for seed in 0..24 {
@@ -365,7 +365,7 @@ fn shown(state: &State, fault: &ApiError) -> String {
 }
 
 #[test]
-fn old_message_hides_a_vm_name_that_the_team_has_reused() {
+fn other_teams_vm_name_stays_redacted_after_the_name_is_reused() {
     let mut state = cluster_at(FEATURE_LEVEL);
     let writer =
         |name: &str, team: &str| create(name, team, |spec| spec.disks = vec![disk(VOLUMES[0], false)]);
@@ -400,7 +400,7 @@ fn cordon_reason_text_does_not_affect_the_reported_cause() {
 }
 
 #[test]
-fn an_older_feature_level_stores_no_details() {
+fn state_omits_message_details_at_an_older_feature_level() {
     for seed in 0..8 {
         let (mut dice, mut state) = (Dice(seed), cluster_at(TYPED_REASONS - 1));
         for step in 0..60 {
@@ -423,7 +423,7 @@ fn an_older_feature_level_stores_no_details() {
 }
 
 #[test]
-fn an_older_feature_level_logs_no_details() {
+fn commands_omit_message_details_at_an_older_feature_level() {
     for (level, expected) in [(TYPED_REASONS - 1, false), (TYPED_REASONS, true)] {
         let fault = ApiError::typed(Code::NoHostFits, Text::vm("db", "uuid"));
         let mut command = Command {

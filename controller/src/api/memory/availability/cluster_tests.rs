@@ -92,7 +92,7 @@ impl Leader {
 }
 
 #[test]
-fn missing_witnesses_are_a_warning_only_with_an_obstacle_and_three_machines() {
+fn no_witnesses_warning_needs_a_known_cause_and_three_machines() {
     let leader = Leader::of(cluster_with_keepers(3));
     assert!(leader.warnings().is_empty());
     leader
@@ -119,7 +119,7 @@ fn a_single_host_has_no_warning_about_failover() {
 }
 
 #[test]
-fn missing_keeper_warns_only_if_the_feature_level_has_witnesses() {
+fn missing_keeper_causes_a_warning_if_witnesses_are_supported() {
     let leader = Leader::of(cluster_with_witnesses());
     leader.hear(None);
     assert_eq!(leader.warnings(), ["keeper_missing: host1"]);
@@ -148,7 +148,7 @@ fn keeper_that_cannot_reach_most_witnesses_causes_a_warning() {
 }
 
 #[test]
-fn a_short_lease_is_a_warning_while_a_host_lacks_witnesses() {
+fn short_lease_causes_a_warning_if_a_host_lacks_witnesses() {
     let mut leader = Leader::of(cluster_with_witnesses());
     leader.shorten_lease();
     assert!(leader.warnings().is_empty());
@@ -163,7 +163,7 @@ fn a_short_lease_is_a_warning_while_a_host_lacks_witnesses() {
 }
 
 #[test]
-fn lost_links_of_hosts_and_controllers_are_one_warning() {
+fn lost_host_and_controller_links_are_merged_into_one_warning() {
     let mut leader = Leader::of(cluster_with_witnesses());
     leader.lose_link();
     let (name, lost) = ("c2".to_owned(), LostLink::First.into());
@@ -192,7 +192,7 @@ fn links_check_appears_only_for_hosts_with_two_links() {
 }
 
 #[test]
-fn the_check_of_failover_warns_when_it_is_at_risk_or_impossible() {
+fn failover_check_warns_when_controllers_are_unreachable() {
     let mut leader = Leader::of(cluster_with_witnesses());
     assert!(leader.checks("failover").is_empty());
     for (lost, beginning) in [(2, "one more failure"), (1, "no VM can fail over")] {
@@ -205,7 +205,7 @@ fn the_check_of_failover_warns_when_it_is_at_risk_or_impossible() {
 }
 
 #[test]
-fn an_unreachable_host_that_witnesses_hear_is_protected_until_it_is_fenced() {
+fn hosts_with_witnesses_counts_an_unreachable_host_until_fenced() {
     let mut leader = Leader::of(cluster_with_witnesses());
     let check = |leader: &Leader| unreachable::check(leader.state.host("host1").unwrap());
     assert_eq!(check(&leader), None);
@@ -228,7 +228,7 @@ fn an_unreachable_host_that_witnesses_hear_is_protected_until_it_is_fenced() {
 }
 
 #[test]
-fn dead_witnesses_protect_no_host_and_are_named_in_the_remedy() {
+fn witness_check_names_the_unreachable_witnesses() {
     let mut leader = Leader::of(cluster_with_witnesses());
     leader.hear(Some(&[2, 3]));
     let dead = leader.state.witnesses()[1..].to_vec();

@@ -39,7 +39,7 @@ fn three_working_machines_cause_no_warning() {
 }
 
 #[test]
-fn a_machine_with_a_controller_and_a_witness_is_named_once() {
+fn failover_warning_lists_each_machine_once() {
     let roles = [(1, "leader"), (2, "follower"), (3, "unreachable")];
     let found = warning_of(&roles, [Some(true), Some(true), Some(false)]).unwrap();
     assert_eq!(found.code, FAILOVER_AT_RISK);
@@ -51,7 +51,7 @@ fn a_machine_with_a_controller_and_a_witness_is_named_once() {
 }
 
 #[test]
-fn two_of_three_controllers_on_one_machine_are_a_risk() {
+fn two_of_three_controllers_on_one_machine_cause_a_warning() {
     let roles = [(1, "leader"), (1, "follower"), (3, "follower")];
     let found = warning_of(&roles, [Some(true); 3]).unwrap();
     assert!(found.message.ends_with("these machines: host1"), "{found:?}");

@@ -148,7 +148,7 @@ mod tests {
         })]
 
         #[test]
-        fn no_redirect_leaves_the_prefix(location in r"(/|\\|\.\.|\.|%2e|%2f|%252e|;|@|isos|x|https:|\?|#){0,10}") {
+        fn redirect_cannot_escape_the_allowed_url_prefix(location in r"(/|\\|\.\.|\.|%2e|%2f|%252e|;|@|isos|x|https:|\?|#){0,10}") {
             let base = Url::parse("https://mirror.example/isos/a/b.iso").unwrap();
             if let Ok(url) = config().allow(&location, Some(&base)) {
                 let decoded = url.path().replace("%25", "%").replace("%2e", ".").replace("%2f", "/");

@@ -289,7 +289,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_key_keeps_its_options_and_comment_however_its_fields_are_separated(
+    fn ssh_key_normalization_preserves_options_and_comment(
         options in prop::sample::select(vec![
             "",
             "no-pty",

@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_web_page_is_not_an_empty_listing() {
+    fn listing_parser_rejects_an_html_page() {
         assert_eq!(Page::parse(b"<html><body>Welcome</body></html>"), None);
     }
 

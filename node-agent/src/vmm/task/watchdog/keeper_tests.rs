@@ -108,7 +108,7 @@ async fn hung_vmm_is_killed_despite_later_lease_extensions() {
 }
 
 #[tokio::test]
-async fn an_extended_lease_excuses_a_vmm_that_waits_for_a_page() {
+async fn watchdog_tolerates_a_post_copy_stall_while_the_lease_is_extended() {
     let (mut context, _files) = idle_agent().await;
     let vmm = silent_vmm(&mut context);
     context.desired.lock().unwrap().vms[0].migration = Some(Migration {
