@@ -32,6 +32,7 @@ use std::time::{Duration, Instant};
 
 use drover_pki::{tls_fault, transfer_time};
 use drover_proto::codes::CODE_KEY;
+use drover_proto::levels::required_by;
 use drover_proto::rpc::{self, Method, Rpc};
 use drover_proto::unary::{Encoded, Payload, decode};
 use drover_proto::{ApiError, BACKUP_MESSAGE_BYTES_MAX, Code, OPERATION_KEY, v1};
@@ -255,6 +256,7 @@ impl Client {
             *id = request_id()?;
         }
         let timeout = timeout + Duration::from_millis(u64::from(R::wait_ms(&request)));
+        self.check_level(required_by(&request)).await?;
         let answer = self.ask_encoded(R::METHOD, request.to_wire(), policy, timeout);
         decode(answer.boxed_local().await?).map_err(|status| streams::broken(&status))
     }

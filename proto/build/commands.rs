@@ -12,12 +12,12 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
     let command = pool
         .get_message_by_name("drover.v1.Command")
         .ok_or("no message Command")?;
-    let [mut names, mut subjects, mut levels, mut rows] = [const { String::new() }; 4];
+    let [mut names, mut subjects, mut levels, mut rows, mut parts] = [const { String::new() }; 5];
     for field in command
         .fields()
         .filter(|field| field.containing_oneof().is_some())
     {
-        let logged = Options::of(pool, "logged", field.name(), &field.options())?;
+        let logged = Options::of("logged", field.name(), &field.options())?;
         let name = field.name().to_upper_camel_case();
         let subject = logged.get("subject", |value| value.as_str().map(str::to_owned));
         writeln!(names, "Self::{name}(_) => {name:?},")?;
@@ -34,6 +34,7 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
             )?,
             None => writeln!(subjects, "Self::{name}(_) => {subject:?}.to_owned(),")?,
         }
+        writeln!(parts, "Self::{name}(part) => part,")?;
         write!(rows, "{name} {}, ", field.name())?;
     }
     Ok(format!(
@@ -44,6 +45,10 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
             pub fn subject(&self) -> String {{ match self {{ {subjects} }} }}
             /// The feature level that introduced the command.
             pub fn first_level(&self) -> u32 {{ match self {{ {levels} }} }}
+            /// The command's fields.
+            pub fn fields(&self) -> &dyn crate::levels::Leveled {{ match self {{ {parts} }} }}
+            /// The command's fields, for stripping.
+            pub fn fields_mut(&mut self) -> &mut dyn crate::levels::Leveled {{ match self {{ {parts} }} }}
         }}
         /// Calls a macro with `Variant field_name,` for each kind of command.
         #[macro_export]

@@ -1,6 +1,7 @@
 //! Compiles the .proto files with protox, so no protoc is needed, and generates the code for their options.
 
 mod commands;
+mod levels;
 mod messages;
 mod methods;
 mod options;
@@ -41,6 +42,7 @@ fn main() -> Result<()> {
     let (pool, out) = (compiler.descriptor_pool(), PathBuf::from(env::var("OUT_DIR")?));
     fs::write(out.join("methods.rs"), methods::generate(&pool)?)?;
     fs::write(out.join("commands.rs"), commands::generate(&pool)?)?;
+    fs::write(out.join("levels.rs"), levels::generate(&pool)?)?;
     fs::write(out.join("messages.rs"), messages::generate(&pool)?)?;
     // Messages that may hold secrets have a custom `Debug`: see src/secrets.rs.
     tonic_prost_build::configure()

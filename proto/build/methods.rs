@@ -12,7 +12,7 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
     let [mut code, mut all, mut unary, mut scopes, mut commands] = [const { String::new() }; 5];
     for method in methods(pool, "Controller")? {
         let name = method.name();
-        let operation = Options::of(pool, "operation", name, &method.options())?;
+        let operation = Options::of("operation", name, &method.options())?;
         code += &marker(&method, &operation)?;
         write!(all, "{name}::METHOD, ")?;
         if !method.is_client_streaming() && !method.is_server_streaming() {
@@ -65,7 +65,7 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
     Ok(code + "}\n")
 }
 
-fn methods(pool: &DescriptorPool, service: &str) -> Result<Vec<MethodDescriptor>> {
+pub fn methods(pool: &DescriptorPool, service: &str) -> Result<Vec<MethodDescriptor>> {
     let found = pool.get_service_by_name(&format!("drover.v1.{service}"));
     Ok(found.ok_or(format!("no service {service}"))?.methods().collect())
 }

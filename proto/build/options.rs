@@ -1,18 +1,22 @@
 //! Reads the options of options.proto.
 
-use protox::prost_reflect::{DescriptorPool, DynamicMessage, Kind, ReflectMessage, Value};
+use protox::prost_reflect::{DynamicMessage, Kind, ReflectMessage, Value};
 
 use crate::Result;
+
+/// The option `name` among `all` options of a method, field or enum value.
+pub fn option(all: &DynamicMessage, name: &str) -> Option<Value> {
+    let found = all.extensions().find(|(extension, _)| extension.name() == name);
+    found.map(|(_, value)| value.clone())
+}
 
 /// The value of one option.
 pub struct Options(DynamicMessage);
 
 impl Options {
     /// The option `name` among `all` options of `owner`, which must have it.
-    pub fn of(pool: &DescriptorPool, name: &str, owner: &str, all: &DynamicMessage) -> Result<Self> {
-        let extension = pool.get_extension_by_name(&format!("drover.v1.{name}"));
-        let value = extension.filter(|extension| all.has_extension(extension));
-        let value = value.and_then(|extension| all.get_extension(&extension).as_message().cloned());
+    pub fn of(name: &str, owner: &str, all: &DynamicMessage) -> Result<Self> {
+        let value = option(all, name).and_then(|value| value.as_message().cloned());
         let missing = format!("{owner} lacks the option ({name}); see options.proto");
         Ok(Self(value.ok_or(missing)?))
     }

@@ -17,6 +17,7 @@ pub mod firewall;
 pub mod identity;
 mod io_limits;
 mod jobs;
+pub mod levels;
 pub mod lineage;
 pub mod load;
 mod migration_policy;

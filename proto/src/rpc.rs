@@ -2,6 +2,7 @@
 
 use prost::Message;
 
+use crate::levels::Leveled;
 use crate::unary::Payload;
 use crate::v1;
 
@@ -34,7 +35,7 @@ pub trait Rpc: Send + Sync + 'static {
     /// The method's properties.
     const METHOD: Method;
     /// The request type, or the message type of a request stream.
-    type Request: Message + Payload + Clone;
+    type Request: Message + Payload + Leveled + Clone;
     /// The response type, or the message type of a response stream.
     type Response: Message + Payload + Default;
 

@@ -143,6 +143,23 @@ impl Client {
             })
     }
 
+    /// Sends an encoded request for `method` to one controller, once, and waits for its answer to begin.
+    pub fn send_encoded(&self, controller: usize, method: &str, request: &[u8]) -> Result<(), ApiError> {
+        let mut grpc = tonic::client::Grpc::new(self.channels[controller].clone());
+        let path = format!("/drover.v1.Controller/{method}")
+            .parse()
+            .expect("a method's name is a valid path");
+        let answer = self.runtime.block_on(async {
+            grpc.ready()
+                .await
+                .map_err(|error| Status::unavailable(error.to_string()))?;
+            let request = tonic::Request::new(request.to_vec());
+            grpc.server_streaming(request, path, drover_proto::unary::Encoded)
+                .await
+        });
+        answer.map(drop).map_err(|status| ApiError::from(&status))
+    }
+
     /// The cluster's members and leader, according to one controller.
     pub fn cluster_at(&self, controller: usize) -> Result<ClusterInfo, ApiError> {
         let request = GetClusterRequest::default();

@@ -29,3 +29,25 @@ pub fn assert_nothing_removed(name: &str, current: impl IntoIterator<Item = Stri
         fs::write(&path, Vec::from_iter(current).join("\n") + "\n").expect("the source folder is writable");
     }
 }
+
+/// An encoded request or command in which one newer field is set.
+#[derive(Debug)]
+pub struct Sample {
+    /// The name of a method of the service `Controller`, or `Command`.
+    pub root: &'static str,
+    /// The field, such as `spec.nics.limits`.
+    pub path: &'static str,
+    /// The field's feature level.
+    pub level: u32,
+    /// Whether an older controller may ignore the field.
+    pub is_hint: bool,
+    /// The encoded message.
+    pub bytes: &'static [u8],
+}
+
+/// A sample for each place where a field or enum value with a feature level can occur.
+pub fn samples() -> &'static [Sample] {
+    SAMPLES
+}
+
+const SAMPLES: &[Sample] = include!(concat!(env!("OUT_DIR"), "/samples.rs"));

@@ -120,6 +120,12 @@ fn grpc_keeps_its_released_names_numbers_and_types() {
 }
 
 #[test]
+fn each_feature_level_keeps_its_released_fields_and_gets_no_more() {
+    let items = include_str!(concat!(env!("OUT_DIR"), "/field_levels.txt"));
+    assert_nothing_removed("field_levels", items.lines().map(str::to_owned));
+}
+
+#[test]
 fn rest_keeps_its_released_routes_schemas_and_properties() {
     check_openapi(OPENAPI);
 }

@@ -32,7 +32,7 @@ impl Levels {
     pub fn choose() -> Self {
         let first = if !has_backups() && !pools::has_local() && !cluster().has_two_links && random::chance(40)
         {
-            random::one_of([1, OLDEST_WITH_FAULTS])
+            random::one_of([1, OLDEST_WITH_FAULTS, 3])
         } else {
             FEATURE_LEVEL
         };

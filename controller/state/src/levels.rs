@@ -8,12 +8,12 @@
 //! written only after all controllers support them, and a member that finds one anyway stops.
 
 use drover_proto::cpu::CLUSTER_PROFILE;
+use drover_proto::levels::{Leveled, level_of_fields};
+use drover_proto::v1::Receipt;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::note_action::Action;
-use drover_proto::v1::{Forecast, HostSpec, Network, Receipt, VmNic, VmSpec};
 
 /// The level that this version supports.
-pub const FEATURE_LEVEL: u32 = 3;
+pub const FEATURE_LEVEL: u32 = 4;
 
 /// Failover of highly available VMs, and unlimited restarts with backoff.
 pub const FAILOVER: u32 = 1;
@@ -261,213 +261,38 @@ pub const FIREWALL: u32 = 3;
 /// NICs have a link state and allowances. NAT networks have isolation, port forwards, floating addresses and names.
 pub const NETWORK_OPTIONS: u32 = 3;
 
-/// One command can change both a host's labels and its BMC.
-const LABELS_WITH_BMC: u32 = 2;
-
-/// The feature level needed to apply the command: as declared in state.proto, or higher if it uses a newer field.
-pub fn level_of(kind: &Kind) -> u32 {
-    let host = match kind {
-        Kind::RegisterHost(spec) => level_of_host(spec),
-        Kind::UpdateHost(update) => update.spec.as_ref().map_or(0, level_of_host),
-        Kind::AdoptHost(report) => report.spec.as_ref().map_or(0, level_of_host),
-        _ => 0,
-    };
-    let limits = if has_io_fields(kind) { IO_LIMITS } else { 0 };
-    host.max(limits).max(level_of_other_fields(kind))
-}
-
-fn has_network_options(kind: &Kind) -> bool {
-    match kind {
-        Kind::CreateVm(create) => create
-            .spec
-            .iter()
-            .flat_map(|spec| &spec.nics)
-            .any(VmNic::uses_options),
-        Kind::AttachNic(attach) => attach.nic.as_ref().is_some_and(VmNic::uses_options),
-        Kind::CreateNetwork(create) => create.network.as_ref().and_then(Network::nat_option).is_some(),
-        Kind::SetNetwork(set) => set.nat_option().is_some(),
-        _ => false,
-    }
-}
-
-fn has_io_fields(kind: &Kind) -> bool {
-    match kind {
-        Kind::CreateVm(create) => create.spec.as_ref().is_some_and(VmSpec::uses_io_limits),
-        Kind::UpdateVm(update) => !update.io_limits.is_empty(),
-        Kind::AttachDisk(attach) => attach.disk.as_ref().is_some_and(|disk| disk.limits.is_some()),
-        Kind::AttachNic(attach) => attach.nic.as_ref().is_some_and(|nic| nic.limits.is_some()),
-        Kind::ReportVm(report) => report.devices.as_ref().is_some_and(|all| {
-            all.enforces_io_limits || all.devices.iter().any(|device| !device.io_path.is_empty())
-        }),
-        _ => false,
-    }
-}
-
-/// The feature level that a host spec's fields need. Fields of levels 1 and 2 are checked only in `RegisterHost`.
-fn level_of_host(spec: &HostSpec) -> u32 {
-    let fields = [
-        (spec.kvm_cpu.is_some(), KVM_CPUS),
-        (spec.taken_boottime_ns != 0, ORDERED_REGISTRATIONS),
-        (!spec.witness_addrs.is_empty(), WITNESSES),
-        (spec.supports_transfers, TRANSFERS),
-        (!spec.second_ip.is_empty(), SECOND_LINKS),
-        (spec.moves_detaching_disks, HOST_DATA),
-        (spec.restores_across_pools, LOCAL_POOLS),
-        (spec.supports_disk_snapshots, DISK_SNAPSHOTS),
-        (!spec.more_local_pools.is_empty(), LOCAL_POOLS),
-        (!spec.configured_pools.is_empty(), LOCAL_POOLS),
-        (spec.supports_network_boot, BOOT_CHOICES),
-        (spec.supports_guest_options, LARGE_VMS),
-        (spec.supports_backups || spec.lacks_restic, BACKUPS),
-        (spec.supports_growth_trials, GROWTH_TRIALS),
-        (!spec.pool_limits.is_empty(), GROWTH_TRIALS),
-        (!spec.firewall.is_empty(), FIREWALL),
-        (spec.supports_network_options, FIREWALL),
-    ];
-    let used = fields.into_iter().filter(|(is_set, _)| *is_set);
-    used.map(|(_, level)| level).max().unwrap_or(0)
-}
-
-fn has_keeper_fields(runs: &drover_proto::v1::HostRuns) -> bool {
-    !runs.terms.is_empty() || runs.vms.iter().any(|run| run.running.is_some())
-}
-
-fn level_of_other_fields(kind: &Kind) -> u32 {
-    match kind {
-        Kind::RaiseFeatureLevel(raise) => raise.level,
-        _ if has_network_options(kind) => NETWORK_OPTIONS,
-        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.max_vcpus != 0) => LARGE_VMS,
-        Kind::UpdateVm(update) if update.max_vcpus.is_some() => LARGE_VMS,
-        Kind::ReportVm(report) if report.devices.as_ref().is_some_and(|devices| devices.vcpus != 0) => {
-            LARGE_VMS
-        }
-        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.guest_agent) => GUEST_AGENT,
-        Kind::UpdateVm(update) if update.guest_agent.is_some() => GUEST_AGENT,
-        Kind::CreateSnapshot(create) if create.freeze != 0 => GUEST_AGENT,
-        Kind::ReportSnapshot(report) if report.quiesced => GUEST_AGENT,
-        Kind::UpdateSettings(update) if update.team_images.is_some() => TEAM_STORAGE,
-        Kind::RestoreVm(restore) if !restore.pool.is_empty() => LOCAL_POOLS,
-        Kind::EndRecovery(end) if end.machines_off => WITNESSES,
-        Kind::AdoptHost(report) if report.runs.as_ref().is_some_and(has_keeper_fields) => WITNESSES,
-        Kind::CreateSnapshot(create) if create.disks_only => DISK_SNAPSHOTS,
-        Kind::DrainHost(drain) if drain.with_data => HOST_DATA,
-        Kind::RemoveHost(remove) if remove.abandon_data || remove.keep_record => HOST_DATA,
-        Kind::CreateVm(create)
-            if (create.spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) =>
-        {
-            MIGRATION_POLICIES
-        }
-        Kind::UpdateVm(update) if update.migration_policy.is_some() => MIGRATION_POLICIES,
-        Kind::PlanMigration(plan) if plan.overrides.is_some() || plan.need != 0 => MIGRATION_POLICIES,
-        Kind::PlanMigration(plan) if plan.forecast.as_ref().is_some_and(has_ranges_or_inputs) => {
-            FORECAST_RANGES
-        }
-        Kind::FinishMigration(finish) if finish.receipt.as_ref().is_some_and(has_details) => RECEIPT_DETAILS,
-        Kind::ReportVolume(report) if report.growth.is_some() => GROWTH_TRIALS,
-        Kind::CreateVolume(create) if create.volume.as_ref().is_some_and(|new| !new.kept_for.is_empty()) => {
-            TEAM_STORAGE
-        }
-        Kind::ReportVm(report) if report.unresponsive.is_some() => UNRESPONSIVE_VMMS,
-        Kind::AddPool(add) if !add.namespace.is_empty() || !add.data_pool.is_empty() => CEPH_LAYOUTS,
-        Kind::ReportVm(report) if report.crash.is_some() => GUEST_CRASHES,
-        Kind::ReportVm(report) if report.killed => WITNESSES,
-        Kind::ReportVm(report) if report.host_left => DEPARTURES,
-        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| spec.autostart) => AUTOSTART,
-        Kind::UpdateVm(update) if update.autostart.is_some() => AUTOSTART,
-        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(VmSpec::has_network_entry) => BOOT_CHOICES,
-        Kind::UpdateVm(update) if update.has_network_entry() || !update.boot_disk.is_empty() => BOOT_CHOICES,
-        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(VmSpec::uses_boot_options) => FIRMWARE,
-        Kind::RegisterHost(spec) if spec.supports_firmware || !spec.firmware.is_empty() => FIRMWARE,
-        Kind::RegisterHost(spec) if spec.supports_volume_moves || !spec.local_pool.is_empty() => VOLUME_MOVES,
-        Kind::PlanMigration(plan) if plan.move_disks || !plan.pool.is_empty() => VOLUME_MOVES,
-        Kind::CreateVm(create)
-            if (create.spec.as_ref()).is_some_and(|spec| spec.cpu_profile == CLUSTER_PROFILE) =>
-        {
-            CLUSTER_CPUS
-        }
-        Kind::RegisterHost(spec) if !spec.cpu_extensions.is_empty() => CLUSTER_CPUS,
-        Kind::SetHostBmc(set) if !set.set_labels.is_empty() || !set.remove_labels.is_empty() => {
-            LABELS_WITH_BMC
-        }
-        Kind::NoteAction(note) if matches!(note.action, Some(Action::IssueAdminCertificate(_))) => {
-            REVOCATIONS
-        }
-        Kind::NoteAction(note) if matches!(note.action, Some(Action::UndeleteBackupStore(_))) => BACKUPS,
-        Kind::OrderSwitchOff(order) if order.found_off => BMC_CHECKS,
-        Kind::HostUp(up) if !up.installation.is_empty() => TAKEOVER_CHECKS,
-        Kind::AdoptHost(report) if report.known_boot_id.is_some() => HOST_UPDATES,
-        Kind::CreateNetwork(create) if create.network.as_ref().is_some_and(uses_network_options) => NETWORKS,
-        Kind::AdoptHost(report)
-            if (report.runs.as_ref())
-                .is_some_and(|runs| !runs.volumes.is_empty() || runs.last_snapshot != 0) =>
-        {
-            SAFE_RESTORES
-        }
-        Kind::CreateVm(create) if create.spec.as_ref().is_some_and(|spec| !spec.labels.is_empty()) => {
-            ACCESS.max(FAILOVER).max(PLACEMENT_RULES)
-        }
-        Kind::CreateVm(create)
-            if create
-                .spec
-                .as_ref()
-                .is_some_and(|spec| spec.priority != 0 || !spec.rules.is_empty()) =>
-        {
-            FAILOVER.max(PLACEMENT_RULES)
-        }
-        Kind::RegisterHost(spec) if !spec.installation.is_empty() || spec.certificate_until_s != 0 => {
-            INSTALLATIONS
-        }
-        Kind::RegisterHost(spec) if !spec.optional_cpu_features.is_empty() => OPTIONAL_CPU_FEATURES,
-        Kind::RegisterHost(spec)
-            if spec.vlans
-                || spec.tunnel_mtu != 0
-                || !spec.nat.is_empty()
-                || !spec.forward_delays.is_empty() =>
-        {
-            NETWORKS
-        }
-        _ => kind.first_level(),
-    }
-}
-
-/// The receipt without the fields that controllers of `feature_level` do not know. Call it before proposing a receipt: they
-/// stop at an entry with such a field. [`level_of`] guards every field that is removed here.
-pub fn receipt_for_level(mut receipt: Receipt, feature_level: u32) -> Receipt {
-    if feature_level < RECEIPT_DETAILS {
-        receipt.round_trip_us = 0;
-        if let Some(blackout) = &mut receipt.blackout_us {
-            blackout.commit_parts = None;
-        }
-    }
-    receipt
-}
-
-fn has_details(receipt: &Receipt) -> bool {
-    receipt_for_level(receipt.clone(), RECEIPT_DETAILS - 1) != *receipt
-}
-
-fn has_ranges_or_inputs(forecast: &Forecast) -> bool {
-    forecast.total_range_ms.is_some() || forecast.blackout_range_us.is_some() || forecast.inputs.is_some()
-}
-
-/// Whether the network uses options that came with [`NETWORKS`].
-fn uses_network_options(network: &Network) -> bool {
-    let before = Network {
-        range: String::new(),
-        excluded: Vec::new(),
-        dns: Vec::new(),
-        trunk: String::new(),
-        vlan: 0,
-        allow_vlan_tags: false,
-        allow_dhcp_server: false,
-        nat: false,
-        ..network.clone()
-    };
-    before != *network
-}
-
 /// Compressed images and disk images of other hypervisors are rejected as kernels, although they are valid images.
 pub const CONVERTED_IMAGES: u32 = 2;
 
 /// Keepers extend leases through witnesses. A host that only witnesses hear is unreachable, and can be fenced.
 pub const WITNESSES: u32 = 3;
+
+/// Restores and clones take the guest's state from the copy, and keep the administrators' later decisions.
+pub const COPY_RULES: u32 = 4;
+
+/// The conflict table covers every command during every operation, including drains, host removals and cluster shutdowns.
+pub const ALL_CONFLICTS: u32 = 4;
+
+/// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
+pub fn level_of(kind: &Kind) -> u32 {
+    let of_values = match kind {
+        Kind::RaiseFeatureLevel(raise) => return raise.level,
+        Kind::CreateVm(create) if create.spec.iter().any(|spec| spec.cpu_profile == CLUSTER_PROFILE) => {
+            CLUSTER_CPUS
+        }
+        // Level 2 has the field, but ignores it in a request.
+        Kind::CreateVolume(create) if create.volume.iter().any(|new| !new.kept_for.is_empty()) => {
+            TEAM_STORAGE
+        }
+        _ => 0,
+    };
+    of_values
+        .max(kind.first_level())
+        .max(level_of_fields(kind.fields()))
+}
+
+/// The receipt without the fields that controllers of `feature_level` do not know.
+pub fn receipt_for_level(mut receipt: Receipt, feature_level: u32) -> Receipt {
+    receipt.strip_to(feature_level);
+    receipt
+}

@@ -18,7 +18,7 @@ const CUT_OFF: Duration = Duration::from_secs(2);
 /// Time allowed for members to compare their states: several heartbeats.
 const COMPARED_IN: Duration = Duration::from_millis(500);
 
-struct Process(Child);
+pub struct Process(pub Child);
 
 impl Process {
     fn signal(&self, signal: Signal) {

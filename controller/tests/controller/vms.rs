@@ -6,7 +6,7 @@ use drover_state::State;
 use drover_state::levels::FEATURE_LEVEL;
 
 use crate::support::callers::{agent, beat, create, desired, fault, register, report, user};
-use crate::support::{Cluster, Files, patient, until};
+use crate::support::{Cluster, patient, until};
 
 /// Starts three controllers at the newest feature level and registers host1. Also returns the leader's index.
 pub async fn start() -> (Cluster, usize) {
@@ -89,14 +89,22 @@ async fn the_next_leader_completes_a_restart() {
 }
 
 /// An older leader would attach the device without its limits.
+#[cfg(feature = "chaos")]
 #[tokio::test(flavor = "multi_thread")]
 async fn io_limits_are_rejected_before_forwarding_at_an_older_feature_level() {
-    // With only one of three controllers running, the feature level stays 0.
-    let (files, mut listeners) = Files::new(3, &patient()).await;
-    drop(listeners.remove(0));
-    let mut cluster = Cluster::outside(files);
-    cluster.start_again(0).await;
+    let (files, listeners) = crate::support::Files::new(1, &patient()).await;
+    drop(listeners);
+    let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_drover-controller"));
+    command.arg("--config").arg(files.config_file(0));
+    let _process = crate::agreement::Process(command.env("DROVER_LIMIT_FEATURE_LEVEL", "2").spawn().unwrap());
+    let cluster = Cluster::outside(files);
     let mut admin = user(&cluster, 0);
+    crate::support::soon("the controller answers", async {
+        while admin.get_cluster(v1::GetClusterRequest::default()).await.is_err() {
+            tokio::time::sleep(crate::support::LOOK_PAUSE).await;
+        }
+    })
+    .await;
     let limits = Some(v1::IoLimits {
         operations_per_s: 100,
         ..Default::default()

@@ -1,16 +1,26 @@
 //! Reads that many commands need.
 
+use drover_proto::levels::Since;
 use drover_proto::{Code, rpc, v1};
 use drover_views::VolumeView;
+use futures_util::future::LocalBoxFuture;
 
 use super::{CALL_TIMEOUT, Client, RetryPolicy};
 use crate::failure::{CliError, Exit, Result};
 
 impl Client {
-    /// The cluster's feature level; 0 if the controller is too old to tell it.
+    /// Refuses a field above the cluster's feature level. An older controller would drop it, and report success.
+    pub fn check_level(&self, field: Option<Since>) -> LocalBoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Some(field) = field else { return Ok(()) };
+            Ok(field.check(self.feature_level().await?)?)
+        })
+    }
+
+    /// The cluster's feature level. Controllers of level 1 answer without telling it, and those of level 0 do not answer.
     pub async fn feature_level(&self) -> Result<u32> {
         match self.ask::<rpc::WhoAmI>(Default::default()).await {
-            Ok(who) => Ok(who.feature_level),
+            Ok(who) => Ok(who.feature_level.max(1)),
             Err(failure) if failure.code == Code::ProtocolVersion.as_str() => Ok(0),
             Err(failure) => Err(failure),
         }

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use drover_proto::levels::required_by;
 use drover_proto::v1::controller_client::ControllerClient;
 use drover_proto::{Code, v1};
 use tokio::sync::mpsc;
@@ -40,6 +41,7 @@ pub struct Stream {
 impl Client {
     /// A stream to a port of a VM's guest. Nothing is sent before it is there, so another controller may be tried.
     pub async fn connect_port(&self, wanted: &v1::ConnectPortRequest) -> Result<Stream> {
+        self.check_level(required_by(wanted)).await?;
         let ask = |service: Service| -> Attempt<Stream> {
             let (requests, receiver) = mpsc::channel(1);
             // It is the first of a channel that holds one.
@@ -55,6 +57,7 @@ impl Client {
 
     /// A stream to the screen of the VM that `first` names.
     pub async fn connect_screen(&self, first: &v1::ConnectScreenRequest) -> Result<ScreenStream> {
+        self.check_level(required_by(first)).await?;
         let ask = |service: Service| -> Attempt<ScreenStream> {
             let (requests, receiver) = mpsc::channel(1);
             let sent = tokio_stream::once(first.clone()).chain(ReceiverStream::new(receiver));
@@ -82,6 +85,7 @@ impl Client {
         &self,
         request: &v1::ExportVolumeRequest,
     ) -> Result<Streaming<v1::ExportVolumeResponse>> {
+        self.check_level(required_by(request)).await?;
         let ask = |service: Service| -> Attempt<Streaming<v1::ExportVolumeResponse>> {
             let request = request.clone();
             Box::pin(async move { ControllerClient::new(service).export_volume(request).await })

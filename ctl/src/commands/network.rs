@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args, Subcommand};
 use drover_proto::{ApiError, Code, rpc, v1};
-use drover_views::requests::{NetworkChange, NewNetwork, NewerField};
+use drover_views::requests::{NetworkChange, NewNetwork};
 use drover_views::{NetworkKind, NetworkView};
 
 use super::network_forward::{self, changed};
@@ -135,11 +135,6 @@ pub async fn run(session: &Session, command: NetworkCommand) -> Result<()> {
     match command {
         NetworkCommand::Create(args) => {
             let request = v1::CreateNetworkRequest::from(NewNetwork::from(args));
-            check_newer(
-                session,
-                request.network.as_ref().and_then(v1::Network::nat_option),
-            )
-            .await?;
             let view = NetworkView::from(client.ask::<rpc::CreateNetwork>(request).await?);
             let sentence = format!("{} created: {}", view.name, view.what());
             session.out.done(&view, &sentence)
@@ -234,7 +229,6 @@ async fn set(session: &Session, args: SetNetworkArgs) -> Result<()> {
     };
     let request = change.request(network);
     let nat_option = request.nat_option();
-    check_newer(session, nat_option).await?;
     let view = changed(session, session.client.ask::<rpc::SetNetwork>(request).await?).await;
     let mut sentence = format!("{} assigns {}", view.name, view.gives_out());
     if nat_option.is_some() {
@@ -250,14 +244,6 @@ async fn set(session: &Session, args: SetNetworkArgs) -> Result<()> {
         );
     }
     session.out.done(&view, &sentence)
-}
-
-/// An older controller would drop the field, and report success.
-async fn check_newer(session: &Session, field: Option<&'static str>) -> Result<()> {
-    if let Some(field) = field {
-        NewerField(field).check_supported(session.client.feature_level().await?)?;
-    }
-    Ok(())
 }
 
 async fn networks(session: &Session) -> Result<Vec<NetworkView>> {

@@ -1,7 +1,7 @@
 //! `ctl pool add` and `ctl pool remove`: pools on Ceph.
 
 use clap::Args;
-use drover_proto::{ApiError, Code, rpc, v1};
+use drover_proto::{rpc, v1};
 use drover_views::CephPoolView;
 use drover_views::requests::NewPool;
 
@@ -45,18 +45,8 @@ pub async fn add(session: &Session, args: &AddArgs) -> Result<()> {
         data_pool: args.data_pool.clone(),
     };
     let request = v1::AddPoolRequest::from(new);
-    let has_layout = !request.namespace.is_empty() || !request.data_pool.is_empty();
     let pool = session.client.ask::<rpc::AddPool>(request).await?;
-    if has_layout && !pool.has_layout() {
-        // An older controller has ignored the options.
-        let request = v1::RemovePoolRequest {
-            request_id: String::new(),
-            name: pool.name,
-        };
-        session.client.ask::<rpc::RemovePool>(request).await?;
-        let message = "the controllers are too old for --namespace and --data-pool; upgrade them";
-        return Err(ApiError::new(Code::ProtocolVersion, message).into());
-    }
+    let has_layout = pool.has_layout();
     let pool = CephPoolView::from(pool);
     let mut sentence = format!(
         "pool {} added; `ctl pool list` shows which hosts reach it, `ctl host show` why others do not",

@@ -83,6 +83,7 @@ fn ctrl_c_ends_it_though_both_sides_are_silent() {
 #[test]
 fn a_tcp_port_is_never_taken_for_a_vsock_port() {
     let fake = Fake::start();
+    fake.state().feature_level = 2;
     assert!(
         fake.run("vm connect --tcp vm1 22")
             .stderr

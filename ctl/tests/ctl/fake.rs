@@ -220,7 +220,10 @@ impl Fake {
         let credentials = Credentials::load(&tls, "test").unwrap();
         let [cert, key] = [&tls.cert, &tls.key].map(|path| std::fs::read(path).unwrap());
         let own = ServerTlsConfig::new().identity(Identity::from_pem(cert, key));
-        let state = Arc::new(Mutex::new(State::default()));
+        let state = Arc::new(Mutex::new(State {
+            feature_level: 3,
+            ..State::default()
+        }));
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .enable_all()

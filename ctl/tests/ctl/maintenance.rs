@@ -104,12 +104,20 @@ fn a_dry_run_shows_the_plan_says_that_its_times_are_assumed_and_drains_nothing()
 }
 
 #[test]
-fn a_drain_with_data_fails_if_the_controllers_ignore_the_option() {
-    let ended = drained(DrainPhase::Empty, None).run("host drain host1 --with-data");
-    assert!(
-        ended.code == Some(4) && ended.stderr.contains("too old for --with-data"),
-        "{ended:?}"
-    );
+fn options_that_older_controllers_would_ignore_are_refused_before_any_change() {
+    let fake = drained(DrainPhase::Empty, None);
+    fake.state().feature_level = 2;
+    for (line, code) in [
+        ("host drain host1 --with-data", 4),
+        ("host remove host1 --keep-record", 1),
+    ] {
+        let ended = fake.run(line);
+        assert!(
+            ended.code == Some(code) && ended.stderr.contains("needs feature level 3"),
+            "{ended:?}"
+        );
+    }
+    assert_eq!(fake.calls("drain_host") + fake.calls("remove_host"), 0);
 }
 
 #[test]

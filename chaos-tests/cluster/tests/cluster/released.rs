@@ -2,6 +2,7 @@
 //!
 //! docs/internals/testing.md says where the released programs come from.
 
+mod newer_fields;
 mod rollback;
 mod stored_data;
 mod witnesses;

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use drover_proto::levels::Leveled;
 use drover_proto::rpc::fleet as paths;
 use drover_proto::text::Messages;
 use drover_proto::unary::Payload;
@@ -18,12 +19,10 @@ use drover_proto::v1::{
     ReleaseControllerResponse, RenewCertificateRequest, RenewCertificateResponse, ReportJobRequest,
     ReportJobResponse, ReportMigrationRequest, ReportMigrationResponse, ReportSnapshotRequest,
     ReportSnapshotResponse, ReportVmRequest, ReportVmResponse, ReportVolumeRequest, ReportVolumeResponse,
-    SnapshotUpdate, VmDevices, VmState, WatchDesiredRequest,
+    SnapshotUpdate, VmState, WatchDesiredRequest,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::{
-    DEPARTURES, FAILOVER, FIRMWARE, GUEST_CRASHES, IO_LIMITS, NETWORKS, TAKEOVER_CHECKS, receipt_for_level,
-};
+use drover_state::levels::{FAILOVER, GUEST_CRASHES};
 use drover_state::terms::has_keeper;
 use drover_state::{HostView, State};
 use tonic::{Request, Response, Status};
@@ -240,14 +239,11 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
                 .host(host)
                 .map_or(Ok(()), drover_state::check_not_switching_off)
         })?;
-        let mut up = HostUp {
+        let up = HostUp {
             host: host.to_owned(),
             boot_id: request.boot_id.clone(),
             installation: request.installation.clone(),
         };
-        if call.api.consensus.read(State::feature_level) < TAKEOVER_CHECKS {
-            up.installation.clear();
-        }
         call.propose("", Kind::HostUp(up)).await?;
         may_answer(&call, host)?;
     }
@@ -328,7 +324,8 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     sanitize::sanitize(request.reason.as_mut());
     sanitize::sanitize_devices(request.devices.as_mut());
     if let Some(devices) = &mut request.devices {
-        clear_newer_device_fields(devices, call.api.consensus.read(State::feature_level));
+        // They are compared with the stored ones.
+        devices.strip_to(call.api.consensus.read(State::feature_level));
     }
     if let Some(why) = request.reason.as_mut()
         && why.code == Code::DiskLocked.as_str()
@@ -338,7 +335,8 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
         Code::DiskUnusable.as_str().clone_into(&mut why.code);
     }
     if call.api.consensus.read(State::feature_level) < GUEST_CRASHES {
-        if request.crash.is_some() {
+        // Stripped of these fields, the report would be taken for one of the state.
+        if request.crash.is_some() || request.unresponsive.is_some() || request.killed {
             return Ok(ReportVmResponse { current: true });
         }
         if let Some(why) = request.reason.as_mut() {
@@ -352,7 +350,6 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
             .saturating_sub(drover_proto::crash::CONSOLE_BYTES_MAX);
         crash.console.drain(..excess);
     }
-    request.host_left &= call.api.consensus.read(State::feature_level) >= DEPARTURES;
     // The agent repeats this report for as long as the process exists.
     let needs_kill_report = |state: &State| {
         state.vm(&request.vm).is_some_and(|vm| {
@@ -419,26 +416,6 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     })
 }
 
-/// Removes the fields that controllers of this feature level do not know.
-fn clear_newer_device_fields(devices: &mut VmDevices, level: u32) {
-    if level < NETWORKS {
-        devices
-            .devices
-            .iter_mut()
-            .for_each(|device| device.addresses.clear());
-    }
-    if level < FIRMWARE {
-        (devices.cdrom_revision, devices.cdrom_problem) = (0, None);
-    }
-    if level < IO_LIMITS {
-        devices.enforces_io_limits = false;
-        devices
-            .devices
-            .iter_mut()
-            .for_each(|device| device.io_path.clear());
-    }
-}
-
 async fn report_migration(
     call: Call,
     request: ReportMigrationRequest,
@@ -469,10 +446,9 @@ async fn report_migration(
     if side == Side::Target && request.receipt.is_some() && drover_state::is_committed(&migration) {
         let known = migration.phase() == MigrationPhase::Done && migration.receipt.is_some();
         if !known {
-            let level = call.api.consensus.read(State::feature_level);
             let finish = FinishMigration {
                 id: request.migration.clone(),
-                receipt: request.receipt.map(|receipt| receipt_for_level(receipt, level)),
+                receipt: request.receipt,
             };
             reach("controller.before_finish").await;
             phase = phase_after(&call, &request.migration, Kind::FinishMigration(finish)).await?;

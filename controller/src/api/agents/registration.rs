@@ -17,16 +17,14 @@
 use std::time::Instant;
 
 use drover_proto::cpu::FEATURES_NAMED_LATER;
+use drover_proto::levels::Leveled;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     AdoptHost, HostRuns, HostSpec, RegisterHostRequest, RegisterHostResponse, UpdateHost, VmRef, VmRun,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::levels::{
-    AUTOSTART, CLUSTER_CPUS, ENDED_SOURCES, FIRMWARE, HOST_UPDATES, IDENTITIES, INSTALLATIONS, KVM_CPUS,
-    MIGRATION_POLICIES, NETWORKS, OPTIONAL_CPU_FEATURES, WITNESSES,
-};
+use drover_state::levels::{HOST_UPDATES, KVM_CPUS};
 use prost::Message;
 
 use super::identity::refuse_removed;
@@ -49,68 +47,12 @@ pub(crate) async fn register_host(
     };
     call.caller.check_speaks_for(&spec.name)?;
     let (awaits_runs, known_boot_id, level) = call.api.consensus.read(|state| {
-        if state.feature_level() < INSTALLATIONS {
-            spec.installation.clear();
-            spec.certificate_until_s = 0;
-        }
-        if state.feature_level() < NETWORKS {
-            (spec.tunnel_mtu, spec.vlans) = (0, false);
-            spec.nat.clear();
-            spec.name_servers.clear();
-            spec.forward_delays.clear();
-            for image in &mut spec.images {
-                image.remedy.clear();
-            }
-        }
-        if state.feature_level() < OPTIONAL_CPU_FEATURES {
-            spec.optional_cpu_features.clear();
-        }
-        if state.feature_level() < CLUSTER_CPUS {
-            spec.cpu_extensions.clear();
-        }
+        spec.strip_to(state.feature_level());
         if state.feature_level() < KVM_CPUS {
             clear_newer_cpu_features(&mut spec);
         }
-        if state.feature_level() < drover_state::levels::ORDERED_REGISTRATIONS {
-            spec.taken_boottime_ns = 0;
-        }
-        if state.feature_level() < drover_state::levels::WITNESSES {
-            spec.witness_addrs.clear();
-        }
-        if state.feature_level() < drover_state::levels::SECOND_LINKS {
-            spec.second_ip.clear();
-        }
-        if state.feature_level() < FIRMWARE {
-            spec.firmware.clear();
-            spec.supports_firmware = false;
-        }
-        if state.feature_level() < drover_state::levels::VOLUME_MOVES {
-            spec.supports_volume_moves = false;
-            spec.local_pool.clear();
-        }
-        spec.supports_disk_snapshots &= state.feature_level() >= drover_state::levels::DISK_SNAPSHOTS;
-        spec.moves_detaching_disks &= state.feature_level() >= drover_state::levels::HOST_DATA;
-        spec.supports_network_boot &= state.feature_level() >= drover_state::levels::BOOT_CHOICES;
-        spec.supports_guest_options &= state.feature_level() >= drover_state::levels::LARGE_VMS;
-        spec.supports_backups &= state.feature_level() >= drover_state::levels::BACKUPS;
         spec.lacks_restic &= spec.supports_backups;
-        spec.supports_transfers &= state.feature_level() >= drover_state::levels::TRANSFERS;
-        if state.feature_level() < drover_state::levels::LOCAL_POOLS {
-            spec.more_local_pools.clear();
-            spec.configured_pools.clear();
-            spec.restores_across_pools = false;
-        }
-        if state.feature_level() < drover_state::levels::FIREWALL {
-            spec.firewall.clear();
-            spec.supports_network_options = false;
-        }
-        if state.feature_level() < drover_state::levels::GROWTH_TRIALS {
-            spec.supports_growth_trials = false;
-            spec.pool_limits.clear();
-        }
-        if state.feature_level() < drover_state::levels::REVOCATIONS
-            || spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX
-        {
+        if spec.certificate_authority.len() > drover_pki::KEY_ID_BYTES_MAX {
             spec.certificate_authority.clear();
         }
         refuse_removed(state, &call.caller)?;
@@ -210,12 +152,8 @@ async fn adopt(
             .reported_folders
             .complete(state, &mut runs.volumes);
         state.keep_pool_news(&mut runs);
-        if state.feature_level() < WITNESSES {
-            runs.terms.clear();
-        }
-        for run in &mut runs.vms {
-            clear_newer_fields(run, state.feature_level());
-        }
+        runs.strip_to(state.feature_level());
+        runs.vms.iter_mut().for_each(clear_transient_fields);
         let is_unknown = |run: &&VmRun| run.desired.is_none() && state.vm(&run.vm).is_none();
         runs.vms.iter().find(is_unknown).map(|run| run.vm.clone())
     });
@@ -278,21 +216,15 @@ async fn adopt(
 /// Below [`KVM_CPUS`], `apply` requires a target to have every optional CPU feature. Older VMMs do not report the newer
 /// feature names, so guests and snapshots with those features could not move back to an older VMM.
 fn clear_newer_cpu_features(spec: &mut HostSpec) {
-    spec.kvm_cpu = None;
     spec.optional_cpu_features
         .retain(|name| !FEATURES_NAMED_LATER.contains(&name.as_str()));
 }
 
-/// Clears fields above feature level `level`, which an agent may have kept from the lost cluster. An older controller
-/// would stop at a log entry that has them.
-fn clear_newer_fields(run: &mut VmRun, level: u32) {
-    run.running.take_if(|_| level < WITNESSES);
+/// Clears the parts of a run that ended with the lost cluster, or that do not fit into a command.
+fn clear_transient_fields(run: &mut VmRun) {
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
     desired.source_addr.clear();
-    desired
-        .firewall
-        .take_if(|_| level < drover_state::levels::FIREWALL);
     if let Some(firewall) = &mut desired.firewall
         && firewall.encoded_len() > RUNS_BYTES_MAX / 4
     {
@@ -301,77 +233,16 @@ fn clear_newer_fields(run: &mut VmRun, level: u32) {
             list.rules.clear();
         }
     }
-    if level < drover_state::levels::NETWORK_OPTIONS {
-        for network in &mut desired.networks {
-            network.clear_nat_options();
-        }
-    }
-    desired.run_cpu.take_if(|_| level < KVM_CPUS);
-    desired
-        .volumes
+    let source = desired.restore.iter_mut().flat_map(|restore| &mut restore.source);
+    let saved = desired
+        .snapshot
         .iter_mut()
-        .for_each(|volume| clear_volume(volume, level));
-    if let Some(migration) = &mut desired.migration {
-        migration.source_ended &= level >= ENDED_SOURCES;
-        if level < drover_state::levels::SECOND_LINKS {
-            migration.lost_link = 0;
-        }
-        if level < drover_state::levels::FOLLOWING_VOLUMES {
-            migration.disks.iter_mut().for_each(|disk| disk.copy.clear());
-        }
+        .chain(source)
+        .flat_map(|snapshot| &mut snapshot.volumes);
+    for volume in desired.volumes.iter_mut().chain(saved) {
+        // A growth has ended with the controllers that waited for it.
+        (volume.growth, volume.growth_failure) = (None, None);
     }
-    let source = desired
-        .restore
-        .as_mut()
-        .and_then(|restore| restore.source.as_mut());
-    let snapshots = desired.snapshot.iter_mut().chain(source);
-    let specs = snapshots.filter_map(|snapshot| {
-        snapshot.run_cpu.take_if(|_| level < KVM_CPUS);
-        if level < drover_state::levels::GUEST_AGENT {
-            (snapshot.freeze, snapshot.quiesced) = (0, false);
-        }
-        snapshot.disks_only &= level >= drover_state::levels::DISK_SNAPSHOTS;
-        if level < drover_state::levels::TRANSFERS {
-            (snapshot.copy_number, snapshot.moving, snapshot.move_failure) = (0, None, None);
-        }
-        snapshot
-            .volumes
-            .iter_mut()
-            .for_each(|volume| clear_volume(volume, level));
-        snapshot.spec.as_mut()
-    });
-    for spec in specs.chain(&mut desired.spec) {
-        spec.autostart &= level >= AUTOSTART;
-        spec.guest_agent &= level >= drover_state::levels::GUEST_AGENT;
-        if level < drover_state::levels::LARGE_VMS {
-            spec.max_vcpus = 0;
-        }
-        if level < drover_state::levels::IO_LIMITS {
-            spec.clear_io_limits();
-        }
-        if level < drover_state::levels::NETWORK_OPTIONS {
-            for nic in &mut spec.nics {
-                nic.link_down = false;
-                nic.clear_allowances();
-            }
-        }
-        spec.migration_policy.take_if(|_| level < MIGRATION_POLICIES);
-        if level < IDENTITIES {
-            crate::api::guests::vms::clear_newer_fields(spec);
-            spec.clear_boot_options();
-        }
-    }
-    if let Some(migration) = desired.migration.as_mut().filter(|_| level < IDENTITIES) {
-        migration.vm_uuid.clear();
-    }
-}
-
-fn clear_volume(volume: &mut drover_proto::v1::Volume, level: u32) {
-    if level < drover_state::levels::VOLUME_IDENTITIES {
-        volume.clear_identity();
-    }
-    // A pending resize ended when the old controllers were lost.
-    (volume.growth, volume.growth_failure) = (None, None);
 }
 
 fn named(run: &VmRun) -> VmRef {
@@ -390,6 +261,7 @@ fn split_runs(runs: Vec<VmRun>) -> Vec<Vec<VmRun>> {
 #[cfg(test)]
 mod tests {
     use drover_proto::v1::{Lineage, RaiseFeatureLevel};
+    use drover_state::levels::INSTALLATIONS;
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster};

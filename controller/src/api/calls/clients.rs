@@ -1,7 +1,6 @@
 //! The service `Controller`, for users: the handler of each method. Its role and scope are options in controller.proto, and
 //! a method with the option `command` needs no handler.
 
-use drover_proto::ApiError;
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
@@ -11,13 +10,9 @@ use drover_proto::v1::{
     StopVm,
 };
 use drover_state::State;
-use drover_views::requests::{
-    NewerField, check_autostart_supported, check_boot_disk_supported, check_guest_agent_supported,
-    check_io_limits_supported, check_migration_policy_supported, check_network_boot_supported,
-    check_team_supported, check_vcpus_supported,
-};
 use tonic::{Request, Streaming};
 
+use super::levels;
 use super::requests::{Answer, Incoming, Reply};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
@@ -91,6 +86,8 @@ handlers! {
     // VMs.
     ListVms => read_by(vms::list);
     GetVm => read(vms::get);
+    CreateVm => requiring(levels::of_new_vm).call(vms::create);
+    UpdateVm => requiring(|asked| levels::of_vcpus(asked.vcpus)).call(vms::update);
     ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
     ExplainPlacement => read(vms::explain_placement);
     ReadConsole => call(console::read);
@@ -100,6 +97,7 @@ handlers! {
 
     // Volumes, snapshots, networks and images.
     ListVolumes => read_by(volumes::list);
+    CreateVolume => requiring(levels::of_new_volume).slow(exports::PROBE_TIMEOUT).call(volumes::create);
     ScanPool => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::scan);
     AdoptVolume => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::adopt);
     ListSnapshots => read_by(snapshots::list);
@@ -107,6 +105,7 @@ handlers! {
     ListNetworks => read(|api, _| {
         Ok(v1::ListNetworksResponse { networks: api.consensus.read(State::networks_with_users) })
     });
+    SetNetwork => call(networks::set);
     AddPortForward => call(networks::add_forward);
     ListImages => read_by(|api, _, reader| {
         let images = api.consensus.read(|state| drover_state::access::list_images(state, &reader.permissions));
@@ -134,8 +133,8 @@ handlers! {
     AttachVmBackup => slow(STORE_TIME).call(backups::requests::attach);
 
     // Migrations.
-    MigrateVm => call(migrations::plan);
-    ForecastMigration => slow(forecast::FORECAST_TIMEOUT).call(forecast::forecast);
+    MigrateVm => requiring(levels::of_migration).call(migrations::plan);
+    ForecastMigration => requiring(levels::of_migration).slow(forecast::FORECAST_TIMEOUT).call(forecast::forecast);
     ListMigrations => read_by(migrations::list);
     GetMigration => read(|api, asked| known_migration(api, &asked.id));
     WatchMigration => call(migrations::watch);
@@ -172,6 +171,12 @@ handlers! {
     });
     DeleteVm => change(|asked| Kind::DeleteVm(DeleteVm { name: asked.name }));
     SetVmMemory => change(|asked| Kind::SetVmMemory(SetVmMemory { vm: asked.vm, memory_mib: asked.memory_mib }));
+    AttachDisk => change(|asked| {
+        // Only the cluster sets this field.
+        let disk = asked.disk.map(|disk| v1::VmDisk { uefi_variables: false, ..disk });
+        Kind::AttachDisk(AttachDisk { vm: asked.vm, disk })
+    });
+    AttachNic => change(|asked| Kind::AttachNic(AttachNic { vm: asked.vm, nic: asked.nic }));
     DetachDisk => change(|asked| Kind::DetachDisk(DetachDisk { vm: asked.vm, volume: asked.volume }));
     DetachNic => change(|asked| Kind::DetachNic(DetachNic { vm: asked.vm, nic: asked.nic }));
     ResizeVolume => slow(volumes::GROWTH_WAIT).call(volumes::resize);
@@ -184,148 +189,9 @@ handlers! {
         let v1::RestoreVmRequest { request_id: _, vm, snapshot, clone, new_addresses, pool } = asked;
         Kind::RestoreVm(RestoreVm { vm, snapshot, clone, new_addresses, pool })
     });
+    CreateNetwork => change(|asked| Kind::CreateNetwork(CreateNetwork { network: asked.network }));
     DeleteNetwork => change(|asked| Kind::DeleteNetwork(DeleteNetwork { name: asked.name }));
     PostcopyMigration => change(|asked| Kind::RequestPostCopy(RequestPostCopy { id: asked.id }));
-}
-
-/// Refuses a field before the request is forwarded to an older leader, which would drop it.
-fn check_newer(api: &Api, field: Option<&'static str>) -> Result<(), ApiError> {
-    field.map_or(Ok(()), |field| {
-        NewerField(field).check_supported(api.shared.consensus.read(State::feature_level))
-    })
-}
-
-impl Handled for rpc::CreateNetwork {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        check_newer(
-            api,
-            request
-                .get_ref()
-                .network
-                .as_ref()
-                .and_then(v1::Network::nat_option),
-        )?;
-        Incoming::<Self>::new(api, request)
-            .change(|asked| {
-                Kind::CreateNetwork(CreateNetwork {
-                    network: asked.network,
-                })
-            })
-            .await
-    }
-}
-
-impl Handled for rpc::SetNetwork {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        check_newer(api, request.get_ref().nat_option())?;
-        Incoming::<Self>::new(api, request).call(networks::set).await
-    }
-}
-
-impl Handled for rpc::CreateVm {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        // Checked before the request is forwarded: an older leader would create the VM without these options.
-        if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::uses_boot_options) {
-            drover_proto::boot::check_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if (request.get_ref().spec.as_ref()).is_some_and(|spec| spec.autostart) {
-            check_autostart_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if (request.get_ref().spec.as_ref()).is_some_and(|spec| spec.migration_policy.is_some()) {
-            check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::uses_io_limits) {
-            check_io_limits_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if (request.get_ref().spec.as_ref()).is_some_and(v1::VmSpec::has_network_entry) {
-            check_network_boot_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if let Some(spec) = (request.get_ref().spec.as_ref()).filter(|spec| spec.uses_vcpu_options()) {
-            let level = api.shared.consensus.read(State::feature_level);
-            check_vcpus_supported(spec.vcpus, spec.max_vcpus != 0, level)?;
-        }
-        if let Some(spec) = &request.get_ref().spec {
-            check_newer(api, spec.nics.iter().find_map(v1::VmNic::option))?;
-        }
-        Incoming::<Self>::new(api, request).call(vms::create).await
-    }
-}
-
-impl Handled for rpc::UpdateVm {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        if request.get_ref().autostart.is_some() {
-            check_autostart_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if request.get_ref().guest_agent.is_some() {
-            check_guest_agent_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if request.get_ref().migration_policy.is_some() {
-            check_migration_policy_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if !request.get_ref().io_limits.is_empty() {
-            check_io_limits_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if request.get_ref().has_network_entry() {
-            check_network_boot_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        if !request.get_ref().boot_disk.is_empty() {
-            check_boot_disk_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        let (vcpus, has_maximum) = (request.get_ref().vcpus, request.get_ref().max_vcpus.is_some());
-        check_vcpus_supported(
-            vcpus,
-            has_maximum,
-            api.shared.consensus.read(State::feature_level),
-        )?;
-        Incoming::<Self>::new(api, request).call(vms::update).await
-    }
-}
-
-impl Handled for rpc::AttachDisk {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        if (request.get_ref().disk.as_ref()).is_some_and(|disk| disk.limits.is_some()) {
-            check_io_limits_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        Incoming::<Self>::new(api, request)
-            .change(|asked| {
-                // Only the cluster sets this field, and an older controller would stop at an entry that has it.
-                let disk = asked.disk.map(|disk| v1::VmDisk {
-                    uefi_variables: false,
-                    ..disk
-                });
-                Kind::AttachDisk(AttachDisk { vm: asked.vm, disk })
-            })
-            .await
-    }
-}
-
-impl Handled for rpc::AttachNic {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        check_newer(api, request.get_ref().nic.as_ref().and_then(v1::VmNic::option))?;
-        if (request.get_ref().nic.as_ref()).is_some_and(|nic| nic.limits.is_some()) {
-            check_io_limits_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        Incoming::<Self>::new(api, request)
-            .change(|asked| {
-                Kind::AttachNic(AttachNic {
-                    vm: asked.vm,
-                    nic: asked.nic,
-                })
-            })
-            .await
-    }
-}
-
-impl Handled for rpc::CreateVolume {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        if (request.get_ref().volume.as_ref()).is_some_and(|volume| !volume.kept_for.is_empty()) {
-            check_team_supported(api.shared.consensus.read(State::feature_level))?;
-        }
-        Incoming::<Self>::new(api, request)
-            .slow(exports::PROBE_TIMEOUT)
-            .call(volumes::create)
-            .await
-    }
 }
 
 impl Handled for rpc::NoteImport {

@@ -17,7 +17,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use drover_pki::{controller_dns, transfer_time};
+use drover_pki::{IdentityKind, controller_dns, transfer_time};
 use drover_proto::codes::CODE_KEY;
 use drover_proto::lineage::LINEAGE_KEY;
 use drover_proto::unary::{Encoded, Payload};
@@ -106,6 +106,10 @@ impl Call {
             ..Command::default()
         };
         let level = self.api.consensus.read(State::feature_level);
+        // An agent may be newer than the controllers, and a refusal would lose its whole report.
+        if let (IdentityKind::Host, Some(report)) = (&caller.identity.kind, &mut command.kind) {
+            report.fields_mut().strip_to(level);
+        }
         if level < REVISION_LISTS && caller.if_match.as_ref().is_some_and(|tags| tags.contains(',')) {
             let message =
                 "a controller is too old to compare several revisions; upgrade it, or send one ETag";

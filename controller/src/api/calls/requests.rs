@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use drover_proto::levels::{Since, required_by};
 use drover_proto::rpc::Rpc;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -115,6 +116,8 @@ pub(crate) struct Incoming<'a, R: Scoped> {
     request: Request<R::Request>,
     /// Extra time allowed for this call, beyond the default timeout.
     wait: Duration,
+    /// The field or value that needs the highest feature level.
+    newest: Option<Since>,
 }
 
 impl<'a, R: Scoped> Incoming<'a, R> {
@@ -124,7 +127,20 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             api.shared.ensure_id(id);
         }
         let wait = wait_of(R::wait_ms(request.get_ref()));
-        Self { api, request, wait }
+        let newest = required_by(request.get_ref());
+        Self {
+            api,
+            request,
+            wait,
+            newest,
+        }
+    }
+
+    /// Adds a rule for values that are newer than their field.
+    pub(crate) fn requiring(mut self, rule: fn(&R::Request) -> Option<Since>) -> Self {
+        let both = self.newest.into_iter().chain(rule(self.request.get_ref()));
+        self.newest = both.max_by_key(|field| field.level);
+        self
     }
 
     /// Extends the timeout for the leader's response by `wait`.
@@ -222,7 +238,12 @@ impl<'a, R: Scoped> Incoming<'a, R> {
     where
         Fut: Future<Output = Result<R::Response, ApiError>> + Send + 'a,
     {
-        let Self { api, request, wait } = self;
+        let Self {
+            api,
+            request,
+            wait,
+            newest,
+        } = self;
         let shared = &api.shared;
         Box::pin(async move {
             let (repeated, local) = (&repeated, &local);
@@ -243,6 +264,9 @@ impl<'a, R: Scoped> Incoming<'a, R> {
             };
             let caller = Caller::from_request(&request, &shared.cluster, Service::Controller)?.audit_name();
             let _counted = shared.overload.begin(&R::METHOD, &caller)?;
+            if let Some(field) = newest {
+                super::levels::check(&shared.consensus, field).await?;
+            }
             shared
                 .on_leader(Service::Controller, R::METHOD.path, request, wait, admitted)
                 .await

@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use drover_proto::levels::Leveled;
 use drover_proto::space::Space;
 use drover_proto::text::Text;
 use drover_proto::v1::{
@@ -18,7 +19,6 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::former_limits::FormerLimits;
 use drover_state::host_bandwidth::share_if_planned;
-use drover_state::levels::{FORECAST_RANGES, MIGRATION_POLICIES, VOLUME_MOVES};
 use drover_state::migration_policy::effective_policy;
 use drover_state::preflight::{Preflight, preflight};
 use drover_state::{State, epoch_of, host_of, round_trip_us};
@@ -44,11 +44,7 @@ pub(crate) fn cached_forecast(call: &Call, asked: &MigrateVmRequest) -> Option<F
         .read(|state| state.vm(&asked.vm).map(epoch_of))?;
     let forecasts = &call.api.memory.forecasts;
     let mut forecast = forecasts.find(&with_policy(call, asked), epoch, Instant::now())?;
-    if call.api.consensus.read(State::feature_level) < FORECAST_RANGES {
-        forecast.total_range_ms = None;
-        forecast.blackout_range_us = None;
-        forecast.inputs = None;
-    }
+    forecast.strip_to(call.api.consensus.read(State::feature_level));
     Some(forecast)
 }
 
@@ -64,10 +60,7 @@ fn with_policy(call: &Call, asked: &MigrateVmRequest) -> MigrateVmRequest {
 /// The request as a plan. The target of an upgrade is the VM's current host as this leader knows it; `apply` refuses
 /// the plan if the VM has moved.
 pub(crate) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
-    let level = call.api.consensus.read(State::feature_level);
-    // Below this level there is no policy that a request could override.
-    let has_policies = level >= MIGRATION_POLICIES;
-    let need = match asked.balancing && has_policies {
+    let need = match asked.balancing {
         true => MigrationNeed::Optional,
         false => MigrationNeed::Unspecified,
     };
@@ -78,10 +71,11 @@ pub(crate) fn plan_of(call: &Call, asked: &MigrateVmRequest) -> PlanMigration {
         forecast: None,
         upgrade: asked.upgrade,
         pool: asked.pool.clone(),
-        move_disks: level >= VOLUME_MOVES,
-        overrides: asked.overrides.filter(|_| has_policies),
+        move_disks: true,
+        overrides: asked.overrides,
         need: need.into(),
     };
+    plan.strip_to(call.api.consensus.read(State::feature_level));
     if plan.upgrade && plan.to.is_empty() {
         let host = |state: &State| state.vm(&plan.vm).map(|vm| host_of(vm).to_owned());
         plan.to = call.api.consensus.read(host).unwrap_or_default();

@@ -1,12 +1,12 @@
 //! Handlers for VMs. Responses include status from the leader's memory.
 
+use drover_proto::levels::Leveled;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CreateVm, CreateVmRequest, ExplainPlacementRequest, GetVmRequest, ListVmsRequest, ListVmsResponse,
     PlacementExplanation, UpdateVmRequest, Vm, VmSpec, VmState,
 };
 use drover_proto::{ApiError, Code};
-use drover_state::levels::GUEST_AGENT;
 use drover_state::{State, cloud_input, with_field_of_request};
 use drover_views::vm_state_word;
 
@@ -22,9 +22,12 @@ use crate::api::storage::images::check_boot_images;
 /// Creates a VM after validating its boot images and cloud-init data.
 pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<Vm, ApiError> {
     if let Some(spec) = &mut request.spec {
-        clear_newer_fields(spec);
-        // Clients request the guest agent port by default, so it is dropped rather than rejected if unsupported.
-        spec.guest_agent &= call.api.consensus.read(State::feature_level) >= GUEST_AGENT;
+        // Only the cluster sets these fields.
+        spec.uuid.clear();
+        (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
+        spec.clear_boot_devices();
+        // Removes hints. Any other newer field has been refused.
+        spec.strip_to(call.api.consensus.read(State::feature_level));
     }
     check_boot_images(&call.api, request.spec.as_ref())?;
     let mut spec = request.spec.clone();
@@ -42,13 +45,6 @@ pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<V
         start: request.start,
     });
     call.change(&request.request_id, create).await
-}
-
-/// Clears the fields that the cluster sets from feature level 2 on. An older controller would stop at an entry that has them.
-pub(crate) fn clear_newer_fields(spec: &mut VmSpec) {
-    spec.uuid.clear();
-    (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
-    spec.clear_boot_devices();
 }
 
 /// Changes a VM, after the checks of [`create`] for its new images and cloud-init options.

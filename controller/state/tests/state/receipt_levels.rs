@@ -53,7 +53,7 @@ fn level_needed(receipt: &Receipt) -> u32 {
 }
 
 #[test]
-fn receipt_fields_that_level_2_lacks_are_removed_and_guarded() {
+fn newer_receipt_fields_are_stripped_at_feature_level_2() {
     let mut new_fields = Vec::new();
     for number in 1..=FIELD_NUMBER_MAX {
         let own = (None, matches!(number, 1..=13 | 20));
@@ -62,7 +62,7 @@ fn receipt_fields_that_level_2_lacks_are_removed_and_guarded() {
             for receipt in receipts_with(part, number) {
                 let proposed = receipt_for_level(receipt.clone(), 2);
                 assert_eq!(proposed == receipt, is_old, "receipt_for_level: {receipt:?}");
-                assert_eq!(level_needed(&proposed), 0, "{proposed:?}");
+                assert!(level_needed(&proposed) <= 2, "{proposed:?}");
                 assert_eq!(level_needed(&receipt) < 3, is_old, "{receipt:?}");
                 assert_eq!(receipt_for_level(receipt.clone(), FEATURE_LEVEL), receipt);
                 new_fields.extend((!is_old).then_some((part, number)));

@@ -28,7 +28,7 @@ use tokio::time::timeout;
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Poll interval for conditions that have no change notification.
-const LOOK_PAUSE: Duration = Duration::from_millis(5);
+pub const LOOK_PAUSE: Duration = Duration::from_millis(5);
 
 pub const CLUSTER: &str = "test";
 

@@ -106,17 +106,15 @@ pub async fn drain(session: &Session, args: DrainArgs) -> Result<()> {
         with_data: Some(with_data),
     };
     let request = drain.request(name.clone());
-    let host = session.client.ask::<rpc::DrainHost>(request).await?;
-    if with_data && !moves_data(&host) {
-        let message = format!(
-            "the controllers are too old for --with-data, and migrate only the VMs of {name}; upgrade them and repeat the command"
-        );
-        return Err(CliError::new(
-            Exit::Refused,
-            Code::ProtocolVersion.as_str(),
-            message,
-        ));
-    }
+    let host = match session.client.ask::<rpc::DrainHost>(request).await {
+        Err(failure) if with_data && failure.code == Code::ProtocolVersion.as_str() => {
+            return Err(CliError {
+                exit: Exit::Refused,
+                ..failure
+            });
+        }
+        answer => answer?,
+    };
     if no_wait {
         let sentence = format!("draining {name}; `ctl host drain {name}` shows the progress");
         return session.out.done(&HostView::from(host), &sentence);

@@ -227,8 +227,7 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
     };
     unused.warn(!args.abandon_data);
     let host = session.client.ask::<rpc::RemoveHost>(request).await?;
-    // An older controller ignores the option, and removes a host that has no data.
-    let sentence = if args.keep_record && session.client.host(name).await.is_ok() {
+    let sentence = if args.keep_record {
         format!(
             "the identity of {name} is no longer accepted, and its data stays; to let the machine join again, begin with `ctl cluster join-token`"
         )

@@ -1,12 +1,9 @@
 //! `ctl vm insert|eject`, and the options of `ctl vm create` and `ctl vm set` for firmware and the CD.
 
 use clap::Args;
-use drover_proto::boot::check_supported;
+use drover_proto::levels::required_by;
 use drover_proto::{rpc, v1};
-use drover_views::requests::{
-    check_autostart_supported, check_migration_policy_supported, check_network_boot_supported,
-    check_vcpus_supported,
-};
+use drover_views::requests::check_vcpus_supported;
 use drover_views::{BootDevice, BootMode, VmView};
 
 use super::devices::until;
@@ -36,25 +33,13 @@ pub struct BootArgs {
     pub boot_once: Option<BootDevice>,
 }
 
-/// Refuses a new VM whose boot options, vCPUs, autostart or migration policy an older controller would drop or refuse.
+/// Refuses a new VM that an older controller would change or refuse.
 pub(super) async fn check_known(session: &Session, spec: Option<&v1::VmSpec>) -> Result<()> {
-    if spec.is_some_and(v1::VmSpec::uses_boot_options) {
-        check_supported(session.client.feature_level().await?)?;
+    let Some(spec) = spec else { return Ok(()) };
+    if spec.uses_vcpu_options() {
+        check_vcpus_supported(spec.vcpus, false, session.client.feature_level().await?)?;
     }
-    if spec.is_some_and(v1::VmSpec::has_network_entry) {
-        check_network_boot_supported(session.client.feature_level().await?)?;
-    }
-    if let Some(spec) = spec.filter(|spec| spec.uses_vcpu_options()) {
-        let level = session.client.feature_level().await?;
-        check_vcpus_supported(spec.vcpus, spec.max_vcpus != 0, level)?;
-    }
-    if spec.is_some_and(|spec| spec.autostart) {
-        check_autostart_supported(session.client.feature_level().await?)?;
-    }
-    if spec.is_some_and(|spec| spec.migration_policy.is_some()) {
-        check_migration_policy_supported(session.client.feature_level().await?)?;
-    }
-    Ok(())
+    session.client.check_level(required_by(spec)).await
 }
 
 /// `ctl vm insert`, or `ctl vm eject` without an image.

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use clap::Args;
 use drover_proto::{Code, v1};
-use drover_views::requests::check_tcp_supported;
 use tokio::sync::mpsc;
 use tonic::Streaming;
 
@@ -78,7 +77,6 @@ async fn connect(session: &Session, args: &ConnectArgs) -> Result<Stream> {
                 "invalid TCP port {port}, expected 1 to 65535"
             )));
         }
-        check_tcp_supported(session.client.feature_level().await?)?;
         first.tcp_port = *port;
     } else {
         first.port = *port;

@@ -4,7 +4,7 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args};
 use drover_proto::{rpc, v1};
 use drover_views::VmView;
-use drover_views::requests::{DeviceKind, IoLimitsChange, check_io_limits_supported};
+use drover_views::requests::{DeviceKind, IoLimitsChange};
 
 use crate::commands::Session;
 use crate::failure::Result;
@@ -95,7 +95,6 @@ async fn limit(
     device: Option<String>,
     operations_per_s: Option<u64>,
 ) -> Result<()> {
-    check_io_limits_supported(session.client.feature_level().await?)?;
     let change = IoLimitsChange {
         kind,
         device,

@@ -5,7 +5,6 @@
 
 use clap::Subcommand;
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::{check_clone_pool_supported, check_disks_only_supported};
 use drover_views::{FreezePolicy, OperationView, SnapshotView, VmView};
 
 use crate::commands::operation::follow::{self, Started, with_wait_hint};
@@ -204,9 +203,6 @@ async fn create_with(
     disks_only: bool,
     freeze: Option<FreezePolicy>,
 ) -> Result<SnapshotView> {
-    if disks_only {
-        check_disks_only_supported(session.client.feature_level().await?)?;
-    }
     let request = v1::CreateSnapshotRequest {
         request_id: String::new(),
         vm: vm.to_owned(),
@@ -271,9 +267,6 @@ pub async fn restore(
     new_addresses: bool,
     pool: Option<String>,
 ) -> Result<VmView> {
-    if pool.is_some() {
-        check_clone_pool_supported(session.client.feature_level().await?)?;
-    }
     let request = v1::RestoreVmRequest {
         request_id: String::new(),
         vm: vm.to_owned(),

@@ -6,9 +6,7 @@ use clap::{Args, ValueEnum};
 use drover_proto::{Code, rpc, v1};
 use drover_views::PlacementRuleKind::{self, Affinity, AntiAffinity, HostLabel};
 use drover_views::requests::{
-    FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, check_autostart_supported,
-    check_boot_disk_supported, check_guest_agent_supported, check_migration_policy_supported,
-    check_network_boot_supported, check_vcpus_supported, fallback_steps,
+    FallbackStep, LabelChange, NewDisk, NewNic, NewPlacementRule, NewVm, VmChange, fallback_steps,
 };
 use drover_views::{Priority, RestartPolicy, VmView};
 
@@ -420,21 +418,6 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         keep_rules: !no_rules,
         labels: LabelChange::new(&labels, remove_labels)?,
     };
-    if change.autostart.is_some() {
-        check_autostart_supported(session.client.feature_level().await?)?;
-    }
-    if change.migration_policy.is_some() {
-        check_migration_policy_supported(session.client.feature_level().await?)?;
-    }
-    if change.guest_agent.is_some() {
-        check_guest_agent_supported(session.client.feature_level().await?)?;
-    }
-    if change.boot_disk.is_some() {
-        check_boot_disk_supported(session.client.feature_level().await?)?;
-    }
-    if change.max_vcpus.is_some() {
-        check_vcpus_supported(0, true, session.client.feature_level().await?)?;
-    }
     let changes_cd = change.cdrom.is_some();
     // The rows of `ctl vm show` that the answer repeats.
     let shown = [
@@ -453,9 +436,6 @@ pub async fn set(session: &Session, args: SetArgs) -> Result<()> {
         ("migration policy", change.migration_policy.is_some()),
     ];
     let request = change.request(name.clone())?;
-    if request.has_network_entry() {
-        check_network_boot_supported(session.client.feature_level().await?)?;
-    }
     let answer = update(&session.client, request).await;
     let mut vm = answer.map_err(|mut error| {
         let grows = memory_size.is_none() && memory_target_mib.is_some_and(|mib| mib > before.memory_mib);

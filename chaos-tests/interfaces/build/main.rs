@@ -1,6 +1,8 @@
 //! Lists the names, numbers and types in the .proto files. As a build script it shares the compiled protox with `drover-proto`.
 
-use std::path::Path;
+mod levels;
+
+use std::path::{Path, PathBuf};
 use std::{env, fs};
 
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor, Kind};
@@ -16,13 +18,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             compiler.open_file(path)?;
         }
     }
-    let mut items = items(&compiler.descriptor_pool());
+    let (pool, out) = (compiler.descriptor_pool(), PathBuf::from(env::var("OUT_DIR")?));
+    fs::write(out.join("field_levels.txt"), levels::items(&pool).join("\n"))?;
+    fs::write(out.join("samples.rs"), levels::samples(&pool))?;
+    let mut items = items(&pool);
     items.retain(|item| !item.starts_with("google."));
     let text = items.join("\n").replace("drover.v1.", "");
-    Ok(fs::write(
-        Path::new(&env::var("OUT_DIR")?).join("protobuf.txt"),
-        text,
-    )?)
+    Ok(fs::write(out.join("protobuf.txt"), text)?)
 }
 
 fn items(pool: &DescriptorPool) -> Vec<String> {

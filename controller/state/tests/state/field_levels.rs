@@ -1,0 +1,66 @@
+//! The level of a command follows from the levels that its fields declare.
+
+use drover_interfaces::{Sample, samples};
+use drover_proto::levels::level_of_fields;
+use drover_proto::v1::Command;
+use drover_proto::v1::command::Kind;
+use drover_state::levels::{FEATURE_LEVEL, level_of};
+use proptest::prelude::*;
+use proptest::sample::{select, subsequence};
+use prost::Message;
+
+fn command_samples() -> impl Iterator<Item = &'static Sample> {
+    samples()
+        .iter()
+        .filter(|sample| sample.root == "Command" && sample.path.contains('.'))
+}
+
+/// Protobuf merges concatenated messages.
+fn merged(samples: &[&Sample]) -> Kind {
+    let bytes = Vec::from_iter(samples.iter().flat_map(|sample| sample.bytes.iter().copied()));
+    Command::decode(&bytes[..]).unwrap().kind.unwrap()
+}
+
+/// Commands with several newer fields, and those fields.
+pub fn commands() -> impl Strategy<Value = (Kind, Vec<&'static Sample>)> {
+    let kind_of = |sample: &Sample| sample.path.split('.').next();
+    // The alternatives of a oneof would replace each other.
+    let mergeable = command_samples().filter(|sample| kind_of(sample) != Some("note_action"));
+    select(Vec::from_iter(mergeable))
+        .prop_flat_map(move |first| {
+            let all = Vec::from_iter(command_samples().filter(|other| kind_of(other) == kind_of(first)));
+            let count = 1..=all.len().min(6);
+            subsequence(all, count)
+        })
+        .prop_map(|mut chosen| {
+            // Two values of one field would replace each other too.
+            chosen.dedup_by_key(|sample| sample.path);
+            (merged(&chosen), chosen)
+        })
+}
+
+#[test]
+fn command_fields_are_stripped_below_their_feature_level() {
+    assert!(command_samples().any(|sample| sample.path == "remove_host.keep_record"));
+    for sample in command_samples() {
+        let (original, Sample { path, level, .. }) = (merged(&[sample]), sample);
+        assert!((*level..=FEATURE_LEVEL).contains(&level_of(&original)), "{path}");
+        let mut kind = original.clone();
+        kind.fields_mut().strip_to(*level);
+        assert_eq!(kind, original, "{path}");
+        kind.fields_mut().strip_to(level - 1);
+        assert!(
+            kind != original && level_of_fields(kind.fields()) < *level,
+            "{path}"
+        );
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_command_has_the_level_of_its_newest_field((mut kind, fields) in commands(), level in 0..FEATURE_LEVEL) {
+        prop_assert_eq!(Some(level_of_fields(kind.fields())), fields.iter().map(|field| field.level).max());
+        kind.fields_mut().strip_to(level);
+        prop_assert!(level_of_fields(kind.fields()) <= level);
+    }
+}
