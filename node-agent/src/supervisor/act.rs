@@ -56,198 +56,26 @@ pub(super) async fn execute(
     action: &Action,
     kill: bool,
 ) -> Result<Effect, ApiError> {
-    match (action.clone(), vmm) {
-        (Action::StartOutgoing { id, request }, Some(vmm)) => {
-            let migration = request.migration.clone();
-            start_outgoing(context, vmm, request).await?;
-            Ok(Effect::OutgoingStarted(id, migration))
-        }
-        (
-            Action::Outcome {
-                id,
-                migration,
-                committed,
-            },
-            Some(vmm),
-        ) => {
-            tracing::info!(vmm = %id, migration, committed, "reporting the migration's outcome");
-            report_outcome(context, vmm, migration, committed, kill).await?;
-            Ok(if committed {
-                Effect::CommitDelivered(id)
-            } else {
-                Effect::Nothing
-            })
-        }
-        (Action::SwitchToPostCopy { id, migration }, Some(vmm)) => {
-            tracing::info!(vmm = %id, migration, "requesting the switch to post-copy");
-            let request = SwitchToPostCopyRequest {
-                migration: migration.clone(),
-            };
-            call_vmm(vmm.client.clone().switch_to_post_copy(request)).await?;
-            Ok(Effect::SwitchRequested(id, migration))
-        }
-        (Action::CommitPostCopy { id, migration }, Some(vmm)) => {
-            tracing::info!(vmm = %id, migration, "committed: the source now sends the remaining pages");
-            // A post-copy source must not be killed: the target still needs its pages.
-            report_outcome(context, vmm, migration, true, false).await?;
-            Ok(Effect::CommitDelivered(id))
-        }
-        (Action::Destroy { reason, .. }, Some(vmm)) => {
-            destroy(context, vmm, reason, kill).await?;
-            Ok(Effect::Nothing)
-        }
-        (Action::Attach { id, revision, device }, Some(vmm)) => {
-            let name = device.name().to_owned();
-            let attached = match device {
-                HotplugDevice::Disk(disk, volume) => {
-                    task::attach_disk(context, vmm, revision, disk, volume).await
-                }
-                HotplugDevice::Nic(nic, network) => {
-                    task::attach_nic(context, vmm, revision, &nic, &network).await
-                }
-            };
-            attach_result(id, name, attached)
-        }
-        (Action::RemoveTap { id, tap }, Some(vmm)) => {
-            tracing::info!(vmm = %id, tap, "removing the TAP of a detached NIC");
-            context.networks.remove(&id, &vmm.folder, &tap)?;
-            Ok(Effect::Nothing)
-        }
-        (
-            Action::ResizeDisk {
-                id,
-                slot,
-                volume,
-                path,
-            },
-            Some(vmm),
-        ) => {
-            let name = volume.name.clone();
-            let grown = task::resize(context, vmm, slot, volume, path).await;
-            attach_result(id, name, grown)
-        }
-        (Action::Detach { id, name, request }, Some(vmm)) => {
-            tracing::info!(vmm = %id, name, ?request, "asking the guest to release a device");
-            let mut client = vmm.client.clone();
-            match request {
-                Detach::Disk(request) => call_vmm(client.detach_disk(request)).await?,
-                Detach::Nic(request) => call_vmm(client.detach_nic(request)).await?,
-            };
-            // Forget earlier attach errors: they do not apply to the next attach.
-            Ok(Effect::Attached(id, name, None))
-        }
-        (Action::SetCd { id, revision, image }, Some(vmm)) => {
-            let changed = task::set_cd(context, vmm, revision, &image).await;
-            attach_result(id, cd_change_name(revision), changed)
-        }
-        (Action::PressPowerButton { id, request }, Some(vmm)) => {
-            tracing::info!(vmm = %id, request, "pressing the power button");
-            call_vmm(vmm.client.clone().power_button(PowerButtonRequest { request })).await?;
-            Ok(Effect::Nothing)
-        }
-        (Action::InjectNmi { id, request }, Some(vmm)) => {
-            tracing::info!(vmm = %id, request, "sending an NMI");
-            call_vmm(vmm.client.clone().inject_nmi(InjectNmiRequest { request })).await?;
-            Ok(Effect::Nothing)
-        }
-        (Action::AddVcpus { id, vcpus }, Some(vmm)) => {
-            tracing::info!(vmm = %id, vcpus, "adding vCPUs");
-            call_vmm(vmm.client.clone().add_vcpus(AddVcpusRequest { vcpus })).await?;
-            Ok(Effect::Nothing)
-        }
-        (Action::SetMemory { id, request }, Some(vmm)) => {
-            let target_mib = request.target_mib;
-            tracing::info!(vmm = %id, target_mib, "setting the guest's memory target");
-            call_vmm(vmm.client.clone().set_memory(request)).await?;
-            Ok(Effect::Nothing)
-        }
-        (Action::ReportDevices { id, devices }, Some(vmm)) => {
-            let _guard = vmm.reporting.lock().await;
-            task::report_devices(context, vmm, devices.clone()).await?;
-            Ok(Effect::DevicesReported(id, devices))
-        }
-        (Action::TakeSnapshot { id, snapshot, disks }, Some(vmm)) => {
-            let reported = snapshots::take(context, vmm, &snapshot, &disks).await?;
-            Ok(match reported {
-                true => Effect::SnapshotReported(id, snapshot.id),
-                false => Effect::SnapshotStarted(id, snapshot.id),
-            })
-        }
-        (Action::CancelSnapshot { snapshot, .. }, Some(vmm)) => {
-            snapshots::cancel(vmm, snapshot).await?;
-            Ok(Effect::Nothing)
-        }
-        (Action::CompleteSnapshot { id, snapshot, report }, Some(vmm)) => {
-            snapshots::complete(context, vmm, &snapshot, *report).await?;
-            Ok(Effect::SnapshotReported(id, snapshot.id))
-        }
-        (Action::ReportSnapshot { id, report }, Some(vmm)) => {
-            tracing::info!(vmm = %vmm.id, snapshot = report.snapshot, news = report.news().as_str_name(), "reported");
-            let snapshot = report.snapshot.clone();
-            snapshots::report(context, *report, REPORT_TIMEOUT).await?;
-            Ok(Effect::SnapshotReported(id, snapshot))
-        }
-        (Action::BeginRestore { restore, .. }, Some(vmm)) => {
-            if !snapshots::begin(context, vmm, restore).await? {
-                let message = format!("the VM of restore {restore} may not run yet");
-                return Err(ApiError::new(Code::NoLeader, message));
-            }
-            vmm.epoch_confirmed.send_replace(true);
-            // Get the first grant soon.
-            context.heartbeat_now.notify_one();
-            Ok(Effect::Nothing)
-        }
-        (Action::RunJob { job }, _) => {
+    match action.clone() {
+        Action::RunJob { job } => {
             runner::run(context, &job).await?;
             Ok(Effect::Reported(job.id, 0))
         }
-        (Action::ReportEnd { id, state, reason }, Some(vmm)) => {
-            let _guard = vmm.reporting.lock().await;
-            let folder = vmm.folder.clone();
-            // A VMM that the cluster has ended needs no lookup, which could delay a cancelled start.
-            let marks = match vmm.cancelled.load(Ordering::SeqCst) {
-                true => None,
-                false => {
-                    within(LOOKUP_TIMEOUT, move || {
-                        (was_forced_off(&folder), has_host_left(&folder))
-                    })
-                    .await
-                }
-            };
-            let (state, reason, host_left) = match marks.unwrap_or_default() {
-                (true, _) => {
-                    let why = ApiError::new(Code::ForcedOff, "the VM was forced off on its host");
-                    (VmState::Stopped, why.into(), false)
-                }
-                (false, host_left) => (state, reason, host_left),
-            };
-            task::store_tracking(context, vmm).await;
-            // Report a crash first: the controllers ignore it once the run has ended.
-            task::report_crash(context, vmm).await?;
-            report_end(context, &id.vm, id.epoch, state, reason, host_left).await?;
-            Ok(Effect::EndReported(id))
-        }
-        (
-            Action::ReportMissing {
-                vm,
-                epoch,
-                state,
-                reason,
-            },
-            _,
-        ) => {
+        Action::ReportMissing {
+            vm,
+            epoch,
+            state,
+            reason,
+        } => {
             close_epoch(context, &vm, epoch).await;
             report_end(context, &vm, epoch, state, reason, false).await?;
             Ok(Effect::Reported(vm, epoch))
         }
-        (
-            Action::Abort {
-                migration,
-                reason,
-                phase,
-            },
-            _,
-        ) => {
+        Action::Abort {
+            migration,
+            reason,
+            phase,
+        } => {
             if phase == drover_proto::v1::MigrationPhase::PostCopy {
                 // Older controllers reject this report, and it would be retried for as long as the target waits.
                 if !task::knows_ended_sources(context) {
@@ -259,6 +87,170 @@ pub(super) async fn execute(
             }
             task::abort(context, migration, reason, phase.into()).await?;
             Ok(Effect::Nothing)
+        }
+        action => match vmm {
+            Some(vmm) => execute_on_vmm(context, vmm, action, kill).await,
+            None => Ok(Effect::Nothing),
+        },
+    }
+}
+
+/// Runs an action that needs a VMM.
+async fn execute_on_vmm(
+    context: &Arc<Context>,
+    vmm: &VmmHandle,
+    action: Action,
+    kill: bool,
+) -> Result<Effect, ApiError> {
+    match action {
+        Action::StartOutgoing { id, request } => {
+            let migration = request.migration.clone();
+            start_outgoing(context, vmm, request).await?;
+            Ok(Effect::OutgoingStarted(id, migration))
+        }
+        Action::Outcome {
+            id,
+            migration,
+            committed,
+        } => {
+            tracing::info!(vmm = %id, migration, committed, "reporting the migration's outcome");
+            report_outcome(context, vmm, migration, committed, kill).await?;
+            Ok(if committed {
+                Effect::CommitDelivered(id)
+            } else {
+                Effect::Nothing
+            })
+        }
+        Action::SwitchToPostCopy { id, migration } => {
+            tracing::info!(vmm = %id, migration, "requesting the switch to post-copy");
+            let request = SwitchToPostCopyRequest {
+                migration: migration.clone(),
+            };
+            call_vmm(vmm.client.clone().switch_to_post_copy(request)).await?;
+            Ok(Effect::SwitchRequested(id, migration))
+        }
+        Action::CommitPostCopy { id, migration } => {
+            tracing::info!(vmm = %id, migration, "committed: the source now sends the remaining pages");
+            // A post-copy source must not be killed: the target still needs its pages.
+            report_outcome(context, vmm, migration, true, false).await?;
+            Ok(Effect::CommitDelivered(id))
+        }
+        Action::Destroy { reason, .. } => {
+            destroy(context, vmm, reason, kill).await?;
+            Ok(Effect::Nothing)
+        }
+        Action::TakeSnapshot { id, snapshot, disks } => {
+            let reported = snapshots::take(context, vmm, &snapshot, &disks).await?;
+            Ok(match reported {
+                true => Effect::SnapshotReported(id, snapshot.id),
+                false => Effect::SnapshotStarted(id, snapshot.id),
+            })
+        }
+        Action::CancelSnapshot { snapshot, .. } => {
+            snapshots::cancel(vmm, snapshot).await?;
+            Ok(Effect::Nothing)
+        }
+        Action::CompleteSnapshot { id, snapshot, report } => {
+            snapshots::complete(context, vmm, &snapshot, *report).await?;
+            Ok(Effect::SnapshotReported(id, snapshot.id))
+        }
+        Action::ReportSnapshot { id, report } => {
+            tracing::info!(vmm = %vmm.id, snapshot = report.snapshot, news = report.news().as_str_name(), "reported");
+            let snapshot = report.snapshot.clone();
+            snapshots::report(context, *report, REPORT_TIMEOUT).await?;
+            Ok(Effect::SnapshotReported(id, snapshot))
+        }
+        Action::BeginRestore { restore, .. } => {
+            if !snapshots::begin(context, vmm, restore).await? {
+                let message = format!("the VM of restore {restore} may not run yet");
+                return Err(ApiError::new(Code::NoLeader, message));
+            }
+            vmm.epoch_confirmed.send_replace(true);
+            // Get the first grant soon.
+            context.heartbeat_now.notify_one();
+            Ok(Effect::Nothing)
+        }
+        Action::ReportEnd { id, state, reason } => {
+            report_vmm_end(context, vmm, state, reason).await?;
+            Ok(Effect::EndReported(id))
+        }
+        action => execute_on_devices(context, vmm, action).await,
+    }
+}
+
+/// Runs an action on a VM's devices, vCPUs or memory.
+async fn execute_on_devices(
+    context: &Arc<Context>,
+    vmm: &VmmHandle,
+    action: Action,
+) -> Result<Effect, ApiError> {
+    match action {
+        Action::Attach { id, revision, device } => {
+            let name = device.name().to_owned();
+            let attached = match device {
+                HotplugDevice::Disk(disk, volume) => {
+                    task::attach_disk(context, vmm, revision, disk, volume).await
+                }
+                HotplugDevice::Nic(nic, network) => {
+                    task::attach_nic(context, vmm, revision, &nic, &network).await
+                }
+            };
+            attach_result(id, name, attached)
+        }
+        Action::RemoveTap { id, tap } => {
+            tracing::info!(vmm = %id, tap, "removing the TAP of a detached NIC");
+            context.networks.remove(&id, &vmm.folder, &tap)?;
+            Ok(Effect::Nothing)
+        }
+        Action::ResizeDisk {
+            id,
+            slot,
+            volume,
+            path,
+        } => {
+            let name = volume.name.clone();
+            let grown = task::resize(context, vmm, slot, volume, path).await;
+            attach_result(id, name, grown)
+        }
+        Action::Detach { id, name, request } => {
+            tracing::info!(vmm = %id, name, ?request, "asking the guest to release a device");
+            let mut client = vmm.client.clone();
+            match request {
+                Detach::Disk(request) => call_vmm(client.detach_disk(request)).await?,
+                Detach::Nic(request) => call_vmm(client.detach_nic(request)).await?,
+            };
+            // Forget earlier attach errors: they do not apply to the next attach.
+            Ok(Effect::Attached(id, name, None))
+        }
+        Action::SetCd { id, revision, image } => {
+            let changed = task::set_cd(context, vmm, revision, &image).await;
+            attach_result(id, cd_change_name(revision), changed)
+        }
+        Action::PressPowerButton { id, request } => {
+            tracing::info!(vmm = %id, request, "pressing the power button");
+            call_vmm(vmm.client.clone().power_button(PowerButtonRequest { request })).await?;
+            Ok(Effect::Nothing)
+        }
+        Action::InjectNmi { id, request } => {
+            tracing::info!(vmm = %id, request, "sending an NMI");
+            call_vmm(vmm.client.clone().inject_nmi(InjectNmiRequest { request })).await?;
+            Ok(Effect::Nothing)
+        }
+        Action::AddVcpus { id, vcpus } => {
+            tracing::info!(vmm = %id, vcpus, "adding vCPUs");
+            call_vmm(vmm.client.clone().add_vcpus(AddVcpusRequest { vcpus })).await?;
+            Ok(Effect::Nothing)
+        }
+        Action::SetMemory { id, request } => {
+            let target_mib = request.target_mib;
+            tracing::info!(vmm = %id, target_mib, "setting the guest's memory target");
+            call_vmm(vmm.client.clone().set_memory(request)).await?;
+            Ok(Effect::Nothing)
+        }
+        Action::ReportDevices { id, devices } => {
+            let _guard = vmm.reporting.lock().await;
+            task::report_devices(context, vmm, devices.clone()).await?;
+            Ok(Effect::DevicesReported(id, devices))
         }
         _ => Ok(Effect::Nothing),
     }
@@ -378,6 +370,38 @@ async fn close_epoch(context: &Arc<Context>, vm: &str, epoch: u64) {
     });
     // After a timeout the write continues.
     let _ = timeout(DATA_FOLDER_TIMEOUT, stored).await;
+}
+
+/// Reports the end of a VMM's run. The marker files in its folder can override `state` and `reason`.
+async fn report_vmm_end(
+    context: &Arc<Context>,
+    vmm: &VmmHandle,
+    state: VmState,
+    reason: Reason,
+) -> Result<(), ApiError> {
+    let _guard = vmm.reporting.lock().await;
+    let folder = vmm.folder.clone();
+    // A VMM that the cluster has ended needs no lookup, which could delay a cancelled start.
+    let marks = match vmm.cancelled.load(Ordering::SeqCst) {
+        true => None,
+        false => {
+            within(LOOKUP_TIMEOUT, move || {
+                (was_forced_off(&folder), has_host_left(&folder))
+            })
+            .await
+        }
+    };
+    let (state, reason, host_left) = match marks.unwrap_or_default() {
+        (true, _) => {
+            let why = ApiError::new(Code::ForcedOff, "the VM was forced off on its host");
+            (VmState::Stopped, why.into(), false)
+        }
+        (false, host_left) => (state, reason, host_left),
+    };
+    task::store_tracking(context, vmm).await;
+    // Report a crash first: the controllers ignore it once the run has ended.
+    task::report_crash(context, vmm).await?;
+    report_end(context, &vmm.id.vm, vmm.id.epoch, state, reason, host_left).await
 }
 
 async fn report_end(

@@ -6,7 +6,7 @@
 use drover_proto::v1::{SetBandwidthRequest, VmDesired, VmRole, VmmInfo};
 use tokio::time::sleep;
 
-use super::REPORT_RETRY_INTERVAL;
+use super::reporting::REPORT_RETRY_INTERVAL;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
 /// The desired bandwidth limit of the VMM's outgoing migration.

@@ -6,7 +6,8 @@ use drover_proto::ApiError;
 use drover_proto::v1::ReportVmRequest;
 use tokio::time::sleep;
 
-use super::{knows_guest_crashes, report_vm};
+use super::levels::knows_guest_crashes;
+use super::reporting::report_vm;
 use crate::context::Context;
 use crate::vmm::handle::{VmmHandle, wait_for_info};
 

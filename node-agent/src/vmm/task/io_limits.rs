@@ -7,7 +7,7 @@ use drover_proto::v1::{IoLimits, SlotLimit, SlotLimits, VmDesired, VmSpec};
 use drover_proto::{ApiError, slots};
 use tokio::time::sleep;
 
-use super::REPORT_RETRY_INTERVAL;
+use super::reporting::REPORT_RETRY_INTERVAL;
 use crate::reconcile::with_slots;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 

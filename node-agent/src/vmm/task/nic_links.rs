@@ -9,7 +9,7 @@ use drover_proto::ApiError;
 use drover_proto::v1::{NicLink, NicLinks, VmDesired, VmNic};
 use tokio::time::sleep;
 
-use super::REPORT_RETRY_INTERVAL;
+use super::reporting::REPORT_RETRY_INTERVAL;
 use crate::network::desired_for;
 use crate::vmm::handle::{VmmHandle, call_vmm};
 
