@@ -275,14 +275,19 @@ fn send(folder: &Path, socket: &str, message: &[u8], descriptors: Vec<OwnedFd>) 
 /// Passes a disk's file, for the call that names `path`.
 ///
 /// # Errors
-/// `internal`: the file cannot be opened, or the VMM does not accept it.
+/// `disk_unusable`: the file cannot be opened. `internal`: the VMM does not accept it.
 pub async fn pass_file(folder: &Path, path: &str, read_only: bool) -> Result<(), ApiError> {
-    let file = path.to_owned();
-    let open = move || {
-        let opened = File::options().read(true).write(!read_only).open(file)?;
-        Ok(vec![opened.into()])
-    };
-    pass(folder, Kind::File, path, open).await
+    if !is_sandboxed(folder) {
+        return Ok(());
+    }
+    let opened = tokio::fs::File::options()
+        .read(true)
+        .write(!read_only)
+        .open(path)
+        .await;
+    let unusable = |error| ApiError::new(Code::DiskUnusable, failed(path, &error).message);
+    let file = opened.map_err(unusable)?.into_std().await;
+    pass(folder, Kind::File, path, move || Ok(vec![file.into()])).await
 }
 
 /// Connects to an NBD export and passes the connection, for the disk with this URI.
@@ -444,6 +449,17 @@ mod tests {
             let sandbox = Sandbox::new(mode, None, Ok(Cgroups::broken()));
             assert_eq!(sandbox.groups(&id, 64).is_ok(), starts, "{mode:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn disk_is_unusable_only_if_its_file_cannot_be_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join(SOCKET)).unwrap();
+        let disk = dir.path().join("disk");
+        let pass = || pass_file(dir.path(), disk.to_str().unwrap(), false);
+        assert_eq!(pass().await.unwrap_err().code, Code::DiskUnusable);
+        File::create(&disk).unwrap();
+        assert_eq!(pass().await.unwrap_err().code, Code::Internal);
     }
 
     #[tokio::test]
