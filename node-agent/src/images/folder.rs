@@ -399,6 +399,36 @@ mod tests {
     }
 
     #[test]
+    fn failed_scan_is_repeated_unless_the_folder_is_missing() {
+        let data = tempfile::tempdir().unwrap();
+        let dir = data.path().join("folder");
+        let mut found = images(&dir, data.path());
+        found.scan().unwrap_err();
+        assert!(found.is_settled());
+        fs::write(&dir, "not a folder").unwrap();
+        found.scan().unwrap_err();
+        assert!(!found.is_settled());
+        fs::remove_file(&dir).unwrap();
+        fs::create_dir(&dir).unwrap();
+        found.scan().unwrap();
+        assert!(found.is_settled());
+    }
+
+    #[test]
+    fn scan_is_repeated_if_the_hashing_thread_did_not_start() {
+        let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let file = fs::File::create(dir.path().join("large.raw")).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, &[0x55, 0xaa], 0x1fe).unwrap();
+        file.set_len(HASHED_AT_ONCE + 1).unwrap();
+        let mut found = images(dir.path(), data.path());
+        found.scan().unwrap();
+        found.hashing = None;
+        assert!(!found.is_settled());
+        found.scan().unwrap();
+        assert!(found.hashing.is_some());
+    }
+
+    #[test]
     fn large_image_is_listed_immediately_and_its_digest_is_cached() {
         let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let path = dir.path().join("large.raw");

@@ -85,14 +85,19 @@ pub fn run(order: &str) -> anyhow::Result<()> {
     let lock = try_lock(&folder).with_context(|| folder.display().to_string())?;
     // Held until the process has exited, so that no other keeper starts while this one can still send.
     std::mem::forget(lock.context("another keeper is running")?);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        // Keep a blocking thread alive: tokio panics if it has none and the host cannot create one.
-        .thread_keep_alive(2 * RECHECK_INTERVAL)
-        .enable_all()
-        .build()?;
+    let runtime = runtime(RECHECK_INTERVAL)?;
     let outcome = runtime.block_on(serve(order, folder));
     runtime.shutdown_background();
     outcome
+}
+
+/// A runtime that keeps a blocking thread alive if it is used once per `use_interval`. Tokio panics if it has no such thread
+/// and the host cannot create one.
+fn runtime(use_interval: Duration) -> io::Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_current_thread()
+        .thread_keep_alive(2 * use_interval)
+        .enable_all()
+        .build()
 }
 
 async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
@@ -162,5 +167,26 @@ async fn watch_files(folder: PathBuf, lock_inode: u64) {
             return;
         }
         change.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+    use std::time::Instant;
+
+    use super::*;
+
+    #[test]
+    fn idle_blocking_thread_exits_after_twice_the_configured_interval() {
+        thread_local!(static ALIVE: Cell<Option<Sender<()>>> = const { Cell::new(None) });
+        let interval = Duration::from_millis(100);
+        let (runtime, (alive, ended), began) = (runtime(interval).unwrap(), channel(), Instant::now());
+        runtime.spawn_blocking(move || ALIVE.set(Some(alive)));
+        // With Tokio's default, the thread would end after 10 s whatever the interval is.
+        let waited = ended.recv_timeout(Duration::from_secs(9));
+        assert_eq!(waited, Err(RecvTimeoutError::Disconnected));
+        assert!(began.elapsed() >= 2 * interval);
     }
 }
