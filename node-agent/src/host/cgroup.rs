@@ -125,8 +125,8 @@ fn make(folder: &Path) -> io::Result<()> {
 }
 
 impl Hierarchy {
-    /// Creates the parent group, enables its controllers and removes empty groups of earlier agents.
-    fn prepare(&self, agent: &str) -> io::Result<()> {
+    /// Creates the group `name`, and its parent with the controllers enabled.
+    fn create(&self, name: &str) -> io::Result<PathBuf> {
         let pass_on = |folder: &Path| {
             if !self.passes_on {
                 return Ok(());
@@ -134,26 +134,25 @@ impl Hierarchy {
             fs::write(folder.join("cgroup.subtree_control"), "+memory +pids")
         };
         pass_on(self.parent.parent().unwrap_or(&self.parent))?;
-        make(&self.parent)?;
-        // The parent may exist but belong to another user.
-        let probe = self.parent.join(format!("{agent}.probe"));
-        make(&probe)?;
-        fs::remove_dir(&probe)?;
+        let folder = self.parent.join(name);
+        // The agents of one machine share the parent, and it may be removed whenever it is empty.
+        let create = || make(&self.parent).and_then(|()| make(&folder));
+        create().or_else(|_| create())?;
         pass_on(&self.parent)?;
-        for entry in fs::read_dir(&self.parent)?.flatten() {
-            let name = entry.file_name();
-            let rest = name.to_str().and_then(|name| name.strip_prefix(agent));
-            if rest.is_some_and(|rest| rest.starts_with('.')) {
-                // The kernel refuses to remove a group in use.
-                let _ = fs::remove_dir(entry.path());
-            }
-        }
-        Ok(())
+        Ok(folder)
+    }
+
+    /// Removes the empty groups of `agent`. Returns whether none of its groups is left.
+    fn remove_empty(&self, agent: &str) -> bool {
+        let prefix = format!("{agent}.");
+        let groups = fs::read_dir(&self.parent).into_iter().flatten().flatten();
+        let own = groups.filter(|group| group.file_name().to_string_lossy().starts_with(&prefix));
+        // The kernel refuses to remove a group in use.
+        own.filter(|group| fs::remove_dir(group.path()).is_err()).count() == 0
     }
 
     fn group(&self, name: &str, guest_mib: u64) -> io::Result<File> {
-        let folder = self.parent.join(name);
-        make(&folder)?;
+        let folder = self.create(name)?;
         let limits = [(self.memory, memory_max(guest_mib)), (self.threads, THREADS_MAX)];
         for (file, value) in limits {
             if let Some(file) = file {
@@ -202,8 +201,10 @@ impl Cgroups {
             hierarchies: plan(mount, unified, &own)?,
         };
         for hierarchy in &found.hierarchies {
-            let prepared = hierarchy.prepare(&found.agent);
-            prepared.map_err(|error| format!("{}: {error}", hierarchy.parent.display()))?;
+            // The parent may exist but belong to another user.
+            let probe = hierarchy.create(&format!("{}.probe", found.agent));
+            hierarchy.remove_empty(&found.agent);
+            probe.map_err(|error| format!("{}: {error}", hierarchy.parent.display()))?;
         }
         Ok(found)
     }
@@ -240,6 +241,15 @@ impl Cgroups {
         Ok(CgroupFiles(groups.collect::<Result<_, _>>()?))
     }
 
+    /// Removes the empty groups of an agent that has ended, and their parents if unused. Returns whether none of its groups is left.
+    pub fn remove_all(&self) -> bool {
+        self.hierarchies.iter().all(|hierarchy| {
+            let is_clean = hierarchy.remove_empty(&self.agent);
+            let _ = fs::remove_dir(&hierarchy.parent);
+            is_clean
+        })
+    }
+
     /// Removes the groups of a VMM that has exited.
     pub fn remove(&self, id: &VmmId) {
         for hierarchy in &self.hierarchies {
@@ -259,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_below_the_agents_in_v1_and_beside_it_in_v2() {
+    fn plan_selects_the_parent_cgroup_for_v1_and_v2() {
         let mount = Path::new("/m");
         let parents = |unified, own| {
             let planned = plan(mount, unified, own)?;
@@ -282,6 +292,21 @@ mod tests {
         );
         let plain = "0::/system.slice/drover-agent.service\n";
         assert!(parents(true, plain).unwrap_err().contains("Delegate=yes"));
+    }
+
+    #[test]
+    fn parent_is_removed_with_its_last_group_and_created_again() {
+        let (mount, mut groups) = (tempfile::tempdir().unwrap(), Cgroups::broken());
+        groups.hierarchies[0].parent = mount.path().join(GROUP);
+        let hierarchy = &groups.hierarchies[0];
+        let own = hierarchy
+            .create(&groups.name_of(&VmmId::start("vm1", 1)))
+            .unwrap();
+        let foreign = hierarchy.create("11111111.vm1").unwrap();
+        assert!(groups.remove_all() && !own.exists());
+        fs::remove_dir(foreign).unwrap();
+        assert!(groups.remove_all() && !hierarchy.parent.exists());
+        assert!(hierarchy.create("11111111.vm2").unwrap().exists());
     }
 
     #[test]

@@ -240,6 +240,7 @@ fn passes(name: &str, test: fn() -> Boxed) -> bool {
     } else {
         catch_unwind(AssertUnwindSafe(run)).is_ok()
     };
+    world::remove_cgroups();
     println!("test {name} ... {}", if passed { "ok" } else { "FAILED" });
     passed
 }

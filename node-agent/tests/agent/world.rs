@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
+use drover_node_agent::host::cgroup::Cgroups;
 use drover_node_agent::network::config::NetworksConfig;
 use drover_node_agent::sandbox::SandboxMode;
 use drover_node_agent::{Agent, Config};
@@ -26,6 +29,9 @@ use crate::fake_vmm::{CAGE, IS_VMM};
 
 /// The capabilities of KVM that the agent is given. The fake VMM needs no KVM.
 pub const KVM_CAPS: [&str; 2] = ["irqchip", "user_memory"];
+
+/// The control groups of the current test's sandboxed agents.
+static CGROUPS: Mutex<Vec<Cgroups>> = Mutex::new(Vec::new());
 
 pub struct World {
     pub dir: TempDir,
@@ -104,6 +110,10 @@ impl World {
     pub fn cage(&mut self, environment: &str) {
         install_vmm(&self.config.vmm, environment);
         self.config.sandbox = SandboxMode::BestEffort;
+        CGROUPS
+            .lock()
+            .unwrap()
+            .extend(Cgroups::find(&self.config.data_dir));
     }
 
     /// Starts the agent, after a previous one has released its folder.
@@ -212,6 +222,17 @@ impl World {
         tokio::time::timeout(PATIENCE, there)
             .await
             .unwrap_or_else(|_| panic!("{} does not come", path.display()));
+    }
+}
+
+/// Removes the control groups of a test whose runtime has ended. Its VMMs die with the runtime's threads.
+pub fn remove_cgroups() {
+    let began = Instant::now();
+    for groups in CGROUPS.lock().unwrap().drain(..) {
+        while !groups.remove_all() {
+            assert!(began.elapsed() < PATIENCE, "a VMM is left in {groups:?}");
+            std::thread::sleep(Duration::from_millis(5));
+        }
     }
 }
 
