@@ -1,6 +1,6 @@
 //! The lines that the guest writes to its console, and how to read them back.
 //!
-//! Every line starts with `probe `. Fields are `name=value`; later versions may append fields, so read them by name.
+//! Every line starts with `probe `. Fields are `name=value`; later versions may add fields, so read them by name.
 
 use core::fmt;
 
@@ -232,8 +232,7 @@ impl fmt::Display for Second {
         } = self;
         write!(
             f,
-            "probe t={t_s} ticks={ticks} gap_us={gap_us} max_gap_us={max_gap_us} written={written} verified={verified} \
-             lost={lost} back={back}"
+            "probe t={t_s} ticks={ticks} gap_us={gap_us} max_gap_us={max_gap_us} written={written} verified={verified}"
         )?;
         if let Some(DiskSecond {
             sequence,
@@ -307,7 +306,8 @@ impl fmt::Display for Second {
                 " vsock_open={open} vsock_echoed={echoed} vsock_refused={refused}"
             )?;
         }
-        Ok(())
+        // These required fields come last, so that a truncated line does not parse as a report without devices.
+        write!(f, " lost={lost} back={back}")
     }
 }
 
@@ -496,7 +496,7 @@ mod tests {
         };
         let line = second.to_string();
         assert!(
-            line.ends_with(" back=0 disk_seq=80 disk_lost=0 disk_irqs=33"),
+            line.ends_with(" disk_seq=80 disk_lost=0 disk_irqs=33 lost=0 back=0"),
             "{line}"
         );
         assert_eq!(Second::parse(&line), Some(second));
@@ -525,7 +525,7 @@ mod tests {
         };
         let line = second.to_string();
         assert!(
-            line.ends_with(" back=0 net_rx=12 net_answered=10 net_irqs=9"),
+            line.ends_with(" net_rx=12 net_answered=10 net_irqs=9 lost=0 back=0"),
             "{line}"
         );
         assert_eq!(Second::parse(&line), Some(second));
@@ -544,7 +544,9 @@ mod tests {
         };
         let line = second.to_string();
         assert!(
-            line.ends_with(" back=0 balloon=256 balloon_target=512 balloon_reported=1024 balloon_lost=0"),
+            line.ends_with(
+                " balloon=256 balloon_target=512 balloon_reported=1024 balloon_lost=0 lost=0 back=0"
+            ),
             "{line}"
         );
         assert_eq!(Second::parse(&line), Some(second));
@@ -562,7 +564,7 @@ mod tests {
         };
         let line = second.to_string();
         assert!(
-            line.ends_with(" back=0 console_lines=12 console_unsaid=0 console_typed=340"),
+            line.ends_with(" console_lines=12 console_unsaid=0 console_typed=340 lost=0 back=0"),
             "{line}"
         );
         assert_eq!(Second::parse(&line), Some(second));
@@ -580,7 +582,7 @@ mod tests {
         };
         let line = second.to_string();
         assert!(
-            line.ends_with(" back=0 vsock_open=2 vsock_echoed=4096 vsock_refused=1"),
+            line.ends_with(" vsock_open=2 vsock_echoed=4096 vsock_refused=1 lost=0 back=0"),
             "{line}"
         );
         assert_eq!(Second::parse(&line), Some(second));
@@ -604,7 +606,7 @@ mod tests {
             ..Second::default()
         };
         let line = second.to_string();
-        let expected = " back=0 disk_reads=70 disk_writes=30 disk_lost=1 disk_us=5 net_frames=2 net_bytes=3028 net_damaged=0 net_us=6";
+        let expected = " disk_reads=70 disk_writes=30 disk_lost=1 disk_us=5 net_frames=2 net_bytes=3028 net_damaged=0 net_us=6 lost=0 back=0";
         assert!(line.ends_with(expected), "{line}");
         assert_eq!(Second::parse(&line), Some(second));
     }
@@ -619,6 +621,18 @@ mod tests {
             "probe t=x ticks=1 gap_us=1 max_gap_us=1",
         ] {
             assert_eq!(Second::parse(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_report_with_a_disk_is_rejected_wherever_it_is_truncated() {
+        let second = Second {
+            disk: Some(DiskSecond::default()),
+            ..Second::default()
+        };
+        let line = second.to_string();
+        for end in 0..line.len() {
+            assert_eq!(Second::parse(&line[..end]), None, "{}", &line[..end]);
         }
     }
 
