@@ -40,14 +40,14 @@ pub(super) trait Backend: fmt::Debug + Send + Sync {
     fn file(&self, _for_writing: bool) -> io::Result<Option<&File>> {
         Ok(None)
     }
-    /// Whether [`Self::before_write`] would sync.
-    fn must_sync_before(&self, _len: u64) -> bool {
-        false
-    }
     /// Called before each write; waits while too much of the earlier ones is only in the host's memory. Fails if it
     /// would use the storage's reserve.
     fn before_write(&self, _at: u64, _len: u64) -> io::Result<()> {
         Ok(())
+    }
+    /// [`Self::before_write`] that never syncs. False: the write needs a sync first, and must not begin.
+    fn try_before_write(&self, _at: u64, _len: u64) -> io::Result<bool> {
+        Ok(true)
     }
     /// See `Disk::choose_io_path`. Returns the path's name.
     fn choose_io_path(&self, _mode: IoMode, _queues: usize) -> &'static str {

@@ -8,7 +8,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use crate::memory::backing::PAGE;
+use super::reserve::page_bytes;
 
 /// The limit of all disks together, bytes: a quarter of the smallest overhead that an agent allows a VMM.
 pub const DIRTY_BYTES_MAX: u64 = 64 << 20;
@@ -37,9 +37,12 @@ impl DirtyLimit {
         }
     }
 
-    /// Whether a write of `len` bytes at any offset may exceed the share.
-    pub fn may_exceed(&self, len: u64) -> bool {
-        self.exceeds(self.written.load(Ordering::SeqCst) + len + 2 * PAGE)
+    /// Counts a write of `len` bytes at `at` unless it would exceed the share. Returns whether it was counted.
+    pub fn try_count(&self, at: u64, len: u64) -> bool {
+        let add = |written: u64| Some(written + page_bytes(at, len)).filter(|&end| !self.exceeds(end));
+        self.written
+            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, add)
+            .is_ok()
     }
 
     fn exceeds(&self, written: u64) -> bool {
@@ -49,7 +52,7 @@ impl DirtyLimit {
 
     /// Called before `len` bytes are written at `at`; calls `sync` if they would exceed the share.
     pub fn before_write(&self, at: u64, len: u64, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let bytes = (at % PAGE + len).next_multiple_of(PAGE);
+        let bytes = page_bytes(at, len);
         let end = self.written.fetch_add(bytes, Ordering::SeqCst) + bytes;
         if !self.exceeds(end) {
             return Ok(());
@@ -82,6 +85,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+    use crate::memory::backing::PAGE;
 
     #[test]
     fn small_writes_to_many_disks_stay_below_the_limit_together() {

@@ -189,11 +189,6 @@ impl Disk {
         self.pause_notice.is_given() || self.unflushed_limit.is_enabled()
     }
 
-    /// Whether a write of `len` bytes would first wait for a sync.
-    pub(crate) fn must_sync_before(&self, len: u64) -> bool {
-        self.backend.must_sync_before(len)
-    }
-
     /// Begins a submitter's write. `None`: it might have to wait, so a thread has to do it.
     pub(crate) fn try_begin_write(&self, at: u64, len: u64) -> Option<WriteInFlight<'_>> {
         let may_wait = self.held_requests.is_frozen()
@@ -466,6 +461,23 @@ impl Disk {
         };
         self.backend.before_write(at, len)?;
         self.change(at, len, || Ok(Some(write(file))))
+    }
+
+    /// [`Self::write_to_file`] that postpones the write if it would have to sync first.
+    pub(crate) fn try_write_to_file<T, E>(
+        &self,
+        at: u64,
+        len: u64,
+        write: impl FnOnce(&File) -> T,
+    ) -> Result<Option<T>, RequestError<E>> {
+        self.check_writable()?;
+        let Some(file) = self.backend.file(false)? else {
+            return Ok(None);
+        };
+        if !self.backend.try_before_write(at, len)? {
+            return Err(RequestError::Postponed);
+        }
+        Ok(self.change(at, len, || Ok(Some(write(file))))?)
     }
 
     /// Flushes everything written so far to the storage.

@@ -224,12 +224,11 @@ impl Backend for FileDisk {
         self.aligned().write_at(data, at)
     }
 
-    fn must_sync_before(&self, len: u64) -> bool {
-        !self.is_direct()
-            && self
-                .dirty_limit
-                .as_ref()
-                .is_some_and(|limit| limit.may_exceed(len))
+    fn try_before_write(&self, at: u64, len: u64) -> io::Result<bool> {
+        self.check_reserve(at, len)?;
+        let limit = self.dirty_limit.as_ref().filter(|_| !self.is_direct());
+        Ok(self.fence.as_ref().is_none_or(Fence::is_synced)
+            && limit.is_none_or(|limit| limit.try_count(at, len)))
     }
 
     fn before_write(&self, at: u64, len: u64) -> io::Result<()> {

@@ -9,7 +9,7 @@ pub(crate) enum RequestError<E = Infallible> {
     Device(E),
     /// The disk reported an error.
     Io(io::Error),
-    /// The VM is being paused while the request is held, or its lease has ended.
+    /// The VM is being paused while the request is held, its lease has ended, or a worker leaves the request to a thread.
     Postponed,
 }
 

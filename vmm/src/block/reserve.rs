@@ -33,7 +33,8 @@ pub fn is_refusal(error: &io::Error) -> bool {
     error.get_ref().is_some_and(|inner| inner.is::<OnlyReserveLeft>())
 }
 
-fn page_bytes(at: u64, len: u64) -> u64 {
+/// The size of the pages that a write of `len` bytes at `at` touches.
+pub(super) fn page_bytes(at: u64, len: u64) -> u64 {
     (at % PAGE + len).next_multiple_of(PAGE)
 }
 

@@ -66,7 +66,7 @@ impl Memory {
 
     /// As [`Self::make_missing`]. A further call adds its pages.
     pub fn make_runs_missing(&self, uffd: &Uffd, runs: &[codec::Run]) -> Result<(), ApiError> {
-        let caught = if self.catches_missing.load(Ordering::SeqCst) {
+        let caught = if self.catches_missing() {
             Ok(())
         } else {
             self.catch_missing(uffd)
@@ -77,6 +77,11 @@ impl Memory {
             let _ = self.stop_catching_missing(uffd);
         }
         made
+    }
+
+    /// Whether an access to a hole waits for its page.
+    pub(crate) fn catches_missing(&self) -> bool {
+        self.catches_missing.load(Ordering::SeqCst)
     }
 
     /// From now on an access to a hole waits for its page, and khugepaged fills none.

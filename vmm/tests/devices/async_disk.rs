@@ -1,6 +1,7 @@
 //! Disks with their worker threads and many requests in flight, by io_uring and by threads.
 
 use std::fs::{File, TryLockError};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
@@ -137,6 +138,16 @@ impl Guest {
         }
     }
 
+    /// Makes the first page of slot 0's buffer missing, as in a post-copy. Also returns the page's number.
+    fn make_first_buffer_missing(&self) -> (Uffd, u64) {
+        let (uffd, page) = (Uffd::open().unwrap(), buffer(0) / 4096);
+        // Fills all other holes.
+        self.rig.write(0, &self.rig.read(0, buffer(1) as usize));
+        self.rig.memory.zero_pages(page, 1).unwrap();
+        self.rig.memory.catch_missing(&uffd).unwrap();
+        (uffd, page)
+    }
+
     fn stored(&self, at: u64, len: usize) -> Vec<u8> {
         let mut data = vec![0; len];
         self.disk.read_at(&mut data, at).unwrap();
@@ -264,11 +275,7 @@ fn end_the_lease_during_a_page_fault(mode: IoMode) {
         return;
     };
     guest.disk.write_at(&[7; 4096], 0).unwrap();
-    let (uffd, memory, page) = (Uffd::open().unwrap(), guest.rig.memory.clone(), buffer(0) / 4096);
-    // Fills all other holes.
-    guest.rig.write(0, &guest.rig.read(0, buffer(1) as usize));
-    memory.zero_pages(page, 1).unwrap();
-    memory.catch_missing(&uffd).unwrap();
+    let ((uffd, page), memory) = (guest.make_first_buffer_missing(), guest.rig.memory.clone());
     guest.offer(0, OUT, 0, &[(0, 4096)]);
     let mut faults = Vec::new();
     uffd.faults(PATIENCE, &mut faults).unwrap();
@@ -281,6 +288,78 @@ fn end_the_lease_during_a_page_fault(mode: IoMode) {
     guest.rig.gate.open(u64::MAX).unwrap();
     guest.expect(0..1, OK);
     assert_eq!(guest.stored(0, 4096), [0; 4096]);
+}
+
+/// A request for the first 4 KiB of the disk, with the buffer of `slot`.
+fn first_block(rig: &Rig, slot: u16, kind: u32) -> Chain {
+    let (at, part) = (DATA + 32 * u64::from(slot), |gpa, len| Buffer { gpa, len });
+    rig.write(at, &header(kind, 0));
+    let mut readable = vec![part(at, 16), part(buffer(slot), 4096), part(at + 16, 1)];
+    let writable = readable.split_off(if kind == IN { 1 } else { 2 });
+    Chain {
+        heads: vec![(slot, 1)],
+        readable,
+        writable,
+    }
+}
+
+#[test]
+fn pages_are_touched_only_in_a_post_copy_or_in_a_batch_with_a_write() {
+    for (kinds, is_post_copy, pages) in [([IN, IN], false, 0), ([IN, IN], true, 2), ([IN, OUT], false, 2)] {
+        let Some((storage, guest)) = Guest::on_flaky(IoMode::IoUring) else {
+            return;
+        };
+        let (rig, disk) = (&guest.rig, open(&storage.file(), IoMode::IoUring));
+        disk.write_at(&[7; 4096], 0).unwrap();
+        let blk = Blk::new(disk, 1);
+        let mut pipeline = blk.pipeline(rig.memory.mapped(), &rig.gate).unwrap();
+        for (slot, kind) in (0..).zip(kinds) {
+            let (features, chain) = (blk.features(), first_block(rig, slot, kind));
+            pipeline
+                .add(Request {
+                    queue: 0,
+                    features,
+                    chain,
+                })
+                .unwrap();
+        }
+        let allocated = || rig.memory.file().metadata().unwrap().blocks() / 8;
+        let (before, permit) = (allocated(), rig.gate.begin().unwrap());
+        // Without a lease nothing reaches the kernel, so only the pipeline can allocate the pages.
+        rig.gate.open(1).unwrap();
+        pipeline.set_post_copy(is_post_copy);
+        pipeline.submit(&permit);
+        assert_eq!(allocated() - before, pages, "{kinds:?}, {is_post_copy}");
+    }
+}
+
+#[test]
+fn a_worker_does_not_sync_if_the_dirty_limit_is_reached_during_its_request() {
+    if !require(&[Capability::Userfaultfd]) {
+        return;
+    }
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(BYTES as u64).unwrap();
+    let guest = Guest::new(open(file.path(), IoMode::Threads));
+    guest.disk.write_at(&vec![7; BYTES], 0).unwrap();
+    let (rig, blk) = (&guest.rig, Blk::new(guest.disk.clone(), 1));
+    let chain = first_block(rig, 0, OUT);
+    let (uffd, page) = guest.make_first_buffer_missing();
+    std::thread::scope(|scope| {
+        let is_postponed = scope.spawn(|| {
+            let permit = rig.gate.begin().unwrap();
+            permit.set_leads(true);
+            blk.serve(0, &chain, rig.memory.mapped(), blk.features(), &permit)
+                .unwrap();
+            permit.take_postponed()
+        });
+        uffd.faults(PATIENCE, &mut Vec::new()).unwrap();
+        // They reduce the first disk's share of 64 MiB to less than it has written.
+        let _other_disks = [(); 16].map(|()| open(file.path(), IoMode::Threads));
+        rig.memory.place(&uffd, page, None, 1).unwrap();
+        assert!(is_postponed.join().unwrap());
+    });
+    assert_eq!(guest.stored(0, 4096), [7; 4096]);
 }
 
 /// Holds each change until it is told to go on, as a snapshot's copy does on slow storage.

@@ -37,6 +37,8 @@ pub trait Pipeline {
     fn is_worth_polling(&self) -> bool;
     /// Prepares a request, or returns it if it needs a thread that may wait.
     fn add(&mut self, request: Request) -> Result<(), Request>;
+    /// Sets whether pages of the guest's memory may still be on another host. Until the first call, they may.
+    fn set_post_copy(&mut self, _is_active: bool) {}
     /// Starts the prepared requests, if `permit` still allows that.
     fn submit(&mut self, permit: &IoPermit<'_>);
     /// The lease has ended: withdraws the requests that have not reached the storage.

@@ -279,6 +279,7 @@ impl<'a> Worker<'a, '_> {
             }
         }
         if let Some(pipeline) = &mut self.pipeline {
+            pipeline.set_post_copy(self.device.memory().catches_missing());
             pipeline.submit(permit);
         }
         // Otherwise the first queue would get all room in a full pipeline.

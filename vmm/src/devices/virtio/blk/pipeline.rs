@@ -50,6 +50,7 @@ pub(super) struct DiskPipeline<'a> {
     withheld: Vec<usize>,
     /// Present while it has more in flight than it would accept before a pause.
     deep: Option<DeepPipeline<'a>>,
+    is_post_copy: bool,
 }
 
 impl<'a> DiskPipeline<'a> {
@@ -66,6 +67,7 @@ impl<'a> DiskPipeline<'a> {
             prepared: Vec::new(),
             withheld: Vec::new(),
             deep: None,
+            is_post_copy: true,
         })
     }
 
@@ -158,13 +160,22 @@ impl Pipeline for DiskPipeline<'_> {
         Ok(())
     }
 
+    fn set_post_copy(&mut self, is_active: bool) {
+        self.is_post_copy = is_active;
+    }
+
     fn submit(&mut self, permit: &IoPermit<'_>) {
         if self.prepared.is_empty() {
             return;
         }
-        self.prepared
-            .iter()
-            .for_each(|transfer| transfer.buffers.await_pages());
+        // No page fault may delay a write after the lease check, neither its own nor that of an earlier read in its batch.
+        // Outside a post-copy, a page may be swapped out.
+        let writes = |transfer: &Transfer| transfer.direction == Direction::Write;
+        if self.is_post_copy || self.prepared.iter().any(writes) {
+            self.prepared
+                .iter()
+                .for_each(|transfer| transfer.buffers.await_pages());
+        }
         // That may have taken long: a page may have come from another host.
         if permit.may_continue() {
             self.submitter.submit(&mut self.prepared);

@@ -93,8 +93,7 @@ pub fn serve(
         mut writable,
         room,
     } = Parsed::new(chain, memory)?;
-    let is_slow = matches!(kind, FLUSH | DISCARD | WRITE_ZEROES)
-        || (kind == OUT && (!driver_flushes || disk.must_sync_before(readable.left())));
+    let is_slow = matches!(kind, FLUSH | DISCARD | WRITE_ZEROES) || (kind == OUT && !driver_flushes);
     let done = match kind {
         _ if is_slow && permit.leads() => Err(Failure::Postponed),
         IN => {
@@ -111,7 +110,7 @@ pub fn serve(
             let part = |at, bytes| {
                 // A repeated part reads its buffers from its beginning.
                 let written = disk.execute(permit, || {
-                    write(disk, at, &mut rest.clone(), bytes, driver_flushes)
+                    write(disk, at, &mut rest.clone(), bytes, driver_flushes, permit)
                 });
                 rest.skip(bytes);
                 written
@@ -256,12 +255,18 @@ fn write(
     from: &mut Cursor<'_>,
     bytes: u64,
     driver_flushes: bool,
+    permit: &IoPermit<'_>,
 ) -> Result<(), Failure> {
     let is_aligned = direct::is_aligned(at, from, bytes, disk.alignment())?;
     // The disk checks the lease last, so the write itself must not wait for a page.
     direct::await_pages(from, bytes)?;
     let copy = |file: &_| direct::copy(file, at, from, bytes, Direction::Write);
-    if is_aligned && let Some(copied) = disk.write_to_file(at, bytes, copy)? {
+    let copied = match is_aligned {
+        true if permit.leads() => disk.try_write_to_file::<_, Rejection>(at, bytes, copy)?,
+        true => disk.write_to_file(at, bytes, copy)?,
+        false => None,
+    };
+    if let Some(copied) = copied {
         copied?;
     } else {
         copy_in_chunks(at, bytes, |chunk, at| {
