@@ -130,7 +130,7 @@ pub struct Vm {
     /// While the memory is read-only: the MSRs to set on each vCPU once it may be written.
     adopted_msrs: Mutex<Option<Vec<Vec<kvm_msr_entry>>>>,
     /// The vCPUs and the interrupt controllers as KVM has created them, for [`Vm::reset`].
-    created: (Vec<SavedVcpu>, SavedIrqchip),
+    created: (reset::CreatedVcpus, SavedIrqchip),
 }
 
 fn start_failed(what: &str, error: impl std::fmt::Display) -> ApiError {
@@ -234,8 +234,10 @@ impl Vm {
             shape.has_firmware.then(chipset).transpose()?,
         ));
         devices.manager.set_device_model(shape.device_model);
-        let as_created = |cell: &Arc<VcpuCell>| state::save(&cell.fd(), &caps, &msr_indices, &[]);
-        let created_vcpus = cells.iter().map(as_created).collect::<Result<_, _>>()?;
+        let mut created_vcpus = reset::CreatedVcpus::default();
+        for cell in &cells {
+            created_vcpus.add(&cell.fd(), &caps, &msr_indices)?;
+        }
         let vm = Self {
             created: (created_vcpus, irqchip::save(&fd)?),
             io,
@@ -332,8 +334,8 @@ impl Vm {
     /// clocks and the generation ID stay.
     pub(crate) fn reset(&self) -> Result<(), ApiError> {
         let (vcpus, irqchip) = &self.created;
-        for (cell, created) in self.cells.iter().zip(vcpus) {
-            reset::reset(&cell.fd(), created)?;
+        for (index, cell) in self.cells.iter().enumerate() {
+            vcpus.reset(index, &cell.fd())?;
         }
         self.devices.reset(&self.memory)?;
         self.park_absent_vcpus();

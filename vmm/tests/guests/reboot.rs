@@ -73,6 +73,20 @@ async fn a_guest_reboots_in_its_sandbox_with_both_vcpus_and_finds_all_that_it_wr
 }
 
 #[test]
+fn all_three_vcpus_start_again_after_a_reboot() {
+    needs_kvm!();
+    let world = World::new();
+    let machine = world.machine("host1", 1, |config| {
+        config["vcpus"] = 3.into();
+        config["cmdline"] = "own=4M rate=100 fault=reset fault_after=1".into();
+    });
+    grant_last(&machine);
+    await_console(machine.console(), "second boot with three vCPUs", |seen| {
+        boots(seen).get(1).is_some_and(|boot| boot.starts_with(" cpus=3"))
+    });
+}
+
+#[test]
 fn an_answer_after_the_reset_ends_the_run_and_no_guest_boots_in_it() {
     needs_kvm!();
     let world = World::new();
