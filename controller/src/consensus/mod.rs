@@ -41,6 +41,7 @@ mod quiet;
 mod read_index;
 mod resign;
 mod service;
+mod start;
 mod state_machine;
 mod types;
 mod wakeups;
@@ -58,7 +59,6 @@ use drover_proto::{ApiError, Code, v1};
 use drover_state::levels::level_of;
 use drover_state::{State, Topic};
 use drover_storage::LogStore;
-use openraft::SnapshotPolicy;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -73,28 +73,20 @@ pub use self::service::RaftService;
 pub(crate) use self::service::only_controllers;
 pub(crate) use self::wire::NOT_A_MEMBER;
 
-use self::compare::{Digests, own_program};
-use self::confirmation::{Confirmer, LeadContext, Rounds};
 use self::contacts::PeerContacts;
 use self::election::Election;
 use self::fatal_error::FatalError;
-use self::log::Log;
 use self::members::Members;
-use self::network::{Network, SNAPSHOT_PIECE_BYTES, snapshot_piece_timeout_ms};
 use self::newcomer::Newcomer;
 use self::peer::{leader_of, peers_of};
-use self::peer_calls::PeerCalls;
 use self::proposer::Proposer;
 use self::read_index::ReadIndex;
 use self::resign::Resignation;
 use self::service::ServiceContext;
-use self::state_machine::{Shared, StateMachine};
+use self::state_machine::Shared;
 use self::types::{Metrics, Raft};
 use self::wakeups::Wakeup;
-use self::watchdog::Watchdog;
 
-/// Maximum number of entries in one message to a follower.
-const ENTRIES_PER_MESSAGE: u64 = 256;
 /// How long a shutdown waits until openraft's tasks have closed the store.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout of a hand-over of the leadership.
@@ -197,205 +189,6 @@ struct Inner {
 }
 
 impl Consensus {
-    /// Opens the log, rejoins the cluster, or forms it if this is the first member.
-    ///
-    /// # Errors
-    /// `internal`: the store cannot be read, or the settings are invalid.
-    pub async fn start(member: Member) -> Result<Self, ApiError> {
-        let broken = |what: &str, error: &dyn std::fmt::Display| {
-            ApiError::new(Code::Internal, format!("{what}: {error}"))
-        };
-        let config = Arc::new(raft_config(&member).map_err(|error| broken("invalid Raft settings", &error))?);
-        let fatal_error = FatalError::default();
-        let digests = Arc::new(Digests::new(own_program(), fatal_error.clone()));
-        let compare_every = member.tuning.snapshot_every;
-        let machine = StateMachine::open(member.store.clone(), digests, compare_every)
-            .map_err(|error| broken("cannot load the snapshot", &error))?;
-        let shared = machine.shared();
-        check_cluster(&shared, &member.cluster_id)?;
-        let contacts = Arc::new(PeerContacts::default());
-        let window = Duration::from_millis(member.tuning.election_max_ms);
-        let formation = Formation::default();
-        let calls = || PeerCalls::new(member.credentials.clone(), window, formation.clone());
-        let (peer_calls, asking) = (calls(), calls());
-        let credentials = member.credentials.clone();
-        let network = || {
-            Network::new(
-                credentials.clone(),
-                window,
-                contacts.clone(),
-                formation.clone(),
-                shared.clone(),
-            )
-        };
-        let mut log = Log::new(
-            member.me.id,
-            member.store.clone(),
-            formation.clone(),
-            machine.saved_snapshot(),
-            shared.disk.clone(),
-            shared.vote.clone(),
-        );
-        log.recover()
-            .await
-            .map_err(|error| broken("cannot open the log", &error))?;
-        let raft = Raft::new(member.me.id, config, network(), log.clone(), machine)
-            .await
-            .map_err(|error| broken("cannot open the log", &error))?;
-
-        let mut tasks = JoinSet::new();
-        let (publish, leading) = watch::channel(None);
-        let (rounds, store) = (Arc::new(Rounds::default()), Arc::downgrade(&member.store));
-        let heartbeat = Duration::from_millis(member.tuning.heartbeat_ms);
-        let context = LeadContext {
-            me: member.me.id,
-            raft: raft.clone(),
-            shared: shared.clone(),
-            rounds: rounds.clone(),
-            leading: leading.clone(),
-        };
-        let confirmer = Confirmer {
-            context: context.clone(),
-            network: network(),
-            heartbeat,
-            window,
-        };
-        tasks.spawn(confirmer.run());
-        tasks.spawn(disk_monitor::probe(
-            shared.clone(),
-            store.clone(),
-            fatal_error.clone(),
-        ));
-        tasks.spawn(disk_monitor::end_if_hung(
-            shared.clone(),
-            raft.clone(),
-            fatal_error.clone(),
-        ));
-        let (read_index, serve_reads) = ReadIndex::new(context.clone(), heartbeat);
-        tasks.spawn(serve_reads);
-        let (proposer, serve_proposals) = Proposer::new(raft.clone(), shared.clone());
-        tasks.spawn(serve_proposals);
-        let bootstrap = lead::Bootstrap {
-            me: member.me.clone(),
-            members: member.members.clone(),
-            only_joins: member.only_joins,
-            init: v1::InitCluster {
-                cluster_id: member.cluster_id.clone(),
-                settings: member.settings,
-            },
-        };
-        let is_initialized = raft.is_initialized().await;
-        let has_memory = is_initialized.map_err(|error| broken("cannot read the log", &error))?;
-        let newcomer = Arc::new(Newcomer::new(has_memory, formation.clone()));
-        if has_memory {
-            bootstrap.begin(&raft).await?;
-        } else if member.admitted {
-            let (newcomer, bootstrap) = (newcomer.clone(), bootstrap.clone());
-            tasks.spawn(newcomer::watch_admission(
-                newcomer,
-                bootstrap,
-                raft.clone(),
-                asking,
-                member.installation,
-            ));
-        } else {
-            let (newcomer, bootstrap) = (newcomer.clone(), bootstrap.clone());
-            tasks.spawn(newcomer::join(
-                newcomer,
-                bootstrap,
-                raft.clone(),
-                log,
-                asking,
-                member.installation,
-                fatal_error.clone(),
-            ));
-        }
-        let leadership = lead::Leadership {
-            bootstrap,
-            context,
-            proposer: proposer.clone(),
-            store: store.clone(),
-            publish,
-        };
-        tasks.spawn(leadership.run());
-        let election = Arc::new(Election::new(leader_timeout(&member.tuning), Instant::now()));
-        let stand = election::run(
-            election.clone(),
-            raft.clone(),
-            shared.clone(),
-            peer_calls,
-            store.clone(),
-            jitter(&member.tuning),
-            fatal_error.clone(),
-        );
-        tasks.spawn(stand);
-        let watchdog = Watchdog {
-            shared: shared.clone(),
-            raft: raft.clone(),
-            election: election.clone(),
-            contacts: contacts.clone(),
-            leading: leading.clone(),
-            window,
-        };
-        if !drover_failpoints::seeded_bug("proposals-wait-forever") {
-            tasks.spawn(watchdog.run());
-        }
-        let members_now = Members {
-            raft: raft.clone(),
-            proposer: proposer.clone(),
-            shared: shared.clone(),
-            contacts: contacts.clone(),
-            window,
-        };
-        tasks.spawn(members::run(members_now.clone(), leading.clone()));
-        tasks.spawn(own_address::run(
-            member.me.clone(),
-            members_now.clone(),
-            calls(),
-            leading.clone(),
-        ));
-        let resignation = Resignation {
-            shared: shared.clone(),
-            rounds,
-            proposer: proposer.clone(),
-            raft: raft.clone(),
-            election: election.clone(),
-            contacts: contacts.clone(),
-            credentials: credentials.clone(),
-            formation: formation.clone(),
-            lease: Duration::from_millis(lease_ms(&member.tuning)),
-            window,
-            in_progress: false.into(),
-        };
-        let (publish, leader_id) = watch::channel(None);
-        tasks.spawn(follow_leader(shared.clone(), publish));
-        let inner = Inner {
-            leader_id,
-            members_now,
-            resignation,
-            me: member.me,
-            members: member.members,
-            credentials,
-            cluster_id: member.cluster_id,
-            tuning: member.tuning,
-            raft,
-            shared,
-            read_index,
-            proposer,
-            leading,
-            contacts,
-            fatal_error,
-            store,
-            election,
-            newcomer,
-            formation,
-            tasks: Mutex::new(tasks),
-        };
-        Ok(Self {
-            inner: Arc::new(inner),
-        })
-    }
-
     /// Replicates `command` and returns its response. Sets `now_ms`.
     ///
     /// # Errors
@@ -778,32 +571,6 @@ impl Consensus {
     }
 }
 
-/// Publishes the leader's id.
-async fn follow_leader(shared: Arc<Shared>, publish: watch::Sender<Option<u64>>) {
-    let mut leader = None;
-    loop {
-        leader = shared.vote.until(|known| known.leader() != leader).await.leader();
-        publish.send_replace(leader);
-    }
-}
-
-/// How long a leader may be silent.
-fn leader_timeout(tuning: &Tuning) -> Duration {
-    Duration::from_millis(tuning.election_min_ms)
-}
-
-/// openraft's lease: for this long after a leader's message members refuse votes. Our own [`Election`] refuses them
-/// until the leader's timeout, unless it resigns. The lease is also the timeout of a vote: see `campaign`.
-fn lease_ms(tuning: &Tuning) -> u64 {
-    (tuning.election_min_ms * 2 / 3).max(tuning.heartbeat_ms + 2)
-}
-
-/// The maximum jitter of an election.
-fn jitter(tuning: &Tuning) -> Duration {
-    const PART: u64 = 6;
-    Duration::from_millis(tuning.election_max_ms.saturating_sub(tuning.election_min_ms) / PART)
-}
-
 fn awaited_member(awaited: &v1::AwaitedController) -> v1::Member {
     v1::Member {
         name: awaited.name.clone(),
@@ -811,33 +578,4 @@ fn awaited_member(awaited: &v1::AwaitedController) -> v1::Member {
         role: "awaited".to_owned(),
         ..v1::Member::default()
     }
-}
-
-fn check_cluster(shared: &Shared, cluster_id: &str) -> Result<(), ApiError> {
-    let stored = shared.read(|state| state.cluster_id().to_owned());
-    if stored.is_empty() || stored == cluster_id {
-        return Ok(());
-    }
-    let message = format!("cluster_id is {cluster_id:?}, but the data folder belongs to cluster {stored:?}");
-    Err(ApiError::new(Code::InvalidArgument, message).field("cluster_id"))
-}
-
-fn raft_config(member: &Member) -> Result<openraft::Config, openraft::ConfigError> {
-    let tuning = &member.tuning;
-    openraft::Config {
-        cluster_name: member.cluster_id.clone(),
-        heartbeat_interval: tuning.heartbeat_ms,
-        // Elections are started by `election`. openraft still uses these values as the timeout of a vote and as the
-        // lease.
-        enable_elect: false,
-        election_timeout_min: lease_ms(tuning) - 1,
-        election_timeout_max: lease_ms(tuning),
-        install_snapshot_timeout: snapshot_piece_timeout_ms(),
-        max_payload_entries: ENTRIES_PER_MESSAGE,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(tuning.snapshot_every),
-        snapshot_max_chunk_size: SNAPSHOT_PIECE_BYTES,
-        max_in_snapshot_log_to_keep: tuning.entries_kept,
-        ..openraft::Config::default()
-    }
-    .validate()
 }
