@@ -418,10 +418,6 @@ pub(crate) fn assign_addresses_from(
         return Ok(());
     }
     let vm = spec.name.clone();
-    let user_of = |mac: &str| {
-        let mut users = state.vms.find(VmBy::Mac, mac).map(spec_of);
-        users.rfind(|user| user.name != vm)
-    };
     // The addresses of other VMs by network, sorted.
     let taken_in = |network: &String| {
         let all = state.vms.tagged(VmBy::Address, network);
@@ -441,24 +437,7 @@ pub(crate) fn assign_addresses_from(
     };
     let mut ips: BTreeSet<(&str, Ipv4Addr)> = BTreeSet::new();
     // Requested addresses are reserved before any is chosen.
-    let remembered = spec.nics.iter().filter(|nic| nic.unplugged);
-    let mut given: BTreeSet<String> = remembered.map(|nic| nic.mac.clone()).collect();
-    for nic in spec
-        .nics
-        .iter()
-        .filter(|nic| !nic.mac.is_empty() && !nic.unplugged)
-    {
-        let other = user_of(&nic.mac).map(|other| Text::vm(&other.name, &other.uuid));
-        if let Some(other) = other.or((!given.insert(nic.mac.clone())).then(|| Text::from(&vm))) {
-            let remedy = if of_snapshot && state.feature_level >= NETWORK_OPTIONS {
-                "; restore a clone with `--new-addresses`, which adds new NICs"
-            } else {
-                "; omit it to get a free one"
-            };
-            let message = text!["MAC ", &nic.mac, " is used by VM ", other, remedy];
-            return Err(ApiError::typed(Code::AddressInUse, message).field("spec.nics.mac"));
-        }
-    }
+    let mut given = requested_macs(state, spec, of_snapshot)?;
     let mut pools = Vec::new();
     // A VM keeps the addresses it has, even if a host or the network's rules claim them later.
     let had: BTreeSet<(&str, &str)> = state
@@ -481,18 +460,7 @@ pub(crate) fn assign_addresses_from(
         if let Ok(ip) = nic.ip.parse::<Ipv4Addr>() {
             let within = pool.as_ref().is_some_and(|pool| pool.subnet.contains(ip));
             if !within || Some(ip) == gateway {
-                let message = if network.subnet.is_empty() {
-                    format!(
-                        "spec.nics.ip is {ip}, but network {} has no subnet; omit the address",
-                        network.name
-                    )
-                } else {
-                    format!(
-                        "spec.nics.ip is {ip}, expected an address in {} except the first, the last and the gateway {}",
-                        network.subnet, network.gateway
-                    )
-                };
-                return Err(invalid("spec.nics.ip", message));
+                return Err(outside_subnet(network, ip));
             }
             let excluded = pool.as_ref().and_then(|pool| pool.excludes(ip.into()));
             let whose = excluded.map(|range| format!("network {} excludes {}", network.name, range.text()));
@@ -507,26 +475,7 @@ pub(crate) fn assign_addresses_from(
             }
             let is_reserved = !is_kept && reserved.iter().any(|range| range.contains(ip.to_bits()));
             if is_reserved || is_taken(&network.name, ip) || !ips.insert((&network.name, ip)) {
-                let users = state.vms.tagged(VmBy::Address, &network.name);
-                let user = users
-                    .keys()
-                    .find(|(used, user)| *used == u64::from(ip.to_bits()) && *user != vm);
-                if let Some(user) = user.and_then(|(_, user)| state.vm(user)).map(spec_of)
-                    && of_snapshot
-                    && state.feature_level >= NETWORK_OPTIONS
-                {
-                    let message = text![
-                        format!("the address {ip} is used by VM "),
-                        Text::vm(&user.name, &user.uuid),
-                        "; give that VM another one (`ctl vm set-nic --ip`), or restore a clone with `--new-addresses`"
-                    ];
-                    return Err(ApiError::typed(Code::AddressInUse, message).field("spec.nics.ip"));
-                }
-                let message = format!(
-                    "spec.nics.ip is {ip}, which another NIC in {} uses; omit it to get a free address",
-                    network.name
-                );
-                return Err(ApiError::new(Code::AddressInUse, message).field("spec.nics.ip"));
+                return Err(address_in_use(state, &vm, network, ip, of_snapshot));
             }
             if !is_kept && named.iter().any(|range| range.contains(ip.to_bits())) {
                 let remedy = if of_snapshot {
@@ -553,7 +502,7 @@ pub(crate) fn assign_addresses_from(
         }
         if nic.mac.is_empty() {
             nic.mac = free_mac(&state.cluster_id, &vm, at, |mac| {
-                user_of(mac).is_some() || given.contains(mac)
+                mac_user(state, &vm, mac).is_some() || given.contains(mac)
             });
             given.insert(nic.mac.clone());
         }
@@ -585,6 +534,73 @@ pub(crate) fn assign_addresses_from(
         nic.ip = ip.to_string();
     }
     Ok(())
+}
+
+/// The VM other than `vm` that has this MAC.
+fn mac_user<'a>(state: &'a State, vm: &str, mac: &str) -> Option<&'a VmSpec> {
+    let mut users = state.vms.find(VmBy::Mac, mac).map(spec_of);
+    users.rfind(|user| user.name != vm)
+}
+
+/// The MACs that the specification names. Refuses one that is in use.
+fn requested_macs(state: &State, spec: &VmSpec, of_snapshot: bool) -> Result<BTreeSet<String>, ApiError> {
+    let remembered = spec.nics.iter().filter(|nic| nic.unplugged);
+    let mut given: BTreeSet<String> = remembered.map(|nic| nic.mac.clone()).collect();
+    for nic in spec
+        .nics
+        .iter()
+        .filter(|nic| !nic.mac.is_empty() && !nic.unplugged)
+    {
+        let other = mac_user(state, &spec.name, &nic.mac).map(|other| Text::vm(&other.name, &other.uuid));
+        if let Some(other) = other.or((!given.insert(nic.mac.clone())).then(|| Text::from(&spec.name))) {
+            let remedy = if of_snapshot && state.feature_level >= NETWORK_OPTIONS {
+                "; restore a clone with `--new-addresses`, which adds new NICs"
+            } else {
+                "; omit it to get a free one"
+            };
+            let message = text!["MAC ", &nic.mac, " is used by VM ", other, remedy];
+            return Err(ApiError::typed(Code::AddressInUse, message).field("spec.nics.mac"));
+        }
+    }
+    Ok(given)
+}
+
+fn outside_subnet(network: &Network, ip: Ipv4Addr) -> ApiError {
+    let message = if network.subnet.is_empty() {
+        format!(
+            "spec.nics.ip is {ip}, but network {} has no subnet; omit the address",
+            network.name
+        )
+    } else {
+        format!(
+            "spec.nics.ip is {ip}, expected an address in {} except the first, the last and the gateway {}",
+            network.subnet, network.gateway
+        )
+    };
+    invalid("spec.nics.ip", message)
+}
+
+fn address_in_use(state: &State, vm: &str, network: &Network, ip: Ipv4Addr, of_snapshot: bool) -> ApiError {
+    let users = state.vms.tagged(VmBy::Address, &network.name);
+    let user = users
+        .keys()
+        .find(|(used, user)| *used == u64::from(ip.to_bits()) && *user != vm);
+    if let Some(user) = user.and_then(|(_, user)| state.vm(user)).map(spec_of)
+        && of_snapshot
+        && state.feature_level >= NETWORK_OPTIONS
+    {
+        let message = text![
+            format!("the address {ip} is used by VM "),
+            Text::vm(&user.name, &user.uuid),
+            "; give that VM another one (`ctl vm set-nic --ip`), or restore a clone with `--new-addresses`"
+        ];
+        return ApiError::typed(Code::AddressInUse, message).field("spec.nics.ip");
+    }
+    let message = format!(
+        "spec.nics.ip is {ip}, which another NIC in {} uses; omit it to get a free address",
+        network.name
+    );
+    ApiError::new(Code::AddressInUse, message).field("spec.nics.ip")
 }
 
 /// The MAC of a VM's NIC: the first free one, starting from a hash of its name.

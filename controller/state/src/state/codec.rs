@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use drover_proto::firewall::POLICIES_MAX;
 use drover_proto::v1::{
-    ClusterClock, Lineage, Policy, Removal, RemovedHost, Revocations, StateSnapshot, StoredBackups,
-    StoredOperation, VmRef,
+    ClusterClock, Lineage, Policy, Removal, RemovedHost, RequestRecord, Revocations, StateSnapshot,
+    StoredBackups, StoredOperation, VmRef,
 };
 use prost::Message;
 
@@ -147,29 +147,7 @@ impl State {
             vm.placement.as_ref()?;
             vm.spec.as_ref().map(|spec| spec.name.clone())
         };
-        let mut requests = Requests::default();
-        if snapshot.requests.len() > REQUESTS_MAX {
-            return Err(DecodeError::List("requests"));
-        }
-        for record in snapshot.requests {
-            requests.order.enqueue_mut(record.request_id.clone());
-            if requests.by_id.contains_key(&record.request_id) {
-                return Err(DecodeError::List("requests"));
-            }
-            requests.by_id.insert(record.request_id.clone(), record);
-        }
-        let events_rise = snapshot.events.windows(2).all(|pair| pair[0].seq < pair[1].seq);
-        let events_end = snapshot
-            .events
-            .last()
-            .is_none_or(|event| event.seq < snapshot.next_event);
-        if !events_rise || !events_end || snapshot.events.len() > EVENTS_MAX || snapshot.next_event == 0 {
-            return Err(DecodeError::List("events"));
-        }
-        let audit_rises = snapshot.audit.windows(2).all(|pair| pair[0].seq < pair[1].seq);
-        if !audit_rises || snapshot.audit.len() > AUDIT_MAX {
-            return Err(DecodeError::List("audit records"));
-        }
+        check_logs(&snapshot)?;
         let migrations = keyed(snapshot.migrations, usize::MAX, "migrations", |m| {
             migration_number(&m.id)
         })?;
@@ -231,7 +209,7 @@ impl State {
                 .into_iter()
                 .map(|event| (event.seq, event))
                 .collect(),
-            requests,
+            requests: requests_of(snapshot.requests)?,
             retired: retired.into_iter().map(|(name, vm)| (name, vm.epoch)).collect(),
             epoch_floor: snapshot.epoch_floor,
             next_migration: snapshot.next_migration,
@@ -298,6 +276,38 @@ impl State {
         state.invalidate(&Topic::Everything);
         Ok(state)
     }
+}
+
+/// Checks the order and the number of the events and the audit records.
+fn check_logs(snapshot: &StateSnapshot) -> Result<(), DecodeError> {
+    let events_rise = snapshot.events.windows(2).all(|pair| pair[0].seq < pair[1].seq);
+    let events_end = snapshot
+        .events
+        .last()
+        .is_none_or(|event| event.seq < snapshot.next_event);
+    if !events_rise || !events_end || snapshot.events.len() > EVENTS_MAX || snapshot.next_event == 0 {
+        return Err(DecodeError::List("events"));
+    }
+    let audit_rises = snapshot.audit.windows(2).all(|pair| pair[0].seq < pair[1].seq);
+    if !audit_rises || snapshot.audit.len() > AUDIT_MAX {
+        return Err(DecodeError::List("audit records"));
+    }
+    Ok(())
+}
+
+fn requests_of(list: Vec<RequestRecord>) -> Result<Requests, DecodeError> {
+    let mut requests = Requests::default();
+    if list.len() > REQUESTS_MAX {
+        return Err(DecodeError::List("requests"));
+    }
+    for record in list {
+        requests.order.enqueue_mut(record.request_id.clone());
+        if requests.by_id.contains_key(&record.request_id) {
+            return Err(DecodeError::List("requests"));
+        }
+        requests.by_id.insert(record.request_id.clone(), record);
+    }
+    Ok(requests)
 }
 
 fn checked_revocations(list: Revocations) -> Result<Revocations, DecodeError> {
