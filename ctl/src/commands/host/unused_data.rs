@@ -3,6 +3,7 @@
 
 use drover_proto::v1::PoolEntryKind;
 use drover_views::ClusterPoolView;
+use futures_util::future::join_all;
 
 use crate::client::RetryPolicy;
 use crate::commands::{Session, pool_scan};
@@ -22,7 +23,7 @@ pub struct UnusedData {
 }
 
 impl UnusedData {
-    /// Scans the pools that only this host has. It never fails, so that a dead host can be removed.
+    /// Scans the pools that only this host has, all at once. It never fails, so that a dead host can be removed.
     pub async fn scan(session: &Session, host: &str) -> Self {
         let mut data = Self::default();
         let pools = own_pools(session, host).await.unwrap_or_else(|failure| {
@@ -31,8 +32,9 @@ impl UnusedData {
                 .push(format!("cannot list the pools of {host}: {why}"));
             Vec::new()
         });
-        for pool in pools {
-            let entries = match pool_scan::ask(session, &pool).await {
+        let scans = join_all(pools.iter().map(|pool| pool_scan::ask(session, pool))).await;
+        for (pool, scan) in pools.iter().zip(scans) {
+            let entries = match scan {
                 Ok(scan) => scan.entries,
                 Err(failure) => {
                     let why = failure.message;
