@@ -281,8 +281,14 @@ codes! {
     SnapshotNotReady = "snapshot_not_ready", FailedPrecondition;
     /// The snapshot cannot be deleted yet because a VM is waiting to be restored from it.
     SnapshotInUse = "snapshot_in_use", FailedPrecondition;
-    /// The VM is being restored from a snapshot and has not started running yet.
+    /// The VM is being restored from a snapshot or a backup.
     RestoreActive = "restore_active", FailedPrecondition;
+    /// A note of an operation: the restore changes a setting or a device of the VM.
+    SettingChanged = "setting_changed", FailedPrecondition;
+    /// A note of an operation: a setting has its current value, not the one in the snapshot or backup.
+    SettingKept = "setting_kept", FailedPrecondition;
+    /// A note of an operation: the restored or cloned VM lacks a setting of the original.
+    SettingOmitted = "setting_omitted", FailedPrecondition;
     /// A read-only volume of the VM, which snapshots do not include, was modified after the snapshot was taken.
     VolumeChanged = "volume_changed", FailedPrecondition;
     /// The import of the volume's image is still in progress or has failed.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use drover_proto::v1::AdvanceShutdown;
 use drover_proto::v1::command::Kind;
-use drover_state::cluster_shutdown::{most_hosts_rebooted, next_step};
+use drover_state::cluster_shutdown::{most_hosts_rebooted, step_at};
 use drover_state::limits::BOOT_WAIT_MS;
 use drover_state::{State, Topic};
 
@@ -35,7 +35,8 @@ impl Reconciler for ClusterShutdown {
             now.instant.saturating_duration_since(since) >= Duration::from_millis(BOOT_WAIT_MS)
         });
         Vec::from_iter(
-            next_step(state, has_waited).map(|_| Kind::AdvanceShutdown(AdvanceShutdown { has_waited })),
+            step_at(state, has_waited, now.unix_ms)
+                .map(|_| Kind::AdvanceShutdown(AdvanceShutdown { has_waited })),
         )
     }
 }

@@ -43,6 +43,7 @@ impl Detailed for OperationView {
         fields.extend(self.parent.clone().map(|parent| ("part of", parent)));
         fields.push(("subjects", joined(&self.subjects, ", ")));
         fields.extend(self.steps.iter().map(|step| ("step", step_cell(step))));
+        fields.extend(self.notes.iter().map(|note| ("note", note.message.clone())));
         fields.extend([
             (
                 "can cancel",

@@ -14,7 +14,7 @@ fn started(vm: &VmView) -> String {
     when + &because.unwrap_or_default()
 }
 
-/// The state, with a deletion or restart in progress.
+/// The state, with a deletion, restore or restart in progress.
 fn state_cell(vm: &VmView) -> String {
     let code = vm.reason.as_ref().and_then(|why| Code::parse(&why.code));
     let is_unreachable = matches!(code, Some(Code::HeardByWitnesses | Code::WitnessesMissing));
@@ -22,6 +22,7 @@ fn state_cell(vm: &VmView) -> String {
         (true, _) if is_unreachable => format!("{},deleting,unreachable", vm.state),
         (true, _) => format!("{},deleting", vm.state),
         _ if is_unreachable => format!("{},unreachable", vm.state),
+        _ if vm.restoring.is_some() || vm.restoring_backup.is_some() => format!("{},restoring", vm.state),
         (false, true) => format!("{},restarting", vm.state),
         (false, false) => match vm
             .reason
@@ -91,6 +92,7 @@ impl Detailed for VmView {
         let in_progress = [
             ("snapshot", &self.snapshot),
             ("restoring", &self.restoring),
+            ("restoring backup", &self.restoring_backup),
             ("operation", &self.operation),
         ];
         for (label, id) in in_progress {

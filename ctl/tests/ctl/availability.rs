@@ -151,6 +151,26 @@ fn a_shutdown_shows_its_progress_until_the_guests_have_stopped() {
 }
 
 #[test]
+fn a_shutdown_names_the_operations_that_still_copy_data() {
+    let fake = Fake::start();
+    let copying = |phase| {
+        shutdown(phase, 0, 0).map(|shutdown| v1::ClusterShutdown {
+            operations: vec!["o7".to_owned()],
+            ..shutdown
+        })
+    };
+    fake.state().shutdown = vec![copying(Stopping), copying(Stopped)];
+    let ended = fake.run("cluster shutdown --yes");
+    assert!(ended.stderr.contains("still copying data: o7"), "{ended:?}");
+    assert!(
+        ended
+            .stdout
+            .contains("but powering off interrupts these operations: o7"),
+        "{ended:?}"
+    );
+}
+
+#[test]
 fn a_shutdown_that_leaves_guests_running_fails() {
     let fake = Fake::start();
     for (state, code, words) in [

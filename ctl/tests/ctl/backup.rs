@@ -223,21 +223,49 @@ fn a_restore_needs_confirmation_only_if_it_replaces_disks() {
 }
 
 #[test]
-fn a_restore_warns_of_a_kernel_that_some_hosts_lack() {
+fn a_restore_prints_the_notes_of_its_operation() {
     let fake = cluster();
-    let own = operation(Succeeded).id;
-    for (id, warns) in [(format!("{own}0"), false), (own, true)] {
-        let message = format!("operation {id} has not brought image probe to host2");
-        fake.state().events = vec![v1::Event {
-            seq: 900,
-            kind: "backup.image_missing".to_owned(),
-            message: message.clone(),
-            ..Default::default()
-        }];
-        fake.state().operation = vec![operation(Succeeded)];
-        let ended = succeeds(&fake, "backup restore shop@latest --as vm1");
-        assert_eq!(ended.stderr.contains(&message), warns, "{ended:?}");
+    let notes = [
+        (Code::SettingKept, "kept: priority"),
+        (Code::ImageNotFound, "host2 lacks the kernel"),
+    ];
+    fake.state().operation = vec![v1::OperationRecord {
+        notes: notes
+            .map(|(code, message)| ApiError::new(code, message).into())
+            .into(),
+        ..operation(Succeeded)
+    }];
+    for line in ["backup restore shop@latest --as vm1", "operation wait o7"] {
+        let ended = succeeds(&fake, line);
+        assert!(
+            ended
+                .stderr
+                .contains("kept: priority\nwarning: host2 lacks the kernel"),
+            "{ended:?}"
+        );
     }
+    let ended = succeeds(&fake, "backup restore shop@latest --as vm1 --json");
+    assert_eq!(ended.json()["notes"][0]["code"], "setting_kept");
+    assert!(
+        succeeds(&fake, "operation show o7")
+            .stdout
+            .contains("kept: priority")
+    );
+}
+
+#[test]
+fn a_vm_that_is_being_restored_is_shown_as_such() {
+    let fake = cluster();
+    assert!(!succeeds(&fake, "vm list").stdout.contains("restoring"));
+    for (vm, _) in fake.state().vms.values_mut() {
+        (vm.restoring_backup, vm.operation) = ("1a2b3c4d".to_owned(), "o7".to_owned());
+    }
+    assert!(succeeds(&fake, "vm list").stdout.contains("stopped,restoring"));
+    let stopped = succeeds(&fake, "vm stop shop");
+    assert!(
+        stopped.stdout.contains("operation o7 is restoring it"),
+        "{stopped:?}"
+    );
 }
 
 #[test]

@@ -95,6 +95,8 @@ pub struct ClusterShutdownView {
     pub vms_running: u32,
     /// Number of VMs on lost hosts, which cannot be shut down.
     pub vms_unreachable: u32,
+    /// IDs of the operations for which hosts still copy data. Powering off interrupts them.
+    pub operations: Vec<String>,
 }
 
 impl From<v1::ClusterShutdown> for ClusterShutdownView {
@@ -107,6 +109,7 @@ impl From<v1::ClusterShutdown> for ClusterShutdownView {
             rebooted_hosts: shutdown.rebooted_hosts,
             vms_running: shutdown.vms_running,
             vms_unreachable: shutdown.vms_unreachable,
+            operations: shutdown.operations,
         }
     }
 }
@@ -114,13 +117,20 @@ impl From<v1::ClusterShutdown> for ClusterShutdownView {
 impl ClusterShutdownView {
     /// The progress in a sentence.
     pub fn line(&self) -> String {
+        let operations = self.operations.join(", ");
         let progress = match (self.phase, self.rebooted_hosts.as_slice()) {
+            (ShutdownPhase::Stopped, []) if !operations.is_empty() => {
+                format!("powering off interrupts these operations: {operations}")
+            }
             (ShutdownPhase::Stopped, []) if self.vms_unreachable > 0 => {
                 "all other guests have stopped".to_owned()
             }
             (ShutdownPhase::Stopped, []) => "the machines can be powered off".to_owned(),
             (ShutdownPhase::Stopped, hosts) => {
                 format!("waiting for hosts to reboot (back: {})", hosts.join(", "))
+            }
+            _ if self.vms_running == 0 && !operations.is_empty() => {
+                format!("operations still copying data: {operations}")
             }
             _ => format!("VMs still running: {}", self.vms_running),
         };

@@ -78,7 +78,7 @@ pub struct DrainView {
     pub vms: Vec<DrainedVmView>,
     /// Whether the drain also moves the volumes and snapshots in pools that only this host has.
     pub with_data: bool,
-    /// Reason why some of these cannot be moved; null if there is no obstacle.
+    /// Reason why some of these cannot be moved, or the operations that the drain waits for; null if there is no obstacle.
     pub data_obstacle: Option<ReasonView>,
     /// Human-readable list of the volumes and snapshots that were still on the host when the drain ended; null if there
     /// were none. The drain plan lists them individually.

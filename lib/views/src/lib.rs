@@ -41,6 +41,7 @@ mod snapshot;
 pub mod units;
 mod upgrade;
 mod vm;
+mod vm_text;
 mod volume;
 mod wire;
 

@@ -26,6 +26,8 @@ pub struct OperationView {
     pub steps: Vec<OperationStepView>,
     /// Reason why the operation failed or was cancelled; null otherwise.
     pub reason: Option<ReasonView>,
+    /// What a restore or a clone changes, keeps or leaves out; empty if the operation has failed or was cancelled.
+    pub notes: Vec<ReasonView>,
     /// ID of the operation that this one is a part of; null if there is none.
     pub parent: Option<String>,
     /// Identity that requested the operation, such as `user/admin`.
@@ -113,6 +115,11 @@ impl From<v1::OperationRecord> for OperationView {
             subjects: operation.subjects,
             steps: operation.steps.into_iter().map(Into::into).collect(),
             reason: ReasonView::from_proto(operation.reason),
+            notes: operation
+                .notes
+                .into_iter()
+                .filter_map(|note| ReasonView::from_proto(Some(note)))
+                .collect(),
             parent: some(operation.parent),
             requested_by: operation.requested_by,
             created_ms: operation.created_ms,

@@ -1,6 +1,4 @@
-//! A VM.
-
-use std::iter::once;
+//! The JSON of a VM. `vm_text` has the lines that `ctl` prints.
 
 use drover_proto::v1;
 use serde::Serialize;
@@ -49,6 +47,8 @@ pub struct VmView {
     pub snapshot: Option<String>,
     /// ID of the snapshot from which the next run starts; null if no restore is pending.
     pub restoring: Option<String>,
+    /// ID of the backup that is replacing the disks of the VM; null if there is none.
+    pub restoring_backup: Option<String>,
     /// ID of the operation that the request has started, or else of the restore in progress; null if there is none.
     pub operation: Option<String>,
     /// ID of the latest migration, in progress or ended; null if there was none.
@@ -140,15 +140,6 @@ impl From<v1::LeftBehind> for LeftBehindView {
     }
 }
 
-impl LeftBehindView {
-    /// The objects in a line: `volume data, snapshot s1`; `None` if there are none.
-    pub fn line(&self) -> Option<String> {
-        let volumes = self.volumes.iter().map(|name| format!("volume {name}"));
-        let snapshots = self.snapshots.iter().map(|id| format!("snapshot {id}"));
-        some(volumes.chain(snapshots).collect::<Vec<_>>().join(", "))
-    }
-}
-
 /// The configuration of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct SpecView {
@@ -219,14 +210,6 @@ pub struct SpecView {
     pub rng: bool,
     /// Configuration for cloud-init; null if the VM has no seed disk.
     pub cloud_init: Option<CloudView>,
-}
-
-impl SpecView {
-    /// The text after the number of vCPUs, such as ` (up to 8)`; empty without a maximum.
-    fn vcpu_maximum(&self) -> String {
-        self.max_vcpus
-            .map_or_else(String::new, |maximum| format!(" (up to {maximum})"))
-    }
 }
 
 impl From<v1::VmSpec> for SpecView {
@@ -385,17 +368,6 @@ impl From<v1::CloudInit> for CloudView {
     }
 }
 
-impl CloudView {
-    /// The configuration of the VM `vm` in a line.
-    fn line(&self, vm: &str) -> String {
-        let (bytes, keys) = (self.user_data_bytes, self.ssh_keys.len());
-        let hostname = self.hostname.as_deref().unwrap_or(vm);
-        let network = self.own_network_config.then_some(", custom network-config");
-        let network = network.unwrap_or_default();
-        format!("{bytes} bytes of user data, hostname {hostname}, {keys} SSH keys{network}")
-    }
-}
-
 /// A NIC of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct NicView {
@@ -439,33 +411,6 @@ impl From<v1::VmNic> for NicView {
     }
 }
 
-impl NicView {
-    /// The NIC in a line: `lan 52:54:00:00:00:01 10.1.0.7`.
-    pub fn line(&self) -> String {
-        let listed = |title: &str, values: &[String]| {
-            (!values.is_empty()).then(|| format!("({title}: {})", values.join(" ")))
-        };
-        let further = listed(
-            "also",
-            &[self.addresses.as_slice(), self.macs.as_slice()].concat(),
-        );
-        let vlans = listed("VLANs", &self.vlans);
-        let others = self.seen.iter().filter(|seen| self.ip.as_ref() != Some(seen));
-        let seen = listed("seen", &others.cloned().collect::<Vec<_>>());
-        let parts = [
-            Some(self.network.as_str()),
-            self.mac.as_deref(),
-            self.ip.as_deref(),
-            further.as_deref(),
-            vlans.as_deref(),
-            seen.as_deref(),
-            self.link_down.then_some("(link down)"),
-            self.unplugged.then_some("(unplugged)"),
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join(" ")
-    }
-}
-
 /// A disk of a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
 pub struct DiskView {
@@ -497,20 +442,6 @@ impl From<v1::VmDisk> for DiskView {
             limits: IoLimitsView::from_proto(disk.limits),
             io_path: None,
         }
-    }
-}
-
-impl DiskView {
-    /// The disk in a line: `base (boot) (read-only)`.
-    fn line(&self, boot_disk: Option<&str>) -> String {
-        let role = if boot_disk == Some(self.volume.as_str()) {
-            " (boot)"
-        } else {
-            ""
-        };
-        let mode = if self.read_only { " (read-only)" } else { "" };
-        let error = self.error.as_ref().map(|why| format!(" ({why})"));
-        format!("{}{role}{mode}{}", self.volume, error.unwrap_or_default())
     }
 }
 
@@ -561,6 +492,7 @@ impl From<v1::Vm> for VmView {
             migration: some(vm.migration),
             snapshot: some(vm.snapshot),
             restoring: vm.restore.and_then(|restore| some(restore.snapshot)),
+            restoring_backup: some(vm.restoring_backup),
             operation: some(vm.operation),
             last_migration: some(vm.last_migration),
             spec,
@@ -584,7 +516,7 @@ impl From<v1::Vm> for VmView {
 }
 
 impl VmView {
-    /// Holds the VMM that runs it against the one that is installed on its host.
+    /// Sets [`Self::upgrade_due`] from the VMM that is installed on the host.
     pub fn compare(&mut self, installed: Option<v1::VmmBuild>) {
         let installed = installed.map(VmmView::from);
         self.upgrade_due = self
@@ -597,189 +529,6 @@ impl VmView {
     /// Whether it is worth asking its host for [`Self::guest`].
     pub fn may_have_guest_report(&self) -> bool {
         self.spec.guest_agent && self.state == VmState::Running
-    }
-
-    /// Its memory in a line: `256 MiB, balloon target 128 MiB, guest has 200 MiB`.
-    pub fn memory_line(&self) -> String {
-        let SpecView {
-            memory_mib,
-            memory_target_mib,
-            ..
-        } = self.spec;
-        let mut line = format!("{memory_mib} MiB");
-        if self.spec.balloon && (memory_target_mib != memory_mib || self.memory.is_some()) {
-            line += &format!(", balloon target {memory_target_mib} MiB");
-        }
-        match self.memory {
-            Some(memory) if memory.driver => line += &format!(", guest has {} MiB", memory.actual_mib),
-            Some(_) => line += "; the guest has no balloon driver",
-            None => {}
-        }
-        line
-    }
-
-    /// The kernel's image, the boot disk as `disk:root`, or the firmware as `(uefi)`.
-    pub fn boot_source(&self) -> Option<String> {
-        if matches!(self.spec.boot, BootMode::Uefi | BootMode::Bios) {
-            return Some(format!("({})", self.spec.boot));
-        }
-        let disk = self
-            .spec
-            .boot_disk
-            .as_ref()
-            .map(|volume| format!("disk:{volume}"));
-        self.spec.kernel.clone().or(disk)
-    }
-
-    /// How it boots in a line: `uefi, order disk,cdrom, next boot from cdrom, variables in volume vm1-efivars`.
-    fn boot_line(&self) -> String {
-        let spec = &self.spec;
-        let order: Vec<&str> = spec.boot_order.iter().map(|device| device.as_str()).collect();
-        let parts = [
-            Some(spec.boot.to_string()),
-            (spec.boot != BootMode::Direct).then(|| format!("order {}", order.join(","))),
-            spec.boot_once.map(|device| format!("next boot from {device}")),
-            (spec.uefi_variables.as_ref()).map(|volume| format!("variables in volume {volume}")),
-        ];
-        parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
-    }
-
-    /// Its CD-ROM drive in a line.
-    fn cdrom_line(&self) -> String {
-        match (&self.spec.cdrom, &self.cdrom_problem) {
-            _ if !self.spec.cd_drive => "no drive".to_owned(),
-            (None, _) => "empty".to_owned(),
-            (Some(image), None) => image.clone(),
-            (Some(image), Some(problem)) => format!("{image} (not in the drive: {})", problem.line()),
-        }
-    }
-
-    /// Its I/O limits in a line: `each disk: 500 IOPS; data: 20 MiB/s`; `None` if it has none.
-    pub fn io_limits_line(&self) -> Option<String> {
-        let spec = &self.spec;
-        let disks = spec.disks.iter().map(|disk| (disk.volume.as_str(), disk.limits));
-        let disks = once(("each disk", spec.disk_limits)).chain(disks);
-        let nics = spec
-            .nics
-            .iter()
-            .map(|nic| (nic.mac.as_deref().unwrap_or_default(), nic.limits));
-        let nics = once(("each NIC", spec.nic_limits)).chain(nics);
-        let mut parts: Vec<_> = disks
-            .filter_map(|(name, limits)| Some(limits?.line_within(spec.disk_limits, name, "IOPS")))
-            .collect();
-        parts.extend(
-            nics.filter_map(|(name, limits)| Some(limits?.line_within(spec.nic_limits, name, "frames/s"))),
-        );
-        if self.io_limits_ignored {
-            parts.push(format!(
-                "NOT ENFORCED: upgrade the host, then run `ctl vm upgrade {}`",
-                self.name
-            ));
-        }
-        some(parts.join("; "))
-    }
-
-    /// The rows of `ctl vm show` for the configuration: label and value, which is `-` for none.
-    pub fn spec_rows(&self) -> Vec<(&'static str, String)> {
-        let spec = &self.spec;
-        let dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-        let list = |items: &[String], separator: &str| dash(some(items.join(separator)));
-        let disks: Vec<_> = spec
-            .disks
-            .iter()
-            .map(|disk| disk.line(spec.boot_disk.as_deref()))
-            .collect();
-        let nics: Vec<_> = spec.nics.iter().map(NicView::line).collect();
-        let cloud_init = spec.cloud_init.as_ref().map(|cloud| cloud.line(&self.name));
-        let lease = match self.without_lease {
-            true => {
-                "none: the VM runs on without controllers, and fails over only after its host is confirmed to be off"
-            }
-            false => "that of its host",
-        };
-        let virtio = if spec.virtio_console { ", virtio" } else { "" };
-        let mut rows = vec![
-            ("vcpus", format!("{}{}", spec.vcpus, spec.vcpu_maximum())),
-            ("memory", self.memory_line()),
-            ("boot", self.boot_line()),
-            ("kernel", dash(self.boot_source())),
-            ("initrd", dash(spec.initrd.clone())),
-            ("cmdline", spec.cmdline.clone()),
-            ("cpu profile", spec.cpu_profile.clone()),
-            ("cpu features", list(&self.optional_cpu_features, " ")),
-            ("restart", format!("{} ({} so far)", spec.restart, self.restarts)),
-            ("autostart", if spec.autostart { "yes" } else { "no" }.to_owned()),
-            ("priority", spec.priority.to_string()),
-            ("lease", lease.to_owned()),
-            ("disks", list(&disks, ", ")),
-            ("cdrom", self.cdrom_line()),
-            ("nics", list(&nics, ", ")),
-            ("cloud-init", dash(cloud_init)),
-            ("console", format!("serial port{virtio}")),
-            ("vsock", if spec.vsock { "yes" } else { "no" }.to_owned()),
-            ("pinned to", dash(spec.host.clone())),
-            ("rules", list(&spec.rules, ", ")),
-            ("broken rules", list(&self.broken_rules, "; ")),
-        ];
-        match &self.guest {
-            Some(guest) => rows.extend(guest.rows()),
-            None => rows.push((
-                "guest agent",
-                if spec.guest_agent { "yes" } else { "no" }.to_owned(),
-            )),
-        }
-        rows.extend((self.no_failover.as_ref()).map(|why| ("no failover", why.message.clone())));
-        rows.extend((self.last_crash.as_ref()).map(|crash| ("last crash", crash.line())));
-        let path_of = |disk: &DiskView| Some(format!("{}: {}", disk.volume, disk.io_path.as_ref()?));
-        let paths: Vec<_> = spec.disks.iter().filter_map(path_of).collect();
-        rows.extend(some(paths.join("; ")).map(|paths| ("i/o paths", paths)));
-        rows.extend(self.io_limits_line().map(|limits| ("i/o limits", limits)));
-        rows.extend(spec.migration_policy.row());
-        rows.extend(some(spec.labels.join(", ")).map(|labels| ("labels", labels)));
-        rows
-    }
-
-    /// What it is in a sentence: `vm1: 2 vCPUs, 256 MiB, restart never, priority normal, on host1 only`.
-    pub fn shape(&self) -> String {
-        let SpecView {
-            vcpus,
-            memory_mib,
-            restart,
-            priority,
-            host,
-            rules,
-            ..
-        } = &self.spec;
-        let host = host
-            .as_ref()
-            .map_or_else(String::new, |host| format!(", on {host} only"));
-        let rules = match rules.as_slice() {
-            [] => String::new(),
-            rules => format!(", {}", rules.join(", ")),
-        };
-        let autostart = if self.spec.autostart { ", autostart" } else { "" };
-        format!(
-            "{}: {vcpus} vCPUs{}, {memory_mib} MiB, restart {restart}{autostart}, priority {priority}{host}{rules}",
-            self.name,
-            self.spec.vcpu_maximum()
-        )
-    }
-
-    /// State and placement in a sentence: `vm1 is running on host1 (epoch 3)`.
-    pub fn sentence(&self) -> String {
-        use VmState::{Paused, Running, Starting, Stopping, Unknown};
-        let place = match (&self.placement.host, self.state) {
-            (Some(host), Starting | Running | Paused | Stopping | Unknown) => {
-                format!(" on {host} (epoch {})", self.placement.epoch)
-            }
-            _ => String::new(),
-        };
-        let reason = self
-            .reason
-            .as_ref()
-            .map(|reason| format!(": {}", reason.line()))
-            .unwrap_or_default();
-        format!("{} is {}{place}{reason}", self.name, self.state)
     }
 }
 

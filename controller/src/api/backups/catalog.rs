@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use drover_proto::levels::Leveled;
 use drover_proto::v1::worker_request::Work;
 use drover_proto::v1::{
     BackupSource, ListBackupStatusRequest, ListBackupStatusResponse, ListVmBackupsRequest,
@@ -227,7 +228,9 @@ impl<'a> Catalog<'a> {
         };
         let result = self.api.stores.ask(stored, Work::List(list), self.until).await?;
         let backup = result.backups.into_iter().next().ok_or_else(|| no_backup(id))?;
-        let vm = result.vm.unwrap_or_default();
+        let mut vm = result.vm.unwrap_or_default();
+        // The backup may come from a cluster with a higher feature level.
+        vm.strip_to(self.api.consensus.read(State::feature_level));
         check_saved_size(&vm)?;
         Ok(BackupSource {
             backup: Some(checked_backup(backup, name_of(stored), uuid)?),

@@ -115,6 +115,12 @@ impl Demand {
                     .filter(|snapshot| !snapshot.disks_only)?
                     .spec
                     .clone()?;
+                // The restored VM gets the original's current restart policy.
+                if let Some(now) = state.vm_with_uuid(&spec.uuid).and_then(|vm| vm.spec.as_ref())
+                    && state.feature_level() >= drover_state::levels::COPY_RULES
+                {
+                    spec.restart = now.restart;
+                }
                 if !request.clone.is_empty() {
                     spec.name.clone_from(&request.clone);
                 }

@@ -90,6 +90,7 @@ pub(crate) fn list(
             .filter(|vm| visible.has_vm(vm) && is_asked_for(request, vm, freezes.state_of(term, vm)));
         let shown = wanted.take(limit).map(|vm| Vm {
             operation: state.operation_of_vm(vm),
+            restoring_backup: state.restoring_backup(vm),
             ..drover_state::without_secrets(vm)
         });
         shown
@@ -143,6 +144,7 @@ pub(crate) fn get(api: &Shared, request: &GetVmRequest) -> Result<Vm, ApiError> 
         let vm = state.vm(&request.name)?;
         Some(Vm {
             operation: state.operation_of_vm(vm),
+            restoring_backup: state.restoring_backup(vm),
             broken_rules: drover_state::broken_rules(state, vm),
             no_failover: drover_state::failover_obstacle(state, vm),
             // Stale reads omit the power state: a stale "off" would let a second machine take over.

@@ -25,6 +25,7 @@ use crate::limits::{
 };
 use crate::requests::validate;
 use crate::state::{epoch_of, host_of, is_committed, is_ended, migration_number, occupies, spec_of};
+use crate::vms::copies::CopyFor;
 use crate::vms::io_limits::with_limits_of;
 use crate::vms::uuid::uuid_of;
 use crate::vms::{cpu, run_cpu};
@@ -359,7 +360,6 @@ impl Tx<'_> {
             false => spec.cpu_profile.clone(),
         };
         let known = spec_of(self.vm_mut(name));
-        let uuid = known.uuid.clone();
         // An older agent drops the field.
         let migration_policy = spec.migration_policy.or(known.migration_policy);
         // An agent that reports no UUID drops these counters too. Another instance id would make cloud-init run again.
@@ -400,20 +400,17 @@ impl Tx<'_> {
         }
         self.adopt_networks(name, desired);
         if changed {
+            let rules = self.copy_rules(CopyFor::Adoption);
             let vm = self.vm_mut(name);
             if spec_of(vm).disks != spec.disks {
                 vm.disk_order = None;
             }
             vm.spec = Some(VmSpec {
-                name: name.to_owned(),
-                uuid,
                 cloud_init,
                 cloud_init_revision,
                 cloud_init_instance,
                 cpu_profile,
-                // The agent knows only the `boot_once` value that its run has already consumed.
-                boot_once: 0,
-                ..spec.clone()
+                ..rules.spec(spec, Some(vm))
             });
             self.forget_lost_volumes(name);
         }

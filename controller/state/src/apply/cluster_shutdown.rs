@@ -1,16 +1,15 @@
 //! The commands of a cluster shutdown. [`crate::hosts::cluster_shutdown`] explains the steps.
 
-use drover_proto::v1::command::Kind;
+use drover_proto::Code;
 use drover_proto::v1::{
     AdvanceShutdown, ClusterShutdown, DrainPhase, EndDrain, ShutdownClusterRequest, ShutdownPhase,
     StartClusterRequest, VmState,
 };
-use drover_proto::{ApiError, Code};
 
 use super::restarts::explain_restart;
 use super::{Applied, Tx, applied, reason};
-use crate::fields::invalid;
-use crate::hosts::cluster_shutdown::{Step, check_not_shut_down, next_step, progress};
+use crate::fields::{invalid, listed};
+use crate::hosts::cluster_shutdown::{Step, progress, step_at};
 use crate::hosts::{drain_phase, host_name};
 use crate::levels::WITNESSES;
 use crate::limits::{SHUTDOWN_MS, SHUTDOWN_MS_MAX};
@@ -18,21 +17,6 @@ use crate::reasons::stored;
 use crate::vms::checks::{awaits_first_report, has_reason};
 
 impl Tx<'_> {
-    /// Refuses commands that would begin a run or keep a host busy. Migrations are refused by their preflight.
-    pub(super) fn refuse_in_shutdown(&self, kind: Option<&Kind>) -> Result<(), ApiError> {
-        match kind {
-            Some(Kind::FailOverVm(fail_over)) if fail_over.host.is_empty() => Ok(()),
-            Some(
-                Kind::PlaceVm(_)
-                | Kind::FailOverVm(_)
-                | Kind::DrainHost(_)
-                | Kind::CreateSnapshot(_)
-                | Kind::RestartVm(_),
-            ) => check_not_shut_down(self.state),
-            _ => Ok(()),
-        }
-    }
-
     pub(super) fn shutdown_cluster(&mut self, asked: &ShutdownClusterRequest) -> Applied {
         if asked.force_after_ms > SHUTDOWN_MS_MAX {
             let message = format!(
@@ -79,7 +63,7 @@ impl Tx<'_> {
     }
 
     pub(super) fn advance_shutdown(&mut self, advance: &AdvanceShutdown) -> Applied {
-        match next_step(self.state, advance.has_waited) {
+        match step_at(self.state, advance.has_waited, self.now_ms) {
             Some(Step::ShutDown(vms)) => vms.iter().for_each(|vm| self.shut_down_with_cluster(vm)),
             Some(Step::Enter(phase)) => {
                 if let Some(shutdown) = self.state.shutdown.as_mut() {
@@ -102,6 +86,12 @@ impl Tx<'_> {
 
     fn stopped_message(&self) -> String {
         let left = progress(self.state).map_or(0, |shutdown| shutdown.vms_unreachable);
+        let copying = listed(&self.state.copying_operations());
+        if left == 0 && !copying.is_empty() {
+            return format!(
+                "all guests have stopped, but powering off interrupts these operations: {copying}"
+            );
+        }
         if left == 0 || self.state.feature_level < WITNESSES {
             return "no VM runs on a host that is up: the machines can be powered off".to_owned();
         }

@@ -23,7 +23,7 @@ use super::boot::check_detachable;
 use super::restarts::{check_restartable, explain_restart};
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{quoted, truncate};
-use crate::levels::{FAILOVER, HOST_DATA, LOST_SHUTDOWNS};
+use crate::levels::{ALL_CONFLICTS, FAILOVER, HOST_DATA, LOST_SHUTDOWNS};
 use crate::limits::{
     IO_PATH_BYTES_MAX, MAC_CHARS, NAME_BYTES_MAX, NIC_ADDRESSES_MAX, SLOTS_MAX, assignable_slots,
 };
@@ -428,8 +428,14 @@ impl Tx<'_> {
 
     /// Applies a user's shutdown, which also cancels the restart of a VM that a drain has stopped.
     pub(super) fn shutdown_vm(&mut self, asked: &ShutdownVm) -> Applied {
-        self.shut_down(asked)
-            .inspect(|_| self.cancel_restart_after_drain(&asked.name))
+        // A shutdown cancels a pending restore, whose run must then not replace the volumes. Its guest has not run yet.
+        let is_restoring =
+            (self.state.vm(&asked.name)).is_some_and(|vm| vm.restore.is_some() && !vm.deleting);
+        let response = match is_restoring && self.state.feature_level >= ALL_CONFLICTS {
+            true => self.stop(&asked.name),
+            false => self.shut_down(asked),
+        };
+        response.inspect(|_| self.cancel_restart_after_drain(&asked.name))
     }
 
     pub(super) fn shut_down(&mut self, asked: &ShutdownVm) -> Applied {

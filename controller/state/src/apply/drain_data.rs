@@ -3,13 +3,15 @@
 //! Each move is an ordinary operation, whose parent is the drain. The drain records only its attempts.
 
 use drover_proto::v1::{
-    DataObstacle, Drain, DrainData, DrainedData, MoveGroup, MoveSnapshotRequest, NoteDataObstacle, Reason,
+    DataObstacle, Drain, DrainData, DrainPhase, DrainedData, MoveGroup, MoveSnapshotRequest,
+    NoteDataObstacle, Reason,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{invalid, quoted};
-use crate::levels::HOST_DATA;
+use crate::hosts::drain_phase;
+use crate::levels::{ALL_CONFLICTS, HOST_DATA};
 use crate::scheduling::cordons::drains_data;
 use crate::state::snapshot_number;
 use crate::storage::host_data::Item;
@@ -103,13 +105,22 @@ impl Tx<'_> {
     pub(super) fn note_data_obstacle(&mut self, note: &NoteDataObstacle) -> Applied {
         let (now_ms, name) = (self.now_ms, &note.host);
         let why = note.reason.as_ref().map(bounded);
-        let drain = self.data_drain_mut(name)?;
-        let since_ms = drain.data_obstacle.as_ref().map(|known| known.since_ms);
+        // Any drain can wait for operations. That time does not count towards giving up on stuck data.
+        let can_wait = self.state.feature_level >= ALL_CONFLICTS;
+        let is_wait = |why: &Reason| can_wait && why.code == Code::OperationConflict.as_str();
+        let host = self.known_host("host", name)?;
+        let drain = match why.as_ref().is_some_and(is_wait) && drain_phase(host) == DrainPhase::Moving {
+            true => host.drain.get_or_insert_default(),
+            false => self.data_drain_mut(name)?,
+        };
+        let known =
+            (drain.data_obstacle.as_ref()).filter(|known| !known.reason.as_ref().is_some_and(is_wait));
+        let since_ms = known.map(|known| known.since_ms);
         drain.data_obstacle = why.clone().map(|why| DataObstacle {
             reason: Some(why),
             since_ms: since_ms.unwrap_or(now_ms),
         });
-        if let Some(why) = why.filter(|_| since_ms.is_none()) {
+        if let Some(why) = why.filter(|why| since_ms.is_none() && !is_wait(why)) {
             let message = text!["data cannot leave ", name, ": ", &why];
             self.event("host.data_stuck", format!("host/{name}"), message);
         }

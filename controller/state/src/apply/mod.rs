@@ -101,6 +101,7 @@ use crate::desired::touched::{Topic, touched};
 use crate::fields;
 use crate::levels::TYPED_REASONS;
 use crate::limits::{EVENTS_MAX, REASON_BYTES_MAX, REQUEST_ID_BYTES_MAX, REQUESTS_MAX};
+use crate::operations::command_conflicts::check_command;
 use crate::reasons;
 use crate::requests::revision::check_revision;
 use crate::requests::subjects::action_and_subject;
@@ -345,7 +346,7 @@ impl Tx<'_> {
 
     fn kind(&mut self, kind: Option<&Kind>) -> Applied {
         self.refuse_in_recovery(kind)?;
-        self.refuse_in_shutdown(kind)?;
+        kind.map_or(Ok(()), |kind| check_command(self.state, kind))?;
         // The entry comes from a newer version. All controllers of this version reject it in the same way.
         let unknown = || ApiError::new(Code::Internal, "the entry has no command that this version knows");
         // Each command is applied by the method that is named like its field in `Command`.

@@ -26,6 +26,7 @@ use crate::fields::invalid;
 use crate::levels::{ENDED_HOLDS, OPERATIONS, SAFE_RESTORES, WITNESSES};
 use crate::limits::{RESTORE_GAP, RESTORE_GAP_MAX, RESTORE_GAP_STEP_MS, SMALL_BACKUP_BYTES_MAX};
 use crate::state::{State, epoch_of, host_of, occupies, spec_of};
+use crate::vms::copies::CopyFor;
 use crate::vms::restore_waits::CONFIRM;
 
 impl State {
@@ -368,12 +369,13 @@ impl Tx<'_> {
     /// Records that the VM is known only from the backup, and forgets its pending snapshot restore. The restore may have begun
     /// since, so none of its files are removed.
     fn mark_unconfirmed(&mut self, name: &str) {
+        let rules = self.copy_rules(CopyFor::Undo);
         let vm = self.vm_mut(name);
         if vm.adoptable_epoch == 0 {
             vm.adoptable_epoch = epoch_of(vm) + u64::from(!occupies(vm));
         }
         let Some(restore) = vm.restore.take() else { return };
-        undo_restored_spec(vm);
+        undo_restored_spec(rules, vm);
         if !restore.clone {
             return;
         }

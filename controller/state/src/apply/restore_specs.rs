@@ -8,7 +8,7 @@ use super::boot::new_variables_name;
 use crate::hosts::check_pool;
 use crate::levels::{NETWORK_OPTIONS, SAFE_RESTORES, TRANSFERS};
 use crate::limits::{SERIAL_BYTES_MAX, VOLUMES_MAX};
-use crate::networks::{addresses, nic_options};
+use crate::networks::addresses;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::scheduling::affinity::rules_of_clone;
 use crate::scheduling::placement;
@@ -20,7 +20,7 @@ use crate::storage::snapshots::{self, is_unchanged, snapshot_spec};
 use crate::storage::volumes;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::cloud;
-use crate::vms::io_limits::with_limits_of;
+use crate::vms::copies::{CopyFor, CopyRules, settled_spec};
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::slots::assign_slots;
 
@@ -57,22 +57,20 @@ impl Tx<'_> {
         let now = spec_of(vm);
         let saved = snapshot_spec(snapshot);
         let keeps_cd = (now.cdrom_revision, &now.cdrom) == (saved.cdrom_revision, &saved.cdrom);
-        let spec = VmSpec {
+        let mut spec = VmSpec {
             cdrom_revision: saved.cdrom_revision.max(now.cdrom_revision) + u64::from(!keeps_cd),
             devices_revision: now.devices_revision + 1,
             // Higher than any revision the guest has seen, so that it gets the current balloon target.
             memory_revision: saved.memory_revision.max(now.memory_revision) + 1,
-            ..saved.clone()
+            ..self.copy_rules(CopyFor::Snapshot).spec(saved, Some(vm))
         };
-        let mut spec = with_settings_of(now, spec);
-        self.keep_nic_options(Some(vm), &mut spec);
         let may_have_moved = self.state.feature_level >= TRANSFERS;
         let is_in_place = |volume: &Volume, then: &Volume| may_have_moved || volume.pool == then.pool;
         let mut pools = Vec::new();
         for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
             if disk.uefi_variables {
                 // The UEFI variables are restored into the VM's current variables volume, or into a new volume.
-                let own = vm.spec_before_restore.as_ref().unwrap_or(now).variables_volume();
+                let own = settled_spec(vm).variables_volume();
                 let own = own.and_then(|name| self.state.volume(name));
                 let own = own.filter(|volume| is_in_place(volume, then));
                 disk.volume = match own {
@@ -109,10 +107,12 @@ impl Tx<'_> {
         Ok(spec)
     }
 
-    /// See [`nic_options::keep_current`]. `source` is the VM of the snapshot or backup, if it exists.
-    pub(super) fn keep_nic_options(&self, source: Option<&Vm>, saved: &mut VmSpec) {
-        let now = source.map(|vm| vm.spec_before_restore.as_ref().unwrap_or(spec_of(vm)));
-        nic_options::keep_current(now, saved, self.is_called_by_team());
+    pub(super) fn copy_rules(&self, purpose: CopyFor) -> CopyRules {
+        CopyRules {
+            purpose,
+            level: self.state.feature_level,
+            is_team: self.is_called_by_team(),
+        }
     }
 
     /// Reports each NIC of a restored VM whose MAC, network or address differs from `before`.
@@ -142,18 +142,15 @@ impl Tx<'_> {
     ) -> Result<VmSpec, ApiError> {
         self.check_new_name("clone", name)?;
         let saved = snapshot_spec(snapshot);
-        let source = self.state.vm_of_snapshot(snapshot).map_or(saved, spec_of);
+        let original = self.state.vm_of_snapshot(snapshot);
+        let source = original.map_or(saved, spec_of);
         let mut spec = VmSpec {
             name: name.to_owned(),
-            migration_policy: source.migration_policy,
             labels: self.labels_of_clone(snapshot),
             rules: rules_of_clone(self.state, snapshot).to_vec(),
-            host: String::new(),
             memory_revision: saved.memory_revision + 1,
-            boot_once: 0,
-            ..with_limits_of(source, saved.clone())
+            ..self.copy_rules(CopyFor::Clone).spec(saved, original)
         };
-        self.keep_nic_options(self.state.vm_of_snapshot(snapshot), &mut spec);
         self.check_selectors_kept("clone", &source.labels, &spec.labels)?;
         let (mut pools, mut taken) = (Vec::new(), Vec::new());
         for ((disk, then), new_pool) in spec.disks.iter_mut().zip(&snapshot.volumes).zip(new_pools) {
@@ -243,34 +240,19 @@ impl Tx<'_> {
     }
 }
 
-/// `spec` with the settings of `now` that a restore in place does not change.
-pub(super) fn with_settings_of(now: &VmSpec, spec: VmSpec) -> VmSpec {
-    VmSpec {
-        uuid: now.uuid.clone(),
-        host: now.host.clone(),
-        rules: now.rules.clone(),
-        // Labels control access, so the current labels replace the snapshot's labels.
-        labels: now.labels.clone(),
-        restart: now.restart().into(),
-        autostart: now.autostart,
-        migration_policy: now.migration_policy,
-        boot_order: now.boot_order.clone(),
-        boot_once: now.boot_once,
-        cdrom_revision: spec.cdrom_revision.max(now.cdrom_revision),
-        ..with_limits_of(now, spec)
-    }
-}
-
 /// Reverts the VM to the specification that it had before its pending restore.
-pub(super) fn undo_restored_spec(vm: &mut Vm) {
+pub(super) fn undo_restored_spec(rules: CopyRules, vm: &mut Vm) {
     if let Some(before) = vm.spec_before_restore.take() {
-        vm.spec = Some(with_settings_of(spec_of(vm), before));
+        vm.spec = Some(VmSpec {
+            cdrom_revision: before.cdrom_revision.max(spec_of(vm).cdrom_revision),
+            ..rules.spec(&before, Some(vm))
+        });
     }
 }
 
 /// Whether the VM still writes to each volume that a restore in place replaces. Another volume may hold another VM's data.
 fn check_still_written(vm: &Vm, restored: &VmSpec) -> Result<(), ApiError> {
-    let now = vm.spec_before_restore.as_ref().unwrap_or(spec_of(vm));
+    let now = settled_spec(vm);
     let writes = |volume: &str| {
         now.disks
             .iter()

@@ -1,21 +1,24 @@
 //! Requesting, committing and withdrawing the restore of a snapshot. `crate::storage::snapshots` describes the rules.
 
 use drover_proto::v1::{
-    BeginRestoreRequest, CommandResponse, Restore, RestoreVm, Snapshot, SnapshotMove, SnapshotPhase, VmSpec,
-    VmState, Volume,
+    BeginRestoreRequest, CommandResponse, Reason, Restore, RestoreVm, Snapshot, SnapshotMove, SnapshotPhase,
+    VmSpec, VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
 use super::restore_specs::undo_restored_spec;
 use super::snapshots::number_of;
 use super::{Applied, Tx};
-use crate::levels::SAFE_RESTORES;
+use crate::levels::{COPY_RULES, SAFE_RESTORES};
+use crate::networks::forwards::forwards_to;
 use crate::operations::conflicts::{Intent, check_free};
 use crate::reasons::vm_name;
 use crate::state::{epoch_of, host_of, occupies, snapshot_number, spec_of};
 use crate::storage::restore_pools::{new_pools, requested_pool};
 use crate::storage::snapshot_moves::destination_for_restore;
 use crate::storage::snapshots;
+use crate::vms::copies::{CopyFor, settled_spec};
+use crate::vms::copy_notes;
 
 impl Tx<'_> {
     pub(super) fn restore_vm(&mut self, asked: &RestoreVm) -> Applied {
@@ -57,6 +60,7 @@ impl Tx<'_> {
         for volume in written.iter().filter_map(|name| self.state.volume(name)) {
             check_free(Intent::UseVolume, "vm", volume)?;
         }
+        let notes = self.restore_notes(&snapshot, &spec, clone);
         let number = self.state.next_snapshot;
         self.state.next_snapshot += 1;
         if clone {
@@ -103,7 +107,25 @@ impl Tx<'_> {
             self.begin_snapshot_move(number_of(&snapshot), pool, number);
             response.snapshot = self.snapshot_response(number_of(&snapshot), true).snapshot;
         }
-        Ok(response)
+        Ok(CommandResponse { notes, ..response })
+    }
+
+    /// The notes for the operation that restores `snapshot` as `spec`.
+    fn restore_notes(&self, snapshot: &Snapshot, spec: &VmSpec, is_clone: bool) -> Vec<Reason> {
+        if self.state.feature_level < COPY_RULES {
+            return Vec::new();
+        }
+        let original = self.state.vm_of_snapshot(snapshot);
+        let now = original.map(|vm| self.copy_rules(CopyFor::Undo).spec(settled_spec(vm), original));
+        let mut notes = copy_notes::against_copy(snapshots::snapshot_spec(snapshot), now.as_ref(), spec);
+        match now {
+            Some(now) if is_clone => {
+                notes.extend(copy_notes::omitted_forwards(&forwards_to(self.state, &now.name)))
+            }
+            Some(now) => notes.extend(copy_notes::changes(&now, spec)),
+            None => {}
+        }
+        notes
     }
 
     /// Creates the volumes of a clone, or the UEFI variables volume of a VM that no longer has one.
@@ -190,10 +212,11 @@ impl Tx<'_> {
 
     /// Cancels a restore that has not begun: reverts the VM's specification, and removes the data created for it.
     pub(super) fn withdraw_restore(&mut self, name: &str) {
+        let rules = self.copy_rules(CopyFor::Undo);
         let vm = self.vm_mut(name);
         let Some(restore) = vm.restore.take() else { return };
         let (disks, shown) = (spec_of(vm).disks.clone(), vm_name(vm));
-        undo_restored_spec(vm);
+        undo_restored_spec(rules, vm);
         self.abort_move_for(&restore);
         self.release_snapshot(&restore);
         for disk in disks.iter().filter(|disk| !disk.read_only) {

@@ -13,11 +13,12 @@ use crate::storage::growth::check_fits;
 use crate::storage::pool_choice::{HostPools, is_open};
 
 /// Assigns all `volumes` to pools of a single host: the requested pool, or else their original pools where possible.
-/// `only_host` restricts the choice to that host.
+/// `only_host` restricts the choice to that host. With `avoids_cordons`, an open host is preferred to the original pools.
 pub(crate) fn choose_pools(
     state: &State,
     requested: &str,
     only_host: Option<&str>,
+    avoids_cordons: bool,
     volumes: &mut [Volume],
 ) -> Result<(), ApiError> {
     let Some(first) = volumes.first() else {
@@ -37,6 +38,7 @@ pub(crate) fn choose_pools(
         let turn = digest(format!("{}/{}", first.name, host_name(host)).as_bytes());
         (
             supports_backups(host),
+            avoids_cordons && is_open(host),
             own.count(),
             has_pool(host, POOL_DEFAULT),
             is_open(host),

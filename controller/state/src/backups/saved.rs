@@ -84,6 +84,8 @@ pub(crate) struct Saved {
     /// The backed-up VM, with its specification moved to `spec`. Its volumes match its disks and have valid sizes.
     pub(crate) vm: BackedUpVm,
     pub(crate) spec: VmSpec,
+    /// The host to which the VM was pinned. It may not exist, so `spec` omits it.
+    pub(crate) pin: String,
 }
 
 impl Saved {
@@ -92,13 +94,21 @@ impl Saved {
         let (backup, mut vm) = (backup.unwrap_or_default(), vm.unwrap_or_default());
         let backup = checked_backup(backup.clone(), &backup.store, &backup.uuid)?;
         check_saved_size(&vm)?;
+        let pin = vm.spec.as_ref().map(|spec| spec.host.clone()).unwrap_or_default();
+        vm.forwards
+            .retain(|saved| fields::name("", &saved.network).is_ok());
         let spec = checked_spec(level, vm.spec.take().unwrap_or_default()).map_err(damaged)?;
         check_volumes(&spec, &backup, &mut vm.volumes).map_err(damaged)?;
         if vm.instance_name.is_empty() {
             vm.instance_name.clone_from(&spec.name);
         }
         fields::name("instance_name", &vm.instance_name).map_err(damaged)?;
-        Ok(Self { backup, vm, spec })
+        Ok(Self {
+            backup,
+            vm,
+            spec,
+            pin,
+        })
     }
 }
 

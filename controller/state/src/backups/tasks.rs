@@ -135,23 +135,6 @@ pub(crate) fn is_being_backed_up(state: &State, vm: &Vm) -> bool {
     !state.backups.tasks.is_empty() && state.backups.tasks.find(TaskBy::Vm, uuid_of(vm)).any(is_taking)
 }
 
-/// Refuses to start a VM whose disks are being restored from a backup.
-pub(crate) fn check_not_being_restored(state: &State, vm: &Vm) -> Result<(), ApiError> {
-    if state.backups.tasks.is_empty() {
-        return Ok(());
-    }
-    let name = &spec_of(vm).name;
-    let mut restores = state.backups.tasks.find(TaskBy::Restores, name);
-    let Some(task) = restores.find(|task| task.target == uuid_of(vm)) else {
-        return Ok(());
-    };
-    let message = format!(
-        "{name} is being restored from a backup; wait until operation o{} has ended, or cancel it",
-        task.number
-    );
-    Err(ApiError::new(Code::RestoreActive, message).field("name"))
-}
-
 /// The host that can begin an attempt now.
 pub(crate) fn host_for<'a>(state: &'a State, task: &BackupTask) -> Result<&'a str, ApiError> {
     check_possible(state, task)?;
@@ -240,7 +223,7 @@ fn check_turn(state: &State, task: &BackupTask) -> Result<(), ApiError> {
     )))
 }
 
-fn can_fill(task: &BackupTask, host: &Host) -> bool {
+pub(crate) fn can_fill(task: &BackupTask, host: &Host) -> bool {
     staged(task)
         .iter()
         .all(|(_, volume)| has_pool(host, &volume.pool))

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The VMs keep `desired_running`, and wait as pending. So no list of them is needed, and a VM that a user stops in the
-//! meantime stays stopped. The leader asks [`next_step`] whether to propose an entry, and `apply` asks again.
+//! meantime stays stopped. The leader asks [`step_at`] whether to propose an entry, and `apply` asks again.
 
 use drover_proto::v1::{ClusterShutdown, ShutdownPhase, Vm, VmState};
 use drover_proto::{ApiError, Code};
@@ -29,8 +29,13 @@ pub enum Step {
     Start,
 }
 
-/// The step that is due, if any. `has_waited`: [`most_hosts_rebooted`] has been true for long enough.
+/// [`step_at`] before the time limit for operations has passed.
 pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
+    step_at(state, has_waited, 0)
+}
+
+/// The step that is due at `now_ms`, if any. `has_waited`: [`most_hosts_rebooted`] has been true for long enough.
+pub fn step_at(state: &State, has_waited: bool, now_ms: u64) -> Option<Step> {
     let shutdown = state.shutdown()?;
     if most_hosts_rebooted(state) && (has_waited || rebooted_hosts(state) == state.host_count()) {
         return Some(Step::Start);
@@ -39,7 +44,11 @@ pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
         .vms()
         .filter(|vm| occupies(vm) && can_shut_down(state, vm))
         .collect();
-    let phase = if running.is_empty() {
+    // Operations get as much time as a guest, because the machines may be running on a battery.
+    let awaits_operations = shutdown.phase() == ShutdownPhase::Stopping
+        && now_ms < shutdown.started_ms.saturating_add(shutdown.force_after_ms)
+        && !state.copying_operations().is_empty();
+    let phase = if running.is_empty() && !awaits_operations {
         ShutdownPhase::Stopped
     } else {
         ShutdownPhase::Stopping
@@ -78,9 +87,10 @@ fn rebooted_hosts(state: &State) -> usize {
     rebooted.filter(|host| state.host_is_reachable(host)).count()
 }
 
-/// The cluster shutdown with its counts of running and unreachable VMs, for display.
+/// The cluster shutdown with its counts of running and unreachable VMs and its operations, for display.
 pub fn progress(state: &State) -> Option<ClusterShutdown> {
     let mut shutdown = state.shutdown()?.clone();
+    shutdown.operations = state.copying_operations();
     for vm in state.vms().filter(|vm| occupies(vm)) {
         match can_shut_down(state, vm) {
             true => shutdown.vms_running += 1,

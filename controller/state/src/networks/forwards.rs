@@ -6,10 +6,11 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use drover_proto::v1::{HostSpec, Network, PortForward, Vm};
+use drover_proto::v1::{BackedUpForward, HostSpec, Network, PortForward, Vm};
 use drover_proto::{ApiError, Code};
 
 use crate::limits::VXLAN_PORT;
+use crate::state::index::By;
 use crate::state::{State, spec_of};
 
 /// Linux's default `ip_local_port_range`, from which the target of a migration gets its port.
@@ -97,4 +98,17 @@ pub fn port_in_use(forward: &PortForward, user: &str) -> ApiError {
         port_text(forward.udp, forward.port)
     );
     ApiError::new(Code::AddressInUse, message)
+}
+
+/// The port forwards to a VM.
+pub(crate) fn forwards_to(state: &State, vm: &str) -> Vec<BackedUpForward> {
+    let mut found = Vec::new();
+    for network in state.networks.find(By::Vm, vm) {
+        let own = network.forwards.iter().filter(|forward| forward.vm == vm);
+        found.extend(own.map(|forward| BackedUpForward {
+            network: network.name.clone(),
+            forward: Some(forward.clone()),
+        }));
+    }
+    found
 }

@@ -1,6 +1,6 @@
-//! NIC options (link state; allowed addresses, MACs and VLANs): host support, and their handling in a restore.
+//! Host support for NIC options: link state, and allowed addresses, MACs and VLANs.
 
-use drover_proto::v1::{Host, VmSpec};
+use drover_proto::v1::Host;
 use drover_proto::{ApiError, Code};
 
 /// Whether the host's agent knows the newer options of NICs and networks.
@@ -17,24 +17,4 @@ pub(crate) fn check_supported(host: &Host, what: &str) -> Result<(), ApiError> {
     }
     let message = format!("agent too old for {what}; upgrade drover-agent there");
     Err(ApiError::new(Code::NetworkUnavailable, message))
-}
-
-/// Copies the current NIC options from `now` into `saved`, so that a restore does not bring back revoked allowances. If
-/// the VM was deleted, only a cluster-wide operator gets the saved allowances.
-pub(crate) fn keep_current(now: Option<&VmSpec>, saved: &mut VmSpec, is_team: bool) {
-    if now.is_none() && !is_team {
-        return;
-    }
-    for nic in &mut saved.nics {
-        nic.clear_allowances();
-        let Some(same) = now.and_then(|now| now.nics.iter().find(|now| now.mac == nic.mac)) else {
-            continue;
-        };
-        nic.link_down = same.link_down;
-        if same.network == nic.network {
-            nic.addresses.clone_from(&same.addresses);
-            nic.macs.clone_from(&same.macs);
-            nic.vlans.clone_from(&same.vlans);
-        }
-    }
 }

@@ -2,17 +2,18 @@
 //!
 //! The activities are read from the objects, not from stored operations, so the table holds at every feature level. Its
 //! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
+//! `command_conflicts` adds the conflicts with work that these records do not show.
 
-use drover_proto::v1::{Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, Volume};
+use drover_proto::v1::{BackupTask, Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, VmState, Volume};
 use drover_proto::{ApiError, Code, text};
 
 use crate::levels::DETACH_REMEDY;
 use crate::reasons::vm_name;
-use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP};
+use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, TaskBy};
 use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
-use crate::vms::checks::{check_no_restore, check_no_snapshot, check_not_deleting};
 use crate::vms::restore_waits::check_runs_nowhere_else;
+use crate::vms::uuid::uuid_of;
 
 /// An activity in progress on a VM or a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +157,42 @@ pub(crate) fn check_not_being_copied(state: &State, field: &str, volume: &Volume
     Err(ApiError::new(Code::SnapshotActive, message).field(field))
 }
 
+/// The task that restores the VM in place from a backup.
+pub(crate) fn backup_restore_of<'a>(state: &'a State, vm: &Vm) -> Option<&'a BackupTask> {
+    if state.backups.tasks.is_empty() {
+        return None;
+    }
+    let mut restores = state.backups.tasks.find(TaskBy::Restores, &spec_of(vm).name);
+    restores.find(|task| task.target == uuid_of(vm))
+}
+
+/// Refuses a VM whose disks are being restored from a backup.
+pub(crate) fn check_not_being_restored(state: &State, field: &str, vm: &Vm) -> Result<(), ApiError> {
+    backup_restore_of(state, vm).map_or(Ok(()), |task| {
+        Err(being_restored(&spec_of(vm).name, task).field(field))
+    })
+}
+
+pub(super) fn being_restored(object: &str, task: &BackupTask) -> ApiError {
+    let message = format!(
+        "{object} is being restored from a backup; wait until operation o{} has ended, or cancel it",
+        task.number
+    );
+    ApiError::new(Code::RestoreActive, message)
+}
+
+/// Refuses the name of a VM that a restore from a backup creates or replaces.
+pub(crate) fn check_name_not_restored(state: &State, field: &str, name: &str) -> Result<(), ApiError> {
+    let Some(task) = state.backups.tasks.find(TaskBy::Restores, name).next() else {
+        return Ok(());
+    };
+    let message = format!(
+        "operation o{} is restoring {name}; wait for it, or cancel it",
+        task.number
+    );
+    Err(ApiError::new(Code::OperationConflict, message).field(field))
+}
+
 /// Whether a drain may choose the VM for its next migration.
 pub fn can_relocate(vm: &Vm) -> bool {
     is_free(Intent::Relocate, vm)
@@ -223,6 +260,48 @@ impl Busy for AttachedVolume<'_> {
         );
         Err(ApiError::new(Code::DeviceBusy, message).field(field))
     }
+}
+
+fn check_not_deleting(field: &str, vm: &Vm) -> Result<(), ApiError> {
+    if !vm.deleting {
+        return Ok(());
+    }
+    let message = format!("{} is being deleted", spec_of(vm).name);
+    Err(ApiError::new(Code::VmState, message).field(field))
+}
+
+fn check_no_snapshot(field: &str, vm: &Vm) -> Result<(), ApiError> {
+    if vm.snapshot.is_empty() {
+        return Ok(());
+    }
+    let message = text![
+        "snapshot ",
+        &vm.snapshot,
+        " of ",
+        vm_name(vm),
+        " is being taken; wait until it is complete, or delete it"
+    ];
+    Err(ApiError::typed(Code::SnapshotActive, message).field(field))
+}
+
+fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
+    let Some(restore) = &vm.restore else { return Ok(()) };
+    let name = vm_name(vm);
+    let remedy = match restore.clone {
+        true if !vm.desired_running || vm.state() == VmState::Failed => {
+            text!["continue with `ctl vm start ", &name, "`, or delete the VM"]
+        }
+        true => text!["wait until it has started, or run `ctl vm delete ", &name, "`"],
+        false => text!["wait until it has started, or run `ctl vm stop ", &name, "`"],
+    };
+    let message = text![
+        name,
+        " is being restored from snapshot ",
+        &restore.snapshot,
+        "; ",
+        remedy
+    ];
+    Err(ApiError::typed(Code::RestoreActive, message).field(field))
 }
 
 fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {

@@ -8,7 +8,9 @@
 //! A step only reads the state. It starts and undoes its work with ordinary commands, which the engine applies in the same
 //! log entry. So every check of these commands also holds for an operation.
 
+pub(crate) mod command_conflicts;
 pub(crate) mod conflicts;
+pub(crate) mod host_work;
 pub(crate) mod kinds;
 mod records;
 pub(crate) mod steps;

@@ -206,6 +206,10 @@ fn of_stored(state: &State, operation: &StoredOperation, progress: Progress<'_>)
         state: shown.into(),
         steps: operation.steps.iter().map(step).collect(),
         reason: operation.reason.clone(),
+        notes: match operation.reason {
+            None => operation.notes.clone(),
+            Some(_) => Vec::new(),
+        },
         parent: operation.parent.clone(),
         requested_by: operation.requested_by.clone(),
         changed_ms: operation.changed_ms,
@@ -320,6 +324,11 @@ fn of_drain(cluster: &State, host: &str, drain: &Drain, progress: Progress<'_>) 
         _ => (OperationState::Succeeded, None),
     };
     let obstacle = drain.vms.iter().find_map(|vm| vm.reason.clone());
+    let noted = drain
+        .data_obstacle
+        .as_ref()
+        .and_then(|noted| noted.reason.clone());
+    let obstacle = obstacle.or(noted.clone().filter(|_| !drain.with_data));
     let is_running = state == OperationState::Running;
     let mut steps = vec![OperationStep {
         title: "migrate the host's VMs".to_owned(),
@@ -338,10 +347,7 @@ fn of_drain(cluster: &State, host: &str, drain: &Drain, progress: Progress<'_>) 
             state: last_step(state).into(),
             host: host.to_owned(),
             progress: is_running.then(|| data_progress(cluster, host, drain, progress)),
-            waits_for: drain
-                .data_obstacle
-                .as_ref()
-                .and_then(|noted| noted.reason.clone()),
+            waits_for: noted,
         });
     }
     OperationRecord {

@@ -74,9 +74,13 @@ pub(crate) fn is_active(operation: &StoredOperation) -> bool {
     )
 }
 
+/// Whether the operation takes or maintains backups. It blocks no command, and is retried after an interruption.
+pub(crate) fn is_background(operation: &StoredOperation) -> bool {
+    (operation.steps.iter()).any(|step| [TAKE_STEP, MAINTAIN_STEP].contains(&step.action.as_str()))
+}
+
 fn is_scheduled(operation: &StoredOperation) -> bool {
-    let is_of_backups = |step: &StoredStep| [TAKE_STEP, MAINTAIN_STEP].contains(&step.action.as_str());
-    operation.requested_by == "leader" && operation.steps.iter().any(is_of_backups)
+    operation.requested_by == "leader" && is_background(operation)
 }
 
 pub(crate) fn is_client_driven(operation: &StoredOperation) -> bool {
@@ -94,6 +98,10 @@ pub fn operation_not_found(id: &str) -> ApiError {
 }
 
 impl State {
+    pub(crate) fn active_operations(&self) -> usize {
+        self.operations.tagged(OperationBy::Active, "").len()
+    }
+
     /// One stored operation, by its ID ("o7").
     pub(crate) fn stored_operation(&self, id: &str) -> Option<&StoredOperation> {
         let number: u64 = id.strip_prefix('o')?.parse().ok()?;

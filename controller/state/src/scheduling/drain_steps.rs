@@ -100,7 +100,8 @@ impl HostDrain<'_> {
             .filter(|vm| is_rebooting(self.state, vm, self.host))
             .collect();
         let has_data = self.drain.with_data && has_files(self.state, self.host);
-        if vms.is_empty() && rebooting.is_empty() && under_way.is_none() && !has_data {
+        let awaited = self.state.check_drain_may_end(self.host).err().map(Reason::from);
+        if vms.is_empty() && rebooting.is_empty() && under_way.is_none() && !has_data && awaited.is_none() {
             return self.end(None);
         }
         if let Some(vm) = vms.iter().find(|vm| self.has_ignored_users_shutdown(vm)) {
@@ -123,11 +124,12 @@ impl HostDrain<'_> {
                 self.explain_delay(&late, under_way),
             )));
         }
-        self.plan_moves(&vms, has_data)
+        self.plan_moves(&vms, has_data, awaited)
     }
 
-    /// Plans the next migration, or else the next data move, or else handles stuck VMs and data.
-    fn plan_moves(&self, vms: &[&Vm], has_data: bool) -> Option<Kind> {
+    /// Plans the next migration, or else the next data move, or else handles stuck VMs and data. `awaited` names the
+    /// operations that need the host. Data moves after them, because they may add to it or replace it.
+    fn plan_moves(&self, vms: &[&Vm], has_data: bool, awaited: Option<Reason>) -> Option<Kind> {
         let leaving = vms.iter().filter(|vm| !vm.migration.is_empty()).count();
         let at_once = migrations_at_once(self.state, self.host);
         if leaving >= at_once {
@@ -150,10 +152,14 @@ impl HostDrain<'_> {
             if !self.is_lasting(entry.map(|entry| entry.since_ms)) {
                 continue;
             }
-            if stops(vm) && !has_data {
+            // A stopped VM starts again only at the end of the drain, so it is stopped last.
+            if stops(vm) && !has_data && awaited.is_none() {
                 return self.note(vm, None, true);
             }
             stuck.push((vm, why));
+        }
+        if awaited.is_some() && (has_data || vms.is_empty() || stuck.iter().any(|(vm, _)| stops(vm))) {
+            return self.note_obstacle(awaited.as_ref());
         }
         let mut data_obstacle = None;
         if has_data {
@@ -167,11 +173,8 @@ impl HostDrain<'_> {
                 Outlook::Idle { is_busy, obstacle } => (is_busy, obstacle),
             };
             let noted = self.drain.data_obstacle.as_ref();
-            if words(noted.and_then(|noted| noted.reason.as_ref())) != words(obstacle.as_ref()) {
-                return Some(Kind::NoteDataObstacle(NoteDataObstacle {
-                    host: self.host.to_owned(),
-                    reason: obstacle,
-                }));
+            if let Some(note) = self.note_obstacle(obstacle.as_ref()) {
+                return Some(note);
             }
             // A VM may be stuck only until the volumes of another one have moved.
             if is_busy {
@@ -199,12 +202,23 @@ impl HostDrain<'_> {
         )))
     }
 
+    /// Records why the host's data cannot leave, unless the drain has that reason already.
+    fn note_obstacle(&self, why: Option<&Reason>) -> Option<Kind> {
+        let noted = self.drain.data_obstacle.as_ref();
+        (words(noted.and_then(|noted| noted.reason.as_ref())) != words(why)).then(|| {
+            Kind::NoteDataObstacle(NoteDataObstacle {
+                host: self.host.to_owned(),
+                reason: why.cloned(),
+            })
+        })
+    }
+
     /// Whether an obstacle first recorded at `since_ms` has lasted long enough to be treated as permanent.
     fn is_lasting(&self, since_ms: Option<u64>) -> bool {
         since_ms.is_some_and(|since_ms| self.now_ms.saturating_sub(since_ms) >= STUCK_AFTER_MS)
     }
 
-    /// Describes the VMs, migration or data that remain on the host at the deadline.
+    /// Describes the VMs, migration, operations or data that remain on the host at the deadline.
     fn explain_delay(&self, vms: &[&Vm], under_way: Option<&Migration>) -> String {
         if !vms.is_empty() {
             let names: Vec<&str> = vms.iter().map(|vm| name_of(vm)).collect();
@@ -223,6 +237,9 @@ impl HostDrain<'_> {
                 ),
                 _ => format!("it is still needed by migration {id} of {vm}"),
             };
+        }
+        if let Err(fault) = self.state.check_drain_may_end(self.host) {
+            return Text::from(&fault).full().to_owned();
         }
         let data = describe_data_on(self.state, self.host);
         let noted = self.drain.data_obstacle.as_ref();

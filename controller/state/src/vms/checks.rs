@@ -1,11 +1,10 @@
 //! Conditions of a VM that several commands check, and their errors.
 //!
-//! Commands check whether a VM is busy through [`crate::operations::conflicts`], which calls the busy checks here.
+//! Commands check whether a VM is busy through [`crate::operations::conflicts`].
 
 use drover_proto::v1::{RestartPolicy, Vm, VmPriority, VmState};
-use drover_proto::{ApiError, Code, text};
+use drover_proto::{ApiError, Code};
 
-use crate::reasons::vm_name;
 use crate::state::{epoch_of, spec_of};
 
 /// Whether the cluster must keep the VM running.
@@ -67,51 +66,6 @@ pub(crate) fn stale_epoch(field: &str, given: u64, vm: &Vm) -> ApiError {
         epoch_of(vm)
     );
     ApiError::new(Code::StaleEpoch, message).field(field)
-}
-
-/// Refuses if the VM is being deleted.
-pub(crate) fn check_not_deleting(field: &str, vm: &Vm) -> Result<(), ApiError> {
-    if !vm.deleting {
-        return Ok(());
-    }
-    let message = format!("{} is being deleted", spec_of(vm).name);
-    Err(ApiError::new(Code::VmState, message).field(field))
-}
-
-/// Refuses if a snapshot of the VM is being taken.
-pub(crate) fn check_no_snapshot(field: &str, vm: &Vm) -> Result<(), ApiError> {
-    if vm.snapshot.is_empty() {
-        return Ok(());
-    }
-    let message = text![
-        "snapshot ",
-        &vm.snapshot,
-        " of ",
-        vm_name(vm),
-        " is being taken; wait until it is complete, or delete it"
-    ];
-    Err(ApiError::typed(Code::SnapshotActive, message).field(field))
-}
-
-/// Refuses if the VM is being restored.
-pub(crate) fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
-    let Some(restore) = &vm.restore else { return Ok(()) };
-    let name = vm_name(vm);
-    let remedy = match restore.clone {
-        true if !vm.desired_running || vm.state() == VmState::Failed => {
-            text!["continue with `ctl vm start ", &name, "`, or delete the VM"]
-        }
-        true => text!["wait until it has started, or run `ctl vm delete ", &name, "`"],
-        false => text!["wait until it has started, or run `ctl vm stop ", &name, "`"],
-    };
-    let message = text![
-        name,
-        " is being restored from snapshot ",
-        &restore.snapshot,
-        "; ",
-        remedy
-    ];
-    Err(ApiError::typed(Code::RestoreActive, message).field(field))
 }
 
 /// Whether the VM's agent has reported that its VMM does not answer.

@@ -4,6 +4,8 @@ pub(crate) mod boot;
 pub(crate) mod checks;
 pub(crate) mod cloud;
 pub mod cloud_input;
+pub(crate) mod copies;
+pub(crate) mod copy_notes;
 pub(crate) mod cpu;
 pub(crate) mod device_model;
 pub(crate) mod disk_order;

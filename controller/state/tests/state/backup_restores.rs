@@ -174,6 +174,7 @@ fn restore_copies_missing_kernel_to_all_eligible_hosts() {
     }
     assert_eq!(operation(&c, &id).state(), OperationState::Succeeded);
     assert_eq!(c.state.volume("vm2-data").unwrap().content_id, content);
+    assert_eq!(operation(&c, &id).notes[0].code, Code::ImageNotFound.as_str());
 }
 
 #[test]
@@ -256,8 +257,8 @@ fn deleted_vm_restored_under_a_new_name_keeps_snapshots_and_old_volume() {
 }
 
 #[test]
-fn restore_rolls_back_if_vm_name_is_taken_concurrently() {
-    let mut c = with_vm();
+fn at_level_3_a_restore_rolls_back_if_vm_name_is_taken_concurrently() {
+    let mut c = with_vm_at(3);
     let source = backed_up(&mut c, "vm1");
     let id = c.ok(restore_as(&source, "vm2")).operation;
     let content = filled_content(&c);

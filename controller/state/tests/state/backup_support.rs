@@ -8,10 +8,11 @@ use drover_proto::v1::{
     VmBackup, VmDevice, VmDeviceState, VmDevices, VmState, WatchDesiredRequest, backup_job, job,
 };
 use drover_proto::{ApiError, Code};
+use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{HostView, State, backup_planner, host_of};
 
 use crate::common::*;
-use crate::recovery::formed;
+use crate::recovery::formed_at_level;
 use crate::volume_moves::with_both_pools;
 
 pub const MIB: u64 = 1 << 20;
@@ -48,7 +49,11 @@ pub fn add_store(change: impl FnOnce(&mut AddBackupStoreRequest, &mut BackupStor
 
 /// Three hosts and the store.
 pub fn empty_cluster(id: &str) -> Cluster {
-    let mut c = formed(id, 1_000);
+    empty_cluster_at(id, FEATURE_LEVEL)
+}
+
+fn empty_cluster_at(id: &str, level: u32) -> Cluster {
+    let mut c = formed_at_level(id, 1_000, level);
     for host in ["host1", "host2", "host3"] {
         c.ok(Kind::RegisterHost(backup_host(host)));
     }
@@ -58,7 +63,11 @@ pub fn empty_cluster(id: &str) -> Cluster {
 
 /// vm1 runs on host1, with the volume `data` in the pool `fast` and a NIC in `net`.
 pub fn with_vm() -> Cluster {
-    let mut c = empty_cluster("prod");
+    with_vm_at(FEATURE_LEVEL)
+}
+
+pub fn with_vm_at(level: u32) -> Cluster {
+    let mut c = empty_cluster_at("prod", level);
     c.ok(create_volume("data", "fast", MIB));
     c.ok(create_network("net", 5, "10.1.0.0/24"));
     let (Kind::CreateVm(mut create), Kind::CreateVm(other)) = (

@@ -102,11 +102,12 @@ export function ofCluster(cluster: Cluster, nowMs: number): Matter[] {
 }
 
 export function ofShutdown(shutdown: NonNullable<Cluster["shutdown"]>): Matter {
-  const { phase, vms_running, vms_unreachable, rebooted_hosts } = shutdown;
+  const { phase, vms_running, vms_unreachable, rebooted_hosts, operations } = shutdown;
+  const copying = operations.length > 0 ? `. Operations still copying data: ${operations.join(", ")}` : "";
   const stopped =
     rebooted_hosts.length > 0
       ? `Waiting for hosts to reboot (back: ${rebooted_hosts.join(", ")})`
-      : vms_unreachable > 0
+      : vms_unreachable > 0 || operations.length > 0
         ? "The guests on reachable hosts have stopped"
         : "The machines can be powered off";
   const lost =
@@ -114,7 +115,7 @@ export function ofShutdown(shutdown: NonNullable<Cluster["shutdown"]>): Matter {
   return {
     tone: "bad",
     title: phase === "stopped" ? "The cluster is shut down" : "The cluster is shutting down",
-    detail: (phase === "stopped" ? stopped : `${counted(vms_running, "VM")} still running`) + lost,
+    detail: (phase === "stopped" ? stopped : `${counted(vms_running, "VM")} still running`) + lost + copying,
     href: "/cluster",
   };
 }

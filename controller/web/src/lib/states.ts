@@ -46,11 +46,14 @@ export function impairment(vm: Pick<Vm, "state" | "reason">): string | undefined
 }
 
 export function vmState(
-  vm: Pick<Vm, "state" | "migration" | "deleting" | "restoring" | "restarting" | "reason">,
+  vm: Pick<
+    Vm,
+    "state" | "migration" | "deleting" | "restoring" | "restoring_backup" | "restarting" | "reason"
+  >,
 ): State {
   if (vm.deleting) return { tone: "busy", word: "being deleted" };
   if (vm.migration) return { tone: "busy", word: "migrating" };
-  if (vm.restoring) return { tone: "busy", word: "being restored" };
+  if (vm.restoring ?? vm.restoring_backup) return { tone: "busy", word: "being restored" };
   const word = impairment(vm);
   if (word) return { tone: "bad", word };
   const isStuck = vm.state === "paused" || vm.state === "unknown";

@@ -86,14 +86,19 @@ function Line({ operation }: { operation: Operation }) {
   );
 }
 
-/** Shows an operation's state, failure reason and steps. */
+/** Shows an operation's state, failure reason, notes and steps. */
 export function OperationProgress({ operation }: { operation: Operation }) {
-  const { state, reason, steps } = operation;
+  const { state, reason, notes, steps } = operation;
   const done = steps.filter((step) => step.state === "done").length;
   return (
     <div class="operation">
       <Status tone={OPERATION_TONES[state]}>{state}</Status>
       {reason && <Because reason={reason} />}
+      {notes.map(({ message }) => (
+        <div key={message} class="small wrap">
+          {message}
+        </div>
+      ))}
       {steps.length > 0 && (
         <details class="small" open={isActive(operation)}>
           <summary>

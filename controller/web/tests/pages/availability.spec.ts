@@ -13,6 +13,7 @@ test("a shutdown is confirmed, shows its progress, and is ended", async ({ page 
     force_after_ms: 60_000,
     rebooted_hosts: [],
     vms_unreachable: 0,
+    operations: [],
   };
   await serve(page, admin, { "/cluster": shown });
   await onChange(page, "POST /cluster/shutdown", (body) => {

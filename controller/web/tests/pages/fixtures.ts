@@ -168,6 +168,7 @@ export function vm(name: string, changes: Partial<Vm> = {}): Vm {
     migration: null,
     snapshot: null,
     restoring: null,
+    restoring_backup: null,
     operation: null,
     last_migration: "m41",
     spec: {
@@ -774,6 +775,7 @@ export function operation(id: string, changes: Partial<Operation> = {}): Operati
     created_ms: now - 8000,
     changed_ms: now - 8000,
     can_cancel: true,
+    notes: [],
     ...changes,
   };
 }

@@ -46,6 +46,13 @@ test("a VM's page shows its active operations, which a viewer cannot cancel", as
   await expect(panel).toHaveCount(0);
 });
 
+test("an operation shows its notes", async ({ page }) => {
+  const notes = [{ code: "setting_omitted", message: "left out: pinned host" }];
+  await serve(page, admin, {}, [operation("o1", { state: "succeeded", notes })]);
+  await page.goto("/operations");
+  await expect(page.getByRole("region", { name: "Ended" })).toContainText("left out: pinned host");
+});
+
 async function submitClone(page: Page): Promise<void> {
   await page.goto("/vms/web");
   await click(page, "Clone");

@@ -8,11 +8,7 @@ use crate::client::RetryPolicy;
 use crate::commands::{Session, parse_name};
 use crate::confirm::confirm;
 use crate::failure::Result;
-use crate::output::Output;
 use crate::units::instant;
-
-/// The newest events that are searched for a restore's warnings: one page.
-const RECENT_EVENTS: u64 = 500;
 
 /// `ctl backup restore …`
 #[derive(Debug, Args)]
@@ -93,28 +89,7 @@ pub async fn restore(session: &Session, args: RestoreArgs) -> Result<()> {
         keep_identity: args.keep_identity,
     };
     let started = Work::start::<rpc::RestoreVmBackup>(session, request, &args.work).await?;
-    let Some(ended) = started.finish().await? else {
-        return Ok(());
-    };
-    // The restore has succeeded, so errors do not matter here.
-    let _ = warn_of_missing_images(session, &ended.id).await;
-    session.out.done(&ended, &done)
-}
-
-/// Shows the events about hosts to which the operation has not brought the VM's kernel or initrd.
-async fn warn_of_missing_images(session: &Session, operation: &str) -> Result<()> {
-    let last = session.client.events(0, 0).await?.last_seq;
-    let recent = session
-        .client
-        .events(last.saturating_sub(RECENT_EVENTS), 0)
-        .await?;
-    let beginning = format!("operation {operation} ");
-    for event in recent.events {
-        if event.kind == "backup.image_missing" && event.message.starts_with(&beginning) {
-            Output::warn(&event.message);
-        }
-    }
-    Ok(())
+    started.report(&done).await
 }
 
 /// Prompts if the cluster has the backup's VM. It is found by its UUID, because it may have been renamed.

@@ -71,9 +71,18 @@ pub async fn shutdown(session: &Session, args: &ShutdownArgs) -> Result<()> {
         ..Wait::new(session.out, "the guests to shut down", deadline)
     };
     let cluster = wait.until(async || read(session).await, progress).await?;
-    let sentence = "all guests have stopped, and the machines can be powered off; the VMs start again when the hosts have \
-                    rebooted, or with `ctl cluster start`";
-    session.out.done(&cluster, sentence)
+    let outcome = match cluster
+        .shutdown
+        .as_ref()
+        .filter(|shutdown| !shutdown.operations.is_empty())
+    {
+        Some(shutdown) => format!("but {}", shutdown.line()),
+        None => "and the machines can be powered off".to_owned(),
+    };
+    let sentence = format!(
+        "all guests have stopped, {outcome}; the VMs start again when the hosts have rebooted, or with `ctl cluster start`"
+    );
+    session.out.done(&cluster, &sentence)
 }
 
 fn progress(cluster: &ClusterView) -> WaitStatus {

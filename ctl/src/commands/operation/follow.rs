@@ -14,6 +14,7 @@ use drover_views::{OperationState, OperationView, StepState};
 use super::legacy::Job;
 use crate::client::Client;
 use crate::failure::{CliError, Exit, Result};
+use crate::output::Output;
 use crate::wait::{Wait, WaitStatus};
 
 /// One long poll. Notes are printed only between two polls.
@@ -157,8 +158,9 @@ pub async fn until_ended(client: &Client, id: &str, wait: Wait) -> Result<Operat
     until(client, id, wait, OperationView::has_ended).await
 }
 
-/// Waits until the operation has ended. Its failure or cancellation is an error.
+/// Waits until the operation has ended, and prints its notes. Its failure or cancellation is an error.
 pub async fn until_succeeded(client: &Client, id: &str, wait: Wait) -> Result<OperationView> {
+    let out = wait.out;
     let is_decided = |seen: &OperationView| seen.has_ended() || is_failing(seen);
     let mut seen = until(client, id, wait.clone(), is_decided).await?;
     if !seen.has_ended() {
@@ -172,10 +174,16 @@ pub async fn until_succeeded(client: &Client, id: &str, wait: Wait) -> Result<Op
             Err(_) => return Err(failure(&seen).followed_by("the cleanup continues")),
         }
     }
-    match seen.state {
-        OperationState::Succeeded => Ok(seen),
-        _ => Err(failure(&seen)),
+    if seen.state != OperationState::Succeeded {
+        return Err(failure(&seen));
     }
+    for note in &seen.notes {
+        match Code::parse(&note.code) {
+            Some(Code::SettingChanged | Code::SettingKept | Code::SettingOmitted) => out.note(&note.message),
+            _ => Output::warn(&note.message),
+        }
+    }
+    Ok(seen)
 }
 
 fn is_failing(operation: &OperationView) -> bool {

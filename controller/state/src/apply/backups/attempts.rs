@@ -16,7 +16,11 @@ use crate::backups::settings::store_fault;
 use crate::backups::tasks::{check_attempt, check_possible, host_for, is_fatal, may_succeed_elsewhere};
 use crate::fields::listed;
 use crate::hosts::host_name;
-use crate::limits::{BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX};
+use crate::levels::COPY_RULES;
+use crate::limits::{
+    BACKUP_ATTEMPTS_MAX, BACKUP_RETRY_MS, OPERATION_NOTES_MAX, SCHEDULED_BACKUP_ATTEMPTS_MAX, VOLUMES_MAX,
+};
+use crate::networks::forwards::forwards_to;
 use crate::state::backups::{
     TaskBy, is_read, is_waiting, job_id, restored_images, staged, work_mut, work_of,
 };
@@ -50,6 +54,10 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
         instance_name: instance_name.unwrap_or(&spec.name).clone(),
         instance_ms: Some(vm.instance_ms).filter(|ms| *ms > 0).unwrap_or(vm.created_ms),
         cluster_id: state.cluster_id.clone(),
+        forwards: match state.feature_level >= COPY_RULES {
+            true => forwards_to(state, &spec.name),
+            false => Vec::new(),
+        },
         spec: Some(spec),
     });
 }
@@ -339,7 +347,7 @@ impl Tx<'_> {
         self.pass_to_next_image_host(task);
     }
 
-    /// Emits a warning for hosts that lack a restored image. `ctl` matches the event by its first two words.
+    /// Reports the hosts that lack a restored image, in an event and in a note of the operation.
     fn note_missing_images(&mut self, task: &BackupTask, is_left_out: impl Fn(&str) -> bool) {
         for image in restored_images(task) {
             let without = self.state.hosts().filter(|host| image_on(host, image).is_none());
@@ -352,6 +360,14 @@ impl Tx<'_> {
                     listed(&hosts),
                     task.restored_vm
                 );
+                if self.state.feature_level >= COPY_RULES
+                    && let Some(operation) = self.state.operations.get_mut(&task.number)
+                    && operation.notes.len() < OPERATION_NOTES_MAX
+                {
+                    operation
+                        .notes
+                        .push(ApiError::new(Code::ImageNotFound, message.as_str()).to_reason());
+                }
                 self.event("backup.image_missing", format!("image/{image}"), message);
             }
         }

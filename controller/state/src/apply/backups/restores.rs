@@ -4,31 +4,33 @@
 use std::collections::BTreeMap;
 
 use drover_proto::v1::{
-    BackupTask, CreateNetwork, ReadBackupDisk, RestoreVmBackup, RestoreVmBackupRequest, StopVm, Vm, VmDisk,
-    VmNic, VmSpec, VmState, Volume,
+    BackupTask, CommandResponse, CreateNetwork, ReadBackupDisk, Reason, RestoreVmBackup,
+    RestoreVmBackupRequest, StopVm, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
 };
 use drover_proto::{ApiError, Code, text};
 
 use crate::access::mapped;
 use crate::apply::boot::new_variables_name;
-use crate::apply::restore_specs::{forget_identity, with_settings_of};
+use crate::apply::restore_specs::forget_identity;
 use crate::apply::{Applied, Tx, applied};
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
-use crate::backups::tasks::image_hosts;
+use crate::backups::tasks::{can_fill, image_hosts};
 use crate::fields::{self, invalid, quoted};
+use crate::levels::COPY_RULES;
 use crate::limits::{INITRD_BACKUP_SLOT, KERNEL_BACKUP_SLOT};
 use crate::networks::addresses::assign_addresses;
-use crate::operations::conflicts::{Intent, check_free};
-use crate::state::backups::TaskBy;
+use crate::networks::forwards::forwards_to;
+use crate::operations::conflicts::{Intent, check_free, check_name_not_restored};
+use crate::state::backups::staged;
 use crate::state::{State, snapshot_number, spec_of};
 use crate::storage::clone_names::volume_of_clone;
 use crate::storage::images::{check_images_exist, is_download};
 use crate::storage::snapshots::{is_unchanged, snapshot_spec};
 use crate::storage::stored_names::rename_disk;
 use crate::vms::checks::wrong_vm_state;
-use crate::vms::io_limits::with_limits_of;
-use crate::vms::{boot, cloud, uuid};
+use crate::vms::copies::CopyFor;
+use crate::vms::{boot, cloud, copy_notes, uuid};
 
 fn keeps_identity(asked: &RestoreVmBackupRequest) -> bool {
     asked.new_name.is_empty() || asked.keep_identity
@@ -119,6 +121,51 @@ fn reassign_addresses(state: &State, spec: &mut VmSpec, is_team: bool) -> Result
     assign_addresses(state, spec, is_team).map_err(|fault| fault.field("networks"))
 }
 
+/// Whether the host exists, takes VMs, and has the pools of the restored volumes.
+fn can_pin(state: &State, task: &BackupTask, host: &str) -> bool {
+    let host = state
+        .host(host)
+        .filter(|host| host.is_reachable() && host.cordon.is_none());
+    host.is_some_and(|host| can_fill(task, host))
+}
+
+/// The notes for the operation that restores `saved` as `spec`.
+fn restore_notes(
+    state: &State,
+    asked: &RestoreVmBackupRequest,
+    saved: &Saved,
+    task: &BackupTask,
+    spec: &VmSpec,
+) -> Vec<Reason> {
+    let then = VmSpec {
+        host: saved.pin.clone(),
+        ..saved.spec.clone()
+    };
+    let now = state.vm_with_uuid(&task.uuid).map(spec_of);
+    let mut notes = copy_notes::against_copy(&then, now, spec);
+    match now {
+        Some(now) if keeps_identity(asked) => notes.extend(copy_notes::changes(now, spec)),
+        Some(now) => notes.extend(copy_notes::omitted_forwards(&forwards_to(state, &now.name))),
+        None => notes.extend(copy_notes::omitted_forwards(&saved.vm.forwards)),
+    }
+    if now.is_none() && keeps_identity(asked) {
+        notes.extend(copy_notes::device_changes(&then, spec));
+    }
+    let moved = staged(task).into_iter().filter_map(|(slot, volume)| {
+        let at = then.disks.iter().position(|disk| disk.slot == slot)?;
+        let replaced = task.replaced.iter().find(|old| old.name == volume.name);
+        let is_expected = [&replaced.or(saved.vm.volumes.get(at))?.pool, &asked.pool].contains(&&volume.pool);
+        (!is_expected).then(|| format!("{} in {}", volume.name, volume.pool))
+    });
+    let moved: Vec<String> = moved.collect();
+    notes.extend(copy_notes::note(
+        Code::SettingChanged,
+        "volumes in another pool",
+        &moved,
+    ));
+    notes
+}
+
 impl Tx<'_> {
     pub(in crate::apply) fn restore_vm_backup(&mut self, restore: &RestoreVmBackup) -> Applied {
         let asked = restore.asked.clone().unwrap_or_default();
@@ -153,13 +200,7 @@ impl Tx<'_> {
         if let Some(vm) = now {
             check_replaceable(vm)?;
         }
-        if let Some(other) = state.backups.tasks.find(TaskBy::Restores, name).next() {
-            let message = format!(
-                "operation o{} is restoring {name}; wait for it, or cancel it",
-                other.number
-            );
-            return Err(ApiError::new(Code::OperationConflict, message).field("vm"));
-        }
+        check_name_not_restored(state, "vm", name)?;
         let (mut slots, mut volumes, mut replaced) = (Vec::new(), Vec::<Volume>::new(), Vec::<Volume>::new());
         for (disk, then) in saved.spec.disks.iter().zip(&saved.vm.volumes) {
             if asked.pool.is_empty()
@@ -194,7 +235,8 @@ impl Tx<'_> {
             slots.push(disk.slot);
             volumes.push(volume);
         }
-        choose_pools(state, &asked.pool, None, &mut volumes)?;
+        let avoids_cordons = now.is_none() && state.feature_level >= COPY_RULES;
+        choose_pools(state, &asked.pool, None, avoids_cordons, &mut volumes)?;
         // Only operators of the whole cluster create images.
         let images = [
             (KERNEL_BACKUP_SLOT, &saved.spec.kernel),
@@ -236,6 +278,13 @@ impl Tx<'_> {
         self.keep_volumes(name, |_| true);
         let names = self.install_volumes(task, &spec.labels)?;
         self.name_disks(now.as_ref(), saved, &names, &mut spec)?;
+        let mut notes = Vec::new();
+        if self.state.feature_level >= COPY_RULES {
+            if now.is_none() && keeps_identity(asked) && can_pin(self.state, task, &saved.pin) {
+                spec.host.clone_from(&saved.pin);
+            }
+            notes = restore_notes(self.state, asked, saved, task, &spec);
+        }
         match &now {
             Some(old) => {
                 let now_ms = self.now_ms;
@@ -260,23 +309,21 @@ impl Tx<'_> {
             saved.backup.id, task.store
         );
         self.vm_event("vm.restored", name, message);
-        Ok(applied())
+        Ok(CommandResponse { notes, ..applied() })
     }
 
     fn spec_in_place(&self, vm: &Vm, saved: &Saved) -> Result<VmSpec, ApiError> {
         check_replaceable(vm)?;
         let now = spec_of(vm);
-        let mut spec = VmSpec {
-            name: now.name.clone(),
+        let spec = VmSpec {
             devices_revision: now.devices_revision + 1,
             memory_revision: now.memory_revision + 1,
             cdrom_revision: now.cdrom_revision + 1,
             cloud_init_revision: now.cloud_init_revision + 1,
-            ..saved.spec.clone()
+            ..self.copy_rules(CopyFor::Backup).spec(&saved.spec, Some(vm))
         };
-        self.keep_nic_options(Some(vm), &mut spec);
         cloud::check_growth(self.state, now, &spec)?;
-        Ok(with_settings_of(now, spec))
+        Ok(spec)
     }
 
     fn spec_of_new_vm(
@@ -300,18 +347,17 @@ impl Tx<'_> {
         // Users who have lost access to the VM must not regain it through an old backup.
         let owner = self.state.backup_owner(uuid);
         let of_source = owner.map_or(saved.spec.labels.as_slice(), |(_, labels)| labels);
-        let source = self.state.vm_with_uuid(uuid).map_or(&saved.spec, spec_of);
+        let original = self.state.vm_with_uuid(uuid);
         let mut spec = VmSpec {
             name: name.to_owned(),
             labels: of_source.to_vec(),
-            ..with_limits_of(source, saved.spec.clone())
+            ..self.copy_rules(CopyFor::NewVm).spec(&saved.spec, original)
         };
         if let Some(principal) = &self.principal {
             let is_free_to_give = !self.is_called_by_team();
             spec.labels
                 .retain(|label| is_free_to_give || principal.may_give(self.state, label, of_source));
         }
-        self.keep_nic_options(self.state.vm_with_uuid(uuid), &mut spec);
         self.check_selectors_kept("new_name", of_source, &spec.labels)?;
         if !keeps_identity(asked) {
             forget_identity(&mut spec);

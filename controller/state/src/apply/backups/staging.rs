@@ -217,7 +217,7 @@ impl Tx<'_> {
             return Err(invalid("backup", "the backup has no disk to attach".to_owned()));
         }
         let host = occupies(to).then(|| host_of(to));
-        choose_pools(self.state, &asked.pool, host, &mut volumes)?;
+        choose_pools(self.state, &asked.pool, host, false, &mut volumes)?;
         let task = BackupTask {
             target: uuid_of(to).to_owned(),
             ..self.reading_task(&saved, &slots, volumes, Vec::new())?

@@ -15,6 +15,7 @@ use crate::apply::{Applied, Tx, reason};
 use crate::hosts::has_pool;
 use crate::levels::OPERATIONS;
 use crate::limits::OPERATION_WAIT_MS;
+use crate::operations::command_conflicts::with_operation_ids;
 use crate::operations::drain_id;
 use crate::operations::kinds::{SNAPSHOT_DELETION, action_of, kind_of, started_by};
 use crate::operations::steps::restore::clone_request;
@@ -25,7 +26,9 @@ use crate::state::{State, specs_of};
 impl Tx<'_> {
     /// Applies a command, then starts and advances the affected operations.
     pub(in crate::apply) fn with_operations(&mut self, command: &Command) -> Applied {
-        let mut response = self.as_part(command)?;
+        let mut response = self
+            .as_part(command)
+            .map_err(|fault| with_operation_ids(self.state, command, fault))?;
         if let Some(kind) = command
             .kind
             .as_ref()
@@ -63,6 +66,7 @@ impl Tx<'_> {
             kind: kind.name.to_owned(),
             title,
             steps: steps.collect(),
+            notes: std::mem::take(&mut response.notes),
             parent: match request {
                 Kind::DrainData(of) => drain_id(&of.host),
                 _ => command.operation.clone(),
@@ -233,6 +237,7 @@ impl Tx<'_> {
             _ => self.nested(&unchecked(operation, kind), None, true)?,
         };
         action.bind(self.state, &response, operation, at);
+        operation.notes.extend(response.notes);
         Ok(())
     }
 

@@ -10,13 +10,7 @@ use crate::limits::{
 };
 use crate::operations::outcome;
 use crate::operations::table::{OperationBy, id_of};
-use crate::state::{State, spec_of};
-
-impl State {
-    pub(super) fn active_operations(&self) -> usize {
-        self.operations.tagged(OperationBy::Active, "").len()
-    }
-}
+use crate::state::spec_of;
 
 impl Tx<'_> {
     /// Returns the ID of the new operation.
@@ -41,6 +35,11 @@ impl Tx<'_> {
         for why in problems.chain([&mut operation.reason]) {
             *why = why.take().map(|why| self.stored(why));
         }
+        operation.notes = operation
+            .notes
+            .into_iter()
+            .map(|note| self.stored(note))
+            .collect();
         self.state.operations.insert(operation.number, operation);
     }
 

@@ -7,13 +7,15 @@ use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
     CloneVmRequest, CommandResponse, DeleteVm, Reason, RestoreVm, StopVm, StoredOperation, StoredStep, Vm,
-    VmState,
+    VmState, backup_job,
 };
 
 use super::action::{
     Action, Layer, ProgressSource, Status, Work, add_subject, bind_vm, cancelled, failed, vm_of,
 };
 use super::snapshots::add_snapshot;
+use crate::operations::conflicts::backup_restore_of;
+use crate::state::backups::work_of;
 use crate::state::{State, host_of, occupies, spec_of};
 use crate::storage::disk_snapshots::{disk_restore_of, restore_host};
 use crate::storage::snapshot_moves::can_restore_from;
@@ -187,8 +189,19 @@ fn is_pending(vm: &Vm, step: &StoredStep) -> bool {
 }
 
 impl State {
+    /// The ID of the backup that is replacing the VM's disks; empty if there is none.
+    pub fn restoring_backup(&self, vm: &Vm) -> String {
+        match backup_restore_of(self, vm).map(work_of) {
+            Some(backup_job::Work::Read(read)) => read.backup.clone(),
+            _ => String::new(),
+        }
+    }
+
     /// The ID of the operation that restores the VM; empty if there is none.
     pub fn operation_of_vm(&self, vm: &Vm) -> String {
+        if let Some(task) = backup_restore_of(self, vm) {
+            return format!("o{}", task.number);
+        }
         let number = vm.restore.as_ref().map_or(vm.restored, |restore| restore.number);
         if number == 0 {
             return String::new();

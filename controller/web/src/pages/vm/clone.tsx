@@ -96,10 +96,11 @@ function CloneDialog({ vm, onStarted, onClose }: CloneDialogProps) {
 function ProgressDialog({ id, name, onClose }: Started & { onClose: () => void }) {
   const live = useLive(operationSource(id, PROGRESS_MS));
   const operation = live.value;
-  const hasSucceeded = operation?.state === "succeeded";
+  // The dialog stays open while it has notes to show.
+  const isDone = operation?.state === "succeeded" && operation.notes.length === 0;
   useEffect(() => {
-    if (hasSucceeded) navigate(at`/vms/${name}`);
-  }, [hasSucceeded, name]);
+    if (isDone) navigate(at`/vms/${name}`);
+  }, [isDone, name]);
   return (
     <Dialog title={`Creating the clone ${name}`} onClose={onClose}>
       <div role="status">

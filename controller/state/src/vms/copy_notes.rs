@@ -1,0 +1,119 @@
+//! The notes that tell users what a restore or a clone changes, keeps or leaves out.
+//!
+//! Teams read them. So they name only the VM's own devices, and no value that may be secret.
+
+use drover_proto::v1::{BackedUpForward, Reason, VmSpec};
+use drover_proto::{ApiError, Code};
+
+use super::copies::Copied;
+use crate::fields::listed;
+use crate::networks::addresses::place_of;
+use crate::networks::forwards::port_text;
+
+/// One note for all `items`; `None` if there are none.
+pub(crate) fn note(code: Code, title: &str, items: &[String]) -> Option<Reason> {
+    (!items.is_empty()).then(|| ApiError::new(code, format!("{title}: {}", listed(items))).to_reason())
+}
+
+/// The names of the settings that differ, including those of devices in the same slot.
+fn differences(one: &VmSpec, other: &VmSpec) -> Vec<&'static str> {
+    let mut names = Vec::new();
+    one.differences(other, &mut names);
+    for disk in &one.disks {
+        let same = other.disks.iter().find(|other| other.slot == disk.slot);
+        disk.differences(same.unwrap_or(disk), &mut names);
+    }
+    for nic in &one.nics {
+        let same = other.nics.iter().find(|other| other.slot == nic.slot);
+        nic.differences(same.unwrap_or(nic), &mut names);
+    }
+    let cloud = |spec: &VmSpec| spec.cloud_init.clone().unwrap_or_default();
+    cloud(one).differences(&cloud(other), &mut names);
+    names
+}
+
+/// Describes how `result` differs from its copy `saved`. `now` is the original, if it still exists.
+pub(crate) fn against_copy(saved: &VmSpec, now: Option<&VmSpec>, result: &VmSpec) -> Vec<Reason> {
+    let not_current = differences(now.unwrap_or(saved), result);
+    let with_pin = VmSpec {
+        host: now.unwrap_or(saved).host.clone(),
+        ..saved.clone()
+    };
+    let (mut kept, mut omitted) = (differences(saved, result), differences(&with_pin, result));
+    kept.retain(|name| !not_current.contains(name));
+    omitted.retain(|name| not_current.contains(name));
+    let keys = |spec: &VmSpec| spec.cloud_init.clone().unwrap_or_default().ssh_keys;
+    let has_withdrawn_key = keys(saved).iter().any(|key| !keys(result).contains(key));
+    let notes = [
+        (
+            !kept.is_empty(),
+            Code::SettingKept,
+            format!("changed since the copy was taken, and kept: {}", kept.join(", ")),
+        ),
+        (
+            !omitted.is_empty(),
+            Code::SettingOmitted,
+            format!("left out, wholly or in part: {}", omitted.join(", ")),
+        ),
+        (
+            has_withdrawn_key,
+            Code::SettingChanged,
+            "the restored disks may still contain a withdrawn SSH key; remove it in the guest".to_owned(),
+        ),
+        (
+            result.cloud_init_instance > saved.cloud_init_instance,
+            Code::SettingChanged,
+            "cloud-init runs again at the next boot, to install the current SSH keys".to_owned(),
+        ),
+    ];
+    let due = notes.into_iter().filter(|(is_due, ..)| *is_due);
+    due.map(|(_, code, message)| ApiError::new(code, message).to_reason())
+        .collect()
+}
+
+/// Describes the changes of a restore in place.
+pub(crate) fn changes(before: &VmSpec, result: &VmSpec) -> Vec<Reason> {
+    let sizes = [
+        ("vCPUs", before.vcpus.into(), result.vcpus.into(), ""),
+        ("memory", before.memory_mib, result.memory_mib, " MiB"),
+    ];
+    let sizes = sizes.into_iter().filter(|(_, from, to, _)| from != to);
+    let settings: Vec<String> = sizes
+        .map(|(name, from, to, unit)| format!("{name} from {from} to {to}{unit}"))
+        .chain(differences(before, result).into_iter().map(str::to_owned))
+        .collect();
+    let mut notes = Vec::from_iter(note(Code::SettingChanged, "the restore changes", &settings));
+    notes.extend(device_changes(before, result));
+    notes
+}
+
+/// Describes the disks and NICs that only one of the specifications has.
+pub(crate) fn device_changes(before: &VmSpec, result: &VmSpec) -> Vec<Reason> {
+    let devices = |spec: &VmSpec| -> Vec<String> {
+        let disks = spec.guest_disks().map(|disk| format!("volume {}", disk.volume));
+        let nics = (spec.nics.iter()).map(|nic| format!("NIC {} ({})", nic.mac, place_of(nic)));
+        disks.chain(nics).collect()
+    };
+    let only_in = |(title, one, other): (&str, &VmSpec, &VmSpec)| {
+        let (mut own, others) = (devices(one), devices(other));
+        own.retain(|device| !others.contains(device));
+        note(Code::SettingChanged, title, &own)
+    };
+    let sides = [
+        ("the VM no longer has", before, result),
+        ("the VM gets", result, before),
+    ];
+    sides.into_iter().filter_map(only_in).collect()
+}
+
+/// Names the original's port forwards. A new VM never gets them, because opening a port is an administrator's decision.
+pub(crate) fn omitted_forwards(forwards: &[BackedUpForward]) -> Option<Reason> {
+    let describe = |saved: &BackedUpForward| {
+        let forward = saved.forward.as_ref()?;
+        let port = port_text(forward.udp, forward.port);
+        Some(format!("{port} of {} to port {}", saved.network, forward.vm_port))
+    };
+    let items: Vec<String> = forwards.iter().filter_map(describe).collect();
+    let title = "port forwards are left out, see `ctl network forward add`";
+    note(Code::SettingOmitted, title, &items)
+}
