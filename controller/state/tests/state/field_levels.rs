@@ -22,7 +22,7 @@ fn merged(samples: &[&Sample]) -> Kind {
 }
 
 /// Commands with several newer fields, and those fields.
-pub fn commands() -> impl Strategy<Value = (Kind, Vec<&'static Sample>)> {
+fn commands() -> impl Strategy<Value = (Kind, Vec<&'static Sample>)> {
     let kind_of = |sample: &Sample| sample.path.split('.').next();
     // The alternatives of a oneof would replace each other.
     let mergeable = command_samples().filter(|sample| kind_of(sample) != Some("note_action"));
