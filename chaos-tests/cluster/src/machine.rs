@@ -63,7 +63,7 @@ fn missing_program(binaries: &Path, probe: &Path, made_by: &str) -> Option<Strin
 
 /// Removes the empty control groups of VMMs that ended with their agents; one that is in use stays.
 ///
-/// Their parent stays too: the agents of other tests create it only once, when they start.
+/// Their parent stays too: released agents in other tests create it only once, when they start.
 fn sweep_groups() {
     let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     for line in own.lines() {

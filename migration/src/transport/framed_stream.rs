@@ -251,8 +251,8 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.read(out, HEADER_BYTES, self.default_timeout())
     }
 
-    /// The peer's final message, if there is one: a refusal or a cancel that arrives within this time, or somewhat
-    /// later if its host answers.
+    /// Waits for the peer's final message, which is a refusal or a cancel. The time limit `within` is extended while the
+    /// peer's host is still reachable.
     pub fn receive_final(&mut self, within: Duration) -> Option<Message> {
         let (until, mut buffer) = (Instant::now() + within * FINAL_SLOW_PEER_FACTOR, Vec::new());
         loop {

@@ -224,7 +224,7 @@ pub struct RestoreTarget<'a> {
     pub creator: &'a VmmId,
 }
 
-/// The writable volumes of a snapshot that are in its own pool, with their slots. A snapshot that has moved has only files.
+/// The writable volumes of a snapshot that are in its own pool, with their slots. A moved snapshot has none: it stores files.
 pub fn kept_volumes(snapshot: &Snapshot) -> impl Iterator<Item = (u32, &Volume)> {
     snapshot.saved_volumes().filter(|(_, volume)| {
         // A volume of a stopped VM may have no content yet.

@@ -71,7 +71,7 @@ pub struct Script {
     pub lineage: Option<Lineage>,
     /// Sent to agents that know another revision.
     pub revocations: Revocations,
-    /// The CA that heartbeats name and that renews certificates.
+    /// The CA that renews certificates. Heartbeat responses contain its ID.
     pub issuer: Option<Arc<ClusterCa>>,
     /// Answered heartbeats since the last change of the script.
     heartbeats: u64,

@@ -108,7 +108,7 @@ enum Stage {
     Maintenance,
 }
 
-/// The other hosts that are up and may soon be off, by address.
+/// The address and drain stage of each other host that is up and may soon be powered off.
 fn other_drains(state: &State, name: &str) -> Vec<(IpAddr, Stage)> {
     let own = state.host(name).and_then(|host| host.drain.as_ref());
     let turn = (own.map_or(u64::MAX, |drain| drain.changed_ms), name);

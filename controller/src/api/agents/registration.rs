@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn cpu_features_that_earlier_vmms_do_not_name_are_cleared() {
+    fn cpu_features_unknown_to_older_vmms_are_cleared() {
         let mut spec = HostSpec {
             optional_cpu_features: ["arat", "pcid", "tsa_l1_no"].map(str::to_owned).into(),
             ..HostSpec::default()
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_are_split_into_commands_of_limited_size() {
+    fn split_runs_limits_the_byte_size_of_each_batch() {
         let run = |name: &str| VmRun {
             vm: name.to_owned(),
             ..VmRun::default()

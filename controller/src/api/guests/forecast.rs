@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn receipt_of_a_nearly_empty_guest_gives_no_bandwidth() {
+    fn bandwidth_estimate_ignores_migrations_of_mostly_zero_pages() {
         let with_zeros = |zero_pages| Receipt {
             total_ms: 1_000,
             bytes: 256 << 20,
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips_do_not_lower_the_bandwidth_and_at_most_double_it() {
+    fn latency_correction_at_most_doubles_the_bandwidth_estimate() {
         let over = |round_trip_us| Receipt {
             total_ms: 1_000,
             bytes: 400 << 20,
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn bandwidth_falls_back_to_receipts_with_other_encryption() {
+    fn bandwidth_estimate_prefers_migrations_with_the_same_encryption() {
         assert_eq!(mib_per_s(&[(500, false)], true), Some(500));
         assert_eq!(mib_per_s(&[(500, false), (900, true)], true), Some(900));
     }

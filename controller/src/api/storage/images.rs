@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_host_gets_empty_pieces_while_a_slower_one_delays_the_import() {
+    async fn import_sends_keepalives_to_fast_hosts_while_a_slow_host_blocks() {
         let piece = ImportImageRequest {
             data: vec![7],
             ..Default::default()

@@ -54,7 +54,7 @@ export interface paths {
         post: operations["create_backup_policy"];
         /**
          * Delete a backup policy
-         * @description Its backups stay.
+         * @description Existing backups are kept.
          */
         delete: operations["delete_backup_policy"];
         options?: never;
@@ -72,7 +72,7 @@ export interface paths {
         };
         /**
          * List each VM's last good backup in each store, and the VMs that have none
-         * @description The request reads no store.
+         * @description The request does not contact the backup stores.
          */
         get: operations["list_backup_status"];
         put?: never;
@@ -92,7 +92,7 @@ export interface paths {
         };
         /**
          * List the backup stores
-         * @description A team sees only their names.
+         * @description A team sees only the names of the stores.
          */
         get: operations["list_backup_stores"];
         put?: never;
@@ -123,7 +123,7 @@ export interface paths {
         post: operations["add_backup_store"];
         /**
          * Remove a backup store from the cluster
-         * @description Its contents stay. The request is refused while a policy or an operation uses the store.
+         * @description The store's contents are kept. The request is refused while a policy or an operation uses the store.
          */
         delete: operations["remove_backup_store"];
         options?: never;
@@ -241,7 +241,7 @@ export interface paths {
         };
         /**
          * Show the migrations that would best balance the load of the hosts
-         * @description No VM is migrated. The answer has only one page, which is empty if no migration would improve the balance.
+         * @description No VM is migrated. The response has only one page, which is empty if no migration would improve the balance.
          */
         get: operations["plan_balance"];
         put?: never;
@@ -357,8 +357,8 @@ export interface paths {
         put?: never;
         /**
          * Shut all guests down, the lowest priority first
-         * @description The answer comes at once. The machines can be powered off when `shutdown.phase` of the cluster is `stopped`. The same
-         *     VMs start again after the hosts have rebooted.
+         * @description The request returns immediately. The machines can be powered off when the cluster's `shutdown.phase` is `stopped`.
+         *     The same VMs start again after the hosts have rebooted.
          */
         post: operations["shutdown_cluster"];
         delete?: never;
@@ -451,9 +451,9 @@ export interface paths {
         };
         /**
          * List events, or follow them
-         * @description With `Accept: text/event-stream` the answer is a stream of server-sent events, each with its sequence number as
+         * @description With `Accept: text/event-stream` the response is a stream of server-sent events, each with its sequence number as
          *     `id`. After an interruption the stream resumes after `Last-Event-ID`. If events since then are no longer stored, the
-         *     answer is 410 `gone`; read the objects again in that case.
+         *     response is 410 `gone`; read the objects again in that case.
          */
         get: operations["list_events"];
         put?: never;
@@ -534,7 +534,7 @@ export interface paths {
         put?: never;
         /**
          * Replace the selector and all rules of a firewall policy
-         * @description Connections that are no longer allowed end.
+         * @description Existing connections that the new rules do not allow are dropped.
          */
         post: operations["replace_firewall_policy"];
         delete?: never;
@@ -934,7 +934,7 @@ export interface paths {
         /**
          * Upload an image to all hosts that are up
          * @description The body is the file. An interrupted upload leaves nothing on the hosts. The request is refused if it fails on every
-         *     host; otherwise check `hosts` and `down` in the answer, and repeat the request for the hosts that lack the image.
+         *     host; otherwise check `hosts` and `down` in the response, and repeat the request for the hosts that lack the image.
          *     `Idempotency-Key` is ignored, because a repetition changes nothing on hosts that have the file.
          */
         post: operations["import_image"];
@@ -998,7 +998,7 @@ export interface paths {
         };
         /**
          * List the current load of the hosts
-         * @description Hosts without a recent report are omitted. The leader always answers.
+         * @description Hosts without a recent report are omitted. The data always comes from the leader.
          */
         get: operations["list_host_loads"];
         put?: never;
@@ -1018,7 +1018,7 @@ export interface paths {
         };
         /**
          * List the current load of the VMs
-         * @description VMs without a recent report are omitted. The leader always answers.
+         * @description VMs without a recent report are omitted. The data always comes from the leader.
          */
         get: operations["list_vm_loads"];
         put?: never;
@@ -1317,7 +1317,7 @@ export interface paths {
         put?: never;
         /**
          * End an operation that a client has begun
-         * @description Only the user who began the operation may end it. The request changes nothing if it is no longer running.
+         * @description Only the user who began the operation may end it. The request changes nothing if the operation is no longer running.
          */
         post: operations["end_operation"];
         delete?: never;
@@ -1516,7 +1516,7 @@ export interface paths {
         put?: never;
         /**
          * Log in as a browser
-         * @description The answer sets the session cookie. Programs use a token instead.
+         * @description The response sets the session cookie. Programs use a token instead.
          */
         post: operations["log_in"];
         /** Log out, and revoke the session or token of the request */
@@ -1922,7 +1922,7 @@ export interface paths {
         put?: never;
         /**
          * Attach a volume as a disk
-         * @description A local volume of another host is first moved to a running VM's host. The answer then lacks the disk, and has an `operation`.
+         * @description If the VM runs, a volume local to another host is moved first. The response then has an `operation` but not the disk.
          */
         post: operations["attach_disk"];
         delete?: never;
@@ -1965,7 +1965,7 @@ export interface paths {
         };
         /**
          * Check whether a VM can migrate, and estimate duration and blackout
-         * @description The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the answer has a dry run
+         * @description The VM is not migrated; its memory writes are measured for a second per host. Without `to`, the response has a dry run
          *     for each other host, at most five in a page.
          */
         get: operations["forecast_migration"];
@@ -1991,8 +1991,8 @@ export interface paths {
         put?: never;
         /**
          * Type text and press keys on the keyboard of a VM with firmware
-         * @description Nothing is typed if the layout lacks a character or a key is unknown. The answer comes after the last keystroke. A
-         *     retry with the same `Idempotency-Key` within a minute types only what is missing, unless the VM has rebooted or
+         * @description Nothing is typed if the layout lacks a character or a key is unknown. The response comes after the last keystroke. A
+         *     retry with the same `Idempotency-Key` within a minute types only the remaining keys, unless the VM has rebooted or
          *     failed over since the first attempt: then it types everything again.
          */
         post: operations["send_keys"];
@@ -2195,7 +2195,7 @@ export interface paths {
         put?: never;
         /**
          * Shut the guest down and start the VM again
-         * @description The restart is complete when the VM is `running` in a later epoch than in the answer, and `restarting` is false. It
+         * @description The restart is complete when the VM is `running` in a later epoch than in the response, and `restarting` is false. It
          *     was cancelled if `wanted_running` is false, or if the VM runs in the same epoch and `restarting` is false.
          */
         post: operations["restart_vm"];
@@ -2444,8 +2444,8 @@ export interface paths {
         head?: never;
         /**
          * Grow a volume
-         * @description A host first tries the size in the pool. If that takes more than a moment, the response has `requested_size_bytes`. The
-         *     resize has ended when that is null; if it has failed, `resize_failure` says why.
+         * @description A host first checks that the pool supports the size. If the check is still running, the response has
+         *     `requested_size_bytes`, which becomes null when the resize ends. If the resize fails, `resize_failure` says why.
          */
         patch: operations["resize_volume"];
         trace?: never;
@@ -2462,7 +2462,7 @@ export interface paths {
         };
         /**
          * Download a volume as a qcow2 file
-         * @description The request is refused while a VM may write to the volume. The answer begins after a host has scanned the volume for
+         * @description The request is refused while a VM may write to the volume. The response begins after a host has scanned the volume for
          *     data. If the volume changes during the download, the body ends before `Content-Length` is reached.
          */
         get: operations["export_volume"];
@@ -2488,8 +2488,8 @@ export interface paths {
         put?: never;
         /**
          * Move a volume to another pool
-         * @description A running VM stays on its host; starting a stopped one ends the move. The move has ended when `moving` is null; if it has
-         *     failed, `move_failure` says why.
+         * @description A running VM stays on its host; starting a stopped VM aborts the move. The move has ended when `moving` is null;
+         *     if it has failed, `move_failure` says why.
          */
         post: operations["move_volume"];
         delete?: never;
@@ -2532,7 +2532,7 @@ export interface paths {
         put?: never;
         /**
          * Rename a volume
-         * @description Its VMs must be stopped. They keep the disk and its serial number.
+         * @description VMs that use the volume must be stopped. They keep the disk and its serial number.
          */
         post: operations["rename_volume"];
         delete?: never;
@@ -3114,7 +3114,7 @@ export interface components {
             /**
              * Format: int64
              * @description Time that each guest has to shut down before its VM is stopped, in milliseconds; from 1 to a day. Default:
-             *     3 minutes, or the time of the shutdown in progress.
+             *     3 minutes, or the timeout of the shutdown in progress.
              */
             force_after_ms?: number | null;
         };
@@ -3125,6 +3125,8 @@ export interface components {
              * @description Time that each guest has to shut down before its VM is stopped, in milliseconds.
              */
             force_after_ms: number;
+            /** @description IDs of the operations for which hosts still copy data. Powering off interrupts them. */
+            operations: string[];
             /** @description Current phase. */
             phase: components["schemas"]["ShutdownPhase"];
             /** @description Names of the hosts that have rebooted since the shutdown began. */
@@ -3529,7 +3531,7 @@ export interface components {
             /** @description Name of the VM. */
             vm: string;
         };
-        /** @description A change to the hold of the feature level. */
+        /** @description A request to hold or release the feature level. */
         FeatureLevelChange: {
             /**
              * @description Keep the current level, so that an upgrade can be rolled back. If false, the level rises when all controllers
@@ -3863,7 +3865,7 @@ export interface components {
          */
         HostBridgesChange: {
             /**
-             * @description By the name of a network: an existing bridge or an interface without addresses, or null to remove it. Other
+             * @description Maps a network name to an existing bridge, an interface without addresses, or null to remove the mapping. Other
              *     networks stay unchanged.
              */
             bridges: {
@@ -4652,13 +4654,13 @@ export interface components {
              */
             vni: number | null;
         };
-        /** @description Data in a pool, and the volume that gets it. */
+        /** @description A request to adopt existing data in a pool as a volume. */
         NewAdoption: {
             /** @description The `data` of an entry in the scan of the pool. */
             data: string;
             /** @description Name of the volume. Default: its last known name, or that of the RBD image. */
             name?: string | null;
-            /** @description Whether an existing volume gets the data. Its previous data stays in its pool. Default: false. */
+            /** @description Whether to replace the data of an existing volume. The old data stays in its pool. Default: false. */
             replace?: boolean | null;
             /** @description Label of the team that gets the volume, such as `team=web`. */
             team?: string | null;
@@ -4671,14 +4673,14 @@ export interface components {
             certificate: string;
             /** @description Certificates of the CA that its predecessors have signed, in PEM: the file `ca-chain.pem`. Absent for the first CA. */
             chain?: string | null;
-            /** @description Private key of the CA, in PEM: the file `ca.key`. Only backups include it. */
+            /** @description Private key of the CA, in PEM: the file `ca.key`. It is never returned, except in cluster backups. */
             key: string;
         };
         /** @description The address and the credentials of a Redfish BMC. */
         NewBmc: {
             /** @description Certificate of the BMC or of its CA, in PEM. Required for `https`. */
             certificate?: string | null;
-            /** @description Password of that user. Answers never include it. */
+            /** @description Password of the BMC user. Responses never include it. */
             password: string;
             /** @description URL of the BMC, `https://ADDRESS`, optionally with the path of one of its systems. */
             url: string;
@@ -4728,7 +4730,7 @@ export interface components {
             addr: string;
             /** @description Name in the controller's certificate. */
             name: string;
-            /** @description Name of the controller to remove once the new one votes; may equal `name`. Default: none. */
+            /** @description Name of the controller to remove once the new controller is a voter; may equal `name`. Default: none. */
             replaces?: string | null;
         };
         /**
@@ -5429,6 +5431,8 @@ export interface components {
             id: string;
             /** @description Kind of the operation, such as `clone`. Later versions add kinds. */
             kind: string;
+            /** @description What a restore or a clone changes, keeps or leaves out; empty if the operation has failed or was cancelled. */
+            notes: components["schemas"]["ReasonView"][];
             /** @description ID of the operation that this one is a part of; null if there is none. */
             parent: string | null;
             reason: components["schemas"]["ReasonView"] | null;
@@ -6107,7 +6111,7 @@ export interface components {
              */
             new_addresses?: boolean;
             /**
-             * @description Pool for the clone's volumes. Default: their original pools, as far as a host that is up has them.
+             * @description Pool for the clone's volumes. Default: their original pools, if available on a host that is up.
              * @default null
              */
             pool?: string | null;
@@ -6116,7 +6120,7 @@ export interface components {
         RestoreConfirmation: {
             /**
              * @description Confirms that every machine that has not reported its VMs since the restore is powered off, including hosts that
-             *     the backup does not know. If one is not, VMs can run twice and damage their disks.
+             *     are not in the backup. If any is still on, VMs can run twice and damage their disks.
              */
             machines_off?: boolean;
         };
@@ -6176,7 +6180,7 @@ export interface components {
              *     milliseconds; at most 3600000.
              */
             start_delay_ms?: number | null;
-            /** @description Whether teams may create volumes from disk images, and so read these. */
+            /** @description Whether teams may create volumes from disk images, which lets them read the images' contents. */
             team_images?: boolean | null;
         };
         /** @description The settings of the cluster. */
@@ -6720,7 +6724,7 @@ export interface components {
          */
         VmDestination: {
             /**
-             * @description Name of the pool into which the volumes move. If absent, only those move that the target cannot reach.
+             * @description Name of the pool into which the volumes move. If absent, only volumes that the target cannot reach move.
              * @default null
              */
             pool?: string | null;
@@ -6806,6 +6810,8 @@ export interface components {
             restarts: number;
             /** @description ID of the snapshot from which the next run starts; null if no restore is pending. */
             restoring: string | null;
+            /** @description ID of the backup that is replacing the disks of the VM; null if there is none. */
+            restoring_backup: string | null;
             /** @description ID of the snapshot that is being taken; null if there is none. */
             snapshot: string | null;
             /** @description Configuration of the VM. */
@@ -6847,7 +6853,7 @@ export interface components {
             /**
              * Format: int64
              * @description New size of the volume, in bytes; a multiple of 1 MiB. A volume cannot shrink, unless it was created too large for its
-             *     pool. The current size cancels a resize that waits.
+             *     pool. Passing the current size cancels a pending resize.
              */
             size_bytes: number;
         };
@@ -6941,7 +6947,7 @@ export interface components {
             /** @description Old name of `pending_reason`, with the same value. */
             waits: string | null;
         };
-        /** @description A migration, with the value to wait for its next change. */
+        /** @description A migration, with a fingerprint to use when waiting for its next change. */
         WatchedMigration: {
             /** @description The migration with its progress or receipt. */
             migration: components["schemas"]["MigrationView"];
@@ -8678,7 +8684,7 @@ export interface operations {
                 replace?: boolean;
                 /**
                  * @description Expected BLAKE3 digest of the file, as 64 hexadecimal digits. A file with another digest is discarded. If all
-                 *     hosts already have the file, the answer comes without reading the body.
+                 *     hosts already have the file, the server responds without reading the body.
                  */
                 blake3?: string;
             };
@@ -9013,7 +9019,7 @@ export interface operations {
     watch_migration: {
         parameters: {
             query?: {
-                /** @description Value of `seen` from the previous answer. If absent, the request returns immediately. */
+                /** @description Value of `seen` from the previous response. If absent, the request returns immediately. */
                 seen?: string;
             };
             header?: never;
@@ -10181,7 +10187,7 @@ export interface operations {
             query?: {
                 /** @description List only VMs in this state. */
                 state?: components["schemas"]["VmState"];
-                /** @description List only VMs whose current or last host is this one. */
+                /** @description List only VMs that run or last ran on this host. */
                 host?: string;
                 /** @description List only VMs with this label, such as `team=web`. */
                 label?: string;
@@ -10620,7 +10626,7 @@ export interface operations {
     forecast_migration: {
         parameters: {
             query?: {
-                /** @description Name of the target host. If given, the answer is a single dry run instead of a page. */
+                /** @description Name of the target host. If given, the response is a single dry run instead of a page. */
                 to?: string;
                 /** @description Name of the pool into which the volumes would move. */
                 pool?: string;
@@ -11246,7 +11252,7 @@ export interface operations {
             query?: {
                 /** @description List only the volumes in this pool. */
                 pool?: string;
-                /** @description List only the volumes that have this text in their name, or in that of their pool or of one of their VMs. */
+                /** @description List only volumes whose name, pool name or VM names contain this text. */
                 search?: string;
                 /** @description Maximum number of items in a page, 1 to 1000. Default: 100. */
                 limit?: number;
