@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use crate::output::Output;
 
 /// The bar's resolution.
-const STEPS: u64 = 1000;
+pub const STEPS: u64 = 1000;
 /// Without a terminal new figures are told after this.
 const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -72,7 +72,6 @@ impl Bar {
     }
 }
 
-/// In thousandths.
 fn permille(progress: BytesView) -> u64 {
     let done = u128::from(progress.bytes_done.min(progress.bytes_total)) * u128::from(STEPS);
     let part = done.checked_div(u128::from(progress.bytes_total)).unwrap_or(0);

@@ -145,7 +145,6 @@ impl Interceptor for Metadata {
     }
 }
 
-/// One controller.
 #[derive(Clone)]
 struct Peer {
     addr: String,
@@ -214,9 +213,9 @@ impl Client {
     /// A client with the same connections, whose calls belong to operation `id`.
     pub fn within_operation(&self, id: &str) -> Result<Self> {
         let invalid = |_| {
-            CliError::new(
+            CliError::with_code(
                 Exit::Failed,
-                Code::Internal.as_str(),
+                Code::Internal,
                 format!("invalid operation ID {id:?}"),
             )
         };
@@ -480,19 +479,17 @@ fn is_refused(error: &(dyn Error + 'static)) -> bool {
 
 /// The innermost message of `error`, which names the cause rather than the layer.
 fn root_cause(error: &(dyn Error + 'static)) -> String {
-    match chain(error)
-        .last()
-        .and_then(|error| error.downcast_ref::<Status>())
-    {
+    let root = chain(error).last().unwrap_or(error);
+    match root.downcast_ref::<Status>() {
         Some(status) => status.message().to_owned(),
-        None => chain(error).last().map(ToString::to_string).unwrap_or_default(),
+        None => root.to_string(),
     }
 }
 
 fn unreachable(misses: &[String]) -> CliError {
-    CliError::new(
+    CliError::with_code(
         Exit::Unreachable,
-        Code::NoLeader.as_str(),
+        Code::NoLeader,
         format!(
             "no controller answers ({}); check that the cluster runs and that the context is the right one",
             misses.join("; ")

@@ -25,7 +25,6 @@ pub const MACHINE_CONTEXT: &str = "/etc/drover/context.json";
 /// The environment variable with a token, for contexts without one.
 pub const TOKEN_VAR: &str = "DROVER_TOKEN";
 
-/// What every token begins with.
 const TOKEN_PREFIX: &str = "drover_";
 
 /// Largest file with a token, bytes.

@@ -73,6 +73,11 @@ impl CliError {
         }
     }
 
+    /// An error with one of the cluster's codes.
+    pub fn with_code(exit: Exit, code: Code, message: impl Into<String>) -> Self {
+        Self::new(exit, code.as_str(), message)
+    }
+
     /// A wrong command line that clap could not see.
     pub fn usage(message: impl Into<String>) -> Self {
         Self::new(Exit::Usage, "usage", message)
@@ -241,11 +246,8 @@ pub fn exit_for(code: Code) -> Exit {
 impl From<ApiError> for CliError {
     fn from(fault: ApiError) -> Self {
         Self {
-            exit: exit_for(fault.code),
-            code: fault.code.as_str().to_owned(),
-            message: fault.message,
             field: fault.field,
-            silent: false,
+            ..Self::with_code(exit_for(fault.code), fault.code, fault.message)
         }
     }
 }

@@ -75,6 +75,11 @@ impl Output {
         print(&table(Some(T::HEAD), items.iter().map(row)))
     }
 
+    /// Prints a list of the views of `items`.
+    pub fn list_as<T, V: Tabular>(self, items: Vec<T>, view: fn(T) -> V) -> Result<()> {
+        self.list(&items.into_iter().map(view).collect::<Vec<_>>())
+    }
+
     /// Prints one thing in full.
     pub fn show<T: Detailed>(self, item: &T) -> Result<()> {
         if self.json() {

@@ -82,8 +82,7 @@ impl Deadline {
 
     /// Whether the time is over.
     pub fn has_passed(self) -> bool {
-        self.timeout
-            .is_some_and(|timeout| self.begun.elapsed() >= timeout)
+        self.left() == Some(Duration::ZERO)
     }
 
     /// Resolves when the time is over.
@@ -145,6 +144,18 @@ impl Wait {
             notice_delay: NOTICE_DELAY,
             handles_interrupt: true,
         }
+    }
+
+    /// The same wait with another sequel.
+    pub fn with_sequel(mut self, sequel: impl Into<String>) -> Self {
+        self.sequel = sequel.into();
+        self
+    }
+
+    /// The same wait, whose sequel says how to cancel operation `id`.
+    pub fn with_cancel_hint(self, id: &str) -> Self {
+        let sequel = format!("the operation continues, `ctl operation cancel {id}` cancels it");
+        self.with_sequel(sequel)
     }
 
     /// Asks until `status` says that the state is reached, and returns that answer. Asks at least once, whatever the timeout.

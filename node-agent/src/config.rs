@@ -135,25 +135,24 @@ impl Config {
             path: path.to_owned(),
             source,
         };
+        let invalid = |field, problem| ConfigError::Value {
+            path: path.to_owned(),
+            field,
+            problem,
+        };
         let bytes = std::fs::metadata(path).map_err(unreadable)?.len();
         if bytes > FILE_BYTES_MAX {
             let problem = format!("must have at most {FILE_BYTES_MAX} bytes, got {bytes}");
-            return Err(ConfigError::Value {
-                path: path.to_owned(),
-                field: "file",
-                problem,
-            });
+            return Err(invalid("file", problem));
         }
         let text = std::fs::read_to_string(path).map_err(unreadable)?;
         // VMMs run in their own folders, so all paths must be absolute.
         let path_full = std::path::absolute(path).map_err(unreadable)?;
         let base = path_full.parent().unwrap_or(Path::new("/"));
         let mut config: Config =
-            serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|source| {
-                ConfigError::Form {
-                    path: path.to_owned(),
-                    cause: source,
-                }
+            serde_json::from_str(text.trim_start_matches('\u{feff}')).map_err(|cause| ConfigError::Form {
+                path: path.to_owned(),
+                cause,
             })?;
         for field in [&mut config.data_dir, &mut config.images_dir, &mut config.vmm] {
             *field = base.join(&field);
@@ -161,28 +160,20 @@ impl Config {
         if let Some((name, folder)) = config.local_pool_name().zip(config.local_pool.clone())
             && (!is_name(&name) || config.pools.insert(name.clone(), folder).is_some())
         {
-            return Err(ConfigError::Value {
-                path: path.to_owned(),
-                field: "local_pool",
-                problem: format!(
-                    "its name {name:?} must have at most 63 characters, and must not be in `pools`"
-                ),
-            });
+            let problem =
+                format!("its name {name:?} must have at most 63 characters, and must not be in `pools`");
+            return Err(invalid("local_pool", problem));
         }
-        config.add_local_pools().map_err(|problem| ConfigError::Value {
-            path: path.to_owned(),
-            field: "local_pools",
-            problem,
-        })?;
+        config
+            .add_local_pools()
+            .map_err(|problem| invalid("local_pools", problem))?;
         for folder in config.pools.values_mut().chain(&mut config.firmware_dirs) {
             *folder = base.join(&folder);
         }
         config.tls = config.tls.resolve(base);
-        config.check().map_err(|(field, problem)| ConfigError::Value {
-            path: path.to_owned(),
-            field,
-            problem,
-        })?;
+        config
+            .check()
+            .map_err(|(field, problem)| invalid(field, problem))?;
         Ok(config)
     }
 

@@ -61,7 +61,6 @@ pub struct Context {
     pub(crate) handovers: watch::Sender<Handovers>,
     /// The VMM program and its processes.
     pub processes: Arc<dyn Processes>,
-    /// The keeper.
     pub(crate) keeper: KeeperHandle,
     /// The pools and images.
     pub storage: Arc<dyn Storage>,

@@ -169,6 +169,11 @@ fn new_id(prefix: &str, number: u64) -> String {
     format!("{prefix}-{number}-{random:016x}")
 }
 
+/// The requested maximum length of a list; 0 means no limit.
+fn limit_of(limit: u32) -> usize {
+    if limit == 0 { usize::MAX } else { limit as usize }
+}
+
 /// The requested wait, capped at `WAIT_MAX`.
 fn wait_of(wait_ms: u32) -> Duration {
     Duration::from_millis(wait_ms.into()).min(WAIT_MAX)

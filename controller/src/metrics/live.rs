@@ -85,14 +85,8 @@ const STREAM_FIGURES: [Figure<StreamProgress>; 4] = [
 
 /// Collects the gauges.
 pub(super) struct LiveGauges {
-    consensus: Consensus,
-    memory: Arc<LeaderMemory>,
-}
-
-impl LiveGauges {
-    pub(super) fn new(consensus: Consensus, memory: Arc<LeaderMemory>) -> Self {
-        Self { consensus, memory }
-    }
+    pub(super) consensus: Consensus,
+    pub(super) memory: Arc<LeaderMemory>,
 }
 
 impl fmt::Debug for LiveGauges {

@@ -67,7 +67,10 @@ pub(crate) fn route(
     http.register(&mut registry);
     memory.finished.register(&mut registry);
     memory.log_ins.register(&mut registry);
-    registry.register_collector(Box::new(LiveGauges::new(consensus.clone(), memory.clone())));
+    registry.register_collector(Box::new(LiveGauges {
+        consensus: consensus.clone(),
+        memory: memory.clone(),
+    }));
     let mut of_vms = Registry::with_prefix("drover");
     of_vms.register_collector(Box::new(load::VmGauges {
         consensus: consensus.clone(),

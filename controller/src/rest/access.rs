@@ -80,8 +80,7 @@ pub(super) async fn open_session(
     request: LogInRequest,
 ) -> Result<(String, WhoAmIView), RestError> {
     let (created, caller) = create_session(rest, from, request).await?;
-    let mut request = tonic::Request::new(WhoAmIRequest { allow_stale: true });
-    request.extensions_mut().insert(caller);
+    let request = caller.request(WhoAmIRequest { allow_stale: true });
     let who = message(rest.api.who_am_i(request)).await?;
     let session = created.text.strip_prefix(TOKEN_PREFIX).unwrap_or_default();
     let token = created.token.unwrap_or_default();
@@ -97,12 +96,11 @@ pub(super) async fn create_session(
 ) -> Result<(CreatedToken, crate::api::Caller), ApiError> {
     // Fail if the local state is stale: the new session would be unusable here, and could evict a working session.
     rest.api.check_ready()?;
-    let mut request = tonic::Request::new(LogInRequest {
+    let request = rest.api.own_caller().request(LogInRequest {
         request_id: request_id::current().as_deref().unwrap_or_default().to_owned(),
         from: from.to_string(),
         ..request
     });
-    request.extensions_mut().insert(rest.api.own_caller());
     let created = rest.api.log_in(request).await;
     let created = created.map_err(|status| ApiError::from(&status))?.into_inner();
     let caller = known(rest, &created, from).await?;
@@ -160,11 +158,7 @@ async fn list_users(call: Call, Params(query): Params<UserQuery>) -> Answer<Page
         allow_stale: query.allow_stale(),
     };
     let users = message(call.api.list_users(call.with(request))).await?.users;
-    Ok(Json(query.part().of(
-        users,
-        |user: &User| user.name.clone(),
-        UserView::from,
-    )?))
+    query.part().answer(users, |user: &User| user.name.clone())
 }
 
 /// Create a user
@@ -219,7 +213,7 @@ async fn list_tokens(call: Call, Params(query): Params<TokenQuery>) -> Answer<Pa
     };
     let tokens = message(call.api.list_tokens(call.with(request))).await?.tokens;
     let key = |token: &Token| format!("{} {}", descending(token.created_ms), token.id);
-    Ok(Json(query.part().of(tokens, key, TokenView::from)?))
+    query.part().answer(tokens, key)
 }
 
 /// Create a token for a program

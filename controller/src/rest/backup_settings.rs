@@ -1,6 +1,5 @@
 //! The stores and the policies of VM backups.
 
-use axum::Json;
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
@@ -55,10 +54,7 @@ async fn list_backup_stores(
     Params(query): Params<BackupStoreQuery>,
 ) -> Answer<Page<BackupStoreView>> {
     let all = stores(&call, query.allow_stale()).await?;
-    let page = query
-        .part()
-        .of(all, |store| store.name.clone(), BackupStoreView::from);
-    Ok(Json(page?))
+    query.part().answer(all, |store| store.name.clone())
 }
 
 /// Add a backup store
@@ -119,10 +115,7 @@ async fn list_backup_policies(
     Params(query): Params<BackupPolicyQuery>,
 ) -> Answer<Page<BackupPolicyView>> {
     let all = policies(&call, query.allow_stale()).await?;
-    let page = query
-        .part()
-        .of(all, |policy| policy.name.clone(), BackupPolicyView::from);
-    Ok(Json(page?))
+    query.part().answer(all, |policy| policy.name.clone())
 }
 
 /// Create a backup policy

@@ -107,8 +107,7 @@ async fn page(call: &Call, query: &EventQuery) -> Result<Page<EventView>, RestEr
             next_page: None,
         });
     };
-    let more = u32::try_from(limit + 1).unwrap_or(u32::MAX);
-    let mut events = events(call, after, more).await?.events;
+    let mut events = events(call, after, part.limit_with_next()?).await?.events;
     let has_more = events.len() > limit;
     events.truncate(limit);
     let last = events.last().filter(|_| has_more);

@@ -37,10 +37,7 @@ async fn list_firewall_policies(
     Params(query): Params<PolicyQuery>,
 ) -> Answer<Page<FirewallPolicyView>> {
     let all = policies(&call, query.allow_stale()).await?;
-    let page = query
-        .part()
-        .of(all, |policy| policy.name.clone(), FirewallPolicyView::from);
-    Ok(Json(page?))
+    query.part().answer(all, |policy| policy.name.clone())
 }
 
 /// Show a firewall policy
@@ -124,10 +121,7 @@ async fn list_firewall_status(
         vm: query.vm.clone().unwrap_or_default(),
     };
     let all = message(call.api.list_firewall_status(call.with(request))).await?;
-    let page = query
-        .part()
-        .of(all.vms, |status| status.vm.clone(), FirewallStatusView::from);
-    Ok(Json(page?))
+    query.part().answer(all.vms, |status| status.vm.clone())
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
@@ -68,7 +67,7 @@ async fn list_hosts(call: Call, Params(query): Params<HostQuery>) -> Answer<Page
             .map(|spec| spec.name.clone())
             .unwrap_or_default()
     };
-    Ok(Json(query.part().of(hosts, name, HostView::from)?))
+    query.part().answer(hosts, name)
 }
 
 /// Show a host

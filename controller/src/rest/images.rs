@@ -57,7 +57,7 @@ async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Pa
         Err(refused) => return Err(refused.into()),
     };
     let key = |image: &ImageView| format!("{} {}", image.image.name, image.image.blake3);
-    Ok(Json(query.part().of(images, key, |image| image)?))
+    query.part().answer(images, key)
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

@@ -1,6 +1,7 @@
 //! Pagination. A page token holds the key of the previous page's last item, so concurrent insertions and deletions do
 //! not cause other items to be repeated or skipped.
 
+use axum::Json;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::Serialize;
@@ -8,6 +9,7 @@ use utoipa::ToSchema;
 use utoipa::openapi::{Array, ArrayBuilder, Ref};
 
 use super::error::RestError;
+use super::request::Answer;
 
 /// Default and maximum number of items per page.
 const LIMIT_DEFAULT: usize = 100;
@@ -77,6 +79,11 @@ impl Part<'_> {
     /// The token of the page after the item with this key.
     pub(super) fn token(&self, last: &str) -> String {
         URL_SAFE_NO_PAD.encode(format!("{} {last}", self.list))
+    }
+
+    /// Answers with the requested page of `all`, which must be sorted by `key`.
+    pub(super) fn answer<T, V: From<T>>(&self, all: Vec<T>, key: impl Fn(&T) -> String) -> Answer<Page<V>> {
+        self.of(all, key, V::from).map(Json)
     }
 
     /// Returns the requested page of `all`, which must be sorted by `key`. Only the page's items are passed to `view`.

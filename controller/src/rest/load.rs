@@ -1,6 +1,5 @@
 //! The measured load of VMs and hosts.
 
-use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{GetLoadRequest, ListHostLoadsRequest, ListVmLoadsRequest};
 use drover_views::{HostLoadView, LoadHistoryView, VmLoadView};
@@ -39,11 +38,10 @@ async fn list_vm_loads(call: Call, Params(query): Params<VmLoadQuery>) -> Answer
         names: names.map(str::to_owned).collect(),
         host: query.host.clone().unwrap_or_default(),
         after: part.after()?.unwrap_or_default(),
-        // Request one extra item to detect whether there is a next page.
-        limit: u32::try_from(part.limit()? + 1).unwrap_or(u32::MAX),
+        limit: part.limit_with_next()?,
     };
     let loads = message(call.api.list_vm_loads(call.with(request))).await?.loads;
-    Ok(Json(part.of(loads, |vm| vm.name.clone(), VmLoadView::from)?))
+    part.answer(loads, |vm| vm.name.clone())
 }
 
 /// List the current load of the hosts
@@ -52,15 +50,8 @@ async fn list_vm_loads(call: Call, Params(query): Params<VmLoadQuery>) -> Answer
 #[utoipa::path(get, path = "/load/hosts", params(HostLoadQuery), responses((status = 200, body = Page<HostLoadView>)))]
 async fn list_host_loads(call: Call, Params(query): Params<HostLoadQuery>) -> Answer<Page<HostLoadView>> {
     let request = call.with(ListHostLoadsRequest {});
-    let (part, loads) = (
-        query.part(),
-        message(call.api.list_host_loads(request)).await?.loads,
-    );
-    Ok(Json(part.of(
-        loads,
-        |host| host.name.clone(),
-        HostLoadView::from,
-    )?))
+    let loads = message(call.api.list_host_loads(request)).await?.loads;
+    query.part().answer(loads, |host| host.name.clone())
 }
 
 /// Show a VM's load during the last hour

@@ -52,7 +52,7 @@ async fn list_migrations(call: Call, Params(query): Params<MigrationQuery>) -> A
         .await?
         .migrations;
     let key = |migration: &Migration| descending(number_in(&migration.id));
-    Ok(Json(query.part().of(migrations, key, MigrationView::from)?))
+    query.part().answer(migrations, key)
 }
 
 /// Migrate a running VM to another host

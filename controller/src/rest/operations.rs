@@ -51,11 +51,7 @@ async fn list_operations(call: Call, Params(query): Params<OperationQuery>) -> A
         .await?
         .operations;
     operations.sort_by_cached_key(page_key);
-    Ok(Json(query.part().of(
-        operations,
-        page_key,
-        OperationView::from,
-    )?))
+    query.part().answer(operations, page_key)
 }
 
 /// The pagination key: active operations first, then newest first, with ties broken by id.

@@ -1,6 +1,5 @@
 //! Quotas of teams.
 
-use axum::Json;
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{DeleteQuotaRequest, ListQuotasRequest};
@@ -28,10 +27,7 @@ list_query! { QuotaQuery of "quotas" {} }
 async fn list_quotas(call: Call, Params(query): Params<QuotaQuery>) -> Answer<Page<QuotaView>> {
     let allow_stale = query.allow_stale();
     let all = message(call.api.list_quotas(call.with(ListQuotasRequest { allow_stale }))).await?;
-    let page = query
-        .part()
-        .of(all.quotas, |quota| quota.label.clone(), QuotaView::from);
-    Ok(Json(page?))
+    query.part().answer(all.quotas, |quota| quota.label.clone())
 }
 
 /// Create a quota or change its limits

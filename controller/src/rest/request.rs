@@ -48,9 +48,7 @@ impl Call {
 
     /// Wraps `message` in a gRPC request that carries the caller.
     pub(super) fn with<T>(&self, message: T) -> tonic::Request<T> {
-        let mut request = tonic::Request::new(message);
-        request.extensions_mut().insert(self.caller.clone());
-        request
+        self.caller.clone().request(message)
     }
 
     /// Like [`Call::with`], and fills in the request id.

@@ -1,6 +1,5 @@
 //! Revoked certificates.
 
-use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ListRevocationsRequest, RevokeCertificatesRequest};
 use drover_views::RevocationView;
@@ -31,12 +30,9 @@ async fn list_revocations(
             .list_revocations(call.with(ListRevocationsRequest { allow_stale })),
     )
     .await?;
-    let page = query.part().of(
-        all.revocations,
-        |entry| entry.subject.clone(),
-        RevocationView::from,
-    );
-    Ok(Json(page?))
+    query
+        .part()
+        .answer(all.revocations, |entry| entry.subject.clone())
 }
 
 /// The certificates to revoke. Exactly one field must be set.

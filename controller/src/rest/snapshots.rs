@@ -1,6 +1,5 @@
 //! Snapshots of VMs.
 
-use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     CreateSnapshotRequest, DeleteSnapshotRequest, GetSnapshotRequest, ListSnapshotsRequest,
@@ -46,7 +45,7 @@ async fn list_snapshots(call: Call, Params(query): Params<SnapshotQuery>) -> Ans
         .snapshots;
     let number = |snapshot: &Snapshot| snapshot.id.trim_start_matches('s').parse().unwrap_or_default();
     let key = |snapshot: &Snapshot| ascending(number(snapshot));
-    Ok(Json(query.part().of(snapshots, key, SnapshotView::from)?))
+    query.part().answer(snapshots, key)
 }
 
 /// Show a snapshot with its progress

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use axum::Json;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
     AttachVmBackupRequest, BackupStatus, CreateVmBackupRequest, DeleteVmBackupRequest,
@@ -52,7 +51,7 @@ async fn list_backup_status(
         .statuses;
     let key = |status: &BackupStatus| format!("{} {} {}", status.vm, status.uuid, status.store);
     all.sort_by_cached_key(key);
-    Ok(Json(query.part().of(all, key, BackupStatusView::from)?))
+    query.part().answer(all, key)
 }
 
 #[derive(Debug, Deserialize, IntoParams)]

@@ -1,6 +1,5 @@
 //! Routes for VMs.
 
-use axum::Json;
 use axum::response::IntoResponse;
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{
@@ -72,7 +71,7 @@ async fn list_vms(call: Call, Params(query): Params<VmQuery>) -> Answer<Page<VmV
     // Filter again, because a leader with an older version ignores the filters.
     vms.retain(|vm| is_asked_for(&request, vm, vm.state()));
     let name = |vm: &Vm| vm.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
-    Ok(Json(part.of(vms, name, VmView::from)?))
+    part.answer(vms, name)
 }
 
 /// Create a VM, and optionally start it

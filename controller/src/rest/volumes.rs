@@ -241,5 +241,5 @@ async fn list_pools(call: Call, Params(query): Params<PoolQuery>) -> Answer<Page
     let volumes = message(call.api.list_volumes(call.with(request))).await?;
     let pools = ClusterPoolView::list(&hosts.hosts, &volumes.volumes);
     let name = |pool: &ClusterPoolView| pool.name.clone();
-    Ok(Json(query.part().of(pools, name, std::convert::identity)?))
+    query.part().answer(pools, name)
 }

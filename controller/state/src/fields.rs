@@ -135,7 +135,6 @@ pub(crate) fn image_name(field: &str, value: &str) -> Result<(), ApiError> {
     ))
 }
 
-/// Checks the size of a volume.
 pub(crate) fn volume_bytes(field: &str, bytes: u64) -> Result<(), ApiError> {
     let whole = bytes.is_multiple_of(VOLUME_BYTES_UNIT);
     if whole && (VOLUME_BYTES_UNIT..=VOLUME_BYTES_MAX).contains(&bytes) {
@@ -147,7 +146,6 @@ pub(crate) fn volume_bytes(field: &str, bytes: u64) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// Checks the memory size.
 pub(crate) fn memory_mib(field: &str, memory_mib: u64) -> Result<(), ApiError> {
     if (MEMORY_MIB_MIN..=MEMORY_MIB_MAX).contains(&memory_mib) {
         return Ok(());
@@ -156,7 +154,6 @@ pub(crate) fn memory_mib(field: &str, memory_mib: u64) -> Result<(), ApiError> {
     Err(invalid(field, message))
 }
 
-/// Checks a VM's priority.
 pub(crate) fn priority(field: &str, priority: i32) -> Result<(), ApiError> {
     if VmPriority::try_from(priority).is_ok() {
         return Ok(());

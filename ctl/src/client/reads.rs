@@ -85,7 +85,7 @@ impl Client {
         let found = volumes.find(|now| now.name == earlier.name && now.created_ms == earlier.created_ms);
         found.map(VolumeView::from).ok_or_else(|| {
             let message = format!("{} was deleted in the meantime", earlier.name);
-            CliError::new(Exit::Refused, Code::VolumeNotFound.as_str(), message)
+            CliError::with_code(Exit::Refused, Code::VolumeNotFound, message)
         })
     }
 

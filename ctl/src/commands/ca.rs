@@ -119,9 +119,7 @@ pub async fn run(global: &Global, command: &CaCommand) -> Result<()> {
         CaCommand::Revoked => {
             let client = Session::open(global).await?.client;
             let all = client.ask::<rpc::ListRevocations>(Default::default()).await?;
-            out.list(&Vec::from_iter(
-                all.revocations.into_iter().map(RevocationView::from),
-            ))
+            out.list_as(all.revocations, RevocationView::from)
         }
         CaCommand::Issue {
             dir,
@@ -269,7 +267,6 @@ async fn revoke(session: &Session, request: v1::RevokeCertificatesRequest) -> Re
     session.out.done(&view, &sentence)
 }
 
-/// `ctl ca entrust DIR`
 async fn entrust(session: &Session, dir: &Path) -> Result<()> {
     let ca = ClusterCa::load(dir).map_err(ApiError::from)?;
     let cluster = set_authority(&session.client, &ca).await?;

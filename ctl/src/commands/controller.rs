@@ -113,6 +113,6 @@ async fn address_of(session: &Session, name: &str) -> Result<String> {
     let member = cluster.members.into_iter().find(|member| member.name == name);
     member.map(|member| member.addr).ok_or_else(|| {
         let message = format!("controller {name:?} not found; `ctl cluster status` lists the controllers");
-        CliError::new(Exit::NotFound, Code::ControllerNotFound.as_str(), message)
+        CliError::with_code(Exit::NotFound, Code::ControllerNotFound, message)
     })
 }

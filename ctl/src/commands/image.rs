@@ -196,7 +196,6 @@ fn unusable_warning(image: &v1::Image) -> String {
     )
 }
 
-/// What an import needs in all its steps.
 struct Import<'a> {
     session: &'a Session,
     name: String,
@@ -378,14 +377,12 @@ async fn read_piece(content: &mut (impl AsyncRead + Unpin)) -> Result<Option<Vec
     Ok(Some(data).filter(|data| !data.is_empty()))
 }
 
-/// Size and digests of an image.
 struct Digest {
     bytes: u64,
     blake3: String,
     sha256: Option<String>,
 }
 
-/// Computes a [`Digest`].
 struct Hashing {
     bytes: u64,
     blake3: blake3::Hasher,

@@ -83,8 +83,7 @@ pub async fn run(session: &Session, command: QuotaCommand) -> Result<()> {
         }
         QuotaCommand::List => {
             let quotas = client.ask::<rpc::ListQuotas>(Default::default()).await?.quotas;
-            let views: Vec<_> = quotas.into_iter().map(QuotaView::from).collect();
-            out.list(&views)
+            out.list_as(quotas, QuotaView::from)
         }
         QuotaCommand::Delete { label } => {
             let request = v1::DeleteQuotaRequest {

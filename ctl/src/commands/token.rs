@@ -75,8 +75,7 @@ pub async fn run(session: &Session, command: TokenCommand) -> Result<()> {
                 user: user.unwrap_or_default(),
             };
             let tokens = client.ask::<rpc::ListTokens>(request).await?.tokens;
-            let views: Vec<_> = tokens.into_iter().map(TokenView::from).collect();
-            session.out.list(&views)
+            session.out.list_as(tokens, TokenView::from)
         }
         TokenCommand::Create(args) => create(session, args).await,
         TokenCommand::Revoke { id } => {

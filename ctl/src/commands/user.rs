@@ -106,8 +106,7 @@ pub async fn run(session: &Session, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::List => {
             let users = client.ask::<rpc::ListUsers>(Default::default()).await?.users;
-            let views: Vec<_> = users.into_iter().map(UserView::from).collect();
-            session.out.list(&views)
+            session.out.list_as(users, UserView::from)
         }
         UserCommand::Create {
             name,

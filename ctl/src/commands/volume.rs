@@ -193,11 +193,7 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         // It is empty, and nobody has it.
         delete(session, &view.name, false).await?;
         let message = "the controllers are too old for such volumes; upgrade them";
-        return Err(CliError::new(
-            Exit::Refused,
-            Code::ProtocolVersion.as_str(),
-            message,
-        ));
+        return Err(CliError::with_code(Exit::Refused, Code::ProtocolVersion, message));
     }
     if !no_wait && view.state == VolumeState::Importing {
         view = imported(session, &view, timeout.deadline()).await?;

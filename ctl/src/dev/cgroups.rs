@@ -8,7 +8,6 @@ use super::daemons::{Kind, daemons};
 use super::folder::Folder;
 use super::process::{ProcessId, find};
 
-/// Mount point of the control groups.
 const MOUNT: &str = "/sys/fs/cgroup";
 /// The parent group of all VMMs, which an agent creates below its own group or beside it.
 const GROUP: &str = "drover";

@@ -3,7 +3,7 @@
 use drover_views::units::bytes;
 use drover_views::{BackupPolicyView, BackupStatusView, BackupStoreView, VmBackupView};
 
-use super::cell::{dash, joined};
+use super::cell::{dash, joined, joined_or};
 use crate::output::Tabular;
 use crate::units::instant;
 
@@ -60,22 +60,14 @@ impl Tabular for BackupPolicyView {
         let keep: Vec<_> = counts
             .map(|(period, count)| format!("{period}={count}"))
             .collect();
-        let or_all = |items: &[String]| match items {
-            [] => "all".to_owned(),
-            items => items.join(","),
-        };
         vec![
             self.name.clone(),
             self.store.clone(),
-            or_all(&self.labels),
+            joined_or(&self.labels, ",", "all"),
             joined(&self.times, ","),
-            or_all(&self.days),
+            joined_or(&self.days, ",", "all"),
             self.time_zone.clone(),
-            if keep.is_empty() {
-                "all".to_owned()
-            } else {
-                keep.join(",")
-            },
+            joined_or(&keep, ",", "all"),
             match self.paused {
                 true => "paused".to_owned(),
                 false => time(self.next_run_ms),
@@ -150,11 +142,7 @@ impl Tabular for BackupStatusView {
         vec![
             self.vm.clone(),
             dash(self.store.as_deref()),
-            if states.is_empty() {
-                "ok".to_owned()
-            } else {
-                states.join(",")
-            },
+            joined_or(&states, ",", "ok"),
             time(last.map(|backup| backup.time_ms)),
             dash(last.map(|backup| backup.id.as_str())),
             joined(&self.policies, ","),

@@ -9,8 +9,13 @@ pub(super) fn dash(text: Option<&str>) -> String {
 
 /// Several in one cell; `-` for none.
 pub(super) fn joined<T: Borrow<str>>(items: &[T], separator: &str) -> String {
+    joined_or(items, separator, "-")
+}
+
+/// Several in one cell; `none` if there are none.
+pub(super) fn joined_or<T: Borrow<str>>(items: &[T], separator: &str, none: &str) -> String {
     match items {
-        [] => dash(None),
+        [] => none.to_owned(),
         items => items.join(separator),
     }
 }

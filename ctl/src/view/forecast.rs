@@ -43,7 +43,6 @@ fn remedies(forecast: &ForecastView) -> Option<String> {
     (!remedies.is_empty()).then(|| remedies.join("; or "))
 }
 
-/// How it would go, a line a field.
 fn course(forecast: &ForecastView, limit_mib_s: Option<u64>) -> Vec<(&'static str, String)> {
     let watched = forecast.windows.last().map_or(0, |window| window.us);
     let source = match forecast.bandwidth_source {

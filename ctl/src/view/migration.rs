@@ -27,7 +27,6 @@ fn rate(bytes_per_s: u64) -> String {
     }
 }
 
-/// How much vCPUs are held back.
 fn throttle(percent: u32) -> String {
     match percent {
         0 => "none".to_owned(),

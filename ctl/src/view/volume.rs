@@ -3,7 +3,7 @@
 use drover_views::units::bytes;
 use drover_views::{ClusterPoolView, PoolEntryView, VolumeView};
 
-use super::cell::joined;
+use super::cell::{dash, joined};
 use crate::output::Tabular;
 use crate::units::instant;
 
@@ -39,13 +39,12 @@ impl Tabular for PoolEntryView {
     }
 
     fn row(&self) -> Vec<String> {
-        let or_dash = |text: Option<&str>| text.unwrap_or("-").to_owned();
         vec![
             self.data.clone(),
             self.kind.to_string(),
-            or_dash(self.volume.as_deref()),
+            dash(self.volume.as_deref()),
             bytes(self.size_bytes),
-            or_dash(self.variables_of.as_deref()),
+            dash(self.variables_of.as_deref()),
         ]
     }
 }
@@ -69,7 +68,7 @@ impl Tabular for ClusterPoolView {
         let space = |space: Option<u64>| space.map_or_else(|| "-".to_owned(), bytes);
         vec![
             self.name.clone(),
-            self.kind.clone().unwrap_or_else(|| "-".to_owned()),
+            dash(self.kind.as_deref()),
             if self.shared { "shared" } else { "local" }.to_owned(),
             match self.unusable_hosts.len() {
                 0 => hosts,

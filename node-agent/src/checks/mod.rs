@@ -55,7 +55,6 @@ fn read(path: &str) -> String {
     String::from_utf8_lossy(&text).trim_end().to_owned()
 }
 
-/// [`Inspector`] on Linux.
 pub(crate) struct LinuxInspector {
     config: Config,
     kvm_caps: KvmQuery,

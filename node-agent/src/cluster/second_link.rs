@@ -16,7 +16,6 @@ use crate::host::background::BackgroundFile;
 const LEARNED_MAX: usize = 16;
 
 pub(super) struct SecondLink {
-    /// This host's second address.
     pub(super) ip: IpAddr,
     second_ips: Arc<SecondIps>,
     file: BackgroundFile,

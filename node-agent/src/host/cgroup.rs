@@ -17,6 +17,7 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+use crate::util::files::unless_missing;
 use crate::vmm::id::VmmId;
 
 /// Mount point of the control groups.
@@ -254,11 +255,8 @@ impl Cgroups {
     pub fn remove(&self, id: &VmmId) {
         for hierarchy in &self.hierarchies {
             let folder = hierarchy.parent.join(self.name_of(id));
-            match fs::remove_dir(&folder) {
-                Err(error) if error.kind() != ErrorKind::NotFound => {
-                    tracing::warn!("{}: {error}", folder.display());
-                }
-                _ => {}
+            if let Err(error) = unless_missing(fs::remove_dir(&folder)) {
+                tracing::warn!("{}: {error}", folder.display());
             }
         }
     }

@@ -39,6 +39,7 @@ use drover_proto::data_folder::{FORCED_OFF, OVER, VMS};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 
+use crate::util::files::unless_missing;
 use crate::vmm::id::VmmId;
 
 /// Number of ended VMMs per VM whose marker and log are kept.
@@ -465,10 +466,8 @@ pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
 /// Replaces a file atomically with regard to other processes. It is not synced: its content is not needed after a reboot.
 pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let staged = path.with_extension("new");
-    match fs::remove_file(&staged) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => write_private(&staged, content)?,
-    }
+    unless_missing(fs::remove_file(&staged))?;
+    write_private(&staged, content)?;
     fs::rename(&staged, path)
 }
 

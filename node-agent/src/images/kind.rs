@@ -146,12 +146,17 @@ impl ImageKind {
         }
     }
 
-    fn invalid(problem: impl Into<String>) -> Self {
+    fn unusable(kind: &'static str, problem: impl Into<String>, remedy: String) -> Self {
         Self {
-            kind: "invalid",
+            kind,
             problem: problem.into(),
+            remedy,
             ..Self::default()
         }
+    }
+
+    fn invalid(problem: impl Into<String>) -> Self {
+        Self::unusable("invalid", problem, String::new())
     }
 }
 
@@ -205,22 +210,15 @@ pub fn kind_of(file: File, name: &str) -> io::Result<ImageKind> {
             true => (OVA_PROBLEM, &"ctl vm import"),
             false => ("an archive; unpack it and use the image in it", command),
         };
-        return Ok(ImageKind {
-            kind,
-            problem: problem.to_owned(),
-            remedy: format!("{command} {}", quoted(name)),
-            ..ImageKind::default()
-        });
+        let remedy = format!("{command} {}", quoted(name));
+        return Ok(ImageKind::unusable(kind, problem, remedy));
     }
     if let Some(compressed) = COMPRESSED.iter().find(|(magic, ..)| head.starts_with(magic)) {
         return Ok(compressed_file(compressed, name));
     }
     if !head.starts_with(CPIO) && is_raw_disk(&file)? {
         if let Some(problem) = cut_short_iso(&file)? {
-            return Ok(ImageKind {
-                problem,
-                ..ImageKind::usable(ISO_KIND)
-            });
+            return Ok(ImageKind::unusable(ISO_KIND, problem, String::new()));
         }
         // A volume can also be created from an ISO image, and is bootable if the image is hybrid.
         let kind = iso_bytes(&file)?.map_or("disk", |_| ISO_KIND);
@@ -320,12 +318,7 @@ fn qcow2_with(obstacle: Obstacle, name: &str) -> ImageKind {
         Obstacle::BackingFile | Obstacle::DataFile => "; convert it where that file is",
         _ => "",
     };
-    ImageKind {
-        kind: "qcow2",
-        problem: format!("{}{place}", obstacle.as_str()),
-        remedy,
-        ..ImageKind::default()
-    }
+    ImageKind::unusable("qcow2", format!("{}{place}", obstacle.as_str()), remedy)
 }
 
 fn foreign_disk(file: &File, head: &[u8], name: &str) -> io::Result<Option<ImageKind>> {
@@ -347,12 +340,7 @@ fn foreign_disk(file: &File, head: &[u8], name: &str) -> io::Result<Option<Image
         ),
         _ => return Ok(Some(ImageKind::converted(kind, Conversion::Foreign(format)))),
     };
-    Ok(Some(ImageKind {
-        kind,
-        problem: problem.to_owned(),
-        remedy,
-        ..ImageKind::default()
-    }))
+    Ok(Some(ImageKind::unusable(kind, problem, remedy)))
 }
 
 /// Whether a file is only part of a VMDK. A sparse extent of a split disk has no descriptor in its second sector.
@@ -398,12 +386,7 @@ fn compressed_file((_, kind, ending, command): &(&[u8], &'static str, &str, &str
     } else {
         return ImageKind::usable("initrd");
     };
-    ImageKind {
-        kind,
-        problem: problem.to_owned(),
-        remedy: format!("{command} {}", quoted(name)),
-        ..ImageKind::default()
-    }
+    ImageKind::unusable(kind, problem, format!("{command} {}", quoted(name)))
 }
 
 /// `name` with another extension.

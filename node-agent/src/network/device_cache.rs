@@ -35,7 +35,6 @@ impl DeviceCache {
         self.listed.as_ref().map(|(devices, ..)| devices)
     }
 
-    /// Runs `list`, and returns a cache with its result.
     pub(super) async fn fill(list: impl Future<Output = io::Result<Devices>>) -> io::Result<(Self, Devices)> {
         let events = netlink_socket(SockProtocol::NetlinkRoute, GROUPS)?;
         let devices = list.await?;

@@ -24,6 +24,7 @@ use tokio::task::JoinSet;
 
 use super::plan::{Gateway, Link, Step, Tap, Vlan, Vxlan};
 use super::tap;
+use crate::util::files::unless_missing;
 
 /// An entry of a tunnel's forwarding table with this MAC names a host that gets the frames for unknown MACs.
 const ANY_MAC: [u8; 6] = [0; 6];
@@ -133,22 +134,18 @@ impl Kernel {
                 self.change(LinkUnspec::new_with_index(link.index).mtu(*mtu).build())
                     .await
             }
-            Step::Remove(link) => {
-                let removed = self
-                    .handle
-                    .link()
-                    .del(link.index)
-                    .execute()
-                    .await
-                    .map_err(io_error);
-                unless(removed, libc::ENODEV)
-            }
+            Step::Remove(link) => self.remove(link).await,
         }
     }
 
     async fn make(&self, message: LinkMessage) -> io::Result<()> {
         let made = self.handle.link().add(message).execute().await.map_err(io_error);
         unless(made, libc::EEXIST)
+    }
+
+    async fn remove(&self, link: &Link) -> io::Result<()> {
+        let removed = self.handle.link().del(link.index).execute().await;
+        unless(removed.map_err(io_error), libc::ENODEV)
     }
 
     async fn change(&self, message: LinkMessage) -> io::Result<()> {
@@ -258,8 +255,7 @@ impl Kernel {
         if finished.is_err() {
             let links = self.links().await?;
             if let Some(half) = links.iter().find(|link| link.name == name) {
-                let removed = self.handle.link().del(half.index).execute().await;
-                unless(removed.map_err(io_error), libc::ENODEV)?;
+                self.remove(half).await?;
             }
         }
         finished
@@ -286,10 +282,8 @@ impl Kernel {
     async fn disable_ipv6(&self, name: &str) -> io::Result<()> {
         let path = format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6");
         let written = spawn_blocking(move || std::fs::write(path, "1")).await;
-        match written {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-            _ => Ok(()), // A kernel without IPv6.
-        }
+        // A kernel without IPv6 lacks the file.
+        unless_missing(written).map(drop)
     }
 
     /// The hosts to which a tunnel sends broadcasts.
@@ -415,10 +409,8 @@ pub fn can_disable_ipv6() -> io::Result<()> {
     let all = std::fs::File::options()
         .write(true)
         .open("/proc/sys/net/ipv6/conf/default/disable_ipv6");
-    match all {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()), // A kernel without IPv6.
-    }
+    // A kernel without IPv6 lacks the file.
+    unless_missing(all).map(drop)
 }
 
 /// Converts a netlink error, preserving the kernel's errno if there is one.

@@ -450,7 +450,6 @@ impl Networks {
         }
     }
 
-    /// Whether any VMM has a NIC.
     pub(crate) fn has_nics(&self) -> bool {
         self.desired().nics.values().any(|nics| !nics.is_empty())
     }

@@ -136,7 +136,6 @@ pub(super) fn set<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     format!("{{ {} }}", values.join(", "))
 }
 
-/// All MAC addresses of a NIC.
 pub(super) fn macs(nic: &Nic) -> BTreeSet<String> {
     let all = nic.macs.iter().chain([&nic.mac]);
     all.copied().map(mac_text).collect()
@@ -331,7 +330,6 @@ fn chain(nic: &Nic) -> String {
     format!("\tchain {} {{\n{first}\t\t{rules}\n\t}}\n", nic.tap)
 }
 
-/// Returns `rule`, or an empty string if `allowed`.
 fn unless(allowed: bool, rule: &str) -> String {
     if allowed {
         String::new()

@@ -32,7 +32,6 @@ pub struct NetworkSupport {
     pub networking: String,
 }
 
-/// The host's devices and addresses.
 pub(super) struct HostDevices<'a> {
     pub names: &'a Names,
     pub links: &'a [Link],

@@ -262,7 +262,6 @@ pub fn cd_change_name(revision: u64) -> String {
     format!("CD {revision}")
 }
 
-/// A reason to put into an action.
 pub(super) fn reason(code: Code, message: impl Into<String>) -> Reason {
     ApiError::new(code, message).into()
 }

@@ -27,6 +27,7 @@ use tokio::task::spawn_blocking;
 use super::pools::Pool;
 use crate::images::digests::Digests;
 use crate::util::error_logger::ErrorLogger;
+use crate::util::files::unless_missing;
 
 /// The folder of the bases in a pool. Volume names never start with a dot.
 pub(super) const FOLDER: &str = ".bases";
@@ -73,9 +74,8 @@ impl Drop for Turn {
 /// The key, the host and the path of each base in the pool's folder, sorted.
 fn list(pool: &Path) -> io::Result<BTreeSet<(String, String, PathBuf)>> {
     let mut bases = BTreeSet::new();
-    let entries = match fs::read_dir(pool.join(FOLDER)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(bases),
-        entries => entries?,
+    let Some(entries) = unless_missing(fs::read_dir(pool.join(FOLDER)))? else {
+        return Ok(bases);
     };
     for entry in entries {
         let entry = entry?;
@@ -123,10 +123,7 @@ pub(super) fn sweep(pool: &Path, host: &str, images: &BTreeSet<String>, now: Sys
                 Ok(())
             }
         };
-        match remove_if_unwanted() {
-            Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        unless_missing(remove_if_unwanted())?;
     }
     Ok(())
 }

@@ -85,7 +85,6 @@ fn judge(folder: &Path, own: &Mark, found: Option<&Mark>, content: Content, is_m
     ))
 }
 
-/// Reads the folder's mark, if it has one.
 fn read_mark(folder: &Path) -> io::Result<Option<Mark>> {
     let path = folder.join(MARK_FILE);
     let bytes = match fs::metadata(&path) {

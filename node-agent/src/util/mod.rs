@@ -3,4 +3,5 @@
 pub(crate) mod backoff;
 pub mod clock;
 pub(crate) mod error_logger;
+pub(crate) mod files;
 pub(crate) mod pause;

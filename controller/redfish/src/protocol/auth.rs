@@ -17,6 +17,7 @@ use drover_proto::{ApiError, Code};
 use drover_state::limits::USERS_MAX;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard as AsyncGuard};
 
+use super::input;
 use crate::backend::{Backend, Caller};
 
 pub(crate) const SESSION_HEADER: &str = "x-auth-token";
@@ -68,11 +69,7 @@ impl Logins {
         head: &Parts,
         from: IpAddr,
     ) -> Result<Box<dyn Caller>, ApiError> {
-        let header = |name| {
-            head.headers
-                .get(name)
-                .map(|value| value.to_str().unwrap_or_default().trim())
-        };
+        let header = |name: &str| input::header(&head.headers, name).map(str::trim);
         if let Some(token) = header(SESSION_HEADER) {
             return backend.authenticate(token, from).await;
         }

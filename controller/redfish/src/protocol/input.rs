@@ -33,8 +33,7 @@ impl Fields {
         if body.is_empty() {
             return Ok(Self::new(Map::new(), action));
         }
-        let named = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let media_type = named
+        let media_type = header(headers, CONTENT_TYPE.as_str())
             .and_then(|value| value.split(';').next())
             .unwrap_or_default();
         if !media_type.trim().eq_ignore_ascii_case("application/json") {
@@ -106,6 +105,10 @@ impl Fields {
         self.take(name, "a string", |value| value.as_str().map(str::to_owned))
     }
 
+    pub(crate) fn required_text(&mut self, name: &str) -> Result<String, Fault> {
+        self.text(name)?.ok_or_else(|| self.missing(name))
+    }
+
     pub(crate) fn flag(&mut self, name: &str) -> Result<Option<bool>, Fault> {
         self.take(name, "true or false", Value::as_bool)
     }
@@ -165,6 +168,11 @@ impl Fields {
             ),
         })
     }
+}
+
+/// The value of a header; empty if it is not ASCII.
+pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
 /// The allowed strings of a field, for `@Redfish.AllowableValues`.

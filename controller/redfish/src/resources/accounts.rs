@@ -156,9 +156,7 @@ fn new_password(fields: &mut Fields) -> Result<Option<String>, Fault> {
 
 pub(super) async fn create(call: &Call<'_>) -> Answer {
     let mut fields = call.properties()?;
-    let name = fields
-        .text("UserName")?
-        .ok_or_else(|| fields.missing("UserName"))?;
+    let name = fields.required_text("UserName")?;
     let password = new_password(&mut fields)?.ok_or_else(|| fields.missing("Password"))?;
     let role = fields
         .choice("RoleId", &ROLE_IDS)?

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use super::tasks::task_uri;
 use crate::protocol::call::{Answer, Call};
 use crate::protocol::fault::{BASE, Fault};
+use crate::protocol::input::header;
 use crate::protocol::resource::{Resource, date_time, link, status};
 use crate::protocol::route::{ACCOUNTS, EVENT_SERVICE, EVENT_STREAM, MANAGER, host_uri, vm_uri};
 use crate::protocol::schema;
@@ -66,18 +67,12 @@ pub(super) fn service() -> Resource {
 }
 
 pub(super) async fn stream(call: &Call<'_>) -> Answer {
-    let header = |name| {
-        call.head
-            .headers
-            .get(name)
-            .map(|value| value.to_str().unwrap_or_default())
-    };
     let takes_stream = |accepted: &str| {
         ["text/event-stream", "text/*", "*/*"]
             .iter()
             .any(|kind| accepted.contains(kind))
     };
-    if !header(ACCEPT.as_str()).is_none_or(takes_stream) {
+    if !header(&call.head.headers, ACCEPT.as_str()).is_none_or(takes_stream) {
         let text = "this is a stream; send Accept: text/event-stream";
         return Err(Fault::new(
             StatusCode::NOT_ACCEPTABLE,
@@ -87,7 +82,7 @@ pub(super) async fn stream(call: &Call<'_>) -> Answer {
         ));
     }
     // The standard asks to ignore an invalid id.
-    let after = header("last-event-id").and_then(|id| id.parse().ok());
+    let after = header(&call.head.headers, "last-event-id").and_then(|id| id.parse().ok());
     let mut first = vec![Sent::default().comment("connected")];
     let mut events = call.caller.events(after).await?;
     if events.is_none() {

@@ -79,12 +79,8 @@ pub(super) async fn create(
     from: IpAddr,
 ) -> Answer {
     let mut fields = Fields::parse(&head.headers, body, None)?;
-    let user = fields
-        .text("UserName")?
-        .ok_or_else(|| fields.missing("UserName"))?;
-    let password = fields
-        .text("Password")?
-        .ok_or_else(|| fields.missing("Password"))?;
+    let user = fields.required_text("UserName")?;
+    let password = fields.required_text("Password")?;
     fields.text("Context")?;
     fields.finish(&Value::Null)?;
     let (token, text) = if is_token(&password) {

@@ -83,6 +83,13 @@ impl Caller {
         }
     }
 
+    /// Wraps `message` in a request of this caller, for a handler in this process.
+    pub(crate) fn request<T>(self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.extensions_mut().insert(self);
+        request
+    }
+
     /// Identifies the caller of `request`, and checks that its identity kind may use `service`.
     pub(crate) fn from_request<T>(
         request: &Request<T>,

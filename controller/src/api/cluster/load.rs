@@ -9,10 +9,10 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use drover_state::{State, host_of, occupies};
 
-use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::shown::not_found;
+use crate::api::{Shared, limit_of};
 
 pub(crate) fn list_vms(
     api: &Shared,
@@ -21,10 +21,6 @@ pub(crate) fn list_vms(
 ) -> Result<CurrentLoads, ApiError> {
     let (state, now) = (api.consensus.read(State::clone), Instant::now());
     let visible = Visible::new(&state, &reader.permissions);
-    let limit = match request.limit {
-        0 => usize::MAX,
-        limit => limit as usize,
-    };
     let loads = candidates(&state, request)
         .filter(|vm| visible.has_vm(vm) && (request.host.is_empty() || host_of(vm) == request.host))
         .filter_map(|vm| {
@@ -36,7 +32,7 @@ pub(crate) fn list_vms(
             })
         });
     Ok(CurrentLoads {
-        loads: loads.take(limit).collect(),
+        loads: loads.take(limit_of(request.limit)).collect(),
     })
 }
 

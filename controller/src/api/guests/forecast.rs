@@ -201,10 +201,7 @@ async fn ask_vmm(
     };
     let mut agent = agent(call, &location)?;
     let answer = timeout(FORECAST_TIMEOUT + AGENT_TIMEOUT, agent.forecast(request)).await;
-    let mut forecast = agent_answer(
-        &location,
-        answer.map(|answer| answer.map(tonic::Response::into_inner)),
-    )?;
+    let mut forecast = agent_answer(&location, answer)?.into_inner();
     call.check_still_leading()?;
     let source = if link.is_some() { "receipts" } else { "default" };
     source.clone_into(&mut forecast.bandwidth_source);

@@ -18,8 +18,5 @@ pub(crate) async fn info(call: Call, request: GetGuestInfoRequest) -> Result<Gue
         ..request
     };
     let answer = timeout(AGENT_TIMEOUT, agent.get_guest_info(asked)).await;
-    agent_answer(
-        &location,
-        answer.map(|answer| answer.map(tonic::Response::into_inner)),
-    )
+    agent_answer(&location, answer).map(tonic::Response::into_inner)
 }

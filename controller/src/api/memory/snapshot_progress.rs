@@ -46,14 +46,14 @@ impl SnapshotTable {
             self.lock().remove(&entry);
             return snapshot;
         }
-        let progress = self.lock().get(&entry).copied();
+        let progress = self.get(&entry);
         Snapshot { progress, ..snapshot }
     }
 
     /// The VM with the progress of its restore.
     pub(crate) fn merge_vm(&self, mut vm: Vm) -> Vm {
         if let Some(restore) = &mut vm.restore {
-            restore.progress = self.lock().get(&(String::new(), restore.number)).copied();
+            restore.progress = self.get(&(String::new(), restore.number));
         }
         vm
     }
@@ -63,7 +63,7 @@ impl SnapshotTable {
         let Some(content) = content_to_fill(&volume) else {
             return volume;
         };
-        let progress = self.lock().get(&(String::new(), content)).copied();
+        let progress = self.get(&(String::new(), content));
         Volume { progress, ..volume }
     }
 }

@@ -11,7 +11,6 @@ use drover_proto::{ApiError, Code};
 use drover_state::{Operation, State, Topic};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout_at};
-use tonic::Request;
 
 use crate::api::Api;
 
@@ -56,11 +55,10 @@ impl Api {
         {
             return Ok(());
         }
-        let mut request = Request::new(DeleteImageRequest {
+        let request = self.own_caller().request(DeleteImageRequest {
             name: name.clone(),
             request_id: String::new(),
         });
-        request.extensions_mut().insert(self.own_caller());
         let asked = consensus.read(hosts_up);
         let deleted = self.delete_image(request).await;
         let failure: Option<Reason> = match deleted.map_err(|status| ApiError::from(&status)) {

@@ -16,7 +16,7 @@ use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{fingerprint, operation_record};
-use crate::api::{Shared, wait_of};
+use crate::api::{Shared, limit_of, wait_of};
 
 /// How often a watch polls the progress, which changes without a log entry.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,15 +42,11 @@ pub(crate) fn list(
         );
         return Err(ApiError::new(Code::InvalidArgument, message).field("subject"));
     }
-    let limit = match request.limit {
-        0 => usize::MAX,
-        limit => limit as usize,
-    };
     let operations = api.consensus.read(|state| {
         let all = state.operations(request.active).into_iter();
         all.filter(|operation| request.subject.is_empty() || operation.subjects().contains(&request.subject))
             .filter(|operation| sees(state, reader, *operation))
-            .take(limit)
+            .take(limit_of(request.limit))
             .map(|operation| operation_record(api, state, operation))
             .collect()
     });

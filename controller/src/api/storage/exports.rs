@@ -58,10 +58,7 @@ pub(crate) async fn probe_nbd_export(
             export: export.clone(),
         };
         let answer = timeout(PROBE_TIMEOUT, agent.look_at_export(request)).await;
-        match agent_answer(
-            location,
-            answer.map(|answer| answer.map(tonic::Response::into_inner)),
-        ) {
+        match agent_answer(location, answer).map(tonic::Response::into_inner) {
             Ok(found) => {
                 return Ok(Some(Volume {
                     export,

@@ -120,7 +120,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
         let _permit = permit;
         let name = first.name.clone();
         let imported = pass_on(&api, &hosts, first, requests).await;
-        let mut note = Request::new(NoteImportRequest {
+        let note = caller.request(NoteImportRequest {
             // Use a new ID, because a caller can reuse the request ID that appears in the logs.
             request_id: api.new_request_id(),
             name,
@@ -131,7 +131,6 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
                 .unwrap_or_default(),
             begins: false,
         });
-        note.extensions_mut().insert(caller);
         if let Err(status) = record_import(&api, note).await {
             tracing::error!(
                 error = status.message(),
@@ -152,14 +151,14 @@ pub(super) async fn announce_import(api: &Api, caller: &Caller, name: &str) -> R
     if api.shared.consensus.read(State::feature_level) < OPERATIONS {
         return Err(drover_state::operation_not_found(id).field("operation"));
     }
-    let mut note = Request::new(NoteImportRequest {
+    let caller = Caller {
+        if_match: None,
+        ..caller.clone()
+    };
+    let note = caller.request(NoteImportRequest {
         name: name.to_owned(),
         begins: true,
         ..NoteImportRequest::default()
-    });
-    note.extensions_mut().insert(Caller {
-        if_match: None,
-        ..caller.clone()
     });
     let recorded = record_import(api, note).await;
     recorded.map(drop).map_err(|status| ApiError::from(&status))

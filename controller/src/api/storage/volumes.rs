@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 use super::exports::probe_nbd_export;
 use super::images::wait_for_digest;
-use crate::api::Shared;
 use crate::api::auth::access::Reader;
 use crate::api::auth::visible::Visible;
 use crate::api::calls::on_leader::Call;
+use crate::api::{Shared, limit_of};
 
 /// How long a resize waits for a host to test the new size, normally milliseconds. Shorter than the clients' timeouts.
 pub(crate) const GROWTH_WAIT: Duration = Duration::from_millis(1_500);
@@ -38,15 +38,10 @@ pub(crate) fn list(
                 .and_then(|volume| listed(state.with_users(volume)));
             return found.into_iter().collect();
         }
-        let limit = if request.limit == 0 {
-            usize::MAX
-        } else {
-            request.limit as usize
-        };
         state
             .volumes_after(&request.after)
             .filter_map(listed)
-            .take(limit)
+            .take(limit_of(request.limit))
             .collect()
     });
     let volumes = volumes.into_iter().map(|volume| with_progress(api, volume));

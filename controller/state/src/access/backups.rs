@@ -11,8 +11,9 @@ use super::targets::{Target, groups, initrd, network, new_vm, one_of, vm};
 use crate::backups::backups_not_found;
 use crate::backups::saved::source_uuid;
 use crate::fields::quoted;
+use crate::levels::COPY_RULES;
 use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
-use crate::state::State;
+use crate::state::{State, spec_of};
 
 /// The backups of the VM with this UUID. `asked` is the name or UUID given in the request.
 pub(crate) fn backups_of<'a>(state: &'a State, uuid: &str, asked: &str) -> Target<'a> {
@@ -103,7 +104,12 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
         let labels = state.backup_owner(uuid).map_or(&[][..], |(_, labels)| labels);
         // `apply` leaves out the labels that the caller may not give.
         targets.push(new_vm("new_name", labels, Cow::Borrowed(labels)));
-        targets.extend(groups(state, "backup", &saved.rules, &[]));
+        // The new VM joins the original's current groups.
+        let rules = match state.vm_with_uuid(uuid) {
+            Some(original) if state.feature_level() >= COPY_RULES => &spec_of(original).rules,
+            _ => &saved.rules,
+        };
+        targets.extend(groups(state, "backup", rules, &[]));
     }
     let networks = saved.nics.iter().map(|nic| mapped(asked, &nic.network));
     targets.extend(

@@ -48,7 +48,6 @@ pub(super) fn is_hash_of(hash: &[u8], secret: &str) -> bool {
     blake3::hash(secret.as_bytes()) == *hash
 }
 
-/// The id of the token with this hash.
 pub(crate) fn id_of(hash: &[u8]) -> String {
     let mut id = String::new();
     for byte in hash.iter().take(ID_BYTES) {

@@ -131,7 +131,6 @@ impl Tx<'_> {
     }
 }
 
-/// Checks a restart policy and a priority from a request.
 pub(super) fn check_availability(restart: i32, priority: i32) -> Result<(), ApiError> {
     fields::priority("priority", priority)?;
     if RestartPolicy::try_from(restart).is_ok() {

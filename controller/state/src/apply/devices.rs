@@ -428,14 +428,8 @@ impl Tx<'_> {
 
     /// Applies a user's shutdown, which also cancels the restart of a VM that a drain has stopped.
     pub(super) fn shutdown_vm(&mut self, asked: &ShutdownVm) -> Applied {
-        // A shutdown cancels a pending restore, whose run must then not replace the volumes. Its guest has not run yet.
-        let is_restoring =
-            (self.state.vm(&asked.name)).is_some_and(|vm| vm.restore.is_some() && !vm.deleting);
-        let response = match is_restoring && self.state.feature_level >= ALL_CONFLICTS {
-            true => self.stop(&asked.name),
-            false => self.shut_down(asked),
-        };
-        response.inspect(|_| self.cancel_restart_after_drain(&asked.name))
+        self.shut_down(asked)
+            .inspect(|_| self.cancel_restart_after_drain(&asked.name))
     }
 
     pub(super) fn shut_down(&mut self, asked: &ShutdownVm) -> Applied {
@@ -443,7 +437,9 @@ impl Tx<'_> {
         let vm = self.known_vm("name", name)?;
         check_free(Intent::Change, "name", vm)?;
         let is_ending = vm.state() == VmState::Stopping && self.state.feature_level >= LOST_SHUTDOWNS;
-        if !occupies(vm) || is_ending {
+        // A shutdown cancels a pending restore, whose run must then not replace the volumes. Its guest has not run yet.
+        let is_restoring = vm.restore.is_some() && self.state.feature_level >= ALL_CONFLICTS;
+        if !occupies(vm) || is_ending || is_restoring {
             return self.stop(name);
         }
         if vm.state() != VmState::Stopping {

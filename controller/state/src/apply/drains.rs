@@ -12,8 +12,9 @@
 //! change of the leader. `drain_data` has the entries of a drain that also moves the host's data.
 
 use drover_proto::v1::{
-    AbortDrainRequest, Cordon, CordonHostRequest, DrainHostRequest, DrainPhase, DrainedVm, EndDrain, Host,
-    HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, StartVm, UncordonHostRequest, Vm,
+    AbortDrainRequest, Cordon, CordonHostRequest, Drain, DrainHostRequest, DrainPhase, DrainedVm, EndDrain,
+    Host, HostState, NoteDrain, OnStuck, Reason, RestoreHostRequest, ShutdownVm, StartVm,
+    UncordonHostRequest, Vm,
 };
 use drover_proto::{ApiError, Code};
 
@@ -340,20 +341,15 @@ impl Tx<'_> {
             None => format!("{name} is drained: it is safe to switch it off or to reboot it"),
             Some(why) => format!("the drain of {name} failed: {}", why.message),
         };
+        let (phase, kind) = match &why {
+            None => (DrainPhase::Empty, "host.empty"),
+            Some(_) => (DrainPhase::Failed, "host.drain_failed"),
+        };
         if let Some(drain) = self.known_host("host", name)?.drain.as_mut() {
-            drain.set_phase(if why.is_none() {
-                DrainPhase::Empty
-            } else {
-                DrainPhase::Failed
-            });
-            (drain.reason, drain.changed_ms) = (why.clone(), now_ms);
+            drain.set_phase(phase);
+            (drain.reason, drain.changed_ms) = (why, now_ms);
             (drain.remaining_data, drain.data_obstacle) = (data, None);
         }
-        let kind = if why.is_none() {
-            "host.empty"
-        } else {
-            "host.drain_failed"
-        };
         self.host_event(kind, name, message);
         self.restart_stopped_vms(name);
         Ok(self.host_response(name))
@@ -363,12 +359,7 @@ impl Tx<'_> {
     /// uncordoned.
     pub(super) fn restart_stopped_vms(&mut self, name: &str) {
         let level = self.state.feature_level;
-        let Some(drain) = self
-            .state
-            .hosts
-            .get_mut(name)
-            .and_then(|host| host.drain.as_mut())
-        else {
+        let Some(drain) = self.drain_mut(name) else {
             return;
         };
         let stopped = drain.vms.extract_if(.., |vm| vm.stopped);
@@ -398,12 +389,7 @@ impl Tx<'_> {
             return;
         }
         for (_, name) in self.state.hosts.tagged(By::Task, "").keys() {
-            let Some(drain) = self
-                .state
-                .hosts
-                .get_mut(name)
-                .and_then(|host| host.drain.as_mut())
-            else {
+            let Some(drain) = self.drain_mut(name) else {
                 continue;
             };
             for entry in drain.vms.iter_mut().filter(|entry| entry.vm == vm) {
@@ -419,12 +405,7 @@ impl Tx<'_> {
         }
         let mut returning = Vec::new();
         for (_, name) in self.state.hosts.tagged(By::Task, "").keys() {
-            let Some(drain) = self
-                .state
-                .hosts
-                .get_mut(name)
-                .and_then(|host| host.drain.as_mut())
-            else {
+            let Some(drain) = self.drain_mut(name) else {
                 continue;
             };
             drain.vms.retain(|entry| entry.vm != vm);
@@ -437,7 +418,10 @@ impl Tx<'_> {
         }
     }
 
-    /// The record of a VM in a host's drain.
+    pub(super) fn drain_mut(&mut self, host: &str) -> Option<&mut Drain> {
+        self.state.hosts.get_mut(host)?.drain.as_mut()
+    }
+
     fn drained_vm_mut(&mut self, host: &str, vm: &str) -> &mut DrainedVm {
         let host = self.state.hosts.get_mut(host).expect("the caller knows the host");
         let vms = &mut host.drain.get_or_insert_default().vms;

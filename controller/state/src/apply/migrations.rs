@@ -545,7 +545,6 @@ fn route(from: &str, to: &str) -> String {
     format!("{from} -> {to}")
 }
 
-/// Truncates a reported forecast to the size limits.
 fn bounded_forecast(feature_level: u32, forecast: &Forecast) -> Forecast {
     const SOURCE_CHARS_MAX: usize = 16;
     const WINDOWS_MAX: usize = 16;
@@ -559,7 +558,6 @@ fn bounded_forecast(feature_level: u32, forecast: &Forecast) -> Forecast {
     forecast
 }
 
-/// Truncates a reported receipt to the size limits.
 fn bounded_receipt(feature_level: u32, receipt: &Receipt) -> Receipt {
     const TRACKER_CHARS_MAX: usize = 16;
     const WHY_CHARS_MAX: usize = 512;

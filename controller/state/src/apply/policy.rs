@@ -64,11 +64,7 @@ impl Tx<'_> {
                 if policy.enforce { ", enforced" } else { "" },
                 policy.balance
             );
-            self.event(
-                "cluster.policy",
-                format!("cluster/{}", self.state.cluster_id),
-                message,
-            );
+            self.cluster_event("cluster.policy", message);
         }
         Ok(CommandResponse {
             current: true,

@@ -33,7 +33,6 @@ fn is_quarantined(host: &Host) -> bool {
 }
 
 impl Tx<'_> {
-    /// Counts the loss of a host.
     pub(super) fn record_host_loss(&mut self, name: &str) {
         if !self.state.counts_losses() {
             return;

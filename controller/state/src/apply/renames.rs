@@ -78,16 +78,10 @@ impl Tx<'_> {
         self.rename_references(&uuid, new, snapshots);
         self.rename_in_forwards(old, new);
         for (_, host) in self.state.hosts.tagged(By::Task, "").keys() {
-            let drain = self
-                .state
-                .hosts
-                .get_mut(host)
-                .and_then(|host| host.drain.as_mut());
-            for entry in drain
-                .into_iter()
-                .flat_map(|drain| &mut drain.vms)
-                .filter(|entry| entry.vm == old)
-            {
+            let Some(drain) = self.drain_mut(host) else {
+                continue;
+            };
+            for entry in drain.vms.iter_mut().filter(|entry| entry.vm == old) {
                 new.clone_into(&mut entry.vm);
             }
         }

@@ -116,7 +116,7 @@ impl Tx<'_> {
             _ if asked.owner.is_empty() => format!("the certificates of {subject}"),
             _ => format!("a certificate of {}", asked.owner),
         };
-        self.revocation_event("cluster.revoked", format!("{} revoked {what}", self.caller));
+        self.cluster_event("cluster.revoked", format!("{} revoked {what}", self.caller));
         Ok(CommandResponse::default())
     }
 
@@ -205,7 +205,7 @@ impl Tx<'_> {
             if self.state.authority.is_some() {
                 message += "; its data_dir may hold the CA's key: erase it, or replace and revoke the CA";
             }
-            self.revocation_event("cluster.revoked", message);
+            self.cluster_event("cluster.revoked", message);
         }
         Ok(CommandResponse::default())
     }
@@ -243,7 +243,7 @@ impl Tx<'_> {
                     "{} uses a certificate that the backup revokes, and hosts may refuse it: give it a new one, and repeat `ctl ca revoke {subject}`",
                     member.owner
                 );
-                self.revocation_event("cluster.revocation_lifted", message);
+                self.cluster_event("cluster.revocation_lifted", message);
             }
         }
         self.state.set_revocations(list);
@@ -257,9 +257,5 @@ impl Tx<'_> {
             revoked_by: self.caller.to_owned(),
             owner: String::new(),
         }
-    }
-
-    fn revocation_event(&mut self, kind: &str, message: String) {
-        self.event(kind, format!("cluster/{}", self.state.cluster_id), message);
     }
 }

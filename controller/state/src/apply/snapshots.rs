@@ -104,7 +104,6 @@ impl Tx<'_> {
         Ok(self.snapshot_response(number, true))
     }
 
-    /// The name for a new snapshot.
     fn free_name(&self, create: &CreateSnapshot, id: &str) -> Result<String, ApiError> {
         let (state, vm) = (&*self.state, &create.vm);
         let of_vm = state.snapshots_of(vm).count();

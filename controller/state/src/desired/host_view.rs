@@ -18,7 +18,7 @@ use crate::networks::peers::peers_of;
 use crate::networks::tunnel_of;
 use crate::state::State;
 use crate::state::digest::digest;
-use crate::state::view_cache::{Base, Group, Peers, ViewCache, cached, reset};
+use crate::state::view_cache::{Base, Group, Peers, ViewCache, cached, empty_caches, reset};
 
 impl State {
     /// Drops the cached values of a topic.
@@ -26,16 +26,8 @@ impl State {
         let ViewCache { bases, peers, groups } = &mut self.views;
         match topic {
             Topic::Everything => {
-                *bases = self
-                    .hosts
-                    .keys()
-                    .map(|name| (name.clone(), Arc::default()))
-                    .collect();
-                *peers = self
-                    .networks
-                    .keys()
-                    .map(|name| (name.clone(), Arc::default()))
-                    .collect();
+                *bases = empty_caches(self.hosts.keys());
+                *peers = empty_caches(self.networks.keys());
                 self.forget_groups();
             }
             Topic::Group(network, selector) if self.networks.contains_key(network) => {

@@ -4,13 +4,13 @@
 //! guest's packets never count.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use drover_proto::firewall::{Cidr, DECLARED, Peer, selects};
 use drover_proto::v1::{HostDesired, NetworkPeers, Vm, VmNic};
 
 use crate::state::firewall_policies::peers_in;
 use crate::state::index::VmBy;
+use crate::state::view_cache::empty_caches;
 use crate::state::{State, spec_of};
 
 /// Pseudo-selector for the list of VM names that a gateway host needs.
@@ -19,11 +19,7 @@ pub(crate) const NAMES: &str = "";
 impl State {
     /// Drops all cached groups. Required when a selector is added, because only selectors in use are kept up to date.
     pub(crate) fn forget_groups(&mut self) {
-        self.views.groups = self
-            .networks
-            .keys()
-            .map(|name| (name.clone(), Arc::default()))
-            .collect();
+        self.views.groups = empty_caches(self.networks.keys());
     }
 }
 

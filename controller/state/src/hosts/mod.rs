@@ -13,7 +13,6 @@ use drover_proto::{ApiError, Code};
 
 use crate::fields::quoted;
 
-/// The host's name.
 pub(crate) fn host_name(host: &Host) -> &str {
     host.spec.as_ref().map_or("", |spec| spec.name.as_str())
 }
@@ -35,7 +34,6 @@ pub(crate) fn check_pool(host: &Host, pool: &str) -> Result<(), ApiError> {
     ))
 }
 
-/// Whether the host offers the network.
 pub(crate) fn offers(host: Option<&HostSpec>, network: &Network) -> bool {
     let Some(host) = host else { return false };
     match network.kind() {

@@ -125,7 +125,6 @@ pub(crate) fn gateway_for_options(state: &State, network: &Network) -> Result<St
     Err(ApiError::new(Code::NetworkUnavailable, message))
 }
 
-/// Selects the gateway host of the network.
 pub(crate) fn select_gateway(state: &State, network: &Network) -> String {
     let can = |host: &Host| {
         let spec = host.spec.as_ref();

@@ -10,7 +10,6 @@ use crate::state::State;
 use crate::storage::images::is_download;
 
 impl State {
-    /// The work of the step that is running.
     pub(crate) fn current_work(&self, operation: &StoredOperation) -> Work {
         let running = operation
             .steps

@@ -240,7 +240,6 @@ fn missing_with(state: &State, specs: &[&VmSpec]) -> Option<Reason> {
     missing_capacity(&later)
 }
 
-/// Checks a policy.
 pub(crate) fn check(policy: Option<&Policy>) -> Result<Policy, ApiError> {
     let policy = policy.copied().unwrap_or_default();
     if policy.failures_to_tolerate > FAILURES_MAX {

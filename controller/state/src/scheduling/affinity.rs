@@ -192,7 +192,6 @@ fn missing_label(label: &str) -> Text {
     text!["label ", Text::by_administrator(label), " missing"]
 }
 
-/// The VM's required affinity rules.
 pub(crate) fn required_groups(vm: &Vm) -> impl Iterator<Item = &PlacementRule> {
     let rules = spec_of(vm).rules.iter();
     rules.filter(|rule| rule.kind() == PlacementRuleKind::Affinity && !rule.preferred)

@@ -36,7 +36,6 @@ pub(crate) fn ignores_cordon(state: &State, vm: &Vm, host: &Host) -> bool {
     restores || is_rebooting(state, vm, name) && !is_sent_away(state, spec_of(vm), host)
 }
 
-/// Whether a drain is moving the host's data.
 pub(crate) fn drains_data(host: &Host) -> bool {
     drain_phase(host) == DrainPhase::Moving && host.drain.as_ref().is_some_and(|drain| drain.with_data)
 }

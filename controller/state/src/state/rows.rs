@@ -75,7 +75,6 @@ pub(crate) fn second_host(migration: &Migration) -> Option<&str> {
     }
 }
 
-/// The blackout in the migration's receipt.
 pub(crate) fn blackout_of(migration: &Migration) -> Option<&Blackout> {
     migration.receipt.as_ref()?.blackout_us.as_ref()
 }
@@ -112,7 +111,6 @@ pub(crate) fn spec_bytes(spec: &VmSpec) -> usize {
     spec.cloud_init.as_ref().map_or(0, cloud_init_bytes)
 }
 
-/// Bytes of cloud-init data.
 pub(crate) fn cloud_init_bytes(cloud: &CloudInit) -> usize {
     let keys: usize = cloud.ssh_keys.iter().map(String::len).sum();
     cloud.user_data.len() + keys + cloud.network_config.len()

@@ -36,6 +36,10 @@ pub(crate) fn cached<T>(cells: &Cells<T>, name: &str, compute: impl FnOnce() -> 
     }
 }
 
+pub(crate) fn empty_caches<'a, T: Default>(names: impl Iterator<Item = &'a String>) -> Map<String, Arc<T>> {
+    names.map(|name| (name.clone(), Arc::default())).collect()
+}
+
 pub(crate) fn reset<T>(cells: &mut Cells<T>, name: &str, exists: bool) {
     match exists {
         true => cells.insert(name.to_owned(), Arc::default()),

@@ -37,7 +37,6 @@ pub(crate) fn check_agent(host: &Host) -> Result<(), ApiError> {
     Err(ApiError::new(Code::ProtocolVersion, message))
 }
 
-/// The volumes that the VM writes to.
 pub(crate) fn written_volumes<'a>(state: &'a State, vm: &'a Vm) -> impl Iterator<Item = &'a Volume> {
     let disks = spec_of(vm).disks.iter().filter(|disk| !disk.read_only);
     disks.filter_map(move |disk| state.volume(&disk.volume))

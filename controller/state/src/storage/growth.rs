@@ -26,7 +26,6 @@ impl State {
         self.trial_host(&volume.pool)
     }
 
-    /// The reason why the volume's resize is waiting, if it is.
     pub(crate) fn growth_pending_reason(&self, volume: &Volume) -> Option<String> {
         volume.growth?;
         if check_idle(self, volume).is_err() {

@@ -70,7 +70,6 @@ pub fn is_disk_kind(image: &Image) -> bool {
     DISKS.contains(&kind) || FOREIGN_DISKS.contains(&kind) || kind == ISO_KIND || is_compressed(image)
 }
 
-/// The host's image of this name.
 pub(crate) fn image_of<'a>(host: &'a Host, name: &str) -> Option<&'a Image> {
     host.spec.as_ref()?.images.iter().find(|image| image.name == name)
 }

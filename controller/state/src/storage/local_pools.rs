@@ -19,7 +19,6 @@ pub(crate) fn local_pools(host: &Host) -> impl Iterator<Item = &str> {
     declared.filter(move |pool| has_pool(host, pool))
 }
 
-/// The first of [`local_pools`].
 pub(crate) fn local_pool(host: &Host) -> Option<&str> {
     local_pools(host).next()
 }

@@ -47,7 +47,6 @@ impl State {
     }
 }
 
-/// Whether the snapshot may move to the pool `to`.
 pub(crate) fn check_snapshot_move(state: &State, snapshot: &Snapshot, to: &str) -> Result<(), ApiError> {
     let Snapshot { name, pool, .. } = snapshot;
     fields::name("pool", to)?;

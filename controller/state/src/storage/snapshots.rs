@@ -228,7 +228,6 @@ pub(crate) fn snapshot_spec(snapshot: &Snapshot) -> &VmSpec {
         .expect("every snapshot was taken of a VM with a specification")
 }
 
-/// The pending restore, for the agent.
 pub(crate) fn restore_for_agent(state: &State, vm: &Vm) -> Option<Restore> {
     let (restore, snapshot) = state.restore_source(vm)?;
     Some(Restore {

@@ -42,7 +42,6 @@ impl State {
         }
     }
 
-    /// The stored name for a new volume.
     pub(crate) fn free_stored_name(&self, name: &str) -> String {
         let is_being_filled = |stored: &str| self.backups.count(TaskBy::StoredName, stored) > 0;
         free_name(name, |stored| {

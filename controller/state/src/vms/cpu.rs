@@ -67,7 +67,6 @@ fn spec_of_host(host: Option<&Host>) -> Option<&HostSpec> {
     host.and_then(|host| host.spec.as_ref())
 }
 
-/// The features of the host's CPU.
 fn features_of(host: Option<&Host>) -> &[String] {
     spec_of_host(host).map_or(&[], |spec| &spec.cpu_features)
 }

@@ -63,7 +63,6 @@ pub(crate) fn changed(
     }
 }
 
-/// Checks all limits of a specification.
 pub(crate) fn check(spec: &VmSpec) -> Result<(), ApiError> {
     spec.io_limits()
         .try_for_each(|limits| changed("limits", Some(limits), &IoLimitsChange::default()).map(drop))

@@ -51,7 +51,6 @@ pub(crate) fn may_run_elsewhere(vm: &Vm) -> bool {
     vm.awaits_confirmation || !vm.awaited_hosts.is_empty()
 }
 
-/// Refuses a VM that [`may_run_elsewhere`].
 pub(crate) fn check_runs_nowhere_else(field: &str, vm: &Vm) -> Result<(), ApiError> {
     let wait = if vm.awaits_confirmation {
         format!(" may be running on a machine that the restored cluster has not heard from. {CONFIRM}")

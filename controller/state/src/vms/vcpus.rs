@@ -15,7 +15,6 @@ use crate::levels::LARGE_VMS;
 use crate::limits::{MODEL_GUESTS, VCPUS_MAX};
 use crate::vms::boot::check_support;
 
-/// Checks a number of vCPUs at a feature level.
 pub(crate) fn check_count(level: u32, field: &str, vcpus: u32) -> Result<(), ApiError> {
     let most = if level >= LARGE_VMS {
         VCPUS_MAX

@@ -382,6 +382,27 @@ fn backup_restore_cannot_bypass_team_permissions() {
 }
 
 #[test]
+fn team_cannot_restore_a_new_vm_into_a_placement_group_with_hidden_vms() {
+    let (mut c, token, mut source) = team_with_backup();
+    let rules = vec![drover_proto::v1::PlacementRule {
+        kind: drover_proto::v1::PlacementRuleKind::AntiAffinity.into(),
+        name: "spread".into(),
+        preferred: true,
+    }];
+    c.ok(create("hidden"));
+    for vm in ["hidden", "vm1"] {
+        c.ok(update(vm, |change| change.rules.clone_from(&rules)));
+    }
+    let refused = by_ada(&mut c, &token, restore_as(&source, "vm2"));
+    assert_eq!(refused.unwrap_err().code, Code::Denied);
+
+    // A group that the original has left does not count.
+    saved_spec(&mut source).rules = rules;
+    c.ok(update("vm1", |change| change.clear_rules = true));
+    by_ada(&mut c, &token, restore_as(&source, "vm2")).unwrap();
+}
+
+#[test]
 fn team_restores_a_deleted_vm_without_a_network_it_cannot_access() {
     let (mut c, token, mut source) = team_with_backup();
     c.ok(create_network("net", 5, ""));

@@ -69,6 +69,24 @@ fn a_drain_names_the_restore_at_its_deadline() {
 }
 
 #[test]
+fn a_restore_that_a_drain_has_stopped_does_not_replace_the_disks() {
+    let mut c = cluster_at(ALL_CONFLICTS, |_| ());
+    c.ok(take("vm1", "memory"));
+    settle(&mut c);
+    halt(&mut c, "vm1");
+    let (epoch, content) = (c.epoch("vm1"), c.state.volume("data").unwrap().content_id);
+    c.ok(restore("vm1", "memory", ""));
+    let number = c.vm("vm1").restore.as_ref().unwrap().number;
+    c.ok(place("vm1", "host1", epoch));
+    c.ok(Kind::DrainHost(message!(DrainHostRequest, name: "host1")));
+    c.ok(Kind::NoteDrain(
+        message!(NoteDrain, host: "host1", vm: "vm1", stops: true),
+    ));
+    c.ok(begin("host1", "vm1", epoch + 1, number));
+    assert_eq!(c.state.volume("data").unwrap().content_id, content);
+}
+
+#[test]
 fn level_3_neither_waits_for_a_restore_nor_refuses_the_removal() {
     let (mut c, _) = restoring(3);
     c.ok(drain_with_data());

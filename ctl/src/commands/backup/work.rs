@@ -117,10 +117,7 @@ impl<'a> Work<'a> {
             return out.done(&self.operation, &sentence).map(|()| None);
         }
         let what = format!("operation {id} ({})", self.operation.title);
-        let wait = Wait {
-            sequel: format!("the operation continues, `ctl operation cancel {id}` cancels it"),
-            ..Wait::new(out, what, self.args.timeout.deadline())
-        };
+        let wait = Wait::new(out, what, self.args.timeout.deadline()).with_cancel_hint(id);
         let ended = follow::until_succeeded(&self.session.client, id, wait).await?;
         if let Some(left) = follow::leftovers(&ended) {
             out.note(&format!("warning: {}", left.message));

@@ -95,11 +95,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         // Clap's check for this would also reject global options before the subcommand.
         (Some(_), ..) => {
             let message = "--lease, --start-delay, --team-images, --feature-level and the migration policy cannot be combined with a subcommand; run two commands";
-            Err(CliError::new(
-                Exit::Usage,
-                Code::InvalidArgument.as_str(),
-                message,
-            ))
+            Err(CliError::with_code(Exit::Usage, Code::InvalidArgument, message))
         }
         (None, Some(mode), _) => set_level_mode(session, mode).await,
         (None, None, _) => update_settings(session, request).await,

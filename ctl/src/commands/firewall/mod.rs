@@ -116,8 +116,7 @@ pub async fn run(session: &Session, command: FirewallCommand) -> Result<()> {
             let all = client
                 .ask::<rpc::ListFirewallPolicies>(Default::default())
                 .await?;
-            let views: Vec<_> = all.policies.into_iter().map(FirewallPolicyView::from).collect();
-            session.out.list(&views)
+            session.out.list_as(all.policies, FirewallPolicyView::from)
         }
         FirewallCommand::Show { policy: name } => {
             let policy = find(session, &name).await?.into();

@@ -212,7 +212,6 @@ pub async fn views(session: &Session) -> Result<Vec<HostView>> {
     Ok(hosts.into_iter().map(HostView::from).collect())
 }
 
-/// `ctl host remove`
 async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
     let name = &args.host;
     let request = v1::RemoveHostRequest {
@@ -243,7 +242,6 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
     session.out.done(&HostView::from(host), &sentence)
 }
 
-/// `ctl host confirm-off`
 async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
     let host = session.client.host(&name).await?;
     // Of one that is up the cluster takes nobody's word.
@@ -261,7 +259,6 @@ async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
     session.out.show(&HostView::from(host))
 }
 
-/// `ctl host set`
 async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
     let name = &args.host;
     let sets_bmc = args.bmc.is_some() || args.no_bmc;

@@ -62,7 +62,7 @@ pub fn unusable(path: &Path, error: &io::Error) -> CliError {
         return CliError::io(path.display(), error);
     }
     let message = format!("{}: {error}; run this command as root", path.display());
-    CliError::new(Exit::Denied, Code::Denied.as_str(), message)
+    CliError::with_code(Exit::Denied, Code::Denied, message)
 }
 
 /// The answer to `call`. Fails with `host_unreachable` if `peer` has not answered within `limit`, or has gone.

@@ -62,32 +62,22 @@ pub fn watch_lost(id: &str, mut failure: CliError) -> CliError {
 
 /// The failure of a migration that ended aborted. `cancelled`: this process had asked for it.
 pub fn aborted(ended: &MigrationView, cancelled: bool) -> CliError {
-    let code = ended
-        .reason
-        .as_ref()
-        .map_or("aborted", |reason| reason.code.as_str());
+    let (code, why) = match &ended.reason {
+        Some(reason) => (reason.code.as_str(), format!(": {}", reason.message)),
+        None => ("aborted", String::new()),
+    };
     let exit = if cancelled && code == Code::Cancelled.as_str() {
         Exit::Interrupted
     } else {
         Exit::Aborted
     };
-    let why = ended
-        .reason
-        .as_ref()
-        .map(|reason| format!(": {}", reason.message))
-        .unwrap_or_default();
     let during = ended
         .ended_in
         .map(|phase| format!(" during {phase}"))
         .unwrap_or_default();
-    CliError::new(
-        exit,
-        code,
-        format!(
-            "{} was aborted{during}, {} stays on {}{why}",
-            ended.id, ended.vm, ended.from
-        ),
-    )
+    let MigrationView { id, vm, from, .. } = ended;
+    let message = format!("{id} was aborted{during}, {vm} stays on {from}{why}");
+    CliError::new(exit, code, message)
 }
 
 /// `ctl migration show ID --follow`: to the migration's end, whose exit code is ours. Ctrl-C only stops following.

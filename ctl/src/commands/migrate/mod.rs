@@ -354,11 +354,7 @@ async fn cancel(session: &Session, id: &str, args: &WaitArgs) -> Result<()> {
             "cannot cancel {id}, it was already committed: {} runs on {}",
             seen.vm, seen.to
         );
-        return Err(CliError::new(
-            Exit::Refused,
-            Code::MigrationEnded.as_str(),
-            message,
-        ));
+        return Err(CliError::with_code(Exit::Refused, Code::MigrationEnded, message));
     }
     Ok(())
 }

@@ -9,11 +9,10 @@ use drover_views::units::{bytes, millis};
 use drover_views::{MigrationPhase, MigrationView, StreamView};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 
+use crate::bar::STEPS;
 use crate::output::Output;
 use crate::text::readable;
 
-/// The bar's resolution.
-const STEPS: u64 = 1000;
 /// Without a terminal a new phase is told at once, a new round after this,
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// and new figures after this.

@@ -31,10 +31,8 @@ pub async fn run(
         let sentence = with_wait_hint(&format!("started to {}", begun.title), Some(id));
         return session.out.done(&begun, &sentence);
     };
-    let wait = Wait {
-        sequel: format!("the operation continues, `ctl operation cancel {id}` cancels it"),
-        ..Wait::new(session.out, format!("the move of {name}"), deadline)
-    };
+    let what = format!("the move of {name}");
+    let wait = Wait::new(session.out, what, deadline).with_cancel_hint(id);
     let cancelled = CliError::interrupted(format!(
         "move cancelled, the volumes of {name} stay in their pools"
     ));

@@ -167,10 +167,9 @@ pub async fn clone(session: &Session, vm: &str, name: &str, timeout: Option<Dura
     let snapshot = SnapshotView::from(client.ask::<rpc::CreateSnapshot>(request).await?);
     let id = &snapshot.id;
     let cloned = async {
-        let wait = Wait {
-            sequel: format!("{name} was not created"),
-            ..Wait::new(session.out, format!("snapshot {id} of {vm}"), deadline)
-        };
+        let what = format!("snapshot {id} of {vm}");
+        let sequel = format!("{name} was not created");
+        let wait = Wait::new(session.out, what, deadline).with_sequel(sequel);
         Job::Snapshot(&snapshot).wait(client, wait).await?;
         let request = v1::RestoreVmRequest {
             request_id: String::new(),

@@ -97,6 +97,5 @@ async fn list(session: &Session, args: ListArgs) -> Result<()> {
         ..Default::default()
     };
     let answer = session.client.ask::<rpc::ListOperations>(request).await?;
-    let views: Vec<_> = answer.operations.into_iter().map(OperationView::from).collect();
-    session.out.list(&views)
+    session.out.list_as(answer.operations, OperationView::from)
 }

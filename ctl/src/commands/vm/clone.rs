@@ -70,15 +70,9 @@ async fn cloned(session: &Session, id: &str, args: &CloneArgs) -> Result<()> {
         true => ("created", "was created"),
         false => ("running", "runs"),
     };
-    let wait = Wait {
-        // It depends on the step, and is added below.
-        sequel: String::new(),
-        ..Wait::new(
-            session.out,
-            format!("{name} to be {goal}"),
-            Deadline::after(args.timeout),
-        )
-    };
+    let what = format!("{name} to be {goal}");
+    // The sequel depends on the step, and is added below.
+    let wait = Wait::new(session.out, what, Deadline::after(args.timeout)).with_sequel("");
     match follow::until_succeeded(client, id, wait).await {
         Err(mut failure) if matches!(failure.exit, Exit::Interrupted | Exit::TimedOut) => {
             let sequel = match cancel_during_snapshot(client, id).await {

@@ -194,7 +194,7 @@ pub async fn show(session: &Session, name: &str) -> Result<()> {
     let Some(cloud) = vm.spec.and_then(|spec| spec.cloud_init) else {
         let message =
             format!("{name} has no cloud-init data; add it with `ctl vm set {name} --user-data FILE`");
-        return Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message));
+        return Err(CliError::with_code(Exit::Refused, Code::VmState, message));
     };
     let mut out = std::io::stdout().lock();
     let written = out.write_all(&cloud.user_data).and_then(|()| out.flush());

@@ -86,14 +86,9 @@ pub async fn attach_disk(session: &Session, name: &str, disk: NewDisk, args: &Wa
         if args.no_wait {
             return session.out.done(&VmView::from(vm), &sentence);
         }
-        let wait = Wait {
-            sequel: format!("the operation continues and attaches it, see `ctl operation wait {id}`"),
-            ..Wait::new(
-                session.out,
-                format!("{what} to reach the host of {name}"),
-                Deadline::after(args.timeout),
-            )
-        };
+        let goal = format!("{what} to reach the host of {name}");
+        let sequel = format!("the operation continues and attaches it, see `ctl operation wait {id}`");
+        let wait = Wait::new(session.out, goal, Deadline::after(args.timeout)).with_sequel(sequel);
         until_succeeded(&session.client, &id, wait).await?;
     }
     crate::commands::volume_move::warn_if_no_failover(session, &vm).await;
@@ -177,7 +172,6 @@ impl DeviceRef {
         }
     }
 
-    /// Whether the specification has it.
     fn is_in(&self, spec: &v1::VmSpec) -> bool {
         match self {
             Self::Disk(volume) => spec.disks.iter().any(|disk| disk.volume == *volume),

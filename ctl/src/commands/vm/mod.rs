@@ -333,7 +333,6 @@ pub async fn run(session: &Session, command: VmCommand) -> Result<()> {
     }
 }
 
-/// `ctl vm restart`
 async fn restart(session: &Session, args: RestartArgs) -> Result<()> {
     let RestartArgs {
         mut act,
@@ -360,8 +359,7 @@ pub fn epoch_of(vm: &v1::Vm) -> u64 {
 /// `ctl vm list`
 pub async fn list(session: &Session) -> Result<()> {
     let vms = session.client.vms(RetryPolicy::default()).await?;
-    let views: Vec<_> = vms.into_iter().map(VmView::from).collect();
-    session.out.list(&views)
+    session.out.list_as(vms, VmView::from)
 }
 
 /// One VM, and beside it what is installed on its host.
@@ -412,14 +410,8 @@ impl Goal {
 
     /// Whether `vm` is where it ought to be; an error when it will not get there.
     fn reached(self, vm: &v1::Vm) -> Result<bool> {
-        let (state, name) = (
-            vm.state(),
-            vm.spec
-                .as_ref()
-                .map(|spec| spec.name.as_str())
-                .unwrap_or_default(),
-        );
-        match (self, state) {
+        let name = vm.spec.as_ref().map_or("", |spec| spec.name.as_str());
+        match (self, vm.state()) {
             (Self::Running, v1::VmState::Running) | (Self::Stopped, v1::VmState::Stopped) => Ok(true),
             // What failed does not run either.
             (Self::Stopped, v1::VmState::Failed) if !vm.desired_running => Ok(true),
@@ -430,7 +422,7 @@ impl Goal {
             }
             (Self::Running | Self::Restarted(_), _) if !vm.desired_running => {
                 let message = format!("{name} was stopped in the meantime");
-                Err(CliError::new(Exit::Refused, Code::VmStopped.as_str(), message))
+                Err(CliError::with_code(Exit::Refused, Code::VmStopped, message))
             }
             // A migration also raises the epoch, but keeps `restarting`.
             (Self::Restarted(epoch), v1::VmState::Running) if !vm.restarting => {
@@ -438,11 +430,11 @@ impl Goal {
                     return Ok(true);
                 }
                 let message = format!("the restart of {name} was cancelled");
-                Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message))
+                Err(CliError::with_code(Exit::Refused, Code::VmState, message))
             }
             (Self::Stopped, _) if vm.desired_running => {
                 let message = format!("{name} was started in the meantime");
-                Err(CliError::new(Exit::Refused, Code::VmState.as_str(), message))
+                Err(CliError::with_code(Exit::Refused, Code::VmState, message))
             }
             _ => Ok(false),
         }

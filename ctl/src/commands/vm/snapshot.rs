@@ -120,7 +120,7 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
             timeout,
             ..
         } => {
-            let begun = create_with(session, &vm, name.unwrap_or_default(), disks_only, freeze).await?;
+            let begun = create(session, &vm, name.unwrap_or_default(), disks_only, freeze).await?;
             if no_wait {
                 let sentence = with_wait_hint(&begun.sentence(), begun.operation.as_deref());
                 return session.out.done(&begun, &sentence);
@@ -134,8 +134,7 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
                 allow_stale: false,
             };
             let answer = session.client.ask::<rpc::ListSnapshots>(request).await?;
-            let views: Vec<_> = answer.snapshots.into_iter().map(SnapshotView::from).collect();
-            session.out.list(&views)
+            session.out.list_as(answer.snapshots, SnapshotView::from)
         }
         SnapshotCommand::Show { vm, snapshot } => session.out.show(&get(session, &vm, &snapshot).await?),
         SnapshotCommand::Restore {
@@ -192,11 +191,7 @@ pub async fn run(session: &Session, command: SnapshotCommand) -> Result<()> {
 }
 
 /// Begins a snapshot. With an empty `name` the cluster numbers it.
-pub async fn create(session: &Session, vm: &str, name: String, disks_only: bool) -> Result<SnapshotView> {
-    create_with(session, vm, name, disks_only, None).await
-}
-
-async fn create_with(
+pub async fn create(
     session: &Session,
     vm: &str,
     name: String,
@@ -233,14 +228,8 @@ async fn move_to_pool(
         );
         return session.out.done(&OperationView::from(operation), &sentence);
     };
-    let wait = Wait {
-        sequel: format!("the operation continues, `ctl operation cancel {id}` cancels it"),
-        ..Wait::new(
-            session.out,
-            format!("{name} of {vm} to move to pool {pool}"),
-            deadline,
-        )
-    };
+    let what = format!("{name} of {vm} to move to pool {pool}");
+    let wait = Wait::new(session.out, what, deadline).with_cancel_hint(&id);
     follow::until_succeeded(&session.client, &id, wait).await?;
     let view = get(session, vm, name).await?;
     session
@@ -286,12 +275,10 @@ pub async fn taken(
     sequel: &str,
 ) -> Result<SnapshotView> {
     let SnapshotView { id, name, vm, .. } = begun;
-    let wait = Wait {
-        sequel: sequel.to_owned(),
-        ..Wait::new(session.out, format!("snapshot {name} of {vm}"), deadline)
-    };
+    let what = format!("snapshot {name} of {vm}");
+    let wait = Wait::new(session.out, what, deadline).with_sequel(sequel);
     let message = format!("{name} of {vm} was cancelled and removed");
-    let cancelled = CliError::new(Exit::Interrupted, Code::Cancelled.as_str(), message);
+    let cancelled = CliError::with_code(Exit::Interrupted, Code::Cancelled, message);
     let started = Started::new(begun.operation.as_deref(), Job::Snapshot(begun));
     started.wait_or_cancel(&session.client, wait, cancelled).await?;
     get(session, vm, id).await
@@ -312,10 +299,9 @@ pub async fn restored(session: &Session, accepted: &VmView, deadline: Deadline) 
         (false, Some(id)) => ("get its disks", format!("ctl operation cancel {id}")),
         _ => ("be running", format!("ctl vm stop {name}")),
     };
-    let wait = Wait {
-        sequel: format!("the operation continues, `{cancel}` cancels it"),
-        ..Wait::new(session.out, format!("{name} to {goal}"), deadline)
-    };
+    let what = format!("{name} to {goal}");
+    let sequel = format!("the operation continues, `{cancel}` cancels it");
+    let wait = Wait::new(session.out, what, deadline).with_sequel(sequel);
     let job = Job::Restore {
         vm: name,
         waits_for_host: true,

@@ -19,7 +19,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use drover_backup_protocol::stream::{DiskHeader, Extent, Frame, StreamReader};
 use drover_backup_protocol::{INITRD_SLOT, KERNEL_SLOT};
 use drover_proto::v1::{
-    BackupConsistency, BackupDisk, RepositoryAccess, VmBackup, WorkerBackup, WorkerReady,
+    BackupConsistency, BackupDisk, RepositoryAccess, VmBackup, VmSpec, WorkerBackup, WorkerReady,
 };
 use drover_proto::{ApiError, Code};
 use prost::Message;
@@ -241,18 +241,18 @@ impl Backup<'_> {
             .map(|disk| disks.get(&disk.slot).cloned())
     }
 
+    fn spec(&self) -> VmSpec {
+        let vm = self.request.vm.as_ref();
+        vm.and_then(|vm| vm.spec.clone()).unwrap_or_default()
+    }
+
     fn snapshot(&mut self, disks: Vec<(BackupDisk, Id)>, mut root: Vec<Node>) -> Result<Snapshot, ApiError> {
         root.extend(
             disks
                 .iter()
                 .map(|(disk, tree)| Node::folder(layout::disk_name(disk.slot), *tree)),
         );
-        let spec = self
-            .request
-            .vm
-            .as_ref()
-            .and_then(|vm| vm.spec.clone())
-            .unwrap_or_default();
+        let spec = self.spec();
         Ok(Snapshot {
             tree: self.session.writer.add(BlobKind::Tree, &tree::encode(root))?,
             backup: VmBackup {
@@ -270,12 +270,7 @@ impl Backup<'_> {
 
     /// The file `vm.json`, for a person who restores without Drover.
     fn summary(&self, disks: &[(BackupDisk, Id)], encoded_vm: &[u8]) -> Vec<u8> {
-        let spec = self
-            .request
-            .vm
-            .as_ref()
-            .and_then(|vm| vm.spec.clone())
-            .unwrap_or_default();
+        let spec = self.spec();
         let disk = |(disk, _): &(BackupDisk, Id)| json!({"folder": layout::disk_name(disk.slot), "name": disk.name, "size_bytes": disk.size_bytes});
         let summary = json!({
             "name": spec.name,

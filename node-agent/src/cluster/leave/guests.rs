@@ -24,7 +24,6 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for recording that the VM must restart; the power button is then pressed anyway.
 const NOTE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The guests of this host.
 pub(super) struct Guests<'a> {
     data_dir: &'a Path,
     asked: BTreeSet<VmmId>,

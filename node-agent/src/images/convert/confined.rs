@@ -310,7 +310,6 @@ fn error_message(mut stderr: impl Read) -> String {
     reason.chars().take(REASON_CHARS_MAX).collect()
 }
 
-/// The error of the program `name` that has failed with `message`.
 fn explain(name: &str, message: &str) -> String {
     match HOST_ERRORS.iter().find(|(error, _)| message.contains(error)) {
         Some((_, remedy)) => format!("{name} has failed: {message}; {remedy}"),

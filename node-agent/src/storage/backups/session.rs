@@ -47,7 +47,6 @@ impl<'a> Run<'a> {
         store.map(|store| store.name.clone()).unwrap_or_default()
     }
 
-    /// Starts the worker.
     pub(super) async fn start(&self, work: worker_request::Work) -> Result<Session<'a>, ApiError> {
         let request = WorkerRequest {
             store: self.job.store.clone(),

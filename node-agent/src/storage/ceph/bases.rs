@@ -32,7 +32,6 @@ const BASE: &str = "base_";
 /// The RBD snapshot of a complete base.
 const SNAPSHOT: &str = "base";
 
-/// One import.
 struct Import<'a> {
     pool: &'a Pool,
     host: &'a str,

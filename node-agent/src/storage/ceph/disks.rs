@@ -3,7 +3,7 @@
 //! agent.
 #![allow(unsafe_code)]
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -20,6 +20,7 @@ use tracing::warn;
 
 use super::{CephPool, CephPools};
 use crate::host::priority;
+use crate::util::files::unless_missing;
 use crate::vmm::id::is_name;
 
 /// Longest name of a disk, bytes.
@@ -64,10 +65,6 @@ pub fn serve(order: &str) -> io::Result<()> {
 /// Listens in the data folder, whose lock the caller must hold, and returns the accept task. Also removes the
 /// unfinished imports of an earlier release.
 pub fn listen(data_dir: &Path, pools: CephPools) -> io::Result<impl Future<Output = ()> + use<>> {
-    let unless_missing = |result: io::Result<()>| match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        result => result,
-    };
     unless_missing(std::fs::remove_dir_all(data_dir.join("imports")))?;
     let (path, _folder) = socket_path(data_dir)?;
     unless_missing(std::fs::remove_file(&path))?;

@@ -34,26 +34,30 @@ pub(super) async fn perform(
             return result.map(Some).map_err(Failure::Permanent);
         }
         Work::Removal(removal) => storage.remove(removal).await.map_err(Failure::Temporary),
-        Work::VolumeGrowth(volume) => try_growth(storage, volume).await,
+        Work::VolumeGrowth(volume) => {
+            let bytes = volume.growth.unwrap_or_default().size_bytes;
+            classify(storage, volume, storage.try_size(volume, bytes).await).await
+        }
         Work::DiskSnapshot(of) => {
             (disk_snapshots::take(storage, of, may_continue).await).map_err(Failure::Permanent)
         }
         Work::DiskRestore(of) => {
             (disk_snapshots::restore(storage, of, may_continue).await).map_err(Failure::Permanent)
         }
-        Work::ImageImport(volume) => import_image(storage, volume, may_continue).await,
+        Work::ImageImport(volume) => {
+            classify(storage, volume, storage.import_image(volume, may_continue).await).await
+        }
         Work::VolumeMove(volume) => move_volume(storage, volume, may_continue).await,
         Work::Transfer(of) => (transfer::run(context, of, may_continue).await).map_err(Failure::Permanent),
     };
     outcome.map(|()| None)
 }
 
-async fn try_growth(storage: &dyn Storage, volume: &Volume) -> Result<(), Failure> {
-    let bytes = volume.growth.unwrap_or_default().size_bytes;
-    let Err(fault) = storage.try_size(volume, bytes).await else {
+async fn classify(storage: &dyn Storage, volume: &Volume, done: Result<(), ApiError>) -> Result<(), Failure> {
+    let Err(fault) = done else {
         return Ok(());
     };
-    // If the pool is unavailable, the failure says nothing about the size.
+    // If the pool is unavailable, the failure says nothing about the size or the image.
     storage
         .check_pool(&volume.pool)
         .await
@@ -70,22 +74,6 @@ pub(super) async fn file_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> 
         return None;
     }
     storage.content_bytes(volume).await
-}
-
-async fn import_image(
-    storage: &dyn Storage,
-    volume: &Volume,
-    may_continue: MayContinue,
-) -> Result<(), Failure> {
-    let Err(fault) = storage.import_image(volume, may_continue).await else {
-        return Ok(());
-    };
-    // If the pool is unavailable, the failure says nothing about the image.
-    storage
-        .check_pool(&volume.pool)
-        .await
-        .map_err(Failure::Temporary)?;
-    Err(Failure::Permanent(fault))
 }
 
 async fn move_volume(

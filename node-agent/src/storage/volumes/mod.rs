@@ -41,6 +41,7 @@ use super::pools::explained;
 use super::sizes::allocate_last_block;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
+use crate::util::files::unless_missing;
 use crate::vmm::id::{VmmId, is_name};
 
 /// The file name of a volume's content. A content id is never reused, not even for a new volume of the same name.
@@ -442,9 +443,8 @@ pub fn ensure(pool: &Path, volume: &Volume, host: &str, creator: &VmmId) -> Resu
 
 /// Finds a file with a content id in the volume's folder.
 fn numbered_content(pool: &Path, volume: &Volume) -> io::Result<Option<String>> {
-    let entries = match fs::read_dir(pool.join(&volume.name)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        entries => entries?,
+    let Some(entries) = unless_missing(fs::read_dir(pool.join(&volume.name)))? else {
+        return Ok(None);
     };
     for entry in entries {
         let name = entry?.file_name().to_string_lossy().into_owned();
@@ -542,10 +542,7 @@ fn create_temp(folder: &Path, temp_name: &Path) -> io::Result<File> {
 }
 
 fn remove(path: &Path) -> io::Result<()> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    unless_missing(fs::remove_file(path)).map(drop)
 }
 
 #[cfg(test)]

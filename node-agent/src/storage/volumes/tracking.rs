@@ -3,7 +3,7 @@
 //! The record has a checksum, so the file is written in place and not synced. Older agents ignore it.
 
 use std::fs::File;
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ use drover_proto::v1::Volume;
 use super::{WRITER, data_file, decode_token, stream};
 use crate::storage::pools::Pool;
 use crate::storage::tracking::{RecordStore, Stored};
+use crate::util::files::unless_missing;
 use crate::vmm::id::is_name;
 
 const FLAGS: libc::c_int = libc::O_NOFOLLOW | libc::O_NONBLOCK;
@@ -22,13 +23,6 @@ const TOKEN_BYTES_MAX: usize = 64;
 
 pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
     folder.join(data_file(content)).with_extension("tracking")
-}
-
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {

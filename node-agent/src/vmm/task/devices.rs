@@ -45,6 +45,11 @@ fn path_text(path: &Path) -> Result<String, ApiError> {
     })
 }
 
+async fn pass_file(context: &Context, vmm: &VmmHandle, path: &str, read_only: bool) -> Result<(), ApiError> {
+    let file = Descriptors::File { path, read_only };
+    context.processes.pass(&vmm.folder, file).await
+}
+
 /// The disk's serial number in the guest.
 pub(super) fn serial_of(disk: &VmDisk) -> String {
     if disk.uefi_variables {
@@ -97,17 +102,9 @@ pub async fn attach_disk(
             .map(path_text)
             .transpose()?
             .unwrap_or_default();
-        let (path, read_only) = (request.path.as_str(), request.read_only);
-        context
-            .processes
-            .pass(&vmm.folder, Descriptors::File { path, read_only })
-            .await?;
+        pass_file(context, vmm, &request.path, request.read_only).await?;
         if !request.fence.is_empty() {
-            let (path, read_only) = (request.fence.as_str(), false);
-            context
-                .processes
-                .pass(&vmm.folder, Descriptors::File { path, read_only })
-                .await?;
+            pass_file(context, vmm, &request.fence, false).await?;
         }
     } else {
         request.size_bytes = volume.size_bytes;
@@ -189,11 +186,7 @@ pub async fn set_cd(context: &Context, vmm: &VmmHandle, revision: u64, image: &s
     };
     if let Some(path) = cd_path(context, &vmm.id.vm, image)? {
         request.path = path_text(&path)?;
-        let (path, read_only) = (request.path.as_str(), true);
-        context
-            .processes
-            .pass(&vmm.folder, Descriptors::File { path, read_only })
-            .await?;
+        pass_file(context, vmm, &request.path, true).await?;
     }
     call_vmm(vmm.client.clone().set_cd(request)).await.map(drop)
 }

@@ -46,7 +46,6 @@ pub(super) async fn run(
     exit
 }
 
-/// Waits until the VMM has a process.
 pub(super) async fn wait_for_process(exists: &watch::Sender<bool>) {
     // The sender outlives this call.
     let _ = exists.subscribe().wait_for(|exists| *exists).await;

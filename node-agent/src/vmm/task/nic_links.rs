@@ -18,7 +18,6 @@ const RECONNECT_TIME: Duration = Duration::from_secs(7);
 /// MAC prefixes of virtual routers (VRRP, CARP). The active router announces them; a standby must not attract their traffic.
 const VIRTUAL_ROUTER_MACS: [&str; 2] = ["00:00:5e:00:01:", "00:00:5e:00:02:"];
 
-/// The links of the VM's NICs.
 pub(super) fn of_vm(desired: &VmDesired) -> Vec<NicLink> {
     let is_announced = |mac: &&String| !VIRTUAL_ROUTER_MACS.iter().any(|start| mac.starts_with(*start));
     let link = |nic: &VmNic| {

@@ -79,7 +79,6 @@ pub async fn report_devices(context: &Context, vmm: &VmmHandle, devices: VmDevic
     report_vm(context, request).await
 }
 
-/// The VMM's version and build.
 pub(super) fn build_of(vmm: &VmmHandle) -> Option<VmmBuild> {
     vmm.newest_info().and_then(|info| info.build)
 }

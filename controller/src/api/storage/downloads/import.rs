@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tokio::sync::oneshot;
 use utoipa::ToSchema;
 
-use super::{Downloads, fault, from};
+use super::{Downloads, fault};
 use crate::api::storage::images::Pieces;
 use crate::api::{Api, Caller};
 
@@ -49,7 +49,7 @@ impl Api {
         let messages = downloads.fetcher.open(url, first).await?;
         let (_connected, disconnected) = oneshot::channel::<()>();
         let messages = verified(messages, expected).take_until(disconnected);
-        let imported = self.import_stream(from(caller.clone(), messages)).await;
+        let imported = self.import_stream(caller.clone().request(messages)).await;
         Ok(imported.map_err(fault)?.into_inner())
     }
 }

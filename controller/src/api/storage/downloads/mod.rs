@@ -26,7 +26,7 @@ use drover_proto::{ApiError, Code, rpc};
 use drover_state::limits::URL_BYTES_MAX;
 use drover_state::{Revised, State, download_name, image_on, is_download, occupies};
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::{Request, Status};
+use tonic::Status;
 use url::Url;
 
 pub use self::allowed::{MediaConfig, UrlPrefix};
@@ -54,12 +54,6 @@ pub(crate) struct Downloads {
     callers: NamedLocks,
     /// One lock per VM UUID. A retry after a client timeout waits for the original request.
     locks: NamedLocks,
-}
-
-fn from<T>(caller: Caller, message: T) -> Request<T> {
-    let mut request = Request::new(message);
-    request.extensions_mut().insert(caller);
-    request
 }
 
 fn fault(status: Status) -> ApiError {
@@ -148,7 +142,7 @@ impl Api {
             name: vm.to_owned(),
             ..GetVmRequest::default()
         };
-        let found = self.get_vm(from(caller.clone(), get)).await.map_err(fault)?;
+        let found = self.get_vm(caller.clone().request(get)).await.map_err(fault)?;
         self.shared
             .admit::<rpc::UpdateVm>(caller, &cd_change(vm, "", ""))?;
         drover_proto::boot::check_supported(self.shared.consensus.read(State::feature_level))?;
@@ -180,7 +174,7 @@ impl Api {
         };
         announce_import(self, caller, name).await?;
         let messages = downloads.fetcher.open(url, first).await?;
-        let imported = self.import_stream(from(self.own_caller(), messages)).await;
+        let imported = self.import_stream(self.own_caller().request(messages)).await;
         self.await_image(name, imported.map_err(fault)?.into_inner())
             .await
     }
@@ -244,7 +238,7 @@ impl Api {
         image: &str,
         url: &str,
     ) -> Result<(), ApiError> {
-        let change = from(caller, cd_change(&before.name, image, url));
+        let change = caller.request(cd_change(&before.name, image, url));
         self.update_vm(change).await.map_err(fault)?;
         if is_download(&before.cdrom) && before.cdrom != image {
             let (api, name) = (self.clone(), before.cdrom.clone());
@@ -259,7 +253,7 @@ impl Api {
             name: name.to_owned(),
             request_id: String::new(),
         };
-        if let Err(status) = self.delete_image(from(self.own_caller(), request)).await {
+        if let Err(status) = self.delete_image(self.own_caller().request(request)).await {
             tracing::debug!(
                 image = name,
                 error = status.message(),

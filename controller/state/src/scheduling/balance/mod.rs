@@ -93,7 +93,15 @@ fn loads(state: &State) -> Vec<(String, Load)> {
     loads
 }
 
-/// Whether the migration would break more placement rules.
+fn move_to(vm: &Vm, to: &str, reason: String) -> BalanceMove {
+    BalanceMove {
+        vm: spec_of(vm).name.clone(),
+        from: host_of(vm).to_owned(),
+        to: to.to_owned(),
+        reason,
+    }
+}
+
 fn breaks_more_rules(state: &State, vm: &Vm, to: &str) -> bool {
     let mut later = state.clone();
     assign_to(&mut later, &spec_of(vm).name, to);
@@ -207,12 +215,7 @@ impl Planner {
             source.percent(source.sustained_demand.saturating_sub(used.sustained_demand)),
             target.percent(target.peak_demand + used.peak_demand),
         );
-        Some(BalanceMove {
-            vm: spec_of(vm).name.clone(),
-            from: from.to_owned(),
-            to: to.clone(),
-            reason,
-        })
+        Some(move_to(vm, to, reason))
     }
 
     /// The VMs whose move would relieve the host, the busiest first.
@@ -253,21 +256,12 @@ impl Planner {
                     percent(after_from),
                     percent(after_to)
                 );
-                found = Some((
-                    higher,
-                    BalanceMove {
-                        vm: spec.name.clone(),
-                        from: from.clone(),
-                        to: to.clone(),
-                        reason,
-                    },
-                ));
+                found = Some((higher, move_to(vm, to, reason)));
             }
         }
         found.map(|(_, best)| best)
     }
 
-    /// A migration that fixes a broken placement rule.
     fn rule_fix(&self) -> Option<BalanceMove> {
         let state = &self.state;
         let may_move = |vm: &&Vm| !spec_of(vm).rules.is_empty() && self.may_move(vm);
@@ -278,12 +272,7 @@ impl Planner {
             let mut later = state.clone();
             assign_to(&mut later, &spec.name, &to);
             let mends = broken_rules(&later, later.vm(&spec.name)?).len() < broken_rules(state, vm).len();
-            mends.then(|| BalanceMove {
-                vm: spec.name.clone(),
-                from: from.to_owned(),
-                to,
-                reason,
-            })
+            mends.then(|| move_to(vm, &to, reason))
         })
     }
 }

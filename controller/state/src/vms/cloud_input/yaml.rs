@@ -58,7 +58,6 @@ impl Node {
         }
     }
 
-    /// The text of a scalar.
     pub(super) fn text(&self) -> Option<&str> {
         match self {
             Self::Plain(text) | Self::Quoted(text) => Some(text),

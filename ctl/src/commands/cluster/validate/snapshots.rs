@@ -24,7 +24,7 @@ pub async fn check(run: &Run, probe: &mut Probe<'_>) -> Result<Finding> {
 async fn take_and_restore(run: &Run, probe: &mut Probe<'_>) -> Result<Finding> {
     let session = &run.session;
     let before = probe.await_report().await?.last;
-    let begun = snapshot::create(session, VM, String::new(), false).await?;
+    let begun = snapshot::create(session, VM, String::new(), false, None).await?;
     let taken = snapshot::taken(session, &begun, run.deadline(), "it was cancelled").await?;
     probe.await_writes().await?;
 

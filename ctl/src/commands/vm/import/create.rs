@@ -255,7 +255,7 @@ fn usable_image(
         return Ok(None);
     }
     let message = "no suitable host is up; see `ctl host list`";
-    Err(failure.unwrap_or_else(|| CliError::new(Exit::Refused, Code::HostDown.as_str(), message)))
+    Err(failure.unwrap_or_else(|| CliError::with_code(Exit::Refused, Code::HostDown, message)))
 }
 
 /// Returns whether no host has the image any more.
