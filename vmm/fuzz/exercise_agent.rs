@@ -5,7 +5,7 @@ mod driver;
 #[path = "../tests/common/multiport.rs"]
 mod multiport;
 
-use drover_vmm::devices::guest_agent::GuestAgent;
+use drover_vmm::devices::guest_agent::{GuestAgent, REPLY_TIMEOUT_MS};
 use multiport::{AGENT_RECEIVE, CONTROL_RECEIVE, Guest};
 
 /// The first byte selects what the VMM asks a connected agent, and the rest are the replies. Whatever they are, the report
@@ -23,9 +23,11 @@ pub fn agent(bytes: &[u8]) {
         agent.begin_freeze().expect("the agent is connected");
     }
     agent.receive(b"\xff{\"return\": 2}\n");
+    let (step_ms, mut elapsed_ms) = (u32::from(kind & 2) * 500, 0);
     for piece in replies.chunks(1 + usize::from(kind)) {
         agent.receive(piece);
-        agent.advance(u32::from(kind & 2) * 500);
+        agent.advance(step_ms);
+        elapsed_ms += step_ms;
     }
     let info = agent.info();
     assert!(info.addresses.len() <= 64 && info.filesystems.len() <= 64);
@@ -35,7 +37,12 @@ pub fn agent(bytes: &[u8]) {
     for text in names.chain(interfaces).chain(mountpoints) {
         assert!(text.chars().count() <= 128 && !text.contains(char::is_control));
     }
-    assert!(agent.shut_down() && agent.advance(u32::MAX));
+    if agent.is_connected() {
+        assert!(agent.shut_down() && agent.advance(u32::MAX));
+    } else {
+        // Only a timeout disconnects the agent. The caller then presses the button at once.
+        assert!(elapsed_ms >= REPLY_TIMEOUT_MS && !agent.shut_down());
+    }
 }
 
 /// Each step is a queue, a length, and for a transmit queue that many bytes. Whatever a driver sends, the device leaves a

@@ -43,6 +43,11 @@ fn the_corpora_of_the_guest_agent_are_replayed() {
     check("multiport", &drivers(), multiport);
 }
 
+#[test]
+fn a_shutdown_after_the_guest_agents_timeout_uses_the_power_button() {
+    agent(&[2; 128]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
