@@ -19,8 +19,6 @@ pub enum Tier {
     Ci,
     /// In CI as far as its time allows.
     Rotating,
-    /// In `--due`, but not in CI. A suite becomes [`Tier::Rotating`] once it has been seen to pass.
-    All,
     /// A long random search, which only `--all` includes.
     Search,
 }
@@ -126,7 +124,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "emulated-core",
         tier: Tier::Fallback,
-        minutes: 5,
+        minutes: 3,
         content: Content::Tests(&[emulating("drover-ctl::ctl dev_failures::")]),
     },
     Suite {
@@ -187,7 +185,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "lint",
         tier: Tier::Ci,
-        minutes: 5,
+        minutes: 10,
         content: Content::Jobs(checks::lint),
     },
     Suite {
@@ -389,7 +387,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "web",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 12,
         content: Content::Jobs(checks::web_pages),
     },
     Suite {
@@ -407,7 +405,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "redfish-boot",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 2,
         content: Content::Jobs(python::redfish_boot),
     },
     Suite {
@@ -428,25 +426,25 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "demo",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 5,
         content: Content::Jobs(checks::demo),
     },
     Suite {
         name: "emulated-dev",
         tier: Tier::Rotating,
-        minutes: 3,
+        minutes: 2,
         content: Content::Tests(&[emulating("drover-ctl::ctl dev::emulated_hosts")]),
     },
     Suite {
         name: "emulated-nfs",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 7,
         content: Content::Tests(&[emulating("drover-ctl::ctl dev_linux::a_guest_that_outruns")]),
     },
     Suite {
         name: "emulated-vmm",
         tier: Tier::Rotating,
-        minutes: 10,
+        minutes: 7,
         content: Content::WithoutKvm(&[
             "drover-vmm::guests snapshot::a_guest_that_writes_flat_out_loses_nothing",
             "drover-vmm::guests hand_over_kills::",
@@ -481,13 +479,13 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "firmware-bios",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 3,
         content: Content::Jobs(python::firmware_bios),
     },
     Suite {
         name: "backup-stores",
         tier: Tier::Rotating,
-        minutes: 6,
+        minutes: 3,
         content: Content::Tests(&[Entry::new("drover-backup::", Load::Guest)]),
     },
     Suite {
@@ -506,19 +504,19 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "backup-linux",
         tier: Tier::Rotating,
-        minutes: 9,
+        minutes: 5,
         content: Content::Jobs(python::backup_linux),
     },
     Suite {
         name: "fio",
-        tier: Tier::All,
-        minutes: 14,
+        tier: Tier::Rotating,
+        minutes: 8,
         content: Content::Jobs(python::fio),
     },
     Suite {
         name: "firewall-kernel",
         tier: Tier::Rotating,
-        minutes: 9,
+        minutes: 3,
         content: Content::Emulated(&[
             "drover-node-agent::network conntrack::a_copy",
             "drover-node-agent::network policies::",
@@ -527,26 +525,26 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "firewall-linux",
-        tier: Tier::All,
-        minutes: 20,
+        tier: Tier::Rotating,
+        minutes: 6,
         content: Content::Jobs(python::firewall_linux),
     },
     Suite {
         name: "firmware-uefi",
-        tier: Tier::All,
-        minutes: 16,
+        tier: Tier::Rotating,
+        minutes: 19,
         content: Content::Jobs(python::firmware_uefi),
     },
     Suite {
         name: "guests",
-        tier: Tier::All,
-        minutes: 20,
+        tier: Tier::Rotating,
+        minutes: 24,
         content: Content::Jobs(python::guests),
     },
     Suite {
         name: "emulated-cluster",
-        tier: Tier::All,
-        minutes: 30,
+        tier: Tier::Rotating,
+        minutes: 4,
         content: Content::WithoutKvm(&[
             "drover-chaos-cluster::cluster maintenance::a_maintenance_run_that_is_killed",
             "drover-chaos-cluster::cluster failover::a_vm_of_a_host_that_dies",
@@ -560,8 +558,8 @@ pub const SUITES: &[Suite] = &[
     },
     Suite {
         name: "cloud-image",
-        tier: Tier::All,
-        minutes: 22,
+        tier: Tier::Rotating,
+        minutes: 18,
         content: Content::Tests(&[
             emulating("drover-linux-guest::linux_guest a_debian_cloud_image").timeout_minutes(40),
             emulating("drover-ctl::ctl dev_linux::the_quick_start").timeout_minutes(50),
@@ -570,13 +568,13 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "fuzz",
         tier: Tier::Search,
-        minutes: 8,
+        minutes: 10,
         content: Content::Jobs(checks::fuzz),
     },
     Suite {
         name: "dist",
-        tier: Tier::All,
-        minutes: 5,
+        tier: Tier::Rotating,
+        minutes: 6,
         content: Content::Jobs(checks::dist),
     },
 ];

@@ -106,7 +106,7 @@ fn longest_gap(minutes_max: u64) -> u64 {
         .iter()
         .map(|suite| (suite.name, Default::default()))
         .collect();
-    let mut rotating = those(&[Tier::Fallback, Tier::Rotating, Tier::All]);
+    let mut rotating = those(&[Tier::Fallback, Tier::Rotating]);
     rotating.retain(|suite| suite.minutes <= minutes_max);
     let mut gap = 0;
     for number in 1..=20 {
