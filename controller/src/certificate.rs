@@ -31,7 +31,7 @@ pub(crate) async fn run(consensus: Consensus, credentials: Arc<Credentials>) {
             tracing::error!("cannot renew this controller's certificate: {fault}");
         }
         reported = fault;
-        // A new authority takes effect at once.
+        // End the wait early if the CA changes, so that the new CA takes effect immediately.
         let until = Instant::now() + CHECK_INTERVAL;
         let is_same = || consensus.read(|state| state.authority_id() == authority);
         while is_same()

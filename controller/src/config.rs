@@ -18,7 +18,7 @@ use crate::trusted_proxies::TrustedProxies;
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Maximum length of a name or cluster id in bytes, the same as for a DNS label.
 const NAME_BYTES_MAX: usize = 63;
-/// One or two late heartbeats must not start an election.
+/// Minimum election timeout in heartbeat intervals, so that one or two late heartbeats do not start an election.
 const HEARTBEATS_PER_ELECTION: u64 = 3;
 
 /// An error in the configuration.

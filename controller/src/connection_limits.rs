@@ -14,7 +14,7 @@ pub(crate) const API_CONNECTIONS: Room = Room {
     all: 8192,
     neighbours: 256,
 };
-/// Detects clients that are gone without closing the connection.
+/// Interval between keep-alive pings, which detect clients that vanished without closing the connection.
 pub(crate) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub(crate) const KEEPALIVE_TIMEOUT: Duration = PING_TIMEOUT;
 /// How long open calls may take when the process stops; long polls are cut off.

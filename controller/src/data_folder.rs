@@ -45,7 +45,7 @@ impl DataFolder {
     /// Creates the folder, or checks that it belongs to this member.
     pub fn claim(config: &Config) -> anyhow::Result<Self> {
         let path = &config.data_dir;
-        // The log contains secrets.
+        // Restrict the folder to its owner, because the Raft log contains secrets.
         let mut private = DirBuilder::new();
         private.recursive(true).mode(0o700);
         private
@@ -93,7 +93,7 @@ impl DataFolder {
         self.write()
     }
 
-    /// Records whether the log has entries. If it had some and they are gone, the folder counts as new.
+    /// Records whether the log has entries. If previously recorded entries are lost, the folder is treated as new.
     pub(crate) fn note_memory(&mut self, is_there: bool) -> anyhow::Result<()> {
         if is_there == self.record.remembers {
             return Ok(());

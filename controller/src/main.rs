@@ -32,7 +32,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// openraft logs every entry, which does not help administrators.
+/// The default log filter. Limits openraft to warnings, because openraft otherwise logs every entry.
 const LOG_DEFAULT: &str = "info,openraft=warn";
 
 /// Timeouts for shutting down after a signal (including a leadership transfer) and after a failure.

@@ -24,7 +24,7 @@ pub(crate) fn current() -> Option<Arc<str>> {
 
 /// Wraps `work` so that it keeps the current request id when spawned as another task.
 pub(crate) fn inherit<F: Future>(work: F) -> impl Future<Output = F::Output> {
-    // Each wrapper would hold several copies of a large future on the stack, which overflows in a debug build.
+    // Box the future, because each wrapper would hold several copies on the stack and overflow it in debug builds.
     let work = Box::pin(work);
     let id = current();
     async move {

@@ -50,7 +50,7 @@ impl PendingMessages {
     }
 }
 
-/// A request, from its first byte until the response.
+/// Accounts for one request in its caller's limits, from the first byte until the response.
 struct PendingMessage<'a> {
     all: &'a PendingMessages,
     caller: String,
@@ -124,7 +124,6 @@ pub(crate) struct RequestLimits {
 }
 
 impl RequestLimits {
-    /// Creates the limits for a controller of this cluster.
     pub(crate) fn new(cluster: &str, consensus: Consensus) -> Self {
         Self {
             cluster: Arc::from(cluster),
@@ -193,7 +192,7 @@ impl RequestLimits {
     fn may_call(&self, request: &mut Request) -> Result<Option<(String, bool)>, Status> {
         let headers = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
         let mut call = tonic::Request::from_parts(headers, std::mem::take(request.extensions_mut()), ());
-        // A caller with a token is already known, and has no certificate.
+        // Skip the certificate check for a caller that a token has already authenticated.
         if call.extensions().get::<Caller>().is_none() {
             let peer = self
                 .consensus
@@ -210,7 +209,7 @@ impl RequestLimits {
                 Some(Caller::from_request(&call, &self.cluster, Service::Fleet)?)
             }
             "drover.v1.Raft" => only_controllers(&peer_identity(&call, &self.cluster)?).map(|()| None)?,
-            // Metrics, which check the caller themselves, and unknown paths.
+            // No service check applies to unknown paths or to the metrics handler, which authorizes its own callers.
             _ => None,
         };
         let (headers, extensions, ()) = call.into_parts();

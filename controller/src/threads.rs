@@ -37,7 +37,7 @@ pub(crate) fn processors() -> usize {
     available_parallelism().map_or(0, usize::from).max(2)
 }
 
-/// Starts the threads. Drop the result last: that waits for a thread that is still closing RocksDB, which crashes if the
+/// Starts the runtimes. Drop them last: the drop waits for a thread that is still closing RocksDB, which crashes if the
 /// process exits meanwhile.
 ///
 /// # Errors

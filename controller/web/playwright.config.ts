@@ -6,7 +6,7 @@ import { defineConfig, devices } from "@playwright/test";
 const chromium =
   process.env.CHROMIUM ?? execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
 const port = 4173;
-/** Not `dist`: rewriting that folder makes Cargo recompile the controller. */
+/** Output folder of the test build. It is not `dist`, because rewriting `dist` makes Cargo recompile the controller. */
 const built = "node_modules/.cache/console";
 /** URL of a controller or its development proxy. If unset, only the tests with mocked responses run. */
 const cluster = process.env.DROVER_URL;

@@ -47,7 +47,7 @@ pub fn hello() -> Hello {
         cpu_vendor: String::new(),
         streams: 0,
         plaintext: false,
-        // The corpus was recorded without these features.
+        // Leave out these features, because the corpus was recorded without them.
         features: feature::ALL
             & !(feature::PAGE_LISTS | feature::RECONNECT | feature::EARLY_DISCARD | feature::EARLY_STATE),
         local: false,

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn an_idle_phase_allows_no_more_than_the_burst() {
+    fn token_bucket_caps_the_burst_after_an_idle_period() {
         let mut bucket = TokenBucket::new(10 * MIB);
         let now = Duration::from_secs(3600);
         let waits: Duration = (0..20).map(|_| bucket.wait(now, MIB)).max().unwrap();

@@ -1,4 +1,4 @@
-//! When pre-copy ends: the stop rule, the throttle and the abort rule, as pure functions of measured values.
+//! Decides when pre-copy ends: the stop rule, the throttle and the abort rule, as pure functions of measured values.
 //!
 //! With `D` the bytes known dirty at the end of a round, `B` the measured bandwidth (limited), `w` the guest's dirty
 //! rate in that round, `p` the share of time for which each vCPU was throttled, `R` the round trip, `S` the size of
@@ -21,7 +21,7 @@
 //! "Live Migration of Virtual Machines", NSDI 2005, sections 3 and 5). `D / B <= T` is QEMU's rule
 //! (docs/devel/migration/main.rst, "downtime-limit"). Here the rest of the blackout counts too, since `T` is a
 //! promise: the pause, the state's size and the time to save and restore it by the VMM's model, the measured round
-//! trip, and the commit time that the cluster measured recently. The eighth covers a network that is slower during
+//! trip, and the commit time that the cluster measured recently. The factor 9/8 covers a network that is slower during
 //! the blackout than it was in the rounds. The pause includes the shortest fetch of the dirty log so far: the longer
 //! ones also protected many pages again, which the last one does not.
 //!
@@ -113,7 +113,7 @@ impl Intent {
 /// Time needed to flush the guest's last disk writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Flush {
-    /// There is nothing that could be flushed.
+    /// The VM has no disk that needs a flush.
     #[default]
     Never,
     /// No flush has completed yet.
@@ -323,8 +323,8 @@ fn disks_too_slow(sample: &Sample, intent: &Intent) -> bool {
     sample.flushes >= FLUSHES_MAX && (sample.costs.flush == Flush::Unknown || is_long())
 }
 
-/// Whether another round would make an allowed blackout shorter. A throttle aims at halving the remaining pages, so the limit is
-/// above a half.
+/// Whether another round would shorten a blackout that already meets the limit. Throttling aims to halve the remaining
+/// pages, so the shrink threshold is above one half.
 fn is_worth_another_round(sample: &Sample, intent: &Intent) -> bool {
     let round = time(sample.remaining, sample.bandwidth);
     let dirty_after = u128::from(sample.dirty_rate) * round.as_nanos() / 1_000_000_000;

@@ -19,7 +19,7 @@
 //!
 //! Whether a migration converges is decided as if every round sent all its pages. The reported times also assume that
 //! the migration slows the guest down, and include deferral: a round skips the pages that the guest rewrites before
-//! their turn. The module `range` adds their ranges.
+//! their turn. The module `range` adds uncertainty ranges.
 
 mod range;
 
@@ -56,7 +56,7 @@ const MAX_DOWNTIME_LIMIT: Duration = Duration::from_secs(600);
 const BANDWIDTH_LIMIT_MIB: u64 = 100 << 10;
 /// Page size in bytes.
 const PAGE: u64 = PAGE_SIZE as u64;
-/// Suggested blackouts are multiples of this.
+/// Granularity of suggested blackout limits, in ms.
 const SUGGESTION_STEP_MS: u64 = 10;
 
 /// The amount of memory that a guest wrote during one sampling period.
@@ -282,7 +282,7 @@ fn simulate_with(input: &ForecastInput, intent: &Intent, assumptions: Assumption
         return simulation.estimate(Err(fault), &sample);
     }
     let speed_percent = input.threads.speed_percent(simulation.link) * assumptions.guest_percent / 100;
-    // Runs of zero pages take a negligible time.
+    // Only populated memory counts as content, because zero pages take negligible time to send.
     let (mut carried, mut content) = (input.memory, input.populated.min(input.memory));
     loop {
         let share = (100 - simulation.throttle) * speed_percent;
@@ -338,7 +338,7 @@ fn deferred_bytes(content: u64, written: u64, working_set: &WorkingSet) -> u64 {
 }
 
 impl Simulation<'_> {
-    /// Simulates a round with this much content; returns its duration.
+    /// Simulates a round that sends `content` bytes; returns its duration.
     fn send(&mut self, content: u64) -> Duration {
         let took = time(content, self.link).saturating_add(self.round_trip);
         self.meter.acknowledged_round(content, took, self.round_trip);
@@ -361,14 +361,13 @@ impl Simulation<'_> {
             round_trip: (self.round_trip / 2).max(ROUND_TRIP_MIN),
             costs: self.input.costs,
             extra_rounds: self.extra_rounds,
-            // The rules must not plan further flushes.
+            // Use the maximum count, so that the convergence rules request no further flush.
             flushes: FLUSHES_MAX,
             throttle: self.throttle,
         }
     }
 
-    /// The deadline passed in the middle of the round: drops what would have been sent after it. Returns that number
-    /// of bytes.
+    /// Truncates the current round at the deadline. Returns the number of bytes left unsent.
     fn cut_at_deadline(&mut self) -> u64 {
         let deadline = self.intent.deadline.unwrap_or_default();
         let over = self.elapsed.saturating_sub(deadline).as_nanos();
@@ -409,7 +408,7 @@ impl Simulation<'_> {
             post_copy: None,
         };
         if estimate.ended.is_ok() {
-            // Forecast the typical case: remove the rules' safety margin of up to 25 %, which the round trip lacks.
+            // Forecast the typical case: remove the safety margin (up to 25 %) from all parts except the round trip.
             estimate.blackout = blackout - blackout.saturating_sub(self.round_trip) / 5;
             estimate.total = estimate.total.saturating_add(estimate.blackout);
             estimate.bytes = estimate

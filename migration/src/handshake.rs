@@ -444,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_hello_needs_a_local_target_and_uses_no_streams() {
+    fn upgrade_hello_requires_an_upgrade_target_and_uses_no_streams() {
         let hands_over = Hello {
             local: true,
             ..hello()

@@ -5,7 +5,7 @@
 //!
 //! A round lasts from its first byte until the target's acknowledgement, including reading and scanning, since the
 //! last pages will need all of that too. So socket buffers cannot make a short round look fast. The round trip is taken
-//! out, because the stop rule counts it by itself. Below `SAMPLE_BYTES_MIN` the round trip would dominate, so such a round
+//! out, because the stop rule adds it separately. Below `SAMPLE_BYTES_MIN` the round trip would dominate, so such a round
 //! is ignored.
 
 use std::collections::VecDeque;
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn old_rounds_are_forgotten() {
+    fn bandwidth_estimate_ignores_old_rounds() {
         let mut meter = Meter::default();
         meter.round(1000 * MIB, Duration::from_secs(100));
         for _ in 0..ROUNDS_KEPT {

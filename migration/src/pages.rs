@@ -258,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn skipping_empty_blocks_loses_no_page(
+        fn page_set_finds_all_pages_in_a_sparse_bitmap(
             pages in proptest::collection::btree_set(0_u64..20_000, 0..6),
             first in 0_u64..200,
             max in 1_u64..4,

@@ -88,7 +88,7 @@ pub trait PostCopyVm: Sync {
     fn accept_zeros(&self, first: u64, count: u64) -> Result<(), ApiError> {
         self.place_zeros(first, count)
     }
-    /// Everything is verified and restored, and Ready was sent: from now on the VM may get a grant.
+    /// Marks the VM as ready for a grant. Called after the VM is verified and restored, and Ready was sent.
     fn ready_to_run(&self, received: Received) -> Result<(), ApiError>;
     /// Ends page fault handling. Called when no page is missing any more.
     fn unregister(&self) -> Result<(), ApiError>;
@@ -278,7 +278,7 @@ pub struct MissingPages {
 }
 
 impl MissingPages {
-    /// `now`: as everywhere in this module, the time since any fixed instant.
+    /// Starts tracking `missing`. Throughout this module, `now` is the time since any fixed instant.
     pub fn new(now: Duration, missing: PageSet) -> Self {
         let left = missing.count();
         Self {
@@ -304,7 +304,7 @@ impl MissingPages {
         self.left += self.missing.insert_counting(run);
     }
 
-    /// The next keepalive is due a whole interval after `now`.
+    /// Restarts the keepalive interval at `now`.
     pub(crate) fn restart_keepalive(&mut self, now: Duration) {
         self.requested_at = now;
     }

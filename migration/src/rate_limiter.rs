@@ -10,7 +10,7 @@ use crate::bandwidth::TokenBucket;
 #[derive(Debug)]
 pub(crate) struct RateLimiter {
     bucket: Mutex<Option<TokenBucket>>,
-    /// The bucket's rate, or 0 without a bucket. The source reads it at every event, while the streams use the lock.
+    /// Lock-free copy of the bucket's rate (0: unlimited), because the source reads the rate at every event.
     rate: AtomicU64,
     origin: Instant,
 }
@@ -35,14 +35,14 @@ impl RateLimiter {
         Some(self.rate.load(Ordering::Relaxed)).filter(|rate| *rate > 0)
     }
 
-    /// Replaces the cap.
+    /// Sets the limit in bytes per second; `None` means unlimited.
     pub fn set_rate(&self, rate: Option<u64>) {
         let mut bucket = self.bucket();
         match (bucket.as_mut(), rate) {
             (Some(current), Some(rate)) => current.set_rate(rate),
             _ => *bucket = rate.map(TokenBucket::new),
         }
-        // Under the lock, so that two concurrent changes leave the same rate in both places.
+        // Update the atomic copy under the lock, so that it matches the bucket after concurrent changes.
         let rate = bucket.as_ref().map_or(0, TokenBucket::rate);
         self.rate.store(rate, Ordering::Relaxed);
     }

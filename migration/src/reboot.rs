@@ -16,7 +16,7 @@ use drover_proto::{ApiError, Code};
 /// How long a guest that has reset waits for the controllers, in ns. Longer than an election.
 pub const WAIT_NS: u64 = 3_000_000_000;
 
-/// For this time after its power button was pressed, a guest that resets is taken to be shutting down, in ns.
+/// Time after a power button press during which a guest reset counts as a shutdown, in ns.
 const SHUTDOWN_NS: u64 = 600_000_000_000;
 
 #[derive(Clone, Debug, Default)]
@@ -57,7 +57,7 @@ impl Reboots {
         self.answered_ns = self.answered_ns.max(grant.requested_boottime_ns);
     }
 
-    /// The guest is asked to shut down, by the cluster or on its host.
+    /// Records a shutdown request, made by the cluster (`by_cluster`) or locally on the host.
     pub fn on_power_button(&mut self, now_ns: u64, by_cluster: bool) {
         self.pressed = Some((now_ns, by_cluster));
     }
@@ -93,7 +93,7 @@ impl Reboots {
         let is_recent = |(pressed_ns, _): &(u64, bool)| since_ns.saturating_sub(*pressed_ns) < SHUTDOWN_NS;
         if let Some((_, by_cluster)) = self.pressed.filter(is_recent) {
             self.phase = Phase::Idle;
-            // The cluster may have withdrawn its request, and then starts the VM again.
+            // Let the cluster decide: if it has withdrawn its shutdown request, it restarts the VM.
             return Some(if by_cluster {
                 Step::EndRun(cause)
             } else {
@@ -106,12 +106,12 @@ impl Reboots {
         })
     }
 
-    /// The reset is over, or the run has ended.
+    /// Ends the reboot. Call when the reset is complete or the run has ended.
     pub fn done(&mut self) {
         self.phase = Phase::Idle;
     }
 
-    /// Whether a reboot is undecided.
+    /// Whether the guest is waiting for the decision to reboot or to end its run.
     pub fn is_waiting(&self) -> bool {
         matches!(self.phase, Phase::Waiting { .. })
     }

@@ -49,7 +49,7 @@ pub struct RunPermission {
 }
 
 impl RunPermission {
-    /// A VMM that starts its guest from a kernel.
+    /// Creates the permission for a VMM that boots its guest.
     pub fn new_cold_start(epoch: u64) -> Self {
         Self {
             epoch,
@@ -60,7 +60,7 @@ impl RunPermission {
         }
     }
 
-    /// A VMM that receives its guest.
+    /// Creates the permission for a VMM that receives its guest.
     pub fn new_incoming(epoch: u64) -> Self {
         Self {
             epoch,
@@ -95,7 +95,7 @@ impl RunPermission {
         self.phase == Phase::Live && now_ns < self.deadline_ns()
     }
 
-    /// Whether the process has nothing left to do.
+    /// Whether the VM was destroyed, so that the VMM can exit.
     pub fn is_destroyed(&self) -> bool {
         self.phase == Phase::Destroyed
     }
@@ -188,7 +188,7 @@ impl RunPermission {
         )
     }
 
-    /// The VM stops for a hand-over. A frozen VM may be handed over too: it moves frozen.
+    /// Marks the VM as paused for a hand-over. Also allowed for a frozen VM.
     pub fn hand_over(&mut self) -> Result<(), ApiError> {
         self.step(
             Phase::Live,
@@ -234,7 +234,7 @@ impl RunPermission {
         }
     }
 
-    /// The guest shut itself down.
+    /// Records that the guest shut itself down.
     pub fn exited(&mut self) {
         if !matches!(self.phase, Phase::Failed | Phase::Destroyed) {
             self.phase = Phase::Exited;

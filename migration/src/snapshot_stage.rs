@@ -116,7 +116,7 @@ impl Snapshots {
             .is_some_and(|snapshot| snapshot.phase == Phase::Paused)
     }
 
-    /// Begins `id`, unless it is the latest one already.
+    /// Begins the snapshot `id`, unless `id` already names the latest snapshot.
     pub fn begin(&mut self, id: &str) -> Result<Began, ApiError> {
         if self.0.as_ref().is_some_and(|newest| newest.id == id) {
             return Ok(Began::AlreadyKnown);
@@ -133,12 +133,12 @@ impl Snapshots {
         Ok(Began::Now)
     }
 
-    /// Cancels `id`. Returns whether that is still possible.
+    /// Cancels the snapshot `id`. Returns whether the snapshot could still be cancelled.
     pub fn cancel(&mut self, id: &str) -> bool {
         self.stop(Some(id), Stop::Cancelled)
     }
 
-    /// The VM has ended, or is about to end. Returns whether a snapshot has to end with it.
+    /// Records that the VM has ended or is ending. Returns whether a snapshot in progress must stop.
     pub fn on_vm_ended(&mut self) -> bool {
         self.stop(None, Stop::VmEnded)
     }
@@ -153,7 +153,7 @@ impl Snapshots {
         true
     }
 
-    /// The engine's step from one phase to the next.
+    /// Advances the snapshot from the phase `from` to the phase `to`.
     fn step(&mut self, from: &Phase, to: Phase) -> Result<&mut Snapshot, ApiError> {
         let broken = || {
             ApiError::new(
@@ -170,7 +170,7 @@ impl Snapshots {
         Ok(snapshot)
     }
 
-    /// The engine needs the VM paused. After an error it is not paused.
+    /// Begins the snapshot's pause of the VM. On an error, the pause does not begin.
     pub fn pause(&mut self) -> Result<(), ApiError> {
         self.step(&Phase::Preparing, Phase::Paused).map(drop)
     }
@@ -183,14 +183,14 @@ impl Snapshots {
         self.step(&Phase::Writing, Phase::Writing).map(drop)
     }
 
-    /// Duration of the pause.
+    /// Records the duration of the pause, in µs.
     pub fn set_paused_for(&mut self, paused_us: u64) {
         if let Some(snapshot) = &mut self.0 {
             snapshot.paused_us = paused_us;
         }
     }
 
-    /// The guest's file systems were frozen at the snapshot's instant.
+    /// Records that the guest's file systems were frozen for the snapshot.
     pub fn set_quiesced(&mut self) {
         if let Some(snapshot) = &mut self.0 {
             snapshot.is_quiesced = true;
@@ -212,7 +212,7 @@ impl Snapshots {
         self.step(&Phase::Writing, Phase::Writing).map(|_| false)
     }
 
-    /// The engine has ended.
+    /// Records the final result of the snapshot engine.
     pub fn ended(&mut self, result: Result<Completed, ApiError>) {
         let Some(snapshot) = self.0.as_mut() else { return };
         snapshot.phase = match (result, snapshot.stop) {

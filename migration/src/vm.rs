@@ -93,8 +93,8 @@ pub trait SourceVm: Sync {
         let _ = is_first;
         Vec::new()
     }
-    /// A post-copy begins: from now until the engine returns, also after the commit, the target needs this VM's
-    /// pages.
+    /// Called when a post-copy begins. The target needs this VM's pages until the engine returns, even after the
+    /// commit.
     fn post_copy_started(&self) {}
 }
 

@@ -78,7 +78,7 @@ pub enum AgentError {
     /// The address is in use or does not belong to this machine.
     #[error("listen: {addr}")]
     Listen {
-        /// The address.
+        /// The listen address.
         addr: SocketAddr,
         /// The error.
         #[source]
@@ -103,7 +103,7 @@ pub enum AgentError {
     Controllers(#[from] ConnectError),
 }
 
-// `#[from]` would make these two errors sources, and the log would show their text twice.
+// Implemented by hand, because `#[from]` would mark these two errors as sources, and the log would print their text twice.
 impl From<OwnerError> for AgentError {
     fn from(error: OwnerError) -> Self {
         Self::Owner(error)
@@ -271,7 +271,7 @@ impl Agent {
             config.listen,
             host_spec(&config, &machine.hardware, &data.installation),
         );
-        // Without the stored state, the first pass would remove gateways and bridges, and undo NIC and policy changes.
+        // Load the stored state, or the first network update would remove gateways and bridges and undo NIC and policy changes.
         let before = runs::load_desired(&config.data_dir);
         machine.networks.restore(&before);
         machine.storage.set_ceph_pools(&before.all_ceph_pools());
@@ -289,7 +289,7 @@ impl Agent {
         let service = Routes::new(AgentServer::new(Console::new(context.clone())))
             .add_service(TransfersServer::new(Offers(context.clone())));
         let supervisor = Supervisor::new(context.clone(), data.found, events.clone(), inbox);
-        // A migration may have been committed while no agent ran.
+        // Apply the stored desired state to the conntrack hand-overs: a migration may have been committed while no agent ran.
         connections::set_desired(&context, &stored_vms);
         let mut tasks = JoinSet::new();
         if context.networks.tracks_connections() {
@@ -305,16 +305,16 @@ impl Agent {
         if let Some(meter) = meter {
             tasks.spawn(load::report(context.clone(), meter));
         }
-        // Start this after the supervisor has adopted the running VMMs, so that their devices are kept.
+        // Start the network task after the supervisor has adopted the running VMMs, so that their devices are kept.
         tasks.spawn(async move {
             context.networks.update_support(false).await;
-            // Until the host is registered, another agent may use its name and thus the same device names: see `api/agents/identity`
-            // of the controllers.
+            // Wait for the registration: until then another agent may use this host's name, and thus the same device names.
+            // See `api/agents/identity` in the controller.
             let mut settings = context.settings.subscribe();
             let registered = async { drop(settings.wait_for(Option::is_some).await) };
             tokio::select! {
                 () = registered => {}
-                // Adopted VMMs prove that this agent owns the devices. Guests need rules, DHCP and DNS without controllers too.
+                // Stop waiting if adopted VMMs prove that this agent owns the devices: their guests need rules, DHCP and DNS.
                 () = sleep(CONTROLLERS_WAIT), if context.networks.has_nics() => {}
             }
             context.networks.run().await;

@@ -32,12 +32,12 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The listen address of the Agent service; port 0 lets the kernel choose.
     pub listen: SocketAddr,
-    /// The address for controllers; port 0 stands for the listening port.
+    /// The address at which controllers reach this agent; port 0 means the port of `listen`.
     pub advertise: SocketAddr,
     /// The port of the keeper's `Witness` service; 0 lets the kernel choose. Default: the port of `listen` plus 1.
     #[serde(default)]
     pub witness_port: Option<u16>,
-    /// The host's address on a second link, with the same ports; absent: it has one link.
+    /// The host's address on a second network link, with the same ports; absent if the host has only one link.
     #[serde(default)]
     pub second_ip: Option<IpAddr>,
     /// The address on which incoming VMMs listen for migrations.
@@ -91,7 +91,6 @@ pub struct Config {
     pub vmm_user: Option<String>,
 }
 
-/// The default of settings that are on unless switched off.
 fn yes() -> bool {
     true
 }
@@ -102,7 +101,7 @@ pub enum ConfigError {
     /// The file could not be read.
     #[error("{path}: cannot read the configuration")]
     Read {
-        /// The file.
+        /// The configuration file.
         path: PathBuf,
         /// The error.
         #[source]
@@ -111,7 +110,7 @@ pub enum ConfigError {
     /// Invalid JSON, or a field that is missing, unknown or of the wrong type.
     #[error("{path}: {cause}")]
     Form {
-        /// The file.
+        /// The configuration file.
         path: PathBuf,
         /// The error with its position.
         cause: serde_json::Error,
@@ -119,9 +118,9 @@ pub enum ConfigError {
     /// A field has an invalid value.
     #[error("{path}: {field}: {problem}")]
     Value {
-        /// The file.
+        /// The configuration file.
         path: PathBuf,
-        /// The field.
+        /// The name of the invalid field.
         field: &'static str,
         /// The value and what is expected.
         problem: String,

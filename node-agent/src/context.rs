@@ -39,7 +39,7 @@ pub struct Context {
     pub credentials: Arc<Credentials>,
     /// The controllers.
     pub controllers: Controllers,
-    /// Markers and folders of the VMMs. Locked for as long as a write hangs, so tasks use `change_store` and `epochs`.
+    /// The VMMs' markers and folders. A hung write holds this lock, so tasks use `change_store` and `epochs` instead.
     pub store: Mutex<Store>,
     /// Serializes changes of the store, so that a hung disk blocks only one thread.
     store_turn: tokio::sync::Mutex<()>,
@@ -51,7 +51,7 @@ pub struct Context {
     pub(crate) desired_file: BackgroundFile,
     /// The VMMs of this host.
     pub vmms: Mutex<BTreeMap<VmmId, Arc<VmmHandle>>>,
-    /// The newest desired state, for a cluster that is restored: see [`crate::cluster::runs`].
+    /// The newest desired state, kept for reporting to a restored cluster; see [`crate::cluster::runs`].
     pub desired: Mutex<HostDesired>,
     /// The cluster's settings, once registered.
     pub settings: watch::Sender<Option<Settings>>,
@@ -64,7 +64,7 @@ pub struct Context {
     pub(crate) keeper: KeeperHandle,
     /// The pools and images.
     pub storage: Arc<dyn Storage>,
-    /// The ids of the desired jobs; one whose id disappears is cancelled.
+    /// The ids of the desired jobs. A running job is cancelled when its id is removed.
     pub(crate) desired_jobs: watch::Sender<BTreeSet<String>>,
     /// Content ids of the desired imports and moves; used only by `compat`.
     #[doc(hidden)]
@@ -85,7 +85,7 @@ pub struct Context {
     pub registered_level: AtomicU32,
     /// The load report to send with the next heartbeat.
     pub load: watch::Sender<Option<LoadReport>>,
-    /// The checks of this host.
+    /// Runs the checks for `ctl host check`.
     pub inspector: Arc<dyn Inspector>,
     /// The kernel's boot id.
     pub boot_id: String,

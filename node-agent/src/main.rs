@@ -117,8 +117,8 @@ fn run(args: Args, watchdog: [Option<OsString>; 3]) -> anyhow::Result<()> {
         }
         Ok(())
     });
-    // Do not wait for tasks at a pause point or in hung storage. A shutdown in the background would cancel the file
-    // operations of tasks that still run, which would log that as a failure of the disk.
+    // Leak the runtime, so as not to wait for tasks at a pause point or in hung storage. A background shutdown would
+    // cancel the file operations of running tasks, which would then log false disk failures.
     std::mem::forget(runtime);
     outcome
 }

@@ -16,7 +16,7 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
     let mut code = String::new();
     for message in reachable(pool)?.values() {
         let mut bodies = Bodies::default();
-        // A kind of command has its level in the option `logged`.
+        // Skip the variants of `Command`, whose levels come from the option `logged`.
         for field in message
             .fields()
             .filter(|field| option(&field.options(), "logged").is_none())
@@ -55,7 +55,7 @@ fn reachable(pool: &DescriptorPool) -> Result<BTreeMap<String, MessageDescriptor
     Ok(found)
 }
 
-/// The level in the option `key` of the field or enum value `number` of `owner`; `None` for an original one.
+/// The feature level in the option `key` of field or enum value `number` of `owner`; `None` if it predates levels.
 fn level(options: &DynamicMessage, key: &str, owner: &str, number: i64) -> Result<Option<u32>> {
     let level = option(options, key).and_then(|level| level.as_u32());
     let mut rows = ORIGINAL_FIELDS.lines().filter_map(|line| line.split_once(' '));
@@ -68,7 +68,7 @@ fn level(options: &DynamicMessage, key: &str, owner: &str, number: i64) -> Resul
     Ok(level)
 }
 
-/// The statements of the trait's two methods.
+/// The generated bodies of the two methods of `Leveled`.
 #[derive(Default)]
 struct Bodies {
     visit: String,

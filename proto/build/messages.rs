@@ -58,7 +58,7 @@ pub fn generate(pool: &DescriptorPool) -> Result<String> {
     ))
 }
 
-/// The leaves, and all types that contain one at any depth.
+/// The names of `LEAVES` and of all message types that contain a leaf at any depth.
 fn holders(pool: &DescriptorPool) -> BTreeSet<String> {
     let mut holders = BTreeSet::from(LEAVES.map(str::to_owned));
     loop {

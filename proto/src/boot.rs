@@ -158,7 +158,7 @@ impl VmSpec {
         once.into_iter().chain(others).collect()
     }
 
-    /// Whether the boot order or `boot_once` has the network.
+    /// Whether the boot order or `boot_once` includes network boot.
     pub fn has_network_entry(&self) -> bool {
         self.next_boot_devices().contains(&BootDevice::Network)
     }
@@ -194,7 +194,7 @@ impl VmSpec {
 }
 
 impl UpdateVmRequest {
-    /// Whether the boot order or `boot_once` has the network.
+    /// Whether the boot order or `boot_once` includes network boot.
     pub fn has_network_entry(&self) -> bool {
         let network = i32::from(BootDevice::Network);
         self.boot_order.contains(&network) || self.boot_once == Some(network)

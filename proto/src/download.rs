@@ -13,7 +13,7 @@ use hyper::{HeaderMap, StatusCode};
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// While the server is silent, the import gets an empty piece at this interval, so that controller and hosts keep waiting.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Why a redirect is not followed.
+/// The error message for a rejected redirect from HTTPS to HTTP.
 pub const DOWNGRADE: &str = "redirected from https to http, where the file could be altered";
 /// Backoff before consecutive retries that receive no data, in seconds.
 const PAUSES_S: [u64; 6] = [0, 1, 2, 4, 8, 15];
@@ -28,12 +28,12 @@ pub enum Interruption {
 }
 
 impl Interruption {
-    /// The server has sent nothing for [`STALL_TIMEOUT`].
+    /// The interruption for a server that has sent nothing for [`STALL_TIMEOUT`].
     pub fn stalled() -> Self {
         Self::Transient(format!("sent nothing for {} s", STALL_TIMEOUT.as_secs()))
     }
 
-    /// The response has ended early.
+    /// The interruption for a truncated response.
     pub fn cut_off() -> Self {
         Self::Transient("closed the connection before the end of the file".to_owned())
     }
@@ -53,7 +53,7 @@ fn text<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// A weak ETag does not promise the same bytes, nor does the date of a file that may have been written in this second.
+/// The header that identifies the file's version. Skips weak ETags and dates of the current second as unreliable.
 fn validator_of(headers: &HeaderMap) -> Option<(HeaderName, String)> {
     if let Some(tag) = text(headers, &ETAG).filter(|tag| tag.starts_with('"')) {
         return Some((ETAG, tag.to_owned()));
@@ -170,7 +170,7 @@ impl Progress {
 mod tests {
     use super::*;
 
-    /// 4 of 10 bytes have arrived.
+    /// A download that has received 4 of 10 bytes.
     fn begun() -> Progress {
         Progress {
             received: 4,

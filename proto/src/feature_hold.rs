@@ -8,7 +8,7 @@ use crate::v1::{CreateUserRequest, DeleteUserRequest, User};
 /// The feature level does not rise while a user of this name exists.
 pub const USER: &str = "drover-feature-level-hold";
 
-/// The request that holds the level. The refusal `user_exists` means that it is already held.
+/// Builds the request that pins the feature level. The error `user_exists` means that the level is already pinned.
 pub fn hold(request_id: String) -> CreateUserRequest {
     CreateUserRequest {
         request_id,
@@ -21,7 +21,7 @@ pub fn hold(request_id: String) -> CreateUserRequest {
     }
 }
 
-/// The request that lets the level rise again. The refusal `user_not_found` means that it is not held.
+/// Builds the request that unpins the feature level. The error `user_not_found` means that the level is not pinned.
 pub fn release(request_id: String) -> DeleteUserRequest {
     DeleteUserRequest {
         request_id,

@@ -28,7 +28,7 @@ pub const LABEL_BYTES_MAX: usize = 63;
 pub const NIC_LIST_MAX: usize = 16;
 /// Maximum number of tracked connections per NIC.
 pub const NIC_CONNECTIONS_MAX: u32 = 65_536;
-/// In place of a selector in `NetworkPeers`: the single addresses that the network's NICs have declared.
+/// Pseudo-selector in `NetworkPeers` for the single addresses that the network's NICs have declared.
 pub const DECLARED: &str = "declared";
 
 fn invalid(what: &str, text: &str, remedy: impl fmt::Display) -> ApiError {
@@ -113,7 +113,7 @@ impl Cidr {
         self.prefix <= other.prefix && self.contains(other.address)
     }
 
-    /// The same addresses, sorted and without overlaps, which nftables refuses in a set.
+    /// Sorts `blocks` and removes overlaps, because nftables rejects overlapping set elements.
     pub fn disjoint(blocks: impl IntoIterator<Item = Self>) -> Vec<Self> {
         let mut blocks: Vec<Self> = blocks.into_iter().collect();
         blocks.sort_unstable();

@@ -96,7 +96,7 @@ impl VolumeIdentity {
 }
 
 impl DataName {
-    /// A volume's content.
+    /// Creates the name of a volume's content.
     pub fn of_content(stored_name: &str, content_id: u64) -> Self {
         Self {
             rbd_image: String::new(),
@@ -105,7 +105,7 @@ impl DataName {
         }
     }
 
-    /// A foreign RBD image.
+    /// Creates the name of a foreign RBD image.
     pub fn of_image(name: &str) -> Self {
         Self {
             rbd_image: name.to_owned(),

@@ -162,7 +162,7 @@ fn end_of_disk_job(report: &ReportJobRequest, snapshot: &str, restore: u64, byte
 }
 
 impl From<Work> for Job {
-    /// The format of the id must not change: an agent derives it for the lists of an older leader, and reports it to the next.
+    /// Keep the id format stable: an agent derives ids from an older leader's lists and reports them to a newer leader.
     fn from(work: Work) -> Self {
         let kind = match &work {
             Work::Transfer(transfer) => {

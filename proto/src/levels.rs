@@ -5,14 +5,14 @@
 
 use crate::{ApiError, Code};
 
-/// A field or enum value that is newer than its message.
+/// A field or enum value that was added to its message at a later feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Since {
     /// The field's name for users. If only some values are newer, a space and those values follow.
     pub name: &'static str,
-    /// The feature level that introduced it.
+    /// The feature level that introduced the field or value.
     pub level: u32,
-    /// Whether an older controller may ignore it.
+    /// Whether an older controller may ignore the field or value.
     pub is_hint: bool,
 }
 

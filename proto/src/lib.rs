@@ -73,7 +73,7 @@ pub const BACKUP_BYTES_MAX: usize = 256 << 20;
 pub const BACKUP_MESSAGE_BYTES_MAX: usize = BACKUP_BYTES_MAX + (4 << 10);
 
 impl v1::Migration {
-    /// Whether the VMM is replaced on its own host, by another one that takes over the same memory.
+    /// Whether this migration is a VMM upgrade, in which a new VMM on the same host takes over the guest's memory.
     pub fn is_upgrade(&self) -> bool {
         self.from == self.to
     }
@@ -124,12 +124,12 @@ impl v1::HostCheck {
         Self::new(check, v1::CheckResult::Ok, message.into(), String::new())
     }
 
-    /// VMs run, but slowly, with less protection, or without a feature.
+    /// Creates a warning: VMs can run, but slowly, with less protection, or without a feature.
     pub fn warning(check: &str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::new(check, v1::CheckResult::Warning, message.into(), remedy.into())
     }
 
-    /// Something that is configured does not work.
+    /// Creates a failed check: a configured feature does not work.
     pub fn failed(check: &str, message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self::new(check, v1::CheckResult::Failed, message.into(), remedy.into())
     }

@@ -25,7 +25,7 @@ impl MigrationPolicy {
     }
 }
 
-/// The fields that the options set to something other than 0 or false.
+/// Builds a policy from the options that are not 0 or false.
 impl From<MigrationOptions> for MigrationPolicy {
     fn from(options: MigrationOptions) -> Self {
         Self {

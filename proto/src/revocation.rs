@@ -35,7 +35,7 @@ impl Revocations {
             .binary_search_by(|entry| entry.subject.as_str().cmp(subject))
     }
 
-    /// The subject's entry.
+    /// The revocation of `subject`, if any.
     pub fn get(&self, subject: &str) -> Option<&Revocation> {
         self.position(subject).ok().map(|at| &self.entries[at])
     }

@@ -57,7 +57,7 @@ impl fmt::Debug for v1::CloudInit {
     }
 }
 
-/// Like [`v1::CloudInit`].
+/// Hides the content, which may include secrets, as for [`v1::CloudInit`].
 impl fmt::Debug for v1::CloudSeed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CloudSeed")

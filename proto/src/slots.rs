@@ -25,7 +25,7 @@ pub const SEED: u32 = 30;
 /// The balloon's slot.
 pub const BALLOON: u32 = LAST;
 
-/// The last slot for a disk or NIC of a VM with or without these devices.
+/// The last slot available for a disk or NIC, given which optional devices the VM has.
 pub fn last_assignable(cd_drive: bool, rng: bool, vsock: bool) -> u32 {
     match (cd_drive, rng, vsock) {
         (true, ..) => TABLET - 1,

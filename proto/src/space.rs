@@ -42,7 +42,7 @@ pub struct Space {
 }
 
 impl Space {
-    /// A file system. Its reserve is 1/128 of its size, from 512 MiB to 8 GiB, but never more than 1/16.
+    /// Describes a file system's space. The reserve is 1/128 of its size, from 512 MiB to 8 GiB, but at most 1/16.
     pub fn new(size_bytes: u64, free_bytes: u64) -> Self {
         let reserve_bytes = (size_bytes / 128).clamp(POOL_RESERVE_BYTES, RESERVE_BYTES_MAX);
         Self {
@@ -110,7 +110,7 @@ pub fn allocated_bytes(file: &File) -> u64 {
     (file.metadata()).map_or(0, |metadata| metadata.blocks().saturating_mul(512))
 }
 
-/// Admits the writes of one copy, or of one disk of a guest. Several threads may use it.
+/// Checks the writes of one copy or guest disk against the free space reserve. Thread-safe.
 #[derive(Debug, Default)]
 pub struct Guard {
     is_guest: bool,
@@ -119,7 +119,7 @@ pub struct Guard {
 }
 
 impl Guard {
-    /// A guard that leaves the reserve. This is the default.
+    /// Creates a guard that keeps the whole reserve free. This is the default.
     pub fn for_copy() -> Self {
         Self::default()
     }
@@ -132,7 +132,7 @@ impl Guard {
         }
     }
 
-    /// Checks that `bytes` may be written. Calls `measure` once a step; storage of unknown space admits everything.
+    /// Checks that `bytes` may be written. Calls `measure` when the credit runs out. Unknown free space allows all writes.
     pub fn admit(&self, bytes: u64, measure: impl FnOnce() -> Option<Space>) -> Result<(), Shortage> {
         if self.spend(bytes) {
             return Ok(());

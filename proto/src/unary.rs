@@ -88,7 +88,7 @@ pub(crate) fn decode_response<M: Payload>(
     }
 }
 
-/// Makes a call.
+/// Makes a unary gRPC call.
 pub(crate) async fn call<T>(
     grpc: &mut client::Grpc<T>,
     path: &'static str,
@@ -131,7 +131,7 @@ impl Handler {
         }))
     }
 
-    /// Answers a call.
+    /// Serves a unary gRPC call.
     pub(crate) fn serve<B>(
         self,
         mut grpc: server::Grpc<Encoded>,

@@ -26,7 +26,7 @@ pub struct Config<Role> {
     pub user_claim: Option<String>,
     /// The claim with the user's groups; absent: `groups`.
     pub groups_claim: Option<String>,
-    /// Scopes beside `openid`; absent: `profile`.
+    /// Scopes to request in addition to `openid`. Default: `profile`.
     pub scopes: Option<Vec<String>>,
     /// Roles by group.
     pub roles: BTreeMap<String, Vec<Role>>,

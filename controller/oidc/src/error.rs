@@ -1,4 +1,4 @@
-//! Why single sign-on fails.
+//! Defines the errors of single sign-on.
 
 use std::error::Error;
 

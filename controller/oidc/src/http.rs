@@ -39,7 +39,7 @@ impl Http {
         let runtime = runtime.map_err(|error| HttpError::Request(error.to_string()))?;
         let request = request.map(Into::into);
         let response = runtime.block_on(self.0.fetch(url, request, ANSWER_BYTES_MAX, TIMEOUT));
-        // Dropping the runtime would wait for a name lookup that has timed out.
+        // Shut down in the background, because dropping the runtime would wait for a timed-out name lookup.
         runtime.shutdown_background();
         Ok(response?.map(Vec::from))
     }
@@ -51,7 +51,7 @@ impl SyncHttpClient for Http {
     fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let url = Url::parse(&request.uri().to_string()).ok().filter(is_private);
         let url = url.ok_or_else(|| HttpError::Request(format!("{} is not an https URL", request.uri())))?;
-        // The caller's thread may be running async code, where tokio refuses to block on another runtime.
+        // Send from a new thread, because tokio cannot block on a runtime if the caller is running async code.
         thread::scope(|threads| {
             let sending = thread::Builder::new().spawn_scoped(threads, || self.send(&url, request));
             let sending = sending.map_err(|error| HttpError::Request(error.to_string()))?;

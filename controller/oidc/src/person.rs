@@ -25,7 +25,6 @@ pub struct Person {
     pub received: String,
 }
 
-/// The claims to read.
 pub(crate) struct ClaimNames {
     pub(crate) user: String,
     pub(crate) groups: String,
@@ -75,7 +74,7 @@ impl ClaimNames {
                 .filter(|(_, grant)| grant.is_object() || **grant == true)
                 .map(|(role, _)| role.clone())
                 .collect(),
-            // Many providers send no claim for a person without groups, so this counts as none.
+            // Treat a missing claim as no groups, because many providers omit the claim for such users.
             _ => Vec::new(),
         };
         let received = match claimed {

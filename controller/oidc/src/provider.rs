@@ -96,7 +96,7 @@ impl Provider {
                     .unwrap_or("preferred_username")
                     .to_owned(),
                 groups: config.groups_claim.as_deref().unwrap_or("groups").to_owned(),
-                // Keycloak's issuers have this form.
+                // Keycloak sends groups as paths, and is recognized by `/realms/` in its issuer URL.
                 groups_are_paths: config.issuer.contains("/realms/"),
             },
             http: Http::new(tls),
@@ -126,7 +126,7 @@ impl Provider {
             .add_scopes(scopes.cloned().map(Scope::new))
             .set_pkce_challenge(challenge)
             .url();
-        // State, nonce and verifier are all base64url.
+        // A dot is a safe separator, because state, nonce and verifier are all base64url.
         Ok((
             url.into(),
             format!("{}.{}.{}", state.secret(), nonce.secret(), verifier.secret()),

@@ -60,7 +60,7 @@ pub fn compile() {
         .includes(INCLUDES.map(|include| root.join(include)))
         .include(folder("DEP_LZ4_INCLUDE"))
         .files(sources)
-        // The linker reads this crate before the `rocksdb` crate, so it does not know yet which objects are needed.
+        // Link the whole archive, because the linker reads it before the `rocksdb` crate that uses its symbols.
         .link_lib_modifier("+whole-archive")
         // Avoid the name `rocksdb`, which could select the system's archive.
         .compile("rocksdb_bundled");

@@ -70,7 +70,7 @@ pub trait LogStore: Send + Sync + 'static {
     fn save_vote(&self, vote: &[u8], done: OnDurable);
     /// Replaces the vote; durable with the next durable write at the latest.
     fn save_vote_lazily(&self, vote: &[u8]) -> Result<(), StorageError> {
-        // A failure also fails the next write.
+        // The result can be ignored, because a failed write also makes the next write fail.
         self.save_vote(vote, Box::new(drop));
         Ok(())
     }

@@ -10,7 +10,6 @@ use crate::StorageError;
 
 /// Version of the record format.
 const VERSION: u8 = 1;
-/// Bytes before the content.
 pub(crate) const HEADER_BYTES: usize = 5;
 
 fn crc(key: &[u8], content: &[u8]) -> [u8; 4] {
@@ -20,7 +19,6 @@ fn crc(key: &[u8], content: &[u8]) -> [u8; 4] {
     hasher.finalize().to_le_bytes()
 }
 
-/// Encodes `content` for `key`.
 pub(crate) fn encode_record(key: &[u8], content: &[u8]) -> Vec<u8> {
     let mut record = Vec::with_capacity(HEADER_BYTES + content.len());
     record.push(VERSION);

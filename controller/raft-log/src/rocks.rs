@@ -32,7 +32,7 @@ const CHUNK_PREFIX: u8 = 4;
 
 /// A snapshot is stored in chunks of this size, because RocksDB copies a value several times in memory.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Memtable size: the log between two snapshots fits.
+/// Memtable size in bytes, large enough for the log entries between two snapshots.
 const WRITE_BUFFER_BYTES: usize = 16 << 20;
 /// Longest content of a record, bytes. RocksDB stores lengths in 32 bits, and silently leaves a longer value out of its batch.
 const CONTENT_BYTES_MAX: usize = u32::MAX as usize - record::HEADER_BYTES;
@@ -160,7 +160,7 @@ impl RocksStore {
     fn entries(&self, range: Range<u64>) -> impl Iterator<Item = Result<Entry, StorageError>> {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound(log_key(range.end));
-        // The crate's `Iterator` would copy each entry once more, and read one ahead.
+        // Use the raw iterator, because `rocksdb`'s `Iterator` copies each entry and reads one entry ahead.
         let mut scan = self.db.raw_iterator_opt(options);
         scan.seek(log_key(range.start));
         let mut started = false;
@@ -366,14 +366,14 @@ fn options() -> Options {
     options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     options.set_paranoid_checks(true);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
-    // RocksDB's information logs.
+    // Limit the number and size of RocksDB's diagnostic log files.
     options.set_keep_log_file_num(2);
     options.set_max_log_file_size(1 << 20);
     options
 }
 
 fn open_error(folder: &Path, text: String) -> StorageError {
-    // RocksDB has no error code for this; these are its messages for a lock that this or another process holds.
+    // Detect a locked database by the message text, because RocksDB has no error code for lock conflicts.
     if text.contains("lock hold by current process") || text.contains("While lock file") {
         return StorageError::InUse(PathBuf::from(folder));
     }

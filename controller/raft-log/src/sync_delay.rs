@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 /// A file in the store's folder that holds an extra delay for each sync, in milliseconds.
 const FILE: &str = "sync-delay-ms";
-/// A change of the file also affects a sync that is waiting.
+/// How often a delayed sync rereads the delay file, so that a new delay takes effect while the sync waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) fn wait(folder: &Path) {

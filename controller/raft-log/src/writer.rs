@@ -69,12 +69,12 @@ impl Writer {
         }
     }
 
-    /// The first error, which is permanent.
+    /// Returns the first write or sync error, if any. The error is never cleared.
     pub(crate) fn failure(&self) -> Result<(), StorageError> {
         self.failed.get().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Records `error` as permanent, unless there is one already.
+    /// Records `error` as the permanent failure, unless an earlier error is recorded.
     pub(crate) fn fail(&self, error: StorageError) {
         let _ = self.failed.set(error);
     }
@@ -114,7 +114,7 @@ impl Worker {
         if let Some(error) = self.failed.get() {
             return Err(error.clone());
         }
-        // Read before the sync: the sync covers at least this much.
+        // Read the sequence number first, so that the sync is guaranteed to cover all writes up to that number.
         let sequence = self.db.latest_sequence_number();
         let synced = self
             .db

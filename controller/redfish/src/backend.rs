@@ -21,7 +21,7 @@ pub type Operations = dyn Controller<
         ExportVolumeStream = Responses<ExportVolumeResponse>,
     >;
 
-/// A controller.
+/// The controller operations that the Redfish service depends on.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
     /// The controller's handlers. They take the caller from the extensions of a request.
@@ -36,7 +36,7 @@ pub trait Backend: Send + Sync {
     /// Checks a password, subject to the log-in rate limit, and creates a session for [`Backend::authenticate`].
     async fn log_in(&self, name: &str, password: &str, from: IpAddr) -> Result<CreatedToken, ApiError>;
 
-    /// Reads a body within the limits of `sender`.
+    /// Reads a request body of at most `bytes_max` bytes, subject to the per-caller limits of `sender`.
     async fn read_body(&self, sender: String, body: Body, bytes_max: usize) -> Result<Bytes, Status>;
 }
 

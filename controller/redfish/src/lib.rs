@@ -42,7 +42,7 @@ const URI_BYTES_MAX: usize = 4096;
 const BODY_BYTES_MAX: usize = 16 << 10;
 const ODATA_VERSION: &str = "odata-version";
 
-/// The service of one controller.
+/// The Redfish service of one controller.
 pub struct Redfish {
     backend: Box<dyn Backend>,
     logins: Logins,
@@ -138,7 +138,7 @@ fn check_head<'a>(head: &Parts, route: Option<Route<'a>>) -> Result<Route<'a>, F
         );
         return Err(Fault::new(status, "HeaderInvalid", &["OData-Version"], text));
     }
-    // The standard asks for this status, and that other parameters are ignored.
+    // Redfish requires rejecting unsupported `$` query parameters and ignoring all other unknown parameters.
     if query
         .split('&')
         .any(|parameter| parameter.starts_with('$') || parameter.starts_with("%24"))

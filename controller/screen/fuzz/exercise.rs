@@ -8,7 +8,7 @@ const PIECE_BYTES: usize = 23;
 /// Maximum updates per input. Without DesktopSize the screen is large, and each update takes milliseconds.
 const UPDATES_MAX: usize = 3;
 
-/// Serves a viewer that sends `bytes`. Its session must come to the same result if they arrive in pieces.
+/// Feeds `bytes` to a viewer session, and checks that splitting the input into chunks gives the same result.
 pub fn exercise(bytes: &[u8]) -> Result<(), ViewerError> {
     let mut painter = Painter::new(Picture::default());
     let small = ReadScreenResponse {

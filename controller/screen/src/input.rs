@@ -28,7 +28,7 @@ pub struct InputQueue {
 }
 
 impl InputQueue {
-    /// An empty queue of the viewer with this id.
+    /// Creates an empty queue for the viewer with the id `viewer`.
     pub fn new(viewer: u64) -> Self {
         Self {
             viewer,
@@ -59,7 +59,7 @@ impl InputQueue {
         self.ends_with_move = false;
     }
 
-    /// Presses, repeats or releases a key. Releasing one that is not held does nothing.
+    /// Queues a key press, repeat or release. Ignores the release of a key that is not held.
     pub(crate) fn key(&mut self, code: u8, down: bool) {
         if down {
             self.keys.insert(code);
@@ -91,7 +91,7 @@ impl InputQueue {
         }
     }
 
-    /// Removes the first `count` events of the last offer.
+    /// Removes the first `count` events, which the VMM has accepted from the last request.
     pub fn accept(&mut self, count: usize) {
         let count = count.min(self.events.len());
         self.events.drain(..count);
@@ -99,7 +99,7 @@ impl InputQueue {
         self.ends_with_move &= !self.events.is_empty();
     }
 
-    /// Replaces all events by one that releases every key and button, unless nothing is queued or held.
+    /// Replaces the queued events with a release of all keys and buttons. Does nothing if nothing is queued or held.
     pub fn cancel(&mut self) {
         if self.is_empty() && !self.holds_any() {
             return;

@@ -120,9 +120,9 @@ impl Layout {
         })
     }
 
-    /// The keys that type `character`: its own, or a dead key and another one.
+    /// The keys that type `character`: either a single key, or a dead key followed by a base key.
     pub(crate) fn positions(self, character: char) -> Option<Vec<Position>> {
-        // A combining character follows its letter, but a dead key precedes it.
+        // Reject combining characters: they follow their letter, whereas a dead key must be typed before the letter.
         if COMPOSED.iter().any(|(dead, ..)| *dead == character) {
             return None;
         }

@@ -59,7 +59,7 @@ pub struct Painter {
     picture: Picture,
     wanted: Wanted,
     viewer_size: Size,
-    /// For each tile of the viewer's screen, whether the viewer lacks it.
+    /// For each tile, whether the viewer's copy is outdated.
     stale: Vec<bool>,
     has_confirmed_keys: bool,
     zrle: Zrle,
@@ -131,7 +131,7 @@ impl Painter {
         self.is_asked() && (has_pixels || self.must_resize() || self.must_confirm_keys())
     }
 
-    /// An empty picture is shown as a black one of the previous size.
+    /// Whether the viewer needs a resize. An empty picture causes none and is drawn black at the previous size.
     fn must_resize(&self) -> bool {
         let size = self.picture.size();
         self.wanted.encodings.desktop_size && !size.is_empty() && size != self.viewer_size
@@ -156,7 +156,7 @@ impl Painter {
             rectangles.push((Area::default(), EXTENDED_KEYS));
         }
         if self.must_resize() {
-            // A new size must end its update (7.8.2), so the pixels follow with the next one.
+            // A resize must be last in its update (RFC 6143, 7.8.2), so send the pixels in the next update.
             let size = self.picture.size();
             (self.viewer_size, self.stale) = (size, vec![true; size.tiles()]);
             rectangles.push((Area::new(0, 0, size.width, size.height), DESKTOP_SIZE));
@@ -171,7 +171,7 @@ impl Painter {
         Some(self.encode(&rectangles))
     }
 
-    /// The marked tiles. Neighbours in a row are joined.
+    /// Returns the outdated tiles and clears their marks. Adjacent tiles in a row are merged into one area.
     fn take_stale(&mut self) -> Vec<Area> {
         let mut areas: Vec<Area> = Vec::new();
         for number in (0..self.stale.len()).filter(|number| self.stale[*number]) {

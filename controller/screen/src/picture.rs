@@ -37,7 +37,7 @@ impl Size {
         self.columns() * self.height.div_ceil(TILE)
     }
 
-    /// The tile with this number, which is below [`Size::tiles`].
+    /// The area of the tile with the index `number`, which must be less than [`Size::tiles`].
     pub(crate) fn tile(self, number: usize) -> Area {
         let (x, y) = (number % self.columns() * TILE, number / self.columns() * TILE);
         Area::new(x, y, TILE.min(self.width - x), TILE.min(self.height - y))
@@ -74,7 +74,7 @@ impl Area {
         self.bottom - self.top
     }
 
-    /// The smallest area that contains both.
+    /// The smallest area that contains `self` and `other`.
     pub(crate) fn union(self, other: Self) -> Self {
         Self {
             left: self.left.min(other.left),
@@ -85,7 +85,7 @@ impl Area {
     }
 }
 
-/// A response that no correct VMM sends.
+/// The error for an invalid `ReadScreen` response from a VMM.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidPicture {
     /// The screen is too large.
@@ -115,7 +115,7 @@ impl Picture {
         self.size
     }
 
-    /// The request for the changes since the last response, without VM, epoch and wait.
+    /// Builds the request for changes since the last response. The caller must set the VM, epoch and wait time.
     pub fn request(&self) -> ReadScreenRequest {
         ReadScreenRequest {
             seen_frame: self.frame,

@@ -30,9 +30,9 @@ const KEY: u8 = 4;
 const POINTER: u8 = 5;
 const CUT_TEXT: u8 = 6;
 const QEMU: u8 = 255;
-/// The position of the right and the bottom edge in a `PointerEvent`.
+/// Maximum coordinate in a `PointerEvent`, at the right or bottom edge of the screen.
 const POSITION_MAX: usize = 32767;
-/// Three buttons and the wheel.
+/// Bit mask of the three mouse buttons and the two wheel directions.
 const BUTTONS: u8 = 0x1f;
 
 #[derive(Clone, Copy)]
@@ -56,7 +56,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// A session whose viewer gets a screen of `size` with the title `name`. `layout` is the guest's.
+    /// Creates a session for a screen of `size` titled `name`. `layout` is the guest's keyboard layout.
     pub fn new(name: &str, size: Size, layout: Layout) -> Self {
         let server_init = [
             &(size.width as u16).to_be_bytes()[..],

@@ -1,4 +1,4 @@
-//! Why a viewer is disconnected, and the limits that the messages name.
+//! Defines the errors that disconnect a viewer, and the size limits quoted in those errors.
 
 /// Maximum clipboard size, in bytes. Viewers send their clipboard unasked; the server discards it.
 pub(crate) const CUT_TEXT_BYTES_MAX: u32 = 16 << 20;

@@ -16,7 +16,7 @@ use super::driver::{Bmc, BmcError, Bmcs, Power};
 use crate::consensus::Consensus;
 
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// The interval for a BMC that has failed its check.
+/// Interval between checks of a BMC whose last check failed.
 const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(300);
 /// Delay before a failed check is retried. By then a host that was just switched off has been declared down.
 const CONFIRM_DELAY: Duration = Duration::from_secs(10);

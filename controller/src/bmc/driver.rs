@@ -8,7 +8,7 @@ use drover_proto::{ApiError, Code};
 pub enum Power {
     /// The machine is off.
     Off,
-    /// Any other state, as the BMC calls it.
+    /// Any other power state, with the name that the BMC reported.
     Other(String),
 }
 
@@ -35,7 +35,7 @@ pub enum BmcError {
         "the BMC reports that its machine is off, but the host is up: it is the BMC of another machine, or has lost track of its own"
     )]
     MisreportsOff,
-    /// Anything else. A command may have taken effect.
+    /// Any other failure. The command may still have taken effect.
     #[error("{0}")]
     Other(String),
 }

@@ -114,7 +114,7 @@ async fn execute_off(
         Err(fault) if !matches!(fault.code, Code::BmcFailed | Code::Cancelled) => return Err(fault),
         result => result,
     };
-    // Below this level the state does not record that the host must be switched on again.
+    // Older feature levels do not record in the state that the host must be switched on again.
     let switches_on = result
         .as_ref()
         .is_ok_and(|before| was_ordered || *before != Power::Off)
@@ -150,10 +150,10 @@ async fn switch_off(
         cut.map(|cut| cut == PowerCut::Prompt || Instant::now() >= delayed_until)
     };
     let bmc = open(bmcs, order)?;
-    // The host may be about to return, or other hosts about to be lost.
+    // Wait two heartbeats first, because the host may reconnect or more hosts may fail.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
-    // Silent hosts are declared down or unreachable within half of this time, and `is_due` then decides.
+    // Allow twice the host timeout. After one timeout, silent hosts are marked down or unreachable and `is_due` decides.
     let limit = Duration::from_millis(consensus.read(State::host_timeout_ms) * 2);
     let count = || is_due().map(|_| consensus.read(|state| Heard::count(state, hears)));
     hearing::wait_for_half(limit, count).await?;

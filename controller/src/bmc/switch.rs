@@ -28,7 +28,6 @@ async fn pause_after(error: BmcError, until: Instant) -> Result<(), BmcError> {
     Ok(())
 }
 
-/// The first reading of the power state.
 pub(super) async fn first_reading(bmc: &dyn Bmc) -> Result<Power, BmcError> {
     let until = Instant::now() + CONTACT_TIMEOUT;
     loop {

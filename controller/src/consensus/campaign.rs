@@ -59,7 +59,7 @@ impl Campaign<'_> {
                 () = self.write_votes(votes, limit, &promise) => {}
                 () = self.renew_promises(calls, &promise) => {}
             }
-            // openraft requests votes after its write. Let those requests finish before the next attempt.
+            // openraft requests votes after saving its own vote. Let those requests finish before the next attempt.
             self.shared.disk.idle().await;
             sleep(self.leader_timeout).await;
         };
@@ -97,7 +97,7 @@ impl Campaign<'_> {
         let _ = timeout(limit, written).await;
     }
 
-    /// Keeps a quorum from supporting a rival during the writes. Never returns.
+    /// Renews the pre-vote promises, so that no rival gains a quorum while votes are being saved. Never returns.
     async fn renew_promises(&self, calls: &mut PeerCalls, promise: &impl Fn() -> bool) {
         let (interval, id) = (self.leader_timeout / RENEWALS, self.vote.leader_id);
         loop {

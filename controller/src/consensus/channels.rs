@@ -41,7 +41,6 @@ impl Channels {
         self
     }
 
-    /// The connection to `peer`.
     pub(crate) fn to(&mut self, peer: u64, node: &Address) -> Result<Link, String> {
         Ok(self.links(peer, node)?.link())
     }

@@ -23,7 +23,7 @@ const HEAD_BYTES: u64 = 64 << 10;
 
 /// The newest digest of each member.
 pub(crate) struct Digests {
-    /// Identifies the program; 0 if it cannot be read.
+    /// Fingerprint of this member's executable; 0 if the executable cannot be read.
     program: u64,
     known: Mutex<Known>,
     fatal_error: FatalError,
@@ -78,8 +78,8 @@ impl Digests {
         }
     }
 
-    /// The majority's digest at this member's newest entry, for the other members. Stops this member if its own
-    /// differs.
+    /// Returns the majority's state digest at the log index of this member's latest digest. Stops
+    /// this member if its digest differs from the majority's.
     pub(crate) fn agreed(&self) -> Option<StateDigest> {
         let agreed = {
             let known = self.known();
@@ -110,8 +110,8 @@ fn are_comparable(one: &StateDigest, other: &StateDigest) -> bool {
     one.index == other.index && one.program == other.program && one.program != 0
 }
 
-/// Identifies this process's program by its length and its beginning, where the linker's build id is; 0 if it cannot be
-/// read. To read all of it would delay the start on a slow machine.
+/// Fingerprints the executable by its size and first bytes, which include the build id. Returns 0
+/// if the file is unreadable. Hashing the whole file would delay startup on a slow machine.
 pub(crate) fn own_program() -> u64 {
     let mut hasher = blake3::Hasher::new();
     let read = File::open("/proc/self/exe").and_then(|program| {

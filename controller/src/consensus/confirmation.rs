@@ -43,7 +43,7 @@ impl Rounds {
             .await;
     }
 
-    /// Stops or resumes the calls and openraft's heartbeats.
+    /// Pauses or resumes leadership confirmation calls and openraft's heartbeats.
     pub(crate) fn pause(&self, raft: &Raft, is_paused: bool) {
         let mut paused = self.paused();
         *paused = is_paused;
@@ -192,12 +192,12 @@ impl Confirmer {
         let wanted = quiet.step(self.common_index(latest), Instant::now());
         rounds.set_heartbeats(raft, wanted == Heartbeats::Regular);
         if wanted == Heartbeats::One && !rounds.is_paused() {
-            // This only queues a command, and fails only if openraft has stopped.
+            // Ignore the result: triggering a heartbeat fails only if openraft has stopped.
             let _ = raft.trigger().heartbeat().await;
         }
     }
 
-    /// The last index of the log, if every member has it and has recently confirmed the leadership.
+    /// The last log index, if every member has replicated that index and recently confirmed the leadership.
     fn common_index(&self, latest: &BTreeMap<u64, Confirmation>) -> Option<u64> {
         let metrics = self.context.raft.metrics();
         let now = metrics.borrow();

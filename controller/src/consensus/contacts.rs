@@ -1,4 +1,4 @@
-//! What the leader knows about its peers from their responses.
+//! Tracks the status that each peer last reported to the leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -53,7 +53,7 @@ impl PeerContacts {
         self.hears(peer, window) && !self.of(peer).disk_hangs
     }
 
-    /// The peer's clock in its last response: see `freshness`.
+    /// The timestamp in the last response of `peer`, which the leader echoes back; see `freshness`.
     pub(crate) fn stamp(&self, peer: u64) -> u64 {
         self.of(peer).stamp
     }

@@ -23,7 +23,7 @@ pub(crate) fn waits_for_syncs() -> bool {
     drover_failpoints::seeded_bug("slow-syncs-depose-leader")
 }
 
-/// The writes to this member's store.
+/// Tracks the progress and latency of writes to this member's store.
 #[derive(Default)]
 pub(crate) struct Disk {
     writes: Mutex<Writes>,

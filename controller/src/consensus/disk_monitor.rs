@@ -34,8 +34,8 @@ pub(crate) async fn probe(shared: Arc<Shared>, store: Weak<dyn LogStore>, fatal_
     }
 }
 
-/// Stops this member if a write hangs and the peers have committed an entry without it. Until then they may need it to
-/// confirm the leader, which keeps the leases of guests alive.
+/// Stops this member if a disk write hangs and the peers have committed an entry without this member. Until then, the
+/// peers may need this member to confirm the leader and so keep the guests' leases valid.
 pub(crate) async fn end_if_hung(shared: Arc<Shared>, raft: Raft, fatal_error: FatalError) {
     let mut hung = Duration::ZERO;
     // openraft's metrics still show the log as it was before the hung write.

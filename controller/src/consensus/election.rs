@@ -38,7 +38,7 @@ const PRE_VOTE_BACKOFF: Duration = Duration::from_millis(50);
 /// ends the wait.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a member knows about leaders and candidates.
+/// A member's election state: the leader timeout and the pre-vote promise.
 pub(crate) struct Election {
     /// After this time without a message the leader is considered lost.
     leader_timeout: Duration,
@@ -197,7 +197,7 @@ pub(crate) async fn run(
         let is_voter = voters.iter().any(|peer| peer.id == me);
         let (alone, time_to_election) = (is_voter && voters.len() == 1, election.time_to_stand(now));
         let pause = match leads {
-            // A leader needs no timeout.
+            // A leader starts no election, so only recheck its role periodically.
             true => election.leader_timeout / 2,
             _ if alone || time_to_election.is_zero() => Duration::ZERO,
             // Add jitter, so that members do not start at the same time.
@@ -212,7 +212,7 @@ pub(crate) async fn run(
             continue;
         }
         if shared.disk.pending_for().is_some() {
-            // A member whose disk hangs must not collect promises.
+            // Skip the pre-vote, because a member with a hung disk must not reserve the peers' votes.
             sleep(PRE_VOTE_BACKOFF).await;
             continue;
         }
@@ -220,7 +220,7 @@ pub(crate) async fn run(
             return;
         };
         if !is_voter {
-            // A learner, or a removed member. The pre-vote with an empty log only asks whether it was removed.
+            // This member is not a voter. Send a pre-vote with an empty log only to learn whether it was removed.
             let answer = peer_calls
                 .pre_vote(me, term, None, voters.iter(), |_| false, PRE_VOTE_TIMEOUT)
                 .await;
@@ -281,7 +281,7 @@ fn removed_from_cluster() -> ApiError {
 }
 
 fn random_below(most: Duration) -> Duration {
-    // The random seed of a hasher is random enough for this.
+    // A hasher's random seed is sufficient for election jitter.
     let random = RandomState::new().build_hasher().finish();
     let most_us = u64::try_from(most.as_micros()).unwrap_or(u64::MAX).max(1);
     Duration::from_micros(random % most_us)

@@ -40,12 +40,12 @@ impl Formation {
         random.max(1)
     }
 
-    /// Sets the id. Returns false, and changes nothing, if it is already known.
+    /// Sets the Raft group id. Returns false and changes nothing if an id is already set.
     pub(crate) fn settle(&self, id: u64) -> bool {
         self.0.set(id).is_ok()
     }
 
-    /// The id; 0 while it is unknown.
+    /// The Raft group id, or 0 if not known yet.
     pub(crate) fn id(&self) -> u64 {
         self.0.get().copied().unwrap_or(0)
     }

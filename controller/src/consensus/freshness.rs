@@ -26,7 +26,7 @@ pub(crate) fn ignores_hung_disk() -> bool {
 /// The last time at which the state was current.
 pub(crate) struct Freshness {
     started: Instant,
-    /// The stamp of `started`. It is random, so that the stamps of an earlier process are invalid.
+    /// The timestamp value at `started`. Random, so that timestamps from an earlier process are rejected.
     first_stamp: u64,
     known: Mutex<Known>,
 }
@@ -44,7 +44,7 @@ struct Known {
 #[derive(Default)]
 struct Progress {
     reached: Option<Instant>,
-    /// The oldest index that may not be applied yet, and its time.
+    /// The oldest log index still awaited, and the timestamp that takes effect once that index is applied.
     awaited: Option<(u64, Instant)>,
 }
 
@@ -113,7 +113,7 @@ impl Freshness {
         self.lock().leader_index
     }
 
-    /// The arrival of the leader's last message that this member has caught up with.
+    /// Arrival time of the latest leader message whose log index this member has applied.
     pub(crate) fn heard_at(&self, applied: u64) -> Option<Instant> {
         self.lock().heard.after(applied)
     }

@@ -12,7 +12,6 @@ use super::types::Vote;
 #[derive(Default)]
 pub(crate) struct HighestVote(watch::Sender<Known>);
 
-/// A value of [`HighestVote`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Known {
     pub(crate) vote: Vote,

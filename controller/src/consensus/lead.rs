@@ -44,7 +44,7 @@ impl Bootstrap {
         self.members.iter().map(|peer| peer.id).min() == Some(self.me.id)
     }
 
-    /// The founder proposes the initial membership, if its store is empty. The others wait for it.
+    /// Proposes the initial membership if this member is the founder and its store is empty.
     pub(crate) async fn begin(&self, raft: &Raft) -> Result<(), ApiError> {
         let stopped = |error: &dyn std::fmt::Display| {
             ApiError::new(Code::Internal, format!("cannot form the cluster: {error}"))
@@ -81,7 +81,7 @@ pub(crate) fn leading_term(metrics: &Metrics) -> Option<u64> {
     (metrics.state == ServerState::Leader && metrics.running_state.is_ok()).then_some(metrics.current_term)
 }
 
-/// Publishes the term in which this member leads, once it is established.
+/// Publishes this member's term once its leadership is established.
 pub(crate) struct Leadership {
     pub(crate) bootstrap: Bootstrap,
     pub(crate) context: LeadContext,

@@ -17,7 +17,7 @@ use prost::Message;
 
 use super::peer::Peer;
 
-/// The newest report of each peer: its feature level, and when its certificate expires, Unix seconds.
+/// Each peer's last reported feature level and certificate expiry (Unix seconds).
 #[derive(Debug, Default)]
 pub(crate) struct Levels {
     reported: Mutex<BTreeMap<u64, (u32, u64)>>,
@@ -63,7 +63,7 @@ impl Levels {
         levels.min().unwrap_or_default()
     }
 
-    /// Whether all members support an entry of this level, although the cluster does not use the level yet.
+    /// Checks that all members support the feature level `needed`, which the cluster has not activated yet.
     pub(crate) fn check_supported(&self, needed: u32, members: &[Peer], me: u64) -> Result<(), ApiError> {
         let lagging = members
             .iter()
@@ -86,12 +86,12 @@ fn own_level() -> u32 {
     FEATURE_LEVEL.min(limit.unwrap_or(u32::MAX))
 }
 
-/// Whether an administrator keeps the level from rising.
+/// Whether an administrator has pinned the cluster's feature level.
 pub(crate) fn is_held(state: &State) -> bool {
     state.user(feature_hold::USER).is_some()
 }
 
-/// Refuses an entry above a held level, because it would stop a controller that is rolled back.
+/// Rejects an entry above a pinned feature level, because a downgraded controller would stop at that entry.
 pub(crate) fn check_not_held(state: &State, needed: u32) -> Result<(), ApiError> {
     if needed <= state.feature_level() || !is_held(state) {
         return Ok(());
@@ -153,7 +153,7 @@ mod tests {
         };
         let bytes = known.encode_to_vec();
         assert_eq!(read_whole(&bytes).unwrap(), Ok(known.clone()));
-        // Field 2000, a varint.
+        // Append an unknown protobuf field (number 2000, varint) to simulate a newer version.
         let newer = [bytes, vec![0x80, 0x7d, 1]].concat();
         assert_eq!(read_whole(&newer).unwrap(), Err(FEATURE_LEVEL + 1));
         let marked = Command {

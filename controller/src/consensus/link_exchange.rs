@@ -22,7 +22,7 @@ use super::Consensus;
 use super::channels::Channels;
 use super::peer::Peer;
 
-/// Interval of the exchanges, and the time limit of each.
+/// Interval between link report exchanges, and the timeout of each exchange.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 struct Exchange {
@@ -89,7 +89,7 @@ impl Exchange {
         }
     }
 
-    /// Gives the known addresses to this process's connections. Returns this controller's report.
+    /// Passes the known second addresses to the connection layer, and returns this controller's link report.
     fn publish(&mut self, peers: &[Peer]) -> LinkReport {
         let (inner, me) = (&self.consensus.inner, self.consensus.me());
         inner.contacts.links.prefer(peers);

@@ -16,7 +16,6 @@ const ADDR_BYTES_MAX: usize = 64;
 /// How long the link states in a report remain valid.
 const VIEW_VALID_FOR: Duration = Duration::from_secs(5);
 
-/// The reports of all controllers.
 #[derive(Default)]
 pub(crate) struct LinkReports {
     /// Arrival time and report, keyed by the controller's primary address.

@@ -25,7 +25,7 @@ const REPLICATION_BYTES_MAX: usize = 512 << 10;
 
 type Stored<T> = Result<T, StorageError<u64>>;
 type IoError = StorageIOError<u64>;
-/// The last entry of the durable snapshot, or why a received one could not be installed.
+/// The last log id in the durable snapshot, or the error from installing a received snapshot.
 pub(crate) type SavedSnapshot = Stored<Option<LogId>>;
 
 /// The log for openraft and its readers.
@@ -63,7 +63,7 @@ impl Log {
         }
     }
 
-    /// Before openraft starts: loads the formation, and makes sure that the log continues the snapshot.
+    /// Loads the Raft group id and aligns the log with the snapshot. Must run before openraft starts.
     pub(crate) async fn recover(&mut self) -> Stored<()> {
         let (vote, log) = (
             self.stored_vote()?.unwrap_or_default(),
@@ -78,7 +78,7 @@ impl Log {
             let message = "entries were deleted before the snapshot that replaces them was saved. The other controllers have them: empty data_dir, start this controller again, and use `ctl controller replace`";
             return Err(IoError::read_logs(AnyError::error(message)).into());
         }
-        // A crash came between a snapshot and its purge. openraft misses this if the last entry has a higher term.
+        // Finish a purge that a crash interrupted after a snapshot. openraft skips the purge if the last entry has a higher term.
         match snapshot {
             Some(snapshot) if log.last_log_id.index() < Some(snapshot.index) => self.purge(snapshot).await,
             _ => Ok(()),
@@ -230,7 +230,7 @@ impl RaftLogStorage<TypeConfig> for Log {
             bytes: wire::entry_to_proto(&entry).encode_to_vec(),
         };
         let entries: Vec<_> = entries.into_iter().map(encode).collect();
-        // openraft waits for the callback before it does anything else.
+        // Awaiting the sync here adds no delay, because openraft blocks until the callback anyway.
         let flushed = self.disk.durable(|done| self.store.append(&entries, done)).await;
         callback.log_io_completed(flushed.map_err(io::Error::other));
         Ok(())
@@ -245,7 +245,7 @@ impl RaftLogStorage<TypeConfig> for Log {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Stored<()> {
-        // openraft purges as soon as it has passed a received snapshot to the state machine's task.
+        // Wait until the snapshot is durable, because openraft requests the purge before a received snapshot is saved.
         if !drover_failpoints::seeded_bug("purge-before-snapshot") {
             self.covered(log_id.index).await?;
         }

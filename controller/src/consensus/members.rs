@@ -35,7 +35,7 @@ use super::types::{Address, Membership, Metrics, Raft};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// A learner that is at most this many entries behind has caught up.
 const LAG_MAX: u64 = 100;
-/// A membership change that is not committed in time has an unknown outcome.
+/// Timeout for committing a membership change. After a timeout, the outcome is unknown.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Changes the membership. Cheap to clone.
@@ -60,7 +60,6 @@ enum Step {
     Joined(u64),
 }
 
-/// The next step, if there is one.
 fn next_step(
     membership: &Membership,
     awaited: &[AwaitedController],
@@ -201,7 +200,7 @@ impl Members {
             forgotten.await.map(drop)
         };
         let answers = |id: u64| id == metrics.id || self.contacts.within(id, self.window);
-        // If two members have the name, because one replaces the other, take the unreachable one.
+        // During a replacement two members share the name; prefer removing the unreachable member.
         let named = peers_of(membership).filter(|peer| peer.name == name);
         let Some(member) = named.min_by_key(|peer| answers(peer.id)) else {
             let awaited = self.shared.read(|state| {
@@ -220,7 +219,7 @@ impl Members {
         };
         self.shared
             .read(|state| known_answer(state, &command).map(drop))?;
-        // The removed member need not support this feature level.
+        // Check the feature level only on the remaining members, not on the member being removed.
         let others: Vec<Peer> = peers_of(membership).filter(|peer| peer.id != member.id).collect();
         if self.shared.read(State::feature_level) < EXCHANGES {
             self.contacts

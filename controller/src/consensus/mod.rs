@@ -259,7 +259,7 @@ impl Consensus {
         self.inner.members_now.remove(name, by).await
     }
 
-    /// Revokes the certificates of removed members now; the leader also does that by itself.
+    /// Revokes the certificates of removed members immediately, without waiting for the leader's background task.
     pub(crate) async fn revoke_former_members(&self) -> Result<(), ApiError> {
         self.inner.members_now.revoke_former().await
     }
@@ -289,7 +289,7 @@ impl Consensus {
         self.inner.credentials.clone()
     }
 
-    /// Whether the member of this name has answered recently.
+    /// Whether the member `name` has responded recently.
     pub fn answers(&self, name: &str) -> bool {
         let metrics = self.inner.raft.metrics().borrow().clone();
         let peers = self.peers();
@@ -305,7 +305,7 @@ impl Consensus {
     /// Waits for this member's first log entry; false if the member stops before.
     pub async fn has_entries(&self) -> bool {
         let mut metrics = self.inner.raft.metrics();
-        // When Raft stops, it also reports the entries that it could not write.
+        // Also check `running_state`, because a stopped Raft reports entries that it failed to write.
         let has_entries =
             metrics.wait_for(|metrics| metrics.running_state.is_ok() && metrics.last_log_index.is_some());
         has_entries.await.is_ok()
@@ -394,7 +394,7 @@ impl Consensus {
         self.inner.shared.index()
     }
 
-    /// The next change of one of these topics. Call it before reading the state, so that no change is missed.
+    /// Subscribes to the next change of any of `topics`. Subscribe before reading the state, so that no change is missed.
     pub(crate) fn next_change(&self, topics: impl IntoIterator<Item = Topic>) -> Wakeup {
         self.inner.shared.wakeups.subscribe(topics)
     }

@@ -52,7 +52,7 @@ pub(crate) struct Network {
     contacts: Arc<PeerContacts>,
     shared: Arc<Shared>,
     answer_timeout: Duration,
-    // A client is created for every vote and confirmation, so they share connections.
+    // Connections shared by all clients, because each vote and confirmation creates a new client.
     channels: Channels,
     formation: Formation,
 }
@@ -119,7 +119,7 @@ struct OpenAppend {
 }
 
 impl OpenAppend {
-    /// Whether `rpc` begins with the same entries.
+    /// Whether `rpc` is a retry that starts with the entries of this in-flight append.
     fn is_retried_by(&self, rpc: &AppendEntriesRequest<TypeConfig>) -> bool {
         (self.vote, self.prev) == (rpc.vote, rpc.prev_log_id)
             && rpc.entries.iter().any(|entry| entry.log_id == self.last)
@@ -133,7 +133,7 @@ async fn send(
     mut request: Request<v1::AppendEntriesRequest>,
     limit: Duration,
 ) -> Result<Response<v1::AppendEntriesResponse>, Status> {
-    // The request's own timeout does not include connecting.
+    // Also apply an outer timeout, because the gRPC timeout does not cover connecting.
     request.set_timeout(limit);
     let answer = timeout(limit, client.append_entries(request)).await;
     answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the link or the disk is too slow")))
@@ -167,7 +167,7 @@ impl PeerClient {
         self.shared.digests.note_peer(self.id, answer.digest);
     }
 
-    /// Sends a message without entries. Only such a fast call is good for comparing clocks.
+    /// Sends an append without entries. Only these calls are fast enough for comparing clocks.
     async fn heartbeat(
         &self,
         message: v1::AppendEntriesRequest,
@@ -179,8 +179,8 @@ impl PeerClient {
         Ok(answer)
     }
 
-    /// Returns `None` unless the peer confirms the leadership under `vote`, else whether it could replace a leader whose
-    /// write has been pending for `stall`.
+    /// Asks the peer to confirm the leadership under `vote`; `None` if the peer does not. Otherwise returns whether the
+    /// peer could replace a leader whose disk write has been pending for `stall`.
     pub(crate) async fn check_lead(&self, vote: Vote, stall: Option<Duration>) -> Option<bool> {
         let stalled_ms = stall.map_or(0, |stall| stall.as_millis().try_into().unwrap_or(u64::MAX));
         let message = v1::AppendEntriesRequest {
@@ -203,7 +203,7 @@ impl PeerClient {
         }
     }
 
-    /// Sends `rpc`, or waits for the open append that it repeats. Also returns the last entry that was sent.
+    /// Sends `rpc`, or awaits the in-flight append if `rpc` is a retry. Also returns the id of the last entry sent.
     async fn append(
         &mut self,
         rpc: &AppendEntriesRequest<TypeConfig>,
@@ -284,7 +284,7 @@ impl RaftNetwork<TypeConfig> for PeerClient {
         let (answer, sent) = self.append(&rpc, &option).await?;
         self.note_reports(&answer);
         match wire::append_response_from_proto(&answer) {
-            // The log has grown since the entries were sent.
+            // Report partial success, because `rpc` has newer entries than the append that was actually sent.
             Ok(AppendEntriesResponse::Success) if sent != rpc.entries.last().map(|entry| entry.log_id) => {
                 Ok(AppendEntriesResponse::PartialSuccess(sent))
             }

@@ -43,7 +43,7 @@ const ASKED_MAX: usize = 16;
 /// Retry interval of join requests, which fail until an administrator has added the controller.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What a member with an empty data folder knows about the others.
+/// The bootstrap state of a member that started with an empty data folder.
 #[derive(Debug)]
 pub(crate) struct Newcomer {
     takes_part: AtomicBool,
@@ -51,7 +51,7 @@ pub(crate) struct Newcomer {
     admitted: watch::Sender<Option<u64>>,
     /// Whether this member has received a call from a peer.
     called: AtomicBool,
-    /// Id and proposed group id of each peer that was empty while this member was. Each restart of a peer adds a pair.
+    /// Member id and proposed group id of each peer seen with an empty data folder. Each peer restart adds a pair.
     empty: Mutex<BTreeSet<(u64, u64)>>,
     /// The group id that this member uses if it forms the cluster.
     pub(crate) proposal: u64,
@@ -220,7 +220,7 @@ async fn request_join(bootstrap: &Bootstrap, peer_calls: &mut PeerCalls, install
                     let leader = answer
                         .leader
                         .map(|RaftNode { id, name, addr }| Peer { id, name, addr });
-                    // The leader may not be in the configuration.
+                    // Also ask the reported leader, which may be missing from the configured members.
                     let unknown = leader.filter(|leader| {
                         let is_it = |peer: &Peer| (&peer.name, &peer.addr) == (&leader.name, &leader.addr);
                         !asked.iter().any(is_it)

@@ -186,7 +186,7 @@ impl PeerCalls {
             request.set_timeout(CONNECT_TIMEOUT);
             notified.spawn(async move { client.resign(request).await.is_ok() });
         }
-        // A peer that misses this waits for the normal timeout.
+        // Ignore failures: a peer that misses the resignation waits for the normal leader timeout.
         notified.join_all().await;
     }
 
@@ -213,7 +213,7 @@ impl PeerCalls {
     }
 }
 
-/// What a peer's answer means for the candidate that waits for votes.
+/// The outcome of a vote request to one peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ballot {
     Granted,
@@ -254,7 +254,7 @@ mod tests {
 
     use super::*;
 
-    /// Whether member 1 stops waiting with these answers of members 2 and 3. `None` never answers.
+    /// Whether candidate 1 stops waiting, given the ballots of members 2 and 3. `None` means no response.
     fn ends(configs: &[[u64; 3]], second: Option<Ballot>, third: Option<Ballot>) -> bool {
         let call = |id: u64, answer: Option<Ballot>| async move {
             match answer {

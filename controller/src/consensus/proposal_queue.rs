@@ -15,7 +15,7 @@ const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// Maximum time that hand-overs may delay a routine command, so that a series of hand-overs cannot starve it.
 const HOLD_MAX: Duration = Duration::from_millis(50);
 
-/// The kind of a command or an entry.
+/// The priority class of a command or log entry: hand-over or routine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     HandOver,

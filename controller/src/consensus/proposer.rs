@@ -33,7 +33,7 @@ use crate::pieces::pieces;
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of waiting commands, in the queue and in its input channel each. Further callers block.
 const WAITING_MAX: usize = 4096;
-/// A proposal that is not committed in time has an unknown outcome.
+/// Timeout for committing a proposal. After a timeout, the proposal's outcome is unknown.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Outcome = Result<v1::CommandResponse, ApiError>;

@@ -62,7 +62,7 @@ async fn serve<F: Future<Output = Result<(), ApiError>>>(
     while waiting.recv_many(&mut served, WAITING_MAX).await > 0 {
         let confirmed = round().await;
         for caller in served.drain(..) {
-            // The caller may be gone.
+            // Ignore a send error, because the caller may have stopped waiting.
             let _ = caller.send(confirmed.clone());
         }
     }

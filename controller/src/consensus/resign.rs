@@ -123,7 +123,7 @@ impl Resignation {
             ));
         };
         let applied = async {
-            // The metrics do not show an entry that is being written.
+            // Also check for pending disk writes, because the metrics omit an entry that is still being written.
             let is_applied = |now: &Metrics| {
                 now.last_applied.map(|last| last.index) == now.last_log_index
                     && self.shared.disk.pending_for().is_none()

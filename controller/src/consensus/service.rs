@@ -25,7 +25,6 @@ use super::wire::{self, MESSAGE_BYTES_MAX, NOT_A_MEMBER, WireError};
 /// Answers calls of other members.
 pub struct RaftService(ServiceContext);
 
-/// The dependencies of [`RaftService`].
 pub(crate) struct ServiceContext {
     pub(crate) raft: Raft,
     pub(crate) cluster: String,
@@ -109,7 +108,7 @@ impl RaftService {
         Ok(asked)
     }
 
-    /// A leader has a majority's votes, so it is accepted even if it joined while this member was away.
+    /// Authorizes a leader's call. An unknown leader is accepted, because a majority may have elected a newly joined member.
     fn admit_leader<T>(&self, request: &Request<T>) -> Result<(), Status> {
         self.caller(request)?;
         self.on_cluster_call();
@@ -240,7 +239,7 @@ impl RaftRpc for RaftService {
             let metrics = metrics.borrow();
             (metrics.id, metrics.vote)
         };
-        // Ignore a former leader.
+        // Ignore a resignation from a former leader.
         if vote.as_ref().map(wire::vote_from_proto) == Some(current) {
             self.0.election.open(Instant::now(), successor == me);
         }

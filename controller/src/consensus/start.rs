@@ -288,13 +288,13 @@ async fn follow_leader(shared: Arc<Shared>, publish: watch::Sender<Option<u64>>)
     }
 }
 
-/// How long a leader may be silent.
+/// The time without a leader message after which an election may start.
 fn leader_timeout(tuning: &Tuning) -> Duration {
     Duration::from_millis(tuning.election_min_ms)
 }
 
-/// openraft's lease: for this long after a leader's message members refuse votes. Our own [`Election`] refuses them
-/// until the leader's timeout, unless it resigns. The lease is also the timeout of a vote: see `campaign`.
+/// openraft's leader lease: the time after a leader's message during which members reject votes. [`Election`] rejects
+/// votes until the leader times out or resigns. The lease is also the vote request timeout; see `campaign`.
 fn lease_ms(tuning: &Tuning) -> u64 {
     (tuning.election_min_ms * 2 / 3).max(tuning.heartbeat_ms + 2)
 }

@@ -47,7 +47,7 @@ struct Applied {
 
 /// The applied state and this member's progress: openraft writes them, everyone else reads them.
 pub(crate) struct Shared {
-    /// The newest version. The lock is held only to copy or replace the pointer.
+    /// The latest applied state. The lock is held only to copy or replace the pointer.
     applied: RwLock<Arc<Applied>>,
     pub(super) wakeups: Wakeups,
     index: watch::Sender<u64>,
@@ -94,7 +94,7 @@ impl Shared {
 
     fn publish(&self, applied: Applied) {
         let mut version = Arc::new(applied);
-        // The old version is freed after the lock is released.
+        // Swap instead of assigning, so that the old state is freed after the lock is released.
         std::mem::swap(
             &mut *self.applied.write().unwrap_or_else(PoisonError::into_inner),
             &mut version,
@@ -357,7 +357,7 @@ fn handle_effects(effects: Vec<Effect>, topics: &mut Vec<Topic>) {
     }
 }
 
-/// A snapshot of the state at its creation; it is written while further entries are applied.
+/// Builds a snapshot from a point-in-time copy of the state, while further entries are applied.
 pub(crate) struct Builder {
     meta: SnapshotMeta,
     state: State,

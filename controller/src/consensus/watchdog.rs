@@ -28,7 +28,7 @@ use super::types::{LogId, Metrics, Raft, Vote};
 const CHECKS_PER_WINDOW: u32 = 6;
 /// Minimum timeout for establishing a leadership; long enough for two proposals to time out.
 const ESTABLISH_TIMEOUT_MIN: Duration = Duration::from_secs(10);
-/// No member has this id, and a vote for it is the lowest of its term.
+/// A reserved member id. A vote for this id ranks below every other vote of the same term.
 const NOBODY: u64 = 0;
 
 /// Monitors this member while it is the leader.
@@ -65,7 +65,7 @@ impl Watchdog {
         let mut first = None;
         loop {
             sleep(interval).await;
-            // The core publishes its metrics with every tick.
+            // openraft publishes metrics on every tick, so unchanged metrics without a pending write indicate a stall.
             let is_alive = metrics.has_changed().unwrap_or(false) || self.shared.disk.pending_for().is_some();
             let now = metrics.borrow_and_update().clone();
             first = first.or(leading_term(&now).and(now.last_log_index));
@@ -89,11 +89,11 @@ impl Watchdog {
 
     fn is_alone(&self, now: &Metrics) -> bool {
         let answers = |id| id == now.id || self.contacts.hears(id, self.window);
-        // A hand-over pauses the heartbeats.
+        // Missing responses are expected during a leadership transfer, because heartbeats are paused.
         !self.election.resigns() && !is_quorum(now.membership_config.membership(), answers)
     }
 
-    /// Whether a quorum has the log but the leader is not established. Resigning sooner would restart snapshot sends.
+    /// Whether a quorum has the log but the leadership is not established. Resigning earlier would restart snapshot transfers.
     fn is_stuck(&self, now: &Metrics, first: Option<u64>) -> bool {
         let membership = now.membership_config.membership();
         let matched = |id| Some(now.replication.as_ref()?.get(&id).copied()??.index);

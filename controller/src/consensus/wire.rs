@@ -23,7 +23,6 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// The `field` value of the error that rejects a call from a non-member.
 pub(crate) const NOT_A_MEMBER: &str = "member";
 
-/// An invalid message.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
     #[error("the field {0} is missing")]

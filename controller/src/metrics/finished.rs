@@ -22,7 +22,7 @@ const DURATION_BUCKETS: [f64; 13] = [
     0.25, 0.5, 1.0, 2.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 900.0, 3600.0,
 ];
 
-/// Result and error code; there are at most as many series as codes.
+/// The result and error code labels. The number of error codes bounds the number of series.
 type OutcomeLabels = [(&'static str, &'static str); 2];
 
 /// Counters and histograms of ended migrations.

@@ -83,7 +83,6 @@ const STREAM_FIGURES: [Figure<StreamProgress>; 4] = [
     ),
 ];
 
-/// Collects the gauges.
 pub(super) struct LiveGauges {
     pub(super) consensus: Consensus,
     pub(super) memory: Arc<LeaderMemory>,

@@ -43,7 +43,6 @@ use self::live::LiveGauges;
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
-/// The path of the metrics.
 pub(crate) const PATH: &str = "/metrics";
 /// The path of the per-VM metrics. They are separate so that their volume cannot push the alerting scrape over a limit.
 const VMS_PATH: &str = "/metrics/vms";

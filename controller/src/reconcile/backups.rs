@@ -13,7 +13,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Backups {
-    /// The latest event's sequence number and the time, as of the last scan that found no work.
+    /// The latest event sequence number and the time of the last scan that found no work.
     idle: Option<(u64, Instant)>,
 }
 

@@ -19,7 +19,7 @@ const AT_ONCE_MAX: usize = 2;
 const INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Balance {
-    /// When the load was last compared; doing so at every change would be wasteful.
+    /// When host loads were last compared. Used to avoid a comparison at every state change.
     last: Option<Instant>,
     memory: Arc<LeaderMemory>,
 }

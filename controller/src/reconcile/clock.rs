@@ -32,10 +32,10 @@ impl Reconciler for Clocks {
     }
 }
 
-/// `members` has the name of each controller, and how far its clock is ahead of the cluster's time, if that is known.
+/// Plans a clock correction or skew report. `members` holds each controller's name and clock skew in ms, if known.
 fn plan(state: &State, mut members: Vec<(String, Option<i64>)>) -> Option<SetClock> {
     members.sort_unstable();
-    // A controller and its replacement can have the same name.
+    // Remove duplicates, because a controller and its replacement can have the same name.
     members.dedup_by(|later, first| later.0 == first.0);
     let step_ms = step_ms(&members).unwrap_or(0);
     let reported = state.skewed_controllers();

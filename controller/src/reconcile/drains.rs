@@ -363,7 +363,7 @@ mod tests {
         let first = Drains.plan(&state, at(0)).remove(0);
         apply(&mut state, first);
         assert_eq!(state.active_migrations().count(), 1);
-        // A new leader may come well after the deadline.
+        // Advance well past the deadline, as if a new leader took over late.
         let now_ms = state.host("host1").unwrap().drain.as_ref().unwrap().deadline_ms + 60_000;
         for _ in 0..2 {
             let stop = drover_proto::v1::Command {

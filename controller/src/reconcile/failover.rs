@@ -1,7 +1,6 @@
-//! The command by which the task `starts` moves a highly available VM whose host was declared down: by then the VM no longer
-//! runs there.
-//!
-//! A VM that fits no other host waits: it continues when its host returns, or starts elsewhere when there is capacity.
+//! Builds the failover command for the task `starts`. A highly available VM fails over once its
+//! host is declared down, at which point the VM has stopped running on that host. If no other host
+//! has capacity, the VM waits until its host returns or capacity becomes available.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{FailOverVm, Reason};

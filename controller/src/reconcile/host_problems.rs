@@ -22,7 +22,7 @@ impl Reconciler for HostProblems {
             return Vec::new();
         }
         let mut reported = self.0.host_problems.all(state);
-        // A new leader knows nothing of a host before its first heartbeat.
+        // Consider only responsive hosts, because a new leader has no report before a host's first heartbeat.
         let is_responsive = starts::is_responsive(&self.0, state, now);
         let changes = state.hosts().filter_map(|host| {
             let name = &host.spec.as_ref()?.name;

@@ -30,7 +30,7 @@ impl Reconciler for LeaseChanges {
             return Vec::new();
         };
         let Some((_, since)) = self.0.as_mut().filter(|(id, _)| *id == change.id) else {
-            // `now` was read before the state, so it may precede the change. The next run starts the wait.
+            // Start the timer in the next run, because `now` was read before the state and may precede the lease change.
             self.0 = Some((change.id, None));
             return Vec::new();
         };

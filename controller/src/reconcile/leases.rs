@@ -35,13 +35,13 @@ pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
     term: u64,
     pub(super) inquiry: Inquiry,
-    /// When this leader last proposed a grace period, and whether it was committed. It covers all hosts silent then.
+    /// When this leader last proposed a grace period for the then silent hosts, and whether the proposal was committed.
     planned: Option<(Instant, bool)>,
     /// The id of the current grace period, and when its timer started.
     elapsing: Option<(u64, Instant)>,
     /// The earliest time at which another host can time out, as of the last run.
     next_expiry: Option<Instant>,
-    /// Whether a host was silent at the last plan.
+    /// Whether the last run found a host whose heartbeats had timed out.
     has_silent_hosts: bool,
 }
 
@@ -68,7 +68,7 @@ impl Leases {
         self.update_suspects(state, now);
         let expiry = self.memory.leases.next_expiry(timeout(state), now);
         self.next_expiry = expiry.map(|at| (at + AFTER_EXPIRY).max(now + PLAN_INTERVAL_MIN));
-        // Propose this first and alone: a partitioned leader blocks on it, so hosts that return meanwhile stay up.
+        // Propose only the grace period, so that a partitioned leader blocks here and cannot declare returning hosts down.
         if let Some(begin) = self.begin_grace_period(state, now) {
             return vec![begin];
         }

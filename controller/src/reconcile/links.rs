@@ -87,7 +87,7 @@ impl Links {
         for peer in self.consensus.peers() {
             let to = Machine::Controller(peer.name);
             let Some(target) = reports.get(&to) else { continue };
-            // Calls within one machine use no link.
+            // Skip reports from the target's own machine, because local calls use no network link.
             for (from, report) in reports
                 .iter()
                 .filter(|(_, report)| report.second_ip != target.second_ip)
@@ -165,7 +165,7 @@ fn attribute<'a>(
     let mut verdicts = BTreeMap::new();
     for machine in machines {
         let lost = on_all_paths(machine);
-        // Keep a host's recorded loss: while the controllers lack that link too, its recovery cannot be observed.
+        // Keep a host's recorded link loss, because recovery cannot be observed while the controllers also lack that link.
         let counts = matches!(machine, Machine::Controller(_)) || lost == recorded(machine);
         verdicts.insert(machine.clone(), if counts { lost } else { LostLink::Unspecified });
     }

@@ -1,4 +1,4 @@
-//! Reports the controllers' addresses to the state, so that no VM gets one of them.
+//! Records the controllers' IP addresses in the state, so that those addresses are never assigned to VMs.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn plan(peers: &[Peer], second_ips: &[ControllerSecondIp], state: &State) -> Vec
             .map(|addr| addr.ip().to_string())
     };
     let mut addresses: Vec<String> = peers.iter().filter_map(ip).collect();
-    // A leader with an older version would remove the second addresses again.
+    // Record second addresses only from this feature level on, because an older leader would remove them.
     if state.feature_level() >= SECOND_LINKS {
         let ips = second_ips
             .iter()

@@ -426,7 +426,7 @@ mod tests {
             ..UP
         };
         assert_eq!(code(at(&copying, None, cannot, 2_001)), Code::PostCopyUnavailable);
-        // The target does not listen yet, so there is nothing to switch.
+        // Post-copy is impossible in the phase Preparing, because the target is not listening yet.
         let preparing = Migration {
             phase: MigrationPhase::Preparing.into(),
             ..copying

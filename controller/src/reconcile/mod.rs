@@ -57,7 +57,7 @@ use crate::threads::Threads;
 
 /// Backoff after a refused command, so that a task does not fill the log with refusals.
 const REFUSED_BACKOFF: Duration = Duration::from_millis(200);
-/// A run that takes longer and finds nothing to do is followed by a pause of the same length.
+/// Threshold for a slow run. After a slow run that plans nothing, the task sleeps for the duration of that run.
 const SLOW_RUN: Duration = Duration::from_millis(5);
 /// Maximum number of commands per run; the next run plans the rest.
 const COMMANDS_AT_ONCE_MAX: usize = 256;
@@ -224,7 +224,7 @@ async fn reconcile_once<R: Reconciler>(consensus: &Consensus, task: &mut R) -> R
             (consensus.propose_as_leader(kind.clone()).await, kind)
         });
     let mut all_applied = Ok(());
-    // Tokio's cooperative scheduling would otherwise interrupt the proposals and reorder them.
+    // Use `unconstrained`, because tokio's cooperative scheduling could interrupt and reorder the proposals.
     for (outcome, kind) in unconstrained(join_all(proposals)).await {
         task.on_result(&kind, &outcome);
         if let Err(fault) = outcome {
@@ -263,7 +263,7 @@ pub(crate) mod tests_support {
         }
     }
 
-    /// Runs the task at each of these seconds; returns the first at which it plans a command.
+    /// Runs `task` at each given time in seconds, and returns the first time at which a command is planned.
     pub(super) fn seconds_until_command(
         task: &mut impl Reconciler,
         state: &State,

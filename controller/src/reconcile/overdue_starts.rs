@@ -57,7 +57,7 @@ impl Reconciler for OverdueStarts {
         let before = std::mem::take(&mut self.seen);
         let is_responsive = starts::is_responsive(&self.memory, state, now);
         let mut commands = Vec::new();
-        // The VMs of a silent host are left to the failover.
+        // Skip VMs on unresponsive hosts, because failover handles those VMs.
         for vm in state
             .starting_vms()
             .filter(|vm| awaits_first_report(vm) && is_responsive(host_of(vm)))

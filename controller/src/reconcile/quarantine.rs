@@ -18,7 +18,7 @@ impl Reconciler for Quarantine {
     const PERIOD: Duration = Duration::from_secs(60);
 
     fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
-        // During a grace period the other hosts are expected back.
+        // Do not end a quarantine early during a grace period, because the other hosts are expected to return.
         let is_needed = !state.has_usable_host() && state.grace_period().is_none();
         let hosts = state.hosts().filter(|host| {
             let since_ms = host.quarantined_ms;

@@ -11,12 +11,12 @@ use drover_state::State;
 use super::{Clock, Reconciler};
 use crate::api::memory::leader_memory::LeaderMemory;
 
-/// How long to wait for hosts that joined after the backup, and are therefore unknown. They retry often in that time.
+/// How long to wait for hosts that joined after the backup and are missing from the state. Covers several of their retries.
 const UNKNOWN_HOSTS_WAIT: Duration = Duration::from_secs(15);
 
 pub(super) struct Recovery {
     memory: Arc<LeaderMemory>,
-    /// When this leader first saw the recovery: no host can report while there is no leader.
+    /// When this leader first saw the recovery. The wait starts then, because hosts cannot report without a leader.
     since: Option<Instant>,
 }
 

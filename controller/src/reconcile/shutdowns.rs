@@ -113,7 +113,7 @@ mod tests {
         apply(&mut state, shutdown(5_000));
         assert!(task.plan(&state, begin).is_empty());
         assert!(task.plan(&state, later(begin, 4_999)).is_empty());
-        // A new leader has not seen the request before.
+        // A new leader restarts the shutdown timeout, so it plans nothing yet.
         assert!(Shutdowns::default().plan(&state, later(begin, 9_000)).is_empty());
         let commands = task.plan(&state, later(begin, 5_000));
         assert_eq!(commands.len(), 1);

@@ -23,7 +23,7 @@ pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERY_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// Shortest time between two queries, so that hosts that fall silent together share a query.
 const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(20);
-/// How long a decision may be overdue before the witnesses count as missing. It allows for a query that times out.
+/// How long a host's verdict may be overdue before its witnesses are reported missing. Covers one query timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Witnesses round the reported time since a host's last contact down to a multiple of this.
 const RESOLUTION: Duration = Duration::from_millis(1);
@@ -176,7 +176,7 @@ impl Inquiry {
         self.next_query = Some(self.next_query.map_or(due, |next| next.min(due)));
     }
 
-    /// Whether the host has no valid lease, if the leader's last contact was at `received`.
+    /// Whether all leases of `host` have expired, given that the leader last heard from the host at `received`.
     pub(super) fn is_lost(&self, host: &str, received: Instant) -> bool {
         let case = self.cases.get(host);
         case.is_some_and(|case| {
@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT_MS: u64 = 5_500;
-    /// When the leader suspects the host, which it last heard at 0.
+    /// The time in ms at which the leader suspects the host, whose last heartbeat was at time 0.
     const SUSPECTED_MS: u64 = 5_600;
     /// How long the witnesses have been running.
     const RUNNING_MS: u64 = 1_000_000;

@@ -94,7 +94,7 @@ fn obstacles(reason: &Reason) -> (&str, String) {
         .message
         .split(" of ")
         .map(|part| part.trim_end_matches(|c: char| c.is_ascii_digit()));
-    // The amounts also shift the place at which a long message is cut off.
+    // Ignore the tail of a long message too, because the amounts shift the point at which the message is truncated.
     (
         &reason.code,
         parts

@@ -1,4 +1,4 @@
-//! Sessions, users, tokens and the audit log.
+//! Routes for sessions, users, tokens and the audit log.
 
 use std::time::Duration;
 
@@ -292,7 +292,7 @@ async fn list_audit(call: Call, Params(query): Params<AuditQuery>) -> Answer<Pag
         subject: query.subject.unwrap_or_default(),
     };
     let records = message(call.api.list_audit(call.with(request))).await?.records;
-    // A full page may be the last one; the next is empty then.
+    // Every full page gets a next-page token, so the final page may be empty.
     let last = records.last().filter(|_| records.len() == limit);
     let next_page = last.map(|last: &AuditRecord| part.token(&last.seq.to_string()));
     Ok(Json(Page {

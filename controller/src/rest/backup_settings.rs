@@ -1,4 +1,4 @@
-//! The stores and the policies of VM backups.
+//! Routes for the stores and policies of VM backups.
 
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;

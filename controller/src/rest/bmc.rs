@@ -1,4 +1,4 @@
-//! The BMCs through which the cluster powers lost hosts off.
+//! Routes for the BMCs through which the cluster powers off lost hosts.
 
 use drover_proto::v1::SetHostBmcRequest;
 use drover_proto::v1::controller_server::Controller;

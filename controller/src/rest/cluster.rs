@@ -1,4 +1,4 @@
-//! The cluster, its certificate authority, settings, shutdown and policy.
+//! Routes for the cluster and its certificate authority, settings, shutdown and policy.
 
 use axum::Json;
 use axum::response::IntoResponse;
@@ -187,7 +187,7 @@ async fn set_authority(call: Call, Input(new): Input<NewAuthority>) -> Answer<Cl
         certificate: new.certificate,
         chain: new.chain.unwrap_or_default(),
         key: new.key,
-        // The leader sets this.
+        // The leader fills in `key_id`.
         key_id: Vec::new(),
     };
     let request = SetAuthorityRequest {

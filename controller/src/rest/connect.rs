@@ -71,7 +71,7 @@ async fn connect_tcp_port(
 
 async fn connect(call: Call, first: ConnectPortRequest, handshake: Handshake) -> Result<Response, RestError> {
     let (requests, queue): (Requests, _) = mpsc::channel(1);
-    // Cannot fail, because the queue is empty.
+    // The send cannot fail, because the new queue is empty.
     let _ = requests.try_send(Ok(first));
     let request = call.with(ReceiverStream::new(queue));
     let responses = call.api.connect_stream(request).await?.into_inner();

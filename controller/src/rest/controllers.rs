@@ -39,7 +39,7 @@ async fn add_controller(call: Call, Input(new): Input<NewController>) -> Answer<
         name: new.name,
         addr: new.addr,
         replaces: new.replaces.unwrap_or_default(),
-        // The leader sets these.
+        // The leader fills in `members_to` and `replaces_id`.
         members_to: 0,
         replaces_id: 0,
     };

@@ -77,7 +77,7 @@ impl RestError {
         self
     }
 
-    /// The status and the message, for a page instead of JSON.
+    /// Splits the error into HTTP status and message, for responses that are not JSON.
     pub(super) fn into_parts(self) -> (StatusCode, String) {
         (self.status, self.message)
     }

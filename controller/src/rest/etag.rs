@@ -42,7 +42,7 @@ pub(super) fn if_match(headers: &HeaderMap) -> Result<Option<String>, RestError>
     }
 }
 
-/// Unlike in RFC 9110, a weak tag matches: proxies that compress weaken tags, and a revision does not depend on the encoding.
+/// Extracts the revision from an ETag. Unlike RFC 9110, accepts weak tags, because compressing proxies mark tags as weak.
 fn revision_in(tag: &str) -> Option<&str> {
     let quoted = tag.strip_prefix("W/").unwrap_or(tag);
     let revision = quoted.strip_prefix('"')?.strip_suffix('"')?;

@@ -207,7 +207,7 @@ async fn next_events(call: &Call, mut last: u64) -> Option<(Vec<Event>, u64)> {
         if let Some(newest) = answer.events.last().map(|event| event.seq) {
             return Some((answer.events, newest));
         }
-        // This controller may be behind the one that the client has read from before.
+        // Never move the cursor back: this controller may lag behind the controller that the client used before.
         last = last.max(answer.last_seq);
     }
 }

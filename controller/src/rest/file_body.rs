@@ -49,7 +49,7 @@ impl FromRequest<Rest> for FileBody {
             let status = StatusCode::UNSUPPORTED_MEDIA_TYPE;
             return Err(RestError::http(status, "unsupported_media_type", message));
         }
-        // On HTTP/2 an aborted body can end like a complete one. Only its size tells them apart.
+        // Require `Content-Length`, because on HTTP/2 only the size distinguishes an aborted body from a complete body.
         let length = headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
         let Some(size_bytes) = length.and_then(|text| text.parse::<u64>().ok()) else {
             let message = "Content-Length is missing; send a file of known size as the body";

@@ -1,4 +1,4 @@
-//! Firewall policies.
+//! Routes for firewall policies.
 
 use axum::Json;
 use drover_proto::v1::controller_server::Controller;

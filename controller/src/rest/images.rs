@@ -48,7 +48,7 @@ async fn list_images(call: Call, Params(query): Params<ImageQuery>) -> Answer<Pa
             .into_iter()
             .map(ImageView::from)
             .collect(),
-        // An older leader lacks the method.
+        // Fall back to the host list, because an older leader does not support listing images.
         Err(refused) if ApiError::from(&refused).code == Code::ProtocolVersion => {
             let listed = message(call.api.list_hosts(call.with(ListHostsRequest { allow_stale }))).await?;
             let hosts: Vec<_> = listed.hosts.into_iter().map(HostView::from).collect();
@@ -116,7 +116,7 @@ pub(super) fn is_url_import(request: &Request) -> bool {
     route.is_some_and(|route| route.as_str().ends_with("/from-url"))
 }
 
-/// An import that has failed on every host is an error.
+/// Converts an import's result to the response. Returns an error if the import failed on every host.
 fn outcome(name: String, imported: ImportImageResponse) -> Answer<ImageChangeView> {
     if imported.hosts.iter().all(|host| host.failure.is_some())
         && let Some(host) = imported.hosts.first()

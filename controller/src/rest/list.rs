@@ -76,7 +76,7 @@ impl Part<'_> {
         })
     }
 
-    /// The token of the page after the item with this key.
+    /// The token of the page that follows the item with the key `last`.
     pub(super) fn token(&self, last: &str) -> String {
         URL_SAFE_NO_PAD.encode(format!("{} {last}", self.list))
     }

@@ -1,4 +1,4 @@
-//! The measured load of VMs and hosts.
+//! Routes for the measured load of VMs and hosts.
 
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{GetLoadRequest, ListHostLoadsRequest, ListVmLoadsRequest};

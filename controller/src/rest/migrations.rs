@@ -1,4 +1,4 @@
-//! Migrations and their dry runs.
+//! Routes for migrations and migration dry runs.
 
 use axum::Json;
 use drover_proto::rpc;
@@ -135,7 +135,7 @@ async fn watch_migration(
     let watched = message(call.api.watch_migration(call.with(request))).await?;
     Ok(Json(WatchedMigration {
         migration: watched.migration.unwrap_or_default().into(),
-        // As a string, because JavaScript rounds numbers of 64 bits.
+        // Send the fingerprint as a string, because JavaScript rounds 64-bit integers.
         seen: watched.seen.to_string(),
     }))
 }

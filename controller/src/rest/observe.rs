@@ -39,7 +39,7 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
     let begun = Instant::now();
     let id = rest.api.new_request_id();
     let method = request.method().clone();
-    // Redfish has limits of its own, because its errors have another format.
+    // Redfish enforces its own request limits, because its errors use a different format.
     let is_redfish = is_redfish(request.uri().path());
     let is_data = is_redfish || request.uri().path().starts_with("/api/");
     let length = if is_redfish {
@@ -85,7 +85,7 @@ pub(super) async fn observe(State(rest): State<Rest>, request: Request, next: Ne
         .get(CONTENT_TYPE)
         .is_some_and(|kind| kind == "text/event-stream")
     {
-        // nginx would hold events back until its buffer is full.
+        // Disable proxy buffering, because nginx would delay events until its buffer is full.
         headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     }
     protect(headers, is_data, rest.hsts);
@@ -96,8 +96,8 @@ pub(super) fn is_grpc(request: &Request) -> bool {
     request.uri().path().starts_with("/drover.v1.")
 }
 
-/// gRPC has limits of its own. An import is answered only after its last byte, and an export only after its
-/// volume was scanned; both end when they stall.
+/// The response timeout for `request`. `None` for gRPC, which has its own limits, and for imports and exports, which
+/// respond only after the whole upload or volume scan and are aborted if they stall.
 fn time_limit(request: &Request) -> Option<Duration> {
     let is_transfer = is_upload(request) || is_url_import(request) || is_export(request);
     let is_limited = request.uri().path().starts_with("/api/") && !is_transfer;

@@ -1,4 +1,4 @@
-//! Long-running operations.
+//! Routes for long-running operations.
 
 use axum::Json;
 use drover_proto::rpc;

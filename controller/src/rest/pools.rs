@@ -1,4 +1,4 @@
-//! Pools on Ceph, scans of pools, and the adoption of their data.
+//! Routes for Ceph pools, pool scans, and adopting existing pool data as volumes.
 
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;

@@ -38,7 +38,7 @@ const OWN_CERTIFICATE: &str = "api";
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle timeout of a connection, needed because unauthenticated clients can open connections.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(60);
-/// Ping timeout for proxies. It is long as nginx stops reading for slow clients, delaying pings; TCP detects dead proxies.
+/// Ping timeout for proxies. Long, because slow clients make nginx stop reading pings; TCP still detects dead proxies.
 const PROXY_PING_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum size of a request's headers, in bytes.
 const HEAD_BYTES_MAX: usize = 32 << 10;

@@ -18,7 +18,7 @@ use crate::connection_limits::API_CONNECTIONS;
 #[derive(Clone, Copy)]
 pub(super) struct Proxied;
 
-/// Counts a request for as long as its response or its WebSocket holds this extension.
+/// Guard that counts a request against its client's limit while the response or WebSocket holds the guard.
 pub(super) type Counted = Arc<Place>;
 
 /// Middleware that limits the open requests of each client behind a trusted proxy.

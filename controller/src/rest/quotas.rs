@@ -1,4 +1,4 @@
-//! Quotas of teams.
+//! Routes for team quotas.
 
 use drover_proto::rpc;
 use drover_proto::v1::controller_server::Controller;

@@ -1,4 +1,4 @@
-//! Revoked certificates.
+//! Routes for certificate revocations.
 
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{ListRevocationsRequest, RevokeCertificatesRequest};

@@ -1,4 +1,4 @@
-//! Snapshots of VMs.
+//! Routes for VM snapshots.
 
 use drover_proto::v1::controller_server::Controller;
 use drover_proto::v1::{

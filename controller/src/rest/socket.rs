@@ -20,7 +20,7 @@ use super::proxied::Counted;
 use super::request::Call;
 use crate::request_id;
 
-/// Pings are also sent while there is output, because a client that only reads sends nothing but pongs.
+/// Interval between pings. Pings continue during output, because pongs are a read-only client's only traffic.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// A client that sends nothing for this long, not even a pong, is disconnected.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
@@ -78,7 +78,7 @@ impl Handshake {
                 fault = call.signed_in.ended(&call.api) => End::signed_out(&fault),
                 _ = stopping.changed() => End::new(close_code::AWAY, "this controller stops; connect to another one"),
             };
-            // A slow client must not keep the store of a stopping controller open.
+            // Drop `call` before closing, so that a slow client cannot keep a stopping controller's store open.
             drop(call);
             let _ = timeout(CLOSE_TIMEOUT, client.close(end)).await;
             drop(counted);

@@ -41,7 +41,7 @@ pub(super) async fn run_discarding<F: Future<Output = Response>>(
     });
     let mut response = handle(request).await;
     if !is_http2 && !is_read.load(Ordering::Relaxed) {
-        // HAProxy 2.6 would reuse the connection, and its next request would be taken for the rest of this body.
+        // Close the connection, because HAProxy 2.6 would reuse it and the next request would be read as body data.
         response
             .headers_mut()
             .insert(CONNECTION, HeaderValue::from_static("close"));
@@ -51,7 +51,7 @@ pub(super) async fn run_discarding<F: Future<Output = Response>>(
 
 struct Unread {
     chunks: BodyDataStream,
-    /// False while the client waits for `100 Continue`, which the first read sends.
+    /// False while the client waits for `100 Continue`, which is sent when the body is first read.
     is_arriving: bool,
     is_read: Arc<AtomicBool>,
 }

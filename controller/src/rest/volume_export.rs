@@ -1,4 +1,4 @@
-//! The content of volumes, as qcow2 files.
+//! The route that exports a volume as a qcow2 file.
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -22,7 +22,7 @@ pub(super) fn routes() -> OpenApiRouter<Rest> {
     OpenApiRouter::new().routes(routes!(export_volume))
 }
 
-/// Whether the request is for the route of this module.
+/// Whether `request` is for the volume export route.
 pub(super) fn is_export(request: &Request) -> bool {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     path.strip_prefix("/volumes/")

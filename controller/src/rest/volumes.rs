@@ -1,4 +1,4 @@
-//! Volumes and pools.
+//! Routes for volumes and pools.
 
 use axum::Json;
 use axum::response::IntoResponse;
@@ -132,7 +132,7 @@ async fn resize_volume(
         size_bytes: change.size_bytes,
     };
     let mut volume = message(call.api.resize_volume(call.with(request))).await?;
-    // The response has the requested size, which the volume may not have yet.
+    // Reread the volume during a resize, because the response has the requested size rather than the actual size.
     if volume.growth.is_some() {
         volume = read_volume(&call, &volume.name).await?;
     }

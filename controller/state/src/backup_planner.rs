@@ -42,8 +42,8 @@ impl Plan {
     }
 }
 
-/// The commands to propose at the cluster's time `now_ms`, in this order. Without `with_schedule`, only those for the
-/// operations that wait.
+/// The commands to propose at cluster time `now_ms`, in order. If `with_schedule` is false, only waiting operations are
+/// planned, and no scheduled work starts.
 pub fn plan(state: &State, now_ms: u64, with_schedule: bool) -> Vec<Kind> {
     let mut plan = Plan {
         state: state.clone(),

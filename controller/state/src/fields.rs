@@ -43,7 +43,7 @@ pub(crate) fn listed(items: &[String]) -> String {
     listed_texts(&texts).full().to_owned()
 }
 
-/// [`listed`] for items with arguments.
+/// Like [`listed`], for texts with typed arguments.
 pub(crate) fn listed_texts(items: &[Text]) -> Text {
     const SHOWN_MAX: usize = 8;
     let shown = Text::join(items.iter().take(SHOWN_MAX).cloned(), ", ");

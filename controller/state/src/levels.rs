@@ -52,10 +52,10 @@ pub const ACCESS: u32 = 1;
 /// A migration to a named host is refused if that host is in quarantine. Below this level only a selected target is checked.
 pub const QUARANTINED_TARGETS: u32 = 2;
 
-/// Migrations record whether their source was cordoned; those from uncordoned hosts are kept for balancing.
+/// Migrations record whether their source was cordoned. Balancing uses the history of moves from uncordoned hosts.
 pub const CORDONED_SOURCES: u32 = 2;
 
-/// A grace period after most hosts were lost together; quarantine spares the last usable hosts and VMs whose host returns.
+/// Mass host loss starts a grace period. Quarantine exempts the last usable hosts, and VMs whose host returns.
 pub const GRACE_PERIODS: u32 = 2;
 
 /// `apply` refuses another boot or installation under the name of a host that is up.
@@ -67,7 +67,7 @@ pub const HOST_UPDATES: u32 = 2;
 /// `apply` ignores the spec of a registration if a later registration of the same boot was already applied.
 pub const ORDERED_REGISTRATIONS: u32 = 3;
 
-/// An agent that returns with its data folder after another installation replaced it keeps its lease-free runs.
+/// An agent that returns with its data folder after being replaced keeps its VMs that run without a lease.
 pub const RETURNING_AGENTS: u32 = 2;
 
 /// The state records that a host must be switched on again.
@@ -82,7 +82,7 @@ pub const CLUSTER_TIME: u32 = 2;
 /// A drain does not start a VM again, or bring it back, after its user has stopped or deleted it.
 pub const DRAINS_YIELD: u32 = 2;
 
-/// A restore gives adopted runs a higher lease revision than any that their VMMs can have seen.
+/// A cluster restore gives adopted runs a lease revision above any revision that their VMMs may have received.
 pub const RESTORED_LEASES: u32 = 2;
 
 /// After a restore of the cluster, VMs that no host reports are held and the pools' volumes are adopted. No run begins
@@ -163,10 +163,10 @@ pub const EVACUATIONS: u32 = 3;
 /// Agents report VMMs that do not answer.
 pub const UNRESPONSIVE_VMMS: u32 = 3;
 
-/// VMs start again whose guests were shut down because the controllers' quorum ended.
+/// VMs that were shut down because the controllers lost quorum restart automatically.
 pub const DEPARTURES: u32 = 3;
 
-/// A run that is adopted after a restore does not prove that its volumes have files: it may still be starting.
+/// Adopting a run after a cluster restore no longer implies that its volume files exist: the run may still be starting.
 pub const ADOPTED_STARTS: u32 = 3;
 
 /// Guests with the CPU profile `host` do not require CPU flags of their first host that are invisible to guests.
@@ -208,7 +208,7 @@ pub(crate) const DETACH_REMEDY: u32 = 3;
 /// The volumes of a clone get unused names within the length limit.
 pub const CLONE_VOLUME_NAMES: u32 = 3;
 
-/// The devices with which a run was started count as attached before its agent has reported them.
+/// A VM's initial devices count as attached even before the agent reports them.
 pub const STARTED_DEVICES: u32 = 3;
 
 /// Operations are recorded. `Command.operation` is set only from this level on.
@@ -264,10 +264,10 @@ pub const NETWORK_OPTIONS: u32 = 3;
 /// Compressed images and disk images of other hypervisors are rejected as kernels, although they are valid images.
 pub const CONVERTED_IMAGES: u32 = 2;
 
-/// Keepers extend leases through witnesses. A host that only witnesses hear is unreachable, and can be fenced.
+/// Keepers extend leases through witnesses. A host in contact only with witnesses is unreachable, and can be fenced.
 pub const WITNESSES: u32 = 3;
 
-/// Restores and clones take the guest's state from the copy, and keep the administrators' later decisions.
+/// Restores and clones take guest state from the snapshot or backup, but keep later administrative settings.
 pub const COPY_RULES: u32 = 4;
 
 /// The conflict table covers every command during every operation, including drains, host removals and cluster shutdowns.
@@ -280,7 +280,7 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::CreateVm(create) if create.spec.iter().any(|spec| spec.cpu_profile == CLUSTER_PROFILE) => {
             CLUSTER_CPUS
         }
-        // Level 2 has the field, but ignores it in a request.
+        // Require `TEAM_STORAGE`, because level 2 controllers decode `kept_for` but ignore it in requests.
         Kind::CreateVolume(create) if create.volume.iter().any(|new| !new.kept_for.is_empty()) => {
             TEAM_STORAGE
         }

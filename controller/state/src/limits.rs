@@ -30,7 +30,7 @@ pub const CLIENT_OPERATIONS_OF_USER_MAX: usize = 32;
 pub const OPERATION_STEPS_MAX: usize = 4_096;
 /// Maximum number of steps and subjects that an ended operation keeps.
 pub const OPERATION_STEPS_KEPT_MAX: usize = 64;
-/// Notes of an operation about hosts that lack an image. Further hosts are named only in events.
+/// Maximum number of an operation's notes about hosts that lack an image. Further hosts are named only in events.
 pub const OPERATION_NOTES_MAX: usize = 16;
 /// How long an operation waits for a host to return, or for one step of its clean-up, in ms. Longer than a reboot.
 pub const OPERATION_WAIT_MS: u64 = 30 * 60_000;

@@ -125,7 +125,7 @@ fn objects_of(state: &State, label: &str) -> Objects {
     objects
 }
 
-/// Keys of objects, which need not exist.
+/// Keys of the objects whose quota usage is summed. A key may refer to a missing object.
 struct Objects {
     vms: BTreeSet<String>,
     volumes: BTreeSet<String>,
@@ -186,7 +186,7 @@ fn charge_for_volume<'a>(state: &'a State, volume: &'a Volume) -> Option<Charge<
     if volume.is_on_export() {
         return None;
     }
-    // A writer is the only user of its volume.
+    // Checking the first VM is enough, because a writable volume is attached to only one VM.
     let users = state.vms.tagged(VmBy::Volume, &volume.name);
     let user = users.keys().next().and_then(|(_, name)| state.vm(name));
     let writes = |disk: &&VmDisk| disk.volume == volume.name && !disk.read_only && disk.detach_revision == 0;

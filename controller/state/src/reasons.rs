@@ -1,4 +1,4 @@
-//! Makes the messages of this crate typed, and keeps their details out of the log and the state below [`TYPED_REASONS`].
+//! Builds messages with typed arguments, and strips the arguments below feature level [`TYPED_REASONS`].
 //!
 //! `drover_proto::text` has the format. The controller's `api/auth/render.rs` decides what a reader sees.
 
@@ -27,7 +27,7 @@ pub(crate) fn with_code(why: &Reason) -> Text {
     text![why, " [", &why.code, "]"]
 }
 
-/// `no_host_fits` for one host.
+/// Builds the `no_host_fits` error for a single host.
 pub(crate) fn unsuitable(cause: Obstacle, explanation: impl Into<Text>) -> ApiError {
     ApiError::typed(Code::NoHostFits, Text::obstacle(cause, explanation))
 }
@@ -70,7 +70,7 @@ pub(crate) fn stored(feature_level: u32, mut why: Reason) -> Reason {
     why
 }
 
-/// Adapts the command's messages to the feature level. Call it before proposing: older controllers stop at details.
+/// Adapts the command's messages to the feature level. Call it before proposing: older controllers halt on typed arguments.
 pub fn prepare_messages(state: &State, command: &mut Command) {
     if state.feature_level() < TYPED_REASONS {
         return command.remove_details();

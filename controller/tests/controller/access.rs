@@ -1,4 +1,4 @@
-//! Access control at every controller: roles, tokens, passwords and the audit log.
+//! Tests access control at every controller: roles, tokens, passwords and the audit log.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -292,7 +292,7 @@ async fn api_port_limits_connections_per_address() {
         open.push(dial(addr).await.unwrap());
     }
     let mut refused = dial(addr).await.unwrap();
-    // The connection is either closed or reset, depending on timing.
+    // Accept both a close and a reset of the connection, because the result depends on timing.
     let read = soon("its end", refused.read(&mut [0])).await;
     assert!(read.is_err() || read.is_ok_and(|bytes| bytes == 0));
     let elsewhere = Http::anonymous(&cluster, leader);

@@ -1,4 +1,4 @@
-//! Backups through the controller's API, with an in-process fake store.
+//! Tests backups through the controller's API, with an in-process fake store.
 
 use std::sync::{Arc, Mutex};
 
@@ -44,7 +44,7 @@ impl Store {
                 (result.backups, result.vm) = (Vec::from_iter(newest.backup), newest.vm);
             }
             Work::SaveFile(_) => contents.files.push(input),
-            // A recovery takes three calls, and fails for a file in the first one. `files` is the call's number.
+            // The fake undelete takes three calls, and reports a failed file in the first. `files` counts the calls.
             Work::Undelete(work) => {
                 let mut cursor = work.cursor.unwrap_or_else(|| v1::UndeleteCursor {
                     after: String::new(),

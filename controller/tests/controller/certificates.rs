@@ -1,4 +1,4 @@
-//! Certificates that controllers renew: their own and those of hosts, while the cluster runs.
+//! Tests certificates that controllers renew: their own and those of hosts, while the cluster runs.
 
 use std::sync::Arc;
 

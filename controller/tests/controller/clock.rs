@@ -1,4 +1,4 @@
-//! A cluster whose log has entries with future timestamps.
+//! Tests a cluster whose log has entries with future timestamps.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -1,4 +1,4 @@
-//! Consensus among controllers: elections, restarts, snapshots, and the loss of a majority.
+//! Tests consensus among controllers: elections, restarts, snapshots, and the loss of a majority.
 
 use crate::support::{Cluster, Files, name, no_leader, patient, register, small_log, until};
 use drover_controller::server::Controller;
@@ -185,7 +185,7 @@ async fn a_minority_neither_commits_nor_confirms_reads() {
 #[tokio::test(flavor = "multi_thread")]
 async fn restarted_leader_applies_its_log_before_leading() {
     let mut timing = patient();
-    // The leader must not resign before it has logged the entry.
+    // Raise the election timeout, so that the leader does not resign before it has logged the entry.
     timing["raft"]["election_max_ms"] = 15_000.into();
     let mut cluster = Cluster::start(3, &timing).await;
     cluster.propose(register("host1")).await;
@@ -304,7 +304,7 @@ async fn controller_does_not_start_with_a_foreign_certificate_or_data_dir() {
             Controller::start(config).await.err().expect("it must not start")
         )
     };
-    // Another controller's certificate.
+    // Startup must reject another controller's certificate.
     let mut config = files.config(0);
     config.tls = files.config(1).tls;
     let refused = refusal(&config).await;
@@ -312,21 +312,21 @@ async fn controller_does_not_start_with_a_foreign_certificate_or_data_dir() {
         refused.contains("/controller/c2, expected a certificate of controller c1"),
         "{refused}"
     );
-    // Another cluster's certificate.
+    // Startup must reject another cluster's certificate.
     let other = ClusterCa::create("other").unwrap();
     config.tls = other
         .issue_to(&files.home(0).join("other"), IdentityKind::Controller, "c1")
         .unwrap();
     let refused = refusal(&config).await;
     assert!(refused.contains("other") && refused.contains("test"), "{refused}");
-    // Another member's data folder.
+    // Startup must reject another member's data folder.
     let started = Controller::start(&files.config(1)).await.unwrap();
     started.stop().await;
     let mut config = files.config(0);
     config.data_dir = files.config(1).data_dir;
     let refused = refusal(&config).await;
     assert!(refused.contains("belongs to controller 2"), "{refused}");
-    // A data folder that is already in use.
+    // Startup must reject a data folder that is already in use.
     let started = Controller::start(&files.config(2)).await.unwrap();
     let mut config = files.config(2);
     config.listen.set_port(0);

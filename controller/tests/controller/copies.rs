@@ -1,4 +1,4 @@
-//! A clone of a host's machine, with the same name and certificate but another boot ID.
+//! Tests a clone of a host's machine, with the same name and certificate but another boot ID.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use drover_proto::{ApiError, Code, v1};
 use crate::support::callers::{agent, beat, host_spec, register, user};
 use crate::support::{Cluster, soon, until, usual};
 
-/// Much shorter than needed to keep a lease.
+/// Short enough to renew a lease many times before it expires.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Replacing, adding and removing controllers, and transferring leadership, while the cluster runs.
+//! Tests replacing, adding and removing controllers, and transferring leadership, while the cluster runs.
 
 use std::collections::BTreeSet;
 

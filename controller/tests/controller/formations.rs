@@ -1,4 +1,4 @@
-//! Isolation of a re-formed cluster from the controllers and hosts of its previous formation.
+//! Tests isolation of a re-formed cluster from the controllers and hosts of its previous formation.
 
 use crate::support::callers::{agent, channel, credentials, fault, host_spec, user};
 use crate::support::{Cluster, name, patient, register, soon, until};
@@ -16,7 +16,7 @@ use prost::Message;
 use tonic::Request;
 use tonic::transport::Channel;
 
-/// A vote with a higher term than any test reaches.
+/// A Raft vote with a higher term than any test reaches.
 const HIGH_VOTE: v1::RaftVote = v1::RaftVote {
     term: 1_000,
     node: 1,

@@ -157,7 +157,7 @@ async fn keep_leases(mut host_agent: Agent, host: String, mut over: watch::Recei
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_vms_reporting_after_an_outage_keep_their_leases() {
-    // The load must not depose the leader on a slow machine.
+    // Use long Raft timeouts, so that the load causes no election on a slow machine.
     let mut timing = patient();
     timing["raft"] =
         serde_json::json!({"heartbeat_ms": 2_000, "election_min_ms": 15_000, "election_max_ms": 18_000});

@@ -1,4 +1,4 @@
-//! Host jobs, with current agents and with older agents that lack job support.
+//! Tests host jobs, with current agents and with older agents that lack job support.
 
 use drover_proto::Code;
 use drover_proto::v1::job::Work;

@@ -1,4 +1,4 @@
-//! Joining the cluster with only a join token.
+//! Tests joining the cluster with only a join token.
 
 use drover_pki::{ClusterCa, JoinText, SigningRequest, controller_dns, dial, tls_fault};
 use drover_proto::v1::controller_client::ControllerClient;

@@ -1,4 +1,4 @@
-//! Elections and replication in unusual states: a leader without followers, a joint configuration, a slow link.
+//! Tests elections and replication in unusual states: a leader without followers, a joint configuration, a slow link.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio::time::{sleep, timeout};
 const CHUNK_BYTES: usize = 16 << 10;
 const CHUNK_TIME: Duration = Duration::from_millis(16);
 
-/// Hands the leadership over until `at` has it.
+/// Transfers leadership repeatedly until the controller `at` leads.
 async fn make_leader(cluster: &Cluster, at: usize) {
     soon("it leads", async {
         loop {
@@ -50,7 +50,7 @@ async fn leader_resigns_without_a_quorum_and_recovers_with_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_leader_does_not_resume_its_term() {
-    // A single controller cannot hand over when it stops.
+    // Use a single controller, so that it cannot transfer leadership when it stops.
     let mut cluster = Cluster::start(1, &patient()).await;
     let before = *cluster.node(cluster.leader().await).leadership().borrow();
     cluster.stop(0).await;
@@ -99,7 +99,7 @@ async fn leader_without_a_quorum_rejects_completion_reports() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_leader_that_caught_up_by_snapshot_can_lead_again() {
-    // A hand-over prefers the highest id.
+    // Use the last controller, because a leadership transfer prefers the highest id.
     const FORMER: usize = 2;
     let mut cluster = Cluster::start(3, &small_log()).await;
     cluster.propose(register("early")).await;

@@ -1,4 +1,4 @@
-//! Admission control, removed hosts and backups, through the API.
+//! Tests admission control, removed hosts and backups, through the API.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -75,7 +75,7 @@ async fn enforced_failover_capacity_blocks_starts_resizes_and_drains() {
 async fn a_removed_host_returns_only_with_a_new_certificate() {
     let cluster = single().await;
     let mut old = agent(&cluster, 0, "host1");
-    // Certificate times have a resolution of one second.
+    // Work in whole seconds, which is the resolution of certificate timestamps.
     let now_s = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     let issued_s = now_s();
     register(&mut old, "host1", "127.0.0.1:1").await;

@@ -1,4 +1,4 @@
-//! Most hosts fall silent together: how the leader notices it, and the grace period that follows.
+//! Tests how the leader detects the simultaneous loss of most hosts, and the grace period that follows.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::support::{Cluster, soon, until, usual};
 
 const TIMEOUT: Duration = Duration::from_millis(5_500);
 const HOSTS: [&str; 5] = ["host1", "host2", "host3", "host4", "host5"];
-/// Much shorter than needed to keep a lease.
+/// Short enough to renew a lease many times before it expires.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A leader that has just checked its hosts for the first time.

@@ -373,7 +373,7 @@ async fn report_every_figure(cluster: &Cluster) {
         ..Default::default()
     };
     register(&mut agent(cluster, 0, "host3"), "host3", "127.0.0.1:1").await;
-    // The regular heartbeats of host1 have no pools.
+    // Also report the pool from host3, because host1's background heartbeats list no pools.
     for host in ["host1", "host3"] {
         let request = v1::HeartbeatRequest {
             host: host.into(),

@@ -1,4 +1,4 @@
-//! Operations that a client drives, through followers and across a change of the leader.
+//! Tests operations that a client drives, through followers and across a change of the leader.
 
 use std::time::Duration;
 
@@ -64,7 +64,7 @@ async fn new_leader_rolls_back_an_operation_after_its_idle_timeout() {
             wait_ms: 10_000,
         };
         loop {
-            // An election may outlast a call.
+            // Retry on errors, because the call may time out during an election.
             let Ok(response) = client.watch_operation(watch.clone()).await else {
                 continue;
             };

@@ -1,4 +1,4 @@
-//! The controller binary: three processes that are killed, restarted and stopped.
+//! Tests the controller binary: three processes that are killed, restarted and stopped.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

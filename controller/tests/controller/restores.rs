@@ -1,4 +1,4 @@
-//! A cluster that was restored from a backup: the report of a host, and the end of the recovery.
+//! Tests a cluster that was restored from a backup: the report of a host, and the end of the recovery.
 
 use drover_proto::{ApiError, Code, v1};
 use drover_state::levels::WITNESSES;

@@ -1,4 +1,4 @@
-//! Revoked certificates are refused, also on open connections, and those in use cannot be revoked.
+//! Tests that revoked certificates are rejected even on open connections, and that certificates in use cannot be revoked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use crate::support::{self, CLUSTER, Cluster, name, patient, soon, until};
 
 type Client = ControllerClient<Channel>;
 
-/// A cluster and its leader.
+/// Starts `count` controllers. Also returns the leader's index.
 async fn start(count: usize) -> (Cluster, usize) {
     let cluster = Cluster::start(count, &patient()).await;
     let leader = ready(&cluster).await;
@@ -318,7 +318,7 @@ async fn replaced_ca_can_be_revoked_once_it_is_unused() {
     read(&mut mixed).await.unwrap();
 
     revoke(&mut admin, "ca").await.unwrap();
-    // The controllers' connections were opened with certificates of the old CA.
+    // Replication must continue, although the controllers connected with certificates of the revoked CA.
     cluster.propose(support::register("host2")).await;
     for at in 0..3 {
         cluster.knows(at, "host2").await;

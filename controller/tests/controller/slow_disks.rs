@@ -1,4 +1,4 @@
-//! Controllers whose disks are slow or hang, with the default timing of Raft.
+//! Tests controllers whose disks are slow or hang, with the default timing of Raft.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Controllers with two addresses. A proxy at each first address simulates the first link.
+//! Tests controllers with two addresses. A proxy at each first address simulates the first link.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -15,7 +15,7 @@ fn second_ip(at: usize) -> IpAddr {
 /// Starts three controllers that know each other's second addresses. The returned `Cable` can cut all first links.
 async fn cluster() -> (Cluster, Cable) {
     let mut timing = patient();
-    // A slow machine must not cause an election.
+    // Use long election timeouts, so that a slow machine causes no election.
     timing["raft"] = json!({"election_min_ms": 2000, "election_max_ms": 3000});
     let (files, listeners) = Files::new(3, &timing).await;
     let (mut cluster, cable) = (Cluster::outside(files), Cable::default());

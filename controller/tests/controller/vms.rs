@@ -1,4 +1,4 @@
-//! Updates and restarts of VMs, through the API.
+//! Tests updates and restarts of VMs, through the API.
 
 use drover_proto::Code;
 use drover_proto::v1::{self, VmState};

@@ -1,4 +1,4 @@
-//! Watches of desired states in a cluster that is large enough to be paced.
+//! Tests desired-state watches in a cluster large enough for their responses to be rate-limited.
 
 use drover_proto::v1;
 
@@ -6,7 +6,7 @@ use crate::support::callers::{WAIT_MS, agent, beat, create, desired, granted, ho
 use crate::support::register;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn peer_change_sends_only_peers_to_new_agents_and_full_state_to_old() {
+async fn peer_change_sends_delta_to_new_agents_and_full_state_to_old_agents() {
     let (cluster, leader) = crate::vms::start().await;
     for number in 0..50 {
         cluster.propose(register(&format!("idle{number}"))).await;

@@ -1,4 +1,4 @@
-//! The leader with real witnesses: their activation, and the handling of a silent host.
+//! Tests the leader with real witnesses: their activation, and the handling of a silent host.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-// Lists the patterns of src/routes.tsx in a file of the build. The controller answers 404 at all other addresses.
+// Writes the URL patterns of src/routes.tsx to the build output. The controller returns 404 for other page URLs.
 
 import { readFileSync } from "node:fs";
 import { resolve } from "node:path";

@@ -4,7 +4,7 @@ import { readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import type { Plugin } from "vite";
 
-/** Paths in node_modules. */
+/** Paths of the licence files, relative to node_modules. */
 const NOTICES = [
   "@novnc/novnc/LICENSE.txt",
   "@novnc/novnc/docs/LICENSE.MPL-2.0",

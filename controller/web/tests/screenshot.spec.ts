@@ -7,7 +7,7 @@ import { logIn } from "./cluster/session";
 test("screenshot for the README", async ({ page }) => {
   await logIn(page, process.env.SCREENSHOT_PATH ?? "/");
   await page.getByRole("main").getByRole("table").first().waitFor();
-  // The page's other parts load independently.
+  // Wait for the page's other parts, which load independently.
   await page.waitForTimeout(3000);
   await page.mouse.move(0, 0);
   await page.screenshot({ path: "../../docs/images/console.png" });

@@ -12,8 +12,8 @@ use crate::encode::compress::{Compressor, Method};
 use crate::pages::{PAGE_SIZE, Run, push_run};
 use crate::zero::is_zero;
 
-/// Pages are read and scanned in steps of this many, so that they are still in the processor's cache when they are
-/// scanned.
+/// Number of pages read and scanned per step. Small enough that the pages are still in the CPU cache during the zero
+/// scan.
 const STEP_PAGES: usize = 16;
 const DATA_AT: usize = HEADER_BYTES + PAGES_PREFIX;
 /// Offset of the page content in `pages_frame`. Leaves space for a `Pages` header or a `PageList` frame.

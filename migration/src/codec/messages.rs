@@ -108,7 +108,7 @@ pub struct StreamEnd {
     /// The round number.
     #[prost(uint32, tag = "1")]
     pub round: u32,
-    /// Whether this was the pass after the pause: nothing more comes on this stream.
+    /// Whether this was the final round, after the pause. If so, no more frames follow on this stream.
     #[prost(bool, tag = "2")]
     pub last: bool,
 }
@@ -125,7 +125,7 @@ pub struct RoundEnd {
     /// Zero pages in this round.
     #[prost(uint64, tag = "3")]
     pub zero_pages: u64,
-    /// Whether this was the pass after the pause: only the state may follow.
+    /// Whether this was the final round, after the pause. If so, only the VM's state may follow.
     #[prost(bool, tag = "4")]
     pub last: bool,
     /// The source has sent the set of missing pages instead of the pages; they follow while the VM runs. Only with
@@ -181,7 +181,7 @@ pub struct StateFrame {
     /// An encoded `VmSave`.
     #[prost(bytes = "vec", tag = "1")]
     pub state: Vec<u8>,
-    /// See [`crate::digest::digest`].
+    /// Digest of the state and the page counts; see [`crate::digest::digest`].
     #[prost(bytes = "vec", tag = "2")]
     pub digest: Vec<u8>,
     /// Number of rounds, including the final round after the pause.
@@ -233,7 +233,7 @@ pub struct ChangedBlocks {
 /// Keeps TCP's congestion window of the control channel open, so that the state needs no slow start in the blackout.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Padding {
-    /// Ignored.
+    /// Filler bytes, which the target ignores.
     #[prost(bytes = "vec", tag = "1")]
     pub bytes: Vec<u8>,
 }
@@ -263,7 +263,7 @@ pub struct Refusal {
     pub message: String,
 }
 
-/// The source aborts.
+/// The source's message that it aborts the migration.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Cancel {
     /// Stable error code.

@@ -325,7 +325,7 @@ pub fn encode(message: &Message, sequence: u64, out: &mut Vec<u8>) -> Result<(),
     seal(out, message.kind(), sequence)
 }
 
-/// Fills in the header of the frame `frame`, whose first [`HEADER_BYTES`] are free for it.
+/// Writes the header into the first [`HEADER_BYTES`] of `frame`, which the caller has reserved.
 pub(crate) fn seal(frame: &mut [u8], kind: Kind, sequence: u64) -> Result<(), ApiError> {
     let length = frame.len() - HEADER_BYTES;
     if length > kind.payload_max() {

@@ -76,7 +76,7 @@ pub struct ContentCheck {
 enum PartialHash {
     /// No content was added yet. Holds the expected length in bytes.
     Empty(usize),
-    /// The content came in one part, as it mostly does. Hashing it at once takes half the time.
+    /// The hash of content that arrived in one part, the usual case. One-shot hashing takes half the time.
     Whole(u64),
     Parts(Box<XxHash3_64>),
 }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn more_pages_than_a_batch_are_refused() {
+    fn page_list_rejects_more_pages_than_the_batch_limit() {
         let payload = |count: u64| [1_u64 << 32, 0, 0, count].map(u64::to_le_bytes).concat();
         assert!(PageList::decode(&payload(BATCH_PAGES as u64)).is_ok());
         for count in [0, BATCH_PAGES as u64 + 1, u64::MAX] {
@@ -198,7 +198,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_bit_of_the_content_is_found(runs in any_runs(), from_end in 1..=PAGE_SIZE, bit in 0_u8..8) {
+        fn page_list_hash_detects_a_flipped_bit(runs in any_runs(), from_end in 1..=PAGE_SIZE, bit in 0_u8..8) {
             let mut bytes = listed(&runs);
             let at = bytes.len() - from_end;
             bytes[at] ^= 1_u8 << bit;

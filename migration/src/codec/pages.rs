@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn ascending_runs_are_read() {
+    fn ascending_page_runs_are_decoded() {
         let payload = zeros(&[(0, 4), (4, 1), (9, 2)]);
         let frame = Zeros::decode(&payload).unwrap();
         assert_eq!(frame.runs.pages(), 7);

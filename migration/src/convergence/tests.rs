@@ -222,7 +222,7 @@ fn the_abort_message_blames_a_slow_state_transfer() {
 }
 
 #[test]
-fn a_hot_set_that_never_fits_is_aborted_with_measurements_and_advice() {
+fn non_converging_migration_aborts_with_measurements_and_advice() {
     let model = Model::new(64 * MIB, 10_000 * MIB, 1000 * MIB);
     let end = model.play(&intent(40));
     let Decision::Abort(fault) = end.decision else {

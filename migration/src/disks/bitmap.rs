@@ -14,7 +14,7 @@ pub(super) struct Bitmap {
     disk_bytes: u64,
     bytes_per_bit: u64,
     words: Vec<u64>,
-    /// No word before this one has a mark.
+    /// Index at which the search for marks starts; all earlier words are zero.
     first_word: usize,
     marks: u64,
 }

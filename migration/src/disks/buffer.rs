@@ -35,12 +35,12 @@ impl DerefMut for AlignedBuffer {
     }
 }
 
-/// Reuses the buffers of the largest size, whose pages the allocator would return to the kernel.
+/// A pool of maximum-size buffers. Without reuse, the allocator would return their pages to the kernel.
 #[derive(Default)]
 pub(super) struct Buffers(Vec<AlignedBuffer>);
 
 impl Buffers {
-    /// A buffer of `len` bytes with any content.
+    /// Returns a buffer of `len` bytes, which may contain stale data.
     pub fn take(&mut self, len: usize) -> AlignedBuffer {
         if len == 0 {
             return AlignedBuffer::default();

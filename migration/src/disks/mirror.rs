@@ -44,14 +44,13 @@ pub(super) const TIMEOUTS: Timeouts = Timeouts {
     stall: Duration::from_secs(60),
 };
 
-/// The work that the sender has taken.
 pub(super) struct Work {
     /// The ranges to send, sorted and without overlaps.
     pub ranges: Vec<Range>,
     /// Sequence number of the flush that must follow the ranges, if any.
     pub flush: Option<u64>,
     pub last: bool,
-    /// Deferred writes remain, so no flush is due yet.
+    /// Whether deferred writes remain. If so, no flush is due yet.
     pub has_deferred: bool,
 }
 
@@ -78,7 +77,7 @@ struct State {
     backlog: u64,
     flushes_wanted: u64,
     flushes_done: u64,
-    /// The target has answered the first flush.
+    /// Whether the target has acknowledged the first flush.
     copied: bool,
     last: bool,
     paused: bool,
@@ -208,14 +207,14 @@ impl Mirror {
         result
     }
 
-    /// The VM is being paused: from now on the bandwidth limit does not delay the guest's writes, and a stall ends the
-    /// mirror sooner.
+    /// Lifts the bandwidth limit for the guest's writes and shortens the stall timeout. Call when the VM is being
+    /// paused.
     pub fn uncap(&self) {
         self.state().paused = true;
         self.work.notify_one();
     }
 
-    /// The switchover may be near: lifts the bandwidth limit for `time`.
+    /// Lifts the bandwidth limit for `time`, in preparation for a possible switchover.
     pub fn uncap_for(&self, time: Duration) {
         self.state().uncapped_until = Some(Instant::now() + time);
         self.work.notify_one();

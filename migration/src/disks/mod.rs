@@ -4,7 +4,7 @@
 //!  source                                             target
 //!  Offer ────────────────────────────────────────────▶ checks slots, sizes and free space
 //!  Extents*: one pass ───────────────────────────────▶ writes them into empty disks
-//!  Extents*: what the guest has written behind it ───▶
+//!  Extents*: ranges rewritten since they were sent ──▶
 //!  Flush ────────────────────────────────────────────▶ the first one ends the copy
 //!  (the memory is sent, on other connections)
 //!  Extents*, Flush: the guest's writes ──────────────▶
@@ -60,7 +60,7 @@ struct Range {
     end: u64,
 }
 
-/// A disk that is sent. It may be written at any time.
+/// A disk at the source. The guest may write to the disk while it is being sent.
 pub trait SourceDisk: Sync {
     /// Size of the disk, in bytes.
     fn bytes(&self) -> u64;

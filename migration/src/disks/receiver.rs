@@ -123,7 +123,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
                 offer.migration
             ))));
         }
-        // All disks are copied into the same pool.
+        // Sum the sizes, because all disks are copied into the same pool.
         let needed = (offer.disks.iter()).fold(0, |sum, disk| disk.data_bytes.saturating_add(sum));
         for offered in &offer.disks {
             let disk = self.disk(offered.slot, offered.bytes)?;
@@ -145,7 +145,7 @@ impl<'a, S: Stream> DiskReceiver<'a, S> {
     /// Writes extents, and flushes them when the source asks for it. Returns whether that was the last flush.
     fn receive_until_flush(&mut self, writes: &mut Writes<'_, 'a>) -> Result<bool, StreamError> {
         loop {
-            // The source is silent while it reads zeros; the controllers end a migration without progress.
+            // No idle timeout: the source sends nothing while it reads zeros, and the controllers abort a stuck migration.
             match body_of(self.stream.receive_without_idle_timeout(&mut self.frame)?.0)? {
                 DiskBody::Extents(batch) => batch
                     .extents

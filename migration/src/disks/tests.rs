@@ -20,7 +20,7 @@ const SLOT: u32 = 3;
 const MIB: usize = 1 << 20;
 const SOON: Duration = Duration::from_millis(50);
 
-/// Gets the data after a read or before a write, and may delay it.
+/// A callback that receives the data after a read or before a write, and may delay the request.
 type Hook = Box<dyn Fn(&[u8]) -> io::Result<()> + Sync>;
 
 /// A disk in memory, whose zero blocks are holes.
@@ -52,13 +52,13 @@ impl Memory {
         self.content.lock().expect("no panic").clone()
     }
 
-    /// A write of the guest.
+    /// Simulates a guest write of `len` bytes at offset `at`.
     fn fill(&self, mirror: &Mirror, at: usize, len: usize, byte: u8) {
         self.content.lock().expect("no panic")[at..at + len].fill(byte);
         mirror.changed(SLOT, at as u64, len as u64);
     }
 
-    /// Writes of the guest that exceed the backlog and all buffers.
+    /// Simulates enough guest writes to overflow the backlog and all buffers.
     fn flood(&self, mirror: &Mirror) {
         (0..10 * BACKLOG_MAX / BYTES as u64).for_each(|count| self.fill(mirror, 0, BYTES, count as u8 + 1));
     }
@@ -186,7 +186,7 @@ fn receive(stream: UnixStream, to: &Memory) -> Result<(), ApiError> {
     DiskReceiver::copy(stream, &disks, "m1", IDLE_TIMEOUT, &control)?.follow(drop)
 }
 
-/// Mirrors `from` to `to` while `during_pass`, and then `after_pass`, write. Returns the results of sender and receiver.
+/// Mirrors `from` to `to`, with guest writes from `during_pass` and `after_pass`. Returns the sender's and receiver's results.
 fn mirror_with(
     (from, to, mirror): (&Memory, &Memory, &Mirror),
     during_pass: impl FnOnce() + Send,
@@ -391,7 +391,7 @@ fn a_target_stall_neither_blocks_the_guest_nor_fails_the_mirror() {
     assert!(is_covered, "the copy lacks a write");
 }
 
-/// The target hangs while `wait` runs, which must end by the timeout [`SOON`].
+/// Runs `wait` against a hanging target, and asserts that the timeout [`SOON`] ends the wait.
 fn assert_stalls(timeouts: Timeouts, wait: impl FnOnce(&Memory, &Mirror)) {
     let (from, to, mirror) = (
         Memory::new(BYTES),
@@ -618,7 +618,7 @@ fn overlapping_extents_are_written_in_order_and_before_the_flush() {
 }
 
 #[test]
-fn the_copies_are_flushed_in_parallel() {
+fn target_disks_are_flushed_in_parallel() {
     /// Stands for three disks, whose flushes finish only when all have begun.
     struct Waiting(Hook);
     impl TargetDisk for Waiting {

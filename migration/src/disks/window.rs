@@ -81,7 +81,7 @@ pub(super) fn with_window<'env, T, R>(body: impl FnOnce(&mut Window<'_, 'env, T>
 }
 
 impl<'env, T: Send + 'env> Window<'_, 'env, T> {
-    /// Whether a request with a buffer of this size may start.
+    /// Whether the window has capacity for another request of `buffer_bytes`.
     pub fn has_room(&self, buffer_bytes: usize) -> bool {
         self.requests.len() < REQUESTS_MAX && self.buffer_bytes + buffer_bytes <= BYTES_MAX
     }

@@ -17,7 +17,7 @@ use super::delta;
 use crate::pages::PAGE_SIZE;
 
 const SHARDS: usize = 64;
-/// Neighbouring pages that share a shard.
+/// Number of consecutive pages that map to the same shard.
 const SHARD_PAGES: u64 = 64;
 /// A page that was not sent for this many rounds may be replaced.
 const KEPT_ROUNDS: u32 = 2;
@@ -123,7 +123,7 @@ impl Shard {
     /// A slot that is free, or whose page was not sent lately.
     fn find_slot(&mut self, round: u32, slots: usize) -> Option<usize> {
         if self.owners.len() < slots {
-            // Reserved in one step, so that growing never copies it; the memory is only allocated when it is written.
+            // Reserve the full capacity to avoid reallocation. Physical memory is used only once it is written.
             self.content.reserve_exact(slots * PAGE_SIZE - self.content.len());
             self.owners.push(SlotOwner { page: None, round: 0 });
             self.content.resize(self.owners.len() * PAGE_SIZE, 0);
@@ -169,12 +169,12 @@ mod tests {
                 }
             }
         }
-        // 512 pages lie in 8 shards, which hold 4 each.
+        // The 512 pages map to 8 shards, and each shard caches 4 pages.
         assert_eq!(hits, [0, 32, 32, 32, 32, 32]);
     }
 
     #[test]
-    fn a_cold_page_is_replaced() {
+    fn cache_evicts_a_cold_page() {
         let cache = Cache::new(SHARDS * PAGE_SIZE);
         let mut out = Vec::new();
         assert_eq!(cache.update(1, 2, &page(1), &mut out), CacheUpdate::New);

@@ -50,7 +50,7 @@ pub struct Compressor {
 }
 
 impl Compressor {
-    /// Largest output for this many bytes, with either method.
+    /// Maximum compressed size of an input of `bytes` bytes, with either method.
     pub fn max_output_size(bytes: usize) -> usize {
         lz4_flex::block::get_maximum_output_size(bytes).max(zstd_safe::compress_bound(bytes))
     }

@@ -35,7 +35,7 @@ pub fn diff(old: &[u8], new: &[u8], out: &mut Vec<u8>) -> bool {
         .map(|(at, _)| at)
         .peekable();
     while let Some(first) = differing.next() {
-        // A single equal word costs more as a gap than as content.
+        // Include a single unchanged word in the range, because starting a new range would take more bytes.
         let mut last = first;
         while let Some(next) = differing.next_if(|next| *next <= last + 2) {
             last = next;

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!  uncompressed  1 / L
-//!  method m      5/4 / (K v) + r / L          the quarter: decompression at the target
+//!  method m      5/4 / (K v) + r / L          5/4 includes decompression at the target
 //! ```
 //!
 //! The times for compressing and sending are added although they overlap on a slow network, and `L` excludes the time
@@ -78,7 +78,7 @@ pub fn select_method(
     };
     let best = Method::ALL.into_iter().filter_map(cost).min_by_key(|(_, ns)| *ns);
     match (best, now.and_then(cost)) {
-        // Another method must be a tenth better than the one in use.
+        // Keep the current method unless another is at least 10 % faster.
         (Some((_, ns)), Some((current, current_ns))) if ns > current_ns / 10 * 9 => Some(current),
         (best, _) => best.map(|(method, _)| method),
     }
@@ -232,7 +232,7 @@ impl CompressionSelector {
         self.readable[method as usize - 1]
     }
 
-    /// Whether any method would save time at a perfect compression ratio. Unmeasured methods are assumed to.
+    /// Whether any method is still unmeasured, or would save time at a perfect compression ratio.
     fn may_save_time(&self) -> bool {
         let Some(bandwidth) = self.bandwidth else {
             return self.readable != [false; 2];
@@ -316,7 +316,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// The true values of a host and a guest, from which the measured ones are simulated.
+    /// The actual performance of a simulated host and guest, from which measurements are derived.
     #[derive(Clone, Copy, Debug)]
     struct Scenario {
         bandwidth: u64,

@@ -81,7 +81,7 @@ pub(super) fn around(
         .saturating_add(micros(round_trip.saturating_mul(EXTRA_ROUND_TRIPS)));
     Some(Ranges {
         total_ms: narrowed(shortest, total, longest),
-        // The stop rule does not pause a guest for longer than the limit.
+        // Cap the range at the blackout limit, which the stop rule enforces.
         blackout_us: narrowed(lowest, blackout, highest.min(micros(intent.max_downtime))),
     })
 }

@@ -113,7 +113,7 @@ fn forecast_adds_round_trip_time_to_blackout_and_total_time() {
     let (near, far) = (over(1), over(21));
     assert_eq!(far.blackout_us - near.blackout_us, 20_000);
     assert_eq!(far.total_ms - near.total_ms, 60);
-    // The fixed parts are 13.6 ms: three times that, and three round trips, exceed the limit.
+    // The upper bound (3 x 13.6 ms of fixed costs plus three round trips) would exceed the blackout limit.
     let range = far.blackout_range_us.unwrap();
     assert_eq!((range.low / 1000, range.high), (30, 100_000));
 }
@@ -151,7 +151,7 @@ fn an_idle_guest_needs_one_round_and_a_minimal_blackout() {
 }
 
 #[test]
-fn a_hot_set_that_is_too_large_fails_with_suggestions_that_help() {
+fn oversized_hot_set_predicts_an_abort_with_working_suggestions() {
     let input = hot(64, 3000);
     let intent = Intent::default();
     let estimate = simulate(&input, &intent);

@@ -1,7 +1,7 @@
 //! Sends the changed blocks of the VM's disks on the control channel. The engine does not interpret them.
 //!
 //! The full set is sent before the first round or the pause of an upgrade. Later updates precede the end of each round,
-//! so the one in the blackout has only the marks of the last round, and arrives before the state. The source waits for
+//! so the final update has only the last round's changes, and arrives before the state. The source waits for
 //! the target to receive a large update before it goes on to the pause.
 
 use super::events::Action;
@@ -31,7 +31,7 @@ impl ChangedBlocksSender {
         let may_wait = match action {
             _ if !self.is_agreed => return Ok(()),
             Action::StartLog | Action::Pause => true,
-            // A round before the pause is acknowledged anyway.
+            // Request no confirmation, because the target acknowledges each round before the pause anyway.
             Action::Send(Message::RoundEnd(_)) => false,
             _ => return Ok(()),
         };

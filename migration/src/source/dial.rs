@@ -18,7 +18,7 @@ pub enum ConnectionKind {
     Reconnect,
 }
 
-/// Makes connections.
+/// Opens connections to the target.
 pub(super) trait Dial<S> {
     fn one(&mut self, kind: ConnectionKind) -> Result<S, ApiError>;
 
@@ -37,7 +37,7 @@ impl<S, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dial<S> for InTurn<D> {
     }
 }
 
-/// Makes several connections at the same time: each takes two round trips.
+/// Opens connections concurrently, because each connection takes two round trips.
 pub(super) struct AtOnce<D>(pub D);
 
 impl<S: Send, D: Fn(ConnectionKind) -> Result<S, ApiError> + Sync> Dial<S> for AtOnce<D> {

@@ -30,7 +30,7 @@ const CACHE_BYTES_MAX: usize = 32 << 20;
 const PAGE_SETS: u64 = 5;
 /// One in this many pages of a batch is compressed as a sample first.
 const SAMPLE_SHARE: usize = 64;
-/// Pages of a batch that both methods are tried on.
+/// Number of pages of a batch on which both compression methods are measured.
 const TRIAL_PAGES: usize = 8;
 /// A batch whose sample does not shrink below this, per mille, is sent uncompressed.
 const INCOMPRESSIBLE_PER_MILLE: usize = 900;

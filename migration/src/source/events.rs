@@ -87,7 +87,7 @@ pub struct Sent {
 }
 
 impl Sent {
-    /// Adds the counts of another batch.
+    /// Adds the counters of `other`.
     pub fn add(&mut self, other: Self) {
         self.pages += other.pages;
         self.zero_pages += other.zero_pages;

@@ -23,7 +23,7 @@ const QUERY_PAGES_MAX: u64 = 1 << 18;
 
 const NONE: Run = Run { first: 0, count: 0 };
 
-/// The hole that is being merged, and the last one that the VM reported.
+/// Merges adjacent memory holes into one run, and caches the last hole that the VM reported.
 #[derive(Debug)]
 pub(super) struct HoleMerger {
     known: Run,
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn pending_runs_and_queries_are_bounded() {
+    fn hole_merger_limits_run_length_and_query_size() {
         let vm = SparseVm {
             written: vec![false; 3 << 18],
             queries: Mutex::default(),

@@ -47,7 +47,7 @@ use crate::post_copy::{self, UnsentPages};
 use crate::transport::{FramedStream, Stream, StreamError};
 use crate::vm::SourceVm;
 
-/// How long the source sleeps once the target is ready. Reporting and closing the streams can wait.
+/// Sleep time after Ready, which leaves the CPUs to the starting target. Reports and cleanup are less urgent.
 const YIELD_TIME: Duration = Duration::from_millis(20);
 
 /// Timeout for reading the target's `Refusal` after a connection was closed.
@@ -76,8 +76,8 @@ pub struct Params {
     pub cpu_vendor: String,
     /// How dirty pages are found, for the receipt: `"bitmap"`, or `"none"` for a VMM upgrade.
     pub tracker: &'static str,
-    /// Whether the connection that `dial` makes has passed the memory itself: no page is sent, no dirty log is
-    /// needed.
+    /// Whether this is a VMM upgrade, in which `dial` passes the memory descriptor. No pages or dirty log are needed
+    /// then.
     pub local: bool,
     /// A connection without any traffic for this long counts as lost. Normally [`crate::transport::IDLE_TIMEOUT`].
     pub idle_timeout: Duration,
@@ -471,14 +471,14 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
 
     fn send_batch(&mut self, job: Job) -> Result<Sent, StreamError> {
         if job.round != self.round {
-            // The round before was acknowledged: no worker has a job.
+            // Changing the round is safe: the previous round was acknowledged, so all workers are idle.
             self.round = job.round;
             self.pool.begin_round(job.round);
         }
         if self.streams == 0 {
             return self.pool.send_with(&mut self.sender, &job);
         }
-        // Later rounds contain only pages that were written.
+        // Merge holes only in round 1, because later rounds contain only written pages.
         if let (1, [run]) = (job.round, &job.runs[..])
             && let MergeResult::Pending(previous) =
                 self.hole_merger
@@ -538,7 +538,7 @@ impl<'env, S: Stream + 'env, D: Dial<S>> Driver<'_, 'env, S, D> {
         let log = move || match send_remaining() {
             Ok(sent) => tracing::info!(?sent, "all pages are sent"),
             Err(error) => {
-                // The target asks for the rest only once every stream has ended.
+                // End all streams, because the target requests the remaining pages only after that.
                 pool.shutdown();
                 tracing::info!(?error, "the target fetches the remaining pages on demand");
             }

@@ -1,4 +1,4 @@
-//! The order in which the pages of a round are sent, and which of them are deferred to the next round because the
+//! Decides the send order of a round's pages, and which pages are deferred to the next round because the
 //! guest has already rewritten them.
 //!
 //! ```text
@@ -29,7 +29,7 @@ const DEFERRABLE_PAGES_MAX: u64 = 1 << 24;
 pub(super) struct PageQueue {
     pending: PageSet,
     pending_pages: u64,
-    /// Words of `pending` below this are empty.
+    /// Index at which the search in `pending` starts; all earlier words are zero.
     cursor: usize,
     hot: PageSet,
     hot_pages: u64,
@@ -44,7 +44,7 @@ pub(super) struct PageQueue {
 }
 
 impl PageQueue {
-    /// Every page below `pages` is still to be sent.
+    /// Creates a queue that contains all pages in `0..pages`.
     pub fn full(pages: u64, drop_deferred: bool) -> Self {
         let deferrable = if pages <= DEFERRABLE_PAGES_MAX { pages } else { 0 };
         Self {
@@ -119,8 +119,8 @@ impl PageQueue {
         runs
     }
 
-    /// These pages were written since the round began: those not sent yet are deferred to the next round, the others
-    /// are sent again in it.
+    /// Moves `rewritten`, the pages written since the round began, to the next round, whether or not they were already
+    /// sent.
     pub fn defer_rewritten(&mut self, rewritten: &PageSet) {
         if !self.can_defer() {
             self.pending.merge(rewritten);
@@ -168,7 +168,7 @@ impl PageQueue {
             .zip(&self.hot.words)
             .zip(&dirty.words)
         {
-            // This runs during the blackout too, when nearly all words are empty.
+            // Skip empty words quickly, because this loop also runs during the blackout.
             if *pending | late | dirty == 0 {
                 continue;
             }

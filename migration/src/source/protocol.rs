@@ -134,7 +134,7 @@ pub struct SourceProtocol {
     throttle_max: u32,
     extra_rounds: u32,
     flushes: u32,
-    /// The switchover was allowed before the deadline, and only waited for a flush.
+    /// Whether the switchover was allowed before the deadline and was delayed only by a disk flush.
     in_time: bool,
     reported_at: Duration,
     blackout: Option<Blackout>,
@@ -216,7 +216,7 @@ impl SourceProtocol {
         self
     }
 
-    /// Asks for post-copy: done at the next batch, if it is allowed and the target supports it.
+    /// Requests a switch to post-copy at the next batch. Ignored unless post-copy is allowed and the target supports it.
     pub fn request_post_copy(&mut self) {
         self.post_copy_requested = true;
     }
@@ -225,7 +225,7 @@ impl SourceProtocol {
     pub fn set_bandwidth(&mut self, rate: Option<u64>) {
         if self.config.intent.bandwidth != rate {
             self.config.intent.bandwidth = rate;
-            // Rounds at another rate do not show whether pre-copy converges at this one.
+            // Reset the trend, because rounds at the old rate say nothing about convergence at the new rate.
             self.trend = Trend::default();
         }
     }

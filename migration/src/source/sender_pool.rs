@@ -75,7 +75,6 @@ struct LastReport {
     meter: RateMeter,
 }
 
-/// A worker's next task.
 enum Task {
     Send(Job),
     End(StreamEnd),
@@ -141,8 +140,8 @@ impl<'a> SenderPool<'a> {
         self.control.report(progress);
     }
 
-    /// The protocol reports nothing while the engine waits; this repeats the last report with current stream
-    /// statistics.
+    /// Repeats the last progress report with current stream statistics, because the protocol sends no report while the
+    /// engine waits.
     fn repeat_report(&self) {
         let due = {
             let last_report = self.last_report.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,7 +1,7 @@
 //! The number of page streams that a source asks for.
 //!
 //! A stream keeps a processor busy on either side. A few saturate most networks, so more are used only where both the
-//! host and the guest are large: each one costs a TLS handshake, and memory that the cache for deltas then lacks. A
+//! host and the guest are large: each one costs a TLS handshake, and memory that is taken from the delta cache. A
 //! high-latency link needs more streams for another reason: each has at most a socket buffer in flight.
 
 use std::num::NonZero;
@@ -21,8 +21,8 @@ const PROCESSORS_PER_STREAM: u32 = 4;
 /// Guest memory required per stream to exceed `STREAMS_USUAL`, in pages (4 GiB).
 const PAGES_PER_STREAM: u64 = 1 << 20;
 
-/// One stream is used per this much round-trip time. With Linux's largest default send buffer, 4 MiB, a stream has
-/// about 3 MiB in flight, which is 10 Gbit/s at this round trip.
+/// Round-trip time per added stream. With Linux's largest default send buffer (4 MiB), a stream has about 3 MiB in
+/// flight, which gives 10 Gbit/s at this round-trip time.
 const ROUND_TRIP_PER_STREAM: Duration = Duration::from_micros(2500);
 
 /// Raises an automatic number of `streams` as far as a link with this round trip needs.

@@ -16,7 +16,7 @@ const RATE_SPAN: Duration = Duration::from_secs(1);
 /// Time without progress after which a stream is reported as stalled.
 const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The counters of one stream. They monitor its IO, so they see progress inside a frame.
+/// The counters of one stream. They are updated during I/O, so they also show progress within a frame.
 #[derive(Debug)]
 pub(super) struct StreamStats<'c> {
     control: &'c Control,
@@ -43,18 +43,18 @@ impl<'c> StreamStats<'c> {
         }
     }
 
-    /// The stream has started a job of `pages` pages.
+    /// Records that the stream has started a job of `pages` pages.
     pub fn set_queued(&self, pages: u64) {
         self.pages_queued.store(pages, Ordering::Relaxed);
     }
 
-    /// A frame is about to be written.
+    /// Records that a frame is about to be written.
     pub fn begin_frame(&self) {
         self.on_progress();
         self.writing.store(true, Ordering::Relaxed);
     }
 
-    /// A frame of `bytes` bytes with `pages` pages was written.
+    /// Records a written frame of `bytes` bytes with `pages` pages.
     pub fn end_frame(&self, bytes: u64, pages: u64) {
         self.writing.store(false, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -64,8 +64,8 @@ impl<'c> StreamStats<'c> {
             .store(queued.saturating_sub(pages), Ordering::Relaxed);
     }
 
-    /// Whether the kernel still has unsent data. If so, the stream counts as writing, because the peer has to accept
-    /// it.
+    /// Records whether the kernel still has unsent data. If so, the stream counts as writing until the peer accepts the
+    /// data.
     pub fn set_kernel_pending(&self, some: bool) {
         self.writing.store(some, Ordering::Relaxed);
     }

@@ -6,7 +6,7 @@ use crate::pages::{PageSet, Run};
 /// The pages of a guest that the target has received.
 #[derive(Debug)]
 pub(super) struct Coverage {
-    /// Freed once every page has arrived.
+    /// The pages received so far. The set is freed once every page has arrived.
     arrived: PageSet,
     absent: u64,
 }

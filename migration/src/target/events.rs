@@ -102,6 +102,6 @@ pub struct ReadyVm {
     pub receipt: Receipt,
     /// Time from the source's connect to the start of the pause.
     pub before_blackout: Duration,
-    /// The `now` at which everything was restored.
+    /// Time at which the restore finished, on the protocol's clock.
     pub ready_at: Duration,
 }

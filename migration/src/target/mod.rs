@@ -150,7 +150,7 @@ fn receive<S: Stream>(
 }
 
 impl Params {
-    /// The protocol for a VM with this memory. `post_copy`: whether it can be received by post-copy, or why not.
+    /// Creates the target's state machine. `post_copy` is `Ok` if the VM supports post-copy, else the reason why not.
     pub fn protocol(
         &self,
         layout: Layout,
@@ -251,7 +251,7 @@ where
         None
     }
 
-    /// Gives the frame to the VM if it has changed blocks that the protocol accepts.
+    /// Applies a `ChangedBlocks` frame to the VM, if the protocol currently accepts such frames.
     fn apply_changed_blocks(&self, frame: &Frame<'_>) -> Result<(), ApiError> {
         let Frame::Message(Message::ChangedBlocks(blocks)) = frame else {
             return Ok(());

@@ -181,7 +181,7 @@ impl PageReceivers<'_> {
         for run in runs.iter().flat_map(|run| self.regions.split(run)) {
             vm.accept_zeros(run.first, run.count)?;
         }
-        // Locked until the pages have left the missing set: a fault in between would wait for them for ever.
+        // Hold the lock until the pages have left the missing set; otherwise a concurrent fault would wait forever.
         let protocol = self.protocol();
         let awaited = protocol.missing_pages().map(|missing| missing.awaited(runs));
         for page in awaited.unwrap_or_default() {

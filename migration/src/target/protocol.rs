@@ -94,7 +94,7 @@ pub struct TargetProtocol {
     link: reconnect::Link,
     /// The pages that are still missing. Set once the whole missing set is known and discarded.
     missing_pages: Option<MissingPages>,
-    /// The VM may get a grant.
+    /// Whether the VM was marked ready to receive a grant.
     marked_ready: bool,
     /// Bit mask of the failed page streams. A post-copy continues without them.
     broken_streams: u32,
@@ -255,7 +255,7 @@ impl TargetProtocol {
         }
     }
 
-    /// Whether a frame with changed blocks may come now. The caller gives it to the VM before it passes it to
+    /// Whether a `ChangedBlocks` frame is valid now. The caller applies the frame to the VM before calling
     /// [`TargetProtocol::handle`].
     pub fn accepts_changed_blocks(&self) -> bool {
         self.state == State::Receiving && self.has_feature(feature::CHANGED_BLOCKS)
@@ -358,8 +358,8 @@ impl TargetProtocol {
         self.times.saved_between()
     }
 
-    /// The end of a round has arrived on the control channel. It is passed to [`TargetProtocol::handle`] once
-    /// [`TargetProtocol::streams_have_ended`].
+    /// Records the arrival time of a `RoundEnd`. Pass the frame to [`TargetProtocol::handle`] only once
+    /// [`TargetProtocol::streams_have_ended`] is true.
     pub fn round_end_arrived(&mut self, now: Duration) {
         self.times.round_end_arrived(now);
     }
@@ -534,7 +534,7 @@ impl TargetProtocol {
         self.totals.pages += end.pages;
         self.totals.zero_pages += end.zero_pages;
         if post_copy {
-            // After `Discard` frames nothing is left to discard, and an empty set needs no space.
+            // Use a zero-sized set if `Discard` frames have already discarded all missing pages.
             let total = if self.discarded.is_some() {
                 0
             } else {
@@ -680,7 +680,7 @@ impl TargetProtocol {
 
     fn report<'a>(&mut self, now: Duration, phase: MigrationPhase) -> Action<'a> {
         self.reported_at = now;
-        // Before the pause this tells the controllers that the switch to post-copy has begun.
+        // Report discarded pages too, so that the controllers see the switch to post-copy before the pause.
         let missing = self.missing_pages.as_ref().or(self.discarded.as_ref());
         let left = missing.map_or(0, MissingPages::left);
         Action::Report(Progress {

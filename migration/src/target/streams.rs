@@ -110,7 +110,7 @@ impl<'a> PageReceivers<'a> {
         Ok(())
     }
 
-    /// Ends the threads.
+    /// Tells the reader threads to exit.
     pub fn close(&self) {
         self.closed.store(true, Ordering::Release);
     }

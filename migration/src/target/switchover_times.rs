@@ -1,4 +1,4 @@
-//! When the source saved the state, and how long the last pages took, by the target's clock.
+//! Estimates when the source saved the state, and how long the last pages took, by the target's clock.
 //!
 //! The hosts' clocks may differ, so the guest's time is bounded by two instants between which the source must have saved it:
 //!
@@ -21,28 +21,28 @@ pub(super) struct SwitchoverTimes {
     /// When the end of the current round arrived on the control channel, if that was before its pages.
     round_end_at: Option<Duration>,
     last_pages_at: Duration,
-    /// The last round was not acknowledged.
+    /// Whether the source sent the state without waiting for the last round's acknowledgement.
     is_early: bool,
     saved_between: (Duration, Duration),
 }
 
 impl SwitchoverTimes {
-    /// The end of a round has arrived, perhaps before its pages.
+    /// Records the arrival of a `RoundEnd`, which may precede the round's pages.
     pub fn round_end_arrived(&mut self, now: Duration) {
         self.round_end_at = Some(now);
     }
 
-    /// A round before the pause is acknowledged.
+    /// Records the acknowledgement of a round before the pause.
     pub fn acknowledged(&mut self, now: Duration) {
         (self.acknowledged_at, self.round_end_at) = (now, None);
     }
 
-    /// The last round is complete. `is_early`: the source has saved the state already.
+    /// Records that the last round is written. `is_early`: whether the source has already saved the state.
     pub fn last_pages_written(&mut self, now: Duration, is_early: bool) {
         (self.last_pages_at, self.is_early) = (now, is_early);
     }
 
-    /// The state has arrived. Returns the part `last_pages` of the blackout, in µs.
+    /// Records the arrival of the state. Returns the blackout's `last_pages` time, in µs.
     pub fn state_arrived(&mut self, now: Duration, frame: &StateFrame) -> u64 {
         if !self.is_early {
             self.saved_between = (self.last_pages_at, now);
@@ -102,12 +102,12 @@ mod tests {
     }
 
     #[test]
-    fn slow_pages_do_not_widen_the_save_time_bounds_of_an_early_state() {
+    fn delayed_pages_do_not_widen_the_estimated_save_time_interval() {
         assert_eq!(early(&frame()).1, (ms(107), ms(128)));
     }
 
     #[test]
-    fn early_state_overestimates_last_pages_by_one_latency() {
+    fn early_state_adds_one_way_latency_to_the_final_round_time() {
         assert_eq!(early(&frame()).0, (160 - 112 + 10) * 1_000);
     }
 

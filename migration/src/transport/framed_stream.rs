@@ -58,7 +58,7 @@ pub struct FramedStream<'c, S> {
     timeout: PeerTimeout,
     sent: u64,
     received: u64,
-    /// A frame was begun and not finished: nothing can follow it.
+    /// Whether a frame was only partly sent. If so, no further frame can be sent.
     incomplete_frame: bool,
     send_buffer: Vec<u8>,
 }
@@ -159,7 +159,7 @@ impl<'c, S: Stream> FramedStream<'c, S> {
         self.write(parts, self.default_timeout())
     }
 
-    /// Sends content that the frame before has announced.
+    /// Sends the raw content that the previous frame announced.
     pub fn send_content(&mut self, content: &[u8]) -> Result<(), StreamError> {
         self.send_frame(content)?;
         // Content does not consume a sequence number.

@@ -27,7 +27,7 @@ use crate::codec::{Frame, Message, Refusal};
 use crate::control::Control;
 use crate::stream_auth::StreamAuth;
 
-/// A handshake keeps its slot for at least this long, however many connections wait.
+/// Minimum time before a pending handshake can be evicted for a waiting connection.
 const HANDSHAKE_SLOT_MIN: Duration = Duration::from_secs(2);
 /// Maximum number of concurrent handshakes; further connections wait. The source waits for at least [`IDLE_TIMEOUT`],
 /// so locking it out takes about thirty earlier connections that all stall their handshakes.
@@ -150,7 +150,7 @@ impl Listener {
         authenticate: impl Fn(TcpStream, &(dyn Fn() -> bool + Sync)) -> Result<T, ApiError> + Sync,
         mut on_accepted: impl FnMut(T) -> Result<bool, ApiError>,
     ) -> Result<(), ApiError> {
-        // Set when this returns: cancels the handshakes that are still running.
+        // Set on return, to cancel the handshakes that are still running.
         let finished = AtomicBool::new(false);
         let last = Mutex::new(None);
         let log_refusal = |from: SocketAddr, fault: &ApiError| {
@@ -305,7 +305,7 @@ struct PendingHandshake<'scope, T> {
 fn without_tickets(tls: &Arc<ServerConfig>) -> Arc<ServerConfig> {
     let mut tls = ServerConfig::clone(tls);
     tls.send_tls13_tickets = 0;
-    // The receiver decrypts records in place.
+    // `TlsReceiver` needs the session keys to decrypt records in place.
     tls.enable_secret_extraction = true;
     Arc::new(tls)
 }

@@ -69,7 +69,6 @@ fn with_short_path<T>(path: &Path, with: impl FnOnce(&Path) -> io::Result<T>) ->
     )
 }
 
-/// The user of this process.
 fn own_user() -> u32 {
     nix::unistd::geteuid().as_raw()
 }

@@ -88,7 +88,7 @@ impl Stream for TcpStream {
     }
 
     fn hang_up(&self) {
-        // Fails if the connection has ended already.
+        // Ignore the error, which means that the connection is already closed.
         let _ = self.shutdown(Shutdown::Both);
     }
 }
@@ -103,7 +103,7 @@ impl Stream for UnixStream {
         socket_info::unacknowledged(self.as_fd())
     }
 
-    /// The peer is on this host, and its end is closed when it dies.
+    /// The host always counts as responsive: the peer is local, and its socket closes when it dies.
     fn unanswered_for(&self) -> Option<Duration> {
         Some(Duration::ZERO)
     }

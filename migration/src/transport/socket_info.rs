@@ -2,7 +2,7 @@
 //! slow network may be megabytes long after the last call; and whether the peer's host answers, even if the peer's
 //! process is busy.
 //!
-//! `TCP_NOTSENT_LOWAT` does not limit what a socket holds here: 256 KiB made no migration faster, and those over loopback
+//! `TCP_NOTSENT_LOWAT` is not used, because a limit of 256 KiB made no migration faster and made loopback migrations
 //! slower.
 
 use std::io;

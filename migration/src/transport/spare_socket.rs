@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 use drover_proto::{ApiError, Code};
 use nix::libc;
 
-/// A second descriptor of a connection's socket. The connection is not closed before this is dropped too.
+/// A duplicate descriptor of a connection's socket. The connection stays open until the duplicate is dropped too.
 #[derive(Debug, Default)]
 pub struct SpareSocket(Mutex<Option<OwnedFd>>);
 

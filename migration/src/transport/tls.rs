@@ -165,7 +165,7 @@ impl Write for HostStream {
 
     fn write_vectored(&mut self, parts: &[io::IoSlice<'_>]) -> io::Result<usize> {
         match self {
-            // `StreamOwned` would write only the first part.
+            // Bypass `StreamOwned`, which would write only the first buffer.
             Self::Client(stream) => {
                 rustls::Stream::new(&mut stream.conn, &mut stream.sock).write_vectored(parts)
             }

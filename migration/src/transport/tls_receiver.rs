@@ -149,8 +149,8 @@ impl TlsReceiver {
         Ok(())
     }
 
-    /// Decrypts the next record into `out`, as far as it fits. Returns the number of these bytes, or `None` if there is
-    /// no complete record.
+    /// Decrypts the next record into `out`. Returns the number of bytes that fit, or `None` if no complete record is
+    /// buffered.
     fn open_record(&mut self, out: &mut [u8]) -> io::Result<Option<usize>> {
         let Phase::Established(records) = &mut self.phase else {
             return Err(ErrorKind::BrokenPipe.into());
@@ -395,7 +395,7 @@ mod tests {
 
     #[test]
     fn corrupted_and_replayed_records_are_rejected() {
-        // A record of one byte, and then the same one again.
+        // Corrupt each byte of a 23-byte record in turn; the last case tests a replay of the record.
         for changed in 0..=23 {
             let (mut client, mut end) = pair();
             let mut wire = Vec::new();

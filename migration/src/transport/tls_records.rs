@@ -29,7 +29,7 @@ const EMPTY_RECORDS_MAX: u32 = 32;
 
 /// The content of a record.
 pub(super) enum Content<'a> {
-    /// Bytes for the application; none for a key update.
+    /// Application data; empty for a key update.
     Data(&'a [u8]),
     /// The peer has closed its side.
     Closed,

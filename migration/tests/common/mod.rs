@@ -14,7 +14,7 @@ use drover_migration::target::Received;
 use drover_migration::vm::{Layout, PAGE_SIZE, PageSet, Region, SourceVm, TargetVm};
 use drover_proto::{ApiError, Code};
 
-/// A test that waits this long has failed.
+/// Timeout for waits in tests.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The operation of the fake VM that fails.
@@ -326,7 +326,7 @@ impl TargetVm for FakeVm {
             Some(filled) => *filled += count,
             None => return false,
         }
-        // Not under the lock, since `fill` waits for its stream.
+        // Call `fill` without holding the lock, because it blocks on its stream.
         let mut content = vec![0; usize::try_from(count).unwrap() * PAGE_SIZE];
         content.chunks_mut(5 * PAGE_SIZE).for_each(fill);
         self.write_pages(first, &content).unwrap();

@@ -146,7 +146,7 @@ fn impatient(streams: u32, plaintext: bool, timeout: Duration) -> (source::Param
 
 #[test]
 fn a_slowly_draining_send_buffer_does_not_time_out() {
-    // Longer than the proxy's buffers, which neither side sees, take to drain; shorter than the source's buffer takes.
+    // Longer than the drain time of the proxy's hidden buffers, but shorter than that of the source's send buffer.
     const TIMEOUT: Duration = Duration::from_secs(2);
     let cluster = Cluster::new();
     for plaintext in [false, true] {

@@ -723,7 +723,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn after_any_fault_the_migration_ends_and_ready_means_equal_memory(plan in plans()) {
+    fn faulty_migration_terminates_and_is_ready_only_if_memory_matches(plan in plans()) {
         let world = play(plan.clone());
         prop_assert!(!world.memory_differed, "Ready was said over different memory");
         if let Some(Ok(done)) = &world.target_end {

@@ -106,7 +106,7 @@ fn round_end(round: u32, pages: u64, zero_pages: u64, last: bool) -> Message {
     })
 }
 
-/// The state that follows [`Target::swept`].
+/// The valid state frame for a target created by [`Target::swept`].
 fn state() -> StateFrame {
     let totals = Totals {
         rounds: 1,

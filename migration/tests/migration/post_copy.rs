@@ -905,7 +905,7 @@ fn migrate_with(
         })
     });
     let wires = Wires::default();
-    // Otherwise all pages could arrive before the guest's thread runs.
+    // Hold pages back, because otherwise all of them could arrive before the guest's thread runs.
     target_vm.lock().holds_pages = true;
     let source_params = source::Params {
         migration: "m1".into(),
@@ -1048,7 +1048,7 @@ fn pages_are_compressed_before_the_switchover_and_uncompressed_after_it() {
 }
 
 #[test]
-fn a_broken_page_stream_loses_nothing() {
+fn post_copy_survives_a_broken_page_stream() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let (outcome, received) = migrate(&source_vm, &target_vm, |vm, expected, wires| {
         wires.cut(1..3);

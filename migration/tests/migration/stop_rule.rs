@@ -86,7 +86,7 @@ fn blackout_estimate_does_not_double_count_the_round_trip() {
     };
     // Pause 2 ms, state 7.5 ms without its round trip, commit 10 ms, and two round trips.
     assert_eq!(paused_after(protocol(options), 30, &[0]), Ok(1));
-    // The VM's own 5 ms for the state remain.
+    // The VM's own state estimate of 5 ms still counts.
     assert_eq!(
         paused_after(protocol(options), 42, &[0]),
         Err(Code::NoConvergence)
@@ -188,7 +188,7 @@ fn the_stop_rule_follows_a_changed_bandwidth_limit() {
 
 #[test]
 fn source_waits_for_an_ack_after_every_64_discard_frames() {
-    // 40 GiB, which are 160 frames.
+    // Number of pages in 40 GiB, which need 160 `Discard` frames.
     const MANY: u64 = 10 << 20;
     let mut params = source_params(1, false);
     (params.options.streams, params.options.allow_postcopy) = (2, true);

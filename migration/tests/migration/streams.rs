@@ -63,7 +63,7 @@ fn uncompressed(streams: u32, plaintext: bool) -> source::Params {
 }
 
 #[test]
-fn long_runs_are_received_in_place_if_the_vm_supports_it() {
+fn contiguous_pages_are_read_directly_into_guest_memory_if_supported() {
     let cluster = Cluster::new();
     for (plaintext, in_place) in [(false, true), (true, true), (false, false), (true, false)] {
         let (source_vm, target_vm) = (dense_vm(), FakeVm::new(PAGES));
@@ -112,7 +112,7 @@ fn sparse_guest_memory_migrates_intact_with_little_traffic() {
     for (streams, plaintext) in [(2, false), (2, true), (0, false)] {
         let (source_vm, target_vm) = (FakeVm::new(PAGES), FakeVm::new(PAGES));
         source_vm.lock().sparse = true;
-        // The guest's thread may not run at all during so short a migration.
+        // Force writes at the pause, because the guest's thread may never run during this short migration.
         source_vm.lock().writes_at_pause = 2000..2010;
         let (outcome, received) = cluster.migrate(
             (&source_vm, &target_vm),
@@ -169,7 +169,7 @@ fn join(token: Vec<u8>, stream: u32) -> Vec<u8> {
 }
 
 #[test]
-fn unknown_page_streams_are_refused_and_those_of_the_source_accepted() {
+fn target_accepts_page_streams_only_from_its_source() {
     let cluster = Cluster::new();
     for plaintext in [true, false] {
         let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
@@ -394,7 +394,7 @@ fn stream_progress_is_reported_only_during_pre_copy() {
     let (source_vm, target_vm) = (filled_vm(), FakeVm::new(PAGES));
     let (control, reports) = reports_until(|_| false);
     let mut params = source_params(3, true);
-    // Slow enough for reports in the middle of a round.
+    // Limit the bandwidth, so that progress is reported in the middle of a round.
     params.options.bandwidth_mib_s = 40;
     let (outcome, received) = migrate_with_trouble((&source_vm, &target_vm), None, &control, &params);
     assert_eq!(outcome, Outcome::AwaitOutcome);
@@ -496,7 +496,7 @@ fn noisy() -> (FakeVm, source::Params) {
 #[test]
 fn small_changes_are_sent_as_deltas_and_incompressible_pages_uncompressed() {
     const FILLED: usize = 100;
-    // `Auto` uses deltas only if writes are slow. A bandwidth cap does not delay the writes of a machine that is slower than the cap.
+    // Slow the connection itself, because `Auto` uses deltas only for slow writes and a cap never delays a slow machine.
     let cluster = Cluster {
         bytes_per_s: Some(10 << 20),
         ..Cluster::new()
@@ -520,7 +520,7 @@ fn small_changes_are_sent_as_deltas_and_incompressible_pages_uncompressed() {
 }
 
 #[test]
-fn a_delta_for_a_page_that_differs_from_the_cache_ends_the_attempt() {
+fn delta_against_a_corrupted_base_page_fails_the_migration() {
     let cluster = Cluster::new();
     let ((source_vm, mut params), target_vm) = (noisy(), FakeVm::new(PAGES));
     // The target flips a bit in every write to its memory.

@@ -22,9 +22,9 @@ use crate::tasks::map_in_parallel;
 /// are old generations that a person has deleted.
 const PROBES: u32 = 4;
 const GENERATIONS_MAX: u32 = 1000;
-/// Five years of hourly backups.
+/// Maximum number of snapshots in a listing: enough for five years of hourly backups.
 const SNAPSHOTS_MAX: usize = 50_000;
-/// Bounds the memory of a listing, whose snapshots may compress very well.
+/// Memory limit of a listing, needed because small snapshot files can decompress to a large size.
 const LISTING_BYTES_MAX: usize = 32 << 20;
 const THREADS: usize = 16;
 

@@ -1,4 +1,4 @@
-//! How a disk becomes files: `diskSLOT/GROUP/SEGMENT/data`.
+//! Maps a disk to the files `diskSLOT/GROUP/SEGMENT/data` of a restic snapshot.
 //!
 //! A segment is a file of 16 MiB whose blobs are the disk's blocks, and a group has 256 segments. Each segment has a folder
 //! of its own, and no tree names its own position. So unchanged or empty segments and groups are shared by their ID. The
@@ -134,7 +134,7 @@ pub fn read_group(
     read_folder(reader, group, TREE_BYTES_MAX, count)
 }
 
-/// Also checks that the children exist, because a backup inherits most of them unread.
+/// Reads a folder's tree and checks that its children exist, because a backup reuses most of them without reading them.
 fn read_folder(reader: &Reader, id: Id, bytes_max: usize, count: u64) -> Result<Vec<Option<Id>>, ApiError> {
     let children = reader
         .request_one(id, bytes_max)?
@@ -145,7 +145,7 @@ fn read_folder(reader: &Reader, id: Id, bytes_max: usize, count: u64) -> Result<
     Ok(children)
 }
 
-/// The error for a part that a complete backup lacks.
+/// The error for a completed backup that lacks the data at `offset`.
 pub fn missing(offset: u64) -> ApiError {
     damaged(format!(
         "the backup's trees lack the part of a disk at offset {offset}"

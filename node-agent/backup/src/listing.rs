@@ -46,7 +46,7 @@ pub fn list(job: &Job, request: &WorkerList) -> Result<WorkerResult, ApiError> {
         return describe(job, access, &request.with_vm);
     }
     let list_one = |access: &RepositoryAccess| match backups(job, access, request.newest_only) {
-        // Each further repository would wait for the same timeouts.
+        // Abort if the store is unreachable, because every other repository would hit the same timeouts.
         Err(error) if error.code == Code::StoreUnreachable => Err(error),
         listed => Ok(listed.unwrap_or_else(|problem| (Vec::new(), vec![problem]))),
     };
@@ -103,7 +103,7 @@ fn describe(job: &Job, access: &RepositoryAccess, name: &str) -> Result<WorkerRe
     let is_latest = name == "latest";
     let (backups, mut problems) = backups(job, access, is_latest)?;
     let backup = backups.into_iter().find(|backup| is_latest || backup.id == name);
-    // An unreadable snapshot may be the one that was asked for.
+    // Report an unreadable snapshot, because it may be the requested backup.
     if (is_latest || backup.is_none())
         && let Some(mut problem) = problems.pop()
     {

@@ -1,4 +1,4 @@
-//! restic's locks. Backups and restores hold a shared one, which keeps `restic prune` out.
+//! Implements restic's repository locks. Backups and restores hold a shared lock, which blocks `restic prune`.
 //!
 //! Each process writes its lock and then lists all locks, so at least one of two sees the other. A lock can still be
 //! removed by a person, or while its process is suspended. So a writer [checks](Lock::check) it around each snapshot.
@@ -34,7 +34,7 @@ struct LockFile {
     hostname: String,
     #[serde(default)]
     pid: i32,
-    /// See [`pid_scope`]. restic's locks have none.
+    /// The holder's boot and PID namespace; see [`pid_scope`]. `None` in locks written by restic.
     #[serde(default)]
     pid_scope: Option<String>,
 }
@@ -50,7 +50,7 @@ impl Holder {
     fn parse(json: &[u8]) -> Result<Self, ApiError> {
         let file: LockFile = from_json(json)?;
         let time: Timestamp = file.time.parse().map_err(|_| damaged("its time is malformed"))?;
-        // A lock from a clock that was far ahead would otherwise stay until that date.
+        // Use the absolute age, so that a lock dated far in the future also counts as stale.
         let age = Timestamp::now().duration_since(time);
         let is_stale = age.abs() > STALE_AFTER;
         let is_overdue = is_stale || age > OVERDUE_AFTER;
@@ -64,7 +64,7 @@ impl Holder {
     fn is_dead(&self) -> bool {
         let pid = self.file.pid;
         let is_local = self.file.pid_scope.is_some() && self.file.pid_scope == pid_scope();
-        // Another machine may have the same host name.
+        // Trust the host name only for an overdue lock, because another machine may have the same name.
         (is_local || (self.is_overdue && self.file.hostname == hostname()))
             && pid > 0
             && nix::sys::signal::kill(Pid::from_raw(pid), None) == Err(Errno::ESRCH)
@@ -186,7 +186,7 @@ impl OwnFile {
         Ok(repository.save(FileKind::Lock, &to_json(&file))?.0)
     }
 
-    /// Replaces the file. A lock that was removed stays lost, because a prune may have run since.
+    /// Replaces the lock file. A removed lock is not recreated, because a prune may have run since.
     fn refresh(&self) -> Result<(), ApiError> {
         let mut id = self.id.lock().unwrap_or_else(PoisonError::into_inner);
         let mut needless = Self::write(&self.repository)?;

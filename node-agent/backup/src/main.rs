@@ -25,7 +25,7 @@ Usage: drover-backup [--help | --version]
 
 It reads one request from its standard input. To manage backups, use `ctl backup`.";
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// Exceeds both a store's retry time and the time that a source needs to skip a long range of zeros.
+/// Timeout without progress. Exceeds a store's retry time and the time to skip a long range of zeros.
 const STALL_MAX: Duration = Duration::from_secs(3600);
 
 fn main() -> ExitCode {
@@ -94,7 +94,7 @@ fn run() -> ExitCode {
     }
 }
 
-/// Keeps glibc from giving each of many threads a heap, which would hold on to that thread's freed buffers.
+/// Limits glibc to one malloc arena, because per-thread arenas would retain freed buffers.
 #[allow(unsafe_code)]
 fn share_one_heap() {
     #[cfg(target_env = "gnu")]

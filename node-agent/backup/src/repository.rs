@@ -1,4 +1,4 @@
-//! One restic repository in a store: its key, and its files with their hashes checked.
+//! Opens a restic repository in a store, and reads and writes its files with hash verification.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -56,7 +56,7 @@ impl Repository {
             Some(key) => key,
             None if config.is_some() => return Err(damaged(format!("repository {path} has no key file"))),
             None => {
-                // A server whose storage is not mounted looks like an empty store.
+                // Require the key-check repository, because a server whose storage is not mounted looks like an empty store.
                 if access.folder != KEY_CHECK && !exists(&**store, &format!("{KEY_CHECK}/1"))? {
                     let message = format!(
                         "repository {path} cannot be created, because the backup store has lost its repository {KEY_CHECK}; check that the store's storage is mounted"
@@ -191,10 +191,10 @@ fn get(
     }
 }
 
-/// `None`: the repository has no key file.
+/// Decrypts the master key with `password`. `None`: the repository has no key file.
 fn find_key(store: &dyn Store, path: &str, password: &str) -> Result<Option<MasterKey>, ApiError> {
     let mut files = store.list(path, FileKind::Key)?;
-    // Drover's own key file is the smallest, and the quickest to try.
+    // Try the smallest key file first, because that is Drover's own and the fastest to check.
     files.sort_by_key(|file| file.bytes);
     let mut failure = None;
     for file in files.iter().take(KEYS_MAX) {

@@ -66,7 +66,7 @@ pub fn restore(
             );
             return Err(ApiError::new(Code::BackupInterrupted, message));
         }
-        // Later backups must not inherit the damage. If this fails, verification finds it again.
+        // Abandon the generation, so that later backups do not inherit the damage. On failure, verification detects it again.
         let _ = catalog::mark_damaged(&job.store, access, repository.generation);
     }
     written
@@ -210,7 +210,7 @@ impl<W: Write> DiskReader<'_, W> {
         Ok(())
     }
 
-    /// Requests the window, and decodes the previous one.
+    /// Starts fetching the current window of blocks, and decodes the previous window.
     fn advance(&mut self) -> Result<(), ApiError> {
         let Window { offsets, blobs, .. } = mem::take(&mut self.window);
         let requested = offsets.into_iter().zip(self.reader.request(&blobs)).collect();

@@ -10,12 +10,12 @@ use drover_proto::{ApiError, Code};
 
 /// Maximum number of concurrent store requests. Concurrency hides the latency of small reads.
 pub(crate) const REQUESTS_MAX: usize = 32;
-/// Limited because a job shares its host with guests.
+/// Maximum number of CPU-bound threads. Limited because a job shares its host with guests.
 const COMPUTING_THREADS_MAX: usize = 8;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Threads that begin jobs in the order of their arrival. They end after the pool is dropped and its jobs are done.
+/// A FIFO thread pool. The threads exit after the pool is dropped and its jobs are done.
 pub(crate) struct Pool(mpsc::Sender<Job>);
 
 /// The future result of a job.
@@ -43,7 +43,7 @@ impl Pool {
         Self::new(processors.min(COMPUTING_THREADS_MAX))
     }
 
-    /// Queues a job. The caller bounds the number of its tasks.
+    /// Queues a job. The queue is unbounded, so the caller must limit its pending tasks.
     pub fn spawn<T: Send + Sync + 'static>(
         &self,
         job: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
@@ -51,7 +51,7 @@ impl Pool {
         let result = Arc::new(OnceLock::new());
         let task = Task(result.clone());
         let queued = self.0.send(Box::new(move || {
-            // After a failure nobody waits for the remaining jobs.
+            // Skip the job if its `Task` was dropped, as happens after a failure.
             if Arc::strong_count(&result) > 1 {
                 let panicked = |_| {
                     Err(ApiError::new(

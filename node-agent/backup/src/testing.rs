@@ -16,28 +16,28 @@ use crate::{Progress, Timing};
 
 /// The UUID of the tests' VM.
 pub const UUID: &str = "0a1b2c3d-0000-8000-8000-000000000001";
-/// The slot of its disk.
+/// The slot of the test VM's disk.
 pub const SLOT: u32 = 1;
 
 /// The repositories of one VM in a store.
 #[derive(Clone, Debug)]
 pub struct TestVm {
-    /// The store.
+    /// The store's location and credentials.
     pub store: StoreAccess,
     /// The folder `vms/UUID` and its password.
     pub repository: RepositoryAccess,
-    /// The timing of its jobs.
+    /// The timeouts and intervals of the VM's jobs.
     pub timing: Timing,
 }
 
 /// The results of a request.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The last event.
+    /// The worker's final result.
     pub result: WorkerResult,
-    /// The event before a backup's stream.
+    /// The ready event that the worker sends before reading a backup's disk stream.
     pub ready: Option<WorkerReady>,
-    /// The stream of a restore.
+    /// The disk stream written by a restore.
     pub output: Vec<u8>,
 }
 
@@ -53,7 +53,7 @@ impl Outcome {
 }
 
 impl TestVm {
-    /// Creates the store's key check.
+    /// Creates a test VM, and initializes the key-check repository in `store`.
     pub fn new(store: StoreAccess) -> Result<Self, ApiError> {
         let access = |folder: String| RepositoryAccess {
             folder,
@@ -87,7 +87,7 @@ impl TestVm {
         })
     }
 
-    /// The request for this work.
+    /// Builds the worker request for `work`.
     pub fn request(&self, work: Work) -> WorkerRequest {
         WorkerRequest {
             store: Some(self.store.clone()),
@@ -213,7 +213,7 @@ pub fn whole_stream(disk: &[u8]) -> Vec<u8> {
     stream(disk.len() as u64, Extent::Whole, frames)
 }
 
-/// Repeatable bytes that compress to about half.
+/// Deterministic test data that compresses to about half its size.
 pub fn sample(seed: u64, length: usize) -> Vec<u8> {
     let mut bytes = vec![0; length];
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;

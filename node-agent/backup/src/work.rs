@@ -1,4 +1,4 @@
-//! Serves one request.
+//! Dispatches one request of the backup worker.
 
 use std::io::{Read, Write};
 use std::time::Duration;

@@ -25,11 +25,11 @@ use crate::tasks::{Pool, Task};
 
 /// Maximum number of concurrent pack uploads. Each uses 16 MiB of memory.
 const UPLOADS_MAX: usize = 4;
-/// Keeps an index file below restic's 8 MiB.
+/// Number of blobs per index file, chosen to keep the file below restic's 8 MiB limit.
 const INDEX_BLOBS: usize = 40_000;
 /// Number of blob IDs cached for deduplication, in 8 MiB. A block that repeats after eviction is stored again.
 const RECENT_BLOBS_MAX: usize = 200_000;
-/// Bounds a snapshot's hints to 150 KiB, which cover 20 TiB.
+/// Maximum number of skippable index files recorded in a snapshot. They take 150 KiB and cover 20 TiB of data.
 const HINTS_MAX: usize = 8192;
 
 #[derive(Default)]
@@ -63,7 +63,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// `indexes` were listed under the lock.
+    /// Creates a writer. `indexes` must have been listed while `lock` was held.
     pub fn new(repository: Arc<Repository>, lock: Lock, indexes: Vec<Id>) -> Self {
         Self {
             repository,
@@ -147,7 +147,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Stores all blobs and then the snapshot. Returns its ID, and its backup as listings show it.
+    /// Stores all blobs and then the snapshot. Returns the snapshot's ID and the backup's listing entry.
     pub fn commit(&mut self, mut snapshot: Snapshot) -> Result<(Id, VmBackup), ApiError> {
         self.upload(BlobKind::Data)?;
         self.upload(BlobKind::Tree)?;

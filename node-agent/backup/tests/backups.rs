@@ -1,4 +1,4 @@
-//! Backups, listings and restores of small disks in a folder.
+//! Tests backing up, listing and restoring small disks with a folder store.
 #![allow(clippy::unwrap_used)]
 
 mod common;
@@ -120,7 +120,7 @@ fn backup_starts_a_new_generation_if_the_previous_backup_is_corrupt() {
     for kind in ["snapshots", "index", "keys", "data"] {
         let (fixture, disk) = (Fixture::new(), sample(1, 2 * BLOCK));
         fixture.vm.write_backup(&disk, "", 1).unwrap();
-        // The smallest pack has the trees, and its first blob is the segment's, which is read only for the stream.
+        // Corrupt the smallest file. In `data` this hits the segment's tree, which is read only while streaming.
         flip_bit(&fixture.files(kind)[0]);
         if kind == "data" {
             assert_eq!(code(fixture.take(&whole_stream(&disk)[..])), Code::BackupDamaged);
@@ -177,7 +177,7 @@ fn a_backup_whose_lock_was_removed_leaves_no_snapshot() {
 }
 
 #[test]
-fn changes_without_a_base_are_refused() {
+fn incremental_backup_without_a_base_is_rejected() {
     let fixture = Fixture::new();
     assert_eq!(
         code(fixture.increment(&mut [0; BLOCK], 1, &[0])),

@@ -1,4 +1,4 @@
-//! A pool of a Ceph cluster, its objects and its images.
+//! Safe wrappers for a Ceph pool, its RADOS objects and its RBD images.
 #![allow(unsafe_code)]
 
 mod adoption;
@@ -31,7 +31,7 @@ pub(crate) use self::space::is_full;
 pub(crate) use self::transfer::Transfer;
 use crate::library::{ConfigOption, Functions, Handle, Watcher, functions};
 
-/// Longer than any host is paused.
+/// How long a fenced client stays blocklisted. Must exceed the longest time for which a host could be paused.
 const BLOCKLIST_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 /// Monitor connection timeout, in seconds. Shorter than the VMM's handshake timeout, so that the VMM learns the reason.
 const CONNECT_TIMEOUT_S: &str = "4";
@@ -60,7 +60,7 @@ pub struct Settings {
     pub rbd_pool: String,
 }
 
-/// Ceph's functions return a negative error number.
+/// Converts a Ceph return value, which is a negative errno on failure, to a result.
 fn check(result: impl TryInto<i64>) -> io::Result<usize> {
     let result = result.try_into().unwrap_or(i64::MAX);
     let errno = || i32::try_from(-result).unwrap_or(libc::EIO);
@@ -95,7 +95,7 @@ impl Pool {
         Self::connect_with(settings, layout, timeout, timeout.is_none())
     }
 
-    /// Another connection, which can break locks.
+    /// Opens a second connection to the pool, configured to be able to break locks.
     pub(crate) fn connect_for_fencing(&self) -> io::Result<Self> {
         Self::connect_with(&self.settings, &self.layout, self.timeout, true)
     }
@@ -167,7 +167,7 @@ impl Pool {
         // SAFETY: the handle is valid and not shared yet, and the string is terminated.
         unsafe {
             (self.ceph.rados_ioctx_set_namespace)(io, namespace.as_ptr());
-            // Otherwise all changes in a full pool wait, even those that remove data or release a lock.
+            // Without this flag, all changes to a full pool block, even those that remove data or release a lock.
             (self.ceph.rados_set_pool_full_try)(io);
         }
         Ok(())
@@ -175,20 +175,20 @@ impl Pool {
 
     fn configure(&self, fences: bool) -> io::Result<()> {
         let timeout = self.timeout.map_or(0, |timeout| timeout.as_secs()).to_string();
-        // librbd breaks the lock of a lost client when it needs it, also of a clone's parent, and by default blocklists that
-        // client for only an hour. With an expiry, Ceph 16 fails to break the lock instead; either result is safe.
+        // librbd breaks a lost client's lock on demand, even on a clone's parent, and by default blocklists the client
+        // for only an hour. So set a long expiry. Ceph 16 then fails to break the lock instead, which is also safe.
         let blocklist_seconds = if fences { 0 } else { BLOCKLIST_DURATION.as_secs() }.to_string();
         let options = [
             ("keyring", self.settings.keyring.as_str()),
             ("rbd_blocklist_expire_seconds", &blocklist_seconds),
-            // A snapshot can be removed while it has clones, and is freed with its last clone.
+            // With clone format 2, a snapshot can be removed while it has clones, and is freed with its last clone.
             ("rbd_default_clone_format", "2"),
             ("rbd_move_to_trash_on_remove", "false"),
             ("rbd_move_parent_to_trash_on_remove", "false"),
-            // A write is durable when it is answered, and no host reads stale data after a migration.
+            // Disable caching, so that acknowledged writes are durable and no host reads stale data after a migration.
             ("rbd_cache", "false"),
             ("rbd_plugins", ""),
-            // Otherwise a read of a clone takes the lock, without fencing.
+            // Disable copy-on-read, because it makes a read of a clone take the lock without fencing.
             ("rbd_clone_copy_on_read", "false"),
             // Avoids a thread switch per request. A call then blocks at librados' limit of 100 MiB in flight.
             ("rbd_non_blocking_aio", "false"),
@@ -222,7 +222,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Fences the owner of the image's lock if it is disconnected. If it is still a VM's writer, its VMM connects again.
+    /// Fences the image's lock owner if it is disconnected. If that client still serves a VM, the VMM reconnects.
     fn fence_lost_owner(&self, name: &str) -> io::Result<()> {
         let Some(image) = self.open(name, true)? else {
             return Ok(());
@@ -262,7 +262,7 @@ impl Pool {
         }
     }
 
-    /// Atomically sets the value of an object if it is `old`; returns whether it was.
+    /// Compare-and-swap: sets the value of `object` to `new` if it equals `old`. Returns whether it was set.
     pub(crate) fn swap_value(&self, object: &str, old: Option<&str>, new: &str) -> io::Result<bool> {
         let (ceph, object) = (self.ceph, CString::new(object)?);
         // SAFETY: the operation is released once, after its use; names are terminated, and values have the given lengths.
@@ -374,7 +374,7 @@ impl Image<'_> {
             .map(drop)
     }
 
-    /// Fills `out`, with zeros beyond the image's end: an image grows only before it is written to.
+    /// Reads into `out` from offset `at`. Pads with zeros beyond the image's end, because images grow only before a write.
     pub fn read(&self, out: &mut [u8], at: u64) -> io::Result<()> {
         let inside = usize::try_from(self.bytes()?.saturating_sub(at)).unwrap_or(usize::MAX);
         let (out, beyond) = out.split_at_mut(inside.min(out.len()));
@@ -410,7 +410,7 @@ impl Image<'_> {
         self.differences(range, true, false)
     }
 
-    /// `whole_objects` is much faster, but relies on the object map.
+    /// Lists the extents that may hold data. `whole_objects` is much faster, but relies on the object map.
     fn differences(
         &self,
         range: Range<u64>,
@@ -548,7 +548,7 @@ impl Image<'_> {
         self.break_lock(owner)
     }
 
-    /// Succeeds if nobody has the lock, and fails if another client than `owner` has it.
+    /// Breaks the lock held by `owner`. Succeeds if the image is unlocked, and fails if another client holds the lock.
     pub(crate) fn break_lock(&self, owner: &str) -> io::Result<()> {
         let owner = CString::new(owner)?;
         // SAFETY: the handle is valid, and the string is terminated.

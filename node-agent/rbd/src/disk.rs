@@ -1,4 +1,4 @@
-//! An image as the disk of one VMM: it is changed only while this process has its lock.
+//! Exposes an RBD image as the disk of one VMM. The image is changed only while this process holds its lock.
 //!
 //! In a full pool Ceph refuses only requests that enlarge an object. Other writes can take space too, in holes or beside
 //! snapshots, until an OSD fails. So the disk checks at intervals whether its pool is full, and then refuses all writes.
@@ -17,7 +17,7 @@ const NOT_POISONED: &str = "a panic ends the process";
 const IN_FLIGHT_BYTES_MAX: usize = 32 << 20;
 /// Minimum size charged per transfer. It allows 512 transfers in flight; librados blocks at 1024 requests.
 const TRANSFER_BYTES_MIN: usize = 64 << 10;
-/// Polling interval for the end of all transfers. A VMM normally has none in flight when the owner changes.
+/// Polling interval while draining transfers. A VMM normally has none in flight when the lock owner changes.
 const DRAIN_INTERVAL: Duration = Duration::from_millis(1);
 /// Bytes written between two checks for a full pool.
 const SPACE_CHECK_BYTES: u64 = 64 << 20;
@@ -46,7 +46,7 @@ impl Drop for InFlight {
 pub struct Disk<'a> {
     image: Image<'a>,
     name: &'a str,
-    /// Whether this process has the image's lock. Requests hold it for reading, so none runs while the owner changes.
+    /// Whether this process has the image's lock. Requests read-lock this field, so none runs while the owner changes.
     owned: RwLock<bool>,
     in_flight_bytes: Arc<AtomicUsize>,
     /// Cached lower bound on the image size. Querying librbd may block.
@@ -75,7 +75,7 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// Runs `lock`, and interrupts [`Self::separate`] meanwhile.
+    /// Runs `lock`, and interrupts any flattening by [`Self::separate`] so that `lock` does not wait for it.
     fn urgently<T>(&self, lock: impl FnOnce() -> T) -> T {
         self.waiting.fetch_add(1, Ordering::SeqCst);
         let guard = lock();
@@ -83,7 +83,7 @@ impl<'a> Disk<'a> {
         guard
     }
 
-    /// Counts a write; false if the pool must be checked first.
+    /// Charges `bytes` to the write allowance. Returns false if the pool's free space must be checked first.
     fn allow(&self, bytes: usize) -> bool {
         let spend = |allowed: u64| allowed.checked_sub(bytes as u64);
         let counted = self
@@ -110,7 +110,7 @@ impl<'a> Disk<'a> {
         owned
     }
 
-    /// Starts a transfer if it would not block. Otherwise returns it, for [`Self::transfer`].
+    /// Starts a transfer if it would not block. Otherwise returns the transfer, to be passed to [`Self::transfer`].
     pub fn try_start(
         &self,
         transfer: Transfer,
@@ -151,9 +151,9 @@ impl<'a> Disk<'a> {
         }
     }
 
-    /// Takes the disk over, unless a higher token is stored. `answer` gets the stored token and its predecessor before the
-    /// lock is taken, so a hand-over does not wait for the lock. Reads and writes do: until then the previous writer can change
-    /// the data.
+    /// Takes the disk over, unless a higher token is stored. `answer` gets the stored token and its predecessor before
+    /// the lock is taken, so a hand-over does not wait for the lock. Reads and writes do wait, because until then the
+    /// previous writer can change the data.
     pub fn acquire(
         &self,
         token: Token,
@@ -208,7 +208,7 @@ impl<'a> Disk<'a> {
     pub fn grow(&self, bytes: u64) -> io::Result<()> {
         self.change(|image| {
             if image.bytes()? < bytes {
-                // In a full pool librbd would succeed, but permanently invalidate the object map.
+                // Check for space first: in a full pool the resize would succeed, but permanently invalidate the object map.
                 image.pool.check_metadata_space()?;
             }
             image.grow(bytes)
@@ -238,7 +238,7 @@ impl<'a> Disk<'a> {
         read(&self.image)
     }
 
-    /// Runs `change` if the disk is acquired. Otherwise librbd would take the lock by itself, without fencing.
+    /// Runs `change` only if this process holds the lock, because librbd would otherwise take the lock without fencing.
     pub fn change<T>(&self, change: impl FnOnce(&Image<'_>) -> io::Result<T>) -> io::Result<T> {
         let owned = self.owned.read().expect(NOT_POISONED);
         if !*owned {

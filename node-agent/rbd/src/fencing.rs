@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::client::{Image, Pool};
 
-/// How long an owner gets to release the lock, as the source of a migration does; and the polling interval.
+/// How long to wait for the owner, such as a migration source, to release the lock voluntarily.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -25,7 +25,7 @@ pub type Token = (u64, u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub token: Token,
-    /// Counts the claims: a VMM that reconnects has a new process, which must fence the previous one.
+    /// Sequence number of the claim. A reconnecting VMM gets a new disk server process, which must fence the previous one.
     serial: u64,
 }
 
@@ -70,8 +70,8 @@ pub fn last_writer_generation(pool: &Pool, image: &str) -> io::Result<u64> {
     Ok(last_token(pool, image)?.0)
 }
 
-/// Marks an image as a copy that is incomplete, or as complete. An incomplete one has a token of writer generation 0, which no
-/// guest has. Once complete, it stays so.
+/// Marks a copied image as incomplete or complete. An incomplete copy has a token with writer generation 0, which no
+/// guest uses. A complete copy never becomes incomplete again.
 pub fn mark_copy(pool: &Pool, image: &str, is_complete: bool) -> io::Result<()> {
     raise(pool, image, (is_complete.into(), 0)).map(drop)
 }
@@ -86,8 +86,8 @@ pub fn remove_token(pool: &Pool, image: &str) -> io::Result<()> {
     pool.remove_object(&object(image))
 }
 
-/// Step 1. Returns the stored claim, which is another writer's if its token is not `token`, and the token stored
-/// before, or zeros.
+/// Raises the stored token to `token` (step 1 of the module's protocol). Returns the resulting claim, which is another
+/// writer's if its token differs from `token`, and the previous token (zeros if none).
 pub fn raise(pool: &Pool, image: &str, token: Token) -> io::Result<(Claim, Token)> {
     // Each retry means that another process has won the compare-and-swap.
     loop {
@@ -104,7 +104,7 @@ pub fn raise(pool: &Pool, image: &str, token: Token) -> io::Result<(Claim, Token
     }
 }
 
-/// Steps 2 to 4, for a client that does not have the lock. After an error it must not write.
+/// Fences the current owner and takes the lock (steps 2 to 4). The caller must not hold the lock, nor write after an error.
 pub fn take_over(image: &Image<'_>, name: &str, claim: Claim) -> io::Result<()> {
     let check_claim = || match stored(image.pool, name)? == Some(claim) {
         true => Ok(()),
@@ -137,14 +137,14 @@ pub fn free_lock(pool: &Pool, name: &str, generation: u64) -> io::Result<Option<
     let Some(owner) = remaining_owner(&image)? else {
         return Ok(None);
     };
-    // As in step 2: a writer raises the token before it takes the lock, so the token is read after the owner.
+    // Read the token after the owner, because a writer raises the token before it takes the lock.
     if last_writer_generation(pool, name)? > generation {
         return Ok(Some(Holder::LaterWriter));
     }
     Ok((!image.fence_if_lost(name, &owner)?).then_some(Holder::Connected(owner)))
 }
 
-/// The owner of the lock, if it does not release it in time.
+/// Waits for the lock to be released. Returns the owner's address if the wait times out.
 pub fn remaining_owner(image: &Image<'_>) -> io::Result<Option<String>> {
     let until = Instant::now() + RELEASE_TIMEOUT;
     loop {
@@ -161,7 +161,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_stored_format_is_stable() {
+    fn fencing_token_format_is_stable() {
         let claim = Claim {
             token: (7, 3),
             serial: 1,

@@ -52,14 +52,14 @@ pub fn run(disk: &Disk<'_>, name: &str, ending: &Receiver<()>, unpin: &dyn Fn() 
     }
 }
 
-/// Returns whether nothing is left to do.
+/// Makes one attempt to flatten the disk. Returns true if no work remains.
 fn attempt(
     disk: &Disk<'_>,
     name: &str,
     ending: &Receiver<()>,
     unpin: &dyn Fn() -> io::Result<()>,
 ) -> io::Result<bool> {
-    // A hand-over must not wait for the reads of this thread.
+    // Access the image without locking the disk, so that a hand-over does not wait for these reads.
     let image = disk.image();
     if !disk.is_owned() || !image.snapshots()?.is_empty() {
         return Ok(false);
@@ -76,7 +76,7 @@ fn attempt(
     unpin().map(|()| true)
 }
 
-/// Returns false if it was interrupted.
+/// Copies the objects inherited from the ancestors into the image. Returns false if interrupted.
 fn copy_inherited(disk: &Disk<'_>, ending: &Receiver<()>) -> io::Result<bool> {
     let image = disk.image();
     let (ranges, object_bytes, bytes) = (image.inherited()?, image.object_bytes()?, image.bytes()?);

@@ -8,10 +8,10 @@ use std::sync::OnceLock;
 
 use libloading::Library;
 
-/// librbd depends on librados, so the symbols of both are found.
+/// The only library to load. librbd depends on librados, so the symbols of both are found through it.
 const FILE: &str = "librbd.so.1";
 
-/// A cluster, a pool, an image or a compound operation.
+/// An opaque handle to a Ceph cluster, pool, image or compound operation.
 pub type Handle = *mut c_void;
 type Text = *const c_char;
 type Progress = extern "C" fn(u64, u64, *mut c_void) -> c_int;

@@ -35,11 +35,11 @@ use crate::flattening;
 const WORKERS: usize = 8;
 /// Maximum payload of a request, in bytes. The VMM splits longer requests.
 const PAYLOAD_BYTES_MAX: u32 = 1 << 20;
-/// Holds many small writes, so that one system call reads them.
+/// Size of the socket's read buffer, large enough to receive many small write requests in one system call.
 const READ_BUFFER_BYTES: usize = 64 << 10;
 /// Maximum payload of an option, in bytes.
 const OPTION_BYTES_MAX: u32 = 4096;
-/// The announced size, which is that of the largest volume plus the reserve that the VMM expects of an export.
+/// The advertised export size: the maximum volume size plus the reserved area that the VMM expects.
 const EXPORT_BYTES: u64 = (64 << 40) + (64 << 10);
 /// How long the process may try to release its lock after the VMM has gone.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,7 +50,7 @@ const OPT_GO: u32 = 7;
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
 const REP_ACK: u32 = 1;
 const REP_INFO: u32 = 3;
-/// An error whose reason is in its message.
+/// The NBD option error code that this server sends, with the reason as the reply's message.
 const REP_ERR_PLATFORM: u32 = (1 << 31) | 4;
 /// NBD flags: has-flags, trim, write-zeroes, multi-conn. No flush: every write is durable.
 const EXPORT_FLAGS: u16 = 1 | (1 << 5) | (1 << 6) | (1 << 8);
@@ -184,9 +184,9 @@ impl Replies {
             // This client is blocklisted, or does not have the lock.
             Err(error) if matches!(error.raw_os_error(), Some(libc::ESHUTDOWN | libc::EROFS)) => Err(error),
             Err(error) if is_full(&error) => match kind {
-                // A discard is only a hint. In a clone it needs a new object.
+                // Report success, because a discard is only a hint. In a clone it needs a new object, which a full pool rejects.
                 TRIM => self.send(cookie, 0, &[]),
-                // This VMM would pass an error on to its guest, but it retries requests on a new connection.
+                // Disconnect, because this VMM would pass an error to its guest but retries requests after reconnecting.
                 WRITE | WRITE_ZEROES | GROW if !self.holds_writes.load(Ordering::SeqCst) => {
                     self.full_pause.call_once(|| thread::sleep(FULL_RETRY_INTERVAL));
                     Err(error)
@@ -238,7 +238,7 @@ impl Server<'_> {
         let mut from = BufReader::with_capacity(READ_BUFFER_BYTES, &self.replies.stream);
         loop {
             if from.buffer().is_empty() {
-                // A thread that waits in `read` is also woken whenever the VMM takes a reply from the socket.
+                // Wait in `poll`, because a blocked `read` would also wake whenever the VMM consumes a reply.
                 await_socket(&self.replies.stream, PollFlags::POLLIN);
             }
             let mut request = match Request::read(&mut from) {
@@ -341,7 +341,7 @@ fn await_socket(stream: &UnixStream, events: PollFlags) {
 fn exit_after_hangup(stream: &UnixStream, removing: &Mutex<()>) {
     await_socket(stream, PollFlags::empty());
     thread::sleep(EXIT_TIMEOUT);
-    // An interrupted removal would leave data behind. Its requests have a time limit.
+    // Wait for a running image removal, which would leave data behind if interrupted. Its requests have a timeout.
     let _removing = removing.lock();
     // SAFETY: `_exit` has no preconditions. Unlike `exit`, it runs no destructors under librbd's threads.
     unsafe { libc::_exit(1) }

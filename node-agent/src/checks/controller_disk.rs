@@ -1,5 +1,5 @@
-//! Whether a controller on this machine keeps its log on a disk that a pool uses too. Every hand-over waits for a sync of that
-//! log, and the sync waits for the guests' writes.
+//! Checks whether a local controller's log shares a disk with a pool. Sharing slows hand-overs, because each
+//! hand-over syncs the log, and the sync waits for the guests' writes.
 //!
 //! The packages put the controller's folder beside the agent's. A controller with another `data_dir` is not found.
 
@@ -41,7 +41,7 @@ fn device_number(path: &Path) -> Option<String> {
 
 fn share_a_disk(devices: &Path, one: &str, other: &str) -> bool {
     let disks_of = |number: &str| disks(&devices.join(number), LAYERS_MAX);
-    // File systems such as ZFS and NFS have no block device.
+    // Compare the device numbers too, because file systems such as ZFS and NFS have no block device.
     one == other || !disks_of(one).is_disjoint(&disks_of(other))
 }
 
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partitions_and_logical_volumes_count_as_their_disk() {
+    fn partitions_and_logical_volumes_resolve_to_their_disk() {
         let sysfs = tempfile::tempdir().unwrap();
         let at = |path: &str| sysfs.path().join(path);
         for (number, device) in [("8:1", "sda/sda1"), ("8:2", "sda/sda2"), ("8:17", "sdb/sdb1")] {

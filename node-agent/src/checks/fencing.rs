@@ -34,8 +34,8 @@ pub fn check(pool: &str, folder: &Path) -> Option<HostCheck> {
     })
 }
 
-/// Whether a writer has locked a data file in the volume's folder; `None` if there is no such file. Files of earlier
-/// contents may still wait for their removal.
+/// Whether a writer has locked any data file in the folder `volume`; `None` if there is no data file. The folder can
+/// hold several data files, because replaced files are removed later.
 fn is_locked(volume: &Path) -> io::Result<Option<bool>> {
     let Some(entries) = unless_missing(fs::read_dir(volume))? else {
         return Ok(None);

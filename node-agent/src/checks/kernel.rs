@@ -88,7 +88,7 @@ pub(super) fn numa(wanted: bool, has_policy: bool, nodes: &[Node]) -> HostCheck 
 
 /// Warns if swapping is possible: it makes the agent miss heartbeats and stalls guests.
 pub fn swap(read: &impl Fn(&str) -> String) -> HostCheck {
-    // The first line has the headings.
+    // The first line of /proc/swaps is a header.
     if read("/proc/swaps").lines().count() < 2 {
         return HostCheck::ok("swap", "the host has none");
     }

@@ -39,7 +39,7 @@ const CONCURRENT_MAX: usize = 32;
 /// Read-only checks for configuration and performance problems of a machine.
 #[tonic::async_trait]
 pub trait Inspector: Send + Sync {
-    /// Checks the kernel's settings, the firewall, and how these pools are mounted.
+    /// Checks the kernel's settings, the firewall, and the mounts of `pools`.
     async fn inspect(&self, pools: Vec<PoolStatus>) -> Vec<HostCheck>;
 
     /// Listens for the probes of other hosts for some seconds; returns the TCP port at the migration address.

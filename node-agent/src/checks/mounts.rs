@@ -1,4 +1,4 @@
-//! Whether a pool is mounted so that its locks work, and how long they outlast a lost host. From `/proc/self/mountstats`.
+//! Checks in `/proc/self/mountstats` that a pool's mount supports locks, and how long a lost host's locks stay held.
 
 use std::path::Path;
 
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn result_depends_on_the_pools_mount_options() {
+    fn mount_check_result_depends_on_mount_options() {
         let good = "vers=4.2,hard,local_lock=none";
         for (folder, options, lease_s, result, words) in [
             (

@@ -1,4 +1,4 @@
-//! Whether migrations, tunnels and witness calls of another host reach this one, through all firewalls and switches.
+//! Checks that another host's migration, tunnel and witness traffic reaches this host through all firewalls and switches.
 //!
 //! ```text
 //!   prober                                 listener, on a port like that of a migration
@@ -29,11 +29,11 @@ use tokio::time::{interval, timeout};
 const LISTEN_TIME: Duration = Duration::from_secs(10);
 /// Maximum number of connections that one listener accepts.
 const CONNECTIONS_MAX: u32 = 4;
-/// The controllers ask at most this many hosts to probe, so listening ends after their probes.
+/// Maximum number of hosts that the controllers ask to probe. The listener closes after that many probes.
 const PROBERS: usize = 2;
 /// Time limit of each step of a probe; a lost SYN is repeated after one second.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time between two pairs of datagrams: the raw socket drops some while the tunnels are busy.
+/// Resend interval of the probe datagrams. The raw socket drops datagrams while the tunnels are busy.
 const DATAGRAM_INTERVAL: Duration = Duration::from_millis(50);
 const TCP_BYTES: usize = 64 << 10;
 /// Prefix of each datagram, before the token. VXLAN's valid-VNI flag is not set, so a tunnel discards the datagram.

@@ -1,5 +1,5 @@
-//! Whether a pool shares its free space with the agent's data folder or a controller's log. Only the
-//! [reserve](drover_proto::space) then keeps guests from stopping these daemons.
+//! Checks whether a pool shares a file system with the agent's data folder or a controller's log. If so, only the
+//! [reserve](drover_proto::space) keeps guests from using up the space that these daemons need.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

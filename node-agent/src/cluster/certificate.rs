@@ -16,9 +16,9 @@ use crate::util::error_logger::ErrorLogger;
 
 /// The folder for renewed certificates, in the data folder.
 pub(crate) const RENEWED_FOLDER: &str = "identity";
-/// How often the files are checked, and the pause after a failed renewal.
+/// Interval between checks of the certificate files, and retry delay after a failed renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Time limit of one attempt to renew.
+/// Timeout of one certificate renewal call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Loads the newest certificate: a renewed one or the one in the configuration.
@@ -40,7 +40,7 @@ pub async fn keep_current(context: Arc<Context>) {
         errors.log(outcome.as_ref().copied());
         // Renew at once if the cluster has a new certificate authority.
         let other = grants.wait_for(|now| now.authority != authority);
-        // On a timeout, or while the agent ends, simply check again.
+        // Ignore the result: after a timeout or a closed channel, the loop checks the certificate again.
         let _ = timeout(CHECK_INTERVAL, other).await;
     }
 }

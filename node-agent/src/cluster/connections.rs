@@ -8,7 +8,7 @@
 //!   abort      deletes its entries
 //! ```
 //!
-//! A host also deletes the entries of a run that has ended: the VM's next run gets a new limit of connections.
+//! A host also deletes the conntrack entries of an ended run, so that they do not count against the next run's limit.
 //!
 //! The migration waits only for the first pull. Connections that began after the last pull of the pre-copy may lose packets
 //! until the pull after the commit.
@@ -44,7 +44,7 @@ type SharedCopies = Arc<Mutex<Copies>>;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// First pause after a failed pull. It is short, because the source may learn of the migration just after the target.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Time limit for receiving the entries, and for beginning another attempt after the commit.
+/// Timeout for receiving the conntrack entries. Also limits how long the pull after the commit is retried.
 const PULL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a migration waits for the first pull.
 const FIRST_PULL_WAIT: Duration = Duration::from_secs(2);
@@ -66,10 +66,10 @@ pub(crate) fn set_desired(context: &Context, vms: &[VmDesired]) {
     }
 }
 
-/// Call this before a target reports its address. A short pre-copy could otherwise end before the first pull, which would then
-/// compete with the blackout for the processors, and leave all connections without entries when the guest resumes.
+/// Waits for the first conntrack pull; call it before a target reports its address. Otherwise a short pre-copy could end
+/// first: the pull would use CPU time during the blackout, and the guest would resume without conntrack entries.
 pub(crate) async fn await_first_pull(context: &Context, migration: &str) {
-    // The VMM may have got its NICs after the last desired state.
+    // Refresh the NIC list, because the NICs may have been attached after the last desired state arrived.
     change(context, migration, |handover| {
         handover.nics = context.networks.nics_of(&handover.vmm)
     });
@@ -159,7 +159,7 @@ async fn keep_pulling(context: &Context, id: &str, copies: &SharedCopies) {
 }
 
 async fn pull_after_commit(context: &Context, handover: &Handover, copies: &SharedCopies) {
-    // The blackout lasts until the guest resumes, and a large copy would compete with it for the processors.
+    // Wait until the guest resumes, because a large conntrack copy would use CPU time during the blackout.
     let vmm = (context.vmms.lock().expect("the lock is never poisoned"))
         .get(&handover.vmm)
         .cloned();
@@ -255,7 +255,7 @@ async fn clean_up(context: &Context, handover: Handover) {
 /// entries, unless a target may still pull them.
 pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output = ()> {
     let is_offered = |handover: &Handover| handover.vmm == *vmm && handover.source_addr.is_none();
-    // The hosts of a development cluster share one conntrack table.
+    // Keep the entries in a development cluster (loopback address), because its hosts share one conntrack table.
     let owns_entries = context.networks.tracks_connections()
         && !context.config.migration_ip.is_loopback()
         && !context.handovers.borrow().values().any(is_offered);
@@ -319,7 +319,7 @@ mod tests {
         r#"[{"tap":"dvt","mac":[82,84,0,0,0,1],"network":"lan","mtu":1500,"allow_spoofing":false}]"#;
 
     #[tokio::test]
-    async fn target_wait_for_the_first_conntrack_copy_times_out() {
+    async fn waiting_for_the_first_conntrack_pull_times_out() {
         let (context, _files) = idle_agent().await;
         let incoming = VmDesired {
             vm: "web".into(),

@@ -23,7 +23,7 @@ use crate::util::error_logger::ErrorLogger;
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// Retry interval while another agent uses this host's name; such a conflict can last long.
 const NAME_TAKEN_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after a heartbeat of a host that the controllers do not know.
+/// Retry delay after the controllers reject a heartbeat because the host is not registered.
 const UNKNOWN_HOST_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -99,8 +99,8 @@ impl Contact<'_> {
         .await;
     }
 
-    /// Like [`Self::heartbeat`], for a host that reports more than its pools. `complete` fills in each request, and
-    /// `grants` also gets the lineage under which it was sent.
+    /// Like [`Self::heartbeat`], with two additions: `complete` adds fields to each request, and `grants` also receives
+    /// the cluster lineage under which the request was sent.
     pub async fn heartbeat_with(
         self,
         complete: impl Fn(&mut HeartbeatRequest),
@@ -122,7 +122,7 @@ impl Contact<'_> {
             };
             complete(&mut request);
             let lineage = self.controllers.registration().lineage();
-            // The lease starts now; a second attempt has its own, later start.
+            // The lease counts from the send time, so record that time for each attempt.
             let sent_ns = boottime_ns();
             let register_again = self.register_again;
             async move {
@@ -157,7 +157,7 @@ impl Contact<'_> {
                     self.controllers.learn(&answer.controllers);
                     self.controllers.learn_second_ips(&answer);
                     self.controllers.prefer(&answer.leader);
-                    // The lease may have changed since the registration.
+                    // Update the lease duration, which may have changed since the registration.
                     self.settings.send_if_modified(|settings| {
                         settings.as_mut().is_some_and(|known| {
                             std::mem::replace(&mut known.lease_ms, answer.lease_ms) != answer.lease_ms
@@ -167,19 +167,19 @@ impl Contact<'_> {
                     if answer.register || answer.feature_level > registered_level {
                         self.register_again.notify_one();
                     }
-                    // The lease may have been shortened since the registration, or by this answer.
+                    // Cap the heartbeat interval, because the lease may have been shortened since the registration.
                     let longest_ms = answer.lease_ms / HEARTBEATS_PER_LEASE_MIN;
                     self.grants.send_replace(grants(sent_ns, lineage, answer));
                     let period = match period {
                         0 => HEARTBEAT_INTERVAL_DEFAULT,
                         period => Duration::from_millis(period.min(longest_ms)),
                     };
-                    // Counted from the request: after an outage several old answers wait, and a pause after each would keep
-                    // the host silent for a whole lease.
+                    // Measure the interval from the send time. After an outage several old answers are queued, and a full
+                    // interval after each would leave the host without heartbeats for a whole lease.
                     let age = Duration::from_nanos(boottime_ns().saturating_sub(sent_ns));
                     period.saturating_sub(age).max(HEARTBEAT_INTERVAL_MIN)
                 }
-                // The host must register first, which ends this pause. Quick retries would delay other hosts' registrations.
+                // Wait longer, until the host has registered: quick retries would delay other hosts' registrations.
                 Err(fault) if fault.code == Code::HostNotFound => UNKNOWN_HOST_RETRY_INTERVAL,
                 // Back off: all hosts retry at once while controllers start. Wait at most half of the remaining lease.
                 Err(fault) => {

@@ -90,7 +90,7 @@ pub enum ConnectError {
 
 /// Connections to all controllers.
 pub struct Controllers {
-    /// Indexes stay valid: a removed member is only marked as `gone`.
+    /// All known controllers. A removed member is only marked as `gone`, so that indexes stay valid.
     all: RwLock<Vec<Arc<Controller>>>,
     credentials: Arc<Credentials>,
     /// The file for learned addresses; `None` if they are not persisted.
@@ -268,7 +268,7 @@ impl Controllers {
 
     /// Replaces the list of controllers with the one that the cluster reports.
     pub fn learn(&self, reported: &[String]) {
-        // A member and its replacement may have the same address.
+        // Deduplicate, because a member and its replacement may have the same address.
         let addrs: BTreeSet<SocketAddr> = reported.iter().filter_map(|addr| addr.parse().ok()).collect();
         let addrs: Vec<SocketAddr> = addrs.into_iter().take(LEARNED_MAX).collect();
         let members: Vec<_> = self
@@ -311,7 +311,7 @@ impl Controllers {
         *self.registration.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Accepts only answers from this cluster from now on, even for calls in progress.
+    /// From now on accepts answers only from the cluster in `registration`, even for calls in progress.
     pub fn set_registration(&self, registration: Registration) {
         *self.registration.lock().unwrap_or_else(PoisonError::into_inner) = registration;
     }
@@ -423,7 +423,7 @@ where
                 biased;
                 (Attempt { index, since, registration, .. }, answer) = self.next_answer() => {
                     if registration != controllers.registration() {
-                        // The answer may be from the cluster that the host has left.
+                        // Discard the answer and retry, because the answer may be from the host's previous cluster.
                         (next, next_at) = (*controllers.current.borrow(), Instant::now());
                         self.attempts.retain(|attempt| attempt.registration != registration);
                         continue;
@@ -651,7 +651,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn repeated_call_cancels_attempts_older_than_the_answered_one() {
+    async fn repeated_call_cancels_older_attempts_after_an_answer() {
         let fleet = Fleet::new();
         let mut asking = fleet.controllers.repeated_call("test", |_| fleet.called());
         let (first, ()) = tokio::join!(asking.answer(ATTEMPT), async {

@@ -1,4 +1,4 @@
-//! Which VMs may run on this host, and until when: the answer to a heartbeat.
+//! The grants in a heartbeat's answer, which say which VMs may run on this host and until when.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,7 @@ use drover_proto::v1::{GrantRequest, HeartbeatResponse, HostDesired};
 /// The grants in the newest answered heartbeat.
 #[derive(Clone, Debug, Default)]
 pub struct Grants {
-    /// When that heartbeat was sent, `CLOCK_BOOTTIME`; 0 before the first.
+    /// The heartbeat's send time, in ns of `CLOCK_BOOTTIME`; 0 before the first answer.
     pub sent_ns: u64,
     /// When the grants expire.
     pub deadline_ns: u64,
@@ -52,7 +52,7 @@ impl LeaseTerms {
 }
 
 impl Grants {
-    /// Whether the leader had this desired state when it answered. Ignores peers, whose updates reach hosts gradually.
+    /// Whether `desired` was current when the leader issued these grants. Ignores peer lists, which reach hosts gradually.
     pub fn confirm(&self, desired: &HostDesired) -> bool {
         self.revision == desired.revision
             || (self.base_revision != 0 && self.base_revision == desired.base_revision)
@@ -81,7 +81,7 @@ impl Grants {
     }
 }
 
-/// When a lease expires whose request was sent at `sent_ns`.
+/// The expiry time of a lease of `lease_ms` that was requested at `sent_ns`.
 pub fn deadline_ns(sent_ns: u64, lease_ms: u64) -> u64 {
     sent_ns.saturating_add(lease_ms.saturating_mul(1_000_000))
 }

@@ -67,7 +67,7 @@ struct Health {
 impl Health {
     fn note(&mut self, found: Finding) {
         match (&self.reported, &found) {
-            // The first error stays, so that the message does not change.
+            // Keep the first error, so that the reported message does not change.
             (Finding::Unusable(_), Finding::Unusable(_)) => self.streak = Default::default(),
             _ if found != Finding::Good && found >= self.reported => {
                 (self.reported, self.streak) = (found, Default::default());

@@ -1,5 +1,5 @@
-//! Remembers in `cluster.json` the cluster with which the host has registered: its lineage, which differs if a cluster is
-//! formed again under the same id.
+//! Stores in `cluster.json` the lineage of the cluster with which the host has registered. The lineage distinguishes
+//! clusters that were created under the same id.
 
 use std::fs;
 use std::io;
@@ -23,7 +23,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// The registration with the cluster of this lineage.
+    /// Creates a registration from a cluster's lineage.
     pub fn new(Lineage { formed_ms, restores }: Lineage, has_formation: bool) -> Self {
         Self {
             formed_ms,
@@ -32,7 +32,7 @@ impl Registration {
         }
     }
 
-    /// Whether `new` is neither this cluster nor a restored one.
+    /// Whether registering as `new` switches to an unrelated cluster, as opposed to the same or a restored cluster.
     pub(crate) fn is_left_for(self, new: Self) -> bool {
         self.formed_ms != 0 && new.formed_ms != self.formed_ms && new.restores == 0
     }

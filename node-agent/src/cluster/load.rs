@@ -40,7 +40,6 @@ struct Samples {
     firewalls: BTreeMap<VmmId, FirewallReport>,
 }
 
-/// Reports the load forever.
 pub(crate) async fn report(context: Arc<Context>, meter: Meter) {
     let mut before = Samples::default();
     loop {
@@ -84,15 +83,15 @@ async fn sample_vmm(vmm: Arc<VmmHandle>, meter: Meter, pid: Option<u32>) -> Opti
     let info = with_timeout(VMM_CALL_TIMEOUT, client.watch_info(WatchInfoRequest::default()))
         .await
         .ok()?;
-    // Not `info.pid`: a compromised VMM could name another VM's process.
+    // Do not trust `info.pid`: a compromised VMM could report another VM's process id.
     let pid = match pid {
         Some(pid) => pid,
         None => meter.listed_pid(listener_pid(&vmm.folder).await.ok()?)?,
     };
     let mut counters = spawn_blocking(move || meter.vmm(pid)).await.ok()??;
-    // After a VMM upgrade the resident size lacks the pages that the guest has not touched again.
+    // Prefer the size that the VMM reports: after a VMM upgrade, RSS omits pages that the guest has not touched since.
     counters.memory_bytes = info.memory_bytes.unwrap_or(counters.memory_bytes);
-    // vCPUs that have not been added yet have threads too.
+    // Cap the vCPU count, because vCPUs that are not hot-plugged yet also have threads.
     let present = info.devices.as_ref().map_or(0, |devices| devices.vcpus);
     if present != 0 {
         counters.vcpus = counters.vcpus.min(present);
@@ -159,7 +158,7 @@ fn per_second(amount: u64, time: Duration) -> Option<u64> {
 
 fn host_load(before: HostCounters, now: HostCounters, runs: &[RunLoad]) -> Option<Load> {
     let busy = u128::from(now.busy_ticks.checked_sub(before.busy_ticks)?);
-    // The kernel's iowait can decrease.
+    // Saturate, because the kernel's iowait counter can decrease.
     let idle = u128::from(now.idle_ticks.saturating_sub(before.idle_ticks));
     let loads = || runs.iter().filter_map(|run| run.load);
     Some(Load {

@@ -86,8 +86,8 @@ pub async fn watch_desired(context: Arc<Context>, events: mpsc::Sender<Event>) {
     }
 }
 
-/// Registers the host, and again after its images, pools, VMM, networks or witness's addresses have changed, or if the
-/// controllers do not know it.
+/// Registers the host. Registers again when the host's images, pools, VMM, networks or witness addresses change, or
+/// when the controllers report the host as unknown.
 pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
     let mut complete_by = Instant::now() + VMM_SUPPORT_TIMEOUT;
     let mut pool_errors = ErrorLogger::new("pools");
@@ -110,7 +110,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
         spec.networking.clone_from(&offer.networking);
         spec.tunnel_mtu = offer.tunnel_mtu;
         spec.nat.clone_from(&offer.nat);
-        // Controllers treat an empty string as coming from an older agent.
+        // Never send an empty `firewall`, because the controllers would take this agent for an older version.
         spec.firewall = match offer.firewall.as_str() {
             "" => "it offers no networks".to_owned(),
             known => known.to_owned(),
@@ -149,7 +149,7 @@ pub async fn register(context: Arc<Context>, mut spec: HostSpec) {
     }
 }
 
-/// Why some pools are not offered.
+/// Returns an error that lists the unavailable pools, if any.
 fn pool_problems(pools: Vec<PoolStatus>) -> Result<(), ApiError> {
     let problems: Vec<_> = pools
         .into_iter()
@@ -173,7 +173,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         runs: None,
         known_boot_id: Some(String::new()),
     };
-    // Only a cluster that knows this host accepts a `known_boot_id`. So a removed host's keeper gets no lease under old terms.
+    // Send `known_boot_id` so that the cluster rejects a removed host, which then drops its keeper's outdated lease terms.
     if context.keeper.may_have_terms() {
         request.known_boot_id = Some(spec.boot_id.clone());
     }
@@ -191,7 +191,7 @@ async fn register_once(context: &Context, spec: &HostSpec) -> Result<Settings, A
         if !known_boot_id.is_empty() && known_boot_id != request.known_boot_id() {
             request.known_boot_id = Some(known_boot_id.clone());
         } else if answer.get_ref().tell_runs && request.runs.is_none() {
-            // The cluster relies on the report, so from now on the lost controllers must not be obeyed.
+            // Join the restored cluster before reporting runs, so that the old controllers cannot invalidate the report.
             if answer.get_ref().lineage.is_some() {
                 join_cluster(context, &answer)?;
             }
@@ -230,7 +230,7 @@ fn check_cluster(
         return Err(ApiError::new(Code::Denied, message).field("cluster_id"));
     }
     let registration = Registration::new(answer.lineage.unwrap_or(known.lineage()), has_formation);
-    // The controllers check this, too, but a VM may have started since the request was made.
+    // Repeat the controllers' check, because a VM may have started since the request was sent.
     if known.is_left_for(registration) && runs::has_or_starts_runs(context) {
         let message =
             "the controllers belong to another cluster with this id, and VMs have just started here";

@@ -1,4 +1,4 @@
-//! The host as a member of its cluster: its calls to the controllers ([`controllers`]), the [`loops`] that register it, renew
+//! Implements the host's cluster membership: calls to the [`controllers`], the [`loops`] that register the host, renew
 //! its [`grants`] and watch its desired state, and the [`service`] that the controllers call.
 
 pub(crate) mod certificate;

@@ -20,8 +20,8 @@ pub(crate) fn lists_to_jobs(desired: &mut HostDesired) {
     desired.jobs.extend(work.map(Job::from));
 }
 
-/// Repeats a report by the older call, if `refusal` says that this controller or its leader lacks `ReportJob`. Returns whether
-/// the report is current.
+/// Resends a job report with the legacy RPC if `refusal` shows that the controller or its leader lacks `ReportJob`.
+/// Returns whether the report is still current.
 pub(crate) async fn report_again(
     mut client: FleetClient<LineageLink>,
     job: &Job,

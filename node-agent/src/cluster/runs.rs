@@ -25,11 +25,11 @@ use crate::util::clock::boottime_ns;
 use crate::vmm::handle::{VMM_CALL_TIMEOUT, VmmHandle, with_timeout};
 use crate::vmm::id::VmmId;
 
-/// Epochs below this are not reported: a restored cluster starts every VM with a higher one (`drover_state::limits::RESTORE_GAP`).
+/// Lowest epoch worth reporting. A restored cluster starts every VM above it anyway (`drover_state::limits::RESTORE_GAP`).
 const REPORTED_EPOCHS_MIN: u64 = 1_000;
 /// Largest size of the reported runs in a registration, bytes.
 const RUNS_BYTES_MAX: usize = 3 << 20;
-/// Timeout for listing a pool. Other hosts must report a slower pool, because the VMs here wait for the report.
+/// Timeout for listing a pool. A slower pool is left for other hosts to report, because local VMs wait for the report.
 const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Remembers the newest desired state and stores it in the background. A removed VM is kept while its VMM exists:
@@ -185,8 +185,8 @@ fn is_permitted(info: &VmmInfo, asked_ns: u64) -> bool {
     info.state() == VmmState::Running && info.deadline_boottime_ns > asked_ns
 }
 
-/// A volume that leaves a folder pool leaves an empty folder, by which the cluster knows that it has moved. Ceph keeps nothing,
-/// so this adds such an entry for each volume that only other pools have.
+/// Adds an empty entry in `ceph_pool` for each volume that exists only in other pools. The cluster detects a moved volume
+/// by the empty folder left in the old pool, and Ceph leaves no such folder.
 fn add_absences(volumes: &mut Vec<PoolVolume>, ceph_pool: &str) {
     let with_files = volumes.iter().filter(|found| !found.files.is_empty());
     let mut absent: BTreeSet<String> = with_files.map(|found| found.name.clone()).collect();
@@ -200,7 +200,6 @@ fn add_absences(volumes: &mut Vec<PoolVolume>, ceph_pool: &str) {
     }));
 }
 
-/// All VMs that run here.
 fn runs(context: &Context) -> HostRuns {
     let desired = context
         .desired
@@ -247,14 +246,14 @@ fn run_of(id: &VmmId, desired: &HostDesired) -> VmRun {
 /// Whether the pools show that a volume of the run was deleted. The lost controllers deleted volumes only after they
 /// had abandoned the run, and the VM could never start again.
 fn has_lost_volume(run: &VmRun, found: &[PoolVolume]) -> bool {
-    // The files of a restore or of an incoming migration may not exist yet.
+    // Skip unfinished restores and incoming migrations, whose files may not exist yet.
     let is_settled = |desired: &&VmDesired| {
         desired.restore.is_none() && (run.started_by_migration.is_empty() || desired.role() == VmRole::Run)
     };
     let Some(desired) = run.desired.as_ref().filter(is_settled) else {
         return false;
     };
-    // The guest may have released a disk that is being detached.
+    // Skip disks that are being detached, because the guest may have released them already.
     let is_attached = |volume: &Volume| {
         let mut disks = desired.spec.iter().flat_map(|spec| &spec.disks);
         disks.any(|disk| disk.volume == volume.name && disk.detach_revision == 0)

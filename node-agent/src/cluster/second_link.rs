@@ -1,5 +1,5 @@
-//! The controllers' second addresses, for a host that has one itself. They are stored, so that the agent reaches the
-//! controllers after a restart while the first link is lost.
+//! Stores the controllers' addresses on the second network link, so that a restarted agent can reach the controllers
+//! while the first link is down. Used only if the host has a second address.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,4 +1,4 @@
-//! The Transfers service. It gives a host the data that the desired state offers to that host, and nothing else.
+//! Implements the Transfers service. A calling host can read only the data that the desired state offers to that host.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use crate::context::Context;
 use crate::storage::parts::{files_of, pieces};
 use crate::util::pause::pause_point;
 
-/// The service for the agent behind the context.
 pub(crate) struct Offers(pub(crate) Arc<Context>);
 
 fn not_offered(context: &Context) -> ApiError {

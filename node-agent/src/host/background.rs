@@ -25,7 +25,6 @@ pub(crate) fn in_place<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Runs work that blocks on storage.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
@@ -33,7 +32,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
     ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
-/// The result of `work`, unless it takes longer than `limit`; it then continues in the background.
+/// Runs blocking `work` with the timeout `limit`. After a timeout, `work` continues in the background.
 pub(crate) async fn within<T: Send + 'static>(
     limit: Duration,
     work: impl FnOnce() -> T + Send + 'static,

@@ -5,8 +5,8 @@
 //!   version 2   <the group above the agent's>/drover/<agent>.<vm>.<folder>
 //! ```
 //!
-//! They keep a guest, or a VMM that a guest has taken over, from using more memory than the VM's own plus a fixed overhead,
-//! and from starting too many threads. The groups get no swap, so the page cache of a VM's disks cannot push its memory out.
+//! The limits keep a guest or a compromised VMM from using more than the VM's memory plus a fixed overhead, and from
+//! starting too many threads. The groups get no swap, so the page cache of a VM's disks cannot push its memory out.
 //! The VMM joins its group before exec. The group is removed when the VMM exits; the next
 //! agent removes empty groups that were left behind. The kernel refuses to remove a group in use.
 //!
@@ -44,7 +44,7 @@ struct Hierarchy {
     /// The files that set the limits, if this hierarchy has them.
     memory: Option<&'static str>,
     threads: Option<&'static str>,
-    /// The file that forbids swapping when it is 0.
+    /// The name of the cgroup file to which 0 is written to disable swapping.
     swap: Option<&'static str>,
     /// Whether controllers must be enabled for child groups first (cgroup version 2).
     passes_on: bool,
@@ -136,7 +136,7 @@ impl Hierarchy {
         };
         pass_on(self.parent.parent().unwrap_or(&self.parent))?;
         let folder = self.parent.join(name);
-        // The agents of one machine share the parent, and it may be removed whenever it is empty.
+        // Retry once, because another agent on this machine may remove the shared parent group while it is empty.
         let create = || make(&self.parent).and_then(|()| make(&folder));
         create().or_else(|_| create())?;
         pass_on(&self.parent)?;
@@ -148,7 +148,7 @@ impl Hierarchy {
         let prefix = format!("{agent}.");
         let groups = fs::read_dir(&self.parent).into_iter().flatten().flatten();
         let own = groups.filter(|group| group.file_name().to_string_lossy().starts_with(&prefix));
-        // The kernel refuses to remove a group in use.
+        // Trying every group is safe, because the kernel refuses to remove a group in use.
         own.filter(|group| fs::remove_dir(group.path()).is_err()).count() == 0
     }
 
@@ -160,7 +160,7 @@ impl Hierarchy {
                 fs::write(folder.join(file), value.to_string())?;
             }
         }
-        // A kernel that does not account for swap lacks the file.
+        // Skip the swap limit if its file is missing, as on a kernel without swap accounting.
         if let Some(swap) = self
             .swap
             .map(|file| folder.join(file))
@@ -177,7 +177,7 @@ impl Hierarchy {
 pub struct CgroupFiles(Vec<File>);
 
 impl CgroupFiles {
-    /// Moves the calling process into the groups. Runs between fork and exec, so it only writes.
+    /// Moves the calling process into the cgroups. Only calls write(2), so it is safe between fork and exec.
     ///
     /// # Errors
     /// The error of the kernel.
@@ -202,7 +202,7 @@ impl Cgroups {
             hierarchies: plan(mount, unified, &own)?,
         };
         for hierarchy in &found.hierarchies {
-            // The parent may exist but belong to another user.
+            // Create a test group to check permissions: the parent group may exist but belong to another user.
             let probe = hierarchy.create(&format!("{}.probe", found.agent));
             hierarchy.remove_empty(&found.agent);
             probe.map_err(|error| format!("{}: {error}", hierarchy.parent.display()))?;
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn parent_is_removed_with_its_last_group_and_created_again() {
+    fn empty_parent_cgroup_is_removed_and_recreated() {
         let (mount, mut groups) = (tempfile::tempdir().unwrap(), Cgroups::broken());
         groups.hierarchies[0].parent = mount.path().join(GROUP);
         let hierarchy = &groups.hierarchies[0];

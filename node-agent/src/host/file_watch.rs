@@ -46,8 +46,8 @@ pub(crate) struct FileWatch {
 }
 
 impl FileWatch {
-    /// `paths` is called on another thread before each notification, and may block. The first notification comes when the
-    /// watch is in place. Needs a Tokio runtime.
+    /// Starts watching. `paths` is called on another thread before each notification, and may block. The first
+    /// notification is sent once the watch is set up. Needs a Tokio runtime.
     pub(crate) fn start(paths: impl Fn() -> Vec<PathBuf> + Send + Sync + 'static) -> Self {
         let ((sender, changes), mut task) = (watch::channel(()), JoinSet::new());
         task.spawn(notify(Arc::new(paths), sender));
@@ -65,7 +65,7 @@ impl FileWatch {
         }
     }
 
-    /// Call this before looking at the files. The future ends when they may have changed since the call.
+    /// Returns a future that resolves when the files may have changed since this call. Call it before reading the files.
     pub(crate) fn next_change(&self) -> impl Future<Output = ()> {
         let mut changes = self.changes.clone();
         changes.mark_unchanged();
@@ -128,7 +128,7 @@ impl Events {
         })
     }
 
-    /// Watches the path and the targets of its symbolic links. Returns whether its changes cause events.
+    /// Watches `path` and the targets of its symbolic links. Returns whether inotify will report changes of `path`.
     fn add(&self, path: &Path) -> Result<bool, Errno> {
         let mut path = path.to_owned();
         for _ in 0..LINKS_MAX {
@@ -143,7 +143,7 @@ impl Events {
         Err(Errno::LOOP)
     }
 
-    /// Watches the path, or the folder in which its missing part would appear. Returns whether its changes cause events.
+    /// Watches `path`, or its nearest existing ancestor. Returns whether inotify will report changes of `path`.
     fn add_nearest(&self, path: &Path) -> Result<bool, Errno> {
         let add = |path: &Path, flags| inotify::add_watch(&self.inotify, path, flags | WatchFlags::MASK_ADD);
         let replaced = WatchFlags::MOVE_SELF | WatchFlags::DELETE_SELF;
@@ -157,11 +157,11 @@ impl Events {
                 Err(errno) => return Err(errno),
                 Ok(_) => {
                     for part in nearest.ancestors() {
-                        // An unreadable parent cannot be watched, and is rarely renamed.
+                        // Ignore errors: an unreadable parent folder cannot be watched, and is rarely renamed.
                         let _ = add(part, replaced | WatchFlags::DONT_FOLLOW);
                     }
                     let is_local = LOCAL_FILE_SYSTEMS.contains(&statfs(nearest)?.f_type);
-                    // The missing part may have appeared before its folder was watched.
+                    // Check again, because the missing path may have been created before the watch was added.
                     return Ok(is_local && !missing.is_some_and(Path::exists));
                 }
             }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn switching_a_link_within_a_chain_causes_an_event() {
+    async fn watch_reports_a_retargeted_symlink_in_a_chain() {
         let root = tempfile::tempdir().unwrap();
         let at = |name: &str| root.path().join(name);
         fs::create_dir(at("v1")).unwrap();

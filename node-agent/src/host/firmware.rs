@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use drover_proto::boot::Firmware;
 use drover_vmm_config::FirmwareFiles;
 
-/// The folders of Debian and Ubuntu, of Fedora and RHEL, and of Arch.
+/// The firmware folders of Debian, Ubuntu, Fedora, RHEL and Arch.
 const DEFAULT_DIRS: [&str; 6] = [
     "/usr/share/OVMF",
     "/usr/share/edk2/ovmf",
@@ -14,7 +14,7 @@ const DEFAULT_DIRS: [&str; 6] = [
     "/usr/share/seavgabios",
     "/usr/share/qemu",
 ];
-/// OVMF's code and the template of its variables, the preferred build first. A pair must come from one folder.
+/// File names of OVMF's code and variables template, preferred build first. Both files must be in the same folder.
 ///
 /// The last pair may be a 2 MiB build, whose variables do not fit a 4 MiB one. Fedora has its 4 MiB build only as qcow2.
 const OVMF: [(&str, &str); 3] = [
@@ -51,7 +51,7 @@ pub fn find(dirs: &[PathBuf], firmware: Firmware) -> Option<FirmwareFiles> {
     }
 }
 
-/// The value of `HostSpec.firmware`.
+/// The names of the firmware types found in `dirs`, for `HostSpec.firmware`.
 pub fn names(dirs: &[PathBuf]) -> Vec<String> {
     let found = Firmware::ALL
         .into_iter()
@@ -59,7 +59,7 @@ pub fn names(dirs: &[PathBuf]) -> Vec<String> {
     found.map(|firmware| firmware.name().to_owned()).collect()
 }
 
-/// The file behind `path`, unless it is a build for Secure Boot, which needs the system management mode.
+/// Resolves `path`. Returns `None` if it is missing or a Secure Boot build, which needs System Management Mode.
 fn usable(path: PathBuf) -> Option<PathBuf> {
     let path = path.canonicalize().ok()?;
     let is_secure_boot = path.file_name()?.to_string_lossy().contains("secboot");

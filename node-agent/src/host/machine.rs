@@ -1,4 +1,4 @@
-//! The machine below the agent: its hardware, VMM processes, storage and network devices.
+//! Abstracts the machine on which the agent runs: hardware, VMM processes, storage and network devices.
 //!
 //! The rest of the agent uses only clocks, its data folder and connections to controllers, so it also runs on a simulated
 //! machine. [`Machine::linux`] is the real one.
@@ -73,7 +73,7 @@ impl Machine {
             boot_id: hardware::boot_id().map_err(MachineError::Measure)?,
         };
         let user = sandbox::user(config.vmm_user.as_deref()).map_err(MachineError::User)?;
-        // Programs that read images are confined also if VMMs are not.
+        // Sandbox the programs that read images even if the VMM sandbox is off.
         let confinement = Confinement {
             user,
             needs_landlock: config.sandbox == SandboxMode::Required,

@@ -4,7 +4,6 @@ use std::fs;
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 
-/// The counters of the whole machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HostCounters {
     pub(crate) cpus: u32,
@@ -13,7 +12,7 @@ pub(crate) struct HostCounters {
     pub(crate) memory_bytes: u64,
 }
 
-/// The counters of a VMM. The times are those of its vCPUs, so that a migration's work does not count as the guest's.
+/// A VMM's counters. CPU times cover only the vCPU threads, so that migration work does not count as guest load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct VmmCounters {
     pub(crate) vcpus: u32,
@@ -22,7 +21,7 @@ pub(crate) struct VmmCounters {
     pub(crate) memory_bytes: u64,
 }
 
-/// Access to the counters. Reading them may block.
+/// Reads CPU and memory counters from procfs. Reads may block.
 #[derive(Clone, Debug)]
 pub struct Meter {
     /// Mount point of procfs.
@@ -150,7 +149,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn load_counters_are_found_among_other_text(first: u64, second: u64, noise in "[^k0-9]*") {
+        fn load_counters_are_parsed_despite_unrelated_text(first: u64, second: u64, noise in "[^k0-9]*") {
             let text = format!("{noise}\nkey:\t{first}  {second} {noise}");
             prop_assert_eq!(numbers(&text, "key:"), Some([first, second]));
             prop_assert_eq!(numbers::<3>(&text, "key:"), None);

@@ -50,7 +50,7 @@ pub enum OwnerError {
         folder: PathBuf,
         /// The folder's owner.
         found: Owner,
-        /// The host that wants to use it.
+        /// The host that tried to claim the folder.
         claimed: Owner,
     },
     /// The record cannot be read or written.

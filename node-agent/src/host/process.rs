@@ -111,7 +111,7 @@ pub async fn connect(folder: &Path) -> io::Result<UnixStream> {
 /// Like [`connect`], for the socket `name`.
 pub(crate) async fn connect_to(folder: &Path, name: &'static str) -> io::Result<UnixStream> {
     let folder = folder.to_owned();
-    // The lookup of the path may wait for the disk.
+    // Use a blocking thread, because the path lookup may wait for the disk.
     spawn_blocking(move || {
         let (path, _folder) = short_socket_path(&folder, name)?;
         Handle::current().block_on(UnixStream::connect(path))
@@ -128,8 +128,8 @@ pub fn try_lock(folder: &Path) -> io::Result<Option<ExitedVmmLock>> {
     }
 }
 
-/// Waits until the VMM in `folder` has exited and returns its lock. Uses a thread, because the kernel can only wake a blocked
-/// thread; it ends with the VMM or the agent.
+/// Waits until the VMM in `folder` has exited and returns its lock. Uses a thread, because flock(2) has no asynchronous
+/// form. The thread ends when the VMM or the agent exits.
 pub async fn wait_for_exit(folder: &Path) -> io::Result<ExitedVmmLock> {
     let file = open_lock(folder)?;
     let (answer, got) = oneshot::channel();
@@ -158,8 +158,8 @@ fn open_lock(folder: &Path) -> io::Result<File> {
         .open(folder.join("lock"))
 }
 
-/// The process id of a VMM that was started by an earlier agent: the one that called listen(2) on its socket (`SO_PEERCRED`,
-/// unix(7)). The held lock proves that it still runs.
+/// The process id of an adopted VMM, read from its listening socket (`SO_PEERCRED`, unix(7)). Fails unless the VMM's
+/// lock is still held, which proves that the process is alive.
 pub async fn listener_pid(folder: &Path) -> io::Result<u32> {
     let peer = connect(folder).await?.peer_cred()?;
     // Open read-only, so that this also works on a file system that rejects writes.

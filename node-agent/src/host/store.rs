@@ -56,7 +56,7 @@ const GRANTED: &str = "granted";
 const RESTORED: &str = "restored";
 /// Marks a VMM whose guest the host has asked to shut down, without the controllers.
 const HOST_LEFT: &str = "host_left";
-/// The newest desired state, in the data folder.
+/// Name of the file in the data folder that stores the newest desired state.
 pub(crate) const DESIRED_FILE: &str = "desired.pb";
 
 /// An error of the agent's data folder.
@@ -404,7 +404,7 @@ pub(crate) fn probe(data_dir: &Path) -> io::Result<()> {
         Ok(()) | Err(Errno::EOPNOTSUPP | Errno::EINTR) => {}
         Err(errno) => return Err(errno.into()),
     }
-    // A file system may skip the sync of a file without a name.
+    // Also write a named file, because a file system may skip the sync of an unnamed file.
     let mut file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -437,7 +437,7 @@ pub fn is_restored(folder: &Path) -> bool {
     folder.join(RESTORED).exists()
 }
 
-/// Records, with its first lease, that the incoming or restored VMM in `folder` may run.
+/// Records that the incoming or restored VMM in `folder` may run. Called when the VMM gets its first lease.
 pub fn note_granted(folder: &Path) -> io::Result<()> {
     OpenOptions::new()
         .write(true)

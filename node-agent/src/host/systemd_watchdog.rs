@@ -67,7 +67,7 @@ impl Watchdog {
         }))
     }
 
-    /// Notifies forever, whenever no heartbeat is overdue.
+    /// Notifies systemd periodically, except while a heartbeat is overdue. Never returns.
     pub async fn run(self) {
         loop {
             if let Err(error) = self.notify_before(OVERDUE_NS.load(Ordering::Relaxed)) {
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_no_watchdog_unless_systemd_has_one_for_this_process() {
+    fn watchdog_is_enabled_only_if_systemd_requests_it() {
         let own = std::process::id().to_string();
         assert!(watchdog([Some("/notify"), Some("1000"), Some(&own)]).is_some());
         assert!(watchdog([Some("/notify"), Some("1000"), Some("0")]).is_none());

@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::store::replace_private;
 
-/// The file in the agent's data folder.
+/// Name of the digest cache file in the agent's data folder.
 const FILE: &str = "image-digests.json";
-/// Largest file that is read, bytes.
+/// Maximum size of the digest cache file, in bytes.
 const BYTES_MAX: u64 = 1 << 20;
 /// Bytes of an image that are read at once.
 const BLOCK_BYTES: usize = 1 << 20;
 
-/// File metadata that differs after a change. The device's number is left out, because it may change when the host restarts.
+/// File metadata used to detect changes. Excludes the device number, which may change when the host restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     inode: u64,
@@ -49,7 +49,7 @@ struct Digest {
     disk_bytes: Option<u64>,
 }
 
-/// The known digests by the images' names.
+/// A cache of image digests, keyed by image name.
 pub struct Digests {
     path: PathBuf,
     known: Mutex<BTreeMap<String, Digest>>,

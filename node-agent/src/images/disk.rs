@@ -22,7 +22,7 @@ pub enum ImageDisk {
 pub struct Opener<'a> {
     /// Confinement of the programs that read the image.
     pub confinement: Confinement,
-    /// A compressed image is unpacked into a file without a name, in the first of these folders that can be written to.
+    /// Folders for unpacking a compressed image into an unnamed file. The first writable folder is used.
     pub scratch: &'a [&'a Path],
     /// Returns false to cancel.
     pub may_continue: &'a dyn Fn() -> bool,
@@ -177,7 +177,7 @@ pub(super) mod tests {
         opener.open(File::open(dir.join(name)).unwrap(), name)
     }
 
-    /// The file of a volume that is larger than the image's disk.
+    /// Imports the image `name` into a volume file that is larger than the image's disk.
     fn volume(dir: &Path, name: &str) -> io::Result<File> {
         let disk = open(dir, name)?;
         let to = tempfile::tempfile_in(dir).unwrap();
@@ -190,7 +190,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn every_format_gives_the_same_sparse_and_private_volume() {
+    fn all_formats_import_to_the_same_sparse_owner_only_file() {
         for (name, script) in IMAGES {
             let Some(dir) = folder(script) else { return };
             let volume = volume(dir.path(), name).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -211,7 +211,7 @@ pub(super) mod tests {
             let Some(dir) = folder(script) else { return };
             let file = File::options().write(true).open(dir.path().join(name)).unwrap();
             let bytes = file.metadata().unwrap().len();
-            // The end of some formats is unused.
+            // Truncate some formats further, because the end of their files is unused.
             let lengths = match name {
                 "a.vhdx" | "a.vhd" => vec![bytes / 2],
                 // The last length cuts off an L2 table.
@@ -264,7 +264,7 @@ pub(super) mod tests {
             qemu-img create -f qed -F raw -b /usr/bin/env child.qed 1M
             qemu-img convert -O vpc disk.raw child.vhd";
         let Some(dir) = folder(script) else { return };
-        // QEMU makes no differencing VHDs.
+        // Patch the disk type, because QEMU cannot create differencing VHDs.
         edit_vhd(&dir.path().join("child.vhd"), 63, &[4]);
         // With zero capacity in the sparse header, QEMU uses the descriptor. Landlock allows the file named here.
         let mut vmdk = fs::read(dir.path().join("base.vmdk")).unwrap();

@@ -33,7 +33,7 @@ const NAME_BYTES_MAX: usize = 128;
 const REMEDY_BYTES_MAX: usize = 1_024;
 /// Maximum length of an external program's error, in characters, so that it fits into `REMEDY_BYTES_MAX` bytes.
 const PROBLEM_CHARS_MAX: usize = REMEDY_BYTES_MAX / 4;
-/// A scan computes digests itself for files of up to this total size, so that small images are complete at once.
+/// Total bytes that a scan hashes synchronously, so that small images are usable immediately.
 const HASHED_AT_ONCE: u64 = 16 << 20;
 /// An image that could not be measured is tried again after this time, or after 20 times the attempt's duration if that is
 /// longer; each further failure doubles the time. The cause may be the host's, such as a full disk.
@@ -54,7 +54,7 @@ pub struct Images {
     has_failed: bool,
 }
 
-/// A file of the last scan.
+/// A file found by the last scan.
 struct Known {
     stamp: Stamp,
     kind: ImageKind,
@@ -151,7 +151,7 @@ impl Images {
                 remedy,
             } = known.kind.clone();
             if let Some(conversion) = conversion {
-                // A size may have been stored before the program was removed.
+                // Check for the converter even if the disk size is cached, because it may have been uninstalled since.
                 let missing = conversion.program().path().err().map(|error| error.to_string());
                 let failure = known.unmeasured.as_ref().map(|(why, _)| why.clone());
                 match (missing.or(failure), self.digests.disk_bytes(name, known.stamp)) {
@@ -256,7 +256,7 @@ impl Images {
         }
     }
 
-    /// The digest that the thread has computed, if the file is still the same.
+    /// The hashing thread's finished digest, unless the file has changed meanwhile.
     fn finished_hashing(&mut self) -> Option<(String, Stamp, String)> {
         let (hashing, result) = Task::finished(&mut self.hashing)?;
         let file = self.known.get_mut(&hashing.name);
@@ -293,7 +293,7 @@ impl Images {
                 && self.digests.get(name, file.stamp).is_some()
                 && self.digests.disk_bytes(name, file.stamp).is_none()
         };
-        // New images come before those that have failed.
+        // Measure new images before retrying failed ones.
         let due = self.known.iter().filter(is_due);
         let next = due.min_by_key(|(_, file)| file.unmeasured.as_ref().map(|(_, retry)| *retry));
         if let Some((name, file)) = next.filter(|_| self.measuring.is_none()) {
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn a_scan_says_whether_the_folder_changed() {
+    fn scan_reports_whether_the_folder_changed() {
         let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut found = images(dir.path(), data.path());
         assert!(!found.scan().unwrap());

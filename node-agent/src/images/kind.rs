@@ -1,4 +1,4 @@
-//! Detects what an image file is and how its disk is read; for a file that cannot be used, the command that converts it.
+//! Detects the type of an image file and how to read its disk. Suggests a conversion command for unsupported files.
 //!
 //! The first bytes decide: ELF, Linux bzImage, disk or ISO image, archive, or anything else, which may be an initial RAM
 //! disk. So may a compressed file, unless its name says that it contains a disk image or an archive. A raw disk needs
@@ -28,9 +28,9 @@ const BOOT_FLAG_AT: usize = 0x1fe;
 const HEADER_MAGIC_AT: usize = 0x202;
 const HEADER_VERSION_AT: usize = 0x206;
 const LOAD_FLAGS_AT: usize = 0x211;
-/// The kernel is loaded at 1 MiB, which distinguishes a bzImage from an old zImage.
+/// Header flag for a kernel that is loaded at 1 MiB. It distinguishes a bzImage from an old zImage.
 const LOADED_HIGH: u8 = 1;
-/// Bytes from which the type is detected.
+/// Number of leading bytes read to detect the file type.
 const HEAD_BYTES: usize = 0x240;
 
 /// Signatures of raw disks: partition table (for GPT: its protective MBR), ext2 to ext4, ISO 9660, XFS, Btrfs, LVM, swap.
@@ -74,7 +74,7 @@ const ARCHIVES: [(usize, &[u8], &str, &str); 3] = [
     (0, b"PK\x03\x04", "zip", "unzip"),
     (0, b"7z\xbc\xaf\x27\x1c", "7z", "7z x"),
 ];
-/// The first member of an XVA, XenServer's own export format, and what to do with such a file.
+/// Name of the first archive member of an XVA, XenServer's export format.
 const XVA_START: &[u8] = b"ova.xml\0";
 const XVA_PROBLEM: &str = "an XVA, XenServer's own format; export the VM as OVA for `ctl vm import`, or each disk with `xe vdi-export format=vhd`";
 const OVA_PROBLEM: &str = "an appliance; import it as a VM";
@@ -292,7 +292,7 @@ fn is_raw_disk(file: &File) -> io::Result<bool> {
 
 /// The kind of a natively supported disk image, or the reason why it is invalid.
 fn disk(file: File, kind: &'static str) -> ImageKind {
-    // An image on which the library panics must not prevent the host's registration.
+    // Catch panics in the qcow2 library, so that a bad image cannot prevent the host's registration.
     let size = std::panic::catch_unwind(|| Disk::open(file).and_then(|disk| disk.bytes()));
     match size.unwrap_or_else(|_| Err(io::Error::other("the image is damaged"))) {
         Ok(disk_bytes) => ImageKind {
@@ -352,7 +352,7 @@ fn is_part_of_vmdk(head: &[u8]) -> bool {
 
 /// The command that decrypts an image whose passphrase is in a file.
 fn decrypt(driver: &str, key: &str, name: &str, to: &str) -> String {
-    // This option escapes a comma by doubling it.
+    // In `qemu-img` image options, a comma is escaped by doubling it.
     let source = shell_word(&format!(
         "driver={driver},file.filename={},{key}=key",
         name.replace(',', ",,")
@@ -397,7 +397,7 @@ fn renamed(name: &str, ending: &str) -> String {
 
 /// A file name, quoted for a shell.
 pub(super) fn quoted(name: &str) -> String {
-    // Otherwise programs parse the name as an option or, with a colon, as an address.
+    // Prefix `./`, or programs would parse the name as an option or, with a colon, as an address.
     if name.starts_with('-') || name.contains(':') {
         return shell_word(&format!("./{name}"));
     }
@@ -424,7 +424,7 @@ fn bzimage(head: &[u8]) -> Detected {
     Ok("bzimage")
 }
 
-/// ELF-64 object files: header and program headers (System V ABI, chapters 4 and 5).
+/// Detects the kernel type from the ELF-64 header and program headers (System V ABI, chapters 4 and 5).
 fn elf(file: &File, head: &[u8]) -> io::Result<Detected> {
     let refuse = |problem: &str| Ok(Err(problem.to_owned()));
     let (Some(kind), Some(machine), Some(offset), Some(size), Some(count)) = (

@@ -1,5 +1,5 @@
-//! How long a raw disk image must be, according to the partition table or file system in it. An interrupted copy of an image
-//! lacks its end, which a guest would notice only later.
+//! Computes the minimum size of a raw disk image from its partition table or file system. An interrupted copy of an
+//! image lacks its end, which a guest would notice only later.
 
 use std::fs::File;
 use std::io;
@@ -19,11 +19,11 @@ const PROTECTIVE: u8 = 0xee;
 /// The superblock of ext2, ext3 and ext4 (Linux, Documentation/filesystems/ext4/super.rst).
 const EXT_AT: u64 = 1024;
 const EXT_MAGIC: [u8; 2] = [0x53, 0xef];
-/// The superblock of Btrfs, and in it the magic and the size of this device (`btrfs_super_block.dev_item.total_bytes`).
+/// Offsets of the Btrfs superblock, its magic and its device size (`btrfs_super_block.dev_item.total_bytes`).
 const BTRFS_AT: u64 = 64 << 10;
 const BTRFS_MAGIC_AT: usize = 0x40;
 const BTRFS_DEVICE_BYTES_AT: usize = 0xd1;
-/// The primary volume descriptor of ISO 9660, and in it the number of blocks and their size.
+/// Offsets of the ISO 9660 primary volume descriptor, its block count and its block size.
 const ISO_AT: u64 = 32 << 10;
 const ISO_BLOCKS_AT: usize = 80;
 const ISO_BLOCK_BYTES_AT: usize = 128;
@@ -79,8 +79,8 @@ fn gpt_end(file: &File, sector: u64) -> io::Result<Option<u64>> {
     let used = |entry: &&[u8]| entry.iter().take(16).any(|byte| *byte != 0);
     let end = |entry: &[u8]| Some(u64_at(entry, 40)?.saturating_add(1).saturating_mul(sector));
     let ends = entries.chunks(size as usize).filter(used).filter_map(end);
-    // The backup header is in the disk's last sector. It counts only without partitions, because people shrink images by
-    // truncating them after the last partition.
+    // The backup header is in the disk's last sector. Require it only if there are no partitions, because people shrink
+    // images by truncating them after the last partition.
     let backup = u64_at(&header, 32).filter(|backup| *backup > 1);
     let disk_end = backup.map(|backup| backup.saturating_add(1).saturating_mul(sector));
     Ok(Some(ends.max().or(disk_end).unwrap_or(0)))
@@ -90,7 +90,7 @@ fn mbr_end(first: &[u8]) -> u64 {
     let (Some(table), Some(signature)) = (first.get(MBR_TABLE), first.get(MBR_TABLE.end..)) else {
         return 0;
     };
-    // A boot sector without a table has code or text there.
+    // Validate the boot flags, because a boot sector without a partition table has code or text in its place.
     let is_table = table.chunks(16).all(|entry| matches!(entry[0], 0 | 0x80));
     if signature != MBR_SIGNATURE || !is_table {
         return 0;

@@ -19,7 +19,7 @@ use crate::host::copy;
 
 /// The first bytes of a qcow2 file (QEMU, docs/interop/qcow2.txt).
 pub const QCOW2_MAGIC: [u8; 4] = *b"QFI\xfb";
-/// The part of the header up to the offset of the L1 table; numbers are big-endian.
+/// Length of the qcow2 header through the L1 table offset. Header fields are big-endian.
 const HEAD_BYTES: usize = 48;
 const CLUSTER_BITS_AT: usize = 20;
 const TABLE_ENTRIES_AT: usize = 36;
@@ -31,7 +31,7 @@ const BACKING_AT: usize = 8;
 const ENCRYPTION_AT: usize = 32;
 const INCOMPATIBLE_AT: usize = 72;
 const COMPRESSION_AT: usize = 104;
-/// Incompatible features by their bits.
+/// The unsupported bits of the header's incompatible-features field, each with its [`Obstacle`].
 const INCOMPATIBLE: [(u64, Obstacle); 5] = [
     (1, Obstacle::Unclean),
     (1 << 1, Obstacle::Unclean),
@@ -49,7 +49,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// Why the agent cannot read an intact qcow2 image that QEMU can read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
-    /// Its content is encrypted; guests would get the ciphertext.
+    /// The image is encrypted, so guests would read ciphertext.
     Encrypted,
     /// The image holds only the differences from a backing file.
     BackingFile,
@@ -57,9 +57,9 @@ pub enum Obstacle {
     DataFile,
     /// The image was not closed properly, or QEMU has found damage.
     Unclean,
-    /// Its clusters are compressed by Zstandard.
+    /// The image's clusters are compressed with Zstandard.
     Compression,
-    /// Its table entries are extended by subclusters.
+    /// The image uses extended L2 entries (subclusters).
     ExtendedL2,
 }
 
@@ -173,7 +173,7 @@ pub(super) fn check_content_fits(file: &File, has: u64) -> io::Result<()> {
     }
 }
 
-/// The sizes are rounded away from each other, so that they differ even if one byte is missing.
+/// The error for a truncated image. Rounds `needed` up and `has` down, so that the sizes shown always differ.
 fn shorter_than_content(needed: u64, has: u64) -> io::Error {
     let (unit, name) = if has < 1 << 20 {
         (1 << 10, "KiB")
@@ -245,7 +245,7 @@ fn copy_mapped(
             at += length;
             continue;
         }
-        // The library reads zeros beyond the end of the file.
+        // Reject data mapped beyond the end of the file, because the library would read it as zeros.
         if let Mapping::Raw { offset, .. } = mapping
             && offset.checked_add(length).is_none_or(|end| end >= beyond)
         {
@@ -408,7 +408,7 @@ mod tests {
         };
         let whole = fs::read(&image).unwrap();
         let harmed = dir.path().join("harmed");
-        // The header's version, then the offset of the L1 table.
+        // Corrupt the header's version field, then the L1 table offset.
         for at in [7, 41] {
             let mut bytes = whole.clone();
             bytes[at] ^= 0x55;

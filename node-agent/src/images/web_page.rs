@@ -5,10 +5,10 @@ use std::io;
 
 use super::raw_disk::read_at;
 
-/// Bytes that are examined.
+/// Number of leading bytes of a file that are examined.
 const HEAD_BYTES: u64 = 1024;
 const SECTOR: u64 = 512;
-/// One of these is near the beginning of every HTML document.
+/// Tags that identify HTML. Every HTML document has one near its start.
 const HTML_MARKS: [&str; 4] = ["<!doctype html", "<html", "<head", "<body"];
 /// Lower-case prefixes of other files that servers send instead of an image.
 const STAND_INS: [(&str, &str); 4] = [
@@ -17,7 +17,7 @@ const STAND_INS: [(&str, &str); 4] = [
     ("version https://git-lfs", "a Git LFS pointer"),
     ("d8:announce", "a torrent"),
 ];
-/// Words of error messages in plain text.
+/// Keywords that identify a plain-text error response.
 const ERROR_WORDS: [&str; 5] = ["not found", "forbidden", "denied", "unauthorized", "error"];
 
 /// The error text for a web page, or for a placeholder file that is named like a disk.
@@ -42,7 +42,7 @@ fn classify(head: &[u8], file_bytes: u64, is_named_like_disk: bool) -> Option<&'
     if is_text && text.starts_with('<') && HTML_MARKS.iter().any(|mark| text.contains(mark)) {
         return Some("a web page");
     }
-    // A disk of whole sectors may begin with any text, for example with a guest's configuration.
+    // Accept a file of whole sectors, because a real disk may begin with any text, such as a guest's configuration.
     if !is_named_like_disk || file_bytes.is_multiple_of(SECTOR) {
         return None;
     }

@@ -105,7 +105,7 @@ pub fn store(
         );
         return Err(unusable(message));
     }
-    // Zeros at the end were not written.
+    // Extend the file to its full size, because trailing zeros were not written.
     incoming.file.set_len(incoming.bytes).map_err(failed)?;
     let cut_short = cut_short_iso(&incoming.file).map_err(failed)?;
     if let Some(problem) = cut_short.or(no_image(&incoming.file, name).map_err(failed)?) {
@@ -125,14 +125,14 @@ pub fn store(
     fs::rename(&incoming.path, &path).map_err(failed)?;
     incoming.has_final_name = true;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
-    // Renaming has changed the file's times.
+    // Read the metadata again, because the rename has changed the file's timestamps.
     let stamp = incoming.file.metadata().map_err(failed)?;
     digests.update(vec![(name.to_owned(), Stamp::of(&stamp), blake3)], |_| true);
     Ok(false)
 }
 
-/// Creates the image `name` of this size, unless it exists by the time that `fill` has written it; blocks on storage. Several
-/// calls may have the same name.
+/// Creates the image `name` with data from `fill`, unless it exists when `fill` returns; blocks on storage. Concurrent
+/// calls for the same name are allowed.
 pub(crate) fn store_missing(
     dir: &Path,
     host: &str,
@@ -185,7 +185,7 @@ impl Incoming {
 
 fn begin(dir: &Path, host: &str, name: &str) -> Result<Incoming, ApiError> {
     let path = dir.join(format!(".{name}{}", temp_ending(host)));
-    // VMMs run as another user and read kernels.
+    // Make the file readable by others, because VMMs run as another user and read kernel images.
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -355,7 +355,7 @@ mod tests {
     fn read_is_retried_if_another_host_replaces_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let (path, other) = (dir.path().join("a"), dir.path().join(".a.host2.import"));
-        // Opening a pipe waits for its other end, so the replacement comes after the file's times were read.
+        // Opening a FIFO blocks until both ends are open, so the file is replaced only after its timestamps were read.
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::RWXU).unwrap();
         fs::write(&other, "").unwrap();
         let digests = Digests::load(dir.path());

@@ -43,7 +43,7 @@ impl EmbeddedKeeper {
         status
     }
 
-    /// Runs forever. `info` and `grant` stand for the VMM's `WatchInfo` and `Grant`.
+    /// Runs the keeper forever. The callbacks `info` and `grant` replace the VMM's `WatchInfo` and `Grant` calls.
     pub async fn run(&self, info: impl Fn() -> VmmInfo, grant: impl Fn(GrantRequest) -> VmmInfo) {
         let (shared, folder) = (&self.shared, Path::new(FOLDER));
         let mut extend_now = shared.extend_now.subscribe();

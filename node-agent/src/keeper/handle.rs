@@ -21,7 +21,6 @@ const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the report to a restored cluster waits for the keeper before killing it, which freezes the guests.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Access to the keeper.
 pub(crate) struct KeeperHandle {
     pub(super) keepers: Option<Arc<dyn Keepers>>,
     pub(crate) known: watch::Sender<KnownTerms>,
@@ -33,7 +32,7 @@ pub(crate) struct KeeperHandle {
 }
 
 impl KeeperHandle {
-    /// `lineage`: the cluster with which the host has last registered.
+    /// Creates the handle. `lineage` identifies the cluster with which the host last registered.
     pub(crate) fn new(keepers: Option<Arc<dyn Keepers>>, lineage: Lineage) -> Self {
         let mut known = KnownTerms::new(lineage);
         known.is_complete = keepers.is_none();
@@ -81,7 +80,7 @@ impl KeeperHandle {
         });
     }
 
-    /// Waits a moment for the witness's addresses, so that a restarted agent does not register without them.
+    /// Waits briefly for the keeper's first answer, so that a restarted agent registers with its witness addresses.
     pub(crate) async fn wait_for_first_answer(&self) {
         if self.keepers.is_some() {
             let _ = timeout(FIRST_ANSWER_TIMEOUT, self.wait_for_other_addrs(&[])).await;
@@ -131,9 +130,9 @@ impl KeeperHandle {
         Ok(self.known.borrow().terms.clone())
     }
 
-    /// After a successful registration, ensures that the keeper has only terms that this cluster knows.
-    /// `has_reported`: that registration contained [`Self::terms_to_report`]. `stored`: the host's terms in that cluster,
-    /// which prove an earlier report whose answer was lost.
+    /// After a registration, ensures that the keeper uses only lease terms that the cluster knows. `has_reported` is true if
+    /// the registration included [`Self::terms_to_report`]. `stored` holds the terms that the cluster has on record for
+    /// this host; they show that an earlier report arrived even if its answer was lost.
     pub(crate) async fn enter_cluster(
         &self,
         lineage: Lineage,
@@ -150,7 +149,7 @@ impl KeeperHandle {
             return Ok(());
         }
         let _turn = self.turn.lock().await;
-        // The notified task configures the keeper only after `turn` is released.
+        // Notifying early is safe: the supervising task configures the keeper only after the `turn` lock is released.
         self.configure_now.notify_one();
         if self.change(enter) {
             return Ok(());
@@ -159,7 +158,7 @@ impl KeeperHandle {
             if !self.known.borrow().terms.is_empty() {
                 return Err(fault);
             }
-            // Probably no keeper runs. If one answers later with terms of another lineage, it is killed then.
+            // Only warn: probably no keeper runs, and a keeper that answers later with another cluster's terms is killed.
             tracing::warn!("{fault}");
         }
         self.change(|known| known.forget(lineage));

@@ -1,4 +1,4 @@
-//! How the agent starts, reaches and kills its keeper.
+//! Defines the interface through which the agent starts, calls and kills its keeper.
 
 use std::io;
 use std::time::Duration;
@@ -11,7 +11,7 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The keeper's program and its process, which outlives the agent.
 #[tonic::async_trait]
 pub trait Keepers: Send + Sync {
-    /// The build that a keeper reports if [`Keepers::start`] has started it. The agent replaces any other keeper.
+    /// The build id of keepers started by [`Keepers::start`]. The agent replaces a keeper that reports another build.
     fn build(&self) -> String;
 
     /// Starts a keeper unless one is running, and returns whether it did. At most one keeper may ever run for a data folder.
@@ -21,7 +21,7 @@ pub trait Keepers: Send + Sync {
     /// A link to the service `Keeper`. It connects on the first call, and again after the keeper was replaced.
     fn link(&self) -> Link;
 
-    /// Waits until the running keeper may have exited. The agent then calls it.
+    /// Waits until the keeper may have exited. The agent then calls the keeper to check.
     async fn wait_for_exit(&self) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -1,4 +1,4 @@
-//! [`Keepers`] on Linux: this program, started with `--keeper`.
+//! Implements [`Keepers`] on Linux by running the agent's executable with `--keeper`.
 //!
 //! The keeper stays in the agent's control group, where the unit's `KillMode=process` spares it. It keeps the agent's
 //! priorities, OOM score and standard error. The first keeper may start before the unit has raised the agent's I/O class.
@@ -29,7 +29,7 @@ use crate::config::Config;
 use crate::host::background::within;
 use crate::host::process::{connect_to, force_kill, try_lock};
 
-/// This path works also after an upgrade has replaced the file.
+/// The agent's executable. This path stays valid after an upgrade has replaced the file.
 const PROGRAM: &str = "/proc/self/exe";
 /// Time limit to reach the keeper's lock or socket.
 const FILE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub fn link_to(data_dir: &Path) -> Link {
         let folder = folder.clone();
         async move { connect_to(&folder, KEEPER_SOCKET).await.map(TokioIo::new) }
     });
-    // The name is a placeholder.
+    // The URL is a placeholder: the connector opens the keeper's Unix socket.
     Endpoint::from_static("http://keeper.drover")
         .connect_with_connector_lazy(connect)
         .into()
@@ -124,7 +124,7 @@ impl LinuxKeepers {
         // SAFETY: between fork and exec the closure makes only a few system calls, which are async-signal-safe.
         unsafe {
             command.pre_exec(move || {
-                // Only C libraries open descriptors that survive exec. Kernels before 5.11 refuse this call.
+                // Close descriptors that C libraries opened without CLOEXEC. Best effort: kernels before 5.11 reject the call.
                 libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, CLOSE_RANGE_CLOEXEC);
                 // The keeper must not inherit the agent's capability to change the host's networks.
                 if libc::prctl(libc::PR_CAP_AMBIENT, libc::PR_CAP_AMBIENT_CLEAR_ALL, 0, 0, 0) < 0 {
@@ -190,7 +190,7 @@ impl Keepers for LinuxKeepers {
         let connected = timeout(FILE_TIMEOUT, connect_to(&folder, KEEPER_SOCKET)).await;
         let stream = match connected.map_err(|_| hung())? {
             Ok(stream) => stream,
-            // A keeper that does not listen yet has no terms.
+            // No kill is needed: a keeper that is not listening yet has no lease terms.
             Err(error) => match error.kind() {
                 ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::ConnectionRefused => {
                     return Ok(());
@@ -198,7 +198,7 @@ impl Keepers for LinuxKeepers {
                 _ => return Err(error),
             },
         };
-        // The process that listens on the socket (`SO_PEERCRED`, unix(7)).
+        // Get the keeper's process id from the socket (`SO_PEERCRED`, unix(7)).
         let pid = stream.peer_cred()?.pid().and_then(|pid| u32::try_from(pid).ok());
         force_kill(pid.unwrap_or(0))
     }

@@ -1,4 +1,4 @@
-//! Chooses and binds the port of the `Witness` service. Avoids changing it, which would change the terms of all hosts.
+//! Chooses and binds the `Witness` service's port. Keeps the port stable, because all hosts' lease terms would change with it.
 
 use std::fs;
 use std::io;

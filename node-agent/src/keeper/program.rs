@@ -42,7 +42,7 @@ const STREAMS_MAX: u32 = 256;
 /// How often a silent peer is pinged, so that the connections of lost machines end.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The value of `--keeper`.
+/// The keeper's startup settings, passed as JSON in the `--keeper` argument.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Order {
     pub(super) build: String,
@@ -83,7 +83,7 @@ pub fn run(order: &str) -> anyhow::Result<()> {
     nix::sys::prctl::set_name(c"drover-keeper")?;
     let folder = order.data_dir.join(KEEPER);
     let lock = try_lock(&folder).with_context(|| folder.display().to_string())?;
-    // Held until the process has exited, so that no other keeper starts while this one can still send.
+    // Hold the lock until the process exits, so that no second keeper starts while this process can still send grants.
     std::mem::forget(lock.context("another keeper is running")?);
     let runtime = runtime(RECHECK_INTERVAL)?;
     let outcome = runtime.block_on(serve(order, folder));
@@ -91,8 +91,8 @@ pub fn run(order: &str) -> anyhow::Result<()> {
     outcome
 }
 
-/// A runtime that keeps a blocking thread alive if it is used once per `use_interval`. Tokio panics if it has no such thread
-/// and the host cannot create one.
+/// Builds a runtime that keeps a blocking thread alive if it is used once per `use_interval`. Tokio panics if it has no
+/// blocking thread and cannot spawn one.
 fn runtime(use_interval: Duration) -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread()
         .thread_keep_alive(2 * use_interval)
@@ -148,12 +148,12 @@ fn is_allowed(accepted: &io::Result<UnixStream>) -> bool {
 
 fn bind_socket(folder: &Path) -> io::Result<UnixListener> {
     let (path, _folder) = short_socket_path(folder, KEEPER_SOCKET)?;
-    // If a stale socket cannot be removed, binding fails.
+    // Ignore the error: if a stale socket cannot be removed, `bind` reports the failure.
     let _ = fs::remove_file(&path);
     UnixListener::bind(path)
 }
 
-/// Resolves when the lock or the socket is deleted: another keeper could start then, or no agent could find this one.
+/// Resolves when the lock file or socket is deleted, which would allow a second keeper or make this keeper unreachable.
 async fn watch_files(folder: PathBuf, lock_inode: u64) {
     let watched = folder.clone();
     let files = FileWatch::start(move || vec![watched.clone()]);

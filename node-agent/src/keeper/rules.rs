@@ -1,4 +1,4 @@
-//! The keeper's decisions, without IO or clock. Times are nanoseconds of `CLOCK_BOOTTIME`.
+//! Decides when the keeper calls witnesses and extends leases. Uses no I/O or clock; times are ns of `CLOCK_BOOTTIME`.
 //!
 //! ```text
 //!   a lease runs low ──► round: Hear to the witnesses ──majority──► heard until (start of the round + lease)
@@ -38,10 +38,10 @@ const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(15);
 /// Bounds of the time limit of a call to a witness, which is a quarter of the lease.
 const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// Witnesses that a round calls without delay: all of three, or a majority of five, which saves 40% of the calls.
+/// Number of witnesses that a round calls immediately. With five witnesses, three are a majority and save 40% of the calls.
 const FIRST_CALLS: usize = 3;
 
-/// When a lease with this deadline and length runs low.
+/// The time at which only `LOW_PERCENT` of a lease remains, given its duration `lease_ns` and expiry `deadline_ns`.
 pub(super) fn low_at_ns(deadline_ns: u64, lease_ns: u64) -> u64 {
     deadline_ns.saturating_sub(lease_ns / 100 * LOW_PERCENT)
 }
@@ -106,7 +106,6 @@ impl Calls {
     }
 }
 
-/// The round in progress.
 struct Round {
     began_ns: u64,
     unanswered: usize,
@@ -134,7 +133,7 @@ pub(super) struct Rules {
     retry_at_ns: u64,
     /// Leases may be extended up to this deadline, set by the latest successful round under the current terms.
     heard_until_ns: u64,
-    /// The highest deadline that was ever allowed.
+    /// The latest lease deadline that these rules have ever allowed.
     allowed_until_ns: u64,
     extended_ns: u64,
     kept: Vec<KeptRun>,
@@ -178,7 +177,7 @@ impl Rules {
         true
     }
 
-    /// Extends the leases of these runs, even frozen ones, until a leader or a majority of witnesses hears the host.
+    /// Extends the leases of `runs`, even if frozen, until the host reaches a leader or a majority of witnesses.
     pub(super) fn keep_running(&mut self, runs: Vec<KeptRun>, now_ns: u64) -> Result<(), ApiError> {
         let is_live = |run: &KeptRun| self.readings().any(|vmm| vmm.run == *run && vmm.is_live());
         if let Some(KeptRun { vm, epoch }) = runs.iter().find(|run| !is_live(run)) {
@@ -211,7 +210,6 @@ impl Rules {
         }
     }
 
-    /// When a lease with this deadline runs low.
     fn low_at_ns(&self, deadline_ns: u64) -> u64 {
         low_at_ns(deadline_ns, self.lease_ns())
     }
@@ -229,7 +227,7 @@ impl Rules {
         let grants_low_ns = self.low_at_ns(self.granted_until_ns);
         let low_ns = |vmm: &Reading| match self.low_at_ns(vmm.deadline_ns) {
             low_ns if low_ns <= vmm.read_ns => low_ns,
-            // The agent has probably renewed the lease since this reading.
+            // Use the later time, because the agent has probably renewed the lease since the VMM was polled.
             low_ns => low_ns.max(grants_low_ns),
         };
         let valid = self.readings().filter(|vmm| vmm.has_valid_lease(now_ns));
@@ -252,7 +250,7 @@ impl Rules {
     pub(super) fn begin_round(&mut self, now_ns: u64) -> Option<Calls> {
         self.next_round_ns(now_ns).filter(|due_ns| *due_ns <= now_ns)?;
         let mut witnesses = self.witnesses().to_vec();
-        // No witness is left out twice in a row, so each can tell a leader that this host is alive.
+        // Rotate the witnesses so that none is skipped twice in a row, and each can confirm to a leader that the host is alive.
         let turn = usize::try_from(self.rounds).unwrap_or(0) % witnesses.len();
         let first = turn * FIRST_CALLS % witnesses.len();
         witnesses.rotate_left(first);
@@ -395,7 +393,7 @@ impl Rules {
             .min(self.granted_until_ns.saturating_sub(self.heartbeat_ns))
     }
 
-    /// The interval until the next witness probes. Longest without VMMs, when only the leader needs the result.
+    /// The interval until the next witness probes. It is longest on a host without VMMs, where only the leader uses the result.
     pub(super) fn probe_pause(&self) -> Duration {
         match self.unreached.is_empty() {
             true if self.vmms.is_empty() => PROBE_INTERVAL_MAX,

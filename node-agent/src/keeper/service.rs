@@ -1,4 +1,4 @@
-//! A running keeper, and its service `Keeper`.
+//! Starts the keeper's tasks and implements the `Keeper` gRPC service.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -26,7 +26,7 @@ pub struct KeeperSetup {
     pub instance: u64,
     /// See [`super::Keepers::build`].
     pub build: String,
-    /// The addresses (`ip:port`) at which others reach its service `Witness`.
+    /// The advertised addresses (`ip:port`) of the keeper's `Witness` service.
     pub witness_addrs: Vec<String>,
     /// Creates a link to the socket in a VMM's folder. The link connects on the first call.
     #[allow(clippy::type_complexity, reason = "an alias would hide the signature")]

@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn new_terms_are_sent_at_once() {
+    fn new_lease_terms_are_sent_to_the_keeper_immediately() {
         let request = ConfigureKeeperRequest {
             terms: Some(KeeperTerms::default()),
             ..ConfigureKeeperRequest::default()

@@ -154,7 +154,7 @@ pub(super) async fn probe_witnesses(shared: Arc<Shared>) {
         shared
             .rules()
             .probed(survey, unreached.iter().flatten().cloned().collect());
-        // Keep a call pending: a handshake advances only then, and a busy witness would time it out before the next probe.
+        // Keep a call pending to drive each handshake, or a busy witness would time the handshake out before the next probe.
         let mut handshakes = Vec::new();
         for (witness, _) in witnesses
             .iter()

@@ -12,9 +12,9 @@ use drover_proto::v1::{KeeperReport, KeeperStatus, KeeperTerms, Lineage, Witness
 /// The agent's view of its keeper.
 #[derive(Default)]
 pub(crate) struct KnownTerms {
-    /// The cluster that knows of `terms`.
+    /// The lineage of the cluster that offered `terms` or received a report of them.
     pub(super) lineage: Lineage,
-    /// The terms that a keeper has last acknowledged, and those offered since, oldest first.
+    /// The lease terms that the keeper last acknowledged, followed by all terms offered since, oldest first.
     pub(super) terms: Vec<KeeperTerms>,
     pub(super) survey: Option<WitnessSurvey>,
     /// Whether `terms` lists all terms that a keeper can have. False until an earlier agent's keeper has answered.
@@ -32,7 +32,7 @@ pub(crate) struct KnownTerms {
 }
 
 impl KnownTerms {
-    /// The view of an agent that starts as a member of this cluster.
+    /// Creates the initial state for an agent that starts as a member of the cluster `lineage`.
     pub(super) fn new(lineage: Lineage) -> Self {
         Self {
             lineage,
@@ -112,7 +112,7 @@ impl KnownTerms {
         self.is_complete && !self.terms.is_empty() && self.terms.iter().all(|terms| stored.contains(terms))
     }
 
-    /// Changes to the cluster that has accepted a registration. Returns false, and changes nothing, if the keeper must be
+    /// Switches to the cluster `lineage` after a registration. Returns false, and changes nothing, if the keeper must be
     /// killed first.
     pub(super) fn enter(&mut self, lineage: Lineage, has_witnesses: bool, has_reported: bool) -> bool {
         if has_witnesses && (has_reported || lineage == self.lineage) {

@@ -1,4 +1,4 @@
-//! The agent's supervision of its keeper, and the keeper's calls to witnesses.
+//! Tests the agent's supervision of its keeper, and the keeper's calls to witnesses.
 
 use std::io;
 use std::net::SocketAddr;
@@ -198,7 +198,7 @@ impl Keepers for FixedKeeper {
     }
 }
 
-/// The first two things that a registered agent does to a keeper with this status.
+/// Returns the first two operations that a registered agent performs on a keeper that reports `status`.
 async fn treatment_of(status: KeeperStatus) -> [&'static str; 2] {
     let (mut context, _files) = idle_agent().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

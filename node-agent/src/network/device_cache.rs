@@ -12,7 +12,7 @@ use super::links::netlink_socket;
 use super::plan::Link;
 
 const GROUPS: u32 = (libc::RTMGRP_LINK | libc::RTMGRP_IPV4_IFADDR | libc::RTMGRP_IPV6_IFADDR).unsigned_abs();
-/// Some settings of a device that is down change without an event.
+/// Cache lifetime. The kernel sends no event when some settings change on a device that is down.
 const AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The devices, and the addresses with their interface indexes.
@@ -26,7 +26,7 @@ pub(super) struct DeviceCache {
 }
 
 impl DeviceCache {
-    /// The list, unless it may be outdated.
+    /// The cached device list; `None` if it may be stale.
     pub(super) fn current(&mut self) -> Option<&Devices> {
         self.listed.take_if(|(_, at, events)| {
             at.elapsed() >= AGE_MAX

@@ -12,9 +12,9 @@ use smoltcp::wire::{
     EthernetFrame, EthernetProtocol, EthernetRepr, IpProtocol, Ipv4Packet, Ipv4Repr, UdpPacket, UdpRepr,
 };
 
-/// A guest renews its lease after half of this time, which costs little.
+/// DHCP lease time. A guest renews its lease after half of this time, which is cheap.
 const LEASE_S: u32 = 24 * 3_600;
-/// Options (RFC 2132) for which the crate has no fields, or none of this size.
+/// Codes of the DHCP options (RFC 2132) for which the packet library has no field, or too small a field.
 const OPTION_DNS: u8 = 6;
 const OPTION_HOST_NAME: u8 = 12;
 const OPTION_DOMAIN: u8 = 15;
@@ -68,9 +68,9 @@ impl DhcpOptions {
 pub struct Lease<'a> {
     /// The guest's MAC.
     pub mac: [u8; 6],
-    /// Its address.
+    /// The guest's IPv4 address.
     pub ip: Ipv4Addr,
-    /// See [`DhcpOptions`].
+    /// The network's DHCP options.
     pub options: &'a DhcpOptions,
     /// The MAC that answers come from.
     pub gateway_mac: [u8; 6],
@@ -102,7 +102,7 @@ pub fn answer(frame: &[u8], lease: &Lease<'_>) -> Option<Vec<u8>> {
         DhcpMessageType::Request if asks_another => return None,
         DhcpMessageType::Request if wants == lease.ip => DhcpMessageType::Ack,
         DhcpMessageType::Request => DhcpMessageType::Nak,
-        // The client has an address from elsewhere (RFC 2131, 4.3.5).
+        // Acknowledge DHCPINFORM, which a client with an externally configured address sends (RFC 2131, 4.3.5).
         DhcpMessageType::Inform => DhcpMessageType::Ack,
         _ => return None,
     };

@@ -1,5 +1,5 @@
-//! Whether the host's own firewall drops what Drover needs, and the command that allows it. From `nft list ruleset`, which also
-//! shows the rules of firewalld, ufw, Docker and current versions of iptables.
+//! Detects whether the host's own firewall drops Drover's traffic, and suggests a command that allows it. Parses `nft
+//! list ruleset`, which also shows the rules of firewalld, ufw, Docker and current versions of iptables.
 //!
 //! A packet must pass every base chain of its hook, so no rule of the agent can help. A chain is reported if it drops by default
 //! and no rule that it leads to could accept the packet. Conditions that are not understood count as met: a wrong report would cost
@@ -23,7 +23,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Name prefixes of the bridges used by containers and other hypervisors.
 const FOREIGN_BRIDGES: [&str; 5] = ["docker", "virbr", "lxc", "lxd", "incus"];
 
-/// Packets that must pass.
+/// A kind of traffic that the host's firewall must allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic<'a> {
     /// From other hosts to this range of TCP ports.
@@ -51,7 +51,7 @@ pub struct Firewall {
 }
 
 impl Firewall {
-    /// The rules for the version of IP that the host's address `own` has; `None` if they cannot be listed.
+    /// Reads the host's rules for the IP version of its address `own`; `None` if they cannot be listed.
     pub async fn read(names: &Names, own: IpAddr) -> Option<Self> {
         let list = Command::new("nft")
             .args(["--terse", "--stateless", "list", "ruleset"])
@@ -103,7 +103,7 @@ impl Firewall {
                     head.contains("policy drop") || lines.last().is_some_and(|last| drops_all(last))
                 };
                 if head.is_some_and(drops) && !self.may_accept(chains, chain, traffic) {
-                    // Other chains of ufw stay after it was disabled.
+                    // Detect ufw by a specific chain, because its other chains remain after ufw is disabled.
                     let is_ufw = chains
                         .keys()
                         .any(|name| name.starts_with("ufw") && name.ends_with("-user-input"));
@@ -186,7 +186,7 @@ impl Firewall {
         };
         let firewalld = |change: String| format!("firewall-cmd --permanent {change}; firewall-cmd --reload");
         let nft = |rule: String| format!("nft insert rule {table} {chain} {rule} accept");
-        // Tunnels are not authenticated, so no port is opened for everybody.
+        // Open ports only to the hosts' subnet, because tunnels are not authenticated.
         let hosts = subnet_of(self.own).unwrap_or_else(|| "SUBNET_OF_HOSTS".to_owned());
         let open = |protocol: &str, ports: String| match ports.replace('-', ":") {
             _ if is_firewalld => firewalld(format!(
@@ -207,7 +207,7 @@ impl Firewall {
             }
             Traffic::Nat if is_ufw => format!("ufw route allow in on {devices}+"),
             Traffic::Forwards if is_ufw => format!("ufw route allow out on {devices}+"),
-            // The gateway's own rules drop everything else that guests send to the host.
+            // Allowing the whole device is safe, because the gateway's own rules drop other guest traffic to the host.
             Traffic::Names(_) if is_ufw => format!("ufw allow in on {devices}g+"),
             Traffic::Names(_) if is_iptables => format!("iptables -I INPUT -i {devices}g+ -j ACCEPT"),
             Traffic::Names(_) => nft(format!("iifname '\"{devices}g*\"'")),
@@ -237,7 +237,7 @@ fn covers(pattern: &str, name: &str) -> bool {
 
 /// Whether a device leads only to this machine, its containers or other hypervisors' guests.
 fn is_local(device: &str) -> bool {
-    // Docker's networks.
+    // Docker names its bridges `br-` plus a 12-character ID.
     let id = device.strip_prefix("br-").filter(|id| id.len() == 12);
     device == "lo"
         || FOREIGN_BRIDGES.iter().any(|start| device.starts_with(start))
@@ -279,7 +279,7 @@ fn words(rule: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
-/// The value after one of `keys`, or the set there. Empty if there is none, or if it is negated or a named set.
+/// The value or set elements following one of `keys`. Empty if the match is absent, negated or a named set.
 fn values<'a>(words: &[&'a str], keys: &[&str]) -> Vec<&'a str> {
     let mut after = words
         .iter()

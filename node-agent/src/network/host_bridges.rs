@@ -5,7 +5,7 @@ use drover_proto::v1::HostBridge;
 use super::config::{BridgeConfig, NetworksConfig};
 use super::support::HostDevices;
 
-/// The configuration with the usable `bridges`, and the problems of the others. A network of the configuration keeps its interface.
+/// Returns the configuration plus the usable `bridges`, and errors for the unusable ones. Configured networks take precedence.
 pub(super) fn merge(
     config: &NetworksConfig,
     bridges: &[HostBridge],
@@ -30,7 +30,7 @@ fn with_bridge(
     devices: &HostDevices<'_>,
 ) -> Result<NetworksConfig, String> {
     let name = &bridge.interface;
-    // The name becomes part of nftables rules.
+    // Validate the name, because it is inserted into nftables rules.
     if !name
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))

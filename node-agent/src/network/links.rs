@@ -1,4 +1,4 @@
-//! The host's devices, by route netlink (rtnetlink(7)).
+//! Lists and changes the host's network devices through rtnetlink(7).
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -26,7 +26,7 @@ use super::plan::{Gateway, Link, Step, Tap, Vlan, Vxlan};
 use super::tap;
 use crate::util::files::unless_missing;
 
-/// An entry of a tunnel's forwarding table with this MAC names a host that gets the frames for unknown MACs.
+/// The wildcard MAC in a tunnel's forwarding table. Its entries list the hosts that receive frames for unknown MACs.
 const ANY_MAC: [u8; 6] = [0; 6];
 
 /// A non-blocking netlink socket that is a member of these multicast groups.
@@ -46,7 +46,7 @@ pub struct Kernel {
 }
 
 impl Kernel {
-    /// Connects; TAPs that are made belong to `tap_owner`.
+    /// Opens a netlink connection. New TAPs will be owned by the user `tap_owner`.
     pub fn connect(tap_owner: u32) -> io::Result<Self> {
         let (connection, handle, _) = rtnetlink::new_connection()?;
         let mut reader = JoinSet::new();
@@ -58,7 +58,7 @@ impl Kernel {
         })
     }
 
-    /// All devices.
+    /// Lists all network devices.
     pub async fn links(&self) -> io::Result<Vec<Link>> {
         let dump: Vec<LinkMessage> = self
             .handle
@@ -96,7 +96,7 @@ impl Kernel {
     pub async fn apply(&self, step: &Step) -> io::Result<()> {
         match step {
             Step::MakeBridge(name, mtu) => {
-                // Without snooping multicast goes to all ports. Snooping needs a querier, and there may be none.
+                // Disable multicast snooping and flood all ports, because snooping needs a querier, which may be missing.
                 let bridge = LinkMessageBuilder::<LinkBridge>::new(name)
                     .forward_delay(0)
                     .mcast_snooping(false)
@@ -179,7 +179,7 @@ impl Kernel {
         self.finish_numbered(name, taken).await
     }
 
-    /// Finishes a VXLAN or VLAN device. The kernel gives the same error for an ID that is taken as for an existing name.
+    /// Completes a new VXLAN or VLAN device. Detects an ID conflict, which the kernel reports like an existing name.
     async fn finish_numbered(&self, name: &str, taken: impl FnOnce() -> String) -> io::Result<()> {
         if !self.links().await?.iter().any(|link| link.name == name) {
             return Err(io::Error::new(ErrorKind::AlreadyExists, taken()));
@@ -213,7 +213,7 @@ impl Kernel {
     }
 
     async fn make_gateway(&self, name: &str, gateway: &Gateway) -> io::Result<()> {
-        // udev does not change a MAC that was set when the device was created.
+        // Set the MAC at creation, because udev then leaves it unchanged.
         let pair = LinkVeth::new(name, &gateway.port).address(gateway.mac.to_vec());
         self.make(pair.build()).await?;
         let finish = async {
@@ -244,7 +244,7 @@ impl Kernel {
 
     /// Sets a device up.
     pub async fn raise(&self, link: &Link) -> io::Result<()> {
-        // A router of the LAN could otherwise give the device an address, and it could not be an uplink.
+        // Disable IPv6, or a LAN router could assign an address, which would disqualify the device as an uplink.
         self.disable_ipv6(&link.name).await?;
         self.change(LinkUnspec::new_with_index(link.index).up().build())
             .await
@@ -271,7 +271,7 @@ impl Kernel {
                 .address(wanted.mac.to_vec())
                 .mtu(wanted.mtu);
             self.change(message.build()).await?;
-            // The alias comes last: with it the next agent knows that the TAP is finished.
+            // Set the alias last, because it tells a restarted agent that the TAP is fully configured.
             let message = LinkUnspec::new_with_name(name).alias(wanted.alias.as_str());
             self.change(message.build()).await
         };
@@ -360,7 +360,7 @@ fn forward_delay(info: &LinkInfo) -> Option<Duration> {
     };
     let keeps =
         |info: &InfoBridge| matches!(info, InfoBridge::StpState(state) if *state != BridgeStpState::Disabled);
-    // In hundredths of a second.
+    // The kernel reports the delay in hundredths of a second.
     let delay = bridge.iter().find_map(|info| match info {
         InfoBridge::ForwardDelay(delay) => Some(Duration::from_millis(u64::from(*delay) * 10)),
         _ => None,
@@ -385,7 +385,7 @@ fn entry(tunnel: u32, address: IpAddr) -> NeighbourMessage {
     message
 }
 
-/// The address of an entry for [`ANY_MAC`].
+/// The peer's IP address, if `entry` is a forwarding entry for [`ANY_MAC`].
 fn peer(entry: &NeighbourMessage) -> Option<IpAddr> {
     let for_any = NeighbourAttribute::LinkLayerAddress(ANY_MAC.to_vec());
     if !entry.attributes.contains(&for_any) {
@@ -394,7 +394,7 @@ fn peer(entry: &NeighbourMessage) -> Option<IpAddr> {
     entry.attributes.iter().find_map(|attribute| match attribute {
         NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
         NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-        // For a bridge's forwarding table, the crate does not know the address family.
+        // Parse raw bytes, because the netlink crate does not know the address family of a forwarding entry.
         NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
             let v4 = <[u8; 4]>::try_from(bytes.as_slice()).map(|ip| IpAddr::V4(Ipv4Addr::from(ip)));
             let v6 = <[u8; 16]>::try_from(bytes.as_slice()).map(|ip| IpAddr::V6(Ipv6Addr::from(ip)));
@@ -429,7 +429,6 @@ fn unless(outcome: io::Result<()>, code: i32) -> io::Result<()> {
     }
 }
 
-/// Runs `what` on a thread for blocking work.
 pub(super) async fn spawn_blocking<T: Send + 'static>(
     what: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

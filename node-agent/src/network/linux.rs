@@ -1,4 +1,4 @@
-//! [`NetworkDevices`] on Linux: one pass that makes the kernel's rules, devices and peers the desired ones.
+//! Implements [`NetworkDevices`] on Linux: reconciles the kernel's rules, devices and tunnel peers with the desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -53,7 +53,7 @@ struct KernelAccess {
     kernel: Option<Kernel>,
     devices: DeviceCache,
     gateways: Gateways,
-    /// See [`NetworkSupport::firewall`]. The check switches connection tracking on for a moment, so it is not repeated by itself.
+    /// Cached [`NetworkSupport::firewall`]. The check briefly enables connection tracking, so it is not repeated periodically.
     policies: Option<String>,
     /// Whether `nft` has accepted a sample of the rules.
     can_filter: bool,
@@ -240,7 +240,7 @@ impl LinuxDevices {
         self.config.is_empty() && self.bridges.borrow().is_empty()
     }
 
-    /// See [`CARRIER_LOSS_TIME`].
+    /// Ignores a carrier loss on the tunnels' device until it has lasted [`CARRIER_LOSS_TIME`].
     fn ignore_short_carrier_loss(
         &self,
         access: &mut KernelAccess,
@@ -424,7 +424,7 @@ impl LinuxDevices {
                 "the stored desired state is outdated, so the networks stay as they are until a controller answers",
             ));
         }
-        // The guard drops the gateways' frames until the filter's rules are restored.
+        // Restore the NAT rules first, while the guard table still drops the gateways' frames.
         if self.filter.detect_damage().await {
             access.nat_rules.restore().await;
         }
@@ -443,7 +443,7 @@ impl LinuxDevices {
             return Ok(BTreeMap::new());
         }
         let ruleset = self.ruleset(vmms, &wanted);
-        // Entries from an earlier policy may remain.
+        // Relax TCP window checks, because stale conntrack entries from an earlier policy may remain.
         for zone in self.filter.newly_filtered(&ruleset).await {
             if let Err(error) = links::spawn_blocking(move || copies::resume(zone)).await {
                 tracing::warn!("connections from an earlier firewall policy may hang: {error}");

@@ -64,7 +64,7 @@ impl Listeners {
                 .get(&nic.tap)
                 .is_some_and(|old| (&old.nic.network, old.nic.ip) != (&nic.network, nic.ip))
             {
-                // The guest's former addresses no longer reach it.
+                // Forget the learnt addresses, because the guest is no longer reachable at them.
                 self.known().remove(&nic.tap);
                 self.changed.notify_one();
             }

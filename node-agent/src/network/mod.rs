@@ -77,14 +77,14 @@ fn initial_nics(desired: &VmDesired) -> Vec<VmNic> {
 /// Keeps the host's networks as desired; see [`Networks::run`].
 pub struct Networks {
     config: NetworksConfig,
-    /// The names of its devices.
+    /// The naming scheme for the agent's network devices.
     pub names: Names,
     desired: Mutex<DesiredNetworks>,
     support: watch::Sender<NetworkSupport>,
     again: Notify,
     /// The callers of [`Networks::next_pass`], which resume when their sender is dropped.
     waiting: Mutex<Vec<oneshot::Sender<()>>>,
-    /// Locked during a pass, so that none applies an older desired state after a newer one.
+    /// Serializes reconcile passes, so that an older desired state is never applied after a newer one.
     pass: tokio::sync::Mutex<()>,
     devices: Box<dyn NetworkDevices>,
 }
@@ -94,15 +94,15 @@ pub struct Networks {
 pub struct DesiredNetworks {
     /// The NICs of all VMMs that run or will start, by VMM; also those without any NIC.
     nics: BTreeMap<VmmId, Vec<Nic>>,
-    /// VMMs whose file cannot be read: their TAPs are unknown.
+    /// VMMs whose `nics.json` cannot be read, so that their TAPs are unknown.
     unreadable: BTreeSet<VmmId>,
     /// The other ends of the tunnels, by network; `None` before the first desired state.
     peers: Option<BTreeMap<String, BTreeSet<IpAddr>>>,
     /// Networks with NAT that this host is the gateway host of.
     gateways: Vec<Network>,
-    /// The host takes floating addresses only under its lease.
+    /// The host's lease, which must be valid to acquire a floating address.
     lease: gateway::HostLease,
-    /// The addresses of the VMs with a selector, by network and selector.
+    /// The addresses of the VMs that match each selector, by network and selector.
     groups: policy::Groups,
     /// The address of each VM in the networks of `gateways`, by network and VM.
     names: BTreeMap<String, BTreeMap<String, Ipv4Addr>>,
@@ -110,7 +110,7 @@ pub struct DesiredNetworks {
     bridges: Vec<HostBridge>,
     /// The VMs of the newest desired state.
     vms: Arc<Vec<VmDesired>>,
-    /// Why a VMM has not received its connections.
+    /// The error for each VMM whose conntrack entries could not be migrated.
     connections_problems: BTreeMap<VmmId, String>,
     /// See [`Networks::revision`].
     revision: u64,
@@ -133,7 +133,7 @@ impl DesiredNetworks {
         {
             tracing::warn!(vmm = %key, "a NIC keeps its former settings: {error}");
         }
-        // Every desired state comes here for every VMM, and most change nothing.
+        // Skip unchanged NICs, because this runs for every VMM on every desired state update.
         if self.nics.get(key) != Some(&nics) {
             self.assign_zones(&host.config, &mut nics);
         }
@@ -154,7 +154,7 @@ impl DesiredNetworks {
         Zones::new(config, &self.bridges, self.nics.values().flatten()).assign(nics);
     }
 
-    /// Sorts the entries into tunnel ends, groups and names. Returns whether any has changed.
+    /// Splits `peers` into tunnel endpoints, policy groups and DNS names. Returns whether anything changed.
     fn set_peers(&mut self, peers: &[NetworkPeers]) -> bool {
         let (mut tunnels, mut names) = (BTreeMap::new(), BTreeMap::new());
         for entry in peers.iter().filter(|entry| entry.selector.is_empty()) {
@@ -201,12 +201,12 @@ pub trait NetworkDevices: Send + Sync {
         BTreeMap::new()
     }
 
-    /// Whether [`conntrack::table`] has the connections of these devices.
+    /// Whether connections through the devices appear in the kernel's [`conntrack::table`].
     fn tracks_connections(&self) -> bool {
         false
     }
 
-    /// The options of these gateways whose packets the host's firewall drops, with the remedies.
+    /// Reports the gateway options whose traffic the host's firewall drops, with a remedy for each.
     async fn gateway_problems(&self, _gateways: &[Network]) -> Vec<String> {
         Vec::new()
     }
@@ -218,12 +218,12 @@ pub trait NetworkDevices: Send + Sync {
 }
 
 impl Networks {
-    /// The networks of this configuration, on the kernel's devices.
+    /// Creates the network manager for `config`, using real kernel devices.
     pub async fn new(config: &Config) -> Self {
         Self::with_devices(config, Box::new(LinuxDevices::new(config))).await
     }
 
-    /// The networks of this configuration. Call [`Networks::add_vmm`] for every running VMM before the first [`Networks::run`].
+    /// Creates the network manager. Call [`Networks::add_vmm`] for every running VMM before the first [`Networks::run`].
     pub async fn with_devices(config: &Config, devices: Box<dyn NetworkDevices>) -> Self {
         let networks = Self {
             names: Names::new(&config.cluster_id, &config.name),
@@ -300,7 +300,7 @@ impl Networks {
         Ok(nics)
     }
 
-    /// Makes the devices of these NICs, which are listed for the VMM already.
+    /// Creates the devices for `nics`, which must already be recorded for the VMM.
     async fn make_devices(&self, key: &VmmId, nics: &[Nic]) -> Result<(), ApiError> {
         let problems = self.reconcile().await;
         let of_vmm = BTreeMap::from([(key.clone(), nics.to_vec())]);
@@ -309,7 +309,7 @@ impl Networks {
             config.bridges.entry(bridge.network.clone()).or_default();
         }
         let of_vmm = plan::desired_devices(&self.names, &config, &of_vmm);
-        // The ports include uplinks.
+        // Checking the bridge ports also covers the uplinks.
         let ports = of_vmm.ports.iter().flat_map(|(port, bridge)| [port, bridge]);
         let mut needed = of_vmm.taps.keys().chain(ports).chain(of_vmm.vxlans.keys());
         let problem = needed.find_map(|device| {
@@ -374,7 +374,7 @@ impl Networks {
         Ok(())
     }
 
-    /// Changes the NICs of a running VMM, first in its folder.
+    /// Changes a running VMM's NIC list, first on disk and then in memory.
     fn change_nics(
         &self,
         key: &VmmId,
@@ -416,7 +416,7 @@ impl Networks {
         }
     }
 
-    /// Follows a new desired state. All of it is set at once, so that no pass sees a policy without its groups.
+    /// Sets a new desired state atomically, so that no reconcile pass sees a policy without its groups.
     pub fn set_desired(&self, desired: &HostDesired) {
         self.devices.set_bridges(&desired.bridges);
         let mut known = self.desired();
@@ -433,8 +433,8 @@ impl Networks {
         }
     }
 
-    /// Counts the desired states that have changed the networks. Both the stored state and the kernel's rules have this number,
-    /// so the next agent notices if this one could not store its last state.
+    /// The number of desired states that have changed the networks. It is saved in both the stored state and the
+    /// kernel's rules, so that a restarted agent can detect a stale stored state.
     pub fn revision(&self) -> u64 {
         self.desired().revision
     }
@@ -556,8 +556,8 @@ impl Networks {
         }
     }
 
-    /// Waits for the end of a pass that begins after this call. It leaves the pass to [`Networks::run`], so that callers
-    /// share it, and so that it cannot remove the devices of VMMs that are still to be added.
+    /// Waits for a full reconcile pass that starts after this call. Only [`Networks::run`] runs the pass, so that
+    /// callers share one pass and the devices of VMMs that are not yet added are not removed.
     pub async fn next_pass(&self) {
         let (sender, ended) = oneshot::channel();
         self.waiting

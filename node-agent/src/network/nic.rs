@@ -19,7 +19,7 @@ pub(super) const MAC_BYTES: usize = 6;
 /// One NIC of one VMM: enough to make its devices again, also for an agent that has no desired state yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
-    /// Its TAP's name.
+    /// The name of the NIC's TAP device.
     pub tap: String,
     /// The guest's MAC.
     pub mac: [u8; MAC_BYTES],
@@ -51,13 +51,13 @@ pub struct Nic {
     /// Whether the guest's VLAN tags and DHCP replies are dropped, unless the next two fields allow them.
     #[serde(default)]
     pub guarded: bool,
-    /// See [`Nic::guarded`].
+    /// Whether the guest may send VLAN-tagged frames despite [`Nic::guarded`].
     #[serde(default)]
     pub allow_vlan_tags: bool,
-    /// See [`Nic::guarded`].
+    /// Whether the guest may send DHCP replies despite [`Nic::guarded`].
     #[serde(default)]
     pub allow_dhcp_server: bool,
-    /// The DHCP options of its guest; absent: the guest gets no answer.
+    /// The DHCP options for the guest; `None` if the agent does not answer its DHCP requests.
     #[serde(default)]
     pub dhcp: Option<DhcpOptions>,
     /// Whether the TAP is down, so that no frame passes.
@@ -75,7 +75,7 @@ pub struct Nic {
     /// The gateway's address, if that is the guest's name server.
     #[serde(default)]
     pub name_server: Option<Ipv4Addr>,
-    /// The rules of its VM's firewall policies; absent: it has none.
+    /// The rules of the VM's firewall policies; `None` if the VM has no policy.
     #[serde(default)]
     pub policy: Option<Policy>,
     /// The connection tracking zone of its network on this host; 0: none has been chosen yet.
@@ -128,7 +128,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// The names of the agent of `host`.
+    /// The device naming scheme for the agent on `host`.
     pub fn new(cluster: &str, host: &str) -> Self {
         let seed = format!("{cluster}/{host}");
         Self {
@@ -143,7 +143,7 @@ impl Names {
         &self.prefix
     }
 
-    /// Whether this agent, or one before it, made the device of this name.
+    /// Whether the device `name` was created by this host's agent, possibly before a restart.
     pub fn owns(&self, name: &str) -> bool {
         name.starts_with(&self.prefix)
     }
@@ -166,7 +166,7 @@ impl Names {
         self.name('b', &what)
     }
 
-    /// The gateway of a network with NAT, and its port.
+    /// The names of a NAT gateway's veth pair: the gateway device and its bridge port.
     pub(super) fn gateway(&self, nic: &Nic, address: Ipv4Addr, prefix: u8) -> [String; 2] {
         let what = format!("{}/{:?}/{}/{address}/{prefix}", nic.network, nic.vxlan, nic.mtu);
         ['g', 'p'].map(|kind| self.name(kind, &what))

@@ -1,4 +1,4 @@
-//! Which of the host's devices have to change: computed from the desired and the existing devices. Pure.
+//! Plans changes to the host's network devices by comparing desired and existing devices. Does no I/O.
 //!
 //! ```text
 //!   a VM's run ── tap ──┐
@@ -27,9 +27,9 @@ use crate::vmm::id::VmmId;
 pub struct Link {
     /// The interface index.
     pub index: u32,
-    /// Its name.
+    /// The interface name.
     pub name: String,
-    /// Whether it is a bridge.
+    /// Whether the device is a bridge.
     pub is_bridge: bool,
     /// The index of the bridge that the device is a port of.
     pub master: Option<u32>,
@@ -37,11 +37,11 @@ pub struct Link {
     pub up: bool,
     /// The MTU in bytes.
     pub mtu: u32,
-    /// Its MAC, if it has one.
+    /// The device's MAC address, if any.
     pub mac: Option<[u8; MAC_BYTES]>,
     /// Whether the device has an alias. The agent sets a TAP's alias as the last step of creating it.
     pub has_alias: bool,
-    /// Whether its cable is connected, and the other end is up.
+    /// Whether the device has a carrier: the cable is connected and the other end is up.
     pub has_carrier: bool,
     /// Whether the device is virtual, such as the interface of another VM or container.
     pub is_virtual: bool,
@@ -73,7 +73,7 @@ pub struct DesiredDevices {
 }
 
 impl DesiredDevices {
-    /// Keeps these TAPs down if they have not joined their bridge yet, because they lack the rules for that network.
+    /// Keeps those `taps` down that have not joined their bridge yet, because their filter rules are missing.
     pub(super) fn hold_back<'a>(&mut self, taps: impl Iterator<Item = &'a String>, links: &[Link]) {
         let find = |name: &String| links.iter().find(|link| link.name == *name);
         for tap in taps {
@@ -91,14 +91,14 @@ impl DesiredDevices {
     }
 }
 
-/// A tunnel.
+/// The settings of a VXLAN tunnel device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vxlan {
-    /// The network.
+    /// The network's name.
     pub network: String,
     /// The VXLAN network identifier.
     pub vni: u32,
-    /// Its UDP port.
+    /// The tunnel's UDP port.
     pub port: u16,
     /// This host's address.
     pub local: IpAddr,
@@ -111,13 +111,13 @@ pub struct Vxlan {
 /// A VLAN of an interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vlan {
-    /// The interface: a bridge, or an uplink.
+    /// The parent interface: a bridge or an uplink.
     pub trunk: String,
     /// The VLAN ID.
     pub number: u16,
 }
 
-/// A TAP.
+/// The settings of a TAP device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tap {
     /// The TAP's own MAC. It differs from the guest's, because a bridge delivers frames for a port's MAC to the host.
@@ -137,9 +137,9 @@ pub struct Gateway {
     pub port: String,
     /// The network's bridge.
     pub bridge: String,
-    /// Its MAC.
+    /// The gateway's MAC address.
     pub mac: [u8; 6],
-    /// Its address.
+    /// The gateway's IPv4 address.
     pub address: Ipv4Addr,
     /// Length of the subnet's prefix, bits.
     pub prefix: u8,
@@ -282,7 +282,7 @@ pub enum Step {
     MakeGateway(String, Gateway),
     /// Make a device a port of a bridge and set it up.
     Attach {
-        /// The device.
+        /// The device to attach.
         port: Link,
         /// The bridge's interface index.
         bridge: u32,
@@ -301,15 +301,15 @@ pub enum Step {
     Remove(Link),
 }
 
-/// The next steps, and the problem of each device that cannot be made. Steps that need the result of others come with the next call: first
-/// devices, then their bridges.
+/// Returns the next steps, and an error for each device that cannot be created. Dependent steps are returned by a later
+/// call: devices are created first, then attached to their bridges.
 pub fn steps(
     names: &Names,
     wanted: &DesiredDevices,
     links: &[Link],
 ) -> (Vec<Step>, BTreeMap<String, String>) {
     let by_name: BTreeMap<&str, &Link> = links.iter().map(|link| (link.name.as_str(), link)).collect();
-    // Without this a replaced uplink would close a loop with the new one, and a network without its uplink would stay on the LAN.
+    // Detach former uplinks first, or they would form a loop with the new uplink or keep the network connected to the LAN.
     let strays = strays(names, wanted, links);
     let mut steps: Vec<Step> = strays.iter().map(|link| Step::Detach((*link).clone())).collect();
     let has_stray = |bridge: &Link| strays.iter().any(|stray| stray.master == Some(bridge.index));
@@ -667,7 +667,7 @@ mod tests {
     }
 
     #[test]
-    fn device_names_fit_and_differ_by_agent_run_mac_and_revision() {
+    fn device_names_are_unique_and_within_the_length_limit() {
         let (one, other) = (Names::new("c", "host1"), Names::new("c", "host2"));
         let key = VmmId::start(&"v".repeat(63), u64::MAX);
         let of = |key: &VmmId, at: u8, revision| one.tap(key, [0x52, 0x54, 0, 0, 0, at], revision);
@@ -763,7 +763,7 @@ mod tests {
     proptest! {
         /// Starts from arbitrary devices that a killed agent could have left.
         #[test]
-        fn any_initial_devices_converge_and_foreign_devices_are_kept(
+        fn plan_converges_from_any_state_and_keeps_foreign_devices(
             runs in proptest::collection::btree_map((1_u64..4, any::<bool>()), proptest::collection::vec(0_usize..7, 0..4), 0..4),
             there in proptest::collection::vec((0_usize..4, 0_usize..7, any::<bool>()), 0..6),
             strange in proptest::collection::btree_set("dv[a-z]{1,4}|tap[0-9]", 0..3),

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub struct Policy {
     /// See `VmFirewall.revision`.
     pub revision: u64,
-    /// Absent: the direction is not filtered.
+    /// The inbound rules; `None` if inbound traffic is not filtered.
     pub(super) inbound: Option<Vec<Rule>>,
     pub(super) outbound: Option<Vec<Rule>>,
 }
@@ -51,7 +51,7 @@ impl Policy {
     }
 }
 
-/// The addresses of the VMs with a selector, by network and selector. An unknown group has no members.
+/// The addresses of the VMs that match each selector, by network and selector. An unknown group has no members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Groups(BTreeMap<String, BTreeMap<String, Vec<Cidr>>>);
 

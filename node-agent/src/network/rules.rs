@@ -9,7 +9,7 @@
 //! known-good frames and drop the rest. If a NIC's address is enforced, frames that cannot be inspected (VLAN tags,
 //! other ARP hardware types) are dropped. The rules run in prerouting, before the bridge learns MACs.
 //!
-//! The host itself receives nothing from the bridges that the agent makes: it would answer for its own addresses there.
+//! Frames on the agent's bridges never reach the host itself, which would otherwise answer there for its own addresses.
 //!
 //! This uses `nft` rather than raw netlink, because rules compile to a complex bytecode and `nft` is better tested.
 
@@ -39,7 +39,7 @@ const MESSAGE_MAX: usize = 200;
 pub struct Tunnel {
     /// The VXLAN network identifier.
     pub vni: u32,
-    /// Its UDP port.
+    /// The tunnel's UDP port.
     pub port: u16,
     /// The host's address.
     pub local: IpAddr,
@@ -130,7 +130,7 @@ pub(super) fn removal(names: &Names, family: &str) -> String {
     format!("table {family} {0}\ndelete table {family} {0}\n", table(names))
 }
 
-/// The values in the syntax of a set. `nft` refuses an empty one.
+/// Formats `values` as an nftables set. `nft` rejects an empty set.
 pub(super) fn set<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     let values: Vec<String> = values.into_iter().map(|value| value.to_string()).collect();
     format!("{{ {} }}", values.join(", "))
@@ -145,7 +145,7 @@ pub(super) fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-/// The tables of [`script`], also if there are no NICs and tunnels.
+/// Renders the tables of [`script`], even if there are no NICs or tunnels.
 pub(super) fn tables<'a>(
     names: &Names,
     nics: impl Iterator<Item = &'a Nic> + Clone,
@@ -272,7 +272,7 @@ fn drop_other_ipv6(nic: &Nic) -> String {
 /// The target address of a neighbour advertisement. `nft` has a name for it only from version 1.0.9 on.
 pub(super) const TARGET: &str = "@th,64,128";
 
-/// The conditions that a [`TARGET`] is in none of the blocks.
+/// An nftables match for a [`TARGET`] address outside all `blocks`.
 pub(super) fn other_target(blocks: &[Cidr]) -> String {
     let mut conditions = String::new();
     for block in blocks {
@@ -293,10 +293,10 @@ fn ipv4_sources(nic: &Nic, others: &[Ipv4Addr]) -> String {
 }
 
 fn chain(nic: &Nic) -> String {
-    // `nft` turns a set with one element into a comparison.
+    // A set costs nothing for a single MAC, because `nft` turns it into a comparison.
     let mac = set(macs(nic));
     let rules = match (nic.allow_spoofing, nic.ip) {
-        // Its TAP is on no bridge. If a user connects it to one, the guest still sends nothing.
+        // An unplugged TAP is on no bridge. Drop its frames anyway, in case a user attaches it to a bridge.
         _ if nic.unplugged => "drop".to_owned(),
         (true, _) => "accept".to_owned(),
         (false, None) => format!(
@@ -353,7 +353,7 @@ pub async fn apply(script: &str, check: bool) -> io::Result<()> {
 
 /// Runs `nft` with `script` as its input, and returns its output. Errors are those of [`apply`].
 pub(super) async fn nft(arguments: &[&str], script: &str) -> io::Result<String> {
-    // A pipe would end early if the agent is killed, and `nft` would apply the statements that it has got by then.
+    // Use a memfd: with a pipe, `nft` would apply a partial script if the agent were killed while writing.
     let input = File::from(memfd_create("nft", MFdFlags::MFD_CLOEXEC)?);
     input.write_all_at(script.as_bytes(), 0)?;
     let nft = Command::new("nft")

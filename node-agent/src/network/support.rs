@@ -1,4 +1,4 @@
-//! Which of the configured networks a host supports, and which problems users should know. Computed from the host's devices. Pure.
+//! Determines from the host's devices which configured networks work, and which problems to report. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -28,7 +28,7 @@ pub struct NetworkSupport {
     pub name_servers: Vec<IpAddr>,
     /// How long STP blocks a VM's port after a start or migration, by network.
     pub forward_delays: BTreeMap<String, Duration>,
-    /// "ok", or the problems with what is configured; empty: nothing is configured.
+    /// "ok", or the problems of the configured networks; empty if no network is configured.
     pub networking: String,
 }
 
@@ -45,7 +45,7 @@ impl HostDevices<'_> {
         found.ok_or_else(|| format!("no interface is named {name}"))
     }
 
-    /// Which configured networks work. `firewall`: what the host's own firewall drops.
+    /// Checks which configured networks work. `firewall` lists the problems caused by the host's own firewall.
     pub fn support(&self, config: &NetworksConfig, firewall: Vec<String>) -> NetworkSupport {
         let (mut support, mut problems) = (NetworkSupport::default(), Vec::new());
         for (name, bridge) in &config.bridges {
@@ -103,7 +103,7 @@ impl HostDevices<'_> {
                 names.join(", ")
             ));
         }
-        // A port listens for one delay, and learns for another (IEEE 802.1D, 17.14).
+        // An STP port spends one forward delay listening and a second one learning (IEEE 802.1D, 17.14).
         Ok(bridge.forward_delay.map(|delay| 2 * delay))
     }
 

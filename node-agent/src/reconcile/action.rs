@@ -133,7 +133,7 @@ pub enum Action {
     InjectNmi {
         /// The VMM.
         id: VmmId,
-        /// The number of the request.
+        /// The sequence number of the NMI request.
         request: u64,
     },
     /// Add vCPUs.
@@ -173,7 +173,7 @@ pub enum Action {
         /// The snapshot's id.
         snapshot: String,
     },
-    /// Give its final name to the manifest of a snapshot that a sandboxed VMM has finished, then report the snapshot.
+    /// Rename the manifest of a sandboxed VMM's finished snapshot to its final name, then report the snapshot.
     CompleteSnapshot {
         /// The VMM.
         id: VmmId,
@@ -207,7 +207,7 @@ pub enum Action {
     /// Kept for API compatibility and never returned; see `RunJob`.
     #[doc(hidden)]
     Remove { removal: Removal },
-    /// The log contains the hand-over to this VMM, so it may receive grants.
+    /// Allow grants for a target VMM, because its hand-over is committed.
     ConfirmEpoch {
         /// The target's VMM.
         id: VmmId,

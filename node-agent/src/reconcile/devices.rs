@@ -1,4 +1,4 @@
-//! Hot-plug: compares the VM's specification with the devices of its VMM and returns the next step. Pure.
+//! Plans hot-plug: compares the VM's specification with its VMM's devices and returns the next step. Does no I/O.
 //!
 //! ```text
 //!   in the specification, not in the VMM ─────────► attach        the volume has grown ──► resize
@@ -50,7 +50,6 @@ pub fn with_slots(spec: &VmSpec) -> VmSpec {
     spec
 }
 
-/// A disk or NIC in the specification.
 struct DesiredDevice<'a> {
     slot: u32,
     detach_revision: u64,
@@ -324,7 +323,7 @@ pub fn next(
     if is_migrating || status.outgoing.is_some() {
         return None;
     }
-    // A VM without `max_vcpus` reports 0 vCPUs.
+    // Exclude 0, which a VM without `max_vcpus` reports because it cannot hot-plug vCPUs.
     if (1..spec.vcpus).contains(&current.vcpus) {
         let vcpus = spec.vcpus;
         return Some(Action::AddVcpus { id, vcpus });
@@ -362,7 +361,7 @@ pub fn next(
         .find_map(|desired| step_for_device(vmm, current, revision, desired))
 }
 
-/// Why the VMM cannot mirror these disks, if it cannot. It identifies disks by slot, and a slot may hold another volume.
+/// Why the VMM cannot mirror the disks in `moved`, if it cannot. Mirroring goes by slot, and a slot may hold another volume.
 pub fn obstacle_to_moves(status: &VmmStatus, desired_vm: &VmDesired, moved: &[MovedDisk]) -> Option<Reason> {
     let vm = &desired_vm.vm;
     let first = &moved.first()?.volume;
@@ -394,7 +393,7 @@ fn is_attached(device: &VmmDevice) -> bool {
     device.state() == VmmDeviceState::Attached
 }
 
-/// The next step for one device whose slot is free or already holds it.
+/// The next step for a desired device whose slot is free or already contains that device.
 fn step_for_device(
     vmm: &ObservedVmm,
     current: &VmmDevices,
@@ -537,7 +536,7 @@ mod tests {
         assert!(matches!(other, Some(Action::Detach { .. })), "{other:?}");
     }
 
-    /// Like `step`, after attaching these volumes has failed.
+    /// Like `step`, after attaching the volumes in `failed` has failed.
     fn step_after(
         failed: &[&str],
         disks: &[VmDisk],
@@ -548,7 +547,7 @@ mod tests {
         step_resting(&[], failed, disks, revision, has, change)
     }
 
-    /// Like `step_after`, while these devices are backing off.
+    /// Like `step_after`, while the devices in `backing_off` wait for a retry.
     fn step_resting(
         backing_off: &[&str],
         failed: &[&str],

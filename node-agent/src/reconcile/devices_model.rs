@@ -37,7 +37,7 @@ enum Step {
     Late(prop::sample::Index),
     /// The guest releases a device after a request.
     GiveUp(prop::sample::Index),
-    /// The release is complete.
+    /// The VMM finishes removing a released device.
     End,
 }
 
@@ -54,7 +54,6 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A request to the VMM.
 #[derive(Clone, Debug)]
 enum Call {
     Attach(u64, VmmDevice),
@@ -232,7 +231,7 @@ impl Model {
         true
     }
 
-    /// The device that the VMM gets; the TAP of a NIC is created and recorded.
+    /// Builds the VMM's entry for `device`. For a NIC, also creates and records the TAP.
     fn made(&mut self, device: &HotplugDevice) -> VmmDevice {
         match device {
             HotplugDevice::Disk(disk, _) => disk_device(disk),

@@ -1,4 +1,4 @@
-//! Returns the jobs that can start now. Pure.
+//! Selects the jobs that can start now. Does no I/O.
 
 use drover_proto::v1::job::Work;
 use drover_proto::v1::{HostDesired, Job, SnapshotStage};

@@ -1,4 +1,4 @@
-//! Compares the desired with the observed state of this host and returns the next actions. Pure.
+//! Compares the desired with the observed state of this host and returns the next actions. Does no I/O.
 //!
 //! [`reconcile`] runs after every change of either state. Actions may be lost or repeated: the next call sees their effect.
 //! Each VMM gets one action at a time.
@@ -95,7 +95,7 @@ enum DesiredRole<'a> {
     NotDesired { confirmed: bool },
 }
 
-/// Whether `desired_vm` refers to this VMM; see the module.
+/// Whether `desired_vm` refers to the VMM `id`, by the rule in the module documentation.
 fn matches(id: &VmmId, desired_vm: &VmDesired) -> bool {
     if id.vm != desired_vm.vm || id.epoch != desired_vm.epoch {
         return false;
@@ -263,14 +263,14 @@ fn step_for_run(
     status: &VmmStatus,
     desired_vm: &VmDesired,
 ) -> Option<Action> {
-    // Finish a snapshot before device changes, which may never succeed; start one only after them.
+    // Finish a running snapshot before device changes, which may never succeed. Start a new snapshot after them.
     let snapshot = snapshots::next(observed, vmm, status, desired_vm);
     let (first, last) = match snapshot {
         Some(Action::TakeSnapshot { .. }) => (None, snapshot),
         ends => (ends, None),
     };
     let own = step_for_role(observed, vmm, status, desired_vm).filter(|action| {
-        // The VMM refuses to migrate during a snapshot, so cancel that first.
+        // Cancel a snapshot first, because the VMM refuses to migrate while taking a snapshot.
         !matches!(action, Action::StartOutgoing { .. }) || first.is_none()
     });
     own.or(first)
@@ -296,7 +296,7 @@ fn step_for_role(
         let Some(restore) = &desired_vm.restore else {
             return Some(Action::ConfirmEpoch { id });
         };
-        // In this state the VMM has verified the whole snapshot, and the guest has not run.
+        // In `Waiting`, the VMM has verified the whole snapshot, and the guest has not run yet.
         let restore = restore.number;
         return (status.state == VmmState::Waiting).then_some(Action::BeginRestore { id, restore });
     }
@@ -304,7 +304,7 @@ fn step_for_role(
     let is_sending =
         |m: &Migration| status.outgoing.as_ref() == Some(&m.id) && m.phase() != MigrationPhase::Aborted;
     if status.state == VmmState::PostCopySource && !migration.is_some_and(is_sending) {
-        // Only a cluster that was restored from a backup can have forgotten the commit. This VMM never runs again.
+        // Destroy the source, which can never resume. Only a cluster restored from a backup can have lost the commit.
         let why = "the cluster was restored during a post-copy, after the guest had left this host";
         return Some(Action::Destroy {
             id,
@@ -312,7 +312,7 @@ fn step_for_role(
         });
     }
     if let Some(incoming) = migration.filter(|m| m.phase() == MigrationPhase::PostCopy && m.source_ended) {
-        // Repeat this until the post-copy has ended, with the VMM's receipt or its failure.
+        // Resend the outcome until the post-copy has ended with a receipt or a failure.
         return Some(Action::Outcome {
             id,
             migration: incoming.id.clone(),
@@ -324,7 +324,7 @@ fn step_for_role(
     if let Some(outgoing) = &status.outgoing
         && is_aborted(outgoing, migration)
     {
-        // Repeat this until the VMM's info no longer names the migration.
+        // Resend the abort until the VMM's info no longer lists the migration.
         return Some(Action::Outcome {
             id,
             migration: outgoing.clone(),
@@ -356,9 +356,9 @@ fn step_for_role(
     })
 }
 
-/// Whether the log contains the abort of the migration `outgoing`. `newest` is the newest migration of a run that is still
-/// placed here: either it is the same one and aborted, or it is a later one, which is planned only after the earlier one has
-/// ended.
+/// Whether the migration `outgoing` was aborted. `newest` is the latest migration of a run that is still placed here.
+/// True if `newest` is `outgoing` and is aborted, or if `newest` is a later migration, because a migration is planned
+/// only after the previous migration has ended.
 fn is_aborted(outgoing: &str, newest: &Migration) -> bool {
     if outgoing == newest.id {
         return newest.phase() == MigrationPhase::Aborted;

@@ -28,7 +28,7 @@ pub struct Observed {
 /// Progress of a VMM's hot-plugged devices.
 #[derive(Clone, Debug, Default)]
 pub struct HotplugStatus {
-    /// The last error of an attach or resize, by volume name or MAC, and of a change of the CD.
+    /// The last error of each failed attach, resize or CD change, keyed by volume name, MAC or `cd_change_name`.
     pub failed: BTreeMap<String, Reason>,
     /// Failed devices that must wait before the next attempt.
     pub backing_off: BTreeSet<String>,
@@ -41,7 +41,7 @@ pub struct HotplugStatus {
 pub struct ObservedVmm {
     /// The VMM's id.
     pub id: VmmId,
-    /// The state of its process.
+    /// The state of the VMM's process.
     pub process: ProcessState,
     /// Whether the epoch is known to belong to this VMM: it booted here, or its hand-over is committed.
     pub epoch_confirmed: bool,
@@ -70,7 +70,7 @@ pub struct ObservedVmm {
 /// The state of a VMM's process.
 #[derive(Clone, Debug)]
 pub enum ProcessState {
-    /// The agent is starting it.
+    /// The agent is starting the process.
     Starting,
     /// The process is alive but has not answered yet.
     Unresponsive,

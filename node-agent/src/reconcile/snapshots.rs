@@ -1,4 +1,4 @@
-//! Snapshots and restores: returns the next step for a running VM. Pure.
+//! Plans the next snapshot or restore step for a running VM. Does no I/O.
 //!
 //! ```text
 //!   desired, unknown to the VMM ───────────────► create its folder, start it     (once: see `ObservedVmm::snapshot_started`)
@@ -44,7 +44,7 @@ pub fn next(
                 _ => Action::ReportSnapshot { id, report },
             })
         }
-        // The desired state may be outdated and not contain the new snapshot yet.
+        // Confirm before cancelling, because an outdated desired state may not contain the new snapshot yet.
         (None, _) if in_progress.is_some() && !observed.confirmed => Some(Action::Confirm),
         (_, Some(known)) if in_progress.is_some() => Some(Action::CancelSnapshot {
             id,

@@ -1,4 +1,4 @@
-//! Tests every row of the module's table, and properties that hold for all desired and observed states.
+//! Tests every row of the decision table in `reconcile`, and properties that hold for all desired and observed states.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -1041,6 +1041,6 @@ fn post_copy_source_is_kept_until_it_leaves_the_desired_state() {
             "{actions:?}"
         );
     }
-    // A desired state from before the commit is merely outdated.
+    // A desired state from before the commit is only outdated, so it causes no action.
     assert_eq!(source_as_run(Some(MigrationPhase::PreCopy)), []);
 }

@@ -32,7 +32,7 @@ pub trait Backend: Send + Sync {
     /// Fails if the storage is not available.
     fn check(&self) -> Result<(), ApiError>;
 
-    /// The volumes, and the highest number of a snapshot.
+    /// Lists the pool's volumes, and returns its highest snapshot number.
     fn list(&self, config: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError>;
 
     /// The RBD images that are not this cluster's.
@@ -55,8 +55,8 @@ pub trait Backend: Send + Sync {
         Err(no_adoption())
     }
 
-    /// The volume's files for a VMM. Creates its content if `creator` is allowed to. Stores its identity, unless the source of
-    /// a migration has done that.
+    /// Returns the volume's files for a VMM, and creates the content if `creator` is allowed to. Stores the volume's
+    /// identity, unless the migration source has already stored it.
     fn files(
         &self,
         config: &Config,
@@ -91,7 +91,7 @@ pub trait Backend: Send + Sync {
     /// The free space, if it is known.
     fn free_bytes(&self) -> Option<u64>;
 
-    /// The free space with its reserve, if it is known.
+    /// The pool's free space and the reserve that copies must leave, if known.
     fn space_for_copies(&self) -> Option<Space> {
         match self.as_folder() {
             Some(pool) => Space::of_folder(pool.claim(Code::DiskUnusable).ok()?),
@@ -158,7 +158,7 @@ pub trait Backend: Send + Sync {
     /// Completes a snapshot from the files that the VMM has written; idempotent.
     fn complete_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
 
-    /// The folder from which a VMM reads the snapshot, for the restore with this number.
+    /// Returns the folder from which a VMM reads the snapshot during the given restore.
     fn fetch_snapshot(
         &self,
         config: &Config,
@@ -179,7 +179,7 @@ pub trait Backend: Send + Sync {
     /// Removes a snapshot; succeeds if it does not exist.
     fn remove_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError>;
 
-    /// The pool, if it is a folder. Only between two folders can the file system share blocks.
+    /// The pool as a folder pool, or `None`. Reflinks are possible only between two folder pools.
     fn as_folder(&self) -> Option<&Pool> {
         None
     }
@@ -196,7 +196,7 @@ pub(super) fn no_adoption() -> ApiError {
     )
 }
 
-/// Stores the identity of a content that exists or is being copied. A volume works without it, so a failure is only logged.
+/// Stores the identity metadata of a volume whose data exists or is being copied. It is optional, so a failure is only logged.
 pub(super) fn mark(pool: &dyn Backend, config: &Config, volume: &Volume) {
     mark_with(config, volume, |identity| pool.store_identity(volume, identity));
 }
@@ -216,15 +216,15 @@ pub(super) fn mark_with(
 
 /// A volume that is restored.
 pub struct RestoreTarget<'a> {
-    /// Its pool.
+    /// The pool that receives the restored volume.
     pub pool: &'a dyn Backend,
     /// The volume, with its new content id.
     pub volume: &'a Volume,
-    /// The VMM that will use it.
+    /// The VMM that will use the restored volume.
     pub creator: &'a VmmId,
 }
 
-/// The writable volumes of a snapshot that are in its own pool, with their slots. A moved snapshot has none: it stores files.
+/// The writable volumes that are in the snapshot's own pool, with their slots. Empty for a moved snapshot, which stores files.
 pub fn kept_volumes(snapshot: &Snapshot) -> impl Iterator<Item = (u32, &Volume)> {
     snapshot.saved_volumes().filter(|(_, volume)| {
         // A volume of a stopped VM may have no content yet.
@@ -420,7 +420,7 @@ impl Backend for Pool {
     }
 
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
-        // If the pool is not mounted, every file would appear to be removed already.
+        // Check that the pool is mounted, because otherwise every file would appear to be removed already.
         let folder = self.claim(Code::Internal)?;
         volumes::remove_content(folder, volume, content_id).map_err(internal(folder))
     }

@@ -33,12 +33,12 @@ use crate::util::files::unless_missing;
 pub(super) const FOLDER: &str = ".bases";
 /// A base in a folder is removed after this time without a clone.
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
-/// How often unwanted bases are looked for.
+/// Interval between scans for base images to remove.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a waiting import polls for its lock.
 const TURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Identifies the disk in an image. The name is hashed with the digest, because its extension can decide the format.
+/// The cache key of an image's base. Includes the file name, because its extension can determine the format.
 pub(super) fn key(image: &str, digest: &str) -> String {
     blake3::hash(format!("{digest}/{image}").as_bytes()).to_hex()[..32].to_owned()
 }
@@ -80,7 +80,7 @@ fn list(pool: &Path) -> io::Result<BTreeSet<(String, String, PathBuf)>> {
     for entry in entries {
         let entry = entry?;
         let name = entry.file_name();
-        // NFS keeps a removed file that is open as `.nfs<number>`.
+        // Skip names with an empty key, such as `.nfs<number>`, which NFS gives to deleted files that are still open.
         if let Some((key, host)) = name.to_str().and_then(|name| name.split_once('.'))
             && !key.is_empty()
         {
@@ -90,7 +90,7 @@ fn list(pool: &Path) -> io::Result<BTreeSet<(String, String, PathBuf)>> {
     Ok(bases)
 }
 
-/// Opens a base with this key, and marks it as used.
+/// Opens a cached base image for `key`, and updates its last-use time.
 pub(super) fn open(pool: &Path, key: &str) -> Option<File> {
     let bases = list(pool).ok()?;
     let (_, _, path) = bases.iter().find(|(other, ..)| other == key)?;
@@ -100,7 +100,7 @@ pub(super) fn open(pool: &Path, key: &str) -> Option<File> {
     Some(base)
 }
 
-/// Makes the complete and synced file `temp` a base of this host.
+/// Publishes the complete, synced file `temp` as this host's base image for `key`.
 pub(super) fn add(pool: &Path, (key, host): (&str, &str), temp: &Path) -> io::Result<()> {
     let folder = pool.join(FOLDER);
     match DirBuilder::new().mode(0o700).create(&folder) {
@@ -128,7 +128,7 @@ pub(super) fn sweep(pool: &Path, host: &str, images: &BTreeSet<String>, now: Sys
     Ok(())
 }
 
-/// Sweeps the pool, forever.
+/// Periodically removes unneeded base images from the pool. Never returns.
 pub(super) async fn clean(pool: Pool, host: String, digests: Arc<Digests>) {
     let mut errors = ErrorLogger::new("removing converted images");
     loop {

@@ -8,7 +8,7 @@ use drover_proto::ApiError;
 
 use crate::host::copy;
 
-/// Length of a piece, bytes: one object of an RBD image.
+/// Size of one read, in bytes. Equals the size of an RBD object.
 pub const PIECE_BYTES: u64 = 4 << 20;
 
 /// Receives a piece of a volume's data and its offset. Omitted ranges are zero.
@@ -29,7 +29,7 @@ pub trait Content: Send {
     /// The start and the end of the next range between `at` and `end` that may not be zero.
     fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>>;
 
-    /// Fills `out`.
+    /// Fills `out` with the data at offset `at`.
     fn read(&mut self, out: &mut [u8], at: u64) -> io::Result<()>;
 
     /// Gives the data in the first `bytes_max` bytes to `sink`, piece by piece.

@@ -1,7 +1,7 @@
 //! Atomically saves the file of a volume that has no writer into a snapshot's folder.
 //!
-//! The controllers discard the snapshot if a VM gets the volume meanwhile. The temporary snapshot of a clone is discarded then
-//! even if it is complete, so its file can be a hard link, and the clone's data is copied only once.
+//! The controllers discard the snapshot if a VM starts using the volume meanwhile. For a clone's temporary snapshot
+//! they do so even after completion, so that snapshot can hard-link the volume's file and the data is copied only once.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -28,10 +28,10 @@ pub(super) fn save(
         |error: io::Error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", path.display()));
     if !path.try_exists().map_err(failed)? {
         let from = stream::open_idle(pool, volume)?;
-        // The file is shorter if no VM has used it since a resize.
+        // Hard-link only a full-size file. A volume's file is shorter if no VM has used it since a resize.
         let bytes = from.as_ref().and_then(|file| Some(file.metadata().ok()?.len()));
         let can_link = may_link && bytes == Some(volume.size_bytes);
-        // A link fails between file systems.
+        // Fall back to copying, because hard links fail across file systems.
         if !can_link || fs::hard_link(volumes::path(pool, volume), path).is_err() {
             create_copy(from.as_ref(), path, volume.size_bytes, may_continue).map_err(failed)?;
         }

@@ -56,7 +56,7 @@ pub struct LinuxStorage {
     /// Set once incomplete images of an earlier agent are removed; imports wait for it.
     images_cleaned: Arc<OnceCell<()>>,
     backups: Backups,
-    /// Both watches start on first use, so they never start in a simulation.
+    /// Watches the image files. File watches start lazily, so they never start in a simulation.
     image_files: OnceLock<FileWatch>,
     software_files: OnceLock<FileWatch>,
 }
@@ -114,7 +114,7 @@ impl LinuxStorage {
         self
     }
 
-    /// The storage of the pool of this name, to which `owner` belongs.
+    /// The backend of the pool `name`. `owner` names the pool's user in error messages.
     fn backend(&self, name: &str, owner: &str) -> Result<Box<dyn Backend>, ApiError> {
         Ok(match self.ceph.get(name) {
             Some(pool) => Box::new(pool),
@@ -161,7 +161,7 @@ impl LinuxStorage {
         names
     }
 
-    /// The folder pool of this name, to which `owner` belongs.
+    /// The folder pool `name`. `owner` names the pool's user in error messages.
     fn pool(&self, name: &str, owner: &str) -> Result<Pool, ApiError> {
         let folder = self.config.pools.get(name).ok_or_else(|| {
             let message = format!("{} does not have pool {name:?} of {owner}", self.config.name);
@@ -214,7 +214,7 @@ impl LinuxStorage {
         files.until(differs).await;
     }
 
-    /// The images; those of the last scan if their folder cannot be read. `None` if the scan times out.
+    /// Scans the images folder. Returns the previous list if the folder is unreadable, and `None` on timeout.
     async fn scan_images(&self) -> Option<Vec<Image>> {
         let (config, deadline) = (self.config.clone(), Instant::now() + IMAGES_SCAN_TIMEOUT);
         // A scan that hangs keeps the lock, so it blocks only one thread.
@@ -244,7 +244,7 @@ impl Storage for LinuxStorage {
             spec.images = images;
         }
         spec.firmware = firmware::names(&self.config.firmware_dirs);
-        // A pool that has not answered by then is registered later.
+        // A pool that has not answered by `complete_by` is registered later.
         let _ = timeout_at(complete_by, self.pools.checked()).await;
         let _ = timeout_at(complete_by, self.ceph.checked()).await;
         spec.pools = self.offered();
@@ -550,7 +550,7 @@ impl Storage for LinuxStorage {
         vmm: Option<Arc<VmmHandle>>,
         observer: Observer<'_>,
     ) -> Result<BackupJobResult, ApiError> {
-        // A restore may write images.
+        // Clean up incomplete images first, because a restore may write new images.
         if matches!(job.work, Some(v1::backup_job::Work::Read(_))) {
             remove_leftovers(self.config.clone(), self.images_cleaned.clone()).await;
         }

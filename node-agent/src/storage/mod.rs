@@ -1,4 +1,4 @@
-//! Pools with their volumes and snapshots.
+//! Manages the host's storage pools, volumes and snapshots.
 //!
 //! The agent's tasks, such as the [`jobs`], use storage through [`Storage`], which [`linux`] implements with a [`backend`] for
 //! each pool: a folder ([`pools`], [`volumes`], [`snapshots`]) or [`ceph`].
@@ -78,7 +78,7 @@ pub trait Storage: Send + Sync {
     /// Fails if the host has this pool, but its storage is not mounted.
     async fn check_pool(&self, name: &str) -> Result<(), ApiError>;
 
-    /// The volumes in this pool, and the highest number of a snapshot there.
+    /// Lists the volumes of the pool `name`, and returns its highest snapshot number.
     async fn list_pool(&self, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError>;
 
     /// The RBD images in this pool that are not this cluster's.
@@ -91,7 +91,7 @@ pub trait Storage: Send + Sync {
         Ok(Vec::new())
     }
 
-    /// Fails if the data is in use or cannot be a volume's content. Otherwise renames it if requested, and describes it.
+    /// Checks that existing data is unused and can be adopted as a volume, renames it if requested, and describes it.
     async fn prepare_adoption(&self, _request: PrepareAdoptionRequest) -> Result<PoolVolume, ApiError> {
         Err(backend::no_adoption())
     }
@@ -152,8 +152,8 @@ pub trait Storage: Send + Sync {
     /// Opens a volume, or its content in a snapshot, for reading; `None` if the volume was never used.
     async fn open_content(&self, content: &VolumeContent) -> Result<Option<Box<dyn Content>>, ApiError>;
 
-    /// The changed blocks of a volume for its next writer, or why they are lost; `None` if it has no record. Call it before the
-    /// volume's file is grown.
+    /// Loads the volume's change-tracking record for its next writer: the changed blocks, or the reason they were lost.
+    /// `None` if there is no record. Call this before growing the volume's file.
     async fn load_tracking(&self, _volume: &Volume) -> Option<Record> {
         None
     }
@@ -163,8 +163,8 @@ pub trait Storage: Send + Sync {
         Ok(())
     }
 
-    /// Begins to track the changes of a volume without a writer since a backup's instant, and returns the blocks that have changed
-    /// since its base, or why all must be read. Call it before the volume is read.
+    /// Starts change tracking for a new backup of an idle volume. Returns the blocks changed since the base backup, or
+    /// the reason for a full read. Call this before reading the volume.
     async fn begin_backup_instant(
         &self,
         _volume: &Volume,
@@ -173,7 +173,7 @@ pub trait Storage: Send + Sync {
         Err("this storage does not track changes".to_owned())
     }
 
-    /// The folder from which a VMM reads the snapshot, for the restore with this number.
+    /// Returns the folder from which a VMM reads the snapshot during the given restore.
     async fn fetch_snapshot(
         &self,
         snapshot: &Snapshot,
@@ -181,7 +181,7 @@ pub trait Storage: Send + Sync {
         may_continue: MayContinue,
     ) -> Result<PathBuf, ApiError>;
 
-    /// The slots of the disks whose storage takes their snapshot. The VMM copies the others.
+    /// The slots of the disks that the storage snapshots natively. The VMM copies all other disks.
     fn uncopied_slots(&self, _snapshot: &Snapshot) -> Vec<u32> {
         Vec::new()
     }
@@ -220,7 +220,7 @@ pub trait Storage: Send + Sync {
     /// Whether the images folder contains this file.
     fn has_image(&self, name: &str) -> bool;
 
-    /// Stores the image that `first` names from its pieces; returns whether the same one existed already.
+    /// Stores an uploaded image under the name in `first`. Returns whether an identical image already existed.
     async fn store_image(
         &self,
         first: ImportImageRequest,

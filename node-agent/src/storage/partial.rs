@@ -1,4 +1,4 @@
-//! The incomplete copy of a file that a transfer writes.
+//! Manages the partially written destination file of a transfer.
 //!
 //! In a folder it is `.<file>.<host>.transfer`, and `.<file>.<host>.checkpoint` has the offset before which its data is
 //! durable. The source never changes during a move, so writing again from there gives the same bytes. The complete copy is
@@ -22,7 +22,7 @@ use super::pools::explained;
 use super::volumes::not_desired;
 use crate::host::copy::GuardedWriter;
 
-/// Pieces that may wait for the thread of a [`Piped`].
+/// Maximum number of pieces queued for the writer thread of a [`Piped`].
 const QUEUED_PIECES_MAX: usize = 4;
 
 /// An incomplete copy. All calls block on storage; a checkpoint may overlap writes.
@@ -75,7 +75,7 @@ fn unusable(path: &Path) -> impl Fn(io::Error) -> ApiError {
     }
 }
 
-/// The folder of `path`, and the start of the names of its incomplete copies.
+/// The folder of `path`, and the file name prefix of partial copies of `path`.
 fn folder_and_prefix(path: &Path) -> io::Result<(&Path, String)> {
     let (folder, name) = path
         .parent()
@@ -84,7 +84,7 @@ fn folder_and_prefix(path: &Path) -> io::Result<(&Path, String)> {
     Ok((folder, format!(".{}.", name.display())))
 }
 
-/// Removes the incomplete copies of a complete file, of all hosts, and makes its name durable.
+/// Removes all hosts' partial copies of the completed file `path`, and syncs its folder.
 fn tidy(path: &Path) -> io::Result<()> {
     let (folder, prefix) = folder_and_prefix(path)?;
     File::open(folder)?.sync_all()?;
@@ -140,7 +140,7 @@ impl PartialFile {
     }
 }
 
-/// A checkpoint is the offset and its complement, so that a torn one is recognized.
+/// Reads the checkpoint offset. It is stored with its bitwise complement to detect torn writes.
 fn read_checkpoint(file: &File) -> Option<u64> {
     let mut words = [[0; 8]; 2];
     file.read_exact_at(words.as_flattened_mut(), 0).ok()?;
@@ -177,7 +177,7 @@ impl Partial for PartialFile {
 
     fn finish(&self) -> Result<(), ApiError> {
         let linked = (self.data.sync_all()).and_then(|()| fs::hard_link(&self.temp, &self.path));
-        // A host that finished first removes this host's temporary files.
+        // Ignore a link error if the file exists: a host that finished first removes this host's temporary files.
         match linked {
             Err(error) if !self.path.exists() => Err(error),
             _ => tidy(&self.path),
@@ -201,7 +201,7 @@ pub(super) struct Piped {
 }
 
 impl Piped {
-    /// `create` gets the size and the data.
+    /// Runs `create` on a new thread, passing it the file size and a callback that supplies the data.
     pub(super) fn start(create: impl FnOnce(u64, Fill<'_>) -> Result<(), ApiError> + Send + 'static) -> Self {
         let (orders, inbox) = sync_channel::<Order>(QUEUED_PIECES_MAX);
         let thread = thread::spawn(move || {
@@ -233,7 +233,7 @@ impl Piped {
         Self { space, ..self }
     }
 
-    /// The thread ends early if it fails, or if the file exists.
+    /// Sends `order` to the writer thread, which may have exited after an error or because the file already exists.
     fn send(&self, order: Order) -> Result<(), ApiError> {
         self.orders.send(order).or_else(|_| self.join())
     }

@@ -1,5 +1,5 @@
-//! The files of which a transfer consists, and reading them as pieces. Both hosts derive the files from their own desired
-//! state, so no path comes from the peer.
+//! Lists the files of a transfer and reads them in pieces. Both hosts derive the files from their own desired state, so
+//! no path comes from the peer.
 
 use std::io;
 use std::ops::RangeInclusive;
@@ -22,7 +22,7 @@ use crate::host::priority;
 pub const PIECE_BYTES_MAX: usize = 1 << 20;
 /// Zeros at the end of a piece are left out in blocks of this size.
 const BLOCK_BYTES: usize = 4096;
-/// Bounds a snapshot's state and manifest, and the firmware in its memory file, bytes.
+/// Upper bound in bytes on a snapshot's state file, its manifest, and the firmware in its memory file.
 const OVERHEAD_BYTES_MAX: u64 = 1 << 30;
 
 /// A file in a pool.
@@ -42,7 +42,7 @@ pub enum Part {
 }
 
 impl Part {
-    /// The name of its pool.
+    /// The name of the pool that holds the file.
     pub fn pool(&self) -> &str {
         match self {
             Self::Volume(volume) => &volume.pool,
@@ -63,7 +63,7 @@ pub(crate) struct FileCopy {
     pub(crate) target: Part,
     /// The valid range of file sizes, in bytes.
     pub(crate) bytes: RangeInclusive<u64>,
-    /// Its share of the job's progress, bytes.
+    /// The number of bytes that this file contributes to the job's progress.
     pub(crate) share: u64,
 }
 
@@ -147,7 +147,7 @@ async fn step(reading: Option<Reading>) -> Result<Option<(TransferPiece, Option<
 
 struct Reader {
     content: Option<Box<dyn Content>>,
-    /// A volume is larger than its file if no VM has used it since a resize.
+    /// The volume's size, which exceeds the file's size if no VM has used the volume since a resize.
     volume_bytes: Option<u64>,
     /// The size of `content`, once it is known.
     stored: Option<u64>,

@@ -1,4 +1,4 @@
-//! The folders of the pools: whether each is the pool that the configuration names, and how much space it has.
+//! Checks that each configured pool folder holds the expected pool, and measures its free space.
 //!
 //! A folder whose storage is not mounted looks like an empty one, and volumes would land on the host's own disk. So each pool
 //! carries a mark in its root, the file `.drover-pool` with the ids of its cluster and pool. A folder without one:
@@ -30,7 +30,7 @@ use crate::host::copy;
 
 /// How often a pool is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Storage that takes longer to answer is not offered until it does.
+/// Timeout of a pool check. After a timeout the pool is not offered until its storage responds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 /// `f_type` (statfs(2)) of file systems that hosts share: NFS, CephFS, GFS2, OCFS2, Lustre, GPFS, BeeGFS, SMB, CIFS. A folder
 /// on one of them exists only while it is mounted.
@@ -46,7 +46,7 @@ const SHARED_FILE_SYSTEMS: [i64; 9] = [
     0xff53_4d42,
 ];
 
-/// What a folder without a mark contains.
+/// The kind of content in a folder that has no pool marker file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Content {
     Volumes,
@@ -54,7 +54,7 @@ enum Content {
     Other,
 }
 
-/// What to do with a folder.
+/// The decision whether a folder may be used as the pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Verdict {
     Offer,
@@ -99,9 +99,9 @@ fn read_mark(folder: &Path) -> io::Result<Option<Mark>> {
         .map_err(|error| io::Error::other(format!("{} is damaged ({error})", path.display())))
 }
 
-/// Writes the mark, unless another host has done so by now.
+/// Writes the pool marker file, unless another host has already written it.
 fn write_mark(folder: &Path, own: &Mark) -> io::Result<()> {
-    // Other hosts, and a VM's start on this one, may do the same at this moment.
+    // Use a unique temporary name, because other hosts or a starting VM may write the marker concurrently.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let temp = folder.join(format!("{MARK_FILE}.{}.{}", std::process::id(), since.as_nanos()));
     let written = OpenOptions::new()
@@ -123,7 +123,7 @@ fn write_mark(folder: &Path, own: &Mark) -> io::Result<()> {
 }
 
 fn content_of(folder: &Path, cluster: &str) -> io::Result<Content> {
-    // The folder of the cluster's snapshots.
+    // Check for the cluster's snapshots folder, which is the parent of any snapshot's folder.
     let snapshot = snapshots::folder(folder, cluster, "s1");
     if snapshot.is_ok_and(|snapshot| snapshot.parent().is_some_and(Path::is_dir)) {
         return Ok(Content::Volumes);
@@ -132,7 +132,7 @@ fn content_of(folder: &Path, cluster: &str) -> io::Result<Content> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let name = entry.file_name();
-        // ext4 makes this folder; the agent's own temporary files begin with a dot.
+        // Ignore ext4's `lost+found`, and the agent's temporary files, which begin with a dot.
         if name == "lost+found" || name.as_encoded_bytes().starts_with(b".") {
             continue;
         }
@@ -162,7 +162,7 @@ fn content_of_entry(path: &Path) -> Content {
     content
 }
 
-/// Whether the folder is on storage that was mounted for it.
+/// Whether `folder` is on a dedicated mount or a shared file system.
 fn is_mounted(folder: &Path) -> io::Result<bool> {
     let folder = folder.canonicalize()?;
     let is_shared = statfs(&folder).is_ok_and(|stat| SHARED_FILE_SYSTEMS.contains(&stat.f_type));
@@ -192,7 +192,7 @@ impl Pool {
         }
     }
 
-    /// The folder, once it is certain that the pool's storage is mounted there; blocks on storage. A pool that was offered a
+    /// Verifies that the pool's storage is mounted and returns its folder; blocks on storage. A pool that was offered a
     /// moment ago may be unmounted by now, and files would land on the host's own disk.
     ///
     /// # Errors
@@ -203,7 +203,7 @@ impl Pool {
     }
 }
 
-/// Checks that the folder belongs to this pool, and writes a missing mark if the folder clearly does.
+/// Checks that `folder` belongs to this pool. Writes a missing marker file if the ownership is clear.
 ///
 /// # Errors
 /// Why the folder must not be used, with the remedy.
@@ -277,7 +277,7 @@ fn with_limit(mut status: PoolStatus, folder: &Path, known: u64) -> PoolStatus {
     status
 }
 
-/// Adds whether a usable pool has reflinks. That is probed only if it is not `known`.
+/// Adds reflink support to the status of a usable pool. Probes only if `known` is `None`.
 fn with_cloning(mut status: PoolStatus, folder: &Path, known: Option<bool>) -> PoolStatus {
     if status.problem.is_empty() {
         status.clones_instantly = known.or_else(|| copy::supports_reflinks(folder).ok());
@@ -312,7 +312,7 @@ impl PoolMonitor {
         }
     }
 
-    /// The pools that were checked, by name.
+    /// The status of each pool that has been checked, sorted by name.
     pub fn statuses(&self) -> Vec<PoolStatus> {
         self.pools
             .iter()
@@ -320,7 +320,7 @@ impl PoolMonitor {
             .collect()
     }
 
-    /// Changes whenever a status is set.
+    /// A receiver that is notified whenever a pool's status is set.
     pub(super) fn updates(&self) -> watch::Receiver<()> {
         self.updates.subscribe()
     }
@@ -332,10 +332,10 @@ impl PoolMonitor {
         usable.map(|status| status.name).collect()
     }
 
-    /// Waits until each pool was checked, or has not answered for too long.
+    /// Waits until the first check of each pool has finished or timed out.
     pub async fn checked(&self) {
         for pool in &self.pools {
-            // An error means that the task has ended, with the runtime.
+            // The wait fails only when the runtime shuts down.
             let _ = pool.clone().wait_for(Option::is_some).await;
         }
     }
@@ -382,7 +382,7 @@ async fn watch_pool(pool: Pool, status: watch::Sender<Option<PoolStatus>>, updat
 /// # Errors
 /// The cause of the failure, with a hint.
 pub fn check(folder: &Path) -> Result<(), String> {
-    // Other hosts, and other checks of this one, may do the same at this moment.
+    // Use a unique file name, because checks on this and other hosts may run concurrently.
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let path = folder.join(format!(
         ".drover-check-{}.{}",

@@ -1,4 +1,4 @@
-//! Turns a raw disk into a qcow2 file (version 3; QEMU's docs/interop/qcow2) that is produced from its first byte to its last.
+//! Streams a raw disk as a qcow2 file (version 3; QEMU's docs/interop/qcow2), producing the output sequentially.
 //!
 //! ```text
 //!   header │ L1 table │ refcount table │ refcount blocks │ data, L2 table │ data, L2 table │ …
@@ -78,7 +78,6 @@ impl Clusters {
         self.content == ZEROS
     }
 
-    /// Continues at this offset.
     fn seek(&mut self, at: u64) {
         (self.at, self.extent) = (at, 0..0);
     }
@@ -122,7 +121,7 @@ pub struct Qcow2Export {
     size_bytes: u64,
     /// For each region: during the scan its number of data clusters, afterwards the cluster number of its L2 table. 0: no data.
     regions: Vec<u64>,
-    /// Empty during the scan.
+    /// The layout of the qcow2 file. Empty until the first pass has finished.
     layout: Layout,
     /// The region that the second pass reads, and its L2 table so far.
     region: usize,
@@ -161,7 +160,7 @@ impl Qcow2Export {
         })
     }
 
-    /// The next response; `None` after the one with the digest. Blocks on storage.
+    /// The next response; `None` after the final response, which carries the digest. Blocks on storage.
     ///
     /// # Errors
     /// The disk cannot be read, or has changed since the scan.
@@ -219,7 +218,7 @@ impl Qcow2Export {
         Ok(())
     }
 
-    /// Continues with the first region from `first` on that has data.
+    /// Advances to the next region with data, starting at index `first`.
     fn enter_region_from(&mut self, first: usize) {
         let empty = self.regions[first..].iter().take_while(|table| **table == 0);
         self.region = first + empty.count();
@@ -249,7 +248,7 @@ impl Qcow2Export {
         Ok(Some(self.clusters.content.clone()))
     }
 
-    /// A cluster before the data, without the zeros at its end.
+    /// Builds the metadata cluster `number`, without trailing zeros.
     fn metadata(&self, number: u64) -> Vec<u8> {
         let Layout {
             refcount_table,
@@ -266,7 +265,7 @@ impl Qcow2Export {
             let first = refcount_blocks + (number - refcount_table) * ENTRIES;
             table((first..data).map(|block| block * CLUSTER))
         } else {
-            // Every cluster of the file is used once.
+            // Every cluster of the file has a reference count of 1.
             let counted = end.saturating_sub((number - refcount_blocks) * REFCOUNTS_PER_BLOCK);
             1_u16
                 .to_be_bytes()
@@ -295,7 +294,7 @@ impl Qcow2Export {
     }
 }
 
-/// The entries that fit into one cluster.
+/// Encodes as many `entries` as fit into one cluster.
 fn table(entries: impl Iterator<Item = u64>) -> Vec<u8> {
     entries
         .take(ENTRIES as usize)

@@ -12,7 +12,7 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 
 const MIB: u64 = 1 << 20;
-/// The size of the largest volume, MiB. A higher limit makes no difference.
+/// Maximum volume size in MiB, and so the upper bound of the probe.
 const VOLUME_MIB_MAX: u64 = 64 << 20;
 
 /// The maximum file size in the pool's folder, in whole MiB and at most that of the largest volume.
@@ -20,7 +20,7 @@ const VOLUME_MIB_MAX: u64 = 64 << 20;
 /// Linux refuses to seek beyond the file system's limit (lseek(2)), so no data is written. NFS and CephFS apply their
 /// server's limit in the same way.
 pub(super) fn file_bytes_max(folder: &Path) -> io::Result<u64> {
-    // On ext4 the limit depends on how a file is stored, and a new one is stored like a volume's. NFS has no unnamed files.
+    // Probe a new file, because on ext4 the limit depends on the file's format. NFS needs a fallback: it lacks `O_TMPFILE`.
     let unnamed = OpenOptions::new()
         .write(true)
         .mode(0o600)
@@ -39,7 +39,7 @@ pub(super) fn file_bytes_max(folder: &Path) -> io::Result<u64> {
     Ok(fits * MIB)
 }
 
-/// The limits of the pools that have one, in the same order.
+/// The file size limits of `pools`, in order. Pools without a limit are omitted.
 pub fn limits(pools: Vec<PoolStatus>) -> Vec<PoolLimit> {
     let known = pools.into_iter().filter(|pool| pool.file_bytes_max > 0);
     known
@@ -56,7 +56,7 @@ pub(super) fn allocate_last_block(file: &File, bytes: u64) -> io::Result<bool> {
     let signed = |value: u64| i64::try_from(value).map_err(io::Error::other);
     let (at, len) = (signed(bytes.saturating_sub(BLOCK))?, signed(BLOCK.min(bytes))?);
     match nix::fcntl::fallocate(file, nix::fcntl::FallocateFlags::empty(), at, len) {
-        // NFS before 4.2 and CephFS do not support it.
+        // NFS before 4.2 and CephFS do not support `fallocate`.
         Err(Errno::EOPNOTSUPP) => Ok(false),
         Err(errno) => Err(errno.into()),
         Ok(()) => Ok(true),
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probed_limit_matches_size_trials_and_no_file_is_left() {
+    fn file_size_probe_finds_the_limit_and_leaves_no_files() {
         let pool = tempfile::tempdir().unwrap();
         fs::write(pool.path().join(MARK_FILE), "").unwrap();
         let limit = file_bytes_max(pool.path()).unwrap();

@@ -118,7 +118,7 @@ pub fn name_manifest(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
         folder.join(SNAPSHOT_MANIFEST),
     );
     match fs::rename(&unnamed, &named) {
-        // An earlier agent has already renamed it.
+        // An earlier agent has already renamed the manifest.
         Err(error) if error.kind() == ErrorKind::NotFound && named.exists() => {}
         renamed => renamed?,
     }
@@ -150,7 +150,7 @@ pub fn last_number(pool: &Path, cluster: &str) -> io::Result<u64> {
 /// Bytes to read from a manifest to find the snapshot's id. The digests that follow can be long.
 pub(crate) const MANIFEST_HEAD_BYTES: u64 = 128;
 
-/// The id of the snapshot whose manifest starts like this.
+/// Extracts the snapshot ID from `head`, the first bytes of a manifest.
 pub(crate) fn id_in_manifest(head: &[u8]) -> Option<String> {
     let head = String::from_utf8_lossy(head);
     let (_, value) = head.split_once("\"id\"")?.1.split_once('"')?;
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_lists_only_complete_moved_snapshots() {
+    fn listing_of_moved_snapshots_has_only_complete_copies() {
         let pool = tempfile::tempdir().unwrap();
         for (files_id, name) in [
             ("s1", SNAPSHOT_MANIFEST),

@@ -1,8 +1,8 @@
 //! The [records](drover_backup_protocol::tracking::Record) of the changed blocks of volumes that no VMM runs with. All calls
 //! block on storage.
 //!
-//! A record is valid only while its content keeps its fencing token and stamp. So a failed write is harmless, and so
-//! is a late write of an older one.
+//! A record is valid only while the volume's fencing token and stamp are unchanged. So neither a failed write nor a
+//! late write of an older record does harm.
 
 use std::io;
 
@@ -13,7 +13,7 @@ use drover_proto::v1::Volume;
 pub struct Stored {
     /// The current fencing token.
     pub token: Token,
-    /// The content's current stamp.
+    /// The current stamp of the volume's data, compared with the record's stamp to detect outside changes.
     pub stamp: Vec<u8>,
     /// The encoded record, if there is one.
     pub record: Option<Vec<u8>>,
@@ -34,9 +34,9 @@ impl Stored {
     }
 }
 
-/// A pool that keeps a record for each content.
+/// A pool that stores a change-tracking record with each volume's data.
 pub trait RecordStore {
-    /// Reads the token before the stamp. `None`: the content does not exist.
+    /// Loads the tracking state; must read the fencing token before the stamp. `None` if the volume has no data.
     fn load_record(&self, volume: &Volume) -> io::Result<Option<Stored>>;
 
     /// Replaces the content's record.
@@ -52,7 +52,7 @@ pub(super) fn load(pool: &dyn RecordStore, volume: &Volume) -> io::Result<Option
     Ok(stored.map(Stored::validated))
 }
 
-/// Stores the record of a run that has ended, unless another run has the volume by now.
+/// Stores the change-tracking record of a finished VM run, unless a later run has acquired the volume.
 pub(super) fn store(pool: &dyn RecordStore, volume: &Volume, mut record: Record) -> io::Result<()> {
     let Some(stored) = pool
         .load_record(volume)?
@@ -60,7 +60,7 @@ pub(super) fn store(pool: &dyn RecordStore, volume: &Volume, mut record: Record)
     else {
         return Ok(());
     };
-    // The VMM knows the stamp of a file, but not that of a served disk.
+    // Fill in the stamp for a served disk, because the VMM knows only the stamps of files.
     if record.stamp.is_empty() {
         record.stamp = stored.stamp;
     }
@@ -72,7 +72,7 @@ fn load_idle(pool: &dyn RecordStore, volume: &Volume) -> io::Result<Record> {
     pool.settle(volume)?;
     let stored = pool.load_record(volume)?;
     let stored = stored.ok_or_else(|| io::Error::other("the volume has no data yet"))?;
-    // A record with the token of a live run would stay valid if that run crashed.
+    // Reject a volume in use: a record with a running VM's token would wrongly stay valid if that VM crashed.
     if stored.token.0 > volume.writer_generation {
         return Err(io::Error::other("a VM was started with the volume"));
     }

@@ -31,7 +31,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for storing a closed epoch in the data folder.
 const DATA_FOLDER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Tells the source VMM the outcome of its migration. `kill`: it was asked to end before and still runs.
+/// Sends a migration's outcome to the source VMM. `kill` is true if the VMM has ignored an earlier request to exit.
 async fn report_outcome(
     context: &Context,
     vmm: &VmmHandle,
@@ -49,7 +49,7 @@ async fn report_outcome(
         .map(drop)
 }
 
-/// Runs an action once. `vmm`: the action's VMM, if it has one; `kill`: that VMM was asked to end before and still runs.
+/// Runs an action once, on `vmm` if it targets a VMM. `kill` is true if that VMM has ignored an earlier request to exit.
 pub(super) async fn execute(
     context: &Arc<Context>,
     vmm: Option<&VmmHandle>,
@@ -77,7 +77,7 @@ pub(super) async fn execute(
             phase,
         } => {
             if phase == drover_proto::v1::MigrationPhase::PostCopy {
-                // Older controllers reject this report, and it would be retried for as long as the target waits.
+                // Skip the report for older controllers, which would reject every retry for as long as the target waits.
                 if !task::knows_ended_sources(context) {
                     return Ok(Effect::Nothing);
                 }
@@ -95,7 +95,6 @@ pub(super) async fn execute(
     }
 }
 
-/// Runs an action that needs a VMM.
 async fn execute_on_vmm(
     context: &Arc<Context>,
     vmm: &VmmHandle,
@@ -166,7 +165,7 @@ async fn execute_on_vmm(
                 return Err(ApiError::new(Code::NoLeader, message));
             }
             vmm.epoch_confirmed.send_replace(true);
-            // Get the first grant soon.
+            // Send a heartbeat now, so that the VMM gets its first grant sooner.
             context.heartbeat_now.notify_one();
             Ok(Effect::Nothing)
         }
@@ -317,7 +316,7 @@ fn handover_socket(context: &Context, target: &VmmId) -> Result<String, ApiError
     }
 }
 
-/// Asks the VMM to end. `kill`: it was asked before and still runs.
+/// Asks the VMM to exit. `kill` is true if the VMM has ignored an earlier request.
 async fn destroy(context: &Context, vmm: &VmmHandle, reason: Reason, kill: bool) -> Result<(), ApiError> {
     let handed_over = |info: VmmInfo| info.state() == VmmState::HandedOver;
     if vmm.newest_info().is_some_and(handed_over) {
@@ -368,7 +367,7 @@ async fn close_epoch(context: &Arc<Context>, vm: &str, epoch: u64) {
             tracing::warn!(vm, epoch, "cannot store that the epoch has ended: {error}");
         }
     });
-    // After a timeout the write continues.
+    // Ignore a timeout: the write continues in the background.
     let _ = timeout(DATA_FOLDER_TIMEOUT, stored).await;
 }
 
@@ -381,7 +380,7 @@ async fn report_vmm_end(
 ) -> Result<(), ApiError> {
     let _guard = vmm.reporting.lock().await;
     let folder = vmm.folder.clone();
-    // A VMM that the cluster has ended needs no lookup, which could delay a cancelled start.
+    // Skip the marker files of a VMM that the cluster has stopped: reading them could delay cancelling a start.
     let marks = match vmm.cancelled.load(Ordering::SeqCst) {
         true => None,
         false => {

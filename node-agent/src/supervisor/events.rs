@@ -9,9 +9,9 @@ use crate::vmm::processes::Exit;
 pub enum Event {
     /// A new desired state.
     Desired {
-        /// The state.
+        /// The desired state.
         desired: HostDesired,
-        /// When the agent received it, `CLOCK_BOOTTIME`.
+        /// When the agent received the state, in ns of `CLOCK_BOOTTIME`.
         received_ns: u64,
     },
     /// A VMM has changed.
@@ -21,7 +21,7 @@ pub enum Event {
         /// The change.
         event: VmmEvent,
     },
-    /// A failed device of this VMM may be tried again; by volume name or MAC.
+    /// The retry backoff of a failed device has ended. The string is the device's volume name or MAC.
     BackoffEnded(VmmId, String),
     /// An action has finished.
     Done {
@@ -56,7 +56,7 @@ pub enum Effect {
     CommitDelivered(VmmId),
     /// The end of the VMM was reported.
     EndReported(VmmId),
-    /// An attach or resize succeeded, or failed with a reason; by volume name or MAC.
+    /// An attach or resize has finished. Holds the device's volume name or MAC, and the error if it failed.
     Attached(VmmId, String, Option<Reason>),
     /// The VMM's devices were reported.
     DevicesReported(VmmId, VmDevices),

@@ -47,7 +47,6 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A VMM that still runs this long after it was asked to end is killed, unless it flushes tracked disks.
 const DESTROY_GRACE: Duration = Duration::from_secs(3);
 
-/// What the supervisor knows about one VMM.
 struct VmmRecord {
     vmm: Arc<VmmHandle>,
     starting: bool,
@@ -453,7 +452,7 @@ impl Supervisor {
 }
 
 impl VmmRecord {
-    /// How long the VMM may take to exit. Allows for a disk flush, unless the end report has already waited for it.
+    /// Timeout for the VMM to exit. Includes time for a disk flush, unless the flush was awaited before reporting the run's end.
     fn grace(&self) -> Duration {
         let info = self.vmm.info.borrow();
         let awaited = info.as_ref().filter(|_| !self.end_reported);

@@ -1,4 +1,4 @@
-//! Small parts that depend on nothing else in the agent.
+//! Utilities that depend on no other module of the agent.
 
 pub(crate) mod backoff;
 pub mod clock;

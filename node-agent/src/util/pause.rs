@@ -3,7 +3,7 @@
 /// Waits while a test holds the pause point `name`. Does nothing without the feature `chaos`.
 pub async fn pause_point(name: &'static str) {
     if cfg!(feature = "chaos") {
-        // If waiting fails, no test holds the point.
+        // Ignore a join error, and continue as if no test held the pause point.
         let _ = tokio::task::spawn_blocking(move || drover_failpoints::pause_point(name)).await;
     }
 }

@@ -1,4 +1,4 @@
-//! Access to one VMM: its client, and what the agent knows of it.
+//! Holds the gRPC client and the shared state of one VMM.
 
 use std::path::PathBuf;
 use std::sync::atomic::AtomicBool;
@@ -55,7 +55,7 @@ pub struct VmmHandle {
     pub reporting: Mutex<()>,
     /// Set after the attempt to write the `granted` file, even if the write failed, timed out or was not needed.
     pub(crate) grant_noted: OnceCell<()>,
-    /// The times that the leader measured for the commit of an incoming VMM.
+    /// The durations of the hand-over commit's steps, as measured by the leader. Set only for an incoming VMM.
     pub(crate) commit_parts: OnceLock<CommitParts>,
     /// The PID and start time of an adopted VMM's process, cached on first use.
     pub(crate) adopted_process: OnceCell<(u32, u64)>,
@@ -69,12 +69,12 @@ pub struct VmmHandle {
     pub(crate) desired_io_limits: watch::Sender<Option<SlotLimits>>,
     /// The desired link states of the NICs; `None` while they are unknown.
     pub(crate) desired_links: watch::Sender<Option<Vec<NicLink>>>,
-    /// The run's volumes as last desired. The VMM's changed-block records are stored with them.
+    /// The run's volumes from the last desired state. The VMM's changed-block records are stored beside these volumes.
     pub(crate) volumes: watch::Sender<Vec<Volume>>,
 }
 
 impl VmmHandle {
-    /// Access to the VMM in `folder`, whose socket is behind `link`.
+    /// Creates the handle for the VMM in `folder`. `link` connects to the VMM's socket.
     pub fn new(id: VmmId, folder: PathBuf, link: Link) -> Arc<Self> {
         let needs_confirmation = id.migration().is_some() || is_restored(&folder);
         let epoch_confirmed = !needs_confirmation || was_granted(&folder);
@@ -127,7 +127,7 @@ impl VmmHandle {
     }
 }
 
-/// Waits until the info matches `what`.
+/// Waits until the VMM's info satisfies the predicate `what`.
 pub async fn wait_for_info(vmm: &VmmHandle, what: impl Fn(&VmmInfo) -> bool) -> VmmInfo {
     let mut info = vmm.info.subscribe();
     let found = info
@@ -141,7 +141,7 @@ pub async fn wait_for_info(vmm: &VmmHandle, what: impl Fn(&VmmInfo) -> bool) -> 
     }
 }
 
-/// Makes a call that must succeed even on an overloaded host, or in which the VMM may wait for storage or a TAP.
+/// Calls a VMM with the long timeout, for calls that must survive an overloaded host or may wait for storage or a TAP.
 pub async fn call_vmm<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, ApiError> {
     with_timeout(VMM_SLOW_CALL_TIMEOUT, call).await
 }

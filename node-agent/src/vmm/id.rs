@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-/// Longest name: a DNS label.
+/// Maximum length of a name, which is the limit of a DNS label.
 const NAME_MAX: usize = 63;
 /// Longest migration id: "m" and a 64-bit number.
 const MIGRATION_ID_MAX: usize = 21;

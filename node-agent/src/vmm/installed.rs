@@ -63,7 +63,7 @@ pub enum Answer {
     Reported(String),
     /// The program does not know the option: it is too old.
     Unsupported(String),
-    /// The program failed; with the reason.
+    /// The program failed. The string is the reason.
     Failed(String),
 }
 
@@ -73,7 +73,7 @@ impl Answer {
         *self != Self::Pending
     }
 
-    /// The words after `ok`, sorted.
+    /// The names that follow `ok` in the program's output, sorted.
     fn names(&self) -> Vec<String> {
         let mut words = match self {
             Self::Reported(text) => text.split(' '),
@@ -109,7 +109,7 @@ impl fmt::Display for Answer {
     }
 }
 
-/// What the installed VMM has reported about itself.
+/// The version and features that the installed VMM has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VmmSupport {
     version: Answer,
@@ -184,7 +184,7 @@ impl VmmSupport {
         }
     }
 
-    /// Whether enough is known to start a VMM.
+    /// Whether the queries needed to start a VMM are answered.
     pub fn is_sufficient(&self, sandboxed: bool) -> bool {
         let known =
             self.device_model.is_known() && self.cpu_features.is_known() && self.cpu_extensions.is_known();
@@ -192,7 +192,7 @@ impl VmmSupport {
     }
 }
 
-/// The VMM program that new VMs get.
+/// The installed VMM program, which is used to start new VMs.
 pub struct InstalledVmm {
     program: PathBuf,
     /// The command-line option that queries the VMM's sandbox support.
@@ -218,7 +218,7 @@ impl InstalledVmm {
         self.support.borrow().clone()
     }
 
-    /// Waits until `enough` returns true.
+    /// Waits until the answers satisfy the predicate `enough`, and returns them.
     pub async fn wait_for(&self, enough: impl Fn(&VmmSupport) -> bool) -> VmmSupport {
         let mut support = self.support.subscribe();
         let found = support.wait_for(enough).await.ok().map(|support| support.clone());
@@ -267,7 +267,7 @@ impl InstalledVmm {
         }
     }
 
-    /// Repeats one query until it is answered, and forever if the answer may change without a new program.
+    /// Retries `question` until the program answers. Keeps polling if the answer can change while the program stays the same.
     async fn query_until_answered(&self, question: &str, place: fn(&mut VmmSupport) -> &mut Answer) {
         let (mut time_limit, mut backoff) = (self.first_timeout, BACKOFF_MIN.min(self.first_timeout));
         loop {
@@ -281,7 +281,7 @@ impl InstalledVmm {
                 );
                 continue;
             }
-            // Post-copy depends on the host's configuration, the other answers only on the program.
+            // Keep polling for missing post-copy support, which depends on the host. Other answers depend only on the program.
             let is_final = match &answer {
                 Answer::Reported(what) => what == OK || question != "--post-copy",
                 Answer::Unsupported(_) => true,
@@ -558,7 +558,7 @@ mod tests {
     async fn query_distinguishes_unsupported_option_failure_and_sigkill() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("drover-vmm");
-        // The background jobs of a shell, and so all their children, ignore SIGINT.
+        // Reset the SIGINT handler, because a shell's background jobs and their children ignore that signal.
         let script = "#!/bin/sh\nexec env --default-signal=INT sh -c 'kill -$0 $$; exit $0' $1\n";
         install(&program, script);
         assert!(

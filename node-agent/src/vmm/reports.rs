@@ -12,13 +12,13 @@ use super::id::VmmId;
 /// A report to the controllers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Report {
-    /// This side cannot continue the migration.
+    /// The local VMM cannot continue the migration.
     Abort {
         /// The migration.
         migration: String,
         /// The abort reason.
         reason: Reason,
-        /// The phase this side was in.
+        /// The migration phase in which the VMM failed.
         phase: MigrationPhase,
     },
     /// The target is listening.
@@ -48,7 +48,7 @@ pub enum Report {
     },
 }
 
-/// Reports that were answered.
+/// The reports that the controllers have acknowledged.
 #[derive(Clone, Debug, Default)]
 pub struct Reported {
     aborts: Option<String>,
@@ -80,7 +80,7 @@ impl Reported {
         }
     }
 
-    /// The most urgent report. `lease_revision`: see [`Report::Vm`].
+    /// Returns the most urgent pending report, if any. For `lease_revision`, see [`Report::Vm`].
     pub fn due(
         &self,
         id: &VmmId,
@@ -141,7 +141,7 @@ impl Reported {
     }
 }
 
-/// Adds the times that the leader measured to the VMM's receipt. The rest of the commit counts as delivery.
+/// Adds the leader's commit timings to `receipt`. The remaining commit time is counted as message delivery.
 pub(crate) fn add_commit_parts(receipt: &mut Receipt, measured: CommitParts) {
     if let Some(blackout) = &mut receipt.blackout_us {
         let on_leader = measured.queue.saturating_add(measured.log);

@@ -38,7 +38,7 @@ use crate::network::tap;
 const USER: &str = "drover-vmm";
 /// The VMMs' user id if no such user exists; distributions do not assign it (systemd, docs/UIDS-GIDS.md).
 const USER_UNNAMED: u32 = 1_900_000_000;
-/// Write-protects guest memory during a snapshot.
+/// The device used to write-protect guest memory during a snapshot.
 const USERFAULTFD: &str = "/dev/userfaultfd";
 /// Time limit for a VMM to accept descriptors.
 const PASS_TIMEOUT: Duration = Duration::from_secs(20);
@@ -226,7 +226,7 @@ pub fn is_sandboxed(folder: &Path) -> bool {
     folder.join(SOCKET).exists()
 }
 
-/// Passes the descriptors that `open` opens to the VMM in `folder`, unless it can open them itself.
+/// Calls `open` and passes the resulting descriptors to the VMM in `folder`. Does nothing if the VMM is not sandboxed.
 async fn pass(
     folder: &Path,
     kind: Kind,
@@ -272,7 +272,7 @@ fn send(folder: &Path, socket: &str, message: &[u8], descriptors: Vec<OwnedFd>) 
     Err(io::Error::other(String::from_utf8_lossy(&answer).into_owned()))
 }
 
-/// Passes a disk's file, for the call that names `path`.
+/// Opens the disk file `path` and passes it to a sandboxed VMM, ahead of the gRPC call that uses `path`.
 ///
 /// # Errors
 /// `disk_unusable`: the file cannot be opened. `internal`: the VMM does not accept it.

@@ -64,7 +64,6 @@ pub fn write(folder: &Path, seed: &CloudSeed) -> io::Result<PathBuf> {
     Ok(path)
 }
 
-/// The bytes of the volume.
 fn image(seed: &CloudSeed) -> io::Result<Vec<u8>> {
     let mut volume = Volume {
         bytes: vec![0; SECTOR * SECTORS],
@@ -175,7 +174,7 @@ impl Volume {
                 number
             };
             (entry[11], entry[13]) = (LONG_NAME, checksum);
-            // Terminated by a zero if there is room, then padded with ones.
+            // The name ends with a zero if there is room, and is then padded with 0xFFFF.
             let padded = part.iter().copied().chain([0]).chain(std::iter::repeat(u16::MAX));
             let places = PLACES.into_iter().flatten().step_by(2);
             for (place, char) in places.zip(padded) {

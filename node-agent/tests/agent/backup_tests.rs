@@ -74,7 +74,7 @@ fn request(world: &World) -> worker_request::Work {
     WorkerRequest::decode(&bytes[..]).unwrap().work.unwrap()
 }
 
-/// Orders a job, and returns its id.
+/// Adds a backup job to the desired state, and returns the job's id.
 fn begin(world: &World, id: &str, work: backup_job::Work) -> String {
     let backup = BackupJob {
         id: id.into(),
@@ -134,7 +134,7 @@ fn volume_files(world: &World, name: &str) -> usize {
     files_in(&world.config.pools["default"].join(name))
 }
 
-/// A volume with more data than the stream's socket buffers.
+/// Creates a volume whose data exceeds the socket buffer of the backup stream.
 fn used_volume(world: &World) -> Volume {
     let path = content(world, "root");
     fs::create_dir(path.parent().unwrap()).unwrap();
@@ -168,7 +168,7 @@ fn take(epoch: u64, volumes: &[Volume]) -> backup_job::Work {
     })
 }
 
-/// The disks by slot that the worker has received, and the end of their stream if it is complete.
+/// Returns the disk contents that the worker received, by slot, and the backup's consistency if the stream is complete.
 fn received(world: &World) -> (BTreeMap<u32, Vec<u8>>, Option<BackupConsistency>) {
     let mut reader = StreamReader::new(File::open(worker_file(world, "stream")).unwrap());
     let (mut disks, mut slot) = (BTreeMap::<u32, Vec<u8>>::new(), 0);
@@ -318,7 +318,7 @@ pub async fn vmm_streams_a_live_backup_and_the_first_failure_is_reported() {
     has_stage(SnapshotStage::Cancelled).await;
 }
 
-/// Stores the stream of a backup with two disks of this size and a kernel, and returns the job that restores it.
+/// Stores a backup stream with a kernel and two disks of `size` bytes, and returns the job that restores it.
 fn backup_in_store(world: &World, size: usize) -> backup_job::Work {
     let mut file = File::create(worker_file(world, "stream")).unwrap();
     for (slot, size, data) in [
@@ -361,7 +361,7 @@ fn backup_in_store(world: &World, size: usize) -> backup_job::Work {
     })
 }
 
-pub async fn a_restore_creates_sparse_contents_and_missing_images_and_keeps_existing_ones() {
+pub async fn restore_creates_only_missing_sparse_volumes_and_images() {
     let world = World::new().await;
     let _agent = world.agent().await;
     install_worker(&world, RESTORES);
@@ -376,7 +376,7 @@ pub async fn a_restore_creates_sparse_contents_and_missing_images_and_keeps_exis
         }
         assert!(fs::metadata(content(&world, "second")).unwrap().blocks() * 512 <= 1 << 20);
         assert_eq!(fs::read(&image).unwrap(), b"elf");
-        // As if the agent had died before the other files got their names, and a guest had written to the first.
+        // Simulate an agent crash after only the first restored file was renamed, followed by a guest write to that file.
         let mut changed = vec![9_u8; 64 << 10];
         changed.resize(SIZE, 0);
         fs::write(content(&world, "first"), changed).unwrap();
@@ -426,7 +426,7 @@ pub async fn a_failed_or_cancelled_restore_leaves_nothing() {
 
 pub async fn a_host_supports_backups_once_its_worker_is_installed() {
     let world = World::new().await;
-    // This file cannot be run, and hides a worker that the machine may have.
+    // Install a non-executable worker, which shadows any real worker on this machine.
     fs::write(world.config.vmm.with_file_name(PROGRAM), "").unwrap();
     let _agent = world.agent().await;
     let registered = |expected: bool| {

@@ -9,7 +9,7 @@ use crate::fake_vmm::INSIDE;
 use crate::volume_tests::{volume, with_disks};
 use crate::world::{World, run};
 
-/// vm1 without a kernel, with the disk `root` and the CD `setup.iso`.
+/// A desired state in which vm1 has no kernel, the disk `root` and the CD `setup.iso`.
 fn with_cd(epoch: u64, boot: BootMode, change: impl FnOnce(&mut VmDesired)) -> HostDesired {
     let mut desired = with_disks(vec![volume("root", "default", false)]);
     let vm = &mut desired.vms[0];
@@ -134,7 +134,7 @@ pub async fn cd_is_passed_to_a_sandboxed_vmm_or_reported_while_missing() {
     until_reported(6, None).await;
     let asked = world.requests("e1-start").await;
     let mut asked: Vec<&str> = asked.lines().filter(|line| line.starts_with("cd")).collect();
-    // The agent may repeat a request until it sees the VMM's new info.
+    // Deduplicate, because the agent may repeat a request until it sees the VMM's new info.
     asked.dedup();
     assert_eq!(asked, [format!("cd 5 {}", iso.display()).as_str(), "cd 6 "]);
 }

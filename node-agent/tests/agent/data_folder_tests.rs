@@ -32,7 +32,7 @@ pub async fn heartbeats_report_a_data_folder_that_hangs_or_fails() {
         })
     };
     reported(Code::DataFolderSlow).await;
-    // The write continues, and fails because a FIFO cannot be synced.
+    // Reading the FIFO unblocks the probe's write, which then fails because a FIFO cannot be synced.
     fs::read(&probed).unwrap();
     let message = reported(Code::DataFolderUnusable).await;
     assert!(
@@ -52,7 +52,7 @@ pub async fn hung_start_is_stopped_without_blocking_other_lease_renewals() {
         vm: "vm2".into(),
         ..run(epoch, None).vms.remove(0)
     };
-    // The grant stays, like one that arrived just before the cancellation.
+    // Epoch 7 stays granted after the stop, to simulate a grant that arrived just before the cancellation.
     world.fleet.say(|script| {
         script.desired.vms.push(second(7));
         script.grants.extend([("vm2".into(), 7), ("vm2".into(), 8)]);

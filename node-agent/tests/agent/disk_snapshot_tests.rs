@@ -1,4 +1,4 @@
-//! Tests of the jobs of snapshots without memory.
+//! Tests the jobs for disk-only snapshots.
 
 use std::fs;
 

@@ -26,7 +26,7 @@ pub enum JobAnswer {
     Unimplemented,
     /// Answer like a controller that forwards to an older leader.
     LeaderTooOld,
-    /// Whether the report is current.
+    /// Accept the call, and answer whether the reported job is still current.
     Current(bool),
 }
 
@@ -35,7 +35,7 @@ pub enum JobAnswer {
 pub struct Script {
     /// The desired state, with the revision that a watch returns.
     pub desired: HostDesired,
-    /// The revision in heartbeats; 0: that of the desired state.
+    /// The revision in heartbeat responses; 0 means the revision of `desired`.
     pub confirmed_revision: u64,
     /// How long the answer to a watch takes to arrive.
     pub watch_delay: Duration,
@@ -43,33 +43,33 @@ pub struct Script {
     pub grants: Vec<(String, u64)>,
     /// The terms of all grants.
     pub terms: LeaseTerms,
-    /// The keeper's terms in heartbeats.
+    /// The keeper's lease terms in heartbeat responses.
     pub keeper_terms: Option<KeeperTerms>,
     /// The feature level in the answer to a registration.
     pub feature_level: u32,
-    /// The settings in the answer to a registration, instead of the usual ones.
+    /// Overrides the default settings in registration responses.
     pub settings: Option<Settings>,
-    /// The lease in heartbeats, instead of [`LEASE_MS`].
+    /// Overrides [`LEASE_MS`] in heartbeat responses.
     pub lease_ms: Option<u64>,
-    /// The leader in heartbeats.
+    /// The leader's address in heartbeat responses.
     pub leader: String,
-    /// The controllers in heartbeats.
+    /// The controllers' second addresses in heartbeat responses.
     pub second_ips: Vec<ControllerSecondIp>,
     /// Answer every call with "no leader".
     pub mute: bool,
-    /// The outcome of a hand-over; `None`: no leader.
+    /// Whether a hand-over is committed; `None` answers with a "no leader" error.
     pub commit: Option<bool>,
-    /// Whether a restored VM may run; `None`: no leader.
+    /// Whether a restored VM may run; `None` answers with a "no leader" error.
     pub begin: Option<bool>,
     pub job_answer: JobAnswer,
     /// Answer heartbeats with "no such host" until the host registers.
     pub unknown_host: bool,
-    /// Ask a host that registers for its runs.
+    /// Act as a restored cluster, which asks a registering host to report its running VMs.
     pub restored: bool,
-    /// The cluster's lineage. With one, registrations and heartbeats name a formation, and heartbeats that name another
-    /// lineage are refused.
+    /// The cluster's lineage. If set, registration and heartbeat responses carry the formation header, and heartbeats
+    /// with another lineage are rejected.
     pub lineage: Option<Lineage>,
-    /// Sent to agents that know another revision.
+    /// The certificate revocations, sent to agents whose revocation revision differs.
     pub revocations: Revocations,
     /// The CA that renews certificates. Heartbeat responses contain its ID.
     pub issuer: Option<Arc<ClusterCa>>,
@@ -82,7 +82,7 @@ pub struct Script {
 pub enum Call {
     Register(HostSpec),
     Runs(HostRuns),
-    /// A heartbeat with a problem.
+    /// A heartbeat that reports a host problem.
     Problem(Reason),
     /// A heartbeat with the keeper's report.
     Keeper(KeeperReport),
@@ -98,7 +98,7 @@ pub enum Call {
     Job(ReportJobRequest),
 }
 
-/// Shared by the server and the test.
+/// The fake controller's state, shared by its server and the test.
 #[derive(Clone)]
 pub struct FakeFleet {
     pub script: watch::Sender<Script>,
@@ -111,7 +111,7 @@ pub const MAX_DOWNTIME_MS: u32 = 321;
 
 impl FakeFleet {
     pub async fn start(credentials: &Credentials) -> (Self, SocketAddr) {
-        // Agents start with revision 0.
+        // Start at revision 1, so that the state differs from a new agent's revision 0.
         let desired = HostDesired {
             revision: 1,
             ..HostDesired::default()

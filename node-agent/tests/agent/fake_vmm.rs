@@ -26,19 +26,19 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Set for processes that run as a VMM.
+/// Environment variable that makes the test program run as a fake VMM.
 pub const IS_VMM: &str = "DROVER_FAKE_VMM";
-/// Set for sandboxed VMMs: [`INSIDE`], or any other value for an older build that cannot take snapshots in its sandbox.
+/// Environment variable for sandboxed VMMs. Any value but [`INSIDE`] simulates an older build without sandboxed snapshots.
 pub const CAGE: &str = "DROVER_FAKE_CAGE";
-/// See [`CAGE`].
+/// The value of [`CAGE`] for a VMM that can take snapshots in its sandbox.
 pub const INSIDE: &str = "inside";
-/// While the file with this name exists, the VMM does not report its sandbox support.
+/// Environment variable with a file path. The VMM delays reporting its sandbox support while that file exists.
 pub const SLOW: &str = "DROVER_FAKE_SLOW";
 /// The device model that the fake VMM reports.
 pub const DEVICE_MODEL: u32 = 23;
 /// The optional CPU features that the fake VMM supports beyond a profile.
 pub const CPU_FEATURES: [&str; 2] = ["md_clear", "pcid"];
-/// Longer than the agent waits for a VMM without tracked disks.
+/// Duration of a slow disk flush. Exceeds the agent's exit timeout for a VMM without tracked disks.
 const FLUSH_TIME: Duration = Duration::from_secs(4);
 
 /// The balloon's state before the guest has done anything.
@@ -95,7 +95,7 @@ impl Handed {
         Ok(())
     }
 
-    /// Whether the agent has passed this file, and only for reading.
+    /// Whether the agent has passed a read-only descriptor for `path`.
     fn has_read_only(&self, path: &str) -> bool {
         let handed = self.0.lock().unwrap();
         let file = handed.get(&(Kind::File, path.to_owned()));
@@ -114,9 +114,9 @@ struct Fake {
     streams: Arc<Handed>,
     /// The folder of the newest snapshot.
     folder: Mutex<PathBuf>,
-    /// Ignores requests to end.
+    /// Whether the VMM ignores requests to exit.
     deaf: bool,
-    /// Has tracked disks, whose last flush takes [`FLUSH_TIME`].
+    /// Whether the VMM has tracked disks, whose final flush takes [`FLUSH_TIME`].
     flushes_slowly: bool,
     info: watch::Sender<VmmInfo>,
     requests: Arc<Mutex<Vec<String>>>,
@@ -261,7 +261,7 @@ impl Vmm for Fake {
         let _ = tokio::time::timeout(wait, info.wait_for(|info| info.seq != request.seen_seq)).await;
         let mut info = self.info.borrow().clone();
         if self.flushes_slowly && info.state() == VmmState::Exited {
-            // The last state before the end arrives after the answer to `Destroy`, and no watch sees the end.
+            // Simulate a race: the watch returns a stale `Running` after the `Destroy` response, and never reports `Exited`.
             tokio::time::sleep(FLUSH_TIME / 8).await;
             info.seq -= 1;
             info.set_state(VmmState::Running);
@@ -414,7 +414,7 @@ impl Vmm for Fake {
     async fn attach_nic(&self, request: Request<AttachNicRequest>) -> Result<Response<VmmInfo>, Status> {
         let request = request.into_inner();
         self.note(format!("attach {} {}", request.slot, request.revision));
-        // The same check as in the real VMM.
+        // Reject a missing TAP, as the real VMM does.
         if nix::net::if_::if_nametoindex(request.tap.as_str()).is_err() {
             let message = format!("tap {} is not there", request.tap);
             return Err(ApiError::new(Code::NicUnusable, message).into());
@@ -550,7 +550,7 @@ impl Vmm for Fake {
         })))
     }
 
-    /// Writes each disk's slot into its file.
+    /// Fakes a snapshot by writing each disk's slot number into that disk's snapshot file.
     async fn take_snapshot(
         &self,
         request: Request<TakeSnapshotRequest>,
@@ -619,7 +619,7 @@ impl Vmm for Fake {
                 extent: Extent::Whole,
                 full_read: no_base.clone(),
             };
-            // The worker may have failed.
+            // Ignore write errors, because the backup worker may have exited.
             let _ = Frame::Disk(header).write_to(&mut stream);
         }
         let backup = VmmBackup {
@@ -649,7 +649,7 @@ impl Vmm for Fake {
         Ok(Response::new(self.change(|info| {
             if let Some(memory) = &mut info.devices.get_or_insert_default().memory {
                 (memory.target_mib, memory.revision) = (request.target_mib, request.revision);
-                // The guest reaches the target at once.
+                // The fake guest reaches the memory target immediately.
                 memory.actual_mib = request.target_mib;
             }
         })))
@@ -678,7 +678,6 @@ pub fn build() -> VmmBuild {
     }
 }
 
-/// The devices of a VMM with these NICs.
 fn devices(nics: &[NicConfig]) -> VmmDevices {
     let device = |(slot, nic): (u32, &NicConfig)| VmmDevice {
         slot,
@@ -709,7 +708,7 @@ fn disk_device(disk: &DiskConfig) -> VmmDevice {
 
 /// Runs the process as a VMM.
 pub fn live() {
-    // Processes of a failed test must end with it.
+    // Exit with the parent, so that a failed test leaves no VMM processes behind.
     nix::sys::prctl::set_pdeathsig(Signal::SIGKILL).unwrap();
     if std::env::args().nth(1).as_deref() == Some("--version") {
         let VmmBuild { version, build } = build();
@@ -748,7 +747,7 @@ pub fn live() {
         std::process::exit(5);
     };
     let config = Config::parse(&std::fs::read_to_string(&path).unwrap()).unwrap();
-    // The real VMM verifies the snapshot; here the folder must be complete.
+    // Instead of verifying the snapshot like the real VMM, only check that its memory file exists.
     if let Some(restored) = &config.restore
         && !restored.folder.join("memory").exists()
     {

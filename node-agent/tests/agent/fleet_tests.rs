@@ -62,7 +62,7 @@ pub async fn a_host_unknown_to_the_controllers_registers_again() {
     world.fleet.until("register again", registered).await;
 }
 
-pub async fn calls_go_to_the_leader_that_a_heartbeat_names_unless_it_does_not_answer() {
+pub async fn agent_prefers_the_leader_unless_it_is_unresponsive() {
     let mut world = World::new().await;
     let tls = world
         .ca
@@ -270,7 +270,7 @@ pub async fn consoles_are_for_controllers_only() {
         code(controller.read_console(read("vm2", 0)).await.unwrap_err()),
         Code::VmState
     );
-    // Only the VMM knows that it has no screen.
+    // The call must reach the VMM, because only the VMM knows that the VM has no screen.
     let screen = ReadScreenRequest {
         vm: "vm1".into(),
         epoch: 1,

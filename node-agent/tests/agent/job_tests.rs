@@ -9,7 +9,7 @@ use crate::world::World;
 
 const IMAGE: &[u8] = &[7; 4096];
 
-/// A volume that expects this content in the host's image.
+/// Writes the host's image, and returns a volume whose import expects the image to contain `expected`.
 fn importing(world: &World, name: &str, content_id: u64, expected: &[u8]) -> Volume {
     std::fs::write(world.config.images_dir.join("root.raw"), IMAGE).unwrap();
     Volume {
@@ -76,7 +76,7 @@ pub async fn each_job_is_reported_as_done_or_as_failed_with_its_reason() {
     assert!(!world.fleet.calls().iter().any(is_older));
 }
 
-pub async fn a_job_from_a_newer_leader_is_reported_to_an_older_one() {
+pub async fn job_report_falls_back_to_the_legacy_call_for_an_older_leader() {
     let world = World::new().await;
     world.fleet.say(|script| {
         script.job_answer = JobAnswer::LeaderTooOld;

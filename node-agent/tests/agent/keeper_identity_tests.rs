@@ -1,4 +1,4 @@
-//! A running keeper follows the agent's revocations and certificate.
+//! Tests that a running keeper picks up the agent's new revocations and renewed certificate.
 
 use std::sync::Arc;
 use std::time::Duration;

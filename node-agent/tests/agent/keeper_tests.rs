@@ -1,4 +1,4 @@
-//! Tests of the keeper. It is this program, started with `--keeper`, and exits when a test's folder is removed.
+//! Tests the keeper. The test program itself runs as the keeper with `--keeper`, and exits when the test's folder is removed.
 
 use std::fs;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::fake_fleet::{Call, LEASE_MS};
 use crate::vm_tests::started;
 use crate::world::{World, kill_9, until_ended};
 
-/// Long enough that the fake controller's grants always count as close to expiry.
+/// Lease duration in the keeper's terms; long enough that the fake controller's grants always count as close to expiry.
 const TERMS_LEASE_MS: u64 = 10 * LEASE_MS;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -218,7 +218,7 @@ pub async fn a_removed_host_replaces_its_keeper_and_drops_its_terms_when_it_join
     end_keeper(&world).await;
 }
 
-pub async fn a_host_runs_vms_while_its_keeper_cannot_start_and_registers_it_later() {
+pub async fn host_runs_vms_without_a_keeper_and_registers_the_keeper_later() {
     let world = world().await;
     let obstacle = world.config.data_dir.join("keeper");
     fs::create_dir(&world.config.data_dir).unwrap();

@@ -5,7 +5,7 @@ use drover_proto::v1::*;
 use crate::fake_fleet::Call;
 use crate::world::{World, run};
 
-/// vm1 with 64 MiB, a balloon and this memory target.
+/// A desired state in which vm1 has 64 MiB and a balloon with the target `target_mib`.
 fn with_balloon(target_mib: u64, revision: u64) -> HostDesired {
     let mut desired = run(1, None);
     let spec = desired.vms[0].spec.as_mut().unwrap();
@@ -47,7 +47,7 @@ pub async fn memory_target_reaches_the_vmm_and_actual_size_is_reported() {
     until_reported(&world, 3, 64).await;
     let asked = world.requests("e1-start").await;
     let mut asked: Vec<&str> = asked.lines().filter(|line| line.starts_with("memory")).collect();
-    // The agent may repeat a request until it sees the VMM's new info.
+    // Deduplicate, because the agent may repeat a request until it sees the VMM's new info.
     asked.dedup();
     assert_eq!(asked, ["memory 32 2", "memory 64 3"]);
 }

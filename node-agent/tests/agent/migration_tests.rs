@@ -10,7 +10,7 @@ const TARGET: &str = "e2-m1";
 
 fn prepare(script: &mut crate::fake_fleet::Script) {
     script.desired = incoming(2, migration("m1", "host2", "host1", 2, MigrationPhase::Preparing));
-    // Controllers never grant the new epoch before the commit. The fake VMM exits if the agent forwards it.
+    // Grant the new epoch before the commit, unlike real controllers. The fake VMM exits if the agent forwards that grant.
     script.grants = vec![("vm1".into(), 2)];
 }
 
@@ -227,7 +227,7 @@ pub async fn a_source_that_ignores_the_commit_is_killed() {
     until_ended(&paused).await;
 }
 
-pub async fn migrated_vm_that_died_with_its_agent_is_not_booted_again() {
+pub async fn migrated_vm_is_not_booted_after_vmm_and_agent_crash() {
     let world = World::new().await;
     let agent = world.agent().await;
     world.fleet.say(prepare);
@@ -267,7 +267,7 @@ pub async fn migrated_vm_that_died_with_its_agent_is_not_booted_again() {
     assert!(!world.folder("e2-start").exists());
 }
 
-pub async fn a_failure_of_either_side_is_proposed_as_an_abort_with_its_phase() {
+pub async fn source_or_target_failure_requests_a_migration_abort() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(|script| {
@@ -326,12 +326,12 @@ pub async fn source_applies_its_bandwidth_limit_even_after_an_agent_restart() {
     }
 }
 
-pub async fn a_committed_target_runs_and_is_renewed_while_writing_its_marker_hangs() {
+pub async fn hung_marker_write_does_not_block_the_migration_targets_lease() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(prepare);
     world.until_state(TARGET, VmmState::Incoming).await;
-    // A FIFO blocks its writer until somebody reads it.
+    // Make `granted` a FIFO, so that the agent's write blocks until the test reads the file.
     let granted = world.folder(TARGET).join("granted");
     nix::unistd::mkfifo(granted.as_path(), nix::sys::stat::Mode::S_IRWXU).unwrap();
     world.fleet.say(|script| script.commit = Some(true));
@@ -339,6 +339,6 @@ pub async fn a_committed_target_runs_and_is_renewed_while_writing_its_marker_han
     let first = world.until_state(TARGET, VmmState::Running).await;
     let is_renewed = |now: &VmmInfo| now.deadline_boottime_ns > first.deadline_boottime_ns;
     world.until_vmm(TARGET, "granted again", is_renewed).await;
-    // Returns only because the writer still waits.
+    // This read returns only if the agent is still blocked writing to the FIFO.
     std::fs::read(&granted).unwrap();
 }

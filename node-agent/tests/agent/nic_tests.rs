@@ -17,7 +17,7 @@ const FOLDER: &str = "e1-start";
 const FIRST: &str = "52:54:00:00:00:01";
 const SECOND: &str = "52:54:00:00:00:02";
 
-/// Affects this thread and the threads that it starts.
+/// Moves this thread, and the threads that it starts later, into a new network namespace.
 pub fn enter_namespace() {
     unshare(CloneFlags::CLONE_NEWNET).unwrap();
     ip("link set lo up");
@@ -55,7 +55,7 @@ fn nic(mac: &str, attach_revision: u64, detach_revision: u64) -> VmNic {
     }
 }
 
-/// vm1 with these NICs.
+/// A desired state in which vm1 has `nics`.
 fn wanted(revision: u64, nics: &[VmNic], network: &str) -> HostDesired {
     let mut desired = run(1, None);
     let vm = &mut desired.vms[0];
@@ -82,7 +82,7 @@ fn say(world: &World, desired: HostDesired) {
     });
 }
 
-/// The NICs in the VMM's folder.
+/// The NICs recorded in the VMM's `nics.json`.
 fn written(world: &World) -> Vec<Nic> {
     let text = std::fs::read(world.folder(FOLDER).join("nics.json")).unwrap_or(b"[]".to_vec());
     serde_json::from_slice(&text).expect("whole at any moment")
@@ -226,7 +226,7 @@ pub async fn nic_hot_plug_recovers_from_an_agent_crash_at_any_step() {
     let agent = world.agent().await;
     say(&world, wanted(1, &[nic(FIRST, 0, 0)], "lan"));
     until_nics(&world, &[FIRST]).await;
-    // Killed after the NIC was recorded but before the VMM was asked.
+    // Simulate an agent crash after the NIC was recorded but before the attach request was sent.
     drop(agent);
     let mut nics = written(&world);
     let mut late = nics[0].clone();
@@ -244,7 +244,7 @@ pub async fn nic_hot_plug_recovers_from_an_agent_crash_at_any_step() {
         "{info:?}"
     );
     until_kept(&world, &[FIRST, SECOND]).await;
-    // Killed after the detach request; the guest releases the NIC while no agent runs.
+    // Simulate an agent crash after the detach request; the guest releases the NIC while no agent runs.
     say(&world, wanted(3, &[nic(FIRST, 0, 0), nic(SECOND, 2, 3)], "lan"));
     until_ejecting(&world).await;
     drop(agent);
@@ -253,8 +253,8 @@ pub async fn nic_hot_plug_recovers_from_an_agent_crash_at_any_step() {
     let agent = world.agent().await;
     until_kept(&world, &[FIRST]).await;
     drop(agent);
-    // Killed before the VMM was asked to attach a NIC that is no longer desired when the next agent starts: the VMM never
-    // gets it, and its TAP is removed.
+    // Simulate an agent crash before the attach request, for a NIC that is no longer desired after the restart. The NIC
+    // must never be attached, and its TAP must be removed.
     let mut nics = written(&world);
     (late.revision, late.tap) = (4, format!("{}c", &nics[0].tap[..14]));
     nics.push(late);

@@ -28,7 +28,7 @@ fn snapshot() -> Snapshot {
     }
 }
 
-/// vm1 with the writable volume `data` and the read-only volume `base`.
+/// A desired state in which vm1 has the writable volume `data` and the read-only volume `base`.
 fn with_disks(content: u64) -> HostDesired {
     let disk = |volume: &str| VmDisk {
         volume: volume.into(),
@@ -162,7 +162,7 @@ pub async fn withdrawn_snapshot_is_cancelled_and_then_removed() {
     assert!(world.requests("e1-start").await.contains("cancel s7"));
 }
 
-/// A world with sandboxed VMMs; skips the test if the agent cannot open what their snapshots need.
+/// Creates a `World` with sandboxed VMMs. Returns `None`, to skip the test, if `/dev/userfaultfd` is unavailable.
 async fn caged() -> Option<World> {
     if !require(&[Capability::UserfaultfdDevice]) {
         return None;

@@ -1,4 +1,4 @@
-//! The agent's program when another process holds its data folder or its port.
+//! Tests the agent's startup while another process holds its data folder or its port.
 
 use std::net::TcpListener;
 use std::process::Stdio;
@@ -17,7 +17,7 @@ pub async fn an_agent_starts_when_its_folder_and_its_port_are_released() {
     }
     let mut world = World::new().await;
     let folder = Store::open(&world.config.data_dir).unwrap();
-    // No other test uses this address, so none takes the port after its release.
+    // Use an address unique to this test, so that no other test takes the port once it is released.
     let port = TcpListener::bind("127.0.71.1:0").unwrap();
     world.config.listen = port.local_addr().unwrap();
     let mut agent = world.agent_program().stderr(Stdio::piped()).spawn().unwrap();
@@ -35,7 +35,7 @@ pub async fn an_agent_starts_when_its_folder_and_its_port_are_released() {
     until_logged("agent listening").await;
 }
 
-pub async fn a_second_agent_for_a_folder_gives_up_and_says_why() {
+pub async fn second_agent_fails_with_a_data_folder_in_use_error() {
     let world = World::new().await;
     let _first = world.agent().await;
     let log = log_of_failed_start(&world).await;

@@ -1,4 +1,4 @@
-//! The agent's program under systemd's watchdog.
+//! Tests the agent's notifications to the systemd watchdog.
 
 use drover_capabilities::{Capability, require};
 use drover_proto::v1::VmmState;
@@ -9,7 +9,7 @@ use crate::PATIENCE;
 use crate::vm_tests::started;
 use crate::world::{World, kill_9};
 
-pub async fn the_agent_notifies_the_watchdog_and_its_vmms_cannot() {
+pub async fn only_the_agent_can_notify_the_systemd_watchdog() {
     if !cfg!(feature = "chaos") && !require(&[Capability::Kvm]) {
         return;
     }

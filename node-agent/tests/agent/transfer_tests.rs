@@ -176,7 +176,7 @@ pub async fn a_sparse_volume_and_a_snapshot_are_copied_from_another_host() {
         names
     );
     assert_eq!([files_in(&pool.join("data")), files_in(&new)], [1, 4]);
-    // A restored cluster finds the copies that have no memory. The other manifest of this test has no id.
+    // The listing for a restored cluster includes the disk-only copies. It omits s2, whose manifest has no id.
     let mut copies = snapshots::copies(pool, "test").unwrap();
     copies.sort();
     assert_eq!(copies, [("s1".to_owned(), 3), ("s4".to_owned(), 5)]);
@@ -190,7 +190,7 @@ pub async fn a_source_serves_only_offered_files_and_only_to_the_named_host() {
     source
         .fleet
         .say(|script| script.desired.offers = vec![offer.clone()]);
-    // After this the source is known to have the offer.
+    // Run one transfer first, to be sure that the source agent has received the offer.
     perform(&world, Work::Transfer(offer.clone())).await;
     let denied = Some(Code::Denied);
     for (kind, name, job, file, expected) in [
@@ -274,7 +274,7 @@ pub async fn a_source_ends_a_stream_when_its_offer_is_withdrawn() {
     assert_eq!(ApiError::from(&status).code, Code::Denied);
 }
 
-pub async fn a_source_serves_connections_only_to_the_target_of_the_migration() {
+pub async fn source_serves_conntrack_entries_only_to_the_migration_target() {
     let world = World::new().await;
     let source = source(&world).await;
     let addr = source.agent.addr();
@@ -297,7 +297,7 @@ pub async fn a_source_serves_connections_only_to_the_target_of_the_migration() {
     )
     .vms;
     vms[0].firewall = Some(VmFirewall::default());
-    // The agent boots no VMM for such a run.
+    // Mark the run as started by a migration, so that the agent boots no VMM for it.
     vms[0].started_by_migration = "m1".into();
     source.fleet.say(|script| script.desired.vms = vms);
     let offered = async { while refusal(IdentityKind::Host, "host1", "m2").await.is_some() {} };
@@ -313,7 +313,7 @@ pub async fn a_source_serves_connections_only_to_the_target_of_the_migration() {
 
 type PieceSender = mpsc::Sender<Result<TransferPiece, Status>>;
 
-/// A source that hands each call to the test: its offset, and the sender of its pieces.
+/// A fake transfer source that passes each call's offset and response sender to the test.
 struct Scripted(mpsc::Sender<(u64, PieceSender)>);
 
 #[tonic::async_trait]

@@ -1,4 +1,4 @@
-//! Tests of a VM's life from start to end.
+//! Tests the VM lifecycle.
 
 use std::os::unix::fs::PermissionsExt;
 
@@ -29,9 +29,9 @@ pub fn stopping() -> HostDesired {
     }
 }
 
-pub async fn a_vm_is_started_granted_and_reported_running() {
+pub async fn vm_starts_gets_a_lease_and_is_reported_running() {
     let world = World::new().await;
-    // The heartbeat with the grant may already have been sent.
+    // Read the clock before the agent starts, because its very first heartbeat may return the grant.
     let before_ns = boottime_ns();
     let _agent = world.agent().await;
     world.fleet.say(started);
@@ -103,7 +103,7 @@ pub async fn vm_waits_for_the_sandbox_probe_and_starts_sandboxed() {
         .await;
 }
 
-/// The fake VMM ignores revisions, as those of earlier versions do.
+/// The fake VMM ignores lease revisions, like older VMM versions.
 pub async fn older_terms_with_a_later_deadline_do_not_revoke_a_lease() {
     let world = World::new().await;
     let _agent = world.agent().await;
@@ -219,7 +219,7 @@ pub async fn a_vm_that_is_stopped_is_destroyed_and_reported_stopped() {
     );
 }
 
-pub async fn a_vm_that_was_stopped_before_its_host_heard_of_it_is_reported_stopped() {
+pub async fn stop_of_a_never_started_vm_is_reported_as_stopped() {
     let world = World::new().await;
     let _agent = world.agent().await;
     world.fleet.say(|script| script.desired = stopping());
@@ -270,7 +270,7 @@ pub async fn a_vmm_that_cannot_start_is_reported_with_the_error_in_its_log() {
     );
 }
 
-pub async fn a_missing_image_fails_the_vm_and_names_it() {
+pub async fn start_error_names_the_missing_image() {
     let world = World::new().await;
     let _agent = world.agent().await;
     for (epoch, kernel) in [(1, "absent"), (2, "../kernel")] {
@@ -350,7 +350,7 @@ pub async fn a_vmm_that_flushes_tracked_disks_slowly_is_not_killed() {
     assert_eq!(world.fleet.calls().iter().find_map(kill_report), None);
 }
 
-pub async fn without_a_lease_only_a_vmm_that_hangs_is_killed() {
+pub async fn only_hung_vmms_are_killed_after_lease_expiry() {
     let (hung, healthy) = (World::new().await, World::new().await);
     let mut runs = Vec::new();
     for world in [&healthy, &hung] {

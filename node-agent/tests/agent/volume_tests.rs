@@ -23,7 +23,7 @@ pub fn volume(name: &str, pool: &str, used: bool) -> Volume {
     }
 }
 
-/// vm1 with these volumes; `base` is read-only, the others are writable.
+/// A desired state in which vm1 has `volumes`; `base` is read-only, the others are writable.
 pub fn with_disks(volumes: Vec<Volume>) -> HostDesired {
     let mut desired = run(1, None);
     let disk = |volume: &Volume| VmDisk {
@@ -38,7 +38,7 @@ pub fn with_disks(volumes: Vec<Volume>) -> HostDesired {
     desired
 }
 
-pub async fn a_vm_gets_its_volumes_as_disks_and_their_files_are_made_once() {
+pub async fn volumes_are_attached_as_disks_and_created_only_once() {
     let world = World::new().await;
     let pool = world.config.pools["default"].clone();
     let base = pool.join("base/data.raw");

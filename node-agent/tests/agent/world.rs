@@ -106,7 +106,7 @@ impl World {
         world
     }
 
-    /// Enables the sandbox and sets this variable for VMMs.
+    /// Enables the sandbox, and reinstalls the fake VMM to run with `environment`, a list of `NAME=value` assignments.
     pub fn cage(&mut self, environment: &str) {
         install_vmm(&self.config.vmm, environment);
         self.config.sandbox = SandboxMode::BestEffort;
@@ -116,13 +116,13 @@ impl World {
             .extend(Cgroups::find(&self.config.data_dir));
     }
 
-    /// Starts the agent, after a previous one has released its folder.
+    /// Starts the agent, after waiting for any previous agent to release the data folder.
     pub async fn agent(&self) -> Agent {
         let start = || Agent::start_with(self.config.clone(), || Ok(KVM_CAPS.map(str::to_owned).to_vec()));
         Agent::when_free(start).await.unwrap()
     }
 
-    /// The agent as a process of its own. It needs KVM, unless it was built with the feature `chaos`.
+    /// The command that runs the agent as a separate process. The agent needs KVM unless built with the feature `chaos`.
     pub fn agent_program(&self) -> Command {
         let (config, file) = (&self.config, self.dir.path().join("agent.json"));
         let text = json!({

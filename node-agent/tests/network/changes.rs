@@ -1,4 +1,4 @@
-//! Changes of NICs and bridges while VMs run.
+//! Tests changes to NICs and bridges while VMs run.
 
 use std::io::Write;
 use std::pin::pin;
@@ -91,7 +91,7 @@ fn stale_stored_state_is_applied_only_if_the_rules_are_missing() {
             let next = agent().await;
             next.restore(&stored);
             add_stored(&next, 1, &nic);
-            // Attaching a NIC waits for a whole pass.
+            // Attach another NIC, because `attach` waits for a full reconcile pass.
             let pass = next.attach(&key(2), &desired(2, &["lan"], true), false).await;
             assert!(!is_up(&nic.tap));
             assert!(pass.unwrap_err().message.contains("outdated"));
@@ -188,7 +188,7 @@ fn networks_moved_to_the_same_bridge_share_a_conntrack_zone() {
 }
 
 #[test]
-fn slow_start_applies_changes_made_during_the_start() {
+fn nic_attach_uses_the_latest_desired_link_state() {
     in_namespace(async || {
         let networks = Networks::new(&config("host1", &json!({"bridges": {"lan": {}}}))).await;
         networks.set_desired(&host_with("lan", true));

@@ -1,4 +1,4 @@
-//! Tracked connections between the tables of two namespaces.
+//! Tests copying conntrack entries between two network namespaces.
 
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -82,7 +82,7 @@ fn delete_removes_only_matching_entries_in_the_given_zone() {
 }
 
 #[test]
-fn a_copy_advances_tcp_state_but_never_reverts_it() {
+fn a_copy_of_conntrack_entries_never_reverts_tcp_state() {
     in_namespace(async || {
         let closed = || TrackedConnection {
             tcp_state: TIME_WAIT,
@@ -96,7 +96,7 @@ fn a_copy_advances_tcp_state_but_never_reverts_it() {
 }
 
 #[test]
-fn a_copy_replaces_a_reversed_entry_and_lets_server_data_pass() {
+fn a_copy_replaces_a_conntrack_entry_with_reversed_direction() {
     in_namespace(async || {
         let nft = |words: &str| tool("nft", words);
         nft("add table ip test");

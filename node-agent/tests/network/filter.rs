@@ -1,4 +1,4 @@
-//! The rules that need no connection tracking.
+//! Tests the packet filter rules that need no connection tracking.
 
 use std::net::IpAddr;
 
@@ -112,7 +112,7 @@ fn filter_drops_source_addresses_declared_only_by_other_nics() {
                 }
             }
         }
-        // The peer may spoof.
+        // The peer's NIC allows spoofing, so its packet arrives.
         assert!(pair.receives(packet(UDP, ("10.1.0.8", 1), (VM, 2))));
     });
 }

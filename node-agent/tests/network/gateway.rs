@@ -1,4 +1,4 @@
-//! The options of a NAT gateway, with real sockets. Every machine is a namespace that the test has made.
+//! Tests the options of a NAT gateway with real sockets. Each machine is simulated by a network namespace.
 //!
 //! ```text
 //!   web1 ─┬─ this namespace: the gateway host, 10.0.0.1 ── outside: 10.0.0.100, 203.0.113.1, 203.0.113.2
@@ -20,7 +20,7 @@ use super::nat::{nat, relay};
 use super::pair::{add_stored, inbound};
 use super::support::*;
 
-/// How long a packet that must not arrive is awaited.
+/// How long a test waits before concluding that a packet was dropped.
 const SILENCE: Duration = Duration::from_millis(300);
 const FLOATING: &str = "10.0.0.50";
 
@@ -91,7 +91,7 @@ impl Site {
         }
     }
 
-    /// Returns when the network's new options are in force: attaching a NIC waits for a whole pass.
+    /// Applies `network`, then attaches a NIC to wait for a full reconcile pass.
     async fn set(&self, network: Network) {
         self.networks.set_gateways(&[network]);
         self.networks
@@ -180,13 +180,13 @@ fn port_forward_accepts_external_host_and_guest_clients() {
 }
 
 #[test]
-fn a_policy_applies_to_the_forwards_of_its_vm_and_breaks_no_others() {
+fn a_policy_filters_only_the_port_forwards_of_its_own_vm() {
     check_policies_and_forwards();
 }
 
 /// Docker and Kubernetes enable `br_netfilter`, which passes bridged packets to the IP rules.
 #[test]
-fn a_policy_applies_to_forwards_beside_br_netfilter() {
+fn a_policy_filters_port_forwards_with_br_netfilter_enabled() {
     if std::env::var_os("DROVER_EMULATED_HOST").is_some() {
         tool("insmod", "/modules/br_netfilter.ko");
     }
@@ -257,7 +257,7 @@ fn new_forward_applies_to_an_existing_udp_flow() {
 fn port_forward_does_not_intercept_host_ports_or_routed_traffic() {
     in_namespace(async || {
         let site = Site::new(forwarding(false, "10.70.0.5")).await;
-        // The VM does not listen, so a captured connection would be refused.
+        // The VM does not listen on this port, so a connection that was wrongly forwarded to the VM would be refused.
         let _far = listen(&site.outside, "10.0.0.100:8443");
         within(&site.guests[1], || dial("10.0.0.100:8443"));
         let own = TcpListener::bind("0.0.0.0:8443").unwrap();
@@ -297,7 +297,7 @@ fn a_forward_never_reaches_another_network_with_the_same_subnet() {
 }
 
 #[test]
-fn isolation_blocks_private_and_cluster_addresses_except_reachable_ones() {
+fn isolation_blocks_private_and_cluster_addresses_unless_allowed() {
     in_namespace(async || {
         let site = Site::new(nat()).await;
         let guest = &site.guests[0];
@@ -333,7 +333,7 @@ fn isolation_holds_while_the_rules_are_flushed() {
         let site = Site::new(network.clone()).await;
         let _public = listen(&site.outside, "203.0.113.1:80");
         within(&site.guests[0], || dial("203.0.113.1:80"));
-        // This thread does not yield, so the agent cannot repair anything.
+        // This thread does not yield, so the agent cannot restore the flushed rules.
         tool("nft", "flush ruleset");
         let client = udp_socket(&site.guests[0], "10.70.0.5:0");
         for server in [
@@ -355,7 +355,7 @@ fn isolation_holds_while_the_rules_are_flushed() {
 #[test]
 fn isolated_bridge_gateway_blocks_guest_traffic_to_the_host() {
     in_namespace(async || {
-        // Otherwise the kernel itself may drop what arrives on a bridge without an address.
+        // Disable `rp_filter`, or the kernel itself may drop packets that arrive on a bridge without an address.
         for devices in ["all", "default"] {
             std::fs::write(format!("/proc/sys/net/ipv4/conf/{devices}/rp_filter"), "0").unwrap();
         }
@@ -403,7 +403,7 @@ fn nat_connection_limit_applies_per_guest() {
     in_namespace(async || {
         let site = Site::new(nat()).await;
         let server = udp_socket(&site.outside, "203.0.113.1:80");
-        // The same rules with a limit that is quickly reached.
+        // Reload the agent's rules with a lower connection limit, which the test can reach quickly.
         let table = format!("table ip drover_{}_nat_limits", site.networks.names.prefix());
         let rules = tool("nft", &format!("list {table}"))
             .replace("mod 128", "mod 1")
@@ -416,7 +416,7 @@ fn nat_connection_limit_applies_per_guest() {
                 .send_to(b"x", "203.0.113.1:80")
                 .unwrap();
         };
-        // An unanswered flow counts once.
+        // All packets of an unanswered UDP flow count as one connection.
         let burst = udp_socket(&site.guests[0], "0.0.0.0:5001");
         for _ in 0..20 {
             burst.send_to(b"x", "203.0.113.1:80").unwrap();
@@ -431,7 +431,7 @@ fn nat_connection_limit_applies_per_guest() {
     });
 }
 
-/// A query for an IPv4 address; `name` has a length before each label.
+/// Builds a DNS A query. `name` is in wire format, with a length byte before each label.
 fn query(name: &[u8]) -> Vec<u8> {
     [
         &[7, 9, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..],
@@ -553,7 +553,7 @@ async fn problems(site: &Site) -> String {
 }
 
 #[test]
-fn a_floating_address_that_the_host_cannot_hold_is_reported() {
+fn unassignable_floating_address_is_reported() {
     in_namespace(async || {
         let site = Site::new(nat()).await;
         ip("link add odd* up type bridge");
@@ -585,7 +585,7 @@ fn holds_floating() -> bool {
     ip("-4 address").contains(FLOATING)
 }
 
-/// Runs an agent on the machine outside, which takes the network's floating address and releases it again.
+/// Runs a second agent in the namespace `outside`. That agent takes over the floating address and then releases it.
 fn succeed(outside: &Namespace, network: Network) -> std::thread::JoinHandle<()> {
     let outside = outside.pid();
     std::thread::spawn(move || {
@@ -623,7 +623,7 @@ fn floating_address_is_kept_after_lease_expiry_until_takeover() {
         assert!(is_closed(&site.outside, "10.0.0.50:22"));
 
         site.networks.renew_lease(Duration::ZERO);
-        // The first round may have begun with the lease.
+        // Check two renewals, because the first may have started while the lease was still valid.
         for _ in 0..2 {
             ip("addr change 10.0.0.50/32 dev eth0 metric 25718 valid_lft 999 preferred_lft 999");
             until("the address is renewed", || {
@@ -660,7 +660,7 @@ fn floating_address_keeps_working_after_agent_exit_until_takeover() {
         until("the address is taken", holds_floating).await;
         site.set(network.clone()).await;
         let nics = [5, 6].map(|number| (number, site.networks.nics_of(&key(number)).remove(0)));
-        // An agent without a lease, after its first pass.
+        // Starts an agent without a lease and waits for its first reconcile pass.
         let restarted = async |gateways: &[Network]| {
             let next = Networks::new(&config("host1", &json!({"vxlan": {"address": "10.0.0.1"}}))).await;
             next.set_gateways(gateways);

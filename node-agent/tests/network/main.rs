@@ -310,7 +310,7 @@ fn vni_conflict_fails_the_start_and_unfinished_tap_is_recreated() {
 #[test]
 fn the_host_does_not_answer_for_its_own_addresses_in_guests_networks() {
     in_namespace(async || {
-        // The address that `arp` asks for.
+        // Give the host the address that the `arp` helper requests.
         ip("addr add 10.1.0.99/32 dev lo");
         let networks = Networks::new(&config("host1", &bridges())).await;
         let one = networks
@@ -408,7 +408,7 @@ fn flushed_rules_are_restored_by_the_next_change() {
 fn existing_bridge_keeps_its_mac_and_missing_bridge_fails_the_start() {
     in_namespace(async || {
         ip("link add br0 type bridge");
-        // A bridge takes the lowest MAC of its ports. A physical NIC's MAC is below every TAP's; a random MAC may not be.
+        // Give the uplink a low MAC, like a physical NIC's, because a bridge takes the lowest MAC of its ports.
         ip("link add up0 address 02:00:00:00:00:01 type veth peer name up1");
         ip("link set up0 master br0");
         for device in ["br0", "up0", "up1"] {

@@ -125,7 +125,7 @@ fn host(pid: u32, number: u8) -> UnboundedSender<Order> {
     orders
 }
 
-/// Asks a host, and waits for the answer.
+/// Sends a command to a test host, and waits for the answer.
 fn ask<T>(host: &UnboundedSender<Order>, order: impl FnOnce(mpsc::Sender<T>) -> Order) -> T {
     let (answer, answered) = mpsc::channel();
     assert!(host.send(order(answer)).is_ok(), "the host is gone");

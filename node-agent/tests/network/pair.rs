@@ -20,7 +20,7 @@ pub async fn agent() -> Networks {
     Networks::new(&config("host1", &json!({"bridges": {"lan": {}, "dmz": {}}}))).await
 }
 
-/// Each rule is a service and its peers, separated by spaces.
+/// Parses firewall rules. Each text is a service followed by its peers, separated by spaces.
 pub fn rules(texts: &[impl AsRef<str>]) -> FirewallRules {
     let rules = texts.iter().map(|text| {
         let mut words = text.as_ref().split(' ').map(str::to_owned);
@@ -57,9 +57,9 @@ pub struct Packet {
     /// Source and destination port. For ICMP: the identifier and the type.
     pub ports: [u16; 2],
     pub flags: u8,
-    /// TCP: the bytes that were sent before, in units of 16 MiB.
+    /// The TCP sequence offset, in units of 16 MiB.
     pub progress: u8,
-    /// Its time to live or hop limit.
+    /// The IPv4 TTL or IPv6 hop limit.
     pub hops: u8,
     pub vlan: Option<u16>,
     /// The target of an ICMPv6 neighbour message.
@@ -190,7 +190,7 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// The VMs `number` and `number + 1`. The first has the address [`VM`].
+    /// Creates the VMs `number` and `number + 1`. The first VM has the address [`VM`].
     pub async fn new(networks: &Networks, number: u8, network: &str) -> Self {
         let [mut desired, mut free] = [number, number + 1].map(|number| desired(number, &[network], false));
         desired.spec.as_mut().unwrap().nics[0].ip = VM.into();
@@ -207,7 +207,7 @@ impl Pair {
         }
     }
 
-    /// Returns when `self.desired` is in force.
+    /// Applies `self.desired` and waits until its rules are active.
     pub async fn update(&self, networks: &Networks) {
         networks
             .attach(&key(self.number), &self.desired, false)
@@ -234,7 +234,7 @@ pub fn send(from: &mut Guest, to: &Guest, packet: Packet) {
     from.send(to.mac, kind, &payload);
 }
 
-/// The number of frames that have arrived. An ARP frame, which always passes, marks their end.
+/// Counts the frames that `to` has received. `from` sends an ARP frame, which is never filtered, as an end marker.
 pub fn arrived(from: &mut Guest, to: &mut Guest) -> usize {
     let end = [arp(1, from.mac, [0; 4]), b"the end".to_vec()].concat();
     from.send(to.mac, ARP, &end);

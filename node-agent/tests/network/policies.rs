@@ -1,4 +1,4 @@
-//! Firewall policies in the kernel. The suite `firewall-kernel` runs these tests in emulated hosts.
+//! Tests firewall policies against the real kernel. The suite `firewall-kernel` runs these tests in emulated hosts.
 
 use drover_capabilities::{Capability, require};
 use drover_node_agent::network::Networks;
@@ -104,7 +104,7 @@ fn random_policies_give_the_same_verdict_as_explain() {
                     (1, _) => (58, 128),
                     _ => (protocol, port),
                 };
-                // An address always has the same direction, because a protocol without ports has one entry for both.
+                // Use one direction per address: for a protocol without ports, both directions share a conntrack entry.
                 let (peer, is_inbound) = (format!("{subnet}{host}"), host % 2 == 0);
                 let address: Cidr = peer.parse().unwrap();
                 let is_member = members
@@ -141,7 +141,7 @@ fn random_policies_give_the_same_verdict_as_explain() {
 }
 
 #[test]
-fn overlapping_ipv4_peers_work_and_allow_no_ipv6() {
+fn overlapping_ipv4_peer_ranges_match_only_ipv4_traffic() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         set_group(&networks, &["10.1.0.0/24", PEER]);
         pair.set(
@@ -207,7 +207,7 @@ fn deny_all_policy_allows_only_link_local_control_traffic() {
     });
 }
 
-/// A packet can miss the map while the rules are being rewritten.
+/// Simulates a packet that misses the NIC lookup map, which can happen while the rules are being rewritten.
 #[test]
 fn packets_are_dropped_if_the_nic_lookup_rule_is_missing() {
     with_pair(async |networks: Networks, mut pair: Pair| {
@@ -267,14 +267,14 @@ fn neighbour_of_a_spoofing_vm_has_its_own_connection_limit() {
 fn conntrack_zone_is_assigned_only_to_ip_packets() {
     with_pair(async |networks: Networks, mut pair: Pair| {
         pair.set(&networks, inbound(&["tcp/80"])).await;
-        // Between the choice of the zone and the tracking, a frame with a zone is `new`.
+        // Count frames with a conntrack zone: between zone assignment and tracking, they match `ct state new`.
         tool("nft", "add table bridge probe");
         tool(
             "nft",
             "-- add chain bridge probe zoned { type filter hook prerouting priority -220 ; }",
         );
         tool("nft", "add rule bridge probe zoned ct state new counter");
-        // An ARP frame follows the packet.
+        // `receives` also sends an ARP frame, which must not be counted.
         assert!(pair.receives(to_vm(TCP, 80)));
         let listing = tool("nft", "list table bridge probe");
         assert!(listing.contains("packets 1 "), "{listing}");
@@ -348,7 +348,7 @@ fn networks_with_the_same_subnet_do_not_share_conntrack_entries() {
         pair.set(&networks, inbound(&[])).await;
         let flow = packet(UDP, (VM, 40_000), (PEER, 53));
         assert!((1001..=1100).all(|port| other.sends(packet(UDP, (VM, 40_000), (PEER, port)))));
-        // The host's own multicast reports are tracked.
+        // Allow a few conntrack entries, which the host's own multicast reports create.
         assert!(conntrack_value("count") < 10);
         other.set(&networks, inbound(&[])).await;
         assert!(pair.sends(flow) && pair.receives(flow.reply()));

@@ -21,7 +21,7 @@ use serde_json::json;
 
 /// Timeout for every wait in a test.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// The header of a virtio-net device, before each frame.
+/// Size of the virtio-net header before each frame, in bytes.
 pub const VNET_HEADER: usize = 10;
 pub const EVERYBODY: [u8; 6] = [0xff; 6];
 pub const ARP: u16 = 0x0806;
@@ -40,7 +40,7 @@ pub fn in_namespace<T: Send + 'static>(test: impl AsyncFnOnce() -> T + Send + 's
         return None;
     }
     let thread = std::thread::spawn(|| {
-        // The end of a cancelled `nft` would interrupt the test's polls and reads. The calling thread gets the signal instead.
+        // Block SIGCHLD in this thread, or the exit of a cancelled `nft` would interrupt the test's polls and reads.
         SigSet::from(Signal::SIGCHLD).thread_block().unwrap();
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         ip("link set lo up");
@@ -67,7 +67,6 @@ pub fn tool(program: &str, words: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// The devices' names.
 pub fn devices() -> BTreeSet<String> {
     let shown = ip("-o link show");
     let name = |line: &str| {
@@ -189,7 +188,7 @@ impl Guest {
         self.send_from(self.mac, to, kind, payload);
     }
 
-    /// The next frame: source, kind, payload.
+    /// Receives the next frame as (source MAC, EtherType, payload).
     pub fn any(&mut self) -> ([u8; 6], u16, Vec<u8>) {
         assert!(self.has_frame(PATIENCE), "no frame came");
         let mut buffer = [0; 2048];
@@ -225,7 +224,7 @@ impl Guest {
     }
 }
 
-/// An ARP request of the hardware type, from `mac` and `ip`.
+/// Builds an ARP request from `mac` and `ip`, with the hardware type `hardware`.
 pub fn arp(hardware: u16, mac: [u8; 6], ip: [u8; 4]) -> Vec<u8> {
     let mut arp = Vec::from(hardware.to_be_bytes());
     arp.extend([8, 0, 6, 4, 0, 1]);
@@ -278,7 +277,7 @@ pub async fn settled(networks: &Networks, done: impl Fn() -> bool) {
     }
 }
 
-/// A network namespace, held by a process that sleeps; it ends with the test, passed or failed.
+/// A network namespace, kept alive by a sleeping process until the test ends.
 pub struct Namespace(Child);
 
 impl Namespace {

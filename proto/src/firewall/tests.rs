@@ -10,7 +10,7 @@ fn refusal<T: FromStr<Err = ApiError> + fmt::Debug>(text: &str) -> String {
 }
 
 #[test]
-fn bad_values_are_refused_with_a_remedy() {
+fn invalid_firewall_values_are_rejected_with_a_hint() {
     for (message, remedy) in [
         (refusal::<Service>("tcp/0"), "1 to 65535"),
         (refusal::<Service>("tcp/65536"), "1 to 65535"),
@@ -60,7 +60,7 @@ proptest! {
     }
 
     #[test]
-    fn a_block_is_parsed_from_its_text(address in any::<IpAddr>(), prefix in 0..=128_u8) {
+    fn cidr_block_round_trips_through_text(address in any::<IpAddr>(), prefix in 0..=128_u8) {
         if let Some(block) = Cidr::new(address, prefix) {
             prop_assert!(block.contains(address));
             prop_assert_eq!(block.to_string().parse::<Peer>(), Ok(Peer::Cidr(block)));

@@ -11,33 +11,33 @@
 const MAGIC: u64 = u64::from_be_bytes(*b"NBDMAGIC");
 /// Follows [`MAGIC`] in the newstyle handshake; also begins each option.
 const IHAVEOPT: u64 = u64::from_be_bytes(*b"IHAVEOPT");
-/// Handshake flags of the server and of the client.
+/// Handshake flag: the fixed newstyle negotiation is supported.
 const FLAG_FIXED_NEWSTYLE: u16 = 1;
-/// See [`FLAG_FIXED_NEWSTYLE`].
+/// Handshake flag: the zero padding after the export's details is omitted.
 const FLAG_NO_ZEROES: u16 = 1 << 1;
 
 /// The option that selects an export and ends the handshake.
 const OPT_GO: u32 = 7;
 /// Begins the reply to an option.
 const OPTION_REPLY: u64 = 0x0003_e889_0455_65a9;
-/// Option reply types.
+/// Option reply type: the option succeeded.
 const REP_ACK: u32 = 1;
-/// See [`REP_ACK`].
+/// Option reply type: information about the export.
 const REP_INFO: u32 = 3;
 /// The bit that marks a reply type as an error.
 const REP_IS_ERROR: u32 = 1 << 31;
-/// Types of information about an export.
+/// Information type: the export's size and flags.
 const INFO_EXPORT: u16 = 0;
-/// See [`INFO_EXPORT`].
+/// Information type: the export's block size limits.
 const INFO_BLOCK_SIZE: u16 = 3;
 
-/// Flags of an export.
+/// Export flag: the export is read-only.
 pub const CAN_READ_ONLY: u16 = 1 << 1;
-/// See [`CAN_READ_ONLY`].
+/// Export flag: the server supports the flush command.
 pub const CAN_FLUSH: u16 = 1 << 2;
-/// See [`CAN_READ_ONLY`].
+/// Export flag: the server supports the trim command.
 pub const CAN_TRIM: u16 = 1 << 5;
-/// See [`CAN_READ_ONLY`].
+/// Export flag: the server supports the write-zeroes command.
 pub const CAN_WRITE_ZEROES: u16 = 1 << 6;
 /// Data flushed on one connection is visible on all others.
 pub const CAN_MULTI_CONN: u16 = 1 << 8;
@@ -160,7 +160,7 @@ impl Handshake {
         let mut message = u32::from(flags).to_be_bytes().to_vec();
         message.extend(IHAVEOPT.to_be_bytes());
         message.extend(OPT_GO.to_be_bytes());
-        // Length of the name, the name, and one information request.
+        // The option's data consists of the name's length, the name, and one information request.
         message.extend((length + 8).to_be_bytes());
         message.extend(length.to_be_bytes());
         message.extend(name);

@@ -30,7 +30,7 @@ pub fn with_space_figures(message: String) -> Text {
     }
 }
 
-/// Digits within a name, such as `host1` or `pool-2`, are not a number.
+/// Marks each number in `text` as a capacity argument, except digits in names such as `host1` or `pool-2`.
 fn with_figures(mut text: Text) -> Text {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && c != '-';
     let mut at = 0;

@@ -78,7 +78,7 @@ impl Text {
         })
     }
 
-    /// The obstacles of many hosts. Teams get each cause once, so no other argument is kept.
+    /// Wraps the placement obstacles of several hosts. Drops other arguments, because teams see only each distinct cause.
     pub fn placement(mut obstacles: Self) -> Self {
         let mut end = 0;
         obstacles.arguments.retain(|inner| {

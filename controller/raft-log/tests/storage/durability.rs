@@ -33,7 +33,7 @@ fn copy(from: &Path) -> TempDir {
     to
 }
 
-/// The write-ahead log that is being written: the highest number.
+/// The path of the active write-ahead log, which is the log file with the highest number.
 fn wal(folder: &Path) -> PathBuf {
     let files = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
     let logs = files.filter(|path| path.extension().is_some_and(|extension| extension == "log"));

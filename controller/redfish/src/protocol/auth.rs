@@ -32,7 +32,7 @@ pub(crate) fn is_token(password: &str) -> bool {
     drover_state::access::parse_token(password).is_some_and(|(id, _)| is_id(id))
 }
 
-/// The sessions of Basic clients.
+/// Cached sessions of clients that use HTTP Basic authentication.
 pub(crate) struct Logins {
     by_user: Mutex<HashMap<String, Login>>,
     turns: [AsyncMutex<()>; TURNS],
@@ -92,7 +92,7 @@ impl Logins {
                 "invalid Basic credentials, expected USER:PASSWORD in UTF-8 and Base64",
             ));
         };
-        // A browser adds remembered Basic credentials to the requests of any page.
+        // Reject changes from web pages (CSRF), because browsers attach saved Basic credentials to any page's requests.
         if head.headers.contains_key(ORIGIN) && !matches!(head.method, Method::GET | Method::HEAD) {
             let message = "a web page cannot change anything with Basic authentication; use X-Auth-Token";
             return Err(ApiError::new(Code::Denied, message));
@@ -127,7 +127,7 @@ impl Logins {
         caller
     }
 
-    /// Waits for the user's other log-ins: each counts as failed until it has succeeded.
+    /// Serializes the log-ins of `user`, because the rate limiter counts a log-in in progress as a failure.
     pub(crate) async fn turn(&self, user: &str) -> AsyncGuard<'_, ()> {
         self.turns[self.turn_of.hash_one(user) as usize % TURNS]
             .lock()

@@ -15,7 +15,7 @@ pub(crate) struct Fields {
 }
 
 impl Fields {
-    /// An empty body counts as `{}`.
+    /// Parses a JSON request body. An empty body is treated as `{}`.
     pub(crate) fn parse(
         headers: &HeaderMap,
         body: &[u8],
@@ -61,7 +61,7 @@ impl Fields {
     }
 
     fn new(mut unread: Map<String, Value>, action: Option<&'static str>) -> Self {
-        // The standard asks to ignore annotations.
+        // Drop nulls and annotations (names with `@`). Redfish requires that annotations are ignored.
         unread.retain(|name, value| !name.contains('@') && !value.is_null());
         Self { unread, action }
     }
@@ -136,7 +136,6 @@ impl Fields {
         })
     }
 
-    /// The refusal for a required field that is absent.
     pub(crate) fn missing(&self, name: &str) -> Fault {
         let text = format!("{name} is missing");
         match self.action {
@@ -188,7 +187,7 @@ pub(crate) fn word_of<'a, T: PartialEq>(choices: &[(&'a str, T)], value: &T) -> 
         .map(|(word, _)| *word)
 }
 
-/// The refusal of a PATCH without a property.
+/// The error for a PATCH request that contains no property.
 pub(crate) fn no_operation() -> Fault {
     Fault::invalid("NoOperation", &[], "the body has no property to change")
 }

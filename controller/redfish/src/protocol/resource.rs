@@ -25,7 +25,7 @@ pub(crate) fn status(state: &str, health: &str) -> Value {
     json!({"State": state, "Health": health})
 }
 
-/// A time in Unix milliseconds, to the second.
+/// Formats `unix_ms` as a timestamp with a precision of one second.
 pub(crate) fn date_time(unix_ms: u64) -> Value {
     let time = i64::try_from(unix_ms / 1000)
         .ok()
@@ -136,7 +136,7 @@ impl IntoResponse for Resource {
     }
 }
 
-/// The ETags in a header. Proxies that compress mark them as weak.
+/// The ETags in the header `name`. Accepts weak tags, because compressing proxies mark tags as weak.
 fn tags<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl Iterator<Item = &'a str> + use<'a> {
     let values = headers
         .get_all(name)

@@ -66,7 +66,7 @@ pub(crate) enum Route<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum VmPart<'a> {
     System,
-    /// A collection of devices, or the member with this id.
+    /// A device collection, or a single device if an id is given.
     Devices(DeviceKind, Option<&'a str>),
     Reset,
     Migrate,

@@ -4,7 +4,6 @@ use std::fmt::Write;
 
 const DMTF: &str = "http://redfish.dmtf.org/schemas/v1";
 
-/// The schema of a resource.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Schema {
     name: &'static str,

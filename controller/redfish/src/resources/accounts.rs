@@ -99,7 +99,7 @@ pub(super) fn account(user: &User) -> Resource {
     .with_revision(user.revision())
 }
 
-/// All users for an administrator. Others see themselves, with the roles of their token.
+/// Lists all users for an administrator. Other callers get only their own user, with their token's roles.
 async fn users(call: &Call<'_>) -> Result<Vec<User>, Fault> {
     if call.caller.has_cluster_role(Role::Admin) {
         return Ok(call
@@ -134,7 +134,7 @@ pub(super) async fn find(call: &Call<'_>, name: &str) -> Result<User, Fault> {
     found.ok_or_else(|| call.missing("no user that you see has this name"))
 }
 
-/// The bindings for a role; `vms` is a label or empty.
+/// The role bindings that grant `role` on the VMs with the label `vms`, or cluster-wide if `vms` is empty.
 fn bindings(role: Role, vms: &str) -> Vec<RoleBinding> {
     Vec::from_iter((role != Role::Unspecified).then(|| RoleBinding {
         role: role.into(),
@@ -195,7 +195,7 @@ pub(super) async fn change(call: &Call<'_>, name: &str) -> Answer {
     if (&password, enabled, role) == (&None, None, None) {
         return Err(no_operation());
     }
-    // A new role never covers more VMs than the old one.
+    // Keep the existing VM scope, so that a role change never grants access to more VMs.
     let roles = match (role.filter(|role| *role != highest_role(&user)), &user.roles[..]) {
         (None, _) => None,
         (Some(role), []) => Some(bindings(role, "")),

@@ -77,7 +77,7 @@ pub(super) fn update(spec: &VmSpec, mut boot: Fields) -> Result<UpdateVmRequest,
         (Some(_), None) if now.0 == Enabled::Disabled => return Err(boot.missing(TARGET)),
         (enabled, target) => (enabled.unwrap_or(now.0), target.unwrap_or(now.1)),
     };
-    // A direct boot uses the disk anyway.
+    // A directly booted VM already uses its disk, so a disk or disabled override needs no change.
     if spec.boots_directly() && mode.is_none() && (enabled == Enabled::Disabled || target == BootDevice::Disk)
     {
         return Ok(request);

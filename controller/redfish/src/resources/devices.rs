@@ -10,7 +10,7 @@ use crate::protocol::resource::{Resource, status};
 use crate::protocol::route::{DeviceKind, vm_uri};
 use crate::protocol::schema;
 
-/// The collection of one kind of device, or its member with this id.
+/// Returns a VM's collection of one device kind, or a single device if an id is given.
 pub(super) async fn find(
     call: &Call<'_>,
     vm: &str,
@@ -23,7 +23,7 @@ pub(super) async fn find(
         DeviceKind::Processors => (schema::PROCESSORS, vec![processor(&uri, spec)]),
         DeviceKind::Memory => (schema::MEMORIES, vec![memory(&uri, spec)]),
         DeviceKind::EthernetInterfaces => {
-            // The addresses of an unplugged NIC belong to another VM.
+            // Skip unplugged NICs, because their addresses belong to another VM.
             let nics = spec.nics.iter().filter(|nic| !nic.unplugged);
             (schema::NICS, nics.map(|nic| interface(&uri, nic)).collect())
         }

@@ -81,7 +81,7 @@ pub(super) async fn stream(call: &Call<'_>) -> Answer {
             text,
         ));
     }
-    // The standard asks to ignore an invalid id.
+    // Redfish requires that an invalid `Last-Event-ID` is ignored.
     let after = header(&call.head.headers, "last-event-id").and_then(|id| id.parse().ok());
     let mut first = vec![Sent::default().comment("connected")];
     let mut events = call.caller.events(after).await?;

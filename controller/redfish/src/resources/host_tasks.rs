@@ -231,7 +231,7 @@ pub(super) async fn current_ids(call: &Call<'_>) -> Result<Vec<String>, Fault> {
         .collect())
 }
 
-/// A restore without VMs to bring back is complete at once.
+/// Responds to an action that started a drain or restore. A restore with no VMs to move completes immediately.
 async fn begun(call: &Call<'_>, host: Host) -> Answer {
     match HostTask::current(&host) {
         Some(task) => Ok(task.task(call, &host).await?.accepted()),

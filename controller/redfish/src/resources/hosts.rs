@@ -36,7 +36,7 @@ pub(super) async fn system(call: &Call<'_>, name: &str) -> Result<Resource, Faul
     let properties = json!({
         "SystemType": "Physical",
         "HostingRoles": ["VirtualMachineServer"],
-        // A host that does not answer may still be on.
+        // Report no power state for a host that is not up, because the host may still be powered on.
         "PowerState": is_up.then_some("On"),
         "Status": status(state, health),
         "ProcessorSummary": {"LogicalProcessorCount": capacity.cpus},

@@ -79,7 +79,7 @@ pub(super) async fn insert(call: &Call<'_>, vm: &str) -> Answer {
     }
     parameters.finish(&Value::Null)?;
     let image = image.ok_or_else(|| parameters.missing("Image"))?;
-    // The name of an image has no slash.
+    // Treat a value with a slash as a URL, because image names cannot contain slashes.
     let cd = if image.contains('/') {
         Cd::Url(&image)
     } else {

@@ -11,7 +11,7 @@ use super::tasks::{Outcome, Progress, Task};
 use crate::protocol::call::Call;
 use crate::protocol::fault::Fault;
 
-/// The share of each step in the progress of its task.
+/// Progress units that each step of an operation contributes to its task.
 const STEP_SHARE: u64 = 100;
 
 /// The operations that the caller sees, including migrations and drains.
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_task_runs_with_a_warning_until_it_is_undone() {
+    fn failed_task_stays_running_with_a_warning_during_rollback() {
         let undoing = task_of(OperationState::Undoing, Vec::new());
         assert!(matches!(undoing.progress, Progress::Running { .. }));
         assert_eq!(undoing.warnings, ["no host fits"]);

@@ -51,7 +51,7 @@ pub(super) fn state(vm: &Vm) -> Result<&'static str, Fault> {
     }
 }
 
-/// Whether the VM has no known run, but one cannot be ruled out.
+/// Whether the VM may be running although the cluster knows of no active run.
 fn is_uncertain(vm: &Vm) -> bool {
     vm.power() == VmPower::On && !occupies(vm)
 }

@@ -45,7 +45,7 @@ pub(super) fn session(token: &Token) -> Resource {
     )
 }
 
-/// The sessions that the caller sees, and its own tokens.
+/// Lists the sessions visible to the caller, and the caller's own tokens.
 async fn tokens(call: &Call<'_>) -> Result<Vec<Token>, Fault> {
     let listed = call
         .api

@@ -74,7 +74,7 @@ pub(super) async fn find(call: &Call<'_>, id: &str) -> Result<Task, Fault> {
 }
 
 pub(super) async fn cancel(call: &Call<'_>, id: &str) -> Answer {
-    // The id of an ended drain must not cancel a later one.
+    // Reject cancelling a finished task, so that an old drain's id cannot cancel a newer drain.
     if let Progress::Ended { .. } = find(call, id).await?.progress {
         let text = "the task has ended; the cluster removes its record later";
         return Err(Fault::new(

@@ -1,4 +1,4 @@
-//! A task as a resource, and its monitor.
+//! Renders a task as a Redfish `Task` resource and as a task monitor response.
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};

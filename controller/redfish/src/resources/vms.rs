@@ -19,7 +19,7 @@ pub(super) const OEM_TYPE: &str = "#DroverComputerSystem.v1_0_0.ComputerSystem";
 /// Number of VMs read per page. The state is locked while a page is copied.
 const PAGE: u32 = 500;
 
-/// A VM as the leader knows it.
+/// A VM read from the leader's state.
 pub(super) struct Found {
     /// The VM, with its specification moved to `spec`.
     pub(super) vm: Vm,
@@ -61,7 +61,7 @@ pub(super) async fn uris(call: &Call<'_>, host: Option<&str>) -> Result<Vec<Stri
     }
 }
 
-/// Hosts come last. Without `--systems-uri`, `fence_redfish` takes the last member, and a host cannot be reset.
+/// Lists VMs, then hosts. `fence_redfish` defaults to the last system, which is safe because hosts cannot be reset.
 pub(super) async fn collection(call: &Call<'_>) -> Result<Resource, Fault> {
     let mut members = uris(call, None).await?;
     if call.caller.has_cluster_role(Role::Viewer) {

@@ -1,4 +1,4 @@
-//! Keys, texts and the pointer, as the VMM gets them.
+//! Tests the input events that the VMM receives for keys, typed text and pointer movement.
 
 use drover_proto::v1::KeyboardLayout::{self, De, Es, Fr, Gb, Us};
 use drover_proto::v1::PointerEvent;
@@ -30,7 +30,7 @@ fn pointer_event(x: u16, y: u16, buttons: u8) -> Vec<u8> {
     [[5, buttons], x.to_be_bytes(), y.to_be_bytes()].concat()
 }
 
-/// The keys of a viewer that presses `keysyms` in their order, and releases them in the reverse order.
+/// Presses `keysyms` in order, releases them in reverse order, and returns the queued key events.
 fn pressed(layout: KeyboardLayout, keysyms: &[u32]) -> String {
     let mut viewer = Viewer::new(layout, &[]);
     let presses = keysyms.iter().map(|keysym| key_event(*keysym, true));
@@ -103,7 +103,7 @@ fn a_text_is_typed_with_the_keys_of_the_layout() {
 }
 
 #[test]
-fn each_layout_types_all_of_ascii_with_different_keys() {
+fn each_layout_maps_ascii_characters_to_distinct_keystrokes() {
     for layout in [Us, Gb, De, Fr, Es] {
         let keys = (' '..='~').map(|character| typed(&text(&character.to_string(), layout.into()).unwrap()));
         assert_eq!(
@@ -229,7 +229,7 @@ proptest! {
             }
         }
         offer(&mut viewer, usize::MAX, false);
-        // Without offers in between, only the last of consecutive moves remains.
+        // The queue merges consecutive unsent pointer moves, so compare only the last move of each sequence.
         let is_move = |event: &Kind| matches!(event, Kind::Pointer(_));
         received.reverse();
         received.dedup_by(|earlier, later| is_move(earlier) && is_move(later));

@@ -1,4 +1,4 @@
-//! The RFB server as viewers and VMMs see it.
+//! Tests the RFB server through its interfaces to viewers and VMMs.
 
 // Clippy's exception for tests covers test functions, not their helpers.
 #![allow(clippy::unwrap_used)]

@@ -1,4 +1,4 @@
-//! Responses of VMMs, which may be hostile, and PNG files.
+//! Tests PNG export and the validation of untrusted VMM responses.
 
 use drover_proto::v1::ReadScreenResponse;
 use drover_screen::{InvalidPicture, Picture};

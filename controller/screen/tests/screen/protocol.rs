@@ -1,4 +1,4 @@
-//! Handshakes, and bytes that no viewer should send.
+//! Tests RFB handshakes and the handling of invalid viewer input.
 
 use std::path::Path;
 
@@ -107,7 +107,7 @@ fn corpus_results_match_the_file_names() {
 proptest! {
     #![proptest_config(seeded(512))]
 
-    /// `exercise` has the assertions.
+    /// The assertions of this test are in the function `exercise`.
     #[test]
     fn corrupt_input_gives_the_same_result_when_chunked(
         (_, mut bytes) in prop::sample::select(corpus()),

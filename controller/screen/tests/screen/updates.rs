@@ -1,4 +1,4 @@
-//! The pictures that viewers get.
+//! Tests the framebuffer updates that viewers receive.
 
 use drover_proto::v1::KeyboardLayout::Us;
 use drover_screen::{Painter, Picture, Size};
@@ -48,7 +48,7 @@ fn update_request_returns_only_the_latest_picture() {
 }
 
 #[test]
-fn a_full_request_is_always_answered() {
+fn non_incremental_update_request_is_always_answered() {
     let mut viewer = watching();
     viewer.send(&[3, 0, 0, 70, 0, 1, 0, 1, 0, 1]).unwrap();
     assert_eq!(viewer.update().unwrap(), [(64, 0, 64, 64, ZRLE)]);
@@ -130,7 +130,7 @@ proptest! {
     #![proptest_config(seeded(96))]
 
     #[test]
-    fn a_viewer_shows_each_picture_in_its_format(
+    fn updates_decode_correctly_in_the_viewers_pixel_format(
         encoding in prop::sample::select(vec![RAW, ZRLE, ZRLE]),
         steps in prop::collection::vec(
             (formats(), 1..140_usize, 1..70_usize, prop::collection::vec(0..1_u32 << 24, 1..22)),

@@ -1,4 +1,4 @@
-//! A viewer that decodes updates by RFC 6143, and the responses of a VMM.
+//! Test helpers: a viewer that decodes RFC 6143 updates, and a builder of VMM responses.
 
 use drover_proto::v1::input_event::Kind;
 use drover_proto::v1::{KeyboardLayout, ReadScreenResponse};
@@ -23,7 +23,7 @@ pub fn screen(
             count += 1;
             for y in top..height.min(top + 64) {
                 for x in left..width.min(left + 64) {
-                    // The fourth byte has no meaning.
+                    // Vary the padding byte with each frame, because the server must ignore that byte.
                     pixels.extend((colour(x, y) | ((frame as u32) << 24)).to_le_bytes());
                 }
             }

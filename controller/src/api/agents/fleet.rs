@@ -67,7 +67,7 @@ impl Api {
         let check = || check_call(shared.consensus.read(State::lineage), known);
         check()?;
         let answer = shared.on_leader(Service::Fleet, path, request, wait, local).await;
-        // A backup may have been restored in the meantime.
+        // Check the lineage again, because a backup may have been restored during the call.
         check()?;
         answer
     }
@@ -85,7 +85,7 @@ impl Fleet for Api {
         let mut answer = self
             .agent_call(paths::HEARTBEAT, request, Duration::ZERO, heartbeat)
             .await?;
-        // The agent may have registered before the cluster had a lineage.
+        // Make the agent register again if its lineage differs; it may have registered before the cluster had one.
         let own = self.shared.consensus.read(State::lineage);
         answer.get_mut().register |= known.is_some_and(|known| known != own);
         Ok(answer)
@@ -293,7 +293,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     })
 }
 
-/// Whether the host's keeper has terms whose witnesses the leader does not query. It must get new terms first.
+/// Whether the keeper's terms `number` is unknown, so the leader would not query its witnesses. The keeper then needs new terms.
 fn has_unknown_terms(state: &State, host: &str, number: u64) -> bool {
     let mut known = state.host(host).into_iter().flat_map(|host| &host.terms);
     number != 0 && !known.any(|terms| terms.number == number)
@@ -306,7 +306,7 @@ fn note_contact(call: &Call, host: &str) -> u64 {
     lease_ms
 }
 
-/// A host gets no grants while it is being declared down.
+/// Fails while the host is being declared down, so that it gets no grants.
 fn may_answer(call: &Call, host: &str) -> Result<(), ApiError> {
     if call.api.memory.leases.may_answer(call.term, host) {
         return Ok(());
@@ -324,18 +324,18 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
     sanitize::sanitize(request.reason.as_mut());
     sanitize::sanitize_devices(request.devices.as_mut());
     if let Some(devices) = &mut request.devices {
-        // They are compared with the stored ones.
+        // Strip fields above the feature level, because the devices are compared with the stored devices.
         devices.strip_to(call.api.consensus.read(State::feature_level));
     }
     if let Some(why) = request.reason.as_mut()
         && why.code == Code::DiskLocked.as_str()
         && call.api.consensus.read(State::feature_level) < FAILOVER
     {
-        // Older controllers do not know this code and would store something else.
+        // Replace the error code, because older controllers do not know it and would store a different value.
         Code::DiskUnusable.as_str().clone_into(&mut why.code);
     }
     if call.api.consensus.read(State::feature_level) < GUEST_CRASHES {
-        // Stripped of these fields, the report would be taken for one of the state.
+        // Ignore crash, hang and kill reports: without their newer fields they would be mistaken for state reports.
         if request.crash.is_some() || request.unresponsive.is_some() || request.killed {
             return Ok(ReportVmResponse { current: true });
         }
@@ -350,7 +350,7 @@ async fn report_vm(call: Call, mut request: ReportVmRequest) -> Result<ReportVmR
             .saturating_sub(drover_proto::crash::CONSOLE_BYTES_MAX);
         crash.console.drain(..excess);
     }
-    // The agent repeats this report for as long as the process exists.
+    // Record a kill only once, because the agent repeats the report as long as the VMM process exists.
     let needs_kill_report = |state: &State| {
         state.vm(&request.vm).is_some_and(|vm| {
             drover_state::epoch_of(vm) == request.epoch && vm.state() == VmState::Stopping && !vm.vmm_killed
@@ -473,9 +473,9 @@ async fn commit_handover(
     request: CommitHandoverRequest,
 ) -> Result<CommitHandoverResponse, ApiError> {
     call.caller.check_speaks_for(&request.host)?;
-    // The response contains a lease, so the call also renews it.
+    // Record the contact as for a heartbeat, because the response grants a lease.
     let lease_ms_max = note_contact(&call, &request.host);
-    // A hand-over has priority. Applied before the target's HostDown, it would fail a guest that the source could resume.
+    // Reject while the target's HostDown is pending: the hand-over could overtake it and fail a guest that the source can resume.
     may_answer(&call, &request.host)?;
     reach("controller.before_commit_propose").await;
     let (vm, epoch) = (request.vm.clone(), request.epoch);

@@ -8,7 +8,7 @@ use drover_state::{State, check_host_ids};
 use crate::api::auth::caller::Caller;
 use crate::api::calls::on_leader::Call;
 
-/// Checks the IDs against the registered host. If that host is down, a different boot ID is told to register.
+/// Checks the boot and installation IDs against the registered host. If the host is down, a new boot is told to register.
 pub(crate) fn is_known_as(
     state: &State,
     host: &str,

@@ -12,12 +12,12 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
-use drover_state::levels::DEPARTURES;
+use drover_state::levels::{ALL_CONFLICTS, DEPARTURES};
 
 use crate::api::calls::on_leader::Call;
 use crate::machine_ip::machine_ip;
 
-/// A host requests its own drain and polls its progress.
+/// Handles a host's request to drain itself. The host repeats the call to poll the progress.
 pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Result<Host, ApiError> {
     call.caller.check_speaks_for(&request.name)?;
     call.linearize().await?;
@@ -29,6 +29,12 @@ pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Res
         let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
         let is_done = match drain.phase() {
             // A drain that a user started continues, with the deadline of this request.
+            DrainPhase::Moving
+                if state.feature_level() >= ALL_CONFLICTS
+                    && drain.requested_by != call.caller.audit_name() =>
+            {
+                false
+            }
             DrainPhase::Moving => {
                 let now_ms = call.api.consensus.now_ms(state);
                 let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
@@ -67,7 +73,7 @@ fn during_cluster_shutdown(phase: ShutdownPhase, host: &Host) -> Host {
     }
 }
 
-/// A drained host asks whether its machine may shut down.
+/// Tells a drained host whether its machine may shut down.
 pub(super) async fn release_controller(
     call: Call,
     ReleaseControllerRequest { host, stop_guests }: ReleaseControllerRequest,

@@ -30,7 +30,7 @@ pub(super) async fn report_removal(
     Ok(ReportSnapshotResponse { current })
 }
 
-/// A report about an image import or a move.
+/// Handles an agent's report about an image import or a volume move.
 pub(super) async fn report_volume(
     call: Call,
     mut request: ReportVolumeRequest,

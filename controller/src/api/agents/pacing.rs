@@ -36,7 +36,7 @@ fn paced_hosts(consensus: &Consensus) -> Option<u64> {
 }
 
 impl Pacing {
-    /// [`Consensus::linearize`] at the same instant as other agents' calls, so that they share one round of messages.
+    /// Batches [`Consensus::linearize`] with other agents' calls, so that they share one round of messages.
     pub(super) async fn linearize_together(&self, consensus: &Consensus) -> Result<(), ApiError> {
         if let Some(hosts) = paced_hosts(consensus) {
             let round_us = hosts * ROUND_US_PER_HOST;

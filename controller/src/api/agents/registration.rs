@@ -73,7 +73,7 @@ pub(crate) async fn register_host(
             let message = format!("the cluster does not know {host}: its keeper must drop its terms first");
             return Err(ApiError::new(Code::HostNotFound, message).field("known_boot_id"));
         }
-        // A host of this name may have been removed just now; its expired lease must not count.
+        // Start a new lease, so that the expired lease of a just-removed host of the same name does not apply.
         (None, _) => call.api.memory.leases.note(call.term, &host, Instant::now()),
         (Some(known), Some(repeated)) if !known.is_empty() && ![repeated, &spec.boot_id].contains(&known) => {
             return Ok(RegisterHostResponse {
@@ -173,7 +173,7 @@ async fn adopt(
         vms,
         ..HostRuns::default()
     });
-    // The pools come first: they show which runs are outdated.
+    // Propose the pools' volumes before the VM runs, because the volumes are needed to detect outdated runs.
     let pools = pieces(runs.volumes, RUNS_BYTES_MAX, Message::encoded_len);
     let pools = pools.into_iter().map(|volumes| HostRuns {
         volumes,
@@ -198,7 +198,7 @@ async fn adopt(
         call.propose("", Kind::AdoptHost(piece)).await?;
         known_boot_id = known_boot_id.map(|_| spec.boot_id.clone());
     }
-    // The host is up from here on.
+    // Start the host's lease now, because the last command marks the host as up.
     call.api.memory.leases.note(call.term, &spec.name, Instant::now());
     let last = AdoptHost {
         spec: Some(spec),
@@ -220,7 +220,7 @@ fn clear_newer_cpu_features(spec: &mut HostSpec) {
         .retain(|name| !FEATURES_NAMED_LATER.contains(&name.as_str()));
 }
 
-/// Clears the parts of a run that ended with the lost cluster, or that do not fit into a command.
+/// Clears the fields of `run` that became obsolete when the cluster was lost, or that are too large for a command.
 fn clear_transient_fields(run: &mut VmRun) {
     let Some(desired) = &mut run.desired else { return };
     desired.unresponsive = false;
@@ -240,7 +240,7 @@ fn clear_transient_fields(run: &mut VmRun) {
         .chain(source)
         .flat_map(|snapshot| &mut snapshot.volumes);
     for volume in desired.volumes.iter_mut().chain(saved) {
-        // A growth has ended with the controllers that waited for it.
+        // Clear a pending resize, because the controllers that waited for it were lost.
         (volume.growth, volume.growth_failure) = (None, None);
     }
 }

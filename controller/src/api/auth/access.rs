@@ -56,7 +56,7 @@ impl Shared {
         self.sso_labels.get().map_or(&[], Vec::as_slice)
     }
 
-    /// An outdated state may lack the revocation of a token. Certificates still work, to diagnose a cluster without a quorum.
+    /// Rejects tokens if the local state is stale and may lack a revocation. Certificates still work, to diagnose a lost quorum.
     fn check_fresh_for(&self, caller: &Caller) -> Result<(), ApiError> {
         match caller.token {
             Some(_) => self.consensus.check_fresh(),
@@ -75,7 +75,7 @@ impl Shared {
         })
     }
 
-    /// Has no type parameter, so that it is compiled once and not for each method.
+    /// The non-generic part of `admit`, compiled once instead of once per method.
     fn admit_if(&self, caller: &Caller, method: &str, check: AccessCheck<'_>) -> Result<Reader, ApiError> {
         tracing::debug!(rpc = method, "checking access");
         self.check_fresh_for(caller)?;

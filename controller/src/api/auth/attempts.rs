@@ -24,7 +24,7 @@ use prometheus_client::registry::Registry;
 
 /// Number of failures allowed without a delay, to tolerate typos.
 const FREE_FAILURES: u32 = 5;
-/// The first pause; it doubles with each further failure.
+/// Initial delay between login attempts; it doubles with each further failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The failure count resets after this time without a failure.
@@ -32,7 +32,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 /// Maximum number of tracked names and addresses. The entry with the oldest failure is evicted first.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Attempts to log in.
+/// Rate limiter for login attempts.
 #[derive(Debug, Default)]
 pub struct Attempts {
     memory: Mutex<Memory>,
@@ -56,7 +56,7 @@ enum Source {
 #[derive(Clone, Copy, Debug)]
 struct Failures {
     count: u32,
-    /// When the pause began: at the latest failure, or with an attempt that has not ended yet.
+    /// Start of the current delay: the time of the latest failure or of a pending attempt.
     last: Instant,
     /// Time of the last confirmed failure. `last` is reset to it if the pending attempt succeeds.
     last_failed: Instant,
@@ -168,7 +168,7 @@ impl Attempts {
         forget_oldest(&mut memory.log_ins, |last| *last);
     }
 
-    /// The attempt has failed: the pause begins now.
+    /// Records a failed login attempt and starts the delay at `now`.
     pub(crate) fn failed(&self, user: &str, from: IpAddr, now: Instant) {
         self.failed.inc();
         let mut memory = self.lock();

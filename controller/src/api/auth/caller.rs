@@ -30,7 +30,7 @@ const TOKEN_KEY: &str = "drover-token";
 const FROM_KEY: &str = "drover-from";
 /// Metadata: when the certificate of the calling host was issued, Unix seconds.
 const ISSUED_KEY: &str = "drover-issued";
-/// Metadata: the caller's `CertificateInfo`, because the leader may know of a newer revocation.
+/// Metadata: the caller's `CertificateInfo`, which the leader checks against its possibly newer revocation list.
 const CERTIFICATE_KEY: &str = "drover-certificate-bin";
 /// Metadata: the revision that the object must still have.
 const IF_MATCH_KEY: &str = "drover-if-match";
@@ -101,7 +101,7 @@ impl Caller {
         Self::from_parts(metadata, extensions, &peer, &|| request.remote_addr(), service)
     }
 
-    /// Has no type parameter, so that it is compiled once and not for each method.
+    /// The non-generic part of `from_request`, compiled once instead of once per method.
     fn from_parts(
         metadata: &MetadataMap,
         extensions: &Extensions,

@@ -16,7 +16,7 @@ use crate::api::calls::on_leader::Call;
 use crate::api::cluster::authority::{ADMIN, believed};
 use crate::api::cluster::controllers;
 
-/// Adds the secret and the address. Machines join at the controller that was asked for the token, or else at the leader.
+/// Fills in the token's secret and join address: that of the controller that received the request, or else the leader's.
 pub(crate) fn prepare(api: &Shared, request: &mut CreateJoinTokenRequest) {
     super::secrets::ensure(&mut request.secret);
     ensure_address(api, request);

@@ -81,7 +81,7 @@ async fn signed_on(call: &Call, name: String, sso: &SingleSignOn) -> Result<Stri
     if !sso.roles.is_empty() {
         return consensus.read(|state| match state.user_of_sso_subject(&sso.subject) {
             Some(user) => Ok(user.name.clone()),
-            // The audit log must not show a person under the name of root's certificate.
+            // Reserve the name `ADMIN`, so that the audit log cannot confuse a person with root's certificate.
             None => name_of_new_user(state, &sso.subject, &name, ADMIN),
         });
     }

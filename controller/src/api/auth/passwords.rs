@@ -11,7 +11,7 @@ use drover_state::limits::PASSWORD_CHARS;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::spawn_blocking;
 
-/// OWASP's minimum for argon2id. More would slow attackers down, but controllers often share a small machine.
+/// Memory cost: OWASP's minimum for argon2id. More would slow attackers down, but controllers often share a small machine.
 const MEMORY_KIB: u32 = 19 * 1024;
 const PASSES: u32 = 2;
 const LANES: u32 = 1;

@@ -10,7 +10,7 @@ pub(super) const HIDDEN: &str = "(hidden)";
 
 /// Prefix of a placement error, which other messages and events quote.
 const NO_HOST: &str = "no suitable host for ";
-/// In a refusal with these words, the text up to the next colon names only the caller's VM and its target.
+/// Phrases that start a placement error. The text up to the next colon names only the caller's VM and its target.
 const INTRODUCTIONS: [&str; 5] = [
     NO_HOST,
     " cannot take ",

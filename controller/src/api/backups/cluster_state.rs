@@ -22,7 +22,7 @@ use crate::threads::compute;
 
 /// Name of the file in each backup. It has the format of `ctl cluster backup`.
 const FILE: &str = "cluster.backup";
-/// The policy that the worker gives to these backups.
+/// Policy name that the backup worker assigns to cluster state backups.
 const POLICY: &str = "cluster";
 const KEEP: BackupRetention = BackupRetention {
     last: 24,
@@ -115,7 +115,7 @@ async fn save_and_note(api: &Shared, stored: StoredBackupStore) {
     }
 }
 
-/// Sets `saved_ms` as soon as the state is in the store.
+/// Saves the cluster state to the backup store. Sets `saved_ms` as soon as the state is stored.
 async fn save(api: &Shared, stored: &StoredBackupStore, saved_ms: &mut u64) -> Result<(), ApiError> {
     let until = Instant::now() + TIME_MAX;
     let encode =

@@ -22,7 +22,7 @@ pub(crate) const STORE_TIME: Duration = Duration::from_secs(50);
 const WORKERS_MAX: usize = 8;
 /// Time that one call spends recovering files, in ms. The rest of its timeout lets in-flight requests finish.
 const UNDELETE_MS: u32 = 35_000;
-/// After a longer pause a recovery restarts, because files that it already scanned may have been deleted since.
+/// Maximum pause between undelete calls. After it the scan restarts, because scanned files may have been deleted since.
 const UNDELETE_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Folder of the repository that is used to verify a store's key.
 pub(super) const KEY_CHECK: &str = "key-check";
@@ -43,7 +43,7 @@ pub(super) fn shown(stored: &StoredBackupStore, code: Code, message: &str) -> Ap
     store_fault(name_of(stored), ApiError::new(code, message))
 }
 
-/// An incomplete recovery of deleted files. It does not continue with other credentials or settings.
+/// An unfinished recovery of deleted files. It can resume only with the same store credentials and settings.
 struct Recovery {
     access: StoreAccess,
     cursor: UndeleteCursor,

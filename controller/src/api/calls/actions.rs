@@ -24,7 +24,6 @@ pub(crate) async fn to_the_end<T: Send + 'static>(
     ended.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?
 }
 
-/// An action that a caller has asked for.
 pub(crate) struct Asked {
     call: Call,
     request_id: String,
@@ -85,7 +84,7 @@ impl Asked {
         let consensus = &self.call.api.consensus;
         if consensus.read(State::feature_level) >= ACCESS {
             let command = self.call.command(&self.request_id, Some(self.note(outcome)))?;
-            // The response only repeats the outcome.
+            // Ignore the command's response, which only repeats `outcome`.
             consensus.propose(command).await?;
             tracing::info!(request_id = self.request_id, "recorded in the audit log");
         }

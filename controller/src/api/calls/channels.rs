@@ -29,10 +29,8 @@ const READING_METHODS: [&str; 8] = [
     "Get", "List", "Read", "Watch", "Check", "Inspect", "Probe", "LookAt",
 ];
 
-/// A client of an agent.
 pub(crate) type Agent = AgentClient<InterceptedService<Link, WithRequestId>>;
 
-/// Calls an agent through `channel`.
 pub(crate) fn agent_at(channel: Link) -> Agent {
     AgentClient::with_interceptor(channel, WithRequestId)
 }

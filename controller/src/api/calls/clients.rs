@@ -219,7 +219,7 @@ macro_rules! service {
             type ConnectPortStream = connect::ResponseStream;
             type ConnectScreenStream = screen::session::ResponseStream;
 
-            // The signature that `async_trait` gives an `async fn`, without compiling another future for each method.
+            // Write out the signature that `async_trait` would generate, to avoid compiling an extra future per method.
             $(fn $name<'api: 'reply, 'reply>(
                 &'api self,
                 request: Request<<rpc::$method as Rpc>::Request>,

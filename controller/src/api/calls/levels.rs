@@ -13,10 +13,10 @@ use futures_util::future::BoxFuture;
 
 use crate::consensus::Consensus;
 
-/// Time for a new cluster or member to leave level 0. It is below the time limit of `ctl`'s calls.
+/// Timeout for a new cluster or member to get past feature level 0. Shorter than `ctl`'s call timeout.
 const FIRST_LEVEL_WAIT: Duration = Duration::from_secs(4);
 
-/// Refuses `field` unless the cluster has its level.
+/// Rejects `field` if it requires a higher feature level than the cluster has.
 pub(super) fn check(consensus: &Consensus, field: Since) -> BoxFuture<'_, Result<(), ApiError>> {
     Box::pin(async move {
         let mut changed = consensus.changed();
@@ -40,12 +40,12 @@ pub(super) fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Since> {
     of_vcpus(request.spec.as_ref()?.vcpus)
 }
 
-/// Level 2 has the field, but ignores it in a request.
+/// Feature level required by a volume with `kept_for`. Level 2 knows that field, but ignores it in requests.
 pub(super) fn of_new_volume(request: &v1::CreateVolumeRequest) -> Option<Since> {
     (!request.volume.as_ref()?.kept_for.is_empty()).then_some(Since::new("team", TEAM_STORAGE))
 }
 
-/// Without policies all settings are off, so only an override that turns one on would be lost.
+/// Feature level required by policy overrides. Only those that enable a setting count, because older levels default to off.
 pub(super) fn of_migration(request: &v1::MigrateVmRequest) -> Option<Since> {
     let v1::MigrationPolicy {
         max_downtime_ms,

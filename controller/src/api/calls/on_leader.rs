@@ -106,7 +106,7 @@ impl Call {
             ..Command::default()
         };
         let level = self.api.consensus.read(State::feature_level);
-        // An agent may be newer than the controllers, and a refusal would lose its whole report.
+        // Strip fields above the feature level from a newer agent's report; rejecting them would lose the whole report.
         if let (IdentityKind::Host, Some(report)) = (&caller.identity.kind, &mut command.kind) {
             report.fields_mut().strip_to(level);
         }
@@ -124,7 +124,7 @@ impl Call {
             return Err(ApiError::new(Code::ProtocolVersion, message));
         }
         if let Some(id) = &caller.operation {
-            // An older controller would stop at an entry with this field.
+            // Reject the operation ID, because an older controller would halt at a log entry that contains it.
             if level < OPERATIONS {
                 return Err(drover_state::operation_not_found(id).field("operation"));
             }
@@ -147,8 +147,8 @@ impl Call {
         self.api.consensus.linearize().boxed()
     }
 
-    /// Whether an agent's report has to be written to the log, as `is_needed` says. An agent sends it only until it gets
-    /// an answer, so a leader that may have been replaced must not drop it.
+    /// Whether `is_needed` requires an agent's report to be logged. Confirms the leadership before returning false, because
+    /// the agent never resends an acknowledged report.
     pub(crate) async fn needs_report(&self, is_needed: impl Fn(&State) -> bool) -> Result<bool, ApiError> {
         if self.api.consensus.read(&is_needed) {
             return Ok(true);
@@ -185,7 +185,6 @@ struct Attempts<'a> {
     leader_id: watch::Receiver<Option<u64>>,
 }
 
-/// The outcome of one attempt.
 enum Attempt {
     /// This controller leads.
     Here(Call),
@@ -383,7 +382,7 @@ impl Shared {
             // A started response stays valid if the leader changes. A large response can saturate a slow link and cause
             // an election, which would happen again on every retry.
             Service::Controller => rest.await,
-            // A lease renewal cannot wait for the connection to a dead leader to time out.
+            // Abort an agent's call on a leader change: a lease renewal cannot wait for a dead leader's connection to time out.
             Service::Fleet => self.while_it_leads(leader, rest).await.ok_or_else(replaced)?,
         }
     }

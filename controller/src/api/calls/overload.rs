@@ -59,7 +59,7 @@ fn overloaded(what: &str, caller: &str) -> ApiError {
 }
 
 impl Overload {
-    /// Counts a request until the result is dropped.
+    /// Acquires a concurrency slot for a request. Dropping the returned guard releases the slot.
     pub(crate) fn begin<'a>(&'a self, method: &Method, caller: &'a str) -> Result<InProgress<'a>, ApiError> {
         if !method.is_change {
             return self.reads.take(caller).ok_or_else(|| overloaded("reads", caller));

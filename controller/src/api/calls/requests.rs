@@ -136,7 +136,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         }
     }
 
-    /// Adds a rule for values that are newer than their field.
+    /// Adds a feature level `rule` for field values that need a higher level than the field itself.
     pub(crate) fn requiring(mut self, rule: fn(&R::Request) -> Option<Since>) -> Self {
         let both = self.newest.into_iter().chain(rule(self.request.get_ref()));
         self.newest = both.max_by_key(|field| field.level);
@@ -155,8 +155,8 @@ impl<'a, R: Scoped> Incoming<'a, R> {
         self
     }
 
-    /// A read: from this member's state if it may be stale, otherwise from the leader's after it has confirmed its
-    /// leadership.
+    /// Handles a read. Uses the local state if the request allows stale data, and otherwise the leader's state after the leader
+    /// has confirmed its leadership.
     pub(crate) fn read(self, look: Look<R>) -> Reply<'a, R> {
         self.read_by(move |api, message, _| look(api, message))
     }
@@ -251,7 +251,7 @@ impl<'a, R: Scoped> Incoming<'a, R> {
                 match shared.admit::<R>(&call.caller, &message) {
                     Ok(reader) => {
                         call.needs = role_for::<R>(&message).map(|role| (R::METHOD.name, role));
-                        // Each caller up the stack would hold a copy of the handler's future, which can exceed 100 KiB.
+                        // Box the handler's future, which can exceed 100 KiB, so that the calling futures do not each embed it.
                         let handler: BoxFuture<_> = Box::pin(local(call, message));
                         shared.redact(&reader, handler.await)
                     }

@@ -64,7 +64,7 @@ pub(crate) fn events(
     }
 }
 
-/// `with_spare`: also checks whether the cluster could lose hosts, which is slow.
+/// Builds the cluster status. With `with_spare`, also runs the slow check for spare failover capacity.
 pub(crate) fn cluster(api: &Shared, with_spare: bool) -> Cluster {
     let status = api.consensus.status();
     let (settings, policy, copy, recovery, renews_certificates) = api.consensus.read(|state| {

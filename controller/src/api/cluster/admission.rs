@@ -93,7 +93,7 @@ impl Admission {
 }
 
 impl Demand {
-    /// The VM that would start. `None` if it should already be running, or is unknown, which the proposal then reports.
+    /// The VM that would start. `None` if the VM should already be running, or is unknown; `apply` reports an unknown VM.
     fn started_vm(&self, state: &State) -> Option<VmSpec> {
         let spec = match self {
             Self::Create(spec) if state.vm(&spec.name).is_none() => spec.clone(),

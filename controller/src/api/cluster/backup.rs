@@ -58,7 +58,7 @@ pub(crate) async fn end_recovery(call: Call, mut asked: EndRecoveryRequest) -> R
         let has_effect = state.recovery().is_some() || asked.machines_off && state.awaits_confirmation();
         has_effect.then(|| lost_leases.remaining(state, Instant::now()))
     };
-    // A request without an effect is not proposed: a restore could come before it in the log.
+    // Do not propose a no-op request: it could take effect if a restore were committed just before it.
     let Some(remaining) = call.api.consensus.read(remaining) else {
         return Ok(cluster(&call.api, false));
     };

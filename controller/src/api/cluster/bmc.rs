@@ -1,4 +1,4 @@
-//! The BMC that switches a host off when it is lost.
+//! Configures a host's BMC, which is used to power off the host when it is lost.
 
 use std::time::Duration;
 

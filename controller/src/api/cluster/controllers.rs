@@ -91,13 +91,13 @@ async fn keeps_answering(call: &Call, name: &str) -> bool {
 /// Removes a controller, and revokes its certificates.
 pub(crate) async fn remove(call: Call, asked: RemoveControllerRequest) -> Result<Cluster, ApiError> {
     call.linearize().await?;
-    // An entry of this kind precedes the removal of a voter, so `apply` checks the caller again.
+    // Authorize as `ForgetController`: that entry precedes a voter's removal, so `apply` rechecks the caller first.
     let by = Command {
         authorization: call.authorization(&Kind::ForgetController(ForgetController::default())),
         ..call.command(&asked.request_id, None)?
     };
     if let Err(fault) = call.api.consensus.remove_member(&asked.name, &by).await {
-        // The name is unknown now, or belongs to a new controller.
+        // A retry of a completed removal fails, because the name is now unknown or belongs to a new controller.
         let is_gone = matches!(fault.code, Code::ControllerNotFound | Code::RequestIdReused);
         if !(is_gone && has_removed(&call, &asked)) {
             return Err(fault);

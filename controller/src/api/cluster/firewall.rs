@@ -1,4 +1,4 @@
-//! Firewall policies, their status and their verdicts, for clients.
+//! Handlers that list firewall policies, report their status and explain their verdicts.
 
 use std::time::Instant;
 

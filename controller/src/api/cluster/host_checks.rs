@@ -259,7 +259,7 @@ async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) ->
     )]
 }
 
-/// The agent's answer; `None` if it does not know the call.
+/// Awaits a call to an agent. Returns `None` if the agent does not implement the method.
 async fn ask<T>(
     location: &VmLocation,
     call: impl Future<Output = Result<Response<T>, Status>>,

@@ -1,4 +1,4 @@
-//! The measured load of VMs and hosts, for clients.
+//! Handlers that return the measured load of VMs and hosts.
 
 use std::collections::BTreeSet;
 use std::time::Instant;

@@ -13,7 +13,7 @@ use drover_proto::{ApiError, Code};
 use crate::api::Shared;
 use crate::api::calls::on_leader::Call;
 
-/// Covers the usual difference between the cluster's time and the clock of the machine that issues a certificate.
+/// Margin for clock skew between the cluster and the machine that issues a certificate, in ms.
 const CLOCK_MARGIN_MS: u64 = 250;
 
 pub(crate) fn list(api: &Shared, _: &ListRevocationsRequest) -> Result<ListRevocationsResponse, ApiError> {

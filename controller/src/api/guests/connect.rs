@@ -35,7 +35,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a client may take to send the port.
 const PORT_NAME_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// The responses to the client.
 pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ConnectPortResponse, Status>> + Send>>;
 
 impl Api {
@@ -62,7 +61,7 @@ where
         name: first.vm.clone(),
         ..GetVmRequest::default()
     };
-    // The leader refuses a revoked token, which this controller may not know of yet.
+    // Get the VM from the leader, which rejects revoked tokens that this controller may still consider valid.
     let vm = api
         .get_vm(Request::from_parts(metadata, extensions, asked))
         .await?

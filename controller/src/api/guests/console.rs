@@ -75,7 +75,7 @@ pub(crate) async fn read(call: Call, request: ReadConsoleRequest) -> Result<Read
             () = wait_until_moved(call, &request.vm, &location) => continue,
         };
         call.check_still_leading()?;
-        // Every new epoch needs a log entry, so this loop ends.
+        // Retry only if the VM has moved. The loop terminates, because every move needs a log entry.
         if locate_vm(call, &request.vm)? == location {
             return Err(fault);
         }

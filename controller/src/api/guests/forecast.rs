@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use super::console::{AGENT_TIMEOUT, agent, agent_answer, locate_vm};
 use crate::api::calls::on_leader::Call;
 
-/// How long the VMM observes its guest, plus a margin.
+/// Timeout of a forecast: the time for which the VMM measures the guest, plus a margin.
 pub(crate) const FORECAST_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Number of recent receipts from which the bandwidth is computed.
 const RECEIPTS: usize = 3;
@@ -206,7 +206,7 @@ async fn ask_vmm(
     let source = if link.is_some() { "receipts" } else { "default" };
     source.clone_into(&mut forecast.bandwidth_source);
     forecast.made_ms = call.api.consensus.read(|state| call.api.consensus.now_ms(state));
-    // Report the error that the source would report.
+    // Use the same error that the source would report in a real migration.
     if let (Some(why), Some(reason)) = (found.post_copy_refusal(), &mut forecast.reason) {
         Code::PostCopyUnavailable.as_str().clone_into(&mut reason.code);
         reason.message = format!("{}; without it: {}", why.message, reason.message);
@@ -257,7 +257,7 @@ fn bandwidth_of(receipts: &[&Receipt], plaintext: bool) -> Option<u64> {
     }
     // Use the faster of the two newest rates: one slow migration may only mean a busy host, not a slower network.
     let newest = *rates.iter().take(2).max()?;
-    // Drop rates that differ from it by more than half: they predate a network change.
+    // Drop rates that differ from `newest` by more than half, because they predate a network change.
     rates.retain(|rate| rate.abs_diff(newest) <= newest / 2);
     Some(rates.iter().map(|rate| rate / rates.len() as u64).sum())
 }
@@ -286,7 +286,7 @@ fn rate_of(receipt: &Receipt) -> Option<u64> {
 mod tests {
     use super::*;
 
-    /// The bandwidth after migrations that each took a second, given as MiB and whether they were in plaintext.
+    /// Estimated bandwidth in MiB/s after one-second migrations, each given as `(MiB sent, plaintext)`.
     fn mib_per_s(newest_first: &[(u64, bool)], plaintext: bool) -> Option<u64> {
         let receipt = |&(mib, plaintext): &(u64, bool)| Receipt {
             total_ms: 1_000,

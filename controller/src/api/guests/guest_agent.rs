@@ -1,5 +1,5 @@
-//! The report of a VM's guest agent. It is fetched from the VM's host for each request, so it costs the log and the
-//! heartbeats nothing.
+//! Returns the report of a VM's guest agent. It is fetched from the VM's host on each request, so it adds no data to the
+//! log or to heartbeats.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{GetGuestInfoRequest, GuestInfo};

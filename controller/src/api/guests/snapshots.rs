@@ -113,7 +113,7 @@ fn is_restored_by(call: &Call, host: &str, restore: u64) -> bool {
     })
 }
 
-/// A restored VMM asks for permission to run.
+/// Handles a restored VMM's request for permission to run.
 pub(crate) async fn begin(
     call: Call,
     request: BeginRestoreRequest,
@@ -123,7 +123,7 @@ pub(crate) async fn begin(
         let vm = state.vm(&request.vm)?;
         let of_run = drover_state::epoch_of(vm) == request.epoch && drover_state::host_of(vm) == request.host;
         match vm.restore {
-            // The host is declared down: the agent asks again after it is up.
+            // The host is declared down, so deny for now. The agent retries once the host is up.
             Some(_) if of_run && vm.state() == VmState::Unknown => Some(false),
             None if of_run && vm.restored == request.restore => Some(drover_state::occupies(vm)),
             _ => None,

@@ -26,7 +26,7 @@ pub(crate) async fn create(call: Call, mut request: CreateVmRequest) -> Result<V
         spec.uuid.clear();
         (spec.cloud_init_revision, spec.cloud_init_instance) = (0, 0);
         spec.clear_boot_devices();
-        // Removes hints. Any other newer field has been refused.
+        // Strip the hint fields above the cluster's feature level. Requests with other newer fields were already refused.
         spec.strip_to(call.api.consensus.read(State::feature_level));
     }
     check_boot_images(&call.api, request.spec.as_ref())?;

@@ -1,4 +1,4 @@
-//! The latest firewall report of each run.
+//! Stores the latest firewall report of each running VM.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

@@ -34,7 +34,7 @@ impl Freezes {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores an agent's report in `term` whether the VM is frozen. `seq` is 0 for older agents, whose reports count in
+    /// Records an agent's report of whether the VM is frozen. `seq` is 0 for older agents, whose reports are applied in
     /// the order of arrival.
     pub(crate) fn note(
         &self,
@@ -65,7 +65,7 @@ impl Freezes {
         table.vms.insert(vm.to_owned(), newest);
     }
 
-    /// The VM with its frozen state, as the leader of `term` shows it.
+    /// Returns `vm`, marked as paused if it was reported frozen in `term`.
     pub(crate) fn merge(&self, term: Option<u64>, mut vm: Vm) -> Vm {
         if let Some(freeze) = self.table().freeze_of(term, &vm) {
             vm.set_state(VmState::Paused);

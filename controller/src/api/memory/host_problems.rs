@@ -27,7 +27,7 @@ impl HostProblems {
         match problem.filter(is_known) {
             Some(mut why) if !drover_failpoints::seeded_bug("broken-host-attracts-vms") => {
                 why.message = why.message.chars().take(MESSAGE_CHARS_MAX).collect();
-                // The state would not store the details unchanged, so the task would propose the problem forever.
+                // Drop the details: the state would store them altered, so the task would propose the problem forever.
                 why.details = Vec::new();
                 self.lock().insert(host.to_owned(), why)
             }

@@ -42,12 +42,12 @@ struct Table {
     hosts: BTreeMap<String, Lease>,
 }
 
-/// Most hosts have fallen silent at the same time.
+/// An outage in which most hosts stopped sending heartbeats at the same time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MassSilence {
     /// The last heartbeat of the first host whose lease has expired.
     pub since: Instant,
-    /// Hosts that fell silent at about that time, including those that have returned.
+    /// Number of hosts whose heartbeats stopped at about `since`, including hosts that have returned.
     pub lost: u32,
     /// Number of lost hosts plus all other hosts that are up.
     pub hosts: u32,
@@ -59,7 +59,7 @@ struct Lease {
     received: Instant,
     /// When this leader last received a heartbeat or a registration.
     heard: Option<Instant>,
-    /// The start of the last long silence that a heartbeat has ended.
+    /// Start of the most recent long gap between two heartbeats.
     last_silence: Option<Instant>,
     /// A HostDown entry is being written: no grants until it is applied.
     going_down: bool,
@@ -80,7 +80,7 @@ impl Leases {
         }
     }
 
-    /// The leader of `term` has registered the host at `now`. This does not renew its lease.
+    /// Records that the leader of `term` registered the host at `now`. Does not renew the host's lease.
     pub fn note_registration(&self, term: u64, host: &str, now: Instant) {
         let mut table = self.lock_for_term(term);
         if let Some(lease) = table.as_mut().and_then(|table| table.lease(host, now)) {
@@ -147,8 +147,8 @@ impl Leases {
         valid.map(|lease| lease.received + timeout).min()
     }
 
-    /// Whether the lease of one of `hosts` has expired, and most of them fell silent together with it. Takes the arguments of
-    /// [`Leases::begin_host_down`]; call it first. One host alone is never a mass silence.
+    /// Detects that a lease has expired and that most `hosts` stopped sending heartbeats at the same time. Call this before
+    /// [`Leases::begin_host_down`], with the same arguments. A single host is never a mass silence.
     pub fn mass_silence<'a>(
         &self,
         term: u64,
@@ -260,7 +260,7 @@ impl Leases {
     }
 }
 
-/// Threshold above which a silence is abnormal. The heartbeat interval is at most half a lease.
+/// Threshold above which a gap between heartbeats is abnormal. The heartbeat interval is at most half a lease.
 pub(crate) fn long_silence(timeout: Duration) -> Duration {
     timeout / 2
 }

@@ -126,7 +126,7 @@ impl LoadSeries {
 
     pub(super) fn cpu_use(&self, now: Instant) -> Option<CpuUse> {
         let current = self.current(now)?;
-        // The newest minute is incomplete.
+        // Read one extra minute, because the newest minute is incomplete.
         let minutes = || {
             self.minutes(SUSTAINED_MINUTES + 1, self.newest_at)
                 .map(|(_, load)| load)

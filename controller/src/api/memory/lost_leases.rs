@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use drover_state::State;
 
-/// The number of the restore, and when this controller first saw it. The lost controllers have granted nothing since.
+/// The cluster's restore count, and when this controller first saw it. All old leases were granted before that time.
 #[derive(Debug, Default)]
 pub struct LostLeases(Mutex<Option<(u32, Instant)>>);
 

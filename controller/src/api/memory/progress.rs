@@ -150,7 +150,7 @@ impl ProgressTable {
         let figures = self.lock().get(&migration.id).and_then(|entry| match phase {
             // During post-copy, only the target knows which pages are missing.
             MigrationPhase::PostCopy => entry.target.clone(),
-            // The target does not know how much is left to send.
+            // Before the switchover use the source's progress, because the target does not know how much is left to send.
             _ if phase < MigrationPhase::Switchover => entry.source.clone(),
             _ => entry.source.as_ref().or(entry.target.as_ref()).cloned(),
         });

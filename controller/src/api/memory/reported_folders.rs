@@ -17,7 +17,7 @@ const FOLDERS_MAX: usize = 2 * VOLUMES_MAX;
 /// Folders by stored volume name and pool.
 type Folders = BTreeMap<(String, String), PoolVolume>;
 
-/// The number of the restore, and its folders.
+/// Volume folders reported since the last cluster restore, stored with the restore count.
 #[derive(Debug, Default)]
 pub struct ReportedFolders(Mutex<Option<(u32, Folders)>>);
 

@@ -34,7 +34,6 @@ impl SnapshotTable {
         entries.insert(entry, progress);
     }
 
-    /// Returns the last reported progress.
     pub(crate) fn get(&self, entry: &Entry) -> Option<SnapshotProgress> {
         self.lock().get(entry).copied()
     }

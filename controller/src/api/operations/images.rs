@@ -1,5 +1,5 @@
-//! The leader deletes the images that operations have imported and need no more. A new leader repeats a deletion whose
-//! result is not in the log.
+//! Deletes images that operations imported and no longer need. A new leader retries any deletion whose result is not in
+//! the log.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::api::Api;
 
-/// The time between two attempts.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a deletion waits for an upload's result, which never arrives if the upload's controller has died. Longer
 /// than the upload's timeout for an idle client.

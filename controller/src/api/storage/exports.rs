@@ -15,7 +15,7 @@ use crate::api::guests::console::{VmLocation, agent, agent_answer};
 /// How long an agent may take, including its own timeout for the server.
 pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Hosts to try if one is unreachable.
+/// Maximum number of hosts asked to probe an export. The next host is tried if one is unreachable.
 const HOSTS_ASKED: usize = 2;
 
 /// For a new volume on an NBD export, probes the export and fills in the size and access mode.

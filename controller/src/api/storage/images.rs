@@ -105,7 +105,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
     check_image_name("name", &first.name)?;
     let permit = IMPORTS.acquire().await;
     let permit = permit.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
-    // The leader refuses a revoked token, which this controller may not know of yet.
+    // Get the hosts from the leader, which rejects revoked tokens that this controller may still consider valid.
     let asked = Request::from_parts(metadata, extensions, ListHostsRequest::default());
     let hosts = api.list_hosts(asked).await?.into_inner().hosts;
     announce_import(api, &caller, &first.name).await?;
@@ -142,7 +142,7 @@ pub(crate) async fn import(api: &Api, request: Request<impl Pieces>) -> Answer<I
     Ok(Response::new(imported.await?))
 }
 
-/// Records an image in the caller's operation, if it names one, before any host stores a byte of it.
+/// Records the image `name` in the caller's operation, if any. Call this before a host stores any image data.
 pub(super) async fn announce_import(api: &Api, caller: &Caller, name: &str) -> Result<(), ApiError> {
     let Some(id) = &caller.operation else {
         return Ok(());
@@ -173,7 +173,7 @@ fn while_open<P: Pieces>(api: &Api, caller: &Caller, pieces: P) -> impl Pieces +
             .consensus
             .read(|state| state.check_operation_open(id, &user))
         {
-            // Any other refusal means that this controller has not applied the operation's beginning yet.
+            // Ignore other errors, which only mean that this controller has not applied the operation's start yet.
             Err(fault) if fault.code == Code::OperationEnded => Err(Status::from(fault)),
             _ => piece,
         }
@@ -197,7 +197,7 @@ pub(crate) async fn note_import(
 }
 
 async fn record_import(api: &Api, request: Request<NoteImportRequest>) -> Answer<NoteImportResponse> {
-    // An older leader would not know the call.
+    // Skip the audit record, because an older leader does not implement `NoteImport`.
     if api.shared.consensus.read(State::feature_level) < ACCESS {
         return Ok(Response::new(NoteImportResponse {}));
     }
@@ -304,7 +304,6 @@ async fn pass_to_all(receivers: &mut [Receiver], piece: &ImportImageRequest) -> 
     }
 }
 
-/// The client's next message.
 async fn next_piece(requests: &mut impl Pieces) -> Result<ImportImageRequest, ApiError> {
     let cancelled = |why: &str| ApiError::new(Code::Cancelled, format!("the import ended: {why}"));
     let Ok(piece) = timeout(STALL_TIMEOUT, requests.next()).await else {
@@ -565,7 +564,7 @@ pub(crate) async fn wait_for_digest(call: &Call, volume: Option<&Volume>) -> Res
             );
             return Err(unusable(message));
         }
-        // After a timeout this checks once more.
+        // Ignore a timeout here, because the loop checks the digest once more.
         let _ = timeout_at(until, changed.changed()).await;
         call.check_still_leading()?;
     }

@@ -40,7 +40,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long this controller may take to apply the entries that the leader has applied.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The responses to the client.
 pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ExportVolumeResponse, Status>> + Send>>;
 
 /// An agent that sends the file.
@@ -50,7 +49,6 @@ struct Source {
     _connection: DedicatedConnection,
 }
 
-/// An export in progress.
 struct Export {
     api: Api,
     caller: Caller,

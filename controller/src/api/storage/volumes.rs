@@ -73,11 +73,11 @@ fn with_progress(api: &Shared, volume: Volume) -> Volume {
     Volume { progress, ..volume }
 }
 
-/// Creates a volume; one on an NBD export only after a host has found the export.
+/// Creates a volume. For a volume on an NBD export, a host probes the export first.
 pub(crate) async fn create(call: Call, request: CreateVolumeRequest) -> Result<Volume, ApiError> {
     wait_for_digest(&call, request.volume.as_ref()).await?;
     let volume = probe_nbd_export(&call, request.volume).await?;
-    // Only the cluster sets these fields, and an older controller would stop at an entry that has them.
+    // Clear the fields that only the cluster sets; an older controller would halt at a log entry that contains them.
     let mut volume = volume.map(|volume| Volume {
         operation: String::new(),
         unavailable_reason: String::new(),

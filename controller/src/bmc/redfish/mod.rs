@@ -57,7 +57,7 @@ fn links(collection: &Value) -> impl Iterator<Item = &str> {
     members.filter_map(|member| member["@odata.id"].as_str())
 }
 
-/// Whether `list` is a list that lacks `word`.
+/// Whether `list` is a JSON array that does not contain `word`.
 fn lacks(list: &Value, word: &str) -> bool {
     list.as_array()
         .is_some_and(|words| words.iter().all(|other| other != word))
@@ -126,7 +126,7 @@ impl Redfish {
     async fn insufficient_role(&self) -> Option<String> {
         let accounts = self.get(ACCOUNTS).await.ok()?;
         for link in links(&accounts).take(ACCOUNTS_MAX) {
-            // Most accounts may read only themselves.
+            // Skip unreadable accounts, because most BMC users may read only their own account.
             let Ok(account) = self.get(link).await else {
                 continue;
             };
@@ -175,7 +175,7 @@ impl Bmc for Redfish {
 
     async fn check(&self) -> Result<Power, BmcError> {
         let system = self.system().await?;
-        // Some BMCs list only the resets that apply to the current state.
+        // Require `ForceOff` only if the machine is not off, because some BMCs list only currently applicable resets.
         if system.power != Power::Off && !system.may_force_off {
             return Err(self.client.error("does not offer the reset ForceOff"));
         }

@@ -59,7 +59,7 @@ pub(super) fn choose(current: &[WitnessRef], machines: &[Machine<'_>]) -> Vec<Wi
     }
     let mut chosen: Vec<WitnessRef> = best.iter().map(|machine| machine.witness.clone()).collect();
     if chosen.len() < size {
-        // Without a spare machine a failed witness stays, preferably one that can return.
+        // If there is no spare machine, keep a failed witness, preferring machines that are still in the cluster.
         let is_known = |witness: &WitnessRef| machines.iter().any(|machine| machine.witness == *witness);
         let failed = current
             .iter()
@@ -102,8 +102,8 @@ fn neighbours(machine: &Machine<'_>, others: &[&Machine<'_>]) -> [usize; 3] {
     })
 }
 
-/// The sum of the ranks, and the pairs that share a failure domain. A working set is replaced only by a cheaper one, so the
-/// choice cannot oscillate.
+/// The cost of a witness set: the sum of its ranks, and the number of pairs that share each failure domain. A working
+/// set is replaced only by a set with a lower cost, so the choice cannot oscillate.
 fn cost(set: &[&Machine<'_>]) -> (usize, [usize; 3]) {
     let mut pairs = [0; 3];
     for (at, machine) in set.iter().enumerate() {

@@ -37,7 +37,7 @@ pub(super) struct Witnesses {
     consensus: Consensus,
     memory: Arc<LeaderMemory>,
     links: Arc<WitnessLinks>,
-    /// The runtime of the task `leases`. On the planning threads, the connections would wait for long plans.
+    /// The runtime of the task `leases`, used for probes because long plans would stall connections on the planning threads.
     runtime: Handle,
     selection: Selection,
     terms: TermChanges,
@@ -64,7 +64,7 @@ impl Witnesses {
         }
     }
 
-    /// Probes the chosen witnesses, the candidates, and those in the terms of hosts that are up.
+    /// Probes the current witnesses, the candidates, and the witnesses in the keeper terms of hosts that are up.
     fn probe(&mut self, state: &State, survey: Option<&WitnessSurvey>, interval: Duration, now: Instant) {
         while self.probes.try_join_next().is_some() {}
         let id = survey.map(|survey| survey.id);
@@ -160,7 +160,7 @@ impl Reconciler for Witnesses {
             true => lease(state).min(PROBE_INTERVAL_MAX),
             false => Duration::ZERO,
         };
-        // Probes of one witness must not overlap.
+        // Wait at least one probe timeout, so that probes of the same witness do not overlap.
         let interval = interval.max(probe_timeout(lease(state)));
         self.probe(state, survey.as_ref(), interval, now.instant);
         self.rests_until = self.probed.filter(|_| is_settled).map(|(at, _)| at + interval);

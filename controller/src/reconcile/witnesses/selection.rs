@@ -139,7 +139,7 @@ impl Selection {
             .retain(|(_, name), _| machines.iter().any(|machine| machine.witness.name == *name));
         for machine in &mut machines {
             let (witness, key) = (&machine.witness, key(&machine.witness));
-            // A new leader has heard no host yet, which is no reason to replace a witness.
+            // Judge a current witness by its outage time, because a new leader has not received any heartbeats yet.
             let is_at_hand = match state.witnesses().contains(witness) {
                 true => self
                     .outages
@@ -176,7 +176,7 @@ impl Selection {
                 continue;
             }
             has_passed = false;
-            // A current witness may be restarting.
+            // Do not yet reject a candidate that may be busy, or a current witness that may be restarting.
             if may_be_busy || (!is_overdue && state.witnesses().contains(witness)) {
                 continue;
             }
@@ -292,7 +292,7 @@ fn controller_machines<'a>(situation: &Situation<'_>) -> Vec<Machine<'a>> {
     let mut machines: Vec<Machine<'a>> = Vec::new();
     for controller in situation.controllers {
         let witness = controller_witness(situation, controller);
-        // A member and its replacement have the same name.
+        // Skip duplicate names, because a member and its replacement have the same name.
         let is_new = machines
             .iter()
             .all(|machine| machine.witness.name != witness.name);

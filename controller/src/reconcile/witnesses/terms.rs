@@ -1,4 +1,4 @@
-//! Brings each host's terms in line with the chosen witnesses and the lease: see [`drover_state::terms`]. No IO and no clock.
+//! Updates each host's keeper terms to the current witnesses and lease; see [`drover_state::terms`]. Uses no I/O or clock.
 
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,9 @@ use drover_state::terms::{extension_ms, latest_number};
 use super::selection::Situation;
 use crate::api::memory::witnesses::up_with_keepers;
 
-/// Shortest time between two plans, so that many hosts share an entry.
+/// Minimum time between two plans, so that the updates of many hosts are batched into one log entry.
 const PLAN_INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// How long hosts keep their witnesses while none are chosen. After a restore, new ones are chosen within this time.
+/// How long hosts keep their old witnesses while the cluster's witness set is empty. Covers reselection after a restore.
 const VACANCY_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]

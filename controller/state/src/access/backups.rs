@@ -15,7 +15,7 @@ use crate::levels::COPY_RULES;
 use crate::limits::{NICS_MAX, PLACEMENT_RULES_MAX};
 use crate::state::{State, spec_of};
 
-/// The backups of the VM with this UUID. `asked` is the name or UUID given in the request.
+/// The authorization target for the backups of VM `uuid`. `asked` is the name or UUID given in the request.
 pub(crate) fn backups_of<'a>(state: &'a State, uuid: &str, asked: &str) -> Target<'a> {
     let labels = state.backup_owner(uuid).map(|(_, labels)| labels);
     one_of(labels, backups_not_found(asked))
@@ -28,7 +28,7 @@ fn backups_named<'a>(state: &'a State, asked: &str) -> Target<'a> {
     }
 }
 
-/// As for a clone, choosing a pool needs a role for the whole cluster.
+/// The scope of `targets`, or the cluster scope if `pool` is set: choosing a pool needs a cluster-wide role.
 fn unless_pool<'a>(pool: &str, targets: Vec<Target<'a>>) -> Scope<'a> {
     match pool {
         "" => Scope::Vms(targets),
@@ -75,7 +75,7 @@ pub(crate) fn mapped<'a>(asked: &'a RestoreVmBackupRequest, from: &'a str) -> &'
     mapping.map_or(from, |mapping| mapping.to.as_str())
 }
 
-/// The error is the same whether or not the network exists.
+/// The target for a restored NIC's network. The error does not reveal whether the network exists.
 fn restored_network<'a>(state: &'a State, name: &str) -> Target<'a> {
     let message = format!(
         "none of your VMs is in network {}; choose another one with `--network OLD=NEW`, omit the NICs with `--network OLD=` (REST: `networks`), or ask an operator of the whole cluster to restore the backup",
@@ -93,7 +93,7 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
     let Some((asked, saved)) = restore.asked.as_ref().zip(saved) else {
         return Scope::Cluster;
     };
-    // `apply` rejects this many NICs or rules. Checking them here would build a list of VMs for each.
+    // Skip the costly per-item checks if there are too many NICs or rules: `apply` rejects the request anyway.
     if saved.nics.len() > NICS_MAX || saved.rules.len() > PLACEMENT_RULES_MAX {
         return Scope::Cluster;
     }
@@ -102,7 +102,7 @@ pub(crate) fn restore_scope<'a>(state: &'a State, restore: &'a RestoreVmBackup) 
     // A restore in place keeps the VM's labels and rules.
     if !asked.new_name.is_empty() || state.vm_with_uuid(uuid).is_none() {
         let labels = state.backup_owner(uuid).map_or(&[][..], |(_, labels)| labels);
-        // `apply` leaves out the labels that the caller may not give.
+        // Exempt the inherited labels from the check: `apply` drops labels that the caller may not assign.
         targets.push(new_vm("new_name", labels, Cow::Borrowed(labels)));
         // The new VM joins the original's current groups.
         let rules = match state.vm_with_uuid(uuid) {

@@ -51,7 +51,7 @@ pub fn list_images(state: &State, permissions: &Permissions) -> Vec<ListedImage>
         }
     }
     if !permissions.may(Role::Viewer, None) {
-        // Teams can insert ISO images as CDs in any case.
+        // Treat ISO images separately, because teams may always insert them as CDs.
         let is_disk = |image: &Image| is_disk_kind(image) && image.kind != ISO_KIND;
         files.retain(|(name, _), file| {
             let is_closed = !state.settings().team_images && file.image.as_ref().is_some_and(is_disk);

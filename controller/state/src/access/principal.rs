@@ -20,7 +20,7 @@ use crate::state::State;
 pub struct Principal<'a> {
     /// Name in the audit log, such as `user/ada`.
     pub name: &'a str,
-    /// See [`permissions_of`].
+    /// The caller's permissions, from [`permissions_of`].
     pub permissions: Permissions,
     /// VM labels in the roles of single sign-on groups. The state knows them only after a member has logged in.
     pub sso_labels: &'a [String],
@@ -115,7 +115,7 @@ impl Principal<'_> {
         let (Some(before), [labels]) = (target.labels_before, target.vms.as_slice()) else {
             return Ok(());
         };
-        // `apply` rejects this many labels. Checking them here would scan all users for each label.
+        // Skip the costly per-label checks if there are too many labels: `apply` rejects the request anyway.
         if labels.len() > LABELS_MAX {
             return Ok(());
         }
@@ -133,7 +133,7 @@ impl Principal<'_> {
     /// label, or if no role or quota names the label.
     pub(crate) fn may_give(&self, state: &State, label: &str, labels: &[String]) -> bool {
         let operates = |labels: &[String]| self.permissions.may(Role::Operator, Some(labels));
-        // The user's role can name one label, and its token's role another.
+        // Check label pairs too, because the user's role and the token's role may each require a different label.
         let completes = |other: &String| {
             !operates(std::slice::from_ref(other)) && operates(&[other.clone(), label.to_owned()])
         };
@@ -149,7 +149,7 @@ impl Principal<'_> {
         self.permissions.of_user().may(Role::Operator, Some(&alone))
     }
 
-    /// Tokens count only for cluster-wide operators. Otherwise any user could reserve labels by creating tokens.
+    /// Whether a role names `label`. Only tokens of cluster-wide operators count, so that users cannot reserve labels.
     fn is_in_a_role(&self, state: &State, label: &str) -> bool {
         let names_it =
             |roles: &[RoleBinding]| roles.iter().any(|role| !label.is_empty() && role.vms == label);

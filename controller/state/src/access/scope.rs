@@ -27,9 +27,9 @@ pub enum Scope<'a> {
     Vms(Vec<Target<'a>>),
 }
 
-/// A method of the service `Controller`. Only those with the scope `CUSTOM` implement this by hand.
+/// Gives a `Controller` RPC its authorization scope. Implemented by hand only for RPCs with the scope `CUSTOM`.
 pub trait Scoped: Rpc {
-    /// The objects of the request.
+    /// The objects that `request` accesses.
     fn scope<'a>(request: &'a Self::Request, state: &'a State) -> Scope<'a>;
 
     /// The role that this request needs, if it is higher than the method's.
@@ -62,7 +62,7 @@ impl Scoped for rpc::GetVm {
     }
 
     fn needs(request: &Self::Request) -> Role {
-        // User data may hold secrets.
+        // Reading user data needs the operator role, because the data may hold secrets.
         if request.with_user_data {
             Role::Operator
         } else {
@@ -76,7 +76,7 @@ impl Scoped for rpc::CreateVm {
         let Some(spec) = &request.spec else {
             return Scope::Cluster;
         };
-        // `apply` rejects this many devices. Checking them here would list all VMs that share each device.
+        // Skip the costly per-device checks if there are too many devices: `apply` rejects the request anyway.
         if spec.disks.len() > DISKS_MAX || spec.nics.len() > NICS_MAX {
             return Scope::Cluster;
         }
@@ -194,7 +194,7 @@ impl Scoped for rpc::SetNic {
                 .into_iter()
                 .flat_map(|vm| &vm.spec)
                 .flat_map(|spec| &spec.nics);
-            // The NIC's allowances were granted only for its current network.
+            // A network change must authorize the NIC's allowances again: they were granted for the old network.
             let moves_them = nics.any(|nic| is_named(nic) && nic.has_allowances() && nic.network != *name);
             targets.extend(allowances("network", moves_them));
         }
@@ -230,7 +230,7 @@ impl Scoped for rpc::CreateVolume {
         else {
             return Scope::Cluster;
         };
-        // An export can be any server on the storage network, and can hold anybody's data.
+        // Teams may not use NBD exports, because an export can point to any storage server and any team's data.
         if new.is_on_export() {
             return Scope::Vms(vec![beyond_teams("volume.export", "a volume on an NBD export")]);
         }
@@ -257,7 +257,7 @@ impl Scoped for rpc::DeleteVolume {
         {
             targets.push(beyond_teams("name", "deleting a volume on an NBD export"));
         } else if !request.remove_content {
-            // Data that is kept would fill the pool without counting against any quota.
+            // Teams must also delete the data, which would otherwise fill the pool without counting against a quota.
             targets.push(beyond_teams(
                 "remove_content",
                 "keeping the data of a deleted volume",
@@ -323,7 +323,7 @@ impl Scoped for rpc::RestoreVm {
             // A restore in place keeps the VM's labels and rules.
             if !request.clone.is_empty() {
                 let labels = labels_of_snapshot(state, source);
-                // From this level on, `apply` leaves out the labels that the caller may not give.
+                // From level `CHECKED_CALLERS` on, `apply` drops labels that the caller may not assign, so skip their check.
                 let exempt = if state.feature_level() >= CHECKED_CALLERS {
                     labels
                 } else {
@@ -350,7 +350,7 @@ impl Scoped for rpc::CloneVm {
         }
         let mut targets = vec![vm(state, "vm", &request.vm)];
         if let Some(spec) = state.vm(&request.vm).and_then(|source| source.spec.as_ref()) {
-            // `apply` leaves out the labels that the caller may not give.
+            // Exempt the inherited labels from the check: `apply` drops labels that the caller may not assign.
             targets.push(new_vm(
                 "clone",
                 &spec.labels,
@@ -410,7 +410,7 @@ impl Scoped for rpc::ForecastMigration {
     }
 }
 
-/// A VM before and after a change of its labels, and the groups that it joins.
+/// The targets for a VM update: the VM with its old and new labels, and the placement groups that it joins.
 fn changed<'a>(
     state: &'a State,
     name: &str,

@@ -27,7 +27,7 @@ pub struct Target<'a> {
     pub(crate) vms: Vec<Cow<'a, [String]>>,
     /// Whether the caller needs the role for all of `vms`, instead of for at least one.
     pub(crate) needs_all: bool,
-    /// Error if the caller sees none of the VMs, or with `needs_all` lacks the role for any. It names no VM.
+    /// The error if the caller can see none of `vms` or, with `needs_all`, lacks the role for any VM. Names no VM.
     pub(crate) refusal: ApiError,
     /// The current labels of a VM that gets new labels. The caller must be allowed to add each new label.
     pub(crate) labels_before: Option<&'a [String]>,
@@ -49,7 +49,7 @@ fn all_of<'a>(vms: impl IntoIterator<Item = &'a [String]>, refusal: ApiError) ->
     }
 }
 
-/// The error for a request whose `field` names an unknown object. `what` explains it.
+/// The error for a request whose `field` names an unknown object. `what` is the explanation in the message.
 pub fn not_found(code: Code, field: &str, value: &str, what: &str) -> ApiError {
     let shown: String = value.chars().take(80).collect();
     ApiError::new(code, format!("{field} is {shown:?}; {what}")).field(field)
@@ -153,7 +153,7 @@ fn attachable<'a>(state: &'a State, field: &str, name: &str) -> Target<'a> {
     )
 }
 
-/// The teams that get a new volume.
+/// The authorization target for the team `labels` that will own a new volume.
 pub(super) fn teams<'a>(field: &str, labels: &'a [String]) -> Target<'a> {
     let message = "a new volume must be for a label of which you are an operator; see `ctl whoami`";
     all_of(labels.chunks(1), denied(field, message))
@@ -176,7 +176,7 @@ pub(super) fn private_image<'a>(state: &State, field: &str, name: &str) -> Optio
     (!is_allowed).then(|| one_of(None, hidden(Code::ImageNotFound, field, name)))
 }
 
-/// The VMs and snapshots that `change` of the volume affects.
+/// The authorization target for changing a volume: the VMs and snapshots that read the volume.
 pub(super) fn readers<'a>(state: &'a State, field: &str, name: &str, change: &str) -> Target<'a> {
     let snapshots = state
         .snapshots()
@@ -195,7 +195,7 @@ pub(super) fn readers<'a>(state: &'a State, field: &str, name: &str, change: &st
 pub(super) fn disk<'a>(state: &'a State, field: &str, name: &str, read_only: bool) -> Vec<Target<'a>> {
     let mut targets = vec![attachable(state, field, name)];
     if !read_only {
-        // `apply` would accept a writable disk if the last reader were detached in the meantime.
+        // Reject write access here, because `apply` would allow it if the last reader were detached meanwhile.
         let message = format!("your VMs only read volume {name}: attach it as {name}:ro");
         let refusal = ApiError::new(Code::VolumeInUse, message).field(field);
         targets.push(one_of(holders(state, name, |disk| !disk.read_only), refusal));
@@ -236,7 +236,7 @@ pub(super) fn restored_devices<'a>(state: &'a State, saved: &VmSpec, in_place: b
             ..target
         }
     };
-    // From this level on, `apply` restores only into volumes that the VM still has.
+    // From level `SAFE_RESTORES` on, `apply` restores only into volumes that the VM still has.
     let overwrites_any = in_place && state.feature_level() < SAFE_RESTORES;
     let disks = saved
         .guest_disks()
@@ -255,7 +255,7 @@ pub(super) fn restored_devices<'a>(state: &'a State, saved: &VmSpec, in_place: b
     disks.chain(nics).collect()
 }
 
-/// The members of the placement groups in `asked` that are not in `now`. A new member restricts their placement.
+/// The targets for joining placement groups (in `asked`, not in `now`): their members, which a new member constrains.
 pub(super) fn groups<'a>(
     state: &'a State,
     field: &str,
@@ -298,7 +298,7 @@ fn joined_groups<'a>(
     let mut known: BTreeSet<(i32, &str)> = now.iter().map(|rule| (rule.kind, rule.name.as_str())).collect();
     let joined = asked
         .iter()
-        // `apply` refuses unknown kinds. Each would cost another pass over the group here.
+        // Skip unknown rule kinds to avoid extra scans of the group. `apply` rejects them anyway.
         .filter(|rule| PlacementRuleKind::try_from(rule.kind).is_ok())
         .filter(|&rule| known.insert((rule.kind, rule.name.as_str())));
     let members = |rule: &'a PlacementRule| {
@@ -328,7 +328,7 @@ pub(super) fn initrd<'a>(state: &'a State, field: &str, name: &str) -> Option<Ta
     ))
 }
 
-/// A CD that was downloaded for a VM. Imported ISO images are for everybody.
+/// The authorization target for a CD downloaded for one VM. `None` for imported ISO images, which all teams may use.
 pub(super) fn cd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target<'a>> {
     if !is_download(name) {
         return None;
@@ -339,6 +339,6 @@ pub(super) fn cd<'a>(state: &'a State, field: &str, name: &str) -> Option<Target
         .filter(has)
         .map(|snapshot| labels_of_snapshot(state, snapshot));
     let vms = state.vms_with_medium(name).map(labels_of).chain(snapshots);
-    // A new download is in no drive yet, and has a random name.
+    // Allow a download that no VM has inserted yet: its random name protects it.
     Some(one_of(vms, hidden(Code::ImageNotFound, field, name))).filter(|target| !target.vms.is_empty())
 }

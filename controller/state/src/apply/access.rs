@@ -1,4 +1,4 @@
-//! Users and their tokens. [`crate::access`] has the rules that read them.
+//! Applies the commands that manage users and tokens. [`crate::access`] has the access rules.
 
 use drover_proto::v1::{
     ChangeUserRequest, CommandResponse, CreateToken, CreateUserRequest, DeleteUserRequest,
@@ -243,7 +243,7 @@ impl Tx<'_> {
         })
     }
 
-    /// The id of a new token with this hash of its secret.
+    /// Derives the id of a new token from `secret_hash`.
     pub(super) fn new_id(&self, secret_hash: &[u8]) -> Result<String, ApiError> {
         if secret_hash.len() != HASH_BYTES {
             let message = format!(

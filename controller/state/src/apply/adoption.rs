@@ -327,7 +327,7 @@ impl Tx<'_> {
         self.resolve_conflicts(name);
     }
 
-    /// The VM was migrating to a host that has not reported. Only that host knows whether it has taken the guest over.
+    /// Makes a VM wait for the report of its migration `target`, the only host that knows whether the hand-over happened.
     fn await_target(&mut self, name: &str, target: &str) {
         let is_unknown = self.state.host(target).is_none() && fields::name("to", target).is_ok();
         let Some(recovery) = self.state.recovery.as_mut() else {

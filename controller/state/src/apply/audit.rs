@@ -10,7 +10,7 @@ use crate::levels::ACCESS;
 use crate::limits::{AUDIT_MAX, AUDIT_TEXT_BYTES_MAX, HOSTS_MAX};
 use crate::requests::subjects::action_and_subject;
 
-/// The prefix of the caller names of users. Reconcilers, hosts and controllers do not have it.
+/// The prefix of `Command.caller` for users, as opposed to reconcilers, hosts and controllers.
 const USER: &str = "user/";
 
 impl Tx<'_> {
@@ -77,7 +77,7 @@ fn failure_of(response: &CommandResponse) -> Option<Reason> {
 }
 
 impl Tx<'_> {
-    /// Returns the result of an action outside the state as the response, which is audited and stored for a repeated request.
+    /// Turns the result of an action that changes no state into a response, so that the result is audited and kept for retries.
     pub(super) fn note_action(&mut self, note: &NoteAction) -> Applied {
         let on_host = |on: &ImageOnHost| ImageOnHost {
             failure: on.failure.as_ref().map(bounded),

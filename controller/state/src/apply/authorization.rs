@@ -70,7 +70,7 @@ fn check_role(
     kind: &Kind,
 ) -> Result<(), ApiError> {
     let (method, role) = (needed.method.as_str(), needed.role());
-    /// Checks a request, or makes one from the fields of the command that its scope depends on.
+    /// Checks access for an RPC request, given either whole or as the fields that determine its scope.
     macro_rules! check {
         ($method:ident, $request:expr) => {
             principal.check(state, method, role, || rpc::$method::scope($request, state))

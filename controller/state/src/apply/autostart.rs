@@ -8,7 +8,7 @@ use crate::levels::AUTOSTART;
 use crate::vms::checks::{has_autostart, is_highly_available};
 
 impl Tx<'_> {
-    /// Ends a run that its host no longer has. `why` is the cause.
+    /// Ends a run that the VM's host no longer reports, with the reason `why`.
     pub(super) fn on_run_gone(&mut self, name: &str, why: Reason) {
         if self.state.feature_level < AUTOSTART {
             return self.run_failed(name, why);
@@ -27,7 +27,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Whether [`Self::on_run_gone`] has failed the VM, and its restart is still to come.
+    /// Whether the VM has failed in [`Self::on_run_gone`] and is waiting for its restart.
     pub(super) fn returns_after_reboot(&self, name: &str) -> bool {
         self.state.vm(name).is_some_and(|vm| {
             vm.state() == VmState::Failed

@@ -67,7 +67,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Sets the values that [`check_availability`] has accepted, unless they are unspecified.
+    /// Stores `restart` and `priority`, which [`check_availability`] has validated. Unspecified values are skipped.
     pub(super) fn store_availability(&mut self, name: &str, restart: RestartPolicy, priority: i32) {
         let (now_ms, was_returning) = (self.now_ms, self.returns_after_reboot(name));
         let vm = self.vm_mut(name);
@@ -106,7 +106,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Schedules the restart of a failed run, if there is one.
+    /// Schedules the restart of a failed VM, if the VM is to be restarted.
     pub(super) fn plan_restart(&mut self, name: &str, why: &Reason) {
         if self.state.feature_level < FAILOVER {
             return;
@@ -140,7 +140,6 @@ pub(super) fn check_availability(restart: i32, priority: i32) -> Result<(), ApiE
     Err(ApiError::new(Code::InvalidArgument, message).field("restart"))
 }
 
-/// Exponential backoff.
 fn restart_pause_ms(restarts: u32) -> u64 {
     let doubled = RESTART_PAUSE_MS.checked_shl(restarts).filter(|_| restarts < 32);
     doubled.unwrap_or(u64::MAX).min(RESTART_PAUSE_MS_MAX)

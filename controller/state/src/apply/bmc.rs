@@ -92,7 +92,7 @@ impl Tx<'_> {
             return;
         }
         if let Some(bmc) = self.state.hosts.get_mut(name).and_then(|host| host.bmc.as_mut()) {
-            // 0 means "not scheduled", and the clock of a test can be 0.
+            // Store at least 1, because 0 means "not scheduled" and a test's clock can be 0.
             bmc.switching_off_ms = now_ms.max(1);
         }
     }
@@ -165,7 +165,7 @@ impl Tx<'_> {
         Ok(self.host_response(name))
     }
 
-    /// The BMC of a host for which this order is still valid.
+    /// The host's BMC, if the switch-off scheduled at `since_ms` is still pending.
     fn pending_switch_off(&mut self, name: &str, since_ms: u64) -> Result<&mut Bmc, ApiError> {
         let host = self.known_host("host", name)?;
         let may_be_dead = is_lost(host);

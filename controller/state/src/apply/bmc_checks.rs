@@ -1,4 +1,4 @@
-//! Results of the regular check whether a BMC could switch its host off.
+//! Records the periodic checks of whether a BMC could switch its host off.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{BmcLogin, NoteBmcCheck};

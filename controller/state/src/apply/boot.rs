@@ -171,7 +171,7 @@ pub(super) fn add_variables(state: &State, spec: &mut VmSpec) -> Result<Option<V
     Ok(Some(volume))
 }
 
-/// Whether any host could run the VM, with the volume of its `variables` that is still to be created.
+/// Checks that some host could run the VM. `variables` is its UEFI variables volume, if not yet created.
 pub(super) fn check_feasible(
     state: &State,
     spec: &VmSpec,
@@ -184,7 +184,7 @@ pub(super) fn check_feasible(
     })
 }
 
-/// Whether the VM's CD can be changed to that of `spec` now.
+/// Checks that the VM's CD can be changed to `spec.cdrom` now.
 pub(super) fn check_cd_change(state: &State, vm: &Vm, spec: &VmSpec) -> Result<(), ApiError> {
     let now = spec_of(vm);
     if now.cdrom == spec.cdrom {
@@ -224,7 +224,7 @@ pub(super) fn check_detachable(vm: &Vm, volume: &str) -> Result<(), ApiError> {
     Err(ApiError::new(Code::VolumeInUse, message).field("volume"))
 }
 
-/// The specification with this firmware, and the volume that must be created for it.
+/// The specification changed to boot with `firmware`, and the UEFI variables volume to create, if any.
 fn with_firmware(
     state: &State,
     now: &VmSpec,
@@ -343,7 +343,7 @@ impl Tx<'_> {
     /// Records that the guest has booted: clears `boot_once`, and changes the automatic boot mode to direct boot.
     pub(super) fn on_guest_ran(&mut self, name: &str) {
         let vm = self.vm_mut(name);
-        // This runs for every report, including reports of a guest that booted before a disk was detached.
+        // Record the boot only if the devices are unchanged since the start, because every report gets here.
         if vm.started_devices_revision == spec_of(vm).devices_revision {
             disk_order::note_boot(vm);
         }

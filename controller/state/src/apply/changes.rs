@@ -1,7 +1,7 @@
-//! Changes to a VM's settings after its creation. Devices have their own file.
+//! Changes a VM's settings after its creation. `devices` handles device changes.
 //!
 //! `UpdateVm` makes all checks of `ChangeVm`, `SetVmAvailability` and `SetVmMemory` before it stores anything. Those three
-//! remain for released clients and logs.
+//! commands remain for older clients and logs.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{ChangeVmRequest, PlacementRule, UpdateVmRequest, Vm, VmSpec, Volume};
@@ -70,7 +70,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// Unlike `UpdateVm`, treats any vCPU count or memory size in the request as a change.
+    /// Applies `ChangeVm`. Unlike `UpdateVm`, it treats any vCPU count or memory size in the request as a change.
     pub(super) fn change_vm(&mut self, asked: &ChangeVmRequest) -> Applied {
         let name = &asked.vm;
         let vm = self.known_vm("vm", name)?;
@@ -144,7 +144,7 @@ impl Tx<'_> {
         if asked.clear_rules {
             spec.rules.clear();
         }
-        // A rule that is sent again replaces the old one, whether required or preferred.
+        // A requested placement rule replaces the rule of the same kind and name, whether required or preferred.
         let said = |rule: &PlacementRule| {
             let same = |new: &PlacementRule| new.kind == rule.kind && new.name == rule.name;
             asked.rules.iter().any(same)
@@ -186,7 +186,7 @@ impl Tx<'_> {
         if !adds_vcpus {
             return Ok(());
         }
-        // A migration's target has reserved the old vCPU count, and a snapshot has recorded it.
+        // Reject vCPU hot-plug during a migration or snapshot, because both rely on the old vCPU count.
         check_free(Intent::ChangeDevices, "vm", vm)?;
         let Some(host) = self.state.host(host_of(vm)) else {
             return Ok(());
@@ -219,7 +219,7 @@ impl Tx<'_> {
             let message = format!("boot_disk needs feature level {BOOT_CHOICES}; upgrade all controllers");
             return Err(ApiError::new(Code::ProtocolVersion, message).field("boot_disk"));
         }
-        // Migrations, snapshots and restores rely on the order of the disks.
+        // Reject the change during a migration, snapshot or restore, because each relies on the disk order.
         check_free(Intent::ChangeDevices, "vm", vm)?;
         disk_order::check_boot_disk(vm, &spec.kernel, volume)
     }
@@ -264,7 +264,7 @@ impl Tx<'_> {
         check_feasible(self.state, spec, start_purpose(self.state, vm), variables)
     }
 
-    /// The event names the settings but not their values, which may be secret.
+    /// Stores `spec` and emits an event. The event omits the new values, which may be secret.
     fn store_spec(&mut self, name: &str, spec: VmSpec) {
         let (now_ms, caller) = (self.now_ms, self.caller);
         let vm = self.vm_mut(name);
@@ -292,7 +292,7 @@ impl Tx<'_> {
         if now.cdrom != spec.cdrom
             && let Some(devices) = &mut vm.devices
         {
-            // The problem concerned the previous CD.
+            // Clear the CD error, because it refers to the previous CD.
             devices.cdrom_problem = None;
         }
         let is_relabelled = spec_of(vm).labels != spec.labels;

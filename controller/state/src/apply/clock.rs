@@ -74,7 +74,7 @@ impl State {
             times.insert(*time_ms);
         });
         let (mut moved, mut limit_ms) = (BTreeMap::new(), u64::MAX);
-        // 0 means "none".
+        // Skip unset timestamps, which are 0.
         for time_ms in times.into_iter().rev().filter(|time_ms| *time_ms > 0) {
             let wanted_ms = if time_ms >= recent_ms {
                 time_ms.saturating_add(to_ms).saturating_sub(from_ms)

@@ -29,8 +29,8 @@ pub(super) fn is_unconfirmed(vm: &Vm) -> bool {
     vm.adoptable_epoch != 0
 }
 
-/// Whether the VM's adopted run has had no grant, because it waits for the final confirmation. A late report can still show
-/// that it is outdated.
+/// Whether the VM's adopted run is still frozen, waiting for the final confirmation of the cluster restore. Until then, a
+/// late host report can show that the run is outdated.
 pub(super) fn has_not_resumed(vm: &Vm) -> bool {
     vm.awaits_confirmation && (vm.state() == VmState::Running || has_lost_host(vm))
 }
@@ -45,7 +45,7 @@ fn would_continue(state: &State, vm: &Vm) -> bool {
     vm.state() == VmState::Running || state.feature_level >= WITNESSES && has_lost_host(vm)
 }
 
-/// Whether the rules of this module apply.
+/// Whether conflict resolution after a cluster restore is enabled.
 pub(super) fn keeps_vms_apart(state: &State) -> bool {
     state.feature_level >= SAFE_RESTORES && !drover_failpoints::seeded_bug("restore-revives-vms")
 }
@@ -63,7 +63,7 @@ fn contests_nic(other: &Vm, nic: &VmNic) -> bool {
     !nic.unplugged && nics.any(|has| !has.unplugged && (has.mac == nic.mac || same_ip(has)))
 }
 
-/// The strength of a reported VM's claim against `other`. Each criterion is evidence that its report is the newer one.
+/// Ranks the claim of `vm` to a device that `other` also has. Each `true` is evidence that the report of `vm` is newer.
 fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 6] {
     let spec = spec_of(vm);
     let disks = || spec.disks.iter().filter(|disk| contests_disk(other, disk));
@@ -73,7 +73,7 @@ fn claim(vm: &Vm, other: &Vm, recovery_since_ms: u64) -> [bool; 6] {
         disks().any(|disk| disk.detach_revision == 0) || nics.any(|nic| nic.detach_revision == 0),
         // The VM's run permission was still valid.
         !vm.awaits_confirmation,
-        // A reader that has seen the writer's generation came after that writer.
+        // A read-only VM that knows the writer's generation started after the writing VM.
         disks().any(|disk| disk.read_only),
         // A VM without a lease cannot have been replaced while its host was cut off.
         vm.left_alone,
@@ -102,8 +102,8 @@ impl Tx<'_> {
         }
     }
 
-    /// Holds the VMs that no host has reported, and that ran at the time of the backup or would start by themselves. One
-    /// that may still run without a lease waits for its host first.
+    /// Holds the unreported VMs that were running at the time of the backup or would start automatically. A VM
+    /// that may still be running without a lease waits for its host first.
     pub(super) fn hold_unconfirmed(&mut self) {
         let state = &*self.state;
         let is_due = |vm: &Vm| match vm.state() {
@@ -123,7 +123,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Holds the VM if no run of it may begin; returns whether it did.
+    /// Holds the VM if starting it would be unsafe. Returns whether the VM was held.
     pub(super) fn hold_if_unsafe(&mut self, name: &str) -> bool {
         let state = &*self.state;
         let Some(vm) = state.vm(name).filter(|_| keeps_vms_apart(state)) else {
@@ -152,7 +152,7 @@ impl Tx<'_> {
 
     /// Records a user's command for a VM. The command overrides both the backup and late host reports.
     pub(super) fn note_decision(&mut self, kind: Option<&Kind>) {
-        // The start of a VM on a lost host changes nothing.
+        // Starting a VM on a lost host has no effect, so it does not count as a user's decision.
         let is_lost = |name| {
             self.state
                 .vm(name)
@@ -267,7 +267,7 @@ impl Tx<'_> {
         if !spec.disks.iter().any(&is_lost_disk) && !spec.nics.iter().any(&is_lost_nic) {
             return None;
         }
-        // The other devices keep their slots.
+        // Make the slots explicit first, so that the remaining devices keep their slots.
         assign_slots(spec);
         let disks = spec.disks.extract_if(.., |disk| is_lost_disk(disk));
         let disks = disks.map(|disk| (format!("volume {}", disk.volume), disk.detach_revision));

@@ -111,7 +111,7 @@ impl Tx<'_> {
         }
         if !continues {
             self.forget_guest(&run.vm);
-            // The recorded device model may belong to an earlier run.
+            // Clear the recorded device model, because it may belong to an earlier run.
             self.vm_mut(&run.vm).handed_over_device_model = 0;
         }
         let reported = run.desired.as_ref().map(|desired| &desired.generation);

@@ -48,7 +48,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::VmState, message).field("host"));
         }
         let running = self.state.vms_needing_quorum().filter(|vm| vm.desired_running);
-        // The host repeats its request until all guests are shut down.
+        // Limit the shutdowns per command. The host repeats the command until all guests are shut down.
         let running = running.take(VMS_AT_ONCE_MAX);
         let names: Vec<String> = running.map(|vm| spec_of(vm).name.clone()).collect();
         if !names.is_empty() {
@@ -58,7 +58,7 @@ impl Tx<'_> {
             self.host_event("host.ends_quorum", host, message);
         }
         for name in names {
-            // Refused only for a VM that is being deleted.
+            // Ignore the error: the shutdown is rejected only for a VM that is being deleted.
             let _ = self.shut_down_for_drain(host, &name);
         }
         Ok(self.host_response(host))

@@ -336,7 +336,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The run has ended or moved: its device status does not apply to the next VMM.
+    /// Clears the device status of a run that has ended or migrated, because it does not apply to the next VMM.
     pub(super) fn clear_devices(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         (vm.devices, vm.handed_over_device_model) = (None, 0);
@@ -460,7 +460,7 @@ impl Tx<'_> {
     pub(super) fn press_power_button(&mut self, name: &str, force_after_ms: u64) {
         let level = self.state.feature_level;
         let vm = self.vm_mut(name);
-        // Always a new number: the VMM presses the button once per number.
+        // Always assign a new shutdown number, because the VMM presses the power button once per number.
         vm.shutdowns = vm.shutdowns.max(vm.shutdown) + 1;
         (vm.shutdown, vm.force_after_ms) = (vm.shutdowns, force_after_ms);
         explain_restart(level, vm);

@@ -42,7 +42,7 @@ impl Tx<'_> {
         has_changed
     }
 
-    /// Undoes the restores that have failed, after their operations have recorded why. Returns whether there were any.
+    /// Rolls back failed disk restores, after their operations have recorded the error. Returns whether any was rolled back.
     pub(super) fn withdraw_failed_restores(&mut self) -> bool {
         let failure_of = |vm: &Vm| {
             let restore = disk_restore_of(vm)?;

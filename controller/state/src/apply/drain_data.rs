@@ -67,7 +67,7 @@ impl Tx<'_> {
                     false => self.begin_group(&moves, MoveGroup::default()),
                 }
             }
-            // A repeated request would count as another attempt.
+            // Refuse a snapshot that is already moving, because a repeated request would count as another attempt.
             Some(Item::Snapshot(snapshot)) if snapshot.moving.is_none() => {
                 let request = MoveSnapshotRequest {
                     vm: snapshot.vm.clone(),
@@ -105,11 +105,11 @@ impl Tx<'_> {
     pub(super) fn note_data_obstacle(&mut self, note: &NoteDataObstacle) -> Applied {
         let (now_ms, name) = (self.now_ms, &note.host);
         let why = note.reason.as_ref().map(bounded);
-        // Any drain can wait for operations. That time does not count towards giving up on stuck data.
+        // A drain without data can wait for operations too. The wait does not count towards the timeout for stuck data.
         let can_wait = self.state.feature_level >= ALL_CONFLICTS;
         let is_wait = |why: &Reason| can_wait && why.code == Code::OperationConflict.as_str();
         let host = self.known_host("host", name)?;
-        let drain = match why.as_ref().is_some_and(is_wait) && drain_phase(host) == DrainPhase::Moving {
+        let drain = match why.as_ref().map_or(can_wait, is_wait) && drain_phase(host) == DrainPhase::Moving {
             true => host.drain.get_or_insert_default(),
             false => self.data_drain_mut(name)?,
         };

@@ -23,7 +23,7 @@ use super::restarts::explain_restart;
 use super::{Applied, Tx, bounded, reason};
 use crate::fields::{self, invalid, quoted};
 use crate::hosts::drain_phase;
-use crate::levels::{DEPARTURES, DRAINS_YIELD, HOST_DATA};
+use crate::levels::{ALL_CONFLICTS, DEPARTURES, DRAINS_YIELD, HOST_DATA};
 use crate::limits::{DRAIN_MS_MAX, SHUTDOWN_MS};
 use crate::scheduling::cordons::{drains_data, is_rebooting};
 use crate::scheduling::drain::{data_limit_ms, default_limit_ms, leave_order};
@@ -120,12 +120,13 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::HostDown, message).field("name"));
         }
         self.end_departure(name);
+        let level = self.state.feature_level;
         let host = self.known_host("name", name)?;
         let boot_id = host.spec.as_ref().map(|spec| spec.boot_id.clone());
         let is_draining = drain_phase(host) == DrainPhase::Moving;
         let drain = host.drain.get_or_insert_default();
         if !is_draining {
-            // VMs that an earlier drain moved away can still return.
+            // Keep the entries of VMs that an earlier drain moved away, so that these VMs can still return.
             drain.vms.retain(|vm| !vm.to.is_empty());
             drain.set_phase(DrainPhase::Moving);
             drain.requested_by = caller.to_owned();
@@ -137,8 +138,12 @@ impl Tx<'_> {
             (drain.with_data, drain.data_bytes) = (true, data_bytes);
             drain.deadline_ms = drain.deadline_ms.max(now_ms.saturating_add(default_ms));
         } else if caller == format!("host/{name}") {
-            // The host is shutting down, and cannot wait for its data to be moved.
+            // Skip the data moves, because a host that is shutting down cannot wait for them.
             (drain.with_data, drain.data_obstacle) = (false, None);
+            if level >= ALL_CONFLICTS {
+                // The host takes over a user's drain, so that the drain stops waiting for operations.
+                caller.clone_into(&mut drain.requested_by);
+            }
         }
         if !is_draining || asked.within_ms > 0 {
             let within_ms = Some(asked.within_ms).filter(|ms| *ms > 0).unwrap_or(default_ms);
@@ -271,12 +276,12 @@ impl Tx<'_> {
             self.remove_returning_vm(name, &note.vm);
             return Ok(self.host_response(name));
         }
-        // The VM was deleted since this was proposed.
+        // Ignore the command if the VM was deleted after the command was proposed.
         if self.state.feature_level >= DRAINS_YIELD && self.state.vm(&note.vm).is_none() {
             return Ok(self.host_response(name));
         }
         if note.stops {
-            // Since this was proposed, the VM may have been handed over, or a user may have stopped it.
+            // Check again: since the command was proposed, the VM may have migrated or a user may have stopped it.
             let is_due = |vm: &Vm| vm.desired_running && host_of(vm) == name;
             if phase != DrainPhase::Moving || !self.state.vm(&note.vm).is_some_and(is_due) {
                 return Ok(self.host_response(name));
@@ -371,10 +376,10 @@ impl Tx<'_> {
                 && self.state.feature_level >= DEPARTURES
             {
                 let vm = self.vm_mut(&name);
-                // Otherwise a guest that is still shutting down would count as having powered off by itself.
+                // Mark the VM as restarting, or a shutdown still in progress would count as the guest's own power-off.
                 vm.restarting |= occupies(vm) && vm.shutdowns != 0;
                 if vm.shutdown == 0 {
-                    // The request is withdrawn, so a guest that ignores it keeps running.
+                    // Clear the force-off timeout, so that a guest that ignores the withdrawn shutdown keeps running.
                     vm.force_after_ms = 0;
                 }
                 explain_restart(level, vm);

@@ -81,7 +81,7 @@ impl Tx<'_> {
             self.state.removals.retain(|_, pool| !pools.contains(pool));
         }
         for removal in snapshots {
-            // The report is rejected only if `removal` is missing.
+            // Ignore the result: the report is rejected only if `removal` is missing.
             let _ = self.report_snapshot(&ReportSnapshotRequest {
                 news: SnapshotUpdate::Removed.into(),
                 removal: Some(removal),

@@ -59,8 +59,8 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// The agent has reported the end of a run that was stopping. After a cancelled start the VM tries each host once,
-    /// whatever its restart policy is, and then fails.
+    /// Handles the agent's report that a stopping run has ended. After a cancelled start the VM tries each host once,
+    /// regardless of its restart policy, and then fails.
     pub(super) fn on_stop_confirmed(&mut self, name: &str) {
         let vm = self.vm_mut(name);
         if !vm.desired_running || !has_reason(vm, Code::StartTimeout) {
@@ -74,7 +74,6 @@ impl Tx<'_> {
         }
     }
 
-    /// The agent has reported that the run failed.
     pub(super) fn on_failure_reported(&mut self, name: &str, why: Reason) {
         // A locked disk is not the fault of the host that wants to open it.
         if self.state.feature_level < HOST_PROBLEMS || is_disk_locked(&why) {

@@ -79,7 +79,7 @@ impl Tx<'_> {
         }
     }
 
-    /// [`Self::recheck_sizes`] for one volume.
+    /// Requests a size check of the volume if it was resized beyond its pool's limit.
     pub(super) fn recheck_size(&mut self, name: &str) {
         let is_due = |volume: &&Volume| {
             volume.initial_bytes > 0 && volume.growth.is_none() && is_oversized(self.state, volume)
@@ -122,7 +122,7 @@ impl Tx<'_> {
     fn confirm_growth(&mut self, mut volume: Volume) -> CommandResponse {
         let bytes = volume.growth.unwrap_or_default().size_bytes;
         if bytes > volume.size_bytes {
-            // A snapshot may have been taken since the request.
+            // Check again, because a snapshot taken since the resize request may block the resize.
             if let Err(fault) = check_volume_resizable(self.state, &volume.name) {
                 return self.withdraw_growth(volume, fault.into());
             }
@@ -217,7 +217,7 @@ fn check_resize(state: &State, volume: &Volume, bytes: u64) -> Result<(), ApiErr
             format!("a host has yet to check the size of volume {name}; wait until this is complete");
         return Err(ApiError::new(Code::VolumeNotReady, message).field("name"));
     }
-    // A volume that was created too large has never had a file.
+    // Shrinking is allowed for a volume created above the pool's size limit, because it has never had a file.
     let is_unused = || !volume.initialized && volume.initial_bytes == 0 && volume.image.is_empty();
     if bytes < has && !(is_unused() && is_oversized(state, volume)) {
         let message = format!("size_bytes is {bytes}, but volume {name} has {has}; volumes can only grow");

@@ -109,7 +109,7 @@ impl Tx<'_> {
         let (name, now_ms) = (&asked.name, self.now_ms);
         let before = self.known_host("name", name)?.clone();
         let bridges = changed(&before, asked)?;
-        // A bridge that does not work can always be corrected.
+        // Only working bridges are protected while in use, so that a broken bridge can always be corrected.
         let works = |old: &HostBridge| {
             before
                 .spec

@@ -104,7 +104,7 @@ impl Tx<'_> {
             self.abort_move_of(subject, why.clone());
         }
         for subject in &subjects {
-            // The item may only have been moving to this host, or was deleted with the VM of a cancelled restore.
+            // Skip items that were only moving to this host, or were deleted with the VM of a cancelled restore.
             let item =
                 Item::find(self.state, subject).filter(|item| pools.iter().any(|own| own == item.pool()));
             match item {

@@ -84,7 +84,7 @@ impl Tx<'_> {
             return Err(fields::invalid("spec", "spec is missing".to_owned()));
         };
         self.check_not_overtaken(spec, &update.known_boot_id)?;
-        // The leader has checked the host against the state from before the restore.
+        // Reject a registration that the leader validated before a cluster restore: the host must report its VMs first.
         if self.state.awaits_report_of(&spec.name) {
             let message = format!(
                 "a backup was restored in the meantime: {} must report its VMs",
@@ -117,7 +117,7 @@ impl Tx<'_> {
         let mut spec = validate::host_spec(spec)?;
         let known = self.state.host(&spec.name).and_then(|host| host.spec.as_ref());
         if let Some(known) = known.filter(|known| shares_clock(known, &spec)) {
-            // Older agents send no time, and neither do leaders below `ORDERED_REGISTRATIONS`.
+            // Keep the known timestamp if none is sent, as by older agents and leaders below `ORDERED_REGISTRATIONS`.
             if spec.taken_boottime_ns == 0 {
                 spec.taken_boottime_ns = known.taken_boottime_ns;
             } else if spec.taken_boottime_ns < known.taken_boottime_ns {
@@ -255,7 +255,7 @@ impl Tx<'_> {
                 self.fail_snapshot_of(name, why.clone());
                 self.set_vm_state(name, VmState::Unknown, Some(why));
                 self.vm_event("vm.unknown", name, format!("{name}: its host {host} is down"));
-                // The loss of most hosts may be a power cut.
+                // Restart in priority order during a grace period, because the loss of most hosts may be a power cut.
                 self.vm_mut(name).ordered_start =
                     self.state.feature_level >= AUTOSTART && self.state.grace_period().is_some();
                 self.count_host_loss(name);
@@ -270,7 +270,7 @@ impl Tx<'_> {
         let now_ms = self.now_ms;
         if self.checks_takeovers() {
             check_takeover(self.state, &up.host, &up.boot_id, &up.installation)?;
-            // Only a registration changes the installation.
+            // Reject a heartbeat with another installation id, because only a registration may change that id.
             check_host_ids(self.state, &up.host, "", &up.installation)?;
         }
         let host = self.known_host("host", &up.host)?;
@@ -288,7 +288,7 @@ impl Tx<'_> {
             host.set_state(HostState::Up);
             host.changed_ms = now_ms;
             if let Some(bmc) = &mut host.bmc {
-                // An order to switch the host on stays: the heartbeat may be from before the host was switched off.
+                // Keep a pending switch-on, because the heartbeat may predate the switch-off.
                 bmc.switching_off_ms = 0;
             }
             if host.quarantined_ms != 0 {
@@ -324,7 +324,7 @@ impl Tx<'_> {
                         format!("{name}: its host {} is up again", up.host),
                     );
                     if self.state.feature_level >= GRACE_PERIODS {
-                        // The host has not crashed, so the VM was not the cause.
+                        // Reset the VM's count of crashed hosts, because this host did not crash.
                         self.vm_mut(&name).hosts_lost = 0;
                     }
                     if self.vm_mut(&name).left_alone {
@@ -336,7 +336,7 @@ impl Tx<'_> {
         Ok(self.host_response(&up.host))
     }
 
-    /// No process survives a reboot: all runs on the host are over.
+    /// Handles a host reboot by ending all runs on the host.
     fn host_rebooted(&mut self, host: &str) {
         self.host_event(
             "host.rebooted",

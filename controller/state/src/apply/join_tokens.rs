@@ -1,4 +1,4 @@
-//! Join tokens, and the machines that use them.
+//! Manages the join tokens with which new hosts and controllers enter the cluster.
 
 use drover_proto::revocation::CONTROLLER;
 use drover_proto::v1::{CommandResponse, CreateJoinToken, Host, HostState, JoinToken, UseJoinToken};
@@ -97,7 +97,7 @@ impl Tx<'_> {
             );
             Err(ApiError::new(Code::Unauthenticated, message))
         };
-        // A machine whose certificate was revoked may still have the token.
+        // Check revocations too, because a controller with a revoked certificate may still have its join token.
         let revoked = self.state.revocations().get(&format!("{CONTROLLER}{name}"));
         let revoked_ms = revoked.filter(|_| token.controller).map(|entry| entry.revoked_ms);
         if self.state.removed_ms(&name).max(revoked_ms) >= Some(token.created_ms) {

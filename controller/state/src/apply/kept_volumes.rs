@@ -26,7 +26,7 @@ impl Tx<'_> {
     /// Whether the caller's operator role is limited to some VMs. A certificate always applies cluster-wide.
     pub(super) fn is_called_by_team(&self) -> bool {
         if let Some(principal) = &self.principal {
-            // The step of an operation may have outlived its token.
+            // Prefer the principal to the token, which may have expired before an operation's step runs.
             return !principal.permissions.may(Role::Operator, None);
         }
         let token = self.state.token(self.token);

@@ -34,8 +34,8 @@ impl Tx<'_> {
 
     /// Treats an adopted run as having no lease, regardless of the policy, until its VMM reports a lease.
     pub(super) fn assume_without_lease(&mut self, name: &str) {
-        // The VMM keeps a lease until the revision reaches the highest that it has seen, which the backup may not know.
-        // Each restore has a higher number, and leaves room for a million changes of the policy.
+        // A VMM ignores lease revisions below the highest it has seen, which may be newer than the backup. So each
+        // cluster restore starts from a higher base, leaving about a million revisions for policy changes.
         let floor = match self.state.feature_level >= RESTORED_LEASES {
             true => u64::from(self.state.lineage().restores) << 20,
             false => 0,
@@ -51,7 +51,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The host's agent now reports its installation, so its VMs can run without a lease.
+    /// Lets the host's eligible VMs run without a lease, once its agent reports an installation id.
     pub(super) fn on_installation_reported(&mut self, host: &str) {
         for name in self.vms_on(host) {
             let vm = self.vm_mut(&name);
@@ -74,7 +74,7 @@ impl Tx<'_> {
         }
     }
 
-    /// The VMM has confirmed that it stops when its lease expires, as of this revision.
+    /// Handles a VMM's confirmation that it enforces a lease. `revision` must match `Vm.lease_revision`.
     pub(super) fn on_lease_report(&mut self, name: &str, revision: u64) {
         let vm = self.vm_mut(name);
         if revision == 0 || revision != vm.lease_revision || vm.left_alone || !vm.without_lease {
@@ -125,7 +125,7 @@ impl Tx<'_> {
         vms
     }
 
-    /// `who` confirms that the host is off, so nothing runs there.
+    /// Handles the confirmation by `who` that the host is powered off and runs no VMs.
     pub(super) fn on_host_off(&mut self, host: &str, who: &str) {
         let message = format!("{who} confirmed that {host} is off: nothing runs there");
         self.host_event("host.confirmed_off", host, message);

@@ -12,7 +12,7 @@ impl State {
         self.controller_links.keys()
     }
 
-    /// The link that the controller of this name has lost.
+    /// The network link that the controller `name` has lost, if any.
     pub fn lost_link_of_controller(&self, name: &str) -> LostLink {
         self.controller_links.get(name).copied().unwrap_or_default()
     }

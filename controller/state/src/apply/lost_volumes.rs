@@ -28,7 +28,7 @@ impl Tx<'_> {
     pub(super) fn give_up_restore(&mut self, name: &str) {
         let restore = self.state.vm(name).and_then(|vm| vm.restore.as_ref());
         let name = name.to_owned();
-        // Both are refused only for an unknown VM.
+        // Ignore the result: deleting or stopping fails only for an unknown VM.
         let _ = match restore.map(|restore| restore.clone) {
             Some(true) => self.delete_vm(&DeleteVm { name }),
             Some(false) => self.stop_vm(&StopVm { name }),

@@ -55,7 +55,7 @@ pub(super) fn check_memory_target(
     field: &str,
     asked_mib: u64,
 ) -> Result<(), ApiError> {
-    // Cancelling the restore would undo the change.
+    // Reject the change during a pending restore, because cancelling the restore would undo it.
     if vm.spec_before_restore.is_some() {
         check_free(Intent::ChangeRestoredMemory, "vm", vm)?;
     }

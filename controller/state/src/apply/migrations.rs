@@ -213,7 +213,7 @@ impl Tx<'_> {
         }
         match migration.phase() {
             MigrationPhase::Committed | MigrationPhase::PostCopy | MigrationPhase::Done => {
-                // The grants decide whether this epoch is still valid.
+                // A repeated commit succeeds. The grants decide whether the committed epoch may still run.
                 return Ok(self.migration_response(&commit.migration, true));
             }
             MigrationPhase::Aborted => return Ok(self.migration_response(&commit.migration, false)),
@@ -284,7 +284,7 @@ impl Tx<'_> {
         vm.vmm = commit.vmm.as_ref().map(validate::vmm_build);
         vm.devices = None;
         vm.handed_over_device_model = device_model.unwrap_or(0);
-        // The target's VMM started with the current policy.
+        // Update the lease mode, because the target's VMM started with the current restart policy.
         self.update_lease(&name);
         self.set_vm_state(&name, VmState::Running, None);
         let lost = if from == to { "the old VMM" } else { from.as_str() };
@@ -368,7 +368,7 @@ impl Tx<'_> {
         match migration.phase() {
             MigrationPhase::Committed | MigrationPhase::PostCopy => {
                 let (name, epoch) = (migration.vm.clone(), migration.epoch);
-                // Only a running guest produces a receipt.
+                // A receipt proves that the guest has run on the target.
                 if let Some(vm) = self.state.vms.get_mut(&name)
                     && finish.receipt.is_some()
                     && epoch_of(vm) == epoch
@@ -380,7 +380,7 @@ impl Tx<'_> {
             MigrationPhase::Done => {
                 let level = self.state.feature_level;
                 let migration = self.migration_mut(&finish.id);
-                // A late receipt is still stored.
+                // Store a receipt even if it arrives after the migration has ended.
                 if migration.receipt.is_none() {
                     migration.receipt = finish
                         .receipt
@@ -401,7 +401,7 @@ impl Tx<'_> {
         Ok(self.migration_response(&finish.id, true))
     }
 
-    /// Uncommitted → ABORTED. `seen` is the phase that the reporter knew, which can be ahead of the log.
+    /// Aborts an uncommitted migration. `seen` is the phase that the reporter observed, which can be ahead of the log.
     pub(super) fn end_aborted(&mut self, id: &str, why: Reason, seen: Option<MigrationPhase>) {
         let (now_ms, why) = (self.now_ms, self.stored(why));
         let migration = self.migration_mut(id);
@@ -430,7 +430,7 @@ impl Tx<'_> {
         self.ended(id);
     }
 
-    /// COMMITTED or POST_COPY → DONE. `lost`: why the run ended while pages were missing.
+    /// Ends a committed or post-copy migration as DONE. `lost` is the reason if the run ended with pages missing.
     pub(super) fn finish_with_receipt(&mut self, id: &str, receipt: Option<&Receipt>, lost: Option<Reason>) {
         let (now_ms, level) = (self.now_ms, self.state.feature_level);
         let migration = self.migration_mut(id);
@@ -537,7 +537,7 @@ impl Tx<'_> {
     }
 }
 
-/// Source and target, for messages.
+/// Formats a migration's source and target for messages.
 fn route(from: &str, to: &str) -> String {
     if from == to {
         return format!("new VMM on {to}");

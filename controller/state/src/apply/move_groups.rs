@@ -19,7 +19,7 @@ use crate::storage::pool_choice::is_open;
 use crate::storage::volume_moves::group_of;
 use crate::vms::uuid::uuid_of;
 
-/// The value of `MoveGroup.copied_by` for a report that the host makes now.
+/// The host's name, boot id and installation id, as stored in `MoveGroup.copied_by`.
 fn copier(host: &Host) -> Option<String> {
     let spec = host.spec.as_ref()?;
     Some(format!("{}/{}/{}", spec.name, spec.boot_id, spec.installation))

@@ -1,4 +1,4 @@
-//! Changes of a NIC that stays plugged in. The guest's device remains the same, so they need no device revision.
+//! Changes the settings of an attached NIC. The guest keeps the same device, so the device revision does not change.
 
 use drover_proto::v1::{SetNicRequest, Vm, VmNic, VmSpec};
 use drover_proto::{ApiError, Code, text};
@@ -126,7 +126,7 @@ impl Tx<'_> {
         nic_options::check_supported(host, "changing a NIC").map_err(|fault| {
             ApiError::typed(fault.code, text![name, " runs on ", host_of(vm), ": ", &fault]).field("vm")
         })?;
-        // A guest reads the MTU once, and a migration's target must offer the same device.
+        // The MTU must not change: a guest reads it only once, and a migration's target must offer the same device.
         let [has, needs] =
             [old, new].map(|nic| self.state.network(&nic.network).map_or(0, |network| network.mtu));
         if has == needs {

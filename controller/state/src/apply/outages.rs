@@ -1,4 +1,4 @@
-//! The log entries of an evacuation, apart from its migrations. `evacuation` plans them.
+//! Applies the commands of an evacuation, other than its migrations. `evacuation` plans these commands.
 
 use drover_proto::Code;
 use drover_proto::v1::{EvacuateVm, NoteOutage, NoteStrandedVm, Vm, VmState};
@@ -28,7 +28,7 @@ impl Tx<'_> {
                 self.host_event("host.outage_ended", name, message);
             }
         }
-        // The reasons stored in the host's VMs describe the previous outage.
+        // Clear the outage reasons of the host's VMs, because they describe the previous outage.
         for vm in self.vms_on(name) {
             let vm = self.vm_mut(&vm);
             if vm.state() == VmState::Running && vm.reason.take_if(|why| is_outage(why)).is_some() {

@@ -86,7 +86,7 @@ impl State {
             .restored_backup
             .filter(|_| self.feature_level >= VOLUME_IDENTITIES)?;
         let snapshot = self.snapshot(&copy.id)?;
-        // Higher copy numbers may belong to moves that began after the restore.
+        // Bound the copy number after the recovery, because higher numbers may belong to moves begun since the restore.
         let end = match self.recovery.is_some() {
             true => CREATION_IDS_MIN,
             false => backup.first_restore.saturating_add(backup.gap),
@@ -147,7 +147,7 @@ impl State {
         left.map(|found| found.name.clone()).collect()
     }
 
-    /// Whether the hosts that have this pool all have the same other pools.
+    /// Whether all hosts that have `pool` have identical sets of pools.
     fn hosts_have_same_pools(&self, pool: &str) -> bool {
         let specs = self.hosts().filter_map(|host| host.spec.as_ref());
         let sets = specs
@@ -222,7 +222,7 @@ impl State {
             return (volume != *known).then(|| Finding::Changed(Box::new(volume)));
         }
         let is_deleted = in_recovery && known.initialized && found.files.is_empty();
-        // The volume may have moved to a pool that the reporting host lacks.
+        // Assume a deletion only if the volume cannot have moved to a pool that the reporting host lacks.
         let is_deleted =
             is_deleted && self.hosts_have_same_pools(&known.pool) && !is_local(self, &known.pool);
         let finding = match newer.first().copied().or(of_move) {
@@ -291,7 +291,7 @@ impl Tx<'_> {
             && before
                 .as_ref()
                 .is_some_and(|before| before.content_id != content && is_own(before));
-        // A VM without its UEFI variables may not boot.
+        // Keep a UEFI variables volume attached, because its VM might not boot without it.
         let stores_variables = |vm: &Vm| spec_of(vm).variables_volume() == Some(name.as_str());
         let is_variables = self.state.vms_with_volume(name).any(stores_variables);
         let is_unmarked = found

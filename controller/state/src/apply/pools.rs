@@ -129,7 +129,7 @@ impl Tx<'_> {
                 snapshot.name, snapshot.vm
             ));
         }
-        // Without a host that offers the pool, the removal might never end.
+        // Wait for pending data removals only if some host offers the pool. Otherwise they might never end.
         let is_offered = self.state.hosts().any(|host| has_pool(host, name));
         if is_offered
             && (self.state.removals.values().any(|pool| pool == name) || snapshots().next().is_some())

@@ -39,7 +39,7 @@ impl Tx<'_> {
         }
         let now_ms = self.now_ms;
         let is_needed = self.state.feature_level >= GRACE_PERIODS && !self.state.can_spare_host();
-        // A cordoned host may go down for maintenance.
+        // Do not count the loss of a cordoned host, which may be down for maintenance.
         let Some(host) = self
             .state
             .hosts

@@ -120,7 +120,7 @@ impl Tx<'_> {
 
     fn quota_exceeded(&self, excess: &Excess) -> ApiError {
         let (label, resource) = (&excess.label, excess.resource);
-        // A VM that two teams share counts for both, and neither sees the other's figures.
+        // Check the caller's roles: a shared VM counts towards two teams' quotas, but neither may see the other's usage.
         let roles = self
             .principal
             .as_ref()

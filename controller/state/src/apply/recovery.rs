@@ -388,7 +388,7 @@ impl Tx<'_> {
         self.remove_detached(name, |_, _| true);
     }
 
-    /// The state of a VM that ran at the time of the backup is unknown until its host reports.
+    /// Marks a VM that ran at the time of the backup as unknown until its host reports.
     fn mark_unknown(&mut self, name: &str) {
         if !occupies(self.vm_mut(name)) {
             return;
@@ -433,7 +433,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// The final confirmation: no VM runs on a machine that has not reported.
+    /// Applies the user's final confirmation that no VM runs on a machine that has not reported.
     fn confirm_machines_off(&mut self) {
         if let Some(backup) = &mut self.state.restored_backup {
             backup.confirmed = Some(true);

@@ -42,7 +42,7 @@ impl Tx<'_> {
         let message = format!("{} renamed {old} to {new}", self.caller);
         self.vm_event("vm.renamed", old, message.clone());
         let used = self.change_vm_name(old, new);
-        // A late report of an earlier VM of this name must not look like a newer run.
+        // Raise the epoch, so that a late report of an earlier VM of this name does not look like a newer run.
         let placement = self.vm_mut(new).placement.get_or_insert_default();
         placement.epoch = placement.epoch.max(used);
         self.vm_event("vm.renamed", new, message);
@@ -88,7 +88,7 @@ impl Tx<'_> {
         used
     }
 
-    /// Gives the name `new` to the VM with this UUID in these snapshots, and in its migrations and operations.
+    /// Renames the VM `uuid` to `new` in `snapshots`, and in the VM's migrations and operations.
     pub(super) fn rename_references(&mut self, uuid: &str, new: &str, snapshots: Vec<u64>) {
         for number in snapshots {
             let snapshot = self.snapshot_mut(number);
@@ -138,7 +138,7 @@ impl Tx<'_> {
         };
         let in_recovery = self.state.recovery.is_some();
         let may_be_outdated = |vm| in_recovery || is_unconfirmed(vm) || has_not_resumed(vm);
-        // The VM that has the name now may have been renamed or deleted, unless it has had a later run.
+        // The name counts as free if the VM recorded under it has no later run and may have been renamed or deleted since.
         let is_name_free = namesake.is_none_or(|other| epoch_of(other) < run.epoch && may_be_outdated(other));
         let is_retired = self
             .state
@@ -178,7 +178,7 @@ impl Tx<'_> {
         check_at_rest(self.state, &volume)?;
         let created_ms = volume.created_ms;
         let is_this = |then: &Volume| then.name == old && then.created_ms == created_ms;
-        // A snapshot identifies its volumes by name and creation time.
+        // Snapshots identify volumes by name and creation time, so the rename must not make two volumes match.
         let would_confuse = |snapshot: &Snapshot| {
             let has_this = snapshot.volumes.iter().any(is_this);
             let mut volumes = snapshot.volumes.iter();

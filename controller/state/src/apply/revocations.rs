@@ -122,7 +122,7 @@ impl Tx<'_> {
 
     fn check_nobody_locked_out(&self, list: &Revocations, subject: &str) -> Result<(), ApiError> {
         let mut in_use = self.in_use.iter();
-        // A member that has not reported may have a certificate of any CA.
+        // Assume that a controller that has not reported its certificate may use any CA.
         let needed = in_use
             .find(|used| (used.issued_s != 0 || subject == REPLACED_CAS) && list.covering(used).is_some());
         let Some(needed) = needed else { return Ok(()) };

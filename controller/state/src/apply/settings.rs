@@ -88,7 +88,7 @@ impl Tx<'_> {
         Ok(applied())
     }
 
-    /// Keeps the earlier timeout until a leader has waited it out. An event must follow; its number is the wait's id.
+    /// Keeps `earlier_timeout_ms` until old leases expire. The caller must emit an event next: its number is the change's id.
     pub(super) fn await_earlier_leases(&mut self, earlier_timeout_ms: u64) {
         self.state.lease_change = Some(LeaseChange {
             id: self.state.next_event,

@@ -33,7 +33,7 @@ impl Tx<'_> {
         Ok(self.snapshot_response(number, true))
     }
 
-    /// Begins a move that has been checked. `restore`: the number of the restore that needs it, or 0.
+    /// Starts a validated snapshot move. `restore` is the number of the restore that needs the move, or 0.
     pub(super) fn begin_snapshot_move(&mut self, number: u64, pool: &str, restore: u64) {
         let moving = SnapshotMove {
             pool: pool.to_owned(),
@@ -61,7 +61,7 @@ impl Tx<'_> {
         let route = self.state.snapshot_route(snapshot);
         let is_asked = end.host.is_empty() || route.is_some_and(|route| route.hosts()[1] == end.host);
         match (&end.failure, check_not_read(self.state, snapshot)) {
-            // The copy job has been reassigned to another host.
+            // Ignore the failure, because the copy job has been reassigned to another host.
             (Some(_), _) if !is_asked => return Ok(CommandResponse::default()),
             (Some(why), _) => self.abort_snapshot_move(number, bounded(why)),
             (None, Err(fault)) => self.abort_snapshot_move(number, fault.into()),

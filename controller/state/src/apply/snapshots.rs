@@ -1,4 +1,4 @@
-//! Taking and deleting snapshots. `crate::storage::snapshots` describes the phases.
+//! Creates and deletes snapshots. `crate::storage::snapshots` describes a snapshot's phases.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{
@@ -95,7 +95,7 @@ impl Tx<'_> {
         snapshot.set_phase(SnapshotPhase::Creating);
         self.state.next_snapshot += 1;
         self.state.snapshots.insert(number, snapshot);
-        // A stopped VM can have several snapshots in progress at once.
+        // Only a running VM records the snapshot id, because a stopped VM can have several snapshots in progress.
         if !of_stopped_vm {
             self.vm_mut(&create.vm).snapshot.clone_from(&id);
         }
@@ -177,7 +177,7 @@ impl Tx<'_> {
         let (vm, id, name) = (snapshot.vm.clone(), snapshot.id.clone(), snapshot.name.clone());
         let needs_freeze = snapshot.freeze() == FreezePolicy::Require && !snapshot.of_stopped_vm;
         match report.news() {
-            // An older agent does not pass the freeze policy on to its VMM.
+            // Fail the snapshot if the required freeze is missing: an older agent does not forward the freeze policy.
             SnapshotUpdate::Done if needs_freeze && !report.quiesced => {
                 let why = "its host did not freeze the guest's file systems; upgrade the host";
                 self.fail_snapshot(number, reason(Code::SnapshotFailed, why));
@@ -218,7 +218,7 @@ impl Tx<'_> {
         Ok(self.snapshot_response(number, true))
     }
 
-    /// A host has removed a snapshot or the old content of a volume.
+    /// Handles a host's report that it has removed a snapshot or a volume's old content.
     fn on_removed(&mut self, removal: Option<&Removal>) -> Applied {
         let removal = removal.cloned().unwrap_or_default();
         let done = CommandResponse {
@@ -246,7 +246,7 @@ impl Tx<'_> {
         Ok(done)
     }
 
-    /// The VM's run has ended or is uncertain, so the snapshot that is being taken fails, too.
+    /// Fails the VM's snapshot in progress, because the VM's run has ended or its state is unknown.
     pub(super) fn fail_snapshot_of(&mut self, vm: &str, why: Reason) {
         let id = self.vm_mut(vm).snapshot.clone();
         if let Some(number) = snapshot_number(&id) {
@@ -355,7 +355,7 @@ fn snapshot_pool(state: &State, vm: &Vm) -> Result<String, ApiError> {
     let host = host_of(vm);
     let without_default = state.host(host).filter(|host| !has_pool(host, POOL_DEFAULT));
     let default = without_default.and_then(crate::storage::local_pools::local_pool);
-    // Only volumes in the snapshot's own pool can have snapshots that copy no data.
+    // Prefer the Ceph pool of a writable volume, because volumes in the snapshot's own pool need no data copy.
     let on_ceph = writes
         .iter()
         .find(|volume| state.ceph_pools.contains_key(&volume.pool));

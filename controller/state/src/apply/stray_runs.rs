@@ -36,7 +36,7 @@ impl Tx<'_> {
         if !self.note_stray_run(host, &run.vm, run.epoch, spec) {
             return;
         }
-        // The cluster may know the VM under another name.
+        // Look the VM up by UUID too, because it may have been renamed.
         let uuid = spec.map_or("", |spec| spec.uuid.as_str());
         let renamed = self
             .state
@@ -56,7 +56,7 @@ impl Tx<'_> {
         }
     }
 
-    /// Returns whether the run was added.
+    /// Adds a run to the host's stray runs. Returns whether the run was added.
     fn note_stray_run(&mut self, host: &str, vm: &str, epoch: u64, spec: Option<&VmSpec>) -> bool {
         let is_name = |name: &str| fields::name("name", name).is_ok();
         if self.state.feature_level < WITNESSES || !is_name(vm) || self.state.has_stray_run(host, vm, epoch) {

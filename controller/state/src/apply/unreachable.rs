@@ -22,7 +22,7 @@ impl Tx<'_> {
         if host.state() != HostState::Up || host.unreachable == why {
             return Ok(self.host_response(name));
         }
-        // The power may already be cut, so the switch-off must complete.
+        // Reject the change during a switch-off, because the host's power may already be cut.
         check_not_switching_off(host)?;
         let Some(why) = why else {
             self.end_unreachable(name);
@@ -79,7 +79,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::HostUp, message).field("name"));
         }
         if host.unreachable.is_some() && host.fenced_ms == 0 {
-            // 0 means "not fenced", and the clock of a test can be 0.
+            // Store at least 1, because 0 means "not fenced" and a test's clock can be 0.
             host.fenced_ms = now_ms.max(1);
             let message =
                 format!("{caller} fences {name}: its witnesses stop extending the leases of its guests");

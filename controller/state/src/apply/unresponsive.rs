@@ -14,7 +14,7 @@ use crate::state::host_of;
 use crate::vms::checks::{is_highly_available, is_unresponsive};
 
 impl Tx<'_> {
-    /// The agent has reported whether the VMM of the current run answers.
+    /// Applies an agent's report on whether the VM's current VMM responds.
     pub(super) fn on_liveness_report(&mut self, name: &str, unresponsive: bool) -> Applied {
         let level = self.state.feature_level;
         let vm = self.known_vm("vm", name)?;

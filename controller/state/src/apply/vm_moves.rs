@@ -21,7 +21,7 @@ impl Tx<'_> {
         self.check_operation_fits()?;
         let vm = self.known_vm("vm", &request.vm)?;
         let (host, moves) = requested_moves(self.state, vm, &request.to, &request.pool)?;
-        // An unplaced volume that happens to name the requested pool must stay there.
+        // Bind unplaced volumes that already name the requested pool, so that placement does not reassign them.
         let disks = spec_of(vm).disks.clone();
         for disk in &disks {
             let is_there = |volume: &Volume| volume.unplaced && volume.pool == request.pool;
@@ -85,7 +85,7 @@ impl Tx<'_> {
         })
     }
 
-    /// The move that must precede the attachment of the one disk in `new`; `None` if none is needed, or none would help.
+    /// The volume move needed before the disk in `new` can be attached; `None` if no move is needed or would help.
     pub(super) fn move_before_attachment(
         &self,
         vm: &Vm,

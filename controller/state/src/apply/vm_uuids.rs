@@ -65,7 +65,7 @@ impl Tx<'_> {
                 spec.uuid.clone_from(&uuid);
             }
         }
-        // Older versions left deleted VMs in drains.
+        // Remove deleted VMs from drains, where older versions left them.
         let drains = self.state.hosts().filter_map(|host| host.drain.as_ref());
         let drained = drains.flat_map(|drain| &drain.vms).map(|entry| entry.vm.clone());
         let deleted: BTreeSet<String> = drained.filter(|vm| self.state.vm(vm).is_none()).collect();

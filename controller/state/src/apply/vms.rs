@@ -438,7 +438,7 @@ impl Tx<'_> {
         Ok(self.vm_response(name, true))
     }
 
-    /// RUNNING or PAUSED was reported for the current run.
+    /// Handles an agent's report that the current run is RUNNING or PAUSED.
     fn on_running_report(&mut self, name: &str, reported: VmState, why: Option<&Reason>) {
         let vm = self.vm_mut(name);
         let state = vm.state();
@@ -463,7 +463,7 @@ impl Tx<'_> {
         self.vm_event(kind, name, format!("{name} {does} on {host}"));
     }
 
-    /// The guest rebooted. It continues in a new run, whatever the restart policy is.
+    /// Handles a guest's reboot: the VM continues in a new run, regardless of its restart policy.
     fn on_guest_reset(&mut self, name: &str, why: Reason) {
         if !self.vm_mut(name).desired_running {
             // The VM was being shut down.
@@ -525,7 +525,7 @@ impl Tx<'_> {
         self.vm_event("vm.failed", name, message);
     }
 
-    /// The run is over: the VM is stopped, waits for its next start, or is deleted.
+    /// Handles the end of a run: the VM is stopped, waits for its next start, or is deleted.
     pub(super) fn finish_run(&mut self, name: &str, why: impl Into<Text>) {
         let message = text![name, " has stopped: ", why];
         let stopped = reason(Code::VmStopped, format!("{name} was stopped"));

@@ -101,11 +101,11 @@ impl Tx<'_> {
         let why = reason(Code::Cancelled, format!("cancelled by {}", self.caller));
         let before = volume.clone();
         self.end_move(name, why);
-        // Aborting the move of a VM's private copy deletes that volume.
+        // Fall back to the old record, because aborting the move of a VM's private copy deletes that volume.
         Ok(answer(self.state.volume(name).cloned().unwrap_or(before)))
     }
 
-    /// A host has made the copy of the volume, or failed to.
+    /// Applies a host's report that the copy for a volume move has succeeded or failed.
     pub(super) fn report_move(&mut self, report: &ReportVolumeRequest) -> Applied {
         let volume = self.known_volume(&report.volume)?;
         match report.news() {
@@ -122,7 +122,7 @@ impl Tx<'_> {
                 let why = report.reason.as_ref().map_or_else(unsaid, bounded);
                 Ok(self.abort_move(&report.volume, why))
             }
-            // The copy job has been reassigned to another host.
+            // Ignore the failure, because the copy job has been reassigned to another host.
             VolumeUpdate::Failed => Ok(CommandResponse::default()),
             other => Err(unknown_news(other)),
         }
@@ -225,7 +225,7 @@ impl Tx<'_> {
 /// Drops a move recorded in a cluster backup. Keeps the files: pool reports show if the move was committed since.
 pub(super) fn forget_move(volume: &mut Volume) {
     (volume.move_in_backup, volume.provisional_copy) = (0, false);
-    // The volume's file may have been created since the backup.
+    // Treat the volume as placed, because its file may have been created since the backup.
     volume.unplaced = false;
     if let Some(moving) = volume.moving.take() {
         volume.move_in_backup = moving.content_id;

@@ -166,7 +166,7 @@ impl Tx<'_> {
         let volume = self.known_volume(name)?.clone();
         check_free(Intent::ReleaseVolume, "name", &volume)?;
         self.state.volumes.remove(name);
-        // Partly imported content is useless.
+        // Always remove the data of an unfinished import, because it is unusable.
         let removes = !volume.is_on_export() && (delete.remove_content || volume.importing);
         if removes {
             self.remove_content(&volume, volume.content_id);
@@ -292,7 +292,7 @@ impl Tx<'_> {
     /// storage, and must not create the file.
     pub(super) fn mark_initialized(&mut self, vm: &str) {
         let Some(vm) = self.state.vms.get(vm) else { return };
-        // Hot-plugged disks are reported separately: this VMM may not have them yet.
+        // Skip hot-plugged disks: the VMM may not have them yet, and reports them separately.
         let disks = spec_of(vm).disks.iter();
         for disk in disks.filter(|disk| disk.attach_revision <= vm.started_devices_revision) {
             if let Some(volume) = self.state.volumes.get_mut(&disk.volume) {

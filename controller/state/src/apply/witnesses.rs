@@ -59,7 +59,7 @@ impl Tx<'_> {
         let least = (u64::from(state.lineage.restores) << 32).saturating_add(state.next_event);
         let known = host.terms.iter().map(|terms| terms.number);
         let number = known.fold(reported.number, u64::max).saturating_add(1).max(least);
-        // A keeper that is ahead has terms from before a host removal or from another cluster, and ignores lower numbers.
+        // A keeper ignores lower numbers, so renumber the terms if it is ahead (after a host removal or a cluster change).
         let is_ahead = reported.number > latest_number(host);
         let mut terms = host.terms.clone();
         if is_ahead && let Some(latest) = terms.last_mut() {

@@ -15,7 +15,7 @@ use crate::vms::uuid::uuid_of;
 
 const DAY_MS: u64 = 24 * 3_600_000;
 
-/// The last policy run that handled the VM (0 if none). `None` unless a backup for a later run is due.
+/// If a backup of the VM is due, the number of the last policy run that handled the VM (0 if none). Otherwise `None`.
 pub(crate) fn due_since(state: &State, stored: &StoredBackupPolicy, vm: &Vm) -> Option<u64> {
     let policy = policy_of(stored);
     if policy.paused || !selects(policy, vm) {
@@ -54,12 +54,12 @@ pub(crate) fn retention(state: &State, store: &str, uuid: &str) -> Vec<PolicyRet
         .collect()
 }
 
-/// The number of parts for verifying the repository, if its daily check is due. 0 means only renew Object Lock.
+/// If the daily repository check is due, the number of parts to split verification into. 0: only renew Object Lock.
 pub(crate) fn daily_check(state: &State, record: &BackupRecord, now_ms: u64) -> Option<u32> {
     let lock_days = store_of(state.backups.stores.get(&record.store)?).object_lock_days;
     // Object Lock is renewed well before it expires.
     let interval_ms = if lock_days == 1 { DAY_MS / 3 } else { DAY_MS };
-    // The clock may have been set back.
+    // Use the absolute time difference, because the clock may have been set back.
     if record.last_good.is_none() || now_ms.abs_diff(record.checked_ms) < interval_ms {
         return None;
     }
@@ -103,7 +103,7 @@ pub(crate) fn scheduled_task(state: &State, asked: &ScheduleBackup, now_ms: u64)
         prunes,
         ..new_task(state, store, uuid, work)
     };
-    // After any other error the operation is still created, so that it can report why it waits or fails.
+    // Only a concurrency limit defers the task. On other errors, create the operation so that it reports the error.
     let must_queue = host_for(state, &task).is_err_and(|fault| is_queued(&fault));
     (!must_queue).then_some(task)
 }
@@ -113,10 +113,10 @@ pub(crate) fn is_pruning_failing(state: &State, record: &BackupRecord) -> bool {
     !record.last_pruner.is_empty() && !retention(state, &record.store, &record.uuid).is_empty()
 }
 
-/// The maintenance that is due, and whether it prunes.
+/// The repository maintenance job that is due, if any, and whether the job prunes backups.
 pub(crate) fn maintenance(state: &State, record: &BackupRecord, now_ms: u64) -> Option<(Work, bool)> {
     let check = daily_check(state, record, now_ms);
-    // A job has one result. So while pruning fails, the check has a job of its own, and pruning follows.
+    // While pruning keeps failing, run the check as a separate job first, because a job reports only one result.
     let is_deferred = check.is_some() && is_pruning_failing(state, record);
     let prunes =
         record.needs_pruning && !is_deferred && !retention(state, &record.store, &record.uuid).is_empty();

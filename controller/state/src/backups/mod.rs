@@ -1,4 +1,4 @@
-//! Backups of VMs: the rules. `apply::backups` changes the state, and [`crate::backup_planner`] decides what begins next.
+//! Rules for VM backups. `apply::backups` changes the state, and [`crate::backup_planner`] decides what begins next.
 //!
 //! | file | content |
 //! | --- | --- |

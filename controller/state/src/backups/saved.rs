@@ -15,7 +15,7 @@ use crate::requests::labels::check_label;
 use crate::requests::validate;
 use crate::vms::{boot, uuid};
 
-/// Characters of a backup's ID.
+/// Length of a backup's ID, in characters.
 const ID_CHARS: usize = 8;
 /// Maximum size of UEFI variables in a backup. They count against no quota, so a large disk must not pose as them.
 const VARIABLES_BYTES_MAX: u64 = 32 * UEFI_VARIABLES_BYTES;

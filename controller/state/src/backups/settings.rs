@@ -1,4 +1,4 @@
-//! Stores and policies: their checks, and the secrets that a worker gets.
+//! Validates backup stores and policies, and builds the credentials for backup workers.
 
 use std::fmt::Write;
 
@@ -328,7 +328,7 @@ pub fn store_access(stored: &StoredBackupStore) -> StoreAccess {
     }
 }
 
-/// The repositories in `folder`. Their password is the HMAC-SHA256 of the folder's last component under the recovery key.
+/// Access to the repositories in `folder`. The password is HMAC-SHA256(recovery key, last component of `folder`).
 pub fn repository_access(stored: &StoredBackupStore, folder: String) -> RepositoryAccess {
     let key = hmac::Key::new(hmac::HMAC_SHA256, stored.recovery_key.as_bytes());
     let last = folder.rsplit('/').next().unwrap_or_default();

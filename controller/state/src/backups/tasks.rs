@@ -1,4 +1,4 @@
-//! Which host can do a task, and when an attempt is no longer valid.
+//! Chooses the host for a backup task, and decides when an attempt is no longer valid.
 //!
 //! ```text
 //!   waiting ── its turn, and a host ──> running ── done ──> removed, or filled until its operation commits
@@ -223,7 +223,7 @@ fn check_turn(state: &State, task: &BackupTask) -> Result<(), ApiError> {
     )))
 }
 
-pub(crate) fn can_fill(task: &BackupTask, host: &Host) -> bool {
+fn can_fill(task: &BackupTask, host: &Host) -> bool {
     staged(task)
         .iter()
         .all(|(_, volume)| has_pool(host, &volume.pool))

@@ -1,4 +1,4 @@
-//! Revisions of the hosts' desired states, and answers that omit what an agent already has.
+//! Computes revisions of the hosts' desired states, and builds responses that omit the parts an agent already has.
 //!
 //! A desired state has three parts: a *base*, which depends only on the host's VMs and jobs, the *peers* of each
 //! network, and the *groups* of VMs that firewall rules and name servers need. Their digests are cached from first use
@@ -64,7 +64,7 @@ pub struct HostView<'a> {
     state: &'a State,
     host: &'a str,
     base: Arc<Base>,
-    /// The base's content, if it had to be computed for its revision.
+    /// The desired state without peers, if it was already computed to get the base revision.
     computed: Option<HostDesired>,
 }
 
@@ -83,13 +83,13 @@ impl<'a> HostView<'a> {
         }
     }
 
-    /// The host's [`grants`]. They depend only on the host, its VMs and a recovery, all of which invalidate the base.
+    /// The host's cached [`grants`]. A change of any input (host, VMs, recovery) invalidates the cache.
     pub fn grants(&self) -> Vec<VmRef> {
         debug_assert_eq!(self.base.grants, grants(self.state, self.host));
         self.base.grants.clone()
     }
 
-    /// The work of the host's job with this id.
+    /// The work specification of the host's job `id`.
     pub fn job(&self, id: &str) -> Option<Work> {
         self.base.jobs.iter().find(|job| job.id == id)?.work.clone()
     }
@@ -109,7 +109,7 @@ impl<'a> HostView<'a> {
         digest(&parts.flat_map(u64::to_le_bytes).collect::<Vec<u8>>()).max(1)
     }
 
-    /// The topics of the host's peers and groups.
+    /// The topics to watch for changes of the host's network peers and VM groups.
     pub fn peer_topics(&self) -> impl Iterator<Item = Topic> {
         let groups = self.base.groups.iter().cloned();
         let groups = groups.map(|(network, selector)| Topic::Group(network, selector));

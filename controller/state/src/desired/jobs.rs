@@ -42,7 +42,7 @@ pub(super) fn jobs_of(state: &State, host: &str) -> Vec<Job> {
         .collect()
 }
 
-/// The transfers that other hosts may read from `host`. The list is complete, as each target picks which to run first.
+/// All transfers that other hosts may read from `host`. Not truncated, because each target chooses its own order.
 pub(super) fn offers_of(state: &State, host: &str) -> Vec<Transfer> {
     let is_offered = |transfer: &Transfer| transfer.from == host && transfer.to != host;
     let mut offers: Vec<Transfer> = all_transfers(state).filter(is_offered).collect();

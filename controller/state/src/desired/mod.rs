@@ -1,4 +1,4 @@
-//! The desired state of a host, and what may run on it. Both are derived from the state alone.
+//! Derives a host's desired state and run permissions from the replicated state.
 //!
 //! [`without_peers`] lists the VMMs that should exist. [`grants`] is narrower and lists the run permissions: an incoming VMM
 //! is desired, but gets no grant before its epoch is committed, and a restored one none before the restore has begun. A
@@ -125,7 +125,7 @@ pub(crate) fn without_peers(state: &State, host: &str) -> HostDesired {
 
 /// The `(vm, epoch)` pairs that may run on the host.
 pub fn grants(state: &State, host: &str) -> Vec<VmRef> {
-    // During a recovery another host may still report a later run.
+    // Grant nothing during a recovery, because another host may still report a newer run of the same VM.
     if !state.host_is_up(host) || state.recovery().is_some() {
         return Vec::new();
     }

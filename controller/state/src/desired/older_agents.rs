@@ -1,4 +1,4 @@
-//! The desired state for agents that do not know jobs.
+//! Converts the desired state for older agents that do not support jobs.
 
 use drover_proto::v1::HostDesired;
 use drover_proto::v1::job::Work;
@@ -10,7 +10,7 @@ pub(super) fn jobs_to_lists(desired: &mut HostDesired) {
             Work::Removal(removal) => desired.removals.push(removal),
             Work::ImageImport(volume) => desired.image_imports.push(volume),
             Work::VolumeMove(volume) => desired.volume_moves.push(volume),
-            // These go only to agents that support jobs, on their next request with `knows_jobs`.
+            // These job kinds have no legacy list. Agents get them only by requesting with `knows_jobs`.
             Work::DiskSnapshot(_) | Work::DiskRestore(_) => {}
             Work::Transfer(_) | Work::VolumeGrowth(_) | Work::Backup(_) => {}
         }

@@ -24,15 +24,15 @@ pub enum Topic {
     Cluster,
     /// A change that may affect VMs that are waiting for a host.
     Starts,
-    /// A migration.
+    /// A change of any migration.
     Migrations,
     /// A VM whose guest was asked to shut down.
     Shutdowns,
     /// A change that may affect a host's drain.
     Drains,
-    /// A stored operation.
+    /// A change of any stored operation.
     Operations,
-    /// A backup store, policy or task.
+    /// A change of a backup store, policy or task.
     Backups,
     /// The desired state of this host, without its peers.
     Host(String),
@@ -52,11 +52,11 @@ struct Changes {
     snapshots: BTreeSet<u64>,
     removals: BTreeSet<(String, u64)>,
     operations: BTreeSet<u64>,
-    /// Includes tasks whose store or policy may have changed.
+    /// The changed backup tasks, including tasks whose store or policy may have changed.
     backup_tasks: BTreeSet<u64>,
 }
 
-/// The topics in which `after` may differ from `before`, its copy from the start of the entry.
+/// The topics that a log entry may have changed, given the state `before` and `after` the entry.
 pub(crate) fn touched(before: &State, after: &mut State) -> BTreeSet<Topic> {
     after.backups.records.take_changes(&before.backups.records);
     let mut backup_tasks = after.backups.tasks.take_changes(&before.backups.tasks);
@@ -191,7 +191,7 @@ fn networks_of(vm: &Vm) -> Vec<&String> {
         .collect()
 }
 
-/// Collects the desired states that depend on rows of one state.
+/// Collects the topics of the desired states that depend on changed rows.
 struct Dependents<'a> {
     state: &'a State,
     topics: &'a mut BTreeSet<Topic>,
@@ -262,7 +262,7 @@ impl Dependents<'_> {
             );
         }
         if !changes.hosts.is_empty() {
-            // Any task may have been reassigned to another host.
+            // Refresh all hosts with storage tasks, because any task may have been reassigned.
             state
                 .volumes
                 .find(By::Task, "")

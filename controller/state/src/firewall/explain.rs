@@ -103,7 +103,7 @@ impl<'a> FirewallReader<'a> {
         Ok(FirewallExplanation { paths })
     }
 
-    /// Resolves a VM name or IP address to NICs. A hidden VM is included only in a network of the VM `other`.
+    /// Resolves a VM name or IP address to NICs. VMs hidden from the caller match only in networks of VM `other`.
     fn ends(&self, field: &str, text: &str, other: &str) -> Result<Vec<End<'a>>, ApiError> {
         let Ok(address) = text.parse::<IpAddr>() else {
             let vm = self.vm(field, text)?;
@@ -137,7 +137,7 @@ impl<'a> FirewallReader<'a> {
         let is_near = networks
             .filter_map(|network| network.subnet.parse::<Cidr>().ok())
             .any(|subnet| subnet.contains(address));
-        // A router may declare every address, but is on the path only in its own network.
+        // A router VM may declare all addresses, so match a catch-all block only within the router's own network.
         let owns = |nic: &VmNic, block: Cidr| {
             let is_specific = block == address.into() || !is_near && block.prefix() > 0;
             block.contains(address) && (is_specific || near.contains(&nic.network))

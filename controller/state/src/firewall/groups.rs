@@ -39,7 +39,7 @@ pub(crate) fn has_declarations(state: &State, network: &str) -> bool {
     !state.vms.tagged(VmBy::Declares, network).is_empty()
 }
 
-/// The content of one group.
+/// The members of the group that `selector` defines in `network`.
 pub(crate) fn members(state: &State, network: &str, selector: &str) -> NetworkPeers {
     let mut group = NetworkPeers {
         network: network.to_owned(),

@@ -32,7 +32,7 @@ impl State {
 }
 
 impl<'a> FirewallReader<'a> {
-    /// The view of a reader with these permissions.
+    /// Creates a view of the firewall state, filtered by `permissions`.
     pub fn new(state: &'a State, permissions: &'a Permissions) -> Self {
         Self { state, permissions }
     }
@@ -118,7 +118,7 @@ impl<'a> FirewallReader<'a> {
             None if state.firewall_policies.is_empty() => Vec::new(),
             None => state.vms().collect(),
         };
-        // VMs with the same policies have the same rules.
+        // Cache the rule revision per set of policies, because VMs with the same policies have the same rules.
         let mut revisions: BTreeMap<Vec<String>, Option<u64>> = BTreeMap::new();
         let mut rows = Vec::new();
         for vm in vms.into_iter().filter(|vm| self.sees(vm)) {

@@ -29,7 +29,7 @@ pub enum Step {
     Start,
 }
 
-/// [`step_at`] before the time limit for operations has passed.
+/// Like [`step_at`], but assumes that the timeout for operations has not expired.
 pub fn next_step(state: &State, has_waited: bool) -> Option<Step> {
     step_at(state, has_waited, 0)
 }
@@ -100,7 +100,7 @@ pub fn progress(state: &State) -> Option<ClusterShutdown> {
     Some(shutdown)
 }
 
-/// Refuses during a cluster shutdown.
+/// Returns an error during a cluster shutdown.
 pub(crate) fn check_not_shut_down(state: &State) -> Result<(), ApiError> {
     let message = "the cluster is shut down until its hosts have rebooted; end the shutdown now with `ctl cluster start`";
     state

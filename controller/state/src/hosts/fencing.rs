@@ -26,11 +26,11 @@ pub const POWER_CUT_DELAY_MS: u64 = 60_000;
 pub enum PowerCut {
     /// Switch the host off immediately.
     Prompt,
-    /// After [`POWER_CUT_DELAY_MS`].
+    /// Switch the host off after [`POWER_CUT_DELAY_MS`].
     Delayed,
 }
 
-/// When the switch-off that was scheduled at `since_ms` is due.
+/// Decides whether the power cut of host `name`, scheduled at `since_ms`, is immediate or delayed.
 ///
 /// # Errors
 /// - `host_up`: the switch-off is no longer scheduled.
@@ -68,7 +68,7 @@ pub fn power_cut(state: &State, name: &str, since_ms: u64) -> Result<PowerCut, A
         );
         return refused(Code::BmcFailed, message);
     }
-    // A user who has stopped the VM waits for the power state "off".
+    // A stopped VM also benefits from a prompt power cut, because its user is waiting for the power state "off".
     let gains = |vm: &Vm| {
         !occupies(vm)
             || is_highly_available(vm) && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok()

@@ -22,7 +22,7 @@ pub fn check_takeover(state: &State, host: &str, boot_id: &str, installation: &s
     if state.host_is_up(host) {
         return check_host_ids(state, host, boot_id, installation);
     }
-    // Another installation does not know the stray runs, and would report that they have ended.
+    // Reject another installation while the host has stray runs, because it would wrongly report them as ended.
     let has_stray_runs = state.host(host).is_some_and(|known| !known.stray_runs.is_empty());
     if has_stray_runs && id_changed(state.installation_of(host), installation) {
         let message = format!(

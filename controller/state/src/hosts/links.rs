@@ -1,4 +1,4 @@
-//! Which link two hosts use for migrations and transfers while one of their two links is lost.
+//! Selects the network link for migrations and transfers between two hosts when one of their two links is down.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -16,7 +16,7 @@ fn agent_addrs(host: &Host) -> Option<[SocketAddr; 2]> {
 impl State {
     /// Whether `link` may be down between two hosts, while their other link works.
     ///
-    /// A network-wide outage is recorded only for controllers, so their links decide if neither host has lost one.
+    /// If neither host has a lost link, the controllers' links decide: only they record network-wide outages.
     fn must_avoid(&self, link: LostLink, hosts: [&Host; 2]) -> bool {
         if hosts.into_iter().any(|host| agent_addrs(host).is_none()) {
             return false;

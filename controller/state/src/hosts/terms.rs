@@ -35,7 +35,7 @@ impl State {
     pub fn timeout_ms_of(&self, host: &Host) -> u64 {
         let of_terms = host.terms.iter().map(extension_ms);
         let timeout_ms = of_terms.fold(self.host_timeout_ms(), u64::max);
-        // VMs that have stopped or are migrating count too: their last writes may still be in flight.
+        // Include stopped and migrating VMs, because their last writes may still be in flight.
         let has_writer = || {
             let mut vms = self.vms_involving(host_name(host)).into_iter();
             vms.any(|vm| self.writes_to_export(vm))
@@ -73,7 +73,7 @@ pub fn has_keeper(host: &Host) -> bool {
     spec.is_some_and(|spec| !spec.witness_addrs.is_empty())
 }
 
-/// Whether the host has a keeper, and all terms that it may be using name witnesses.
+/// Whether the host has a keeper, and each set of keeper terms that may be in use lists witnesses.
 pub fn has_witnesses(host: &Host) -> bool {
     has_keeper(host) && !host.terms.is_empty() && host.terms.iter().all(|terms| !terms.witnesses.is_empty())
 }

@@ -1,5 +1,5 @@
-//! Decides which volumes can follow a VM that is not using them to another host, and into which pools.
-//! `scheduling::vm_moves` chooses the host, and `moving_disks` is the counterpart for running VMs.
+//! Decides which volumes can move with a stopped VM to another host, and into which pools. `scheduling::vm_moves`
+//! chooses the host, and `moving_disks` is the counterpart for running VMs.
 
 use drover_proto::v1::{Host, MovedDisk, VmSpec, Volume};
 use drover_proto::{ApiError, Code, text};
@@ -45,7 +45,7 @@ pub(crate) fn followers<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Volume> 
     volumes
 }
 
-/// The [`followers`] whose copy could begin now.
+/// The volumes from [`followers`] that could start copying now.
 pub(crate) fn ready_followers<'a>(state: &'a State, spec: &VmSpec) -> Vec<&'a Volume> {
     let mut volumes = followers(state, spec);
     volumes.retain(|volume| {
@@ -77,7 +77,7 @@ fn is_shared(state: &State, volume: &Volume) -> bool {
     state.vms_with_volume(&volume.name).nth(1).is_some()
 }
 
-/// Whether a host that the VM's pin allows is configured with all these pools. It need not be up, or reach them now.
+/// Whether any host allowed by the VM's pin is configured with all `pools`, even if the host or a pool is down.
 fn has_home(state: &State, spec: &VmSpec, pools: &[&str]) -> bool {
     let hosts = state.hosts().filter_map(|host| host.spec.as_ref());
     let mut hosts = hosts.filter(|host| spec.host.is_empty() || spec.host == host.name);
@@ -95,7 +95,7 @@ pub(crate) fn takes_followers(host: &Host) -> bool {
     supports_transfers(host) && local_pool(host).or(default_pool(host)).is_some()
 }
 
-/// The specification without the disks of these volumes, so that placement ignores their pools.
+/// A copy of `spec` without the disks on `volumes`, so that placement ignores their pools.
 pub(crate) fn without(spec: &VmSpec, volumes: &[&Volume]) -> VmSpec {
     let mut spec = spec.clone();
     spec.disks

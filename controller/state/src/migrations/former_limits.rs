@@ -26,7 +26,7 @@ impl<'a> FormerLimits<'a> {
         let periods = changes.into_iter().filter_map(|(host, times)| {
             let period = match times[..] {
                 [first_ms, .., last_ms] => (first_ms, last_ms),
-                // The event that set the limit is gone.
+                // The event that set the limit was pruned, so assume that the limit applied from time 0.
                 [removed_ms] if host_limit(state, host).is_none() => (0, removed_ms),
                 [set_ms] => (set_ms, set_ms),
                 [] => return None,

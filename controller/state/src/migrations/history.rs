@@ -61,8 +61,8 @@ impl State {
         }
     }
 
-    /// Drops the oldest spare migrations above the limits. Moves that balancing must not reverse have a limit of their own, or
-    /// they would displace the aborts by which a drain counts its attempts.
+    /// Prunes the oldest spare migrations above the limits. Moves that balancing must not reverse have a separate
+    /// limit, so that they do not evict the aborted migrations from which a drain counts its attempts.
     pub(crate) fn drop_spare_migrations(&mut self, now_ms: u64) {
         let SpareMigrations { moves, others } = self.spare_migrations.clone();
         let over = others.len().saturating_sub(MIGRATIONS_ENDED_MAX);

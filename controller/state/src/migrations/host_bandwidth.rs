@@ -58,7 +58,7 @@ fn sends(migration: &Migration) -> bool {
     !migration.is_upgrade() && (!is_finished || migration.phase() == MigrationPhase::PostCopy)
 }
 
-/// The sources whose shares depend on the limit of `target` and on the migrations that arrive there.
+/// The source hosts whose bandwidth shares depend on the limit and the incoming migrations of `target`.
 pub(crate) fn sources_sharing<'a>(state: &'a State, target: &str) -> Vec<&'a str> {
     if host_limit(state, target).is_none() {
         return Vec::new();
@@ -83,7 +83,7 @@ fn share(total: u64, mut own_limits: Vec<u64>) -> u64 {
     (left / count.max(1)).max(1)
 }
 
-/// The limit that the two hosts set for a migration of `vm`, if it is below the migration's `own`.
+/// The bandwidth share of `vm` on hosts `from` and `to`, in MiB/s, if below the migration's `own` limit.
 fn lowered_limit(state: &State, vm: &str, (from, to): (&str, &str), own: Option<u64>) -> Option<u64> {
     let own = own.unwrap_or(u64::MAX);
     let share_on = |host: &str, side: fn(&Migration) -> &str| {

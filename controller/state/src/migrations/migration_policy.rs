@@ -46,7 +46,7 @@ pub fn effective_policy(state: &State, plan: &PlanMigration) -> MigrationPolicy 
     }
     let mut of_cluster = state.settings().migration_policy.unwrap_or_default();
     match plan.need() {
-        // The source throttles only as much as its measurements demand, and the alternative may be a shutdown.
+        // Allow throttling, because the source throttles only as needed and the VM might otherwise be shut down.
         MigrationNeed::Required => {
             of_cluster
                 .max_throttle_percent
@@ -100,7 +100,7 @@ pub(crate) fn check_policy(field: &str, policy: Option<MigrationPolicy>) -> Resu
     check("bandwidth_mib_s", policy.bandwidth_mib_s, 0, BANDWIDTH_MIB_S_MAX)
 }
 
-/// The policy after the change in a request's field `migration_policy`.
+/// Applies a request's `migration_policy` change to the current policy `now`.
 pub(crate) fn changed_policy(
     now: Option<MigrationPolicy>,
     change: Option<MigrationPolicyChange>,

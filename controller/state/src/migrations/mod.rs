@@ -1,4 +1,4 @@
-//! Whether a migration may begin, and with which options. `apply::migrations` has its log entries.
+//! Decides whether a migration may begin, and with which options. `apply::migrations` handles the log entries.
 
 pub(crate) mod following;
 pub mod former_limits;

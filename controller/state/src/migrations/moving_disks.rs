@@ -24,13 +24,13 @@ use crate::vms::slots::assign_slots;
 /// The disks that a migration may move.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Selection<'a> {
-    /// Disks in pools that only the source has. The target may lack any other pool only temporarily.
+    /// Disks in pools that only the source has. Shared pools are excluded: the target's loss of one may be temporary.
     Local,
     /// Disks that the target cannot reach.
     Unreachable,
-    /// All disks, into this pool. Volumes that other VMs read too stay if the target reaches them.
+    /// All disks move into the given pool, except volumes shared with other VMs that the target can already access.
     Into(&'a str),
-    /// One volume, and the UEFI variables that follow it, into this pool.
+    /// The named volume (first field) and its VM's UEFI variables move into the pool (second field).
     Volume(&'a str, &'a str),
 }
 
@@ -140,7 +140,7 @@ pub(super) fn default_pool(host: &Host) -> Option<&str> {
     default.or(only)
 }
 
-/// A highly available VM leaves shared storage only on request.
+/// Rejects moving a highly available VM off shared storage, unless the user requested the move.
 pub(super) fn check_stays_available(
     state: &State,
     spec: &VmSpec,

@@ -49,7 +49,7 @@ pub struct Preflight {
     pub options: MigrationOptions,
     /// The disks that move with the VM.
     pub disks: Vec<MovedDisk>,
-    /// The checks.
+    /// The result of each check, in order.
     pub checks: Vec<PreflightCheck>,
     /// Network outage of the guest after the migration, caused by a bridge's spanning tree protocol, in seconds.
     pub network_delay_s: u32,
@@ -104,7 +104,7 @@ pub(crate) fn selection_of(plan: &PlanMigration) -> Selection<'_> {
     }
 }
 
-/// [`preflight`] with these disks instead of the plan's.
+/// Like [`preflight`], with an explicit selection of the disks to move.
 pub(crate) fn preflight_with(
     state: &State,
     plan: &PlanMigration,
@@ -193,7 +193,7 @@ fn check_post_copy(state: &State, plan: &PlanMigration, found: &mut Preflight) {
     found.add(POST_COPY, outcome);
 }
 
-/// Why the host does not support post-copy, as far as it has reported; an older agent finds out during the migration.
+/// The reported reason why the host lacks post-copy. Older agents report none, and detect it during the migration.
 pub fn post_copy_obstacle(host: &Host) -> Option<&str> {
     let status = host.spec.as_ref().map_or("", |spec| spec.post_copy.as_str());
     Some(status).filter(|status| !matches!(*status, "" | "ok"))
@@ -214,7 +214,7 @@ fn check_running(state: &State, vm: &Vm, plan: &PlanMigration) -> Result<String,
     Err(wrong_vm_state(name, vm, &right))
 }
 
-/// No target was given: selects the best one.
+/// Selects the best target host for a plan that names no target.
 fn select_target(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Preflight) {
     let from = found.from.clone();
     let has_wanted_pool = |name: &str| match disks {
@@ -256,7 +256,7 @@ fn target_checks(
     checks
 }
 
-/// An upgrade moves disks only on request.
+/// Checks the disk moves of a VMM upgrade, which moves disks only on explicit request.
 fn check_disks_of_upgrade(state: &State, vm: &Vm, disks: Selection<'_>, found: &mut Preflight) {
     let (from, is_requested) = (
         host_of(vm),
@@ -327,7 +327,7 @@ fn check_upgrade(state: &State, vm: &Vm, name: &str, found: &mut Preflight) {
             }
         },
     );
-    // The installed VMM may be older than the running one.
+    // Check the device model, because the installed VMM may be older than the running VMM.
     if state.feature_level() >= KVM_CPUS
         && let Err(fault) =
             placement::check_device_model(state, spec_of(vm), Purpose::Migrate { from: &from }, host)

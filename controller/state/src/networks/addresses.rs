@@ -42,7 +42,7 @@ impl Subnet {
         (SUBNET_PREFIXES.contains(&prefix) && first & subnet.mask() == 0).then_some(subnet)
     }
 
-    /// The host bits.
+    /// The bit mask of the host part of an address.
     fn mask(self) -> u32 {
         u32::MAX >> self.prefix
     }

@@ -111,7 +111,7 @@ pub(crate) fn gateway_for_options(state: &State, network: &Network) -> Result<St
         }
     };
     let gets_names = network.resolves_names && before.is_none_or(|before| !before.resolves_names);
-    // An unreachable gateway would keep forwarding without the options.
+    // An unreachable old gateway blocks the change, because it would keep forwarding without the new options.
     let is_obstacle = |host: &Host| {
         let is_replaced = host.is_reachable() && state.host(&next).is_some_and(is_supported);
         !is_supported(host) && (gets_names || !serves_options(host, network)) && !is_replaced
@@ -135,11 +135,11 @@ pub(crate) fn select_gateway(state: &State, network: &Network) -> String {
     };
     let stays = |host: &Host| can(host) && host.is_reachable() && host.drain.is_none();
     let current = state.host(&network.gateway_host);
-    // A host that witnesses hear still forwards packets, and its agent could not release the gateway's address.
+    // Keep a gateway that is in contact with witnesses: it still forwards, and cannot be told to release the address.
     if current.is_some_and(|host| stays(host) || can(host) && host.is_heard_by_witnesses()) {
         return network.gateway_host.clone();
     }
-    // After a cluster restore every host counts as down until it has reported, but it may still forward packets.
+    // Keep a gateway that has not reported since a cluster restore: it counts as down, but may still forward packets.
     let is_awaited =
         (state.recovery()).is_some_and(|recovery| recovery.hosts.contains(&network.gateway_host));
     if is_awaited && state.feature_level >= NETWORK_OPTIONS {
@@ -149,7 +149,7 @@ pub(crate) fn select_gateway(state: &State, network: &Network) -> String {
     let load = |name: &str| state.networks.tagged(By::Host, name).len();
     let is_spare = |host: &Host| host.cordon.is_some() || host.quarantined_ms != 0;
     let lacks_names = |host: &Host| network.resolves_names && !is_supported(host);
-    // A host can route a subnet to only one gateway.
+    // Avoid hosts that are the gateway of an overlapping subnet, because a host has only one route per subnet.
     let subnet = Subnet::parse(&network.subnet).filter(|_| state.feature_level >= NETWORK_OPTIONS);
     let overlaps = |other: &Network| {
         subnet

@@ -146,7 +146,7 @@ pub(crate) fn check_network(state: &State, asked: Option<&Network>) -> Result<Ne
     Ok(network)
 }
 
-/// A VLAN needs a trunk that hosts offer.
+/// Validates the network's VLAN settings. A VLAN requires a trunk.
 fn check_vlan(network: &Network) -> Result<(), ApiError> {
     if network.trunk.is_empty() {
         return if network.vlan == 0 {

@@ -1,7 +1,7 @@
-//! The conflict table of commands: what each one needs while operations, drains and cluster shutdowns are in progress.
+//! Declares the preconditions of each command while operations, drains and cluster shutdowns are in progress.
 //!
 //! A command is refused with the operation's ID, waits, or still has its effect when the operation has ended. `apply`
-//! checks the needs before it calls the handler, which asks `conflicts` about the activities in its objects' records.
+//! checks each `Need` before it calls the handler. The handler uses `conflicts` to check for busy VMs and volumes.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ use crate::storage::disk_snapshots::written_volumes;
 enum Need<'a> {
     /// The cluster is not shut down.
     ClusterOn,
-    /// Only the handler checks the VM. Its refusal gets the IDs of the VM's operations, as for the next three needs.
+    /// Only the handler checks the VM. The IDs of the VM's operations are added to the handler's error.
     Vm(&'a str),
     /// No restore is about to replace the VM's disks and hardware.
     Guest(&'a str),
@@ -46,7 +46,7 @@ enum Need<'a> {
     DrainedHost(&'a str),
 }
 
-/// The table. It has no default row, so a new command does not compile without a decision.
+/// The preconditions of a command. The match has no default arm, so a new command does not compile without a row.
 #[rustfmt::skip]
 fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
     use Need::{ClusterOn, DrainedHost, Guest, Host, NewName, Overwrite, Pool, Resize, Vm, Volume};
@@ -89,13 +89,13 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         K::EndDrain(of) if of.reason.is_none() => vec![DrainedHost(&of.host)],
         K::FailOverVm(of) if !of.host.is_empty() => vec![ClusterOn],
         K::PlaceVm(_) | K::DrainHost(_) => vec![ClusterOn],
-        // These must always be possible. An operation that they interrupt ends with a reason.
+        // These commands are always allowed. An operation that they interrupt ends with a reason.
         K::StopVm(_) | K::ShutdownVm(_) | K::DeleteVm(_) | K::RemoveHost(_) | K::FenceHost(_) | K::ConfirmHostOff(_)
         | K::AbortDrain(_) | K::AbortMigration(_) | K::CancelVolumeMove(_) | K::CancelOperation(_)
         | K::EndOperation(_)
-        // The work that these request waits for other operations.
+        // These commands queue work that waits for other operations.
         | K::ShutdownCluster(_) | K::CreateVmBackup(_) | K::DeleteVmBackup(_) | K::VerifyVmBackups(_)
-        // Their handlers refuse an object that is in use.
+        // The handlers of these commands refuse an object that is in use.
         | K::DeleteNetwork(_) | K::RemoveBackupStore(_) | K::BeginOperation(_) | K::RestoreCluster(_)
         // No operation undoes these changes.
         | K::ReleaseHost(_) | K::CordonHost(_) | K::UncordonHost(_) | K::RestoreHost(_) | K::SetHostLabels(_)
@@ -125,7 +125,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
     }
 }
 
-/// Whether the request changes only settings that a restore in place keeps. A new field counts as one that it replaces.
+/// Whether the request changes only settings that an in-place restore keeps. New fields count as overwritten by restores.
 fn outlasts_restore(asked: &UpdateVmRequest) -> bool {
     let mut rest = asked.clone();
     (rest.request_id, rest.vm, rest.set_labels, rest.remove_labels) = Default::default();
@@ -168,7 +168,7 @@ pub(crate) fn check_command(state: &State, command: &K) -> Result<(), ApiError> 
     })
 }
 
-/// The subjects whose operations can keep the need's object busy: a VM with its volumes, or a volume with its writer.
+/// The subjects whose operations can conflict with a `Need`: a VM and its volumes, or a volume and the VM that writes it.
 fn subjects(state: &State, need: Need<'_>) -> Vec<String> {
     match need {
         Need::Vm(name) | Need::Guest(name) | Need::Overwrite(name) => {

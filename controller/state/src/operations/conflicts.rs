@@ -2,7 +2,7 @@
 //!
 //! The activities are read from the objects, not from stored operations, so the table holds at every feature level. Its
 //! decisions are part of the replicated state: changing a row, or the order within one, needs a new level.
-//! `command_conflicts` adds the conflicts with work that these records do not show.
+//! `command_conflicts` adds the conflicts with operations that the records of VMs and volumes do not show.
 
 use drover_proto::v1::{BackupTask, Snapshot, Vm, VmDevice, VmDeviceState, VmDisk, VmState, Volume};
 use drover_proto::{ApiError, Code, text};

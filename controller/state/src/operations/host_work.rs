@@ -1,6 +1,6 @@
 //! The operations that need a host to stay on. Drains and cluster shutdowns wait for them, and they prevent a host's removal.
 //!
-//! None of them waits for a drain or a shutdown in turn: a VM that only waits for a host does not count.
+//! No deadlock is possible, because an operation whose VM only waits for placement is not counted.
 
 use drover_proto::v1::{OperationState, StoredOperation};
 use drover_proto::{ApiError, Code};
@@ -30,7 +30,7 @@ impl State {
         (work.progress.is_some() && self.host_is_reachable(&work.host)).then_some(work.host)
     }
 
-    /// The pools between which the operation moves data, and those in which it restores a backup.
+    /// The source and target pools of the operation's data moves, or the pools into which it restores a backup.
     fn pools_of(&self, operation: &StoredOperation) -> Vec<&str> {
         if let Some(task) = self.backups.tasks.get(&operation.number) {
             let volumes = staged(task).into_iter().map(|(_, volume)| volume);

@@ -9,7 +9,7 @@ use crate::storage::volume_moves::group_of;
 
 pub(crate) struct OperationKind {
     pub(crate) name: &'static str,
-    /// The command that starts the operation also starts the first step. Empty: a client's calls are the steps.
+    /// The steps in order; the initial command starts the first step. Empty for client-driven operations.
     pub(crate) steps: &'static [&'static dyn Action],
     /// The role needed to cancel the operation: the same as to start it.
     pub(crate) role: Role,
@@ -40,7 +40,7 @@ const SNAPSHOT: OperationKind = OperationKind {
 };
 pub(crate) const SNAPSHOT_DELETION: OperationKind = kind("snapshot-deletion", &[&snapshots::Delete]);
 const RESTORE: OperationKind = kind("restore", &[&restore::Restore]);
-/// A restore whose snapshot must move first. It is stored as a [`RESTORE`] with a further step.
+/// A restore whose snapshot must move first. It is stored as a [`RESTORE`] with an extra step.
 const RESTORE_AFTER_MOVE: OperationKind = kind("restore", &[&snapshot_moves::Move, &restore::Restore]);
 const SNAPSHOT_MOVE: OperationKind = kind("snapshot-move", &[&snapshot_moves::Move]);
 const VOLUME_CREATION: OperationKind = kind("volume-creation", &[&volumes::Fill]);

@@ -23,7 +23,7 @@ pub(crate) fn drain_id(host: &str) -> String {
     format!("{DRAIN_PREFIX}{host}")
 }
 
-/// Looks up progress, which is not in the state.
+/// A callback that looks up copy progress, which is not part of the replicated state.
 type Progress<'a> = &'a dyn Fn(&ProgressSource) -> Option<SnapshotProgress>;
 
 /// An operation of any kind.

@@ -24,8 +24,8 @@ impl State {
         work
     }
 
-    /// Whether a host that is up still has to remove an old content of one of the operation's volumes, or a copy of its
-    /// snapshot.
+    /// Whether a host that is up must still delete outdated data of the operation's volumes, or a copy of the
+    /// operation's snapshot.
     pub(crate) fn awaits_removals(&self, operation: &StoredOperation) -> bool {
         let subjects = operation.subjects.iter();
         subjects
@@ -61,7 +61,7 @@ impl State {
     pub fn awaits_upload(&self, operation: &str, name: &str) -> bool {
         let stored = self.stored_operation(operation);
         let mut steps = stored.into_iter().flat_map(|found| &found.steps);
-        // A controller uploads a downloaded CD outside the operation, and removes it if it is not inserted.
+        // Do not wait for a downloaded CD: a controller uploads it, and deletes it if unused, outside the operation.
         !is_download(name) && steps.any(|step| step.name == name && step.open_uploads > 0 && !step.settled)
     }
 

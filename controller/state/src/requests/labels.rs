@@ -92,7 +92,7 @@ mod tests {
 
     #[test]
     fn new_labels_are_sorted_by_key_and_have_each_key_once() {
-        // "a-b=1" sorts before "a=1" as a text.
+        // A plain string sort would put "a-b=1" before "a=1".
         let mut labels = list(&["b=1", "a-b=1", "a=1"]);
         check_labels("labels", &mut labels).unwrap();
         assert_eq!(labels, list(&["a=1", "a-b=1", "b=1"]));

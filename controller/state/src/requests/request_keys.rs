@@ -20,7 +20,7 @@ impl State {
     /// The cached response to the caller's request with this id.
     pub fn answer_to(&self, caller: &str, request_id: &str) -> Option<&CommandResponse> {
         let own = self.requests.by_id.get(&self.request_key(caller, request_id));
-        // An id with the separator could be the key of another user.
+        // Ignore an id that contains the separator, because it could match another user's cache key.
         let older = self.requests.by_id.get(request_id);
         let older = older.filter(|_| !request_id.contains(SEPARATOR));
         own.or(older)?.response.as_ref()

@@ -93,7 +93,7 @@ pub(crate) fn vm_spec(level: u32, spec: Option<&VmSpec>) -> Result<VmSpec, ApiEr
     }
     affinity::check_rules("spec.rules", &mut spec.rules)?;
     labels::check_labels("spec.labels", &mut spec.labels)?;
-    // Set by the cluster.
+    // Reset the fields that only the cluster may set.
     spec.rng = false;
     spec.uuid.clear();
     disks(&spec)?;
@@ -358,7 +358,7 @@ fn more_local_pools(spec: &HostSpec) -> Result<Vec<String>, ApiError> {
     Ok(pools)
 }
 
-/// Sorts, deduplicates and bounds a list of names. Each VM may store a copy of CPU features: see [`crate::vms::cpu`].
+/// Sorts and deduplicates `names`, and allows at most `most`. The limit matters because each VM may store CPU features.
 pub(crate) fn sorted_names(field: &str, names: &[String], most: usize) -> Result<Vec<String>, ApiError> {
     if names.len() > most || names.iter().any(|name| name.len() > NAME_BYTES_MAX) {
         let message = format!(

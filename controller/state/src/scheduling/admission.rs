@@ -91,7 +91,7 @@ fn could_restart(state: &State, spec: &VmSpec) -> bool {
 pub fn missing_capacity(state: &State) -> Option<Reason> {
     let mut sizes = state.hosts().filter(|host| is_open(host)).map(capacity_mib);
     let first = sizes.next();
-    // Among hosts of one size both simulations are the same.
+    // Skip the second simulation if all hosts have the same capacity, because the result would be the same.
     let sizes_differ = sizes.any(|size| Some(size) != first);
     let missing = missing_after(state, Loss::Fullest);
     if missing.is_none() && sizes_differ {
@@ -144,7 +144,7 @@ fn missing_after(state: &State, loss: Loss) -> Option<Reason> {
     Some(ApiError::new(Code::NoHostFits, message).into())
 }
 
-/// Refuses if the policy could no longer be met.
+/// Rejects a request if spare capacity is missing (`no_spare`) and the failover policy is enforced.
 pub(crate) fn enforce(state: &State, no_spare: Option<Reason>, when: &str) -> Result<(), ApiError> {
     let Some(why) = no_spare else { return Ok(()) };
     let message = format!(
@@ -225,7 +225,7 @@ fn admit(state: &State, spec: &VmSpec, action: &str) -> Result<(), ApiError> {
     )
 }
 
-/// The spare capacity missing under an enforced policy if these VMs start. Each replaces a waiting VM of the same name.
+/// The failover capacity that an enforced policy would lack if `specs` started. A spec replaces a waiting VM of its name.
 fn missing_with(state: &State, specs: &[&VmSpec]) -> Option<Reason> {
     if !state.policy().enforce {
         return None;

@@ -40,7 +40,6 @@ pub fn migrations_at_once(state: &State, host: &str) -> usize {
     (cpus / CPUS_PER_MIGRATION).clamp(AT_ONCE_MIN, AT_ONCE_MAX) as usize
 }
 
-/// Duration and size of recent migrations.
 struct MigrationSpeed {
     ms: u64,
     memory_mib: u64,
@@ -192,7 +191,7 @@ pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, 
             plan.times_assumed |= expected.is_none();
             (planned.expected_ms, planned.expected_blackout_us) = expected.unwrap_or(assumed);
             planned.disk_bytes = found.disks.iter().map(|disk| disk.size_bytes).sum();
-            // The state knows only roughly how much of a thin volume is used, and not how fast the pools are.
+            // Disk copy times are only assumed, because thin volume usage is approximate and pool speed is unknown.
             plan.times_assumed |= planned.disk_bytes > 0;
             let copied = (found.disks.iter())
                 .map(|disk| bytes_of(&format!("volume/{}", disk.volume), disk.size_bytes));
@@ -229,7 +228,7 @@ pub fn plan_as(state: &State, name: &str, with_data: bool) -> Result<DrainPlan, 
 /// Moves the disks of migrations in a simulated state, and returns the data that the host still has then.
 fn data_left(later: &mut State, host: &str, disks: Vec<MovedDisk>) -> Vec<PlannedData> {
     for disk in disks {
-        // A volume may stay for the other VMs that read it.
+        // A volume leaves the host only after all VMs that read it have left.
         let have_left = (later.vms_with_volume(&disk.volume)).all(|vm| occupies(vm) && host_of(vm) != host);
         if let Some(volume) = later.volumes.get_mut(&disk.volume).filter(|_| have_left) {
             volume.pool = disk.to_pool;
@@ -296,13 +295,13 @@ fn host_limits_ms(state: &State, source: &str, bytes_by_target: &BTreeMap<String
         .fold(limited_ms(leaving, host_limit(state, source)), u64::max)
 }
 
-/// Duration of all moves, as many at a time as the host and their targets allow.
+/// Estimated duration of all moves in ms, at the concurrency that the source and target hosts allow.
 fn total_ms(state: &State, plan: &DrainPlan) -> u64 {
     let moves = || plan.moves.iter().filter(|planned| planned.obstacle.is_none());
     let targets: BTreeSet<&str> = moves().map(|planned| planned.to.as_str()).collect();
     let arriving: usize = targets.iter().map(|to| migrations_at_once(state, to)).sum();
     let at_once = if plan.times_assumed {
-        // The assumed bandwidth is that of the whole link, which simultaneous migrations share.
+        // Assume no speedup from concurrency, because concurrent migrations share the link's assumed bandwidth.
         1
     } else {
         migrations_at_once(state, &plan.host).min(arriving)

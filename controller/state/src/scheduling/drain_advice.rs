@@ -9,7 +9,7 @@ use drover_proto::{Code, convergence_advice, text};
 use crate::migrations::migration_policy::{automatic_plan, effective_policy};
 use crate::state::{State, is_committed};
 
-/// The reason of the last aborted migration of a VM that must leave, with the commands that help.
+/// Extends `why`, the reason for a drain's last aborted migration of `vm`, with suggested commands.
 pub(super) fn after_aborts(state: &State, vm: &Vm, mut why: Reason) -> Reason {
     let limits = [Code::NoConvergence, Code::DeadlineExceeded].map(Code::as_str);
     if limits.contains(&why.code.as_str()) {
@@ -20,7 +20,7 @@ pub(super) fn after_aborts(state: &State, vm: &Vm, mut why: Reason) -> Reason {
     why
 }
 
-/// The commands that migrate the VM with the cluster's policy, if its own is stricter.
+/// Suggested commands to migrate the VM with the cluster's policy. `None` unless the VM's policy is stricter.
 pub(super) fn for_own_policy(state: &State, vm: &Vm) -> Option<String> {
     let spec = vm.spec.as_ref()?;
     let own = spec.migration_policy?;

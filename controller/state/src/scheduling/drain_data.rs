@@ -1,4 +1,4 @@
-//! Where a drain moves the volumes and snapshots of its host.
+//! Chooses the target pools for the volumes and snapshots of a drained host.
 //!
 //! Local volumes that share a VM form a group, which moves to one host. A snapshot follows its VM's volumes. No target
 //! is stored: the host with most of the group wins, so later moves follow the first, even if the leader or the hosts
@@ -45,7 +45,7 @@ const ATTEMPTS_MAX: usize = 2 * POOL_ATTEMPTS_MAX;
 /// Retry delay from the start of a failed move, in ms, multiplied by the number of failures.
 const RETRY_BACKOFF_MS: u64 = 2_000;
 
-/// The next step for one item.
+/// The next drain step for one volume or snapshot.
 pub(super) enum Step<'a> {
     /// Move the item into this pool.
     Move(&'a str),
@@ -68,13 +68,13 @@ pub(super) enum Outlook {
     },
 }
 
-/// The moves that would bring a group to one host.
+/// The moves that would bring a group of volumes, or a snapshot, to one host.
 struct Destination<'a> {
     host: &'a Host,
     moves: Vec<(Item<'a>, &'a str)>,
 }
 
-/// The data of one drained host.
+/// Plans the moves of one drained host's volumes and snapshots.
 pub(super) struct DataDrain<'a> {
     state: &'a State,
     host: &'a str,
@@ -133,7 +133,7 @@ impl<'a> DataDrain<'a> {
         Outlook::Idle { is_busy, obstacle }
     }
 
-    /// The moves of the other volumes of the item's first VM; `None` if one of them cannot begin. Volumes on other hosts move
+    /// The volume moves that must accompany `item` (same VM); `None` if any cannot begin. Volumes on other hosts move
     /// separately, so that their failures cannot keep this host from being emptied.
     fn companions(&self, item: Item<'a>, steps: &[(Item<'a>, Step<'a>)]) -> Option<Vec<MovedDisk>> {
         let mut companions = Vec::new();
@@ -166,7 +166,7 @@ impl<'a> DataDrain<'a> {
         item.has_data() && belongs_to(self.state, item.final_pool(), self.host)
     }
 
-    /// The groups with an item that must leave: volumes first, then each snapshot alone.
+    /// The groups of items with data that must leave the host: volume groups first, then one group per snapshot.
     pub(super) fn groups(&self) -> Vec<Vec<Item<'a>>> {
         let state = self.state;
         let (mut groups, mut seen) = (Vec::new(), BTreeSet::new());
@@ -205,7 +205,7 @@ impl<'a> DataDrain<'a> {
             let why = "no other host that takes VMs has a pool; add one, or run `ctl host uncordon HOST`";
             return leaving().map(|item| (item, Step::Stuck(why.into()))).collect();
         };
-        // The group is no longer tracked once this host's items have left, so items on other hosts move first.
+        // Move items on other hosts first, because the drain forgets the group once this host's items have left.
         moves.sort_by_key(|(item, _)| self.must_leave(*item));
         let mut steps = Vec::new();
         for (item, pool) in moves {
@@ -281,7 +281,7 @@ impl<'a> DataDrain<'a> {
             .collect()
     }
 
-    /// The record of the item's moves, unless the last one has succeeded.
+    /// The drain's record of attempts to move `item`. `None` if the last attempt succeeded.
     fn tried(&self, item: Item<'_>) -> Option<&'a DrainedData> {
         let subject = item.subject();
         let entry = self.attempts.iter().find(|entry| entry.subject == subject)?;
@@ -293,7 +293,7 @@ impl<'a> DataDrain<'a> {
         pools.filter(|tried| *tried == pool).count() >= POOL_ATTEMPTS_MAX
     }
 
-    /// The step for an item without a [`Self::hindrance`].
+    /// Decides the step for moving `item` to `pool`. The item must have no [`Self::hindrance`].
     fn attempt(&self, item: Item<'a>, pool: &'a str) -> Step<'a> {
         if let Some(owner) = dropped_by(self.state, item.pool()) {
             let why = format!(
@@ -351,7 +351,7 @@ impl<'a> DataDrain<'a> {
         })
     }
 
-    /// The specifications of the group's VMs, without its volumes and without a pin to this host.
+    /// The specifications of the group's VMs, without the group's volumes and without a pin to the drained host.
     fn specs_without(&self, group: &[Item<'a>]) -> Vec<VmSpec> {
         let mut names = BTreeSet::new();
         let mut specs: BTreeMap<&str, &VmSpec> = BTreeMap::new();
@@ -372,7 +372,7 @@ impl<'a> DataDrain<'a> {
         specs
     }
 
-    /// For a snapshot: the pool of its VM's first volume.
+    /// If `group` is a single snapshot, the pool of the first volume of the snapshot's VM.
     fn pool_of_owner(&self, group: &[Item<'a>]) -> Option<&'a str> {
         let &[Item::Snapshot(snapshot)] = group else {
             return None;

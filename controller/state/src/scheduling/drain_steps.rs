@@ -83,7 +83,7 @@ enum Next {
 }
 
 impl HostDrain<'_> {
-    /// The next step of a drain. One at a time, because each changes the free capacity.
+    /// Plans the next step of a drain. Steps are planned one at a time, because each changes the free capacity.
     fn plan_drain(&self) -> Option<Kind> {
         if let Err(fault) = self.state.check_not_unreachable(self.host) {
             return self.end(Some(fault));
@@ -124,11 +124,18 @@ impl HostDrain<'_> {
                 self.explain_delay(&late, under_way),
             )));
         }
+        // Without data, the only obstacle is the list of awaited operations. Update the list when operations end.
+        if !self.drain.with_data
+            && self.drain.data_obstacle.is_some()
+            && let Some(note) = self.note_obstacle(awaited.as_ref())
+        {
+            return Some(note);
+        }
         self.plan_moves(&vms, has_data, awaited)
     }
 
     /// Plans the next migration, or else the next data move, or else handles stuck VMs and data. `awaited` names the
-    /// operations that need the host. Data moves after them, because they may add to it or replace it.
+    /// operations that need the host. Data moves wait for these operations, which may add or replace volumes.
     fn plan_moves(&self, vms: &[&Vm], has_data: bool, awaited: Option<Reason>) -> Option<Kind> {
         let leaving = vms.iter().filter(|vm| !vm.migration.is_empty()).count();
         let at_once = migrations_at_once(self.state, self.host);
@@ -176,7 +183,7 @@ impl HostDrain<'_> {
             if let Some(note) = self.note_obstacle(obstacle.as_ref()) {
                 return Some(note);
             }
-            // A VM may be stuck only until the volumes of another one have moved.
+            // Wait for active moves, because moving the volumes of one VM may unblock another VM.
             if is_busy {
                 return None;
             }
@@ -314,7 +321,7 @@ impl HostDrain<'_> {
                 }))
             };
             let vm = self.state.vm(&entry.vm).filter(|vm| vm.desired_running);
-            // Deleted, stopped, or already here.
+            // Skip a VM that was deleted, is stopped, or has already returned.
             let Some(vm) = vm.filter(|vm| host_of(vm) != self.host) else {
                 return stays(None);
             };
@@ -345,7 +352,7 @@ impl HostDrain<'_> {
         None
     }
 
-    /// A host that drained itself for a reboot gets its VMs back after it.
+    /// Ends the maintenance of a host that drained itself and has rebooted, so that its VMs return.
     fn plan_reopen(&self, boot_id: &str) -> Option<Kind> {
         let own = format!("host/{}", self.host);
         // If someone else cordoned the host first, they decide when it takes VMs again.

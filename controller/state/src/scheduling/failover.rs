@@ -1,4 +1,4 @@
-//! Why a highly available VM could not start on another host if its own were lost. Derived from the state alone.
+//! Explains why a highly available VM could not fail over to another host.
 //!
 //! Hosts are judged as if they were empty: `admission` answers whether their free capacity suffices. Affinity rules do not
 //! count, because the members of a group lose their host together.
@@ -47,7 +47,7 @@ pub fn failover_obstacle(state: &State, vm: &Vm) -> Option<Reason> {
 
 /// Names the VMs that should run and have a [`failover_obstacle`]; `None` if there are none.
 pub fn vms_without_failover(state: &State) -> Option<Reason> {
-    // Without hints, each VM would check the same unsuitable hosts again.
+    // Cache suitable hosts per set of requirements, so that similar VMs do not recheck unsuitable hosts.
     let mut hints: BTreeMap<Vec<&String>, Vec<&Host>> = BTreeMap::new();
     let vms = state.vms().filter(|vm| is_highly_available(vm));
     let mut found = vms.filter_map(|vm| {
@@ -133,7 +133,7 @@ pub(crate) fn obstacle<'a>(
         check_cpu(state, spec, Purpose::Start, host)?;
         check_cd(state, spec, Purpose::Start, host)
     };
-    // A VM without a run needs two hosts: the first suitable one counts as its own.
+    // A VM that is not running needs two suitable hosts: one to start on, and one to fail over to.
     let mut own = occupies(vm).then(|| host_of(vm));
     for host in hints.clone().into_iter().chain(state.hosts()) {
         if own == Some(host_name(host)) || check(host).is_err() {

@@ -1,4 +1,4 @@
-//! Which VM runs on which host: placement, and the plans that build on it.
+//! Scheduling of VMs on hosts: placement, starts, failover, drains, evacuation and balancing.
 
 pub mod admission;
 pub(crate) mod affinity;

@@ -1,5 +1,5 @@
-//! Where a VM can run: a filter with a reason for every refused host, a score, and the name as a tie-break. Pure, so
-//! that all replicas and every dry run agree.
+//! Chooses a VM's host: filters the hosts (with a reason for each rejection), scores them, and breaks ties by name.
+//! Pure, so that all replicas and dry runs agree.
 //!
 //! Used for starts and migrations, also to check a given target. The score spreads VMs: the host with the largest free
 //! share of memory wins, then the one with the most free vCPUs, then the first by name.
@@ -72,7 +72,7 @@ pub fn select_host_among(
         check_cordon_for(state, spec, purpose, host)
             .and_then(|()| evaluate_host(state, spec, purpose, &rules, host, usage))
     };
-    // Capacity alone gives the highest score that a host can get, so usually only the first candidate needs all checks.
+    // The capacity score is an upper bound of the full score, so usually only the best candidate needs all checks.
     let followers = rules.followers();
     let candidates = hosts
         .iter()
@@ -114,7 +114,7 @@ pub fn check_host(state: &State, spec: &VmSpec, purpose: Purpose<'_>, host: &str
     check_current_host(state, spec, purpose, host)
 }
 
-/// Like [`check_host`], for a VM that is already there: it may stay on a cordoned host.
+/// Like [`check_host`], but for the VM's current host, which may be cordoned.
 pub fn check_current_host(
     state: &State,
     spec: &VmSpec,
@@ -132,10 +132,10 @@ pub fn check_current_host(
     evaluate_host(state, spec, purpose, &rules, host, usage).map(|_| ())
 }
 
-/// Whether a VM that runs on `host` could boot again now: there, unless the host is drained, or on another one.
+/// Checks that a VM running on `host` could boot again now, on `host` (unless drained) or on another host.
 pub(crate) fn check_next_run(state: &State, spec: &VmSpec, host: &str) -> Result<(), ApiError> {
     let rules = Rules::new(state, spec, Purpose::Start);
-    // The VM's current run frees the capacity for its next run.
+    // Ignore current usage, because ending the VM's current run frees the capacity for the next run.
     let fits = |host| evaluate_host(state, spec, Purpose::Start, &rules, host, Usage::default()).is_ok();
     if state
         .host(host)
@@ -181,7 +181,7 @@ pub(crate) fn check_feasible_on(
     networks::check_networks(state, spec, host)?;
     firewall::check_host(state, spec, host)?;
     snapshots::check_restore(purpose, host)?;
-    // A booting guest adapts to its host's CPU, and its CD can be ejected first.
+    // Check the CPU and CD only for restores: a booting guest adapts to the host's CPU, and its CD can be ejected.
     if matches!(purpose, Purpose::Restore { .. }) {
         check_cpu(state, spec, purpose, host)?;
         boot::check_cd(state, spec, purpose, host)?;
@@ -212,12 +212,12 @@ fn no_suitable_host<'a>(
             state.hosts.len() - REFUSALS_SHOWN_MAX
         ));
     }
-    // Truncate like the VM's stored reason, so that comparing the two finds no difference.
+    // Truncate to the length of a stored reason, so that an unchanged error equals the VM's stored reason.
     let message = text![introduction, Text::placement(hosts)].truncated(REASON_BYTES_MAX);
     ApiError::typed(Code::NoHostFits, message)
 }
 
-/// All checks, the cheapest and most obvious first. Error messages omit the host's name.
+/// Runs all placement checks on a host, cheapest first. Error messages omit the host's name.
 fn evaluate_host(
     state: &State,
     spec: &VmSpec,
@@ -252,7 +252,7 @@ fn evaluate_host(
         .vm(&spec.name)
         .filter(|_| !matches!(purpose, Purpose::Migrate { .. }));
     score.risk = Reverse(risk(starting, host));
-    // A restored VM does not boot.
+    // Skip the boot image check for a restore, because a restored VM does not boot.
     if !matches!(purpose, Purpose::Restore { .. }) {
         check_images(state, spec, host)?;
     }
@@ -296,7 +296,7 @@ pub(crate) fn check_data_folder(host: &Host) -> Result<(), ApiError> {
     }
 }
 
-/// [`check_cordon`], with the exceptions of `cordons`.
+/// Like [`check_cordon`], but allows the starts that the `cordons` module exempts.
 fn check_cordon_for(state: &State, spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     let starts = host.cordon.is_some() && !matches!(purpose, Purpose::Migrate { .. });
     if starts
@@ -339,7 +339,7 @@ pub(crate) fn quarantine_message(name: &str) -> Text {
     Text::obstacle(Obstacle::Quarantine, message)
 }
 
-/// Pinning applies only to starts.
+/// Rejects a host other than the VM's pinned host. Migrations ignore the pin.
 fn check_pin(spec: &VmSpec, purpose: Purpose<'_>, host: &Host) -> Result<(), ApiError> {
     if !matches!(purpose, Purpose::Migrate { .. }) && !spec.host.is_empty() && spec.host != host_name(host) {
         return Err(unsuitable(

@@ -22,8 +22,8 @@ use crate::storage::pool_choice::{HostPools, shortage_on};
 use crate::storage::pool_space::wanted_bytes;
 use crate::vms::checks::wrong_vm_state;
 
-/// Among the hosts that could start the VM now if they had `volumes`, the one to which the least data must be copied.
-/// Hosts whose pools have enough space come first. `moves_to` returns `None` for a host that is ruled out.
+/// Selects the host that needs the least data copied, among hosts that could start the VM now if they had `volumes`.
+/// Hosts whose pools have enough space come first. `moves_to` returns `None` for an excluded host.
 ///
 /// # Errors
 /// `no_host_fits` if the volumes are not the obstacle.

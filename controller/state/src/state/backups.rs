@@ -86,12 +86,12 @@ pub(crate) fn is_waiting(task: &BackupTask) -> bool {
     task.host.is_empty() && !awaits_commit(task) && task.failure.is_none()
 }
 
-/// Whether all jobs of a restore or an attachment are done.
+/// Whether a task that restores or attaches a backup has finished all its jobs and waits for the commit.
 pub(crate) fn awaits_commit(task: &BackupTask) -> bool {
     task.filled && task.host.is_empty() && task.image_hosts.is_empty()
 }
 
-/// The kernel and initrd that the task creates on a host without them.
+/// Names of the kernel and initrd images that the task restores on hosts that lack them.
 pub(crate) fn restored_images(task: &BackupTask) -> Vec<&str> {
     let Work::Read(read) = work_of(task) else {
         return Vec::new();
@@ -114,7 +114,7 @@ pub(crate) fn staged(task: &BackupTask) -> Vec<(u32, &Volume)> {
 /// Index keys of the backup tasks table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum TaskBy {
-    /// The UUID of the repository's VM, and that of the VM that gets the disks.
+    /// The UUIDs of the backed-up VM and of the VM that receives the restored disks.
     Vm,
     /// The name of the VM that the task restores.
     Restores,

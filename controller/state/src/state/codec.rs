@@ -31,13 +31,13 @@ pub enum DecodeError {
     /// The encoded state exceeds the size limit.
     #[error("the state has {0} bytes, at most {SNAPSHOT_BYTES_MAX} are allowed")]
     TooLarge(usize),
-    /// Not a valid message.
+    /// The bytes are not a valid protobuf message.
     #[error("not a StateSnapshot message")]
     Message(#[from] prost::DecodeError),
     /// A list is unsorted, incomplete or too long, or has duplicates.
     #[error("the list of {0} is unsorted, incomplete or too long, or has duplicates")]
     List(&'static str),
-    /// Written by a newer version.
+    /// A newer version wrote the state.
     #[error(
         "the state has feature level {0}, but this version supports only {FEATURE_LEVEL}: install the version of the other controllers"
     )]
@@ -133,7 +133,7 @@ impl State {
     /// Decodes what [`State::encode`] wrote.
     ///
     /// # Errors
-    /// [`DecodeError`] for anything else.
+    /// [`DecodeError`] if the bytes are not a valid encoded state.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         if bytes.len() > SNAPSHOT_BYTES_MAX {
             return Err(DecodeError::TooLarge(bytes.len()));

@@ -56,7 +56,7 @@ pub(crate) fn check_volume_resizable(state: &State, name: &str) -> Result<(), Ap
     )
 }
 
-/// Refuses a volume that a VM has, or that a snapshot reads and does not contain.
+/// Fails if the volume is attached to a VM, or if a snapshot depends on the volume without holding a copy.
 pub(crate) fn check_volume_unused(state: &State, name: &str) -> Result<(), ApiError> {
     let reads = |snapshot: &Snapshot| snapshot_reads(state, snapshot, name);
     let remedy = "delete them first, or detach the volume from the VMs";
@@ -78,8 +78,7 @@ pub(crate) fn check_network_unused(state: &State, name: &str) -> Result<(), ApiE
     refuse_if_used(Code::NetworkInUse, &format!("network {name}"), &found, remedy)
 }
 
-/// Refuses an image that a VM boots from or has in its CD-ROM drive, that a snapshot's guest needs in the same way, or that
-/// is being imported into a volume.
+/// Fails if the image is a boot image or CD of a VM or snapshot, or is being imported into a volume.
 ///
 /// # Errors
 /// `vm_state`; `volume_not_ready` if only imports need it.
@@ -192,7 +191,7 @@ fn data_obstacle(state: &State, name: &str) -> Option<String> {
     obstacle(name, "has data in its local pool", &data, &remedy)
 }
 
-/// Lists VMs on other hosts that use this host's data. Possible if their agents just dropped a formerly shared pool.
+/// Lists VMs on other hosts that use data of host `name`. This happens if their agents just dropped a shared pool.
 fn users_of_data(state: &State, name: &str) -> Option<String> {
     let users = data_on(state, name).into_iter().flat_map(|item| match item {
         Item::Volume(volume) => state.vms.find(VmBy::Volume, &volume.name),

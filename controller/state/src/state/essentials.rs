@@ -1,4 +1,4 @@
-//! The part of the state that controllers compare: who may run and write where, and who has access.
+//! The subset of the state that controllers compare to detect divergence: run and write permissions, and access control.
 //!
 //! The rest may differ permanently after an upgrade, because members applied some entries with different versions.
 //! Versions word events and reasons differently, and newer ones record more. A newer version must not add events below

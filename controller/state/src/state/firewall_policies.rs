@@ -15,7 +15,7 @@ pub(crate) struct FirewallPolicies {
     members: ByLabel,
     /// Index of the selectors that rules use as peers. Each selector is both key and value.
     peers: ByLabel,
-    /// The addresses and CIDRs among the peers.
+    /// The addresses and CIDRs that firewall rules name as peers.
     blocks: BTreeSet<Cidr>,
 }
 
@@ -42,7 +42,7 @@ impl FirewallPolicies {
         entries.map(|(selector, _)| selector.as_str()).collect()
     }
 
-    /// Those of [`Self::peer_selectors`] that select a VM with these labels.
+    /// The [`Self::peer_selectors`] that match a VM with `labels`.
     pub(crate) fn peer_selectors_of(&self, labels: &[String]) -> BTreeSet<&str> {
         self.peers.find(labels)
     }
@@ -83,7 +83,7 @@ pub(crate) fn peers_in(directions: [&Option<FirewallRules>; 2]) -> impl Iterator
     rules.flat_map(|rule| &rule.peers).map(String::as_str)
 }
 
-/// Pairs of a selector and a value, by one label of the selector.
+/// An index of (selector, value) pairs, keyed by one label of each selector.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct ByLabel(BTreeMap<String, BTreeSet<(String, String)>>);
 
@@ -96,7 +96,7 @@ impl ByLabel {
         self.0.entry(label.to_owned()).or_default().insert(entry);
     }
 
-    /// The values whose selectors select these labels.
+    /// The values whose selectors match `labels`.
     fn find(&self, labels: &[String]) -> BTreeSet<&str> {
         let entries = labels.iter().filter_map(|label| self.0.get(label)).flatten();
         let selecting = entries.filter(|(selector, _)| selects(selector, labels));

@@ -213,7 +213,7 @@ pub(crate) enum By {
     Moving,
     /// The current pool of a volume or snapshot, and the target pool of its move.
     Pool,
-    /// A label for which a volume is kept, or that a snapshot has stored.
+    /// A team label in a volume's `kept_for`, or a VM label stored in a snapshot.
     Label,
     /// A volume's stored name, if it differs from the volume's name.
     StoredName,
@@ -258,10 +258,10 @@ impl Row for Host {
     }
 }
 
-/// The name under which [`By::Task`] finds the volumes with a pending resize.
+/// The [`By::Task`] index key for volumes with a pending resize.
 pub(crate) const GROWTH_TASK: &str = "growth";
 
-/// The name under which [`By::Task`] finds the snapshots that are valid only while their volumes stay unchanged.
+/// The [`By::Task`] index key for snapshots that are valid only while their volumes stay unchanged.
 pub(crate) const READS_VOLUMES_TASK: &str = "volumes";
 
 /// Pending use of a pool that its reported free space does not reflect yet.

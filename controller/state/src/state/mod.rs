@@ -85,7 +85,7 @@ pub struct State {
     pub(crate) restoring: Pieces,
     pub(crate) authority: Option<Authority>,
     pub(crate) revocations: CopyOnWrite<Revocations>,
-    /// Controllers whose certificates are to be revoked after they leave. Only members and awaited ones are added.
+    /// Controllers whose certificates will be revoked after they leave. Only current or expected members are added.
     pub(crate) leaving_controllers: BTreeSet<String>,
     /// The controllers that have lost a link.
     pub(crate) controller_links: BTreeMap<String, drover_proto::v1::LostLink>,
@@ -111,7 +111,7 @@ pub(crate) struct SpareMigrations {
     pub(crate) others: Map<u64, ()>,
 }
 
-/// Bytes that arrive in pieces, by offset.
+/// Chunks of an incoming cluster backup, by byte offset.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pieces(Map<usize, Vec<u8>>);
 
@@ -370,7 +370,7 @@ impl State {
     /// All hosts, sorted by name, with their used capacity.
     pub fn hosts_with_usage(&self) -> Vec<(&Host, Usage)> {
         let usages = self.usages();
-        // Both maps are sorted by name.
+        // Merge hosts and usages in one pass, because both maps are sorted by host name.
         let mut usages = usages.iter().peekable();
         let hosts = self.hosts.iter().map(|(name, host)| {
             while usages.next_if(|(of, _)| *of < name).is_some() {}
@@ -385,7 +385,7 @@ impl State {
         let mut usages = self.vms.totals().usages;
         for migration in self.active_migrations() {
             let host = match migration.phase() {
-                // The two VMMs of an upgrade share the memory, and only one runs.
+                // An upgrade needs no extra capacity, because its two VMMs share memory and only one runs.
                 _ if migration.is_upgrade() => continue,
                 // During post-copy the source still holds memory.
                 MigrationPhase::PostCopy => migration.from.as_str(),
@@ -429,7 +429,7 @@ pub fn default_settings() -> Settings {
     }
 }
 
-/// The VM's uncommitted migration to this host, from the phase in which the target VMM should exist.
+/// The VM's uncommitted migration to `host`, once the migration has reached a phase that needs a target VMM.
 pub(crate) fn incoming<'a>(state: &'a State, vm: &Vm, host: &str) -> Option<&'a Migration> {
     let migration = state.migration(&vm.migration)?;
     (second_host(migration) == Some(host) && !is_committed(migration)).then_some(migration)

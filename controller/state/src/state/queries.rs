@@ -1,4 +1,4 @@
-//! The queries that use the indexes.
+//! State queries that use the table indexes instead of scanning.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +17,7 @@ impl State {
         newest.filter_map(|number| self.migrations.get(number)).collect()
     }
 
-    /// The newest `limit` migrations that have a receipt and that `fit`, newest first.
+    /// Up to `limit` migrations that have a receipt and satisfy the predicate `fit`, newest first.
     pub(crate) fn migrations_with_receipts(
         &self,
         limit: usize,

@@ -1,4 +1,4 @@
-//! Facts about a single row of a table. They need no other row, so the indexes can use them.
+//! Helpers that read a single table row. They depend on no other row, so the indexes can use them.
 
 use drover_proto::v1::{
     Blackout, CloudInit, Migration, MigrationPhase, Snapshot, SnapshotPhase, Vm, VmSpec, VmState, Volume,
@@ -45,7 +45,7 @@ pub fn migration_number(id: &str) -> Option<u64> {
 
 /// Whether balancing must not move the VM back to this migration's source.
 pub(crate) fn forbids_return(migration: &Migration, now_ms: u64) -> bool {
-    /// Time for which a return is forbidden. Longer than a daily load cycle.
+    /// How long balancing may not move a VM back, in ms. Longer than a daily load cycle.
     const WEEK_MS: u64 = 7 * 24 * 3_600_000;
     is_committed(migration)
         && !migration.is_upgrade()
@@ -66,7 +66,7 @@ pub fn is_ended(migration: &Migration) -> bool {
     matches!(migration.phase(), MigrationPhase::Done | MigrationPhase::Aborted)
 }
 
-/// The host with the migration's VMM that does not own the run: the prepared target, or the source of a post-copy.
+/// The host of the migration's non-running VMM: the prepared target, or the source of a post-copy.
 pub(crate) fn second_host(migration: &Migration) -> Option<&str> {
     match migration.phase() {
         MigrationPhase::PostCopy => Some(&migration.from),

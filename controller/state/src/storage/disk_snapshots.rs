@@ -21,7 +21,7 @@ pub(crate) fn is_at_rest(state: &State, vm: &Vm) -> bool {
     state.feature_level() >= DISK_SNAPSHOTS && has_no_run && !vm.deleting
 }
 
-/// Refuses a host whose agent knows only snapshots with memory.
+/// Rejects a host whose agent is too old for disk-only snapshots.
 pub(crate) fn check_agent(host: &Host) -> Result<(), ApiError> {
     if host
         .spec
@@ -137,7 +137,7 @@ pub(crate) fn restore_host<'a>(state: &'a State, vm: &Vm) -> Result<Option<&'a s
     if let Some(host) = state.host(&restore.host).filter(can_continue) {
         return Ok(Some(host_name(host)));
     }
-    // Clones that are requested together go to different hosts.
+    // Pick the host by a hash of the restore number, to spread concurrent clones across hosts.
     let hosts = able_hosts(state, &pools)?;
     let turn = crate::state::digest::digest(&restore.number.to_le_bytes()) % hosts.len() as u64;
     Ok(Some(host_name(hosts[turn as usize])))

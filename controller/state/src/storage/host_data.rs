@@ -37,7 +37,7 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// The item's name for messages about its host, which teams cannot see.
+    /// The item's name for host-level messages. Needs no redaction, because teams cannot see those messages.
     pub(crate) fn description(self) -> String {
         match self {
             Self::Volume(volume) => format!("volume {}", volume.name),
@@ -65,12 +65,12 @@ impl<'a> Item<'a> {
         self.moving().map_or(self.pool(), |(pool, _)| pool)
     }
 
-    /// Whether the move with this number is in progress.
+    /// Whether move `number` of this item is in progress.
     pub(crate) fn is_moved_by(self, number: u64) -> bool {
         self.moving().is_some_and(|(_, current)| current == number)
     }
 
-    /// Whether the move with this number produced the item's current content.
+    /// Whether move `number` produced the item's current content.
     pub(crate) fn was_moved_by(self, number: u64) -> bool {
         match self {
             Self::Volume(volume) => volume.content_id == number,
@@ -128,7 +128,7 @@ pub(crate) fn items_on<'a>(state: &'a State, host: &str) -> Vec<Item<'a>> {
     let pools = pools_lost_with(state, host);
     let (mut volumes, mut snapshots) = (Vec::new(), Vec::new());
     for pool in &pools {
-        // An item that moves between two of the pools is found twice.
+        // Count an item only once if it is moving between two of the host's pools.
         let counts = |item: &Item<'_>| item.pool() == *pool || !pools.contains(item.pool());
         let found = state.volumes.find(By::Pool, pool).map(Item::Volume);
         volumes.extend(found.filter(counts));
@@ -190,7 +190,7 @@ pub(crate) fn has_file_work(state: &State, host: &str) -> bool {
         || pools_lost_with(state, host).into_iter().any(has_removals)
 }
 
-/// Whether the host's own pools have data, or old files that it is going to remove.
+/// Whether the host's local pools hold data, or have pending copies or removals.
 pub(crate) fn has_files(state: &State, host: &str) -> bool {
     !data_on(state, host).is_empty() || has_file_work(state, host)
 }

@@ -1,4 +1,4 @@
-//! Which hosts have a usable copy of the images that a VM boots.
+//! Checks which hosts have usable copies of a VM's boot images.
 
 use drover_proto::boot::ISO_KIND;
 use drover_proto::text::with_space_figures;
@@ -93,7 +93,7 @@ fn usable_image<'a>(
             with_space_figures(format!("image {} is invalid: {}", quoted(name), image.problem)),
         ));
     }
-    // Older controllers look only at the kind.
+    // Ignore `image.problem` below level `IMAGE_PROBLEMS`, because older controllers check only the image kind.
     let has_problem = state.feature_level() >= IMAGE_PROBLEMS && !image.problem.is_empty();
     if has_problem && (is_kernel || !is_compressed(image)) {
         return Err(ApiError::typed(

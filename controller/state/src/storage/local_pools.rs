@@ -1,4 +1,4 @@
-//! Which pools belong to one host. `pool_choice` chooses among them.
+//! Determines which pools are local to one host. `pool_choice` selects among these pools.
 //!
 //! An agent declares its local pools, and only declared pools are chosen automatically for volumes. Any other folder
 //! pool configured on just one host would also be lost with that host. So its existing data is treated as local:

@@ -170,7 +170,7 @@ fn check_content_free(
 ) -> Result<(), ApiError> {
     fields::name("data", stored)?;
     let data = DataName::of_content(stored, content_id);
-    // Only the content id 0 can name different data in two pools.
+    // Compare pools only for content id 0, because all other content ids are unique across pools.
     let has_it =
         |volume: &&Volume| volume.content_id == content_id && (content_id != 0 || volume.pool == asked.pool);
     let is_replaced = |volume: &Volume| asked.replace && (asked.name.is_empty() || asked.name == volume.name);
@@ -188,7 +188,7 @@ fn check_content_free(
     Err(ApiError::new(Code::VolumeInUse, message).field("data"))
 }
 
-/// The name of the adopting volume, and a new stored name if the data must be renamed first.
+/// The name of the volume that adopts the data, and a new stored name if the data must be renamed first.
 pub fn adoption_target(
     state: &State,
     asked: &AdoptVolumeRequest,

@@ -1,4 +1,4 @@
-//! The pools of the volumes that a restore creates.
+//! Chooses the pools for the volumes that a snapshot restore creates.
 
 use drover_proto::v1::{Host, RestoreVm, Snapshot, VmSpec, Volume};
 use drover_proto::{ApiError, Code};
@@ -46,7 +46,7 @@ pub(crate) fn new_pools(
     snapshot.volumes.iter().map(pool_of).collect()
 }
 
-/// The pool of the original volume `then`, or the snapshot's pool if it has moved or no host has both pools.
+/// The pool of the original volume `then`; the snapshot's pool if the snapshot moved or no host has both pools.
 fn usual_pool<'a>(state: &State, snapshot: &'a Snapshot, then: &'a Volume) -> &'a str {
     let pool = final_pool(snapshot);
     let hosts: Vec<&Host> = state.hosts().filter(|host| has_pool(host, pool)).collect();
@@ -99,7 +99,7 @@ pub(crate) fn requested_pool<'a>(
     Ok(Some(pool))
 }
 
-/// Older agents restore a Ceph snapshot's disks only within its pool. Error messages omit the host's name.
+/// Rejects an agent too old to restore a Ceph snapshot into another pool. Error messages omit the host's name.
 pub(crate) fn check_agent(
     state: &State,
     spec: &VmSpec,

@@ -1,5 +1,5 @@
-//! Which snapshots may move to another pool, and where a restore needs its snapshot. The log entries are in
-//! `apply::snapshot_moves`.
+//! Decides which snapshots may move to another pool, and to which pool a restore must first move its snapshot. The log
+//! entries are in `apply::snapshot_moves`.
 
 use drover_proto::v1::{Host, Snapshot, SnapshotPhase, SnapshotTransfer, Transfer, TransferDisk, Vm, Volume};
 use drover_proto::{ApiError, Code, text};
@@ -22,7 +22,7 @@ impl State {
         route(self, &snapshot.pool, &snapshot.moving.as_ref()?.pool)
     }
 
-    /// The job for [`Self::snapshot_route`].
+    /// The transfer job that copies a moving snapshot along its [`Self::snapshot_route`].
     pub(crate) fn snapshot_transfer(&self, snapshot: &Snapshot) -> Option<Transfer> {
         let (moving, spec) = (snapshot.moving.as_ref()?, snapshot_spec(snapshot));
         let disks = spec.disks.iter().zip(&snapshot.volumes);
@@ -81,7 +81,7 @@ pub(crate) fn check_snapshot_move(state: &State, snapshot: &Snapshot, to: &str) 
     check_route(state, pool, to)
 }
 
-/// Whether a host that the VM's pin allows is configured with its volumes' pools and with `pool`. It need not be up.
+/// Whether any host allowed by the VM's pin, up or down, is configured with `pool` and the pools of the VM's volumes.
 pub(crate) fn can_restore_from(state: &State, vm: &Vm, pool: &str) -> bool {
     let spec = spec_of(vm);
     let volumes = spec.disks.iter().filter_map(|disk| state.volume(&disk.volume));
@@ -95,7 +95,7 @@ pub(crate) fn can_restore_from(state: &State, vm: &Vm, pool: &str) -> bool {
     })
 }
 
-/// Refuses a pool whose files cannot be as large as the disks that the snapshot has saved.
+/// Rejects `pool` if its maximum file size is too small for the snapshot's disks.
 pub(crate) fn check_disks_fit(state: &State, snapshot: &Snapshot, pool: &str) -> Result<(), ApiError> {
     let disks = snapshot_spec(snapshot).disks.iter().zip(&snapshot.volumes);
     let mut saved = disks.filter(|(disk, _)| !disk.read_only);

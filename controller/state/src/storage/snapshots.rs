@@ -140,9 +140,9 @@ pub(crate) fn is_unchanged(volume: &Volume, then: &Volume) -> bool {
 /// How the VM will start: fresh or from a snapshot.
 pub fn start_purpose<'a>(state: &'a State, vm: &Vm) -> Purpose<'a> {
     match state.restore_source(vm) {
-        // No host may read the files now, because they are removed when the move finishes.
+        // The empty pool name blocks the start, because the snapshot's old files are removed when its move finishes.
         Some((_, snapshot)) if snapshot.moving.is_some() => restore_from(snapshot, ""),
-        // The VM boots after a job has restored its disks.
+        // The empty pool name blocks the start until a job has restored the VM's disks.
         Some((_, snapshot)) if snapshot.disks_only => restore_from(snapshot, ""),
         Some((_, snapshot)) => restore_purpose(snapshot),
         None => Purpose::Start,

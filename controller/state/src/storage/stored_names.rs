@@ -28,13 +28,13 @@ pub(crate) fn free_name(name: &str, is_free: impl Fn(&str) -> bool) -> String {
 }
 
 impl State {
-    /// The volume that agents know by this name.
+    /// The volume whose stored name (the name that agents use) is `stored`.
     pub fn stored_volume(&self, stored: &str) -> Option<&Volume> {
         let same = self.volume(stored).filter(|volume| volume.stored_name.is_empty());
         same.or_else(|| self.volumes.find(By::StoredName, stored).next())
     }
 
-    /// The name of the volume with this stored name. If there is none, a name that no volume has.
+    /// Translates the stored name `stored` to the volume's name. Returns an unused name if no volume matches.
     pub(crate) fn name_for_stored(&self, stored: &str) -> String {
         match self.stored_volume(stored) {
             Some(volume) => volume.name.clone(),
@@ -49,7 +49,7 @@ impl State {
         })
     }
 
-    /// A reported run with the names that its volumes have, or would get, in the cluster.
+    /// Translates the stored volume names in an agent's reported `run` to the cluster's volume names.
     pub(crate) fn run_from_agent(&self, run: &VmRun) -> VmRun {
         let mut run = run.clone();
         let Some(desired) = &mut run.desired else {

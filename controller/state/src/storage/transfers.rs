@@ -1,4 +1,4 @@
-//! Which hosts copy data from one pool to another. Derived from the state alone, so others take over when one goes down.
+//! Selects the hosts that copy data between pools. The choice is not stored, so a host that goes down is replaced.
 
 use drover_proto::v1::{Host, Transfer};
 use drover_proto::{ApiError, Code};

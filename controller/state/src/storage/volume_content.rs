@@ -1,4 +1,4 @@
-//! Which content an export of a volume reads, and whether that content is still the same.
+//! Resolves the data that a volume export reads, and detects changes to that data during the export.
 //!
 //! An export takes no lock and writes nothing to the log. Every change of a volume's data is preceded by an entry that changes
 //! its record, so an export is consistent if it began without a writer and the record is the same after its last read.

@@ -1,5 +1,5 @@
-//! Which volumes may move to another pool, and which host copies them. Derived from the state alone; the log entries
-//! are in `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
+//! Decides which volumes may move to another pool, and which host copies them. Derived from the state alone; the log
+//! entries are in `apply::volume_moves`. For volumes of running VMs see also `moving_disks`.
 
 use drover_proto::text::Text;
 use drover_proto::v1::{Host, MoveGroup, Snapshot, Transfer, Vm, VmState, Volume};
@@ -18,7 +18,7 @@ use crate::storage::volumes::check_pool_of;
 use crate::vms::restore_waits::check_detached_is_unused;
 
 impl State {
-    /// The host that writes the copy of a moving volume. Another one takes over if it goes down.
+    /// The host that writes the copy of a moving volume. Recomputed on each call, so a host that is down is replaced.
     pub(crate) fn move_host(&self, volume: &Volume) -> Option<&str> {
         let across = || self.volume_route(volume).map(|route| host_name(route.to));
         self.local_move_host(volume).or_else(across)
@@ -30,7 +30,7 @@ impl State {
         route(self, &volume.pool, to)
     }
 
-    /// The job for [`Self::volume_route`].
+    /// The transfer job that copies a moving volume along its [`Self::volume_route`].
     pub(crate) fn volume_transfer(&self, volume: &Volume) -> Option<Transfer> {
         let route = self.volume_route(volume)?;
         Some(Transfer {
@@ -103,7 +103,7 @@ pub(crate) fn check_move_with<'a>(
 ) -> Result<Option<&'a Vm>, ApiError> {
     let running = check_copy(state, volume, to)?;
     if running.is_none() {
-        // The other volumes of a VM can follow one after another.
+        // Accept any host that supports transfers, because the VM's other volumes can be moved there later.
         check_runnable(state, (&volume.name, to), vm, supports_transfers)?;
     }
     Ok(running)
@@ -213,8 +213,8 @@ fn check_runnable(
     Ok(())
 }
 
-/// Refuses a volume whose file the VMM of another VM than `except` may have open. Readers count, because the old file is
-/// removed.
+/// Fails if any VM other than `except` may have the volume's file open. Read-only use counts too, because a move
+/// deletes the old file.
 pub(crate) fn check_unused_by_others(state: &State, name: &str, except: &str) -> Result<(), ApiError> {
     check_detached_is_unused(state, name)?;
     for vm in state
@@ -263,7 +263,7 @@ pub(crate) fn check_no_snapshots(state: &State, volume: &Volume) -> Result<(), A
     Err(ApiError::typed(Code::VolumeInUse, message).field("name"))
 }
 
-/// An older agent restores a snapshot on Ceph only into the snapshot's own pool.
+/// Rejects older agents, which can restore a Ceph snapshot only into the snapshot's own pool.
 fn check_restores_elsewhere(state: &State, snapshot: &Snapshot) -> Result<(), ApiError> {
     let is_older = |host: &&Host| has_pool(host, &snapshot.pool) && !supports_transfers(host);
     let older = state.hosts().find(is_older);

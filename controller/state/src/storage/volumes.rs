@@ -116,9 +116,8 @@ fn instead_of_disk(image: &Image) -> &'static str {
     }
 }
 
-/// The image of a new volume.
 pub(crate) struct ImageContent {
-    /// The digest of the image.
+    /// The BLAKE3 digest of the image.
     pub blake3: String,
     /// The size of the volume: the requested one, or that of the image.
     pub size_bytes: u64,

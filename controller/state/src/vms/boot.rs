@@ -78,7 +78,7 @@ fn cdrom_url(asked: &UpdateVmRequest) -> Result<String, ApiError> {
 /// Validates and normalizes the boot options that differ from `now`, and decides whether the VM has a CD-ROM drive.
 fn settle(level: u32, now: &VmSpec, spec: &mut VmSpec) -> Result<(), ApiError> {
     check_values(level, spec)?;
-    // `boot_once` must not change the boot mode permanently: it needs a lower role, and the next boot would fail.
+    // Ignore `boot_once` when choosing the boot mode: it needs a lower role, and a lasting change would break the next boot.
     let may_choose = now.boot != spec.boot || now.boot_order != spec.boot_order;
     if may_choose && spec.boot() == BootMode::Auto && spec.kernel.is_empty() && spec.has_network_entry() {
         spec.set_boot(BootMode::Uefi);
@@ -121,7 +121,7 @@ fn settle(level: u32, now: &VmSpec, spec: &mut VmSpec) -> Result<(), ApiError> {
 /// block other changes: a restore can change the mode, and the last NIC can be detached.
 fn check_network_entry(now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
     let network = i32::from(BootDevice::Network);
-    // A VM that changes to a direct boot keeps its order without using it.
+    // A switch to direct boot needs no check, because the boot order is then kept but unused.
     let has_new_firmware = now.boot != spec.boot && !spec.boots_directly();
     let is_new = |before: bool, after: bool| after && (!before || has_new_firmware);
     let field = if is_new(
@@ -350,7 +350,7 @@ pub(crate) fn check_cd(
     })
 }
 
-/// Whether the image can be inserted: on the host where the VM runs, or else on any.
+/// Checks that the CD image is usable on the running VM's host, or on any host if the VM is not running.
 pub(crate) fn check_insertable(
     state: &State,
     field: &str,

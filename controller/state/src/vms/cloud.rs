@@ -127,9 +127,8 @@ fn ssh_key(key: &str) -> Result<(), ApiError> {
 
 /// Whether all controllers can store the cloud-init data of another VM.
 ///
-/// # Errors
-/// `invalid_argument` for `field`, because the data of all VMs and snapshots is replicated; or of the SSH keys, if
-/// older controllers would refuse them.
+/// `invalid_argument` for `field` if the replicated cloud-init data of all VMs and snapshots would exceed the limit, or
+/// for the SSH keys if older controllers would reject them.
 pub(crate) fn check_total_bytes(state: &State, spec: &VmSpec, field: &str) -> Result<(), ApiError> {
     let Some(cloud) = &spec.cloud_init else {
         return Ok(());
@@ -140,7 +139,7 @@ pub(crate) fn check_total_bytes(state: &State, spec: &VmSpec, field: &str) -> Re
     check_space(state, cloud_init_bytes(cloud), field)
 }
 
-/// Whether the cluster has space for the cloud-init data of `spec` instead of that of `now`.
+/// Checks that replacing `now` with `spec` keeps the cluster's total cloud-init data within the limit.
 pub(crate) fn check_growth(state: &State, now: &VmSpec, spec: &VmSpec) -> Result<(), ApiError> {
     match spec_bytes(spec).saturating_sub(spec_bytes(now)) {
         0 => Ok(()),
@@ -273,7 +272,7 @@ fn network_config(state: &State, spec: &VmSpec) -> String {
             network.mtu
         );
         match addresses::prefix(network) {
-            // Alpine ignores the name servers of a static configuration. DHCP would give each NIC a default route.
+            // Use DHCP, as Alpine ignores static name servers; but only on one NIC, as DHCP adds a default route.
             Some(_) if network.nat && !routed && state.feature_level() >= NAT_DEFAULTS => {
                 routed = true;
                 text.push_str("    dhcp4: true\n");
@@ -297,7 +296,7 @@ fn network_config(state: &State, spec: &VmSpec) -> String {
                     let _ = writeln!(text, "    routes: [{{to: \"0.0.0.0/0\", via: {via}}}]");
                 }
             }
-            // Older controllers make all DHCP interfaces optional.
+            // Require the first NIC only from level `NETWORKS` on: older controllers mark all DHCP NICs optional.
             None if at == 0 && state.feature_level() >= NETWORKS => text.push_str("    dhcp4: true\n"),
             None => text.push_str("    dhcp4: true\n    optional: true\n"),
         }

@@ -1,6 +1,6 @@
-//! The table of what a copy keeps: the source of each field of a VM that is restored, cloned or adopted.
+//! Declares the source of each field of a VM that is restored, cloned or adopted.
 //!
-//! The guest's state comes from the copy, and what administrators have decided since then stays. A new field does not
+//! The guest's state comes from the copy, and settings that administrators changed later are kept. A new field does not
 //! compile without a row. The results are replicated state, so changing a cell needs a new feature level.
 
 use drover_proto::v1::{CloudInit, Vm, VmDisk, VmNic, VmSpec};
@@ -42,9 +42,9 @@ enum Source {
     Derived,
 }
 
-/// A message that has a table.
+/// A protobuf message whose fields have copy rules, declared with `table!`.
 pub(crate) trait Copied: Sized {
-    /// Combines the saved message with the current one. `granted` has the values of permissions.
+    /// Combines the saved message with the current message `now`. `granted` supplies the `Source::Granted` fields.
     fn combine(&self, now: &Self, granted: Option<&Self>, rules: CopyRules) -> Self;
 
     /// Adds the names of the settings that differ.
@@ -153,7 +153,7 @@ table! { CloudInit:
     ssh_keys            Since4   Since4   Saved    Since4   Since4   Derived  "SSH keys";
 }
 
-/// Selects the cells of the table.
+/// The context of a copy, which determines the source of each field.
 #[derive(Clone, Copy)]
 pub(crate) struct CopyRules {
     pub(crate) purpose: CopyFor,

@@ -1,6 +1,6 @@
 //! The notes that tell users what a restore or a clone changes, keeps or leaves out.
 //!
-//! Teams read them. So they name only the VM's own devices, and no value that may be secret.
+//! Team users can read the notes, so the notes name only the VM's own devices, and no value that may be secret.
 
 use drover_proto::v1::{BackedUpForward, Reason, VmSpec};
 use drover_proto::{ApiError, Code};

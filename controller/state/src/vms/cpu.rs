@@ -57,7 +57,7 @@ const LEVEL_V3_ADDED: &[&[&str]] = &[
 pub(crate) struct GuestCpu {
     /// The guest-visible features of the host on which the guest booted, including the CPU vendor.
     pub features: Vec<String>,
-    /// The optional features.
+    /// The optional CPU features and extensions exposed to the guest.
     pub optional: Vec<String>,
     /// The guest's KVM requirements, if known.
     pub run: Option<RunCpu>,
@@ -149,7 +149,7 @@ fn distinct_cpus(state: &State) -> Vec<&Host> {
     names.iter().filter_map(|name| state.host(name)).collect()
 }
 
-/// The CPUs on which a guest that boots on `host` could ever run, each represented by one host.
+/// One representative host for each CPU type that is vendor-compatible with `host`.
 fn akin<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = &'a Host> {
     let here = vendor(features_of(Some(host)));
     distinct_cpus(state)
@@ -161,7 +161,7 @@ fn akin<'a>(state: &'a State, host: &'a Host) -> impl Iterator<Item = &'a Host> 
 fn are_akin(here: Option<&str>, there: Option<&str>) -> bool {
     match (here, there) {
         (Some(here), Some(there)) => can_go_on(here, there),
-        // Older agents do not report the vendor.
+        // Assume compatibility if a vendor is unknown, because older agents do not report it.
         _ => true,
     }
 }
@@ -358,7 +358,7 @@ pub(crate) fn check_cpu(
     if let Some(kvm_cpu) = kvm_cpu {
         check_kvm(state, spec, purpose, &run, kvm_cpu)?;
     }
-    // An older VMM reports fewer features than it exposes with this profile. It checks the guest's features itself.
+    // Older VMMs under-report their features for the `host` profile, so leave the check to the target VMM.
     if let Purpose::Migrate { from } = purpose
         && spec.cpu_profile == "host"
         && extensions_of(host).is_empty()
@@ -379,7 +379,7 @@ pub(crate) fn check_cpu(
     refuse_missing(purpose, &missing)
 }
 
-/// Whether the host's KVM can run a guest that needs `run`.
+/// Checks that the host's KVM meets the guest's CPU requirements in `run`.
 fn check_kvm(
     state: &State,
     spec: &VmSpec,
@@ -406,7 +406,7 @@ fn check_kvm(
     refuse_missing(purpose, &run_cpu::missing_features(run, host))
 }
 
-/// Refuses a host that lacks features that the guest has seen, if there are any.
+/// Rejects the host if `missing`, the guest's CPU features that the host lacks, is not empty.
 fn refuse_missing(purpose: Purpose<'_>, missing: &[&str]) -> Result<(), ApiError> {
     if missing.is_empty() {
         return Ok(());

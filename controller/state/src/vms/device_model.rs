@@ -1,4 +1,4 @@
-//! The device models of runs.
+//! Determines the device model version of running and booting VMs.
 
 use drover_proto::v1::Vm;
 

@@ -23,7 +23,6 @@ use crate::levels::BOOT_CHOICES;
 use crate::limits::DISKS_MAX;
 use crate::state::spec_of;
 
-/// A position in the disk order.
 struct Place {
     volume: String,
     is_vacant: bool,
@@ -63,12 +62,10 @@ fn store(vm: &mut Vm, places: Vec<Place>, mut order: DiskOrder) {
     vm.disk_order = Some(order).filter(|order| *order != DiskOrder::default());
 }
 
-/// The index of a volume's position.
 fn find(places: &[Place], volume: &str) -> Option<usize> {
     places.iter().position(|place| place.volume == volume)
 }
 
-/// The number of positions that hold a disk.
 fn occupied(places: &[Place]) -> usize {
     places.iter().filter(|place| !place.is_vacant).count()
 }
@@ -97,7 +94,7 @@ pub(crate) fn keep_places(level: u32, vm: &mut Vm, is_removed: impl Fn(&VmDisk) 
     };
     note_detach(level, vm, first);
     let mut places = places(vm);
-    // An attached volume can have been renamed to the name of a vacant position.
+    // Drop vacant positions with a removed volume's name, because a rename can create such duplicates.
     places.retain(|place| !(place.is_vacant && removed.contains(&place.volume)));
     for place in &mut places {
         place.is_vacant |= removed.contains(&place.volume);

@@ -20,7 +20,7 @@ pub fn power(state: &State, vm: &Vm, now_ms: u64) -> VmPower {
     }
 }
 
-/// Whether the VM may have a run that a restored cluster does not know, or has refused.
+/// Whether the VM may still be running from before a cluster restore, in a run that is unknown or was not adopted.
 fn may_have_unknown_run(state: &State, vm: &Vm, now_ms: u64) -> bool {
     if state.lineage().restores == 0 {
         return false;

@@ -46,7 +46,7 @@ impl State {
     }
 }
 
-/// Whether a run of the lost cluster may have this VM's identity or volumes.
+/// Whether a guest from before the cluster restore may still be running as this VM, or using its volumes.
 pub(crate) fn may_run_elsewhere(vm: &Vm) -> bool {
     vm.awaits_confirmation || !vm.awaited_hosts.is_empty()
 }
@@ -89,7 +89,7 @@ pub(crate) fn check_no_unknown_writer(
     }
     let mut hosts = state.hosts.iter();
     let stray = hosts.find(|(_, host)| host.stray_runs.iter().any(|run| run.volumes.contains(name)));
-    // Only volumes that this cluster has created or given to a run have a higher generation.
+    // A generation above the floor proves that the volume was created or assigned to a run after the cluster restore.
     let message = if state.awaits_confirmation() && volume.writer_generation <= backup.generation_floor {
         format!(
             "volume {name} may be in use on a machine that the restored cluster has not heard from. {CONFIRM}"
@@ -109,7 +109,7 @@ pub(crate) fn until_strays_end(host: &str) -> String {
     )
 }
 
-/// The VM as users see it: if it should run and waits because of a restore of the cluster, its reason says so.
+/// Sets the VM's displayed reason if the VM should run but is waiting because of a cluster restore.
 pub fn with_restore_wait(mut vm: Vm) -> Vm {
     if let Err(wait) = check_runs_nowhere_else("", &vm)
         && (vm.desired_running || occupies(&vm))

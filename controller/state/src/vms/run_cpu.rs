@@ -16,7 +16,7 @@
 use drover_proto::cpu::{FEATURES_NOT_REQUIRED, tsc_rates_match};
 use drover_proto::v1::{KvmCpu, RunCpu};
 
-/// Memory beyond 3 GiB lies above a hole of 1 GiB. No device has a higher address.
+/// Size of the guest's address hole at 3 GiB, in MiB. Further memory lies above the hole; no device does.
 const HOLE_MIB: u64 = 1024;
 
 /// The lowest and the highest TSC rate of the hosts that cannot scale it, in kHz.
@@ -70,7 +70,7 @@ pub(crate) fn tsc_only(run: &RunCpu) -> RunCpu {
     }
 }
 
-/// Why the guest's TSC cannot continue on the host.
+/// The reason why `host` cannot provide the guest's TSC rate, if any.
 pub(crate) fn tsc_obstacle(run: &RunCpu, host: &KvmCpu) -> Option<String> {
     let host_khz = unscaled_khz(host)?;
     (!run.variable_tsc && !tsc_rates_match(run.tsc_khz, host_khz)).then(|| {

@@ -1,4 +1,4 @@
-//! The slots of a VM's disks and NICs.
+//! Assigns bus slots to a VM's disks and NICs.
 
 use std::collections::BTreeSet;
 

@@ -16,8 +16,8 @@ pub fn uuid_of(vm: &Vm) -> &str {
     vm.spec.as_ref().map_or("", |spec| spec.uuid.as_str())
 }
 
-/// The UUID of a new VM. The event counter distinguishes VMs with the same name and timestamp, the restore count those
-/// created after a cluster restore, and the formation time clusters with the same name.
+/// The UUID of a new VM. For uniqueness, the hash includes the event counter (same name and timestamp), the restore
+/// count (restored clusters) and the cluster's formation time (clusters with the same name).
 pub(crate) fn for_new_vm(state: &State, name: &str, now_ms: u64) -> String {
     let restores = u64::from(state.lineage.restores);
     derive(state, name, [now_ms, restores, state.next_event])

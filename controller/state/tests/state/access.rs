@@ -1,4 +1,4 @@
-//! Users and tokens, the audit log, revision preconditions, and VM labels.
+//! Tests users and tokens, the audit log, revision preconditions, and VM labels.
 
 use crate::common::*;
 use crate::join_tokens::join_token;
@@ -40,7 +40,6 @@ fn role(role: Role, vms: &str) -> RoleBinding {
     }
 }
 
-/// The command that creates an operator with a password.
 fn create_user(name: &str) -> Kind {
     Kind::CreateUser(CreateUserRequest {
         user: Some(User {

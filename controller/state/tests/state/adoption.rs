@@ -1,4 +1,4 @@
-//! Restores of a cluster that changed after its backup: reports from hosts and pools override the backup.
+//! Tests restores of a cluster that changed after its backup: reports from hosts and pools override the backup.
 
 use crate::common::*;
 use crate::migration_policy::{GENEROUS, STRICT, policy_of, set_for_vm};
@@ -34,7 +34,7 @@ fn cluster_at_level(level: u32) -> Cluster {
     c
 }
 
-/// The highly available VM `one` runs on host1 with `db`.
+/// A cluster in which the highly available VM `one` runs on host1 with `db`.
 pub fn with_one() -> Cluster {
     let mut c = cluster();
     c.ok(highly_available(create_with_disks("one", &["db"])));
@@ -42,7 +42,7 @@ pub fn with_one() -> Cluster {
     c
 }
 
-/// Ends the VM's run by a stop or a deletion.
+/// Ends the VM's run with `command`, which stops or deletes the VM.
 pub fn end(c: &mut Cluster, vm: &str, command: fn(&str) -> Kind) {
     let (host, epoch) = (host_of(c.vm(vm)).to_owned(), c.epoch(vm));
     c.ok(command(vm));
@@ -239,7 +239,7 @@ fn recovery_does_not_start_vms_that_no_host_reported() {
     }
     old.ok(stop("stopped"));
     let mut c = restored(&old.state, &old);
-    // host1 does not report: `one` may run there, or on a host that joined later.
+    // host1 does not report, so the VM `one` may still run there, or on a host that joined later.
     recover(&mut c, &["host2", "host3"], &old);
     is_held(&c, "one");
     is_held(&c, "waits");
@@ -276,7 +276,7 @@ fn recovery_assigns_contested_volume_to_most_recently_started_vm() {
         for stale_first in [false, true] {
             let mut old = with_one();
             let backup = old.state.clone();
-            // host1 is cut off, and keeps the frozen guest.
+            // host1 is partitioned, and still has the frozen guest of the VM `one`.
             old.ok(host_down("host1"));
             old.ok(delete("one"));
             old.ok(highly_available(create_with_disks("two", &[disk])));
@@ -558,7 +558,7 @@ fn late_host_report_adopts_a_vm_that_reuses_a_deleted_name() {
 }
 
 #[test]
-fn no_op_start_does_not_prevent_adoption_from_a_late_host() {
+fn redundant_vm_start_does_not_block_adoption_of_a_late_reported_run() {
     let mut old = cluster_at_level(2);
     old.ok(Kind::RegisterHost(HostSpec {
         installation: "disk-3".into(),
@@ -637,7 +637,7 @@ fn counters_are_not_reused_when_a_backup_is_restored_twice() {
         let mut c = restored(&backup, &lost);
         recover(&mut c, &HOSTS, &lost);
         let next = use_numbers(&mut c);
-        // The gap for a backup that is an hour old skips more than 10,000 values of each counter.
+        // Restoring a backup that is an hour old advances each counter by more than 10,000.
         assert!(
             next.iter().zip(used).all(|(next, used)| *next > used + 10_000),
             "{next:?} after {used:?}"
@@ -647,7 +647,7 @@ fn counters_are_not_reused_when_a_backup_is_restored_twice() {
 }
 
 #[test]
-fn counters_skip_reported_values_regardless_of_the_clock() {
+fn restored_counters_exceed_host_reported_values_despite_a_wrong_clock() {
     const USED: u64 = 5_000_000;
     let mut old = with_one();
     old.ok(create("deleted"));
@@ -709,7 +709,7 @@ fn a_missing_invalid_or_taken_uuid_in_a_report_is_not_adopted() {
         end_recovery(&mut c);
         assert_eq!(uuid_of(c.vm("one")), of_one);
         if uuid == of_one {
-            // An earlier run of the same VM, from before a rename.
+            // A report with a known UUID counts as an earlier run of that VM, from before a rename.
             assert!(c.state.vm("two").is_none());
         } else {
             assert_ne!(uuid_of(c.vm("two")), uuid);

@@ -396,7 +396,7 @@ fn team_cannot_restore_a_new_vm_into_a_placement_group_with_hidden_vms() {
     let refused = by_ada(&mut c, &token, restore_as(&source, "vm2"));
     assert_eq!(refused.unwrap_err().code, Code::Denied);
 
-    // A group that the original has left does not count.
+    // A placement group that the original VM has left does not prevent the restore.
     saved_spec(&mut source).rules = rules;
     c.ok(update("vm1", |change| change.clear_rules = true));
     by_ada(&mut c, &token, restore_as(&source, "vm2")).unwrap();

@@ -1,4 +1,4 @@
-//! Backup stores, interruption of backups by other work, policies and maintenance.
+//! Tests backup stores, interruption of backups by other work, policies and maintenance.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -40,7 +40,7 @@ pub fn keep_three(policy: &mut BackupPolicy) {
     });
 }
 
-/// The policy's next run, a day later.
+/// Advances the clock by a day, and returns the command that starts the backup policy's next run.
 pub fn next_run(c: &mut Cluster) -> Kind {
     c.now_ms += 24 * HOUR_MS;
     Kind::AdvanceBackupPolicy(AdvanceBackupPolicy {

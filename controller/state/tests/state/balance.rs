@@ -1,4 +1,4 @@
-//! Balancing with measured CPU use. Each host has 2 CPUs and 1 GiB.
+//! Tests balancing with measured CPU use. Each host has 2 CPUs and 1 GiB.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Boot modes, the UEFI variables, the boot order and the CD.
+//! Tests boot modes, the UEFI variables, the boot order and the CD.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -15,7 +15,7 @@ use crate::common::*;
 
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 
-/// Three hosts with firmware and CDs, changed by `change`, and the volume `root`.
+/// A cluster with the volume `root` and three hosts with firmware and CDs. `change` edits each host's spec.
 fn cluster_with(change: impl Fn(&mut HostSpec)) -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FIRMWARE }));
@@ -43,7 +43,7 @@ fn disk(volume: &str) -> VmDisk {
     }
 }
 
-/// vm1 without a kernel and with the disk `root`.
+/// The command that creates vm1 with the disk `root` and no kernel.
 fn new_vm(boot: BootMode, change: impl FnOnce(&mut VmSpec)) -> Kind {
     let mut spec = VmSpec {
         kernel: String::new(),
@@ -58,7 +58,7 @@ fn new_vm(boot: BootMode, change: impl FnOnce(&mut VmSpec)) -> Kind {
     })
 }
 
-/// vm1 runs on host1 with the CD `setup.iso`.
+/// A cluster in which vm1 runs on host1 with the CD `setup.iso`.
 fn running(boot: BootMode) -> Cluster {
     let mut c = cluster();
     c.ok(new_vm(boot, |spec| spec.cdrom = "setup.iso".into()));
@@ -103,7 +103,7 @@ fn snapshot(c: &mut Cluster, name: &str) -> String {
     id
 }
 
-/// Why no host can start vm1.
+/// The placement error that explains why no host can start vm1.
 fn obstacle(c: &Cluster) -> String {
     select_host(&c.state, spec(c), Purpose::Start)
         .unwrap_err()

@@ -1,4 +1,4 @@
-//! Pools on Ceph.
+//! Tests adding, validating and removing Ceph pools.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

@@ -1,4 +1,4 @@
-//! `UpdateVm` changes all settings of a request or none.
+//! Tests that `UpdateVm` applies either all settings of a request or none.
 
 use crate::access::if_match;
 use crate::common::*;
@@ -19,7 +19,7 @@ const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ me@home";
 
 type Change = fn(&mut UpdateVmRequest);
 
-/// vm1 is stopped, and has a balloon and user data.
+/// A cluster in which vm1 is stopped, and has a balloon and user data.
 fn stopped() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
@@ -353,7 +353,7 @@ fn user_data_does_not_leak_into_logs_or_responses() {
         "{shown}"
     );
     c.apply_as("r2", kind).unwrap();
-    // The state includes the events, the audit log and the responses.
+    // Search the encoded state, which includes the events, the audit log and the stored responses.
     let state = c.state.encode();
     assert_eq!(state.windows(9).filter(|at| *at == b"swordfish").count(), 1);
 }
@@ -362,7 +362,7 @@ fn user_data_does_not_leak_into_logs_or_responses() {
 fn cloud_init_data_may_shrink_but_not_grow_in_a_full_cluster() {
     let mut c = stopped();
     c.ok(create("vm2"));
-    // One oversized VM stands for thousands.
+    // Fill the cluster's cloud-init size limit with one oversized VM instead of thousands of VMs.
     let mut full = StateSnapshot::decode(c.state.encode().as_slice()).unwrap();
     full.vms[1].spec.as_mut().unwrap().cloud_init = Some(CloudInit {
         user_data: vec![b'#'; CLOUD_CLUSTER_BYTES_MAX - USER_DATA_BYTES_MAX / 2],

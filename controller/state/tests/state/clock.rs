@@ -1,4 +1,4 @@
-//! Corrections of the cluster's time.
+//! Tests corrections of the cluster's time.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -19,7 +19,7 @@ fn cluster() -> Cluster {
     c
 }
 
-/// Sets the offset without letting time pass.
+/// Sets the cluster's clock offset to `days`, without advancing the test's clock.
 fn set_clock(c: &mut Cluster, days: i64) {
     c.now_ms -= 1;
     c.ok(Kind::SetClock(SetClock {
@@ -39,7 +39,7 @@ fn create_as(spec: VmSpec) -> Kind {
     })
 }
 
-/// "failed" waits for its restart, "moving" migrates, and host3 is being drained.
+/// A cluster in which the VM "failed" awaits its restart, the VM "moving" migrates, and host3 is being drained.
 fn with_delays() -> Cluster {
     let mut c = cluster();
     let mut spec = vm_spec("failed");
@@ -109,7 +109,7 @@ fn clock_step_back_keeps_history_and_distinguishes_same_named_vms() {
 }
 
 #[test]
-fn ids_of_volumes_rise_after_the_time_was_set_back() {
+fn volume_content_ids_keep_increasing_after_the_clock_steps_back() {
     let mut c = cluster();
     let mut last = (0, 0);
     for days in [0, 5, -1, 0] {
@@ -177,7 +177,7 @@ fn a_restored_backup_has_no_times_in_the_future() {
 }
 
 #[test]
-fn a_skew_causes_one_event_when_it_begins_and_one_when_it_ends() {
+fn clock_skew_emits_one_event_at_its_start_and_one_at_its_end() {
     let mut c = cluster();
     let seen = c.state.last_event();
     let skew = ClockSkew {

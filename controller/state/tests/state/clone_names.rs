@@ -1,4 +1,4 @@
-//! The names of a clone's volumes.
+//! Tests the names of a clone's volumes.
 
 use drover_proto::v1::SnapshotUpdate;
 

@@ -30,7 +30,7 @@ fn create_with_cloud(vm: &str, nics: &[&str], change: impl FnOnce(&mut CloudInit
     })
 }
 
-/// "lan" is routed, "net" has no subnet.
+/// A cluster with the networks "lan", which has a subnet, and "net", which has none.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(create_network("lan", 0, "10.1.0.0/24"));
@@ -202,7 +202,7 @@ fn restored_run_keeps_the_seed_files_of_its_snapshot() {
     let told = desired(&c.state, "host1").vms.remove(0).snapshot.unwrap();
     assert!(!has(&|| prost::Message::encode_to_vec(&told)) && told.seed.is_none());
     c.ok(news("host1", "s1", 1, SnapshotUpdate::Done));
-    // The next boot would have other files.
+    // Attach a NIC, so that a fresh boot would get different seed files.
     c.ok(Kind::AttachNic(AttachNic {
         vm: "vm1".into(),
         nic: Some(VmNic {

@@ -1,4 +1,4 @@
-//! `ctl cluster shutdown`, and the restart of the VMs afterwards.
+//! Tests `ctl cluster shutdown`, and the restart of the VMs afterwards.
 
 use drover_proto::Code;
 use drover_proto::v1::VmPriority::{High, Low, Normal};

@@ -1,4 +1,4 @@
-//! A valid example of each command of a user, with the effect that it must have. `conflicts` sends them during operations.
+//! Defines a valid sample of each user command, with its expected effect. `conflicts` sends the samples during operations.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{self, BackupSource, DrainPhase, HostSpec, VmPriority, VmSpec};
@@ -107,7 +107,7 @@ pub fn cluster_at(level: u32, change: impl FnOnce(&mut VmSpec)) -> Cluster {
     c
 }
 
-/// Also has the snapshot `old`, and an object for each sample that changes or deletes one.
+/// A test cluster with the snapshot `old` and with every object that a sample changes or deletes.
 pub fn cluster() -> Cluster {
     let mut c = cluster_at(FEATURE_LEVEL, |_| ());
     for kind in [
@@ -130,7 +130,7 @@ pub fn cluster() -> Cluster {
 /// What must be true after an accepted command, once all work has ended.
 pub enum Effect {
     Holds(Box<dyn Fn(&State) -> bool>),
-    /// The cluster's configuration is as the command has left it.
+    /// The configuration that resulted from the command is still in place.
     Configures,
     /// The operation that the command has started succeeds.
     Succeeds,

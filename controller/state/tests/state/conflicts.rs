@@ -37,7 +37,7 @@ fn may_interrupt(command: &str, kind: &str) -> bool {
         // A start never waits for a copy of the stopped VM's disks.
         "StartVm" => matches!(kind, "snapshot" | "clone" | "vm-move"),
         "RestoreVm" => kind == "restore",
-        // The first object gets the name.
+        // If two new objects have the same name, the creation of the second fails.
         "CreateVm" | "CreateVolume" => matches!(kind, "clone" | "vm-import" | "vm-creation" | "validation"),
         _ => false,
     }
@@ -227,7 +227,7 @@ fn is_about_a_name(fault: &ApiError) -> bool {
     code.ends_with("_not_found") || code.ends_with("_exists")
 }
 
-/// Whether the sample affects no other one, so that it can share a run to save time.
+/// Whether the sample is independent of all other samples, so that they can share a test run to save time.
 fn is_independent((kind, effect): &Sample) -> bool {
     let names = "SendNmi SetVmAvailability UncordonHost RestoreHost ReleaseHost StartCluster BeginOperation AdoptVolume";
     matches!(effect, Effect::Configures) || names.split(' ').any(|name| name == kind.name())
@@ -245,7 +245,7 @@ fn started(response: CommandResponse) -> String {
         .unwrap_or(response.operation)
 }
 
-/// The leader's next command. It comes before all reports, so that a drain or shutdown that fails to wait is noticed.
+/// The leader's next command. It is applied before any host report, to detect a drain or shutdown that fails to wait.
 fn of_leader(state: &State, now_ms: u64) -> Option<Kind> {
     if step_at(state, false, now_ms).is_some() {
         return Some(Kind::AdvanceShutdown(message!(AdvanceShutdown)));
@@ -372,7 +372,7 @@ fn every_command_has_an_answer_at_every_step_of_every_operation() {
         let mut run = before.clone();
         run.id = started(run.send("", case.start).unwrap());
         run.calls = case.calls.into();
-        // The kinds that a client drives have the same steps, so only the import makes all of its calls.
+        // All client-driven operations have the same steps, so only the import is tested with all of its calls.
         run.calls.retain(|call| {
             case.kind == "vm-import"
                 || call.name() == "EndOperation"

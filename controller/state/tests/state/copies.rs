@@ -1,12 +1,12 @@
-//! What restores and clones take from the copy, what they keep, and what their operations say about it.
+//! Tests which settings restores and clones take from the copy or keep, and the notes of their operations.
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{BackupSource, VmPriority, VmSpec};
+use drover_proto::v1::{BackupSource, PlacementRuleKind, VmPriority, VmSpec};
 use drover_state::levels::COPY_RULES;
 
 use crate::backup_support::{add_store, backed_up, halt, operation, restore_as};
 use crate::common::*;
-use crate::conflict_samples::{cluster_at, message};
+use crate::conflict_samples::{able_host, cluster_at, message};
 use crate::disk_snapshots::take_disks;
 use crate::operations::{cancel, settle};
 
@@ -92,7 +92,7 @@ fn every_copy_has_the_saved_hardware_and_from_level_4_the_current_settings() {
 }
 
 #[test]
-fn a_restore_in_place_names_what_it_changes_and_keeps() {
+fn in_place_restore_reports_changed_and_kept_settings() {
     let (unchanged, source) = copied(COPY_RULES);
     let mut c = unchanged.clone();
     change_settings(&mut c);
@@ -129,7 +129,7 @@ fn a_cancelled_restore_changes_nothing_and_has_no_notes() {
 }
 
 #[test]
-fn a_new_vm_names_the_pin_and_the_forwards_that_it_lacks() {
+fn copy_to_a_new_vm_reports_omitted_pin_and_port_forwards() {
     let (c, source) = copied(COPY_RULES);
     for kind in as_vm2(&source)
         .into_iter()
@@ -142,7 +142,7 @@ fn a_new_vm_names_the_pin_and_the_forwards_that_it_lacks() {
 }
 
 #[test]
-fn a_deleted_vm_returns_with_its_pin_if_the_host_can_take_it() {
+fn restore_of_a_deleted_vm_keeps_the_pin_only_if_the_host_is_suitable() {
     let (mut c, source) = copied(COPY_RULES);
     c.ok(delete("vm1"));
     c.ok(delete_volume("data"));
@@ -150,6 +150,17 @@ fn a_deleted_vm_returns_with_its_pin_if_the_host_can_take_it() {
     let (spec, notes) = restored(&c, restore_as(&source, ""));
     assert_eq!(spec.host, "host2");
     assert_eq!(notes, [FORWARDS]);
+
+    let mut with_rule = source.clone();
+    let saved = with_rule.vm.as_mut().unwrap().spec.as_mut().unwrap();
+    saved.rules = vec![message!(PlacementRule, kind: PlacementRuleKind::HostLabel, name: "rack=z")];
+    assert_eq!(restored(&c, restore_as(&with_rule, "")).0.host, "");
+
+    let (mut without_network, mut host) = (c.clone(), able_host("host2"));
+    host.vxlan.clear();
+    without_network.ok(Kind::RegisterHost(host));
+    assert_eq!(restored(&without_network, restore_as(&source, "")).0.host, "");
+
     c.ok(host_down("host2"));
     let (spec, notes) = restored(&c, restore_as(&source, ""));
     assert_eq!(spec.host, "");

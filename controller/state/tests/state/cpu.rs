@@ -1,4 +1,4 @@
-//! The CPU features that guests see beyond their profile, and the hosts to which they can therefore migrate.
+//! Tests the CPU features that guests see beyond their profile, and the hosts to which they can therefore migrate.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -98,7 +98,7 @@ fn guest_sees_the_cpu_features_common_to_all_eligible_hosts() {
     c.run("vm2", "host1");
     assert_eq!(sees(&c, "vm2"), ["md_clear", "pcid", "ssbd"]);
     assert_eq!(c.refused(plan("vm2", "host2")), Code::NoHostFits);
-    // An older agent does not even name its vendor.
+    // Register an older agent, which reports no CPU vendor or features.
     c.ok(Kind::RegisterHost(host_spec("host6")));
     starts_again(&mut c, "vm1", "host1");
     assert!(sees(&c, "vm1").is_empty());
@@ -135,7 +135,7 @@ fn only_the_default_profile_exposes_common_cpu_extensions() {
     assert_eq!([lacking(&c, "host1"), lacking(&c, "host2")], ["", "avx512f"]);
     moved(&mut c, "vm1", "host2");
 
-    // An agent of a released version knows neither extensions nor the profile.
+    // Simulate an older agent, which supports neither CPU extensions nor the default profile.
     c.ok(with_extensions("host3", &[]));
     assert!(obstacle(&c, "vm1", "host3").contains("missing: aes, avx2; stop and start"));
     starts_again(&mut c, "vm1", "host3");

@@ -1,4 +1,4 @@
-//! Crash reports, NMIs, generation IDs, and the device model of a run.
+//! Tests crash reports, NMIs, generation IDs, and the device model of a run.
 
 use crate::common::*;
 use crate::recovery::formed_at_level;
@@ -19,7 +19,7 @@ fn register(c: &mut Cluster, host: &str, device_model: u32) {
     }));
 }
 
-/// vm1 runs on host1 in epoch 1.
+/// A cluster in which vm1 runs on host1 in epoch 1.
 fn running(level: u32) -> Cluster {
     let mut c = formed_at_level("prod", 1_000, level);
     for host in ["host1", "host2", "host3"] {

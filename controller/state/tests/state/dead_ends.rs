@@ -1,4 +1,4 @@
-//! Pins, guests, pools and restores must never trap data on a host. `retirement` tests this for random states.
+//! Tests that host pins, guests, pools and restores cannot block moving data off a host. `retirement` tests random states.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -36,7 +36,7 @@ fn a_drain_never_separates_the_volumes_of_a_vm() {
     }
 }
 
-/// The guest of vm1 does not release `data`.
+/// A world in which the guest of vm1 ignores a pending request to detach `data`.
 fn detaching() -> World {
     let mut w = running();
     w.keeps_disks = true;

@@ -1,4 +1,4 @@
-//! VMs whose guests are shut down because the controllers' quorum ends.
+//! Tests VMs whose guests are shut down because the controllers' quorum ends.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -12,7 +12,7 @@ use crate::drains::{drain_host, ended, uncordon};
 use crate::leases::{agent, running};
 use crate::unreachable::{HEARD, note_unreachable};
 
-/// vm1 runs on host1, and the shutdown of host2 is about to end the quorum.
+/// A cluster in which vm1 runs on host1, and the shutdown of host2 is about to end the quorum.
 fn quorum_ends(restart: RestartPolicy) -> Cluster {
     let mut c = running(restart);
     let stop_leased = Kind::StopLeasedVms(StopLeasedVms { host: "host2".into() });

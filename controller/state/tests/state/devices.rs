@@ -1,4 +1,4 @@
-//! Disk attach and detach, the power button and volume resizes: the VM's specification after each step.
+//! Tests disk attach and detach, the power button and volume resizes: the VM's specification after each step.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -65,7 +65,7 @@ pub fn has(c: &Cluster, vm: &str, revision: u64, disks: &[(u32, &str)]) -> Kind 
     })
 }
 
-/// vm1 runs on host1 with the volumes a and b. The volumes c and d are unattached.
+/// A cluster in which vm1 runs on host1 with the volumes a and b. The volumes c and d are unattached.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     for volume in ["a", "b", "c", "d"] {
@@ -148,7 +148,7 @@ fn unreleased_disk_stays_attached_until_the_run_ends() {
 }
 
 #[test]
-fn migration_blocks_disk_changes_and_carries_a_pending_detach() {
+fn migration_blocks_disk_changes_and_preserves_a_pending_detach() {
     let mut c = cluster();
     c.ok(detach("vm1", "b"));
     let id = c.copying("vm1", "host2");

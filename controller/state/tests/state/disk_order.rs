@@ -1,4 +1,4 @@
-//! The boot disk, and the positions that detached disks keep in the disk order.
+//! Tests the boot disk, and the positions that detached disks keep in the disk order.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -13,7 +13,7 @@ use crate::adoption::end;
 use crate::common::*;
 use crate::devices::has;
 
-/// vm1 is stopped, and has the disks `system`, `data` and `logs`. The volumes `new` and `extra` are free.
+/// A cluster in which vm1 is stopped, and has the disks `system`, `data` and `logs`. The volumes `new` and `extra` are free.
 fn cluster_at(level: u32, boot: BootMode) -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -212,7 +212,7 @@ fn restore_and_clone_use_the_disk_order_of_the_snapshot() {
     assert_eq!(order(&cloned, "copy"), "copy-data copy-system copy-logs");
     c.ok(restore("vm1", "before", ""));
     assert_eq!(order(&c, "vm1"), "data system logs");
-    // The pending restore pairs the disks with the snapshot's volumes.
+    // The boot disk cannot change now, because the pending restore relies on the disk order.
     assert!(c.apply(boot_from("system")).is_err());
     c.ok(stop("vm1"));
     assert_eq!(order(&c, "vm1"), "logs data system");

@@ -1,4 +1,4 @@
-//! Snapshots without memory, and clones of stopped VMs.
+//! Tests snapshots without memory, and clones of stopped VMs.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -34,7 +34,7 @@ pub fn disks_restored(restore: &Restore, update: SnapshotUpdate) -> Kind {
     })
 }
 
-/// vm1 runs on host1, with the volume `data`, a NIC and a host name.
+/// A cluster in which vm1 runs on host1, with the volume `data`, a NIC and a host name.
 fn running(supports_disk_snapshots: bool) -> Cluster {
     let mut c = formed("prod", 1_000);
     for host in HOSTS {

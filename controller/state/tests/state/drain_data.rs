@@ -1,4 +1,4 @@
-//! Drains that list or move a host's data, and the removal of a host with data. `retirement` tests random states.
+//! Tests drains that list or move a host's data, and the removal of a host with data. `retirement` tests random states.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -16,7 +16,7 @@ use crate::operations::cancel;
 use crate::recovery::formed_at_level;
 use crate::world::{BYTES, Pools, World, drain_with_data, remove_host1};
 
-/// vm1 runs on host1 with the local volumes `root` and `data`, and has the snapshot `nightly`, s1.
+/// A cluster in which vm1 runs on host1 with the local volumes `root` and `data`, and has the snapshot `nightly`, s1.
 pub fn running() -> World {
     let mut w = World::new(Pools::None, 0);
     for volume in ["root", "data"] {

@@ -1,4 +1,4 @@
-//! The replicated state of host drains, and the return of VMs afterwards.
+//! Tests the replicated state of host drains, and the return of VMs afterwards.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -56,7 +56,7 @@ fn phase(c: &Cluster) -> DrainPhase {
     drain_phase(c.state.host("host1").unwrap())
 }
 
-/// Moves the VM, as the leader would.
+/// Migrates the VM to the host `to`, with the commands that the leader would propose.
 fn carry(c: &mut Cluster, vm: &str, to: &str) {
     let id = c.copying(vm, to);
     let epoch = c.epoch(vm) + 1;
@@ -169,7 +169,7 @@ fn guest_shut_down_for_a_drain_restarts_when_the_drain_ends() {
     c.ok(place("vm1", "host1", 1));
 }
 
-/// vm1 runs on host1, whose drain has just asked it to shut down.
+/// A cluster in which vm1 runs on host1, whose drain has just asked it to shut down.
 fn shut_down_by_drain(level: u32) -> Cluster {
     let mut c = Cluster::running();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -200,7 +200,7 @@ fn finished_drain_does_not_restart_vm_stopped_by_user() {
         (DRAINS_YIELD, [gone(), stop("vm1")], false),
         (DRAINS_YIELD, [shutdown.clone(), gone()], false),
         (DRAINS_YIELD, [gone(), shutdown], false),
-        // The drain's own timeout is not a user's stop.
+        // A force-off after the drain's timeout does not count as a user's stop, so the VM restarts.
         (DRAINS_YIELD, [force_off, gone()], true),
         (DRAINS_YIELD - 1, [gone(), stop("vm1")], true),
     ];

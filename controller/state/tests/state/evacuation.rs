@@ -1,4 +1,4 @@
-//! Hosts that lose a pool or a guest uplink: the planner and its log entries together.
+//! Tests evacuation from hosts that lose a pool or a guest uplink, covering both the planner and its commands.
 
 use std::collections::BTreeMap;
 
@@ -118,7 +118,7 @@ impl World {
         self.planner.plan(&self.c.state, self.now_ms, pools)
     }
 
-    /// Plans once a second. Every command must be accepted.
+    /// Runs the evacuation planner once per simulated second, and asserts that its commands are accepted.
     fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             let migrations: Vec<_> = self
@@ -292,7 +292,7 @@ fn restart_timeout_begins_only_when_other_hosts_recover() {
 }
 
 #[test]
-fn new_leader_resets_the_timer_and_keeps_the_outage() {
+fn leader_change_restarts_evacuation_timer_but_keeps_outage_record() {
     let mut world = World::stuck(Fault::PoolHangs, unchanged);
     world.pass(50);
     world.planner = Planner::default();

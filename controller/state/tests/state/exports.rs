@@ -1,4 +1,4 @@
-//! Volumes on NBD exports: their validation, and the placement of their VMs.
+//! Tests volumes on NBD exports: their validation, and the placement of their VMs.
 
 use crate::common::*;
 use drover_proto::Code;

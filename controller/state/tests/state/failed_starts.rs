@@ -1,4 +1,4 @@
-//! Hosts that answer but cannot start VMs.
+//! Tests placement and retries when a reachable host cannot start VMs.
 
 use drover_proto::v1::VmPriority::Normal;
 use drover_proto::v1::command::Kind;
@@ -24,7 +24,7 @@ fn cancel(epoch: u64) -> Kind {
     })
 }
 
-/// The VM `a` is starting on host1, which has more free memory than host2.
+/// A cluster in which the VM `a` is starting on host1, which has more free memory than host2.
 fn starting(create: Kind) -> Cluster {
     let mut c = Cluster::with_hosts(&[4_096, 512]);
     c.ok(create);

@@ -1,4 +1,4 @@
-//! The level of a command follows from the levels that its fields declare.
+//! Tests that a command's feature level is derived from the feature levels of its fields.
 
 use drover_interfaces::{Sample, samples};
 use drover_proto::levels::level_of_fields;
@@ -15,16 +15,16 @@ fn command_samples() -> impl Iterator<Item = &'static Sample> {
         .filter(|sample| sample.root == "Command" && sample.path.contains('.'))
 }
 
-/// Protobuf merges concatenated messages.
+/// Merges `samples` into one command by concatenating their protobuf encodings.
 fn merged(samples: &[&Sample]) -> Kind {
     let bytes = Vec::from_iter(samples.iter().flat_map(|sample| sample.bytes.iter().copied()));
     Command::decode(&bytes[..]).unwrap().kind.unwrap()
 }
 
-/// Commands with several newer fields, and those fields.
+/// Generates commands that set several feature-gated fields, each with the list of these fields.
 fn commands() -> impl Strategy<Value = (Kind, Vec<&'static Sample>)> {
     let kind_of = |sample: &Sample| sample.path.split('.').next();
-    // The alternatives of a oneof would replace each other.
+    // Skip `note_action`, because its oneof alternatives would overwrite each other when merged.
     let mergeable = command_samples().filter(|sample| kind_of(sample) != Some("note_action"));
     select(Vec::from_iter(mergeable))
         .prop_flat_map(move |first| {
@@ -33,7 +33,7 @@ fn commands() -> impl Strategy<Value = (Kind, Vec<&'static Sample>)> {
             subsequence(all, count)
         })
         .prop_map(|mut chosen| {
-            // Two values of one field would replace each other too.
+            // Keep one sample per field, because a second value would overwrite the first.
             chosen.dedup_by_key(|sample| sample.path);
             (merged(&chosen), chosen)
         })
@@ -58,7 +58,7 @@ fn command_fields_are_stripped_below_their_feature_level() {
 
 proptest! {
     #[test]
-    fn a_command_has_the_level_of_its_newest_field((mut kind, fields) in commands(), level in 0..FEATURE_LEVEL) {
+    fn command_feature_level_is_the_highest_level_of_its_fields((mut kind, fields) in commands(), level in 0..FEATURE_LEVEL) {
         prop_assert_eq!(Some(level_of_fields(kind.fields())), fields.iter().map(|field| field.level).max());
         kind.fields_mut().strip_to(level);
         prop_assert!(level_of_fields(kind.fields()) <= level);

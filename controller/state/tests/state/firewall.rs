@@ -1,4 +1,4 @@
-//! Firewall policies: validation, desired states, placement and verdicts.
+//! Tests firewall policies: validation, desired states, placement and verdicts.
 
 use drover_proto::Code;
 use drover_proto::firewall::{DECLARED, PEERS_MAX, RULES_MAX};
@@ -66,7 +66,7 @@ fn db_policy() -> FirewallPolicy {
     tier_policy("db", &["tcp/5432 tier=web", "icmp 192.0.2.0/24 fd00::/64"])
 }
 
-/// db runs on host1 with its policy, web on host2, and app on host3, which cannot filter.
+/// A cluster in which db runs on host1 with its policy, web on host2, and app on host3, which cannot filter.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: FIREWALL }));
@@ -151,7 +151,7 @@ fn firewall_groups_track_vm_labels_within_one_network() {
     assert_eq!(group(&c), ["10.9.0.12"]);
     c.ok(set_tier("app", "web"));
     assert_eq!(group(&c), ["10.9.0.12", "10.9.0.13"]);
-    // The group changes while no policy refers to it.
+    // Delete the policy, so that the firewall group changes while no policy refers to it.
     c.ok(Kind::DeleteFirewallPolicy(DeleteFirewallPolicyRequest {
         request_id: String::new(),
         name: "db".into(),

@@ -1,4 +1,4 @@
-//! Stopped VMs move between hosts that share no pool, and local volumes follow their VMs.
+//! Tests that stopped VMs move between hosts that share no pool, and local volumes follow their VMs.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ fn create_with(vm: &str, disks: &[&str], change: impl FnOnce(&mut VmSpec)) -> Ki
     Kind::CreateVm(create)
 }
 
-/// vm1 has run on host1 with the volumes `root` and `data`, and is pinned there.
+/// A cluster in which vm1 has run on host1 with the volumes `root` and `data`, and is pinned there.
 fn stopped() -> Cluster {
     let mut c = cluster(&[("root", "host1", 8), ("data", "host1", 64)]);
     c.ok(create_with("vm1", &["root", "data"], |spec| {
@@ -344,7 +344,7 @@ fn uefi_variables_move_only_with_boot_disk() {
     assert!(is_following(&c));
 }
 
-/// vm1 and vm2 run on host1 and read `tools`. vm1 also writes `root`, and has the snapshot `a`.
+/// A cluster in which vm1 and vm2 run on host1 and read `tools`. vm1 also writes `root`, and has the snapshot `a`.
 fn two_readers() -> Cluster {
     let mut c = cluster(&[("root", "host1", 8), ("tools", "host1", 8)]);
     c.ok(create_with_disks("vm1", &["root", "tools:ro"]));

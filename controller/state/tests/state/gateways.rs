@@ -1,4 +1,4 @@
-//! NAT networks: their defaults, and the selection of their gateway host.
+//! Tests NAT networks: their defaults, and the selection of their gateway host.
 
 use crate::common::*;
 use crate::unreachable::{HEARD, MISSING, note_unreachable};

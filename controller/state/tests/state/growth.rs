@@ -1,4 +1,4 @@
-//! Volume resizes that a host tests first, pool size limits, and sizes recorded before these checks existed.
+//! Tests volume resizes that a host tests first, pool size limits, and sizes recorded before these checks existed.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -85,7 +85,7 @@ fn passed(c: &Cluster, host: &str) -> Kind {
 }
 
 #[test]
-fn resize_takes_effect_only_after_a_host_tests_it() {
+fn volume_resize_applies_only_after_a_host_verifies_the_size() {
     let mut c = cluster();
     c.ok(resize("data", 16));
     assert_eq!(sizes(&c), (8, Some(16)));
@@ -142,7 +142,7 @@ fn failed_resize_keeps_previous_volume_size() {
 }
 
 #[test]
-fn reports_of_replaced_requests_and_lost_hosts_are_ignored() {
+fn resize_reports_for_superseded_requests_or_from_lost_hosts_are_ignored() {
     let mut c = cluster();
     c.ok(resize("data", 16));
     let replaced = passed(&c, "host2");

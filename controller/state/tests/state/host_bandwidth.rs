@@ -1,4 +1,4 @@
-//! Host bandwidth limits: each migration's share, and the effect on drain durations.
+//! Tests host bandwidth limits: each migration's share, and the effect on drain durations.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -30,7 +30,7 @@ fn limit(host: &str, bandwidth_mib_s: u64) -> Kind {
     })
 }
 
-/// The limits in the desired state of the host's sources, by the names of their VMs.
+/// The bandwidth limits of the host's outgoing migrations, ordered by VM name.
 fn limits_on(c: &Cluster, host: &str) -> Vec<u64> {
     let mut vms = desired(&c.state, host).vms;
     vms.retain(|vm| vm.role() != VmRole::Incoming);

@@ -2,7 +2,7 @@
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{BackupSource, Drain, DrainPhase, ShutdownPhase};
+use drover_proto::v1::{BackupSource, Drain, DrainPhase, OnStuck, ShutdownPhase};
 use drover_state::levels::ALL_CONFLICTS;
 use drover_state::limits::SHUTDOWN_MS;
 use drover_state::{cluster_shutdown, drain_steps};
@@ -58,6 +58,45 @@ fn a_drain_waits_for_a_restore_and_then_moves_its_volumes() {
     settle(&mut c);
     assert_eq!(advanced(&mut c).phase(), DrainPhase::Empty);
     assert_ne!(c.state.volume("vm2-data").unwrap().pool, "own");
+}
+
+/// A user drains host3 during the restore, and vm3 cannot migrate from there.
+fn draining_with_stuck_vm(level: u32) -> Cluster {
+    let (mut c, _) = restoring(level);
+    c.ok(create("vm3"));
+    c.run("vm3", "host3");
+    for host in ["host1", "host2"] {
+        c.ok(Kind::CordonHost(message!(CordonHostRequest, name: host)));
+    }
+    c.ok(Kind::DrainHost(
+        message!(DrainHostRequest, name: "host3", on_stuck: OnStuck::Stop),
+    ));
+    advanced(&mut c);
+    c.now_ms += drain_steps::STUCK_AFTER_MS;
+    c
+}
+
+#[test]
+fn host_shutdown_during_a_users_drain_does_not_wait_for_operations() {
+    for (level, requester) in [(3, "user/test"), (ALL_CONFLICTS, "host/host3")] {
+        let mut c = draining_with_stuck_vm(level);
+        assert_eq!(advanced(&mut c).vms[0].stopped, level < ALL_CONFLICTS);
+        let leave = Kind::DrainHost(message!(DrainHostRequest, name: "host3"));
+        let command = message!(Command, now_ms: c.now_ms, caller: "host/host3", kind: leave);
+        drover_state::into_result(drover_state::apply(&mut c.state, &command).0).unwrap();
+        let drain = advanced(&mut c);
+        assert!(drain.vms[0].stopped);
+        assert_eq!(drain.requested_by, requester);
+    }
+}
+
+#[test]
+fn a_drain_clears_its_obstacle_when_the_operations_end() {
+    let mut c = draining_with_stuck_vm(ALL_CONFLICTS);
+    assert!(advanced(&mut c).data_obstacle.is_some());
+    end_job(&mut c, None);
+    let drain = advanced(&mut c);
+    assert_eq!((drain.phase(), drain.data_obstacle), (DrainPhase::Moving, None));
 }
 
 #[test]
@@ -117,7 +156,7 @@ fn a_new_vm_is_not_restored_onto_a_cordoned_host() {
 }
 
 #[test]
-fn a_shutdown_waits_for_a_restore_as_long_as_for_a_guest() {
+fn cluster_shutdown_waits_for_a_restore_until_the_guest_timeout() {
     let (mut c, _) = restoring(ALL_CONFLICTS);
     let advance = Kind::AdvanceShutdown(message!(AdvanceShutdown));
     c.ok(Kind::ShutdownCluster(message!(ShutdownClusterRequest)));

@@ -1,4 +1,4 @@
-//! Renames, volume adoption, and the use of volume identities in a cluster restore.
+//! Tests renames, volume adoption, and the use of volume identities in a cluster restore.
 
 use crate::adoption::{cluster, end, end_recovery, folder, recover, report_pool, restored, with_one};
 use crate::common::*;
@@ -50,7 +50,7 @@ fn forget(name: &str, remove_content: bool) -> Kind {
     })
 }
 
-/// The folder of `db`, with its identity.
+/// The pool report for the volume `db`, including the volume's identity.
 fn marked(c: &Cluster) -> PoolVolume {
     let mut found = folder(&c.state, "db");
     found.files[0].identity = c.state.volume("db").unwrap().identity("prod");

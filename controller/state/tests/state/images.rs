@@ -1,4 +1,4 @@
-//! VMs start only on hosts that can use their images.
+//! Tests that VMs start only on hosts that can use their images.
 
 use crate::common::*;
 use drover_proto::Code;

@@ -1,4 +1,4 @@
-//! Rate limits of disks and NICs.
+//! Tests rate limits of disks and NICs.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

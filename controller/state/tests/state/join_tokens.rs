@@ -1,4 +1,4 @@
-//! Who may join the cluster, how often, and under which name.
+//! Tests join tokens: who may join the cluster, how often, and under which name.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

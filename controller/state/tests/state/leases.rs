@@ -1,4 +1,4 @@
-//! VMs that run without a lease, and VMs whose hosts are lost repeatedly.
+//! Tests VMs that run without a lease, and VMs whose hosts are lost repeatedly.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;

@@ -1,4 +1,4 @@
-//! VMs and hosts: what each command does, and what it refuses.
+//! Tests the effects and errors of the lifecycle commands for VMs and hosts.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;

@@ -1,4 +1,4 @@
-//! Migrations and transfers avoid a lost link.
+//! Tests that migrations and transfers avoid a lost link.
 
 use drover_proto::v1::LostLink::{First, Second, Unspecified};
 use drover_proto::v1::command::Kind;

@@ -1,4 +1,4 @@
-//! Several local pools on a host, their space in the placement, the pools of clones, and obstacles to a failover.
+//! Tests host-local pools: several per host, free space in placement, the pools of clones, and failover limits.
 
 use std::collections::BTreeMap;
 
@@ -49,7 +49,7 @@ fn run_with_disk(c: &mut Cluster, pool: &str) {
     c.run("vm1", "host1");
 }
 
-/// Reports the free GiB of the host's two pools. Returns whether that was recorded.
+/// Reports the free space of the host's two pools, in GiB. Returns whether the state recorded the report.
 fn report_space(c: &mut Cluster, host: &str, free_gib: [u64; 2]) -> bool {
     let status = |(kind, free_gib): (&str, u64)| PoolStatus {
         name: format!("{kind}-{host}"),
@@ -230,6 +230,6 @@ fn drain_estimate_caps_disk_bytes_at_pool_usage() {
     let full_ms = expected_ms(&c);
     c.ok(create_volume("empty", "local-host1", 500 * GIB));
     report_space(&mut c, "host1", [999, 1_000]);
-    // 1 GiB instead of 10, at 110 MiB/s.
+    // The estimate now covers 1 GiB of disk data instead of 10 GiB, at 110 MiB/s.
     assert_eq!(full_ms - expected_ms(&c), 93_090 - 9_309);
 }

@@ -1,4 +1,4 @@
-//! Lost hosts: the grace period after a mass loss, quarantine, takeovers, and BMCs.
+//! Tests lost hosts: the grace period after a mass loss, quarantine, takeovers, and BMCs.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -29,7 +29,7 @@ fn heartbeat(boot_id: &str, installation: &str) -> Kind {
     })
 }
 
-/// The highly available vm1 has just started on host1.
+/// A cluster in which the highly available vm1 has just started on host1.
 fn running(level: u32) -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));
@@ -166,7 +166,7 @@ fn lost_host_counter_ignores_outage_that_vm_survives() {
     assert_eq!(c.vm("vm1").state(), VmState::Failed, "old logs keep their result");
 }
 
-/// vm1 has lost host1 just after its start, and runs on host2.
+/// A cluster in which vm1 has lost host1 just after its start, and runs on host2.
 fn failed_over(level: u32) -> Cluster {
     let mut c = running(level);
     c.ok(host_down("host1"));

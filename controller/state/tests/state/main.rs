@@ -1,4 +1,4 @@
-//! What each command of the replicated state does and refuses, a file for each subject.
+//! Tests the effects and refusals of the state machine's commands, with one module per subject.
 
 #![allow(clippy::unwrap_used, reason = "a panic is the test's failure")]
 

@@ -1,4 +1,4 @@
-//! The balloon target of a VM: its specification after each step.
+//! Tests the balloon target of a VM: its specification after each step.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -16,7 +16,7 @@ fn set(vm: &str, memory_mib: u64) -> Kind {
     })
 }
 
-/// vm1 with a balloon runs on host1.
+/// A cluster in which vm1 with a balloon runs on host1.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     let mut spec = VmSpec {

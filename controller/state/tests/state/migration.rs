@@ -1,4 +1,4 @@
-//! Migration log entries: their order, the outcome, and which host has the run permission after each entry.
+//! Tests migration log entries: their order, the outcome, and which host has the run permission after each entry.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -140,7 +140,7 @@ fn migration_chooses_a_default_target_and_reserves_its_capacity() {
     );
 }
 
-/// vm1 with this profile on host1, and hosts with these features.
+/// A cluster in which vm1 runs on host1 with the CPU `profile`. `features` lists each host's CPU features.
 fn on_host1_with(profile: &str, features: [&[&str]; 3]) -> Cluster {
     let mut c = Cluster::new();
     for (host, features) in ["host1", "host2", "host3"].into_iter().zip(features) {

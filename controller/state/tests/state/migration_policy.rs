@@ -1,4 +1,4 @@
-//! Migration policies: precedence, validation, and their handling in snapshot restores.
+//! Tests migration policies: precedence, validation, and their handling in snapshot restores.
 
 use drover_proto::Code;
 use drover_proto::v1::MigrationNeed::{self, Optional, Required, Unspecified};

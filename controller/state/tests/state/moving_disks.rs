@@ -1,4 +1,4 @@
-//! Disks that move with a running VM, and the hosts' own pools.
+//! Tests storage migration of running VMs between host-local pools.
 
 use drover_proto::Code;
 use drover_proto::pool_mark::local_pool_name;
@@ -26,7 +26,7 @@ fn register(c: &mut Cluster, host: &str, shared: &[&str]) {
     }));
 }
 
-/// vm1 runs on host1 with `data`, which was created without naming a pool.
+/// A cluster in which vm1 runs on host1 with `data`, which was created without naming a pool.
 fn cluster(shared: &[&str], create: Kind) -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: VOLUME_MOVES }));

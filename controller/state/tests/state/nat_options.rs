@@ -1,4 +1,4 @@
-//! Port forwards, floating addresses, isolation and names of NAT networks.
+//! Tests port forwards, floating addresses, isolation and names of NAT networks.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -70,7 +70,7 @@ fn forward(network: &str, udp: bool, port: u32) -> Kind {
     })
 }
 
-/// The stopped VM `web` is in nat0, whose gateway is host1, and in nat1, whose gateway is host2.
+/// A cluster in which the stopped VM `web` is in nat0, whose gateway is host1, and in nat1, whose gateway is host2.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
@@ -254,7 +254,7 @@ fn cloud_init_uses_gateway_as_dns_server() {
 fn networks_with_the_same_subnet_get_different_gateway_hosts() {
     let mut c = cluster();
     c.ok(nat(2, |_| ()));
-    // Each host has one gateway now, and host1 would be next.
+    // Each host has one gateway now, so host1 would be chosen if the subnets did not overlap.
     c.ok(nat(3, |network| network.subnet = "10.9.0.0/25".into()));
     let other = &c.state.network("nat3").unwrap().gateway_host;
     assert_eq!([gateway(&c), other], ["host1", "host2"]);

@@ -1,4 +1,4 @@
-//! The boot device `network`: which VMs can have it, and which hosts start them.
+//! Tests the boot device `network`: which VMs can have it, and which hosts start them.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -9,7 +9,7 @@ use drover_state::placement::{Purpose, select_host};
 
 use crate::common::*;
 
-/// host1 can boot from the network. host2 has too old a VMM, and host3 too old an agent.
+/// A cluster in which host1 can boot from the network. host2 has too old a VMM, and host3 too old an agent.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: BOOT_CHOICES }));

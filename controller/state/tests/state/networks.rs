@@ -1,4 +1,4 @@
-//! Networks and NICs: address allocation, validation and release, and their effect on placement.
+//! Tests networks and NICs: address allocation, validation and release, and their effect on placement.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;

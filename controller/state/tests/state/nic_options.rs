@@ -1,4 +1,4 @@
-//! Changes of NICs, and bridges that the cluster sets.
+//! Tests NIC setting changes, and host bridges configured through the cluster.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -39,7 +39,7 @@ fn new_host(name: &str) -> HostSpec {
     }
 }
 
-/// vm1 runs on host1 with the address 10.1.0.77. The agent of host3 is old.
+/// A cluster in which vm1 runs on host1 with the address 10.1.0.77. The agent of host3 is old.
 fn cluster() -> Cluster {
     let mut c = with_vm();
     for name in ["host1", "host2"] {
@@ -230,7 +230,7 @@ fn nic_change_and_deleted_vm_restore_events_show_the_new_address() {
     }
 }
 
-/// An empty interface removes the bridge.
+/// The command that sets the host's bridge for `network`, or removes it if `interface` is empty.
 fn bridge(host: &str, network: &str, interface: &str) -> Kind {
     let mut asked = SetHostBridgesRequest {
         name: host.into(),

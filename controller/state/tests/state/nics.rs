@@ -1,4 +1,4 @@
-//! NIC attach and detach: the VM's specification and the ownership of addresses after each step.
+//! Tests NIC attach and detach: the VM's specification and the ownership of addresses after each step.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -166,7 +166,7 @@ fn unreleased_nic_stays_attached_until_the_run_ends() {
 }
 
 #[test]
-fn migration_blocks_nic_changes_and_carries_a_pending_detach() {
+fn migration_blocks_nic_changes_and_preserves_a_pending_detach() {
     let mut c = cluster();
     c.ok(attach("vm1", "wide"));
     c.ok(detach("vm1", "wide"));

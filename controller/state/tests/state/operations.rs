@@ -1,4 +1,4 @@
-//! Every operation ends with its complete result or without leftovers, whatever happens at any of its steps.
+//! Tests that every operation completes or rolls back fully, whichever step fails.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::note_action::Action;
@@ -38,7 +38,7 @@ use crate::volume_moves::{copied, with_both_pools};
 const MIB: u64 = 1 << 20;
 const HOSTS: [&str; 3] = ["host1", "host2", "host3"];
 
-/// vm1 runs on host1 with the volume `data`. No VM has the volume `spare`. Only host1 has the image `debian`.
+/// A cluster in which vm1 runs on host1 with the volume `data`. No VM has the volume `spare`. Only host1 has the image `debian`.
 fn cluster() -> Cluster {
     let mut c = formed("prod", 1_000);
     for host in HOSTS {
@@ -205,7 +205,7 @@ pub fn settle(c: &mut Cluster) {
     }
 }
 
-/// The cluster's objects. `with_failed`: also the records in which a failed snapshot or import shows its reason.
+/// Lists the cluster's objects. `with_failed` includes failed snapshots and failed imports.
 fn objects(c: &Cluster, with_failed: bool) -> Vec<String> {
     let vms = c
         .state
@@ -245,7 +245,7 @@ pub struct Case {
     pub adds: isize,
 }
 
-/// Each kind of stored operation, for a cluster that has at least the objects of this file's.
+/// One test case per kind of stored operation. `cluster` must create at least the objects of this module's fixture.
 pub fn cases(cluster: fn() -> Cluster) -> Vec<Case> {
     let case = |kind, prepare, start, adds| Case {
         kind,
@@ -851,7 +851,7 @@ fn cluster_restore_fails_running_operations_without_rollback() {
     }
     assert_eq!(record(&c, "o1").reason.unwrap().code, Code::Recovering.as_str());
     assert!(c.state.operations(true).is_empty() && c.state.volume("new").is_some());
-    // The recovery would refuse a deletion, so only the step shows that none was tried.
+    // Check the step's state to prove that no rollback was tried: the recovery would reject a deletion anyway.
     assert_eq!(step_states(&c, "o1"), [StepState::Done]);
 }
 
@@ -918,7 +918,7 @@ fn apply_cost_does_not_grow_with_a_full_history() {
     };
     let rounds = OPERATIONS_ENDED_MAX.max(MIGRATIONS_ENDED_MAX) + 10;
     let visited: Vec<u64> = (1..=rounds).map(&mut round).collect();
-    // Dropping the oldest operation and migration takes a few rows.
+    // Allow for the few rows visited to evict the oldest operation and migration.
     assert!(
         visited[rounds - 1] <= visited[5] + 50,
         "{} and {}",
@@ -932,7 +932,7 @@ fn apply_cost_does_not_grow_with_a_full_history() {
 }
 
 #[test]
-fn import_fails_without_creating_its_vm_and_cannot_include_a_clone() {
+fn import_operation_must_create_its_vm_and_rejects_clones() {
     let mut c = cluster();
     c.ok(begin_operation("vm-import"));
     let refusal = part(&mut c, "o1", "", clone_vm("vm1", "copy")).unwrap_err();

@@ -1,4 +1,4 @@
-//! VM placement: placement rules, the cluster's policy, and host changes.
+//! Tests VM placement: placement rules, the cluster's policy, and host changes.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -335,7 +335,7 @@ fn host_removal_is_rejected_while_vms_depend_on_it() {
 }
 
 #[test]
-fn explain_reports_on_every_host() {
+fn placement_explanation_covers_every_host() {
     let mut c = Cluster::running();
     let cordon = CordonHostRequest {
         name: "host2".into(),

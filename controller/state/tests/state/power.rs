@@ -1,4 +1,4 @@
-//! A VM's power state is off only if no run can exist and no start is pending.
+//! Tests that a VM's power state is off only if no run can exist and no start is pending.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

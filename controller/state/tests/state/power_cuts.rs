@@ -1,4 +1,4 @@
-//! Which VMs of a lost host wait for its BMC, and when its power is cut.
+//! Tests which VMs of a lost host wait for BMC fencing, and when the BMC powers the host off.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

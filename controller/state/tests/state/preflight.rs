@@ -1,4 +1,4 @@
-//! Migration preflight checks, which must be the same for a migration and its dry run.
+//! Tests migration preflight checks, which must be the same for a migration and its dry run.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -182,7 +182,7 @@ fn migration_plan_and_dry_run_give_the_same_result() {
     }
 }
 
-/// vm1 runs on host1; host2 is up, but in quarantine.
+/// A cluster in which vm1 runs on host1; host2 is up, but in quarantine.
 fn with_quarantined_host(level: u32) -> Cluster {
     let mut c = Cluster::running();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level }));

@@ -1,4 +1,4 @@
-//! Quotas of teams. vm1 has the label `team=web`, 1 vCPU, 256 MiB of memory and the volume `data` of 1 MiB.
+//! Tests quotas of teams. vm1 has the label `team=web`, 1 vCPU, 256 MiB of memory and the volume `data` of 1 MiB.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

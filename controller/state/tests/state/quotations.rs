@@ -3,8 +3,8 @@
 use std::fs;
 use std::path::Path;
 
-/// The files that use `.message`, and how often. Each use stores a message with its details, quotes one that has no
-/// arguments, or makes a message that teams do not read.
+/// The allowed number of `.message` uses per file. Each use stores a message with its details, quotes a message without
+/// arguments, or builds a message that teams cannot read.
 const ALLOWED: &[(&str, usize)] = &[
     ("apply/audit.rs", 2),
     ("apply/bmc.rs", 2),
@@ -57,7 +57,7 @@ fn check_folder(root: &Path, folder: &Path) {
 }
 
 #[test]
-fn errors_and_reasons_are_quoted_with_their_arguments() {
+fn quoted_error_messages_keep_their_redaction_markers() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     check_folder(&root, &root);
 }

@@ -1,4 +1,4 @@
-//! Host reboots: the runs that they end, and the rejection of delayed messages from an earlier boot.
+//! Tests host reboots: the runs that they end, and the rejection of delayed messages from an earlier boot.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -106,7 +106,7 @@ fn agent_reinstallation_ends_the_runs_on_its_host() {
     );
 }
 
-/// A registration of `boot_id` and a report after a restore, proposed while the host was known with `boot-1`.
+/// A registration and a post-restore report with `boot_id`, both proposed while the host's boot id was `boot-1`.
 fn replacing_first_boot(boot_id: &str) -> [Kind; 2] {
     let spec = Some(HostSpec {
         boot_id: boot_id.into(),

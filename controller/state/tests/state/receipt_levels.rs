@@ -33,7 +33,7 @@ fn receipts_with(part: Option<usize>, number: usize) -> Vec<Receipt> {
         Receipt::decode(bytes.as_slice()).ok()
     };
     let unset = decode(Vec::new()).unwrap();
-    // An integer, 8 bytes, 4 bytes, a message and a string.
+    // Try each kind of value: varint, fixed64, fixed32, message and string.
     let values = [
         field(number, 0, 1, &[]),
         field(number, 1, 1, &[1; 7]),

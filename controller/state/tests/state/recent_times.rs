@@ -1,4 +1,4 @@
-//! The timings of earlier migrations that a plan passes to the pre-copy stop rule.
+//! Tests the timings of earlier migrations that a plan passes to the pre-copy stop rule.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

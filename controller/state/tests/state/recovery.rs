@@ -1,4 +1,4 @@
-//! Recovery of a new cluster from a backup that is older than the state of its hosts.
+//! Tests recovery of a new cluster from a backup that is older than the state of its hosts.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -46,7 +46,7 @@ pub fn pieces(backup: &State) -> Vec<Kind> {
 }
 
 #[test]
-fn the_largest_backup_is_accepted_from_feature_level_2_on() {
+fn maximum_size_backup_is_accepted_from_feature_level_2() {
     for (level, total, is_accepted) in [
         (1, 128 << 20, true),
         (1, (128 << 20) + 1, false),

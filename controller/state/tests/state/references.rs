@@ -1,4 +1,4 @@
-//! UUIDs of VMs, and what happens to references when an object is deleted and its name is used again.
+//! Tests UUIDs of VMs, and what happens to references when an object is deleted and its name is used again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -199,7 +199,7 @@ fn snapshot_limit_ignores_deleted_vm_of_same_name() {
 }
 
 #[test]
-fn a_deletion_says_which_volumes_and_snapshots_remain() {
+fn vm_deletion_lists_remaining_volumes_and_snapshots() {
     let mut c = cluster();
     web_with_snapshot(&mut c, create_with_disks("web", &["data", "base:ro"]));
     c.ok(restore("web", "nightly", "copy"));

@@ -1,11 +1,11 @@
-//! Registrations of one boot that arrive out of order.
+//! Tests host registrations from the same boot that arrive out of order.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{HostSpec, RaiseFeatureLevel, UpdateHost};
 use drover_state::levels::{ORDERED_REGISTRATIONS, level_of};
 
-/// A spec of host1 that `version` identifies.
+/// A spec of host1. Tests use `version` to tell registrations apart.
 fn spec(version: &str, taken_boottime_ns: u64) -> HostSpec {
     HostSpec {
         version: version.into(),

@@ -103,7 +103,7 @@ fn recorded_logs_cover_the_behaviour_changed_since_their_release() {
     }
 }
 
-/// A released controller would stop at a command that was added to its level later.
+/// A released feature level must gain no commands, because a released controller would stop at an unknown command.
 #[test]
 fn command_set_of_released_feature_level_is_unchanged() {
     macro_rules! all_kinds {

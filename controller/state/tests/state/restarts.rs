@@ -1,4 +1,4 @@
-//! `RestartVm` in each state of a VM, and what may happen before the next run begins.
+//! Tests `RestartVm` in each state of a VM, and what may happen before the next run begins.
 
 use crate::common::*;
 use crate::recovery::{confirm_restore, formed, pieces};
@@ -18,7 +18,7 @@ fn forced() -> Kind {
     restart_vm("vm1", true, 0)
 }
 
-/// The VM of `create` runs on host2, which placement would not choose, in epoch 1.
+/// A cluster in which the VM created by `create` runs in epoch 1 on host2, which is not placement's first choice.
 fn running_as(create: Kind) -> Cluster {
     let mut c = formed("prod", 1_000);
     for host in ["host1", "host2", "host3"] {
@@ -32,7 +32,7 @@ fn running_as(create: Kind) -> Cluster {
     c
 }
 
-/// vm1 has the restart policy `never`, and no lease.
+/// A cluster in which vm1 has the restart policy `never`, and no lease.
 fn running() -> Cluster {
     running_as(create("vm1"))
 }
@@ -104,7 +104,7 @@ fn graceful_restart_shuts_down_guest_and_starts_it_on_same_host() {
     assert_eq!(status(&c), STARTS_AGAIN);
     assert_eq!(c.vm("vm1").reason, None);
     assert_eq!(desired(&c.state, "host2").vms[0].shutdown, 0);
-    // The next shutdown of the guest is final.
+    // The restart is complete, so the guest's next shutdown leaves the VM stopped.
     c.ok(report("host2", "vm1", 2, VmState::Stopped));
     assert_eq!(status(&c), (VmState::Stopped, "host2", 2, false));
 }

@@ -1,4 +1,4 @@
-//! After a restore, only evidence lets a VM run: a valid run permission, an agent's report, or the final confirmation.
+//! Tests that after a cluster restore, a VM runs only with a valid run permission, an agent's report, or the final confirmation.
 
 use drover_proto::Code;
 use drover_proto::text::Text;
@@ -297,7 +297,7 @@ fn expired_run_does_not_block_the_running_guest_in_any_report_order() {
     }
 }
 
-/// host1 still runs `one`, although `two` on host2 has had its volume since.
+/// A restored cluster in which host1 still runs the VM `one`, whose volume has since passed to the VM `two` on host2.
 fn with_stray_run(is_reported_first: bool) -> Cluster {
     let mut old = with_one();
     let backup = old.state.clone();
@@ -363,7 +363,7 @@ fn an_outdated_run_does_not_resume_when_its_host_returns() {
     c.ok(confirm_restore());
     c.ok(host_up("host1", "boot-1"));
     assert!(c.granted("host1").is_empty());
-    // The agent ends a VMM that is not desired.
+    // The desired state omits the outdated run, so the agent stops its VMM.
     assert!(desired(&c.state, "host1").vms.is_empty());
     assert_eq!(c.granted("host2"), ["two@1"]);
 }
@@ -417,7 +417,7 @@ fn unattached_data_is_protected_until_the_final_confirmation() {
 }
 
 #[test]
-fn error_marks_the_waiting_vm_name_as_an_argument() {
+fn error_marks_the_waiting_vm_name_for_redaction() {
     let old = with_one();
     let mut c = restored(&old.state, &old);
     recover(&mut c, &old.state, Some(false));

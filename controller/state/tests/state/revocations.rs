@@ -1,4 +1,4 @@
-//! Revocations: their limits, and what clocks, restores and join tokens do with them.
+//! Tests certificate revocations: their limits, and their interaction with clock changes, restores and join tokens.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{self, CertificateInfo};

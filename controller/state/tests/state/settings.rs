@@ -1,4 +1,4 @@
-//! Changes of the lease.
+//! Tests changing the cluster's lease duration.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{EndLeaseChange, UpdateSettingsRequest};

@@ -1,4 +1,4 @@
-//! Snapshots and restores: the effects and errors of each command, and the ownership of data at each step.
+//! Tests snapshots and restores: the effects and errors of each command, and the ownership of data at each step.
 
 use crate::common::*;
 use drover_proto::Code;
@@ -14,7 +14,7 @@ use drover_state::{State, desired, start_purpose};
 
 const MIB: u64 = 1 << 20;
 
-/// vm1 runs on host1 at epoch 1 with `data`, which it writes, and `base`, which it reads.
+/// A cluster in which vm1 runs on host1 at epoch 1 with `data`, which it writes, and `base`, which it reads.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     for volume in ["base", "data"] {

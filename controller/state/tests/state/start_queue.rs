@@ -1,4 +1,4 @@
-//! The start queue: capacity reservation by priority, the start order after a power cut, and autostart.
+//! Tests the start queue: capacity reservation by priority, the start order after a power cut, and autostart.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ fn join(c: &mut Cluster, vm: &str, kind: PlacementRuleKind) {
     c.ok(update(vm, |vm| vm.rules = vec![rule]));
 }
 
-/// `low`, `normal` and `high` run with autostart on host1, host2 and host3. The start delay is 30 s.
+/// A cluster in which `low`, `normal` and `high` run with autostart on host1, host2 and host3. The start delay is 30 s.
 fn with_start_delay() -> Cluster {
     let mut c = Cluster::with_hosts(&[1_024; 3]);
     c.ok(Kind::UpdateSettings(UpdateSettingsRequest {

@@ -1,4 +1,4 @@
-//! The volumes that a team creates, and their images.
+//! Tests a team's access to the volumes that it creates and to disk images.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

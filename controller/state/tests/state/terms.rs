@@ -1,4 +1,4 @@
-//! Witness selection, the terms of the hosts' lease keepers, and the resulting timeouts.
+//! Tests witness selection, the terms of the hosts' lease keepers, and the resulting timeouts.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;

@@ -1,4 +1,4 @@
-//! Volumes and snapshots move between hosts that share no pool, and snapshots stay restorable.
+//! Tests that volumes and snapshots move between hosts that share no pool, and snapshots stay restorable.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -27,7 +27,7 @@ fn register(c: &mut Cluster, host: &str, supports_transfers: bool) {
     }));
 }
 
-/// vm1 runs on host1, writes `data` and reads `base`, and has the snapshot `a`, s1.
+/// A cluster in which vm1 runs on host1, writes `data` and reads `base`, and has the snapshot `a`, s1.
 fn running() -> Cluster {
     let mut c = formed("prod", 1_000);
     for host in HOSTS {

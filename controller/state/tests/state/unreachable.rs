@@ -1,4 +1,4 @@
-//! Hosts that the leader cannot reach but cannot declare down.
+//! Tests hosts that the leader cannot reach but cannot declare down.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
@@ -38,7 +38,7 @@ fn confirm_off(host: &str) -> Kind {
     })
 }
 
-/// The highly available vm1 runs on host1.
+/// A cluster in which the highly available vm1 runs on host1.
 fn running() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: WITNESSES }));

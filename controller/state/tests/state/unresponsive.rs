@@ -1,4 +1,4 @@
-//! Reports of VMMs that do not answer.
+//! Tests reports of VMMs that do not answer.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{ReportVmRequest, RestartPolicy, VmState};

@@ -1,4 +1,4 @@
-//! Large VMs, and vCPUs that are added to a running VM. Each host has room for 128 vCPUs.
+//! Tests large VMs, and vCPUs that are added to a running VM. Each host has room for 128 vCPUs.
 
 use crate::common::*;
 use crate::recovery::formed_at_level;
@@ -37,7 +37,7 @@ fn sized(name: &str, vcpus: u32, max_vcpus: u32) -> Kind {
     Kind::CreateVm(CreateVm { spec, start: true })
 }
 
-/// vm1 runs on host1 with 2 of at most 8 vCPUs.
+/// A cluster in which vm1 runs on host1 with 2 of at most 8 vCPUs.
 fn running() -> Cluster {
     let mut c = cluster();
     c.ok(sized("vm1", 2, 8));

@@ -1,4 +1,4 @@
-//! Exports of volumes: which content may be read, and which commands invalidate an export in progress.
+//! Tests exports of volumes: which content may be read, and which commands invalidate an export in progress.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;
@@ -10,7 +10,7 @@ use drover_state::{check_content_unchanged, volume_content};
 
 const MIB: u64 = 1 << 20;
 
-/// vm1 runs with `data`, which it writes, and `base`, which it reads. Its snapshot s1, `nightly`, is ready.
+/// A cluster in which vm1 runs with `data`, which it writes, and `base`, which it reads. Its snapshot s1, `nightly`, is ready.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     for volume in ["base", "data", "free"] {

@@ -1,4 +1,4 @@
-//! Volume moves between pools: which copy is used afterwards, and which is removed.
+//! Tests volume moves between pools: which copy is used afterwards, and which is removed.
 
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
@@ -22,7 +22,7 @@ pub fn with_both_pools(host: &str) -> HostSpec {
     }
 }
 
-/// host2 and host3 have both pools. The stopped VM vm1 has `data`.
+/// A cluster in which host2 and host3 have both pools. The stopped VM vm1 has `data`.
 fn cluster() -> Cluster {
     let mut c = Cluster::new();
     c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel { level: VOLUME_MOVES }));

@@ -1,4 +1,4 @@
-//! Volumes: attachment rules, their effect on placement, and deletion.
+//! Tests volumes: attachment rules, their effect on placement, and deletion.
 
 use crate::common::*;
 use drover_proto::v1::command::Kind;

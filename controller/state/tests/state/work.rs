@@ -1,4 +1,4 @@
-//! The work for a change does not grow with the cluster. It is counted in woken topics and visited entries, not timed.
+//! Tests that the work for a change does not grow with the cluster. It is counted in woken topics and visited entries, not timed.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{Command, HostSpec, MigrationPhase, RaiseFeatureLevel, VmState};
@@ -32,7 +32,7 @@ fn cluster(hosts: u32) -> Cluster {
         }
     }
     c.ok(create_policy(tier_policy("proxy", &["any tier=db"])));
-    // Fills the caches, as the first heartbeats do.
+    // Warm the desired-state caches, as the first heartbeats would.
     for number in 0..hosts {
         desired(&c.state, &format!("h{number}"));
     }

@@ -272,7 +272,7 @@ impl World {
         };
         let jobs = |w: &Self| HostView::new(&w.c.state, host).answer(&request).jobs;
         for (at, job) in jobs(self).into_iter().enumerate() {
-            // The failure of one job can withdraw others.
+            // Check that the job still exists, because an earlier job's failure can cancel it.
             if !self.is_late() && (at == 0 || jobs(self).contains(&job)) {
                 let report = self.do_job(host, job.work);
                 self.c.ok(report);
@@ -486,7 +486,7 @@ impl World {
             self.c.ok(command);
         }
         for gathering in gatherings {
-            // An earlier command may have taken a volume that two VMs read.
+            // Ignore rejections: an earlier command may already be moving a volume that two VMs read.
             let _ = self.c.apply(Kind::GatherVolumes(gathering));
         }
     }

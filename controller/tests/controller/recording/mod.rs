@@ -66,7 +66,7 @@ impl Release {
         release
     }
 
-    /// Lets the hosts work for at least this long.
+    /// Runs the scripted hosts for at least `ms` milliseconds.
     async fn run(&mut self, ms: u64) {
         for _ in 0..u128::from(ms).div_ceil(ROUND.as_millis()) {
             for host in &mut self.hosts {

@@ -181,7 +181,7 @@ async fn devices_and_migrations(r: &mut Release) {
     }
 }
 
-/// Ends with a restore over a volume that another VM has written to.
+/// Records snapshot commands, ending with a restore over a volume that another VM has written to.
 async fn snapshots(r: &mut Release) {
     r.create_volume("data").await;
     r.create(vm("db", &["data"])).await;
@@ -240,7 +240,7 @@ async fn snapshots(r: &mut Release) {
     }));
 }
 
-/// Ends with a drain that shuts down two VMs, which a user stops and deletes meanwhile.
+/// Records drain commands. The last drain shuts down two VMs, which a user stops and deletes meanwhile.
 async fn drains(r: &mut Release) {
     ask!(r.cordon_host(CordonHostRequest {
         name: "host2",
@@ -305,7 +305,7 @@ async fn administration(r: &mut Release) {
     ask!(r.delete_user(DeleteUserRequest { name: "ada" }));
 }
 
-/// A failover, a takeover, a reboot, and three losses of all hosts at once.
+/// Records a failover, a host takeover, a reboot, and three simultaneous losses of all hosts.
 pub async fn lost_hosts(r: &mut Release) {
     r.run(2_000).await;
     for name in ["a", "b", "c", "d"] {

@@ -1,4 +1,4 @@
-//! Browser sessions, cross-site request protection, and token revocation.
+//! Tests browser sessions, cross-site request protection, and token revocation.
 
 use axum::http::{Method, StatusCode};
 use drover_proto::v1::controller_client::ControllerClient;

@@ -1,4 +1,4 @@
-//! Controllers, BMCs and the certificate authority: roles, refusals and secrets. `routes` has the successful calls.
+//! Tests roles, errors and secrets of the controller, BMC and CA routes. `routes` tests the successful calls.
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::{HeaderMap, Method, StatusCode};

@@ -1,4 +1,4 @@
-//! A backup is downloaded from one cluster, and restored in a new one.
+//! Tests that a backup is downloaded from one cluster, and restored in a new one.
 
 use drover_proto::backup_file::{self, CHUNK_BYTES};
 use drover_proto::v1::Role;

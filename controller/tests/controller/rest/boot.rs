@@ -1,4 +1,4 @@
-//! Boot modes and the CD.
+//! Tests boot modes and the CD.
 
 use drover_proto::v1::{self, Role};
 use drover_state::State;

@@ -1,4 +1,4 @@
-//! Retried and concurrent changes, pagination, and the logs and audit records of requests.
+//! Tests retried and concurrent changes, pagination, and the logs and audit records of requests.
 
 use axum::body::{Body, to_bytes};
 use axum::http::Request;
@@ -136,7 +136,7 @@ async fn boot_and_cloud_init_options_are_set_kept_and_removed() {
         .await
         .done();
     assert_eq!(vm["spec"]["cloud_init"], Value::Null);
-    // The VM has no disk to boot from.
+    // Removing the kernel is rejected, because the VM has no disk to boot from.
     let refused = program.patch("/vms/web", json!({"kernel": null})).await;
     assert_eq!(refused.refusal(400).1, "kernel");
 }

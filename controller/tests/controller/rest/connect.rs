@@ -1,4 +1,4 @@
-//! Connections to a guest's ports, by WebSocket.
+//! Tests connections to a guest's ports, by WebSocket.
 
 use drover_proto::v1::Role;
 use futures_util::SinkExt;

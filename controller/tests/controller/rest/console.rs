@@ -1,4 +1,4 @@
-//! The WebSocket console during controller failures, VM changes and token revocation.
+//! Tests the WebSocket console during controller failures, VM changes and token revocation.
 
 use drover_proto::v1::{self, Role, VmState};
 use futures_util::{SinkExt, StreamExt};

@@ -1,4 +1,4 @@
-//! A controller that is cut off from the other controllers.
+//! Tests a controller that is cut off from the other controllers.
 
 use axum::http::Method;
 use drover_proto::v1::{self, Role};

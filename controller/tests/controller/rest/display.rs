@@ -1,4 +1,4 @@
-//! The screen and the keyboard of a guest, as its VMM serves them.
+//! Simulates the guest screen and keyboard that a VMM serves.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

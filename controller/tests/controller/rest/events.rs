@@ -1,4 +1,4 @@
-//! The event stream, and resuming it after an interruption.
+//! Tests the event stream, and resuming it after an interruption.
 
 use axum::body::Body;
 use axum::http::{Method, Response, StatusCode};

@@ -1,4 +1,4 @@
-//! The client's side of downloads and uploads.
+//! Client helpers for download and upload tests.
 
 use axum::body::{Bytes, to_bytes};
 use axum::http::{HeaderMap, Method, StatusCode};

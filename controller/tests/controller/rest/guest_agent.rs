@@ -1,4 +1,4 @@
-//! The report of a guest agent.
+//! Tests how the REST API shows a guest agent's report.
 
 use drover_proto::v1::Role;
 use serde_json::{Value, json};

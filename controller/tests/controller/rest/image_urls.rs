@@ -1,4 +1,4 @@
-//! Image imports from a web server that the tests run.
+//! Tests image imports from a web server that the tests run.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,4 @@
-//! Uploads of images.
+//! Tests uploads of images.
 
 use drover_proto::v1::Role;
 use serde_json::json;
@@ -91,7 +91,7 @@ async fn an_invalid_upload_is_refused_before_its_body_is_read() {
         (&operator, "/images/a.raw?blake3=abc", MIB, 400),
         (&operator, "/images/.hidden", MIB, 400),
         (&operator, "/images/a%2Fb", MIB, 400),
-        // The VM boots from this image.
+        // Replacing `probe` is a conflict, because the VM boots from that image.
         (&operator, "/images/probe?replace=true", MIB, 409),
     ] {
         let status = status_without_body(program, path, size_bytes).await;

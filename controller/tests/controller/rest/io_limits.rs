@@ -1,4 +1,4 @@
-//! Rate limits of disks and NICs in JSON, and who may change them.
+//! Tests rate limits of disks and NICs in JSON, and who may change them.
 
 use drover_capabilities::reserved_addr;
 use drover_proto::v1::Role;

@@ -1,4 +1,4 @@
-//! Load reports, from the agents' heartbeats to users and Prometheus.
+//! Tests load reports, from the agents' heartbeats to users and Prometheus.
 
 use drover_pki::IdentityKind;
 use drover_proto::v1::{self, Role, VmState};

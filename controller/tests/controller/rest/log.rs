@@ -1,4 +1,4 @@
-//! The log of the controllers in this process.
+//! Captures the log output of the in-process controllers.
 
 use std::io::{self, Write};
 use std::sync::{Arc, LazyLock, Mutex};
@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 pub struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
-    /// Starts to capture the log. Tests that share a process share it too, and find their lines by request ids.
+    /// Starts capturing the log. Tests in one process share the log, and find their lines by request id.
     pub fn capture() -> Self {
         static LOG: LazyLock<Log> = LazyLock::new(|| {
             let log = Log::default();

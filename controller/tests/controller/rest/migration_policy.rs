@@ -1,4 +1,4 @@
-//! Migration policies in JSON, from the request to the options of a migration.
+//! Tests migration policies in JSON, from the request to the options of a migration.
 
 use drover_capabilities::reserved_addr;
 use drover_proto::v1::{Role, VmState};

@@ -1,4 +1,4 @@
-//! Long-running operations, both cluster-driven and client-driven.
+//! Tests long-running operations, both cluster-driven and client-driven.
 
 use drover_proto::v1::Role;
 use serde_json::{Value, json};
@@ -98,7 +98,7 @@ async fn a_clone_is_listed_and_can_be_cancelled() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failed_operation_removes_only_its_own_volume() {
     let cluster = Cluster::start(3, &patient()).await;
-    // A follower must forward the header.
+    // Call a follower, to check that it forwards the operation header to the leader.
     let near = (cluster.leader().await + 1) % 3;
     let program = Http::with_role(&cluster, near, Role::Operator).await;
     let mut host = registered_host(&cluster).await;

@@ -21,7 +21,7 @@ use crate::support::{Cluster, name, patient, until};
 
 /// RPCs for users that need no route, each with its reason.
 const WITHOUT_ROUTE: [&str; 3] = [
-    // `PATCH /vms/{vm}` sends `UpdateVm`, and these three only while a controller is too old for it.
+    // `PATCH /vms/{vm}` uses these three RPCs only while a controller is too old for `UpdateVm`.
     rpc::ChangeVm::METHOD.name,
     rpc::SetVmAvailability::METHOD.name,
     rpc::SetVmMemory::METHOD.name,

@@ -1,4 +1,4 @@
-//! A VM's screen and keyboard during migrations, reboots, leader changes and loss of access.
+//! Tests a VM's screen and keyboard during migrations, reboots, leader changes and loss of access.
 
 use drover_proto::Code;
 use drover_proto::v1::{self, MigrationPhase, Role, VmState};
@@ -35,7 +35,7 @@ struct Rig {
 }
 
 impl Rig {
-    /// With several controllers, `at` is not the leader.
+    /// Starts the cluster and the VM. With several controllers, the administrator connects to a follower.
     async fn start(controllers: usize) -> Self {
         let cluster = Cluster::start(controllers, &patient()).await;
         let at = (cluster.leader().await + 1) % controllers;
@@ -154,14 +154,14 @@ impl Rig {
     }
 }
 
-/// A viewer by WebSocket.
+/// A VNC client connected over a WebSocket.
 struct Viewer {
     socket: Socket,
     received: Vec<u8>,
 }
 
 impl Viewer {
-    /// A viewer that has not asked for a picture.
+    /// Connects a viewer without requesting a screen update.
     async fn connect(program: &Http) -> Self {
         let socket = open(program, "/vms/web/screen").await.unwrap();
         let received = Vec::new();
@@ -172,7 +172,7 @@ impl Viewer {
         viewer
     }
 
-    /// A viewer that has the whole picture.
+    /// Connects a viewer and reads the first full screen update.
     async fn open(program: &Http) -> Self {
         let mut viewer = Self::connect(program).await;
         assert_eq!(viewer.changes().await, [(WIDTH, HEIGHT, None)]);

@@ -1,4 +1,4 @@
-//! Downloads of volumes.
+//! Tests downloads of volumes.
 
 use axum::body::to_bytes;
 use axum::http::{Method, StatusCode};
@@ -34,7 +34,7 @@ async fn volume_download_fails_if_the_volume_is_resized_meanwhile() {
     assert_eq!(answer.headers()["content-length"], "5");
     let larger = json!({"size_bytes": 2 * MIB});
     at_leader.patch("/volumes/slow", larger).await.done();
-    // The follower may not have applied the change yet.
+    // The download must fail even if the follower has not yet applied the resize.
     EXPORT_MAY_END.notify_one();
     let body = soon("the end", to_bytes(answer.into_body(), usize::MAX)).await;
     assert!(body.is_err(), "{body:?}");

@@ -1,4 +1,4 @@
-//! Pages and filters of the list of volumes.
+//! Tests pages and filters of the list of volumes.
 
 use drover_proto::v1::{ListVolumesRequest, Role};
 use serde_json::json;

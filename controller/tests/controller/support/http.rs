@@ -27,7 +27,7 @@ pub const PASSWORD: &str = "correct horse battery";
 pub struct Http {
     pub addr: SocketAddr,
     pub tls: TlsConnector,
-    /// Sent with each request.
+    /// Headers sent with each request.
     pub headers: Vec<(&'static str, String)>,
 }
 

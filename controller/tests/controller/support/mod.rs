@@ -290,7 +290,7 @@ impl Cluster {
         .await
     }
 
-    /// Awaits that `at` has applied the registration of `host`.
+    /// Waits until the controller `at` has applied the registration of `host`.
     pub async fn knows(&self, at: usize, host: &str) {
         let node = self.node(at);
         let mut changed = node.changed();

@@ -1,4 +1,4 @@
-//! A team sees the firewall of its VMs, and cannot change which selectors they match.
+//! Tests that a team sees the firewall of its VMs, and cannot change which selectors they match.
 
 use drover_pki::IdentityKind;
 use drover_proto::{Code, rpc, v1};
@@ -128,7 +128,7 @@ async fn a_team_sees_only_its_policies_and_their_reports() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_forward_cannot_take_a_port_of_the_controllers() {
+async fn port_forward_cannot_use_a_controller_port() {
     let t = Teams::start().await;
     let network = message!(Network {
         name: "nat0",

@@ -1,4 +1,4 @@
-//! A team cannot give its VMs a label that would grant another role access to them.
+//! Tests that a team cannot give its VMs a label that would grant another role access to them.
 
 use drover_proto::v1::{self, Role};
 use drover_proto::{Code, rpc};

@@ -280,7 +280,7 @@ impl Teams {
             .await;
     }
 
-    /// Lets the hosts work until the state is reached. They do nothing otherwise.
+    /// Runs the scripted hosts, which are otherwise idle, until `is_reached` returns true.
     async fn settle(&mut self, is_reached: impl Fn(&State) -> bool) {
         soon("the hosts' work", async {
             while !self.cluster.node(0).read(&is_reached) {

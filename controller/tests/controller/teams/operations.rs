@@ -29,7 +29,7 @@ macro_rules! both_teams {
     )*};
 }
 
-/// Each row is a read whose answer must contain the text.
+/// Each row is a read request, and after `=>` the text that its response must contain.
 macro_rules! lists {
     ($tour:ident: $($method:ident $request:ident $fields:tt => $text:literal;)*) => {$(
         $tour.called.insert(rpc::$method::METHOD.name);

@@ -1,4 +1,4 @@
-//! One caller's backlog of changes leaves room for other callers, and for its own stops.
+//! Tests that one caller's request backlog blocks neither other callers nor that caller's own stop requests.
 
 use drover_pki::IdentityKind;
 use drover_proto::{Code, rpc};

@@ -110,7 +110,7 @@ pub(super) async fn assert_each_command_is_checked_again(teams: &mut Teams) {
             );
         }
     }
-    // Entries from below feature level 3 keep their meaning: nothing checks their caller.
+    // Log entries from below feature level 3 have no authorization, so their caller is not checked again.
     for one in all.iter_mut().filter(|one| one.name() != "CreateToken") {
         one.command.authorization = None;
         let disable = message!(ChangeUserRequest {

@@ -1,4 +1,4 @@
-//! Resources that two teams share: volumes, networks, placement groups, images and hosts.
+//! Tests resources that two teams share: volumes, networks, placement groups, images and hosts.
 
 use axum::http::Method;
 use drover_proto::v1::command::Kind;

@@ -1,4 +1,4 @@
-//! The volumes that a team creates and deletes, and the quota that limits them.
+//! Tests the volumes that a team creates and deletes, and the quota that limits them.
 
 use drover_proto::v1::{self, VmState};
 use drover_proto::{Code, rpc};

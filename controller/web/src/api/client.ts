@@ -23,7 +23,7 @@ const PATIENCE_MS = 20_000;
 
 export type ReadOptions<R> = Inputs<"GET", R> & { signal?: AbortSignal };
 
-/** The options of any route, once the compiler has checked them. */
+/** Request options without their route-specific types, for use after type checking. */
 interface Untyped {
   path?: object | undefined;
   query?: object | undefined;
@@ -36,7 +36,7 @@ export interface Answer<T> {
   etag: string | null;
 }
 
-/** Time since which requests get no response, in Unix milliseconds; null: the last one got a response. */
+/** When requests began to get no response, in Unix milliseconds; null if the last request got a response. */
 export const silentSinceMs = signal<number | null>(null);
 
 /** HTTP statuses that a proxy returns when the controller is unreachable. */
@@ -53,7 +53,7 @@ export function read<R extends Route<"GET">>(
   return get(route, options);
 }
 
-/** Reads the page of a list that `token` names; null: the first. */
+/** Reads one page of a list. A null `token` selects the first page. */
 export async function readPage<R extends ListRoute>(
   route: R,
   options: ReadOptions<R>,
@@ -84,7 +84,7 @@ export interface ChangeOptions {
   operation?: string | null;
   /** How long to wait for a leader, or for any answer. */
   patienceMs?: number;
-  /** Closes the connection. That cancels only imports: other changes may still happen. */
+  /** Aborts the request. This cancels an import, but any other change may still be applied. */
   signal?: AbortSignal;
 }
 

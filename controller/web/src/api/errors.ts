@@ -7,7 +7,7 @@ export class ApiError extends Error {
 
   constructor(
     message: string,
-    /** A stable code of the cluster's, or `unreachable` when nothing answered. */
+    /** The cluster's stable error code, or `unreachable` if there was no response. */
     readonly code: string,
     /** HTTP status; 0 if there was no response. */
     readonly status = 0,
@@ -45,7 +45,7 @@ export function errorFrom(status: number, body: unknown): ApiError {
   );
 }
 
-/** An operation that the cluster accepted has failed. */
+/** Builds the error for an operation that the cluster accepted but that later failed. */
 export function failure(what: string, reason: Reason | null): ApiError {
   return new ApiError(reason ? `${what}: ${reason.message}` : what, reason?.code ?? "cancelled");
 }

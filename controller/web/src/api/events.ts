@@ -77,7 +77,7 @@ async function follow(stopped: AbortSignal): Promise<void> {
       if (response.status === 410) last = null;
       if (response.ok && response.body) {
         failures = 0;
-        // Also on the first connection: pages may have loaded their data before the stream opened.
+        // Reload on the first connection too, because pages may have loaded their data before the stream opened.
         for (const listener of listeners) listener.gap();
         report("live");
         last = await relay(response.body, last, silence.reset);

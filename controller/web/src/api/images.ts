@@ -11,7 +11,7 @@ import type { Image } from "./types";
 /** Maximum number of hosts listed in a warning. */
 const NAMED_MAX = 5;
 
-/** Uploads or downloads the image. It succeeds if any host has stored it, and warns of the others. */
+/** Uploads or downloads the image. Succeeds if any host has stored it, and warns about hosts that have not. */
 export async function importImage(source: ImageSource, task: Task): Promise<void> {
   const { hosts, down } = await transfer(source, task).catch((error: unknown) => {
     if (task.signal.aborted && source.replace) {

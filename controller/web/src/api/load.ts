@@ -8,10 +8,10 @@ export type LoadHistory = components["schemas"]["LoadHistoryView"];
 export type NamedLoad = components["schemas"]["HostLoadView"];
 
 const EVERY_MS = 10_000;
-/** The controller accepts a query of 4,096 bytes. */
+/** Maximum total size of the names in a query, in bytes. The controller limits a query to 4,096 bytes. */
 const NAMES_BYTES_MAX = 4000;
 
-/** The first names that fit into a query, where a comma takes three bytes. */
+/** Returns the leading `names` that fit into a query. Each URL-encoded comma takes three bytes. */
 function fitting(names: string[]): string[] {
   let bytes = 0;
   return names.filter((name) => (bytes += name.length + 3) <= NAMES_BYTES_MAX);

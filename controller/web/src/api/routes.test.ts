@@ -4,7 +4,7 @@ import type { change, read } from "./client";
 import type { Item, Output } from "./routes";
 import type { Host, Vm } from "./types";
 
-// `npm run types` checks these; nothing is sent.
+// `npm run types` type-checks the calls below; no request is sent.
 test("calls that violate the OpenAPI schema do not compile", () => {
   expectTypeOf<Output<"POST", "/vms">>().toEqualTypeOf<Vm>();
   expectTypeOf<Item<"/hosts">>().toExtend<Host>();

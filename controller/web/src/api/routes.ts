@@ -16,10 +16,10 @@ export type Route<M extends Method> = {
   [R in keyof Routes]: [Operation<M, R>] extends [never] ? never : R;
 }[keyof Routes];
 
-/** Parameters that may be left out may also be null. */
+/** Makes the optional properties of `T` nullable. */
 type Nullable<T> = { [K in keyof T]: undefined extends T[K] ? T[K] | null : T[K] };
 
-/** The field `K` of a call's options: forbidden, optional or required, as `Source` is in `Holder`. */
+/** The call option `K`. It is forbidden, optional or required if `Holder[Source]` is absent, optional or required. */
 type Option<K extends string, Holder, Source, Value> = [Field<Holder, Source>] extends [never]
   ? Partial<Record<K, never>>
   : undefined extends Holder[Source & keyof Holder]
@@ -40,7 +40,7 @@ export type Inputs<M extends Method, R> = Option<
   Option<"query", Parameters<M, R>, "query", Nullable<Field<Parameters<M, R>, "query">>> &
   Option<"body", Operation<M, R>, "requestBody", Body<M, R>>;
 
-/** A last argument that may be left out if nothing in it is required. */
+/** The trailing `options` argument, which is optional if `T` has no required property. */
 export type Last<T> = Partial<T> extends T ? [options?: T] : [options: T];
 
 /** The answer to a call that succeeds. */

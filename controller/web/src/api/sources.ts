@@ -33,7 +33,7 @@ import type {
   Volume,
 } from "./types";
 
-/** Includes `spare`, which the leader must compute: whether the VMs could restart after a host loss. */
+/** The cluster status with `spare` (whether VMs could restart after a host loss), which the leader must compute. */
 export const cluster: Source<Cluster> = one(
   "/cluster",
   { query: { spare: true } },
@@ -41,7 +41,7 @@ export const cluster: Source<Cluster> = one(
   30_000,
 );
 
-/** Omits `spare` and polls often, because shutdown progress emits no cluster events. */
+/** The cluster status without `spare`. Polled often, because shutdown progress emits no cluster events. */
 export const clusterStatus: Source<Cluster> = one("/cluster", {}, ["cluster/"], 3000);
 
 export const policy: Source<Policy> = one("/cluster/policy", {}, ["cluster/"], 30_000);
@@ -98,10 +98,10 @@ export const migrations: Source<Page<Migration>> = one(
 export const migration = (id: string, everyMs: number): Source<Migration> =>
   one("/migrations/{id}", { path: { id } }, [`migration/${id}`], everyMs);
 
-/** Migrations and drains are listed as operations, but have their own events. */
+/** Event subjects that refresh operations. Migrations and drains are operations too, but use their own subjects. */
 const OF_OPERATIONS = ["operation/", "migration/", "host/"];
 
-/** Active operations come first. */
+/** The list of operations, with active operations first. */
 export const operations: Source<Page<Operation>> = one(
   "/operations",
   { query: { limit: 100 } },
@@ -171,7 +171,7 @@ export const backupPolicies: Source<BackupPolicy[]> = list(
 export const backupStatusOf = (vm: string): Source<BackupStatus[]> =>
   list("/backup-status", { query: { vm } }, ["operation/"], 5000);
 
-/** Without `vm`, the newest backup of each VM. Reads the stores, so only `touch("backups/")` refreshes early. */
+/** Backups of `vm`, or each VM's newest if null. Queries the stores, so only `touch("backups/")` refreshes early. */
 export const storedBackups = (vm: string | null): Source<VmBackupList> =>
   one("/backups", { query: { vm } }, ["backups/"], 300_000);
 

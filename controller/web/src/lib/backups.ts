@@ -1,4 +1,4 @@
-// Backups of VMs: their state in words, the syntax of a policy's fields, and recovery keys.
+// Formats the backup status of VMs, and parses backup policy fields and recovery keys.
 
 import type { BackupRetention, BackupStatus } from "../api/types";
 import { listed } from "./labels";

@@ -1,4 +1,4 @@
-// Events that were read so far, the newest first, from a stream and from pages that may overlap.
+// Merges events from the live stream and from possibly overlapping pages into one list, newest first.
 
 import type { Event } from "../api/types";
 

@@ -3,7 +3,7 @@
 import type { FirewallRule, FirewallVerdict } from "../api/types";
 import { listed } from "./labels";
 
-/** One direction of a policy in a form. It keeps its rules while it is not filtered. */
+/** Form values for one traffic direction of a policy. The rules are kept while filtering is off. */
 export interface DirectionForm {
   isFiltered: boolean;
   rules: { service: string; peers: string }[];
@@ -24,7 +24,7 @@ export function rulesOf({ isFiltered, rules }: DirectionForm): FirewallRule[] | 
   }));
 }
 
-/** Removes the spaces around commas: as two peers, `a=1, b=2` would allow more than as one selector. */
+/** Removes spaces around commas. Otherwise `a=1, b=2` would parse as two peers and allow more than one selector. */
 export function joinLabels(text: string): string {
   return text.trim().replace(/\s*,\s*/g, ",");
 }

@@ -13,7 +13,7 @@ export interface History {
 
 export const EMPTY: History = { seconds: [], remaining: [], dirtyRate: [], throughput: [], throttle: [] };
 
-/** Ten minutes at 2 Hz; beyond that every second point is dropped. Must be even to keep both ends. */
+/** Maximum chart points (ten minutes at 2 Hz); then every second point is dropped. Must be even to keep both ends. */
 const POINTS_MAX = 1200;
 
 export function withPoint(history: History, seconds: number, progress: Progress): History {

@@ -15,7 +15,7 @@ export function imageNames(images: readonly Image[], use: keyof typeof KINDS): s
     .map(({ name }) => name);
 }
 
-/** An image of the library, or one to add to it. */
+/** The source of an image: the image library, a file to upload, or a URL to download. */
 export interface ImageSource {
   from: "library" | "file" | "url";
   name: string;

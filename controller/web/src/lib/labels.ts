@@ -1,6 +1,6 @@
 // Converts typed labels of VMs and hosts, such as `team=web`, into change requests.
 
-/** Labels to set by key; null removes one. */
+/** Returns the changed labels by key. A null value removes the label. */
 export function labelChange(
   before: readonly string[],
   after: readonly string[],

@@ -3,7 +3,7 @@
 import type { Forecast, NewMigration } from "../api/types";
 import { INHERITED, type PolicyForm, policyOf } from "./migration-policy";
 
-/** Numbers as text, as they are typed; empty: the cluster decides. */
+/** Migration options form. Numbers are kept as typed text; an empty field lets the cluster decide. */
 export interface OptionsForm extends PolicyForm {
   pool: string;
   deadlineS: string;
@@ -38,7 +38,7 @@ export function requestOf(vm: string, to: string, form: OptionsForm): NewMigrati
 }
 
 export interface Remedy {
-  /** Continues "It would converge with …". */
+  /** Description of the remedy, shown after "It would converge with". */
   text: string;
   form: Partial<OptionsForm>;
 }

@@ -2,7 +2,7 @@
 
 import type { MigrationPolicy, MigrationPolicyChange } from "../api/types";
 
-/** Numbers as text, as they are typed; empty: inherited. */
+/** Migration policy form. Numbers are kept as typed text; an empty field inherits its value. */
 export interface PolicyForm {
   maxDowntimeMs: string;
   throttlePercent: string;
@@ -37,7 +37,7 @@ export function policyOf(form: PolicyForm): MigrationPolicy {
   };
 }
 
-/** The part of a request with the fields that differ; empty if none does. */
+/** Returns the request fields for the changed policy settings; empty if nothing has changed. */
 export function policyChange(
   before: MigrationPolicy,
   form: PolicyForm,

@@ -23,12 +23,12 @@ export function diskInWords({ volume, size_bytes, from_pool, to_pool, copy }: Mo
   return copy ? `${way}, copied as ${copy}` : way;
 }
 
-/** The disks are copied before the first round of memory. */
+/** Whether the migration is still copying disks, which happens before the first pre-copy round. */
 export function isCopyingDisks({ disks, round }: Progress): boolean {
   return disks !== null && round === 0;
 }
 
-/** The share of memory and moving disks that the target has. */
+/** Percentage of the memory and migrating disks that has been copied to the target. */
 export function copiedPercent({ bytes_total, bytes_remaining, disks }: Progress): number {
   const memory = Math.max(0, bytes_total - bytes_remaining);
   return percent(memory + (disks?.bytes_done ?? 0), bytes_total + (disks?.bytes_total ?? 0));

@@ -1,4 +1,4 @@
-// The form of a new network, and the networks that the hosts could carry without further settings.
+// Converts the new-network form into a request, and suggests networks that need no host configuration.
 
 import type { Host, Network, NewNetwork } from "../api/types";
 import { listed } from "./labels";
@@ -55,12 +55,12 @@ export function defaultNetwork(existing: readonly Pick<Network, "name">[] | null
   return existing?.length === 1 ? (existing[0]?.name ?? "") : "";
 }
 
-/** False if no host reports `firewall`: the agents or the feature level are then too old for isolation as well. */
+/** Whether networks can be isolated. If no host reports `firewall`, the agents or the feature level are too old. */
 export function canIsolate(hosts: readonly Pick<Host, "firewall">[]): boolean {
   return hosts.length === 0 || hosts.some(({ firewall }) => firewall !== null);
 }
 
-/** The hosts' bridges that are not networks yet, then a NAT network if there is none and hosts have tunnels. */
+/** Suggests a network for each host bridge without one, and a NAT network if none exists and hosts have tunnels. */
 export function suggestedNetworks(
   hosts: readonly Pick<Host, "networks" | "vxlan" | "firewall">[],
   existing: readonly Pick<Network, "name" | "nat">[],

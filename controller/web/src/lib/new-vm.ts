@@ -4,13 +4,13 @@ import type { BootMode, Image, NewVm, NewVolume } from "../api/types";
 import { listed } from "./labels";
 
 const DISK_SUFFIX = "-root";
-/** Leaves room for the name of the VM's volume. */
+/** Maximum length of a VM name, leaving room for the suffix of its volume's name. */
 export const NAME_LENGTH_MAX = 63 - DISK_SUFFIX.length;
 
 /** The image that the VM boots; null if it boots a volume or a kernel. */
 type BootImage = Pick<Image, "name" | "kind"> | null;
 
-/** Numbers as text, as they are typed. */
+/** Values of the new-VM form. Numbers are kept as typed text. */
 export interface NewVmForm {
   name: string;
   boot: "image" | "volume" | "kernel";
@@ -18,12 +18,12 @@ export interface NewVmForm {
   sizeMib: string;
   pool: string;
   volume: string;
-  /** The volume's system is set up, so cloud-init must not treat it as new. */
+  /** Whether the volume's operating system is already configured, so that cloud-init must not treat it as new. */
   isConfigured: boolean;
   kernel: string;
   cmdline: string;
   vcpus: string;
-  /** Empty: no vCPUs can be added while the VM runs. */
+  /** Maximum number of vCPUs; empty disables vCPU hot-plug. */
   maxVcpus: string;
   memoryMib: string;
   network: string;

@@ -1,4 +1,4 @@
-// Which rows of a long table are to be drawn.
+// Computes which rows of a long table to render.
 
 export interface Range {
   first: number;

@@ -1,4 +1,4 @@
-// Which pools belong to one host, and the state of a volume.
+// Detects host-local pools and describes the state of a volume.
 
 import type { Pool, Volume } from "../api/types";
 import type { State } from "./states";
@@ -8,7 +8,7 @@ export function isNamedAfter(pool: string, host: string): boolean {
   return pool.includes("-") && pool.slice(pool.indexOf("-") + 1) === host;
 }
 
-/** Whether only one host has the pool. Without `pools`, which some users may not read, its name decides. */
+/** Whether `pool` is local to one host. Falls back to the pool's name if the user may not read `pools`. */
 export function isLocal(
   pool: string,
   pools: readonly Pick<Pool, "name" | "shared">[] | null,

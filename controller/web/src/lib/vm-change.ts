@@ -4,10 +4,10 @@ import type { PlacementRule, Priority, RestartPolicy, Vm, VmChange } from "../ap
 import { labelChange, listed } from "./labels";
 import { policyChange, type PolicyForm, policyForm } from "./migration-policy";
 
-/** Numbers and lists as text, as they are typed. */
+/** Values of the VM settings form. Numbers and lists are kept as typed text. */
 export interface VmForm {
   vcpus: string;
-  /** Empty: no vCPUs can be added while the VM runs. */
+  /** Maximum number of vCPUs; empty disables vCPU hot-plug. */
   maxVcpus: string;
   memoryMib: string;
   cpuProfile: string;
@@ -29,7 +29,7 @@ export interface VmForm {
   sshKeys: string;
   /** New user data. Responses omit the current data, so empty text keeps it; null removes it. */
   userData: string | null;
-  /** Like `userData`. */
+  /** New network configuration. Empty text keeps the current configuration; null removes it. */
   networkConfig: string | null;
 }
 

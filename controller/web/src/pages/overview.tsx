@@ -21,7 +21,7 @@ import { Status } from "../parts/status";
 
 const TROUBLED = ["failed", "unknown", "pending"] as const;
 
-/** Begins the page's reads, which need not wait until the session is known. */
+/** Prefetches the overview's data without waiting for the session check. */
 export function readOverviewAhead(): void {
   for (const source of [cluster, hosts, ...TROUBLED.map(vmsInState)]) readAhead(source);
 }

@@ -16,7 +16,7 @@ export interface Action {
 export function useAction({ quiet = false } = {}): Action {
   const [busy, setBusy] = useState(false);
   const [error, setError] = useState<ApiError | null>(null);
-  // A second click may come before the button is drawn as busy.
+  // Also track the state in a ref, because a second click may arrive before the button renders as busy.
   const isBusy = useRef(false);
   const run = useCallback(
     async (work: () => Promise<unknown>, done?: string) => {

@@ -1,4 +1,4 @@
-// One action for many VMs, with the result of each.
+// Runs an action on many VMs and shows the result for each VM.
 
 import "./bulk.css";
 

@@ -22,7 +22,7 @@ export interface ChartProps {
   /** Summary of the current values, for screen readers. */
   summary: string;
   lines: readonly Line[];
-  /** Seconds, then a column for each line; null is a gap. */
+  /** Data columns: the times in seconds, then the values of each line. A null value leaves a gap. */
   data: readonly (readonly (number | null)[])[];
   /** Length of the displayed time window, in seconds. If set, the x values are Unix time. */
   lastSeconds?: number;

@@ -167,7 +167,7 @@ export function FileField({ label, onValue }: { label: string; onValue: (file: F
   );
 }
 
-/** The name of a new VM or network. It is checked here because the cluster may see it only after a long step. */
+/** Name field for a new VM or network. Validates locally, because the cluster may get the name only after a slow step. */
 export function NameField(props: Pick<TextFieldProps, "label" | "value" | "onValue" | "maxLength">) {
   const hint = "Lower-case letters, digits and inner hyphens";
   const isValid = /^[a-z\d]([a-z\d-]*[a-z\d])?$/.test(props.value);

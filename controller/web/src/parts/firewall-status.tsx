@@ -14,7 +14,7 @@ export function Enforcement({ status: { host, applied, problem } }: { status: Fi
   );
 }
 
-/** Null without a recent report. */
+/** Formats the dropped packet counts; null if there is no recent firewall report. */
 export function droppedPackets(status: FirewallStatus): string | null {
   const { dropped_inbound, dropped_outbound, dropped_over_limit } = status;
   if (dropped_inbound === null || dropped_outbound === null) return null;

@@ -6,7 +6,6 @@ import { HostLoad } from "./load-columns";
 import { Meter } from "./meter";
 import { Status } from "./status";
 
-/** The hosts with their load. */
 export function HostTable({ hosts }: { hosts: Host[] }) {
   if (hosts.length === 0) {
     return (

@@ -16,7 +16,7 @@ export interface ListFieldProps<T> {
   blank: T;
   /** Returns an entry's name for screen readers. */
   nameOf: (entry: T) => string;
-  /** The two fields of an entry, and perhaps a checkbox. */
+  /** Renders an entry's two fields and its optional checkbox. */
   children: (entry: T, update: (changes: Partial<T>) => void) => ComponentChildren;
 }
 

@@ -77,7 +77,7 @@ function Charts({ history }: { history: LoadHistory }) {
   );
 }
 
-/** Unix seconds and load, ending with the current one. A point without load interrupts the lines. */
+/** Chart points as [Unix seconds, load], ending with the current load. A null load leaves a gap in the lines. */
 function pointsOf({ minutes, current }: LoadHistory): [number, Load | null][] {
   const points: [number, Load | null][] = [];
   let next = Infinity;

@@ -24,7 +24,7 @@ export function Page({ title, parent, state, actions, filling = false, children 
   useEffect(() => {
     document.title = `${title} · Drover`;
   }, [title]);
-  // An effect after the paint would take the focus from a field that is already in use.
+  // Use a layout effect: after the paint, this could steal the focus from a field that the user is typing in.
   useLayoutEffect(() => {
     // On the initial page load, keep the browser's default focus.
     if (!isFirst) heading.current?.focus({ preventScroll: true });

@@ -16,7 +16,7 @@ export function QueryField({
   value: string;
 }) {
   const [text, setText] = useState(value);
-  // An effect after the paint would overwrite text that was typed before it.
+  // Use a layout effect: after the paint, this could overwrite text that the user has just typed.
   useLayoutEffect(() => setText(value), [value]);
   useEffect(() => {
     if (text.trim() === value) return;

@@ -28,7 +28,7 @@ export function useTask(): TaskRunner {
   const run: TaskRunner["run"] = async (work) => {
     running.current = new AbortController();
     const { signal } = running.current;
-    // Closing the tab ends the task, so the browser asks first.
+    // Prompt for confirmation before the tab closes, because closing it ends the task.
     const confirmLeaving = (event: Event) => event.preventDefault();
     window.addEventListener("beforeunload", confirmLeaving);
     try {

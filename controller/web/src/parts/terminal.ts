@@ -34,7 +34,7 @@ export function openTerminal(element: HTMLElement, { input, leave }: TerminalLis
     fontSize: 13,
     scrollback: SCROLLBACK_LINES,
     cursorBlink: true,
-    // Guests may choose unreadable colours.
+    // Enforce a minimum contrast, because guests may choose unreadable colours.
     minimumContrastRatio: 4.5,
     theme: {
       background: "#0a0f0e",

@@ -5,11 +5,11 @@ import { TextField } from "./field";
 export interface VolumeFieldProps {
   value: string;
   onValue: (volume: string) => void;
-  /** Also suggest volumes that other VMs have. */
+  /** Whether to also suggest volumes that are attached to other VMs. */
   shared?: boolean;
 }
 
-/** The name of a volume. The cluster searches for suggestions, because it may have tens of thousands. */
+/** Volume name field. Suggestions are searched on the server, because there may be tens of thousands of volumes. */
 export function VolumeField({ value, onValue, shared = false }: VolumeFieldProps) {
   const found = useLive(volumesMatching(value)).value?.items ?? [];
   const free = found.filter(({ vms, read_only }) => vms.length === 0 || read_only || shared);

@@ -8,7 +8,7 @@ import { call, logIn } from "./session";
 
 const { DROVER_VM: vm = "", DROVER_TEXT_BEFORE: before = "", DROVER_TEXT_AFTER: after = "" } = process.env;
 
-/** A guest in an emulated host takes minutes to draw a page or to migrate. */
+/** Generous timeout, because a guest on an emulated host takes minutes to draw a page or to migrate. */
 const TIMEOUT_MS = 1_800_000;
 const expect = expectSoon.configure({ timeout: TIMEOUT_MS });
 
@@ -20,7 +20,7 @@ const FIELD = { x: 24, y: 221, width: 970, height: 14 };
 const FIELD_END = { x: 980, y: 228, width: 1, height: 1 };
 /** The narrowest average width of a character in the field, in pixels. */
 const CHARACTER_WIDTH = 6;
-/** Keys that are sent before their echo is awaited. Linux discards input if a program is ten keys behind. */
+/** Number of keys sent before waiting for their echo. Linux discards input if a program is ten keys behind. */
 const KEYS_AHEAD = 4;
 
 test.use({ viewport: { width: 1300, height: 1050 } });
@@ -74,7 +74,7 @@ test("the installer takes keys and clicks before and after a migration", async (
   let reconnections = 0;
   page.on("websocket", () => reconnections++);
   const to = (await read()).placement.host === "host1" ? "host2" : "host1";
-  // Emulated hosts send less than 1 MiB a second.
+  // Relax the migration limits, because emulated hosts send less than 1 MiB/s.
   const patience = { deadline_ms: TIMEOUT_MS, max_downtime_ms: 1000, allow_postcopy: true };
   await call(page, "POST /migrations", { vm, to, ...patience });
   await expect.poll(read).toMatchObject({ migration: null });

@@ -1,4 +1,4 @@
-// A real OpenID Connect provider on loopback. Its log-in page is ours, because the package's loads a font from elsewhere.
+// Runs a real OpenID Connect provider on loopback, with a custom log-in page because the default loads an external font.
 
 import { once } from "node:events";
 import type { Server } from "node:http";

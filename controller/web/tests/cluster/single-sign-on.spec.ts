@@ -1,4 +1,4 @@
-// Against a controller whose provider is DROVER_ISSUER; chaos-tests/operators/test_browser.py has its groups and roles.
+// Tests single sign-on with the provider at DROVER_ISSUER. chaos-tests/operators/test_browser.py sets the groups and roles.
 
 import type { Server } from "node:http";
 

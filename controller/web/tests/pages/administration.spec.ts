@@ -1,4 +1,4 @@
-// Images, BMCs, balancing and backups.
+// Tests the pages for images, BMCs, balancing and backups.
 
 import { expect, test } from "@playwright/test";
 

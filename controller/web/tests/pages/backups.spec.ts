@@ -1,4 +1,4 @@
-// Backups of VMs.
+// Tests the pages for VM backups.
 
 import { readFile } from "node:fs/promises";
 

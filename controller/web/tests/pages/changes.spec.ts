@@ -1,4 +1,4 @@
-// Buttons send the right change, and the page shows what the cluster then has.
+// Tests that buttons send the right request and that the page then shows the updated state.
 
 import { expect, type Locator, test } from "@playwright/test";
 

@@ -1,4 +1,4 @@
-// Moving, renaming, adopting and abandoning data, and quotas.
+// Tests the pages for quotas and for moving, renaming, adopting and abandoning data.
 
 import { expect, type Page, test } from "@playwright/test";
 

@@ -1,4 +1,4 @@
-// Firewall policies, isolation, NICs and bridges. tests/cluster edits policies and forwards.
+// Tests the pages for firewall policies, isolation, NICs and bridges. tests/cluster covers editing policies and forwards.
 
 import { expect, type Page, test } from "@playwright/test";
 

@@ -22,7 +22,7 @@ function loadAt(minute: number): Load {
   };
 }
 
-/** An hour with a gap of five minutes. */
+/** One hour of load history with a five-minute gap. */
 export const loadHistory: LoadHistory = {
   current: loadAt(0),
   minutes: Array.from({ length: 60 }, (_, index) => index - 59)

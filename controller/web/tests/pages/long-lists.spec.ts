@@ -1,4 +1,4 @@
-// Lists of 20,000 rows: each row is read once, before it is seen, and few are in the document.
+// Tests lists of 20,000 rows: each row is fetched once before it becomes visible, and few rows are in the DOM.
 
 import { expect, test } from "@playwright/test";
 
@@ -6,7 +6,7 @@ import { answer, part, serve, vm, volume } from "./fixtures";
 
 const ROWS = 20_000;
 const PAGE_ROWS = 200;
-/** Rows of one jump, about 30 screens. */
+/** Number of rows scrolled in one step, about 30 screens. */
 const JUMP = 500;
 const ROW_HEIGHT = 38;
 

@@ -32,7 +32,7 @@ async function serveForm(page: Page, answers: Answers = {}, session = admin): Pr
   await onChange(page, CANCEL, () => end({ state: "cancelled" }));
 }
 
-/** Fills the form for a VM with a new network, and returns the changes that follow. */
+/** Fills the form for a VM with a new network. Returns a list that records the page's later change requests. */
 async function fill(page: Page, name: string, answers: Answers = {}, isDiskNew = true): Promise<string[]> {
   await serveForm(page, answers);
   await refuse(page, "GET /vms/shop", "vm_not_found");

@@ -81,6 +81,14 @@ test("a finished clone leads to the new VM", async ({ page }) => {
   await expect(page).toHaveURL("/vms/copy");
 });
 
+test("a finished clone with notes links to the new VM", async ({ page }) => {
+  const clone = await startClone(page);
+  clone.notes = [{ code: "setting_omitted", message: "left out: pinned host" }];
+  clone.state = "succeeded";
+  await page.getByRole("dialog").getByRole("link", { name: "Open copy" }).click();
+  await expect(page).toHaveURL("/vms/copy");
+});
+
 test("a failed clone says why", async ({ page }) => {
   const clone = await startClone(page);
   clone.state = "failed";

@@ -8,7 +8,7 @@ import { admin, answer, serve, vm } from "./fixtures";
 const web = vm("web");
 const withFirmware = { ...web, spec: { ...web.spec, boot: "uefi" } };
 
-/** The server's half of the handshake, and an update that confirms scan codes and has one red pixel of 2 by 1. */
+/** Mock RFB replies: the handshake, then an update that enables scan codes and draws one red pixel on a 2x1 screen. */
 const REPLIES = [
   "0101",
   "00000000",

@@ -50,7 +50,7 @@ test("an expired session shows the log-in, then returns to the page", async ({ p
   await serve(page);
   await page.goto("/access");
   await expect(page.getByRole("heading", { level: 1, name: "Access" })).toBeVisible();
-  // One route for both phases: removing a route lets its requests in flight pass to the server.
+  // Use one route before and after expiry, because removing a route passes its pending requests to the server.
   let hasEnded = true;
   await page.route("**/api/v1/**", (route) => {
     if (route.request().method() === "POST") hasEnded = false;

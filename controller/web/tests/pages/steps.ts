@@ -36,7 +36,7 @@ export async function refuse(page: Page, request: string, code: string, times = 
   );
 }
 
-/** The changes that the page sends from now on, such as `POST /vms`. Renewals depend on the time, and are left out. */
+/** Records the page's later change requests, such as `POST /vms`. Omits operation renewals, which depend on timing. */
 export function recordChanges(page: Page): string[] {
   const changes: string[] = [];
   page.on("request", (request) => {

@@ -1,4 +1,4 @@
-// Pools, volumes, and disks that move.
+// Tests the pages for pools, volumes and disk moves.
 
 import { expect, test } from "@playwright/test";
 

@@ -1,4 +1,4 @@
-// Witnesses, links, and the warnings about failover.
+// Tests the display of witnesses, network links and failover warnings.
 
 import { expect, test } from "@playwright/test";
 

@@ -28,7 +28,7 @@ use crate::source::events::Action;
 
 /// Maximum number of passes before the pause.
 const PASSES_MAX: u32 = 5;
-/// A pass with at most this many pages takes a few milliseconds, in which the guest writes little.
+/// Page count at which a discard pass takes only milliseconds, so that the guest dirties few pages meanwhile.
 const FEW_PAGES: u64 = 256;
 /// Number of runs after which a round ends. At about 10 µs per run, the target stays far below the slow-peer timeout.
 const ROUND_RUNS: u64 = 1 << 19;
@@ -42,7 +42,7 @@ pub(super) struct Discards {
     passes: u32,
     /// Number of pages in the last pass.
     last_pages: u64,
-    /// Another pass would not shorten the blackout.
+    /// Whether to stop discarding, because another pass would not shorten the blackout.
     are_enough: bool,
     /// Frames of the last pass that have not been sent yet.
     unsent: VecDeque<Missing>,
@@ -116,7 +116,7 @@ impl SourceProtocol {
         self.send_discards(now, &unsent)
     }
 
-    /// One pass: adds `outdated` to the missing set.
+    /// Runs one discard pass, which adds `outdated` to the missing set.
     pub(super) fn send_discards(&mut self, now: Duration, outdated: &PageSet) -> Vec<Action> {
         let (messages, added) = post_copy::add_missing(&mut self.missing, outdated);
         self.missing_count += added;

@@ -1,4 +1,4 @@
-//! How the source's protocol ends an attempt that has failed.
+//! Failure handling of the source's protocol.
 
 use drover_proto::{ApiError, Code};
 

@@ -40,7 +40,7 @@ impl Link {
         }
     }
 
-    /// The target has sent Ready. Returns whether it has done so on an earlier connection.
+    /// Records the target's Ready. Returns whether Ready was already received on an earlier connection.
     pub(super) fn on_ready(&mut self) -> bool {
         self.lost_at = None;
         std::mem::replace(&mut self.was_ready, true)

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The timeout counts until the source has answered a request, so connections that carry nothing do not extend it.
-//! Before the VM may run a broken channel ends the attempt, which loses nothing.
+//! If the channel breaks before the VM may run, the attempt fails safely: the source still has the whole VM.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Stores one disk: several threads hash and seal its pieces, which are then added to the trees in order.
+//! Backs up one disk: several threads hash, compress and encrypt its pieces, which are then added to the trees in order.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -18,7 +18,7 @@ use crate::writer::Writer;
 
 /// Bytes per task, unless a block is larger. The segment size is a multiple of it.
 const TASK_BYTES: u64 = 512 << 10;
-/// Limits on queued pieces. The earlier trees of their segments are fetched while they are queued.
+/// Limits on queued pieces. While a piece is queued, its segment's trees are prefetched from earlier snapshots.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 const PENDING_PIECES_MAX: usize = 256;
 

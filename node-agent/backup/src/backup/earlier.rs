@@ -1,4 +1,4 @@
-//! A disk in an earlier snapshot. Its trees are read only where the new backup needs them.
+//! Reads a disk's trees from an earlier snapshot, lazily, as the new backup needs them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -37,7 +37,7 @@ impl EarlierDisk {
         })
     }
 
-    /// The ID of the part that contains `offset`, if the disk has it.
+    /// The blob ID of the block, segment or group (see `level`) that contains `offset`, if present.
     pub fn id(&mut self, level: Level, offset: u64) -> Result<Option<Id>, ApiError> {
         let geometry = self.geometry;
         if offset >= geometry.0 {

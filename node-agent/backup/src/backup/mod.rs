@@ -172,7 +172,7 @@ impl Backup<'_> {
                 "the disk stream has disk {slot} twice, or the VM does not have it"
             ))
         })?;
-        // The kernel and the initrd are sent whole with every increment.
+        // The kernel and initrd do not count as a full read, because every incremental backup sends them whole.
         self.has_full_read |= header.extent != Extent::Changes && ![KERNEL_SLOT, INITRD_SLOT].contains(&slot);
         let builder = self.parents.builder_for(&header)?;
         let description = BackupDisk {

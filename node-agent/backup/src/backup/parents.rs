@@ -21,7 +21,7 @@ use crate::layout::{self, Geometry, Level};
 use crate::reader::Reader;
 use crate::tasks::Pool;
 
-/// With a larger index, which means about 300 GiB of data, listing the packs takes too long for each increment.
+/// Largest index (about 300 GiB of data) for which every backup checks the packs. Above it, listing the packs is too slow.
 const QUICK_INDEX_BYTES_MAX: u64 = 256 << 20;
 
 /// Disks with their trees, by slot.
@@ -111,7 +111,7 @@ impl Parents {
         let base = self.base.remove(&slot);
         let base = base.filter(|base| base.geometry.span(Level::Block) == geometry.span(Level::Block));
         if header.extent == Extent::Changes && base.is_none() {
-            // Reporting damage keeps the error from recurring: the next generation has no base.
+            // Report damage if there is a base, so that the retry starts a new generation and the error does not recur.
             let code = if self.instant.is_empty() {
                 Code::InvalidArgument
             } else {

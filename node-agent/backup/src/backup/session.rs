@@ -1,4 +1,4 @@
-//! Opens the newest generation for writing, and moves on to a new one if it is damaged.
+//! Opens the newest repository generation for writing, and starts a new generation if it is damaged.
 
 use std::sync::Arc;
 
@@ -29,8 +29,8 @@ pub struct Session {
 }
 
 impl Session {
-    /// Calls `prepare` for the newest generation, or for a new one if it finds damage, and then `work`. Damage that `work`
-    /// finds fails the job, and its retry gets a new generation.
+    /// Calls `prepare` and then `work` on the newest generation. If `prepare` finds damage, a new generation is used
+    /// instead. If `work` finds damage, the job fails and its retry uses a new generation.
     pub fn run<P, T>(
         job: &Job,
         access: &RepositoryAccess,

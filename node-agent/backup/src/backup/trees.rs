@@ -23,14 +23,14 @@ pub struct TreeBuilder {
     pub checkpoint: EarlierDisk,
     /// Number of blocks that differ from the base but were not marked as changed. Counted only in an audit.
     pub untracked_blocks: u64,
-    /// The first byte that is not built yet.
+    /// Offset of the first byte that the trees do not cover yet.
     pub offset: u64,
     zeros: Zeros,
     /// The finished parts of the current segment, of the current group, and of the disk, by [`Level`].
     parts: [Vec<Id>; 3],
 }
 
-/// The content of a range without data.
+/// How to fill a range for which the stream carries no data.
 #[derive(Clone, Copy)]
 enum Filling {
     Base,
@@ -97,7 +97,7 @@ impl TreeBuilder {
         Ok(())
     }
 
-    /// The ID of the next part. `None`: it must be built from smaller parts.
+    /// The blob ID of the next whole block, segment or group. `None`: it must be built from smaller parts.
     fn whole_part(
         &mut self,
         writer: &mut Writer,

@@ -7,7 +7,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 const DIGITS: &[u8; 16] = b"0123456789abcdef";
-/// The value of each digit, and 255 for other characters. An index has millions of IDs.
+/// Lookup table from hex digit to value (255: invalid). Used for speed, because an index has millions of IDs.
 const VALUES: [u8; 256] = {
     let (mut values, mut value) = ([255; 256], 0);
     while value < 16 {

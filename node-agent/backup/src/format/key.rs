@@ -10,12 +10,12 @@ use super::{base64_bytes, damaged, from_json, to_json};
 
 /// The largest key file or `config`, in bytes.
 pub const FILE_BYTES_MAX: usize = 16 << 10;
-/// Passwords are 256 random bits, so scrypt need not slow down guessing.
+/// The scrypt cost parameter. It is low, because passwords are 256 random bits and cannot be guessed.
 const SCRYPT_N: u64 = 1024;
 /// Limits on the scrypt cost of a key file. Keys from `restic key add` are within them.
 const SCRYPT_BYTES_MAX: u64 = 64 << 20;
 const SCRYPT_FACTOR_MAX: u32 = 64;
-/// An irreducible polynomial of degree 53. restic requires one, but blocks have a fixed size.
+/// An irreducible polynomial of degree 53. restic requires it in `config`; Drover uses fixed-size blocks instead.
 const CHUNKER_POLYNOMIAL: &str = "3da3358b4dc173";
 
 /// The key that encrypts all other files.

@@ -7,10 +7,10 @@ use super::seal::{Cipher, SealedBlob, sealed_bytes_max};
 
 /// Size at which a pack is full, the same as in restic.
 const PACK_BYTES: usize = 16 << 20;
-/// Keeps index files small if blobs are tiny.
+/// Maximum number of blobs per pack. Keeps index files small when blobs are tiny.
 const PACK_BLOBS_MAX: usize = 8192;
 const HEADER_ENTRY_BYTES_MAX: usize = 41;
-/// The nonce, the tag and the length of a header.
+/// Fixed overhead of a pack header: nonce, authentication tag and length field.
 const TRAILER_BYTES: u64 = 16 + 16 + 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -22,7 +22,7 @@ pub enum BlobKind {
 
 #[derive(Serialize, Deserialize)]
 pub struct IndexFile {
-    /// restic writes an empty list as `null`.
+    /// The indexed packs. Optional, because restic writes an empty list as `null`.
     pub packs: Option<Vec<IndexedPack>>,
 }
 
@@ -71,7 +71,7 @@ impl OpenPack {
         self.blobs.is_empty()
     }
 
-    /// Whether the blob, which is never as large as a pack, still fits.
+    /// Whether `blob` still fits into this pack. A blob always fits into an empty pack.
     pub fn has_room_for(&self, blob: &SealedBlob) -> bool {
         self.bytes.len() + blob.bytes.len() <= PACK_BYTES && self.blobs.len() < PACK_BLOBS_MAX
     }

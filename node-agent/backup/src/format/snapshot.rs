@@ -13,12 +13,12 @@ use super::{base64_bytes, damaged, from_json, to_json};
 
 /// The largest JSON of a snapshot, in bytes.
 pub const JSON_BYTES_MAX: usize = 2 << 20;
-/// A VM has at most 24 disks, UEFI variables, a kernel and an initrd.
+/// Maximum number of disks per backup. A VM has at most 24, plus UEFI variables, a kernel and an initrd.
 pub const DISKS_MAX: usize = 64;
 const LABELS_MAX: usize = 64;
 const NAME_CHARACTERS_MAX: usize = 128;
 const REASON_CHARACTERS_MAX: usize = 512;
-/// Bounds of the encoded messages, which can be a hundred times as large once they are decoded.
+/// Size limits of the encoded protobuf messages, which can grow a hundredfold when decoded.
 const BACKUP_BYTES_MAX: usize = 64 << 10;
 pub const VM_BYTES_MAX: usize = 256 << 10;
 /// restic and the listings support dates up to the year 9999.
@@ -28,7 +28,7 @@ const TIME_MS_MAX: u64 = 253_000_000_000_000;
 #[derive(Clone, Debug, PartialEq)]
 pub struct Snapshot {
     pub tree: Id,
-    /// Without `id`, `store`, `uuid` and `generation`, which are derived from the file's path.
+    /// The backup's metadata, without `id`, `store`, `uuid` and `generation`, which are derived from the file's path.
     pub backup: VmBackup,
     pub record: Record,
 }
@@ -42,12 +42,12 @@ pub struct Record {
     /// Whether the snapshot holds only the partial data of an unfinished job.
     pub is_checkpoint: bool,
     pub job: String,
-    /// The name under which disks track their changes since this backup.
+    /// Name of the change-tracking point that this backup created.
     pub instant: String,
     /// An encoded `BackedUpVm`.
     #[serde(with = "base64_bytes")]
     pub vm: Vec<u8>,
-    /// The first 16 digits of large index files that list no trees. The next backup need not read them.
+    /// ID prefixes (16 digits) of the large index files that list no trees, which the next backup can skip.
     pub data_indexes: BTreeSet<String>,
 }
 
@@ -92,7 +92,7 @@ impl Snapshot {
         })
     }
 
-    /// `None`: another program has written the snapshot. All text of the result is printable and short.
+    /// Decodes a snapshot, and sanitizes and truncates its text fields. `None` if another program wrote the snapshot.
     pub fn decode(json: &[u8]) -> Result<Option<Self>, ApiError> {
         let File { tree, drover, .. } = from_json(json)?;
         let Some(Extension { backup, mut record }) = drover else {

@@ -22,16 +22,16 @@ pub use packs::StoredPacks;
 pub use table::Location;
 use table::{RUN_ENTRIES, Table, TableBuilder};
 
-/// An index file with this many blobs is worth skipping.
+/// Minimum number of blobs for an index file to count as large, so that later backups may skip it.
 pub const LARGE_FILE_BLOBS: usize = 2048;
-/// restic's index files have about 20 MiB of JSON, and up to 70 MiB with a pack of tiny blobs.
+/// Size limit of an index file's JSON. restic writes about 20 MiB, and up to 70 MiB with a pack of tiny blobs.
 const JSON_BYTES_MAX: usize = 80 << 20;
 const FILE_BYTES_MAX: u64 = 24 << 20;
 /// Total size of the index files fetched in one batch, in bytes.
 const BATCH_BYTES: u64 = 8 << 20;
-/// Sixteen full disks of 1 TiB. The table then keeps 32 MiB in memory.
+/// Maximum number of indexed blobs: enough for sixteen full 1 TiB disks. The lookup table then uses 32 MiB of memory.
 const BLOBS_MAX: usize = 1 << 28;
-/// A real entry has 32 bytes that do not compress. Small files that repeat one entry must not fill the scratch folder.
+/// Minimum compressed size per index entry (real ones need 32 bytes), so that repeated entries cannot fill the scratch folder.
 const ENTRY_BYTES_MIN: usize = 4;
 
 /// Which blobs an index must find.
@@ -46,9 +46,9 @@ pub enum Scope<'a> {
 pub struct Index {
     table: Table,
     scratch: PathBuf,
-    /// The hints of the large files without trees.
+    /// The name prefixes of the large index files that list no trees.
     pub data_files: BTreeSet<String>,
-    /// The error of a damaged file that was left out.
+    /// The error of a damaged index file that was skipped.
     damage: Option<ApiError>,
 }
 
@@ -58,7 +58,7 @@ pub fn hint(file: Id) -> String {
 }
 
 impl Index {
-    /// Reads these index files, which are given with their sizes. With `stored`, a lost pack in them is damage.
+    /// Loads the given index files. If `stored` is set, an indexed pack that the store lacks is reported as damage.
     pub fn load(
         repository: &Repository,
         files: &[(Id, u64)],

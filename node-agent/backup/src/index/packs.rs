@@ -13,7 +13,7 @@ use crate::store::FileKind;
 pub struct StoredPacks(HashMap<Id, u64>);
 
 impl StoredPacks {
-    /// The index files must have been listed before, because another writer may add packs.
+    /// Lists the stored packs. Call this after listing the index files, because another writer may add packs.
     pub fn list(repository: &Repository) -> Result<Self, ApiError> {
         Ok(Self(repository.list(FileKind::Pack)?.into_iter().collect()))
     }
@@ -24,7 +24,7 @@ impl StoredPacks {
         if self.0.get(&pack.id).is_some_and(|stored| *stored >= bytes) {
             return Ok(());
         }
-        // Some REST servers list nothing while their own storage fails, so a listing alone proves no damage.
+        // Confirm by reading the last byte, because some REST servers return empty listings while their storage fails.
         repository.read_pack(pack.id, bytes - 1..bytes).map(drop)
     }
 }

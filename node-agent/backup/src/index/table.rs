@@ -14,7 +14,7 @@ use drover_proto::space::Space;
 
 use crate::format::id::Id;
 
-/// 15 MiB of entries.
+/// Number of entries sorted in memory per run (15 MiB).
 pub const RUN_ENTRIES: usize = 1 << 18;
 const PAGE_ENTRIES: usize = 128;
 /// Half of the ID suffices as a key, because each blob's content is compared with its whole ID.
@@ -23,7 +23,7 @@ const ENTRY_BYTES: usize = KEY_BYTES + 32 + 3 * 4;
 
 type Entry = [u8; ENTRY_BYTES];
 
-/// Where a blob is stored. The order is that of the bytes in the store.
+/// Where a blob is stored. Locations sort by pack, then by offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Location {
     pub pack: Id,
@@ -176,7 +176,7 @@ impl Read for ReadAt<'_> {
 }
 
 impl Table {
-    /// Any of the blob's locations.
+    /// The location of the blob `id`; an arbitrary one if the blob is stored more than once.
     pub fn get(&self, id: Id) -> io::Result<Option<Location>> {
         let wanted = key(&id.0);
         let search = |entries: &[Entry]| {

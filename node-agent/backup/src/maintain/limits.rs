@@ -5,7 +5,7 @@ use std::path::Path;
 use drover_proto::space::Space;
 use drover_proto::{ApiError, Code};
 
-/// restic needs about 300 MiB for its threads and buffers, however small the repository is.
+/// Lower bound of restic's memory limit. restic needs about 300 MiB even for a small repository.
 const MEMORY_KIB_MIN: u64 = 1 << 20;
 
 /// The limit of restic's memory in KiB: half of what the host has available now.
@@ -28,7 +28,7 @@ pub(super) struct SpaceFloor<'a> {
 }
 
 impl<'a> SpaceFloor<'a> {
-    /// The floor is most of the remaining free-space reserve, so small repositories are maintained on a full host too.
+    /// Sets the minimum to 3/4 of the remaining reserve, so that small repositories can be maintained on a full host.
     pub(super) fn of(folder: &'a Path) -> Self {
         let reserve = Space::of_folder(folder).map_or(0, |space| space.free_bytes() - space.spare_bytes());
         Self {

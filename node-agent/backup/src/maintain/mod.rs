@@ -25,7 +25,7 @@ use crate::tasks::map_in_parallel;
 
 /// Tolerated clock skew.
 const CLOCK_TOLERANCE_MS: u64 = 5 * 60_000;
-/// Older checkpoints are deleted to free their space.
+/// Age after which a checkpoint is deleted to free its space.
 const CHECKPOINT_AGE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const SNAPSHOTS_PER_COMMAND: usize = 1000;
 const THREADS: usize = 8;
@@ -119,7 +119,7 @@ impl Job<'_> {
             .as_ref()
             .is_err_and(|error| error.code == Code::BackupDamaged)
         {
-            // A full store must not hide the damage. The next verification tries again.
+            // Ignore errors, so that a full store does not mask the damage. The next verification retries.
             let _ = catalog::mark_damaged(&self.store, &self.repository, generation);
         }
         outcome
@@ -127,7 +127,7 @@ impl Job<'_> {
 
     fn verify(&self, generations: &[Generation]) -> Result<(), ApiError> {
         let (part, parts) = (self.work.verify_part, self.work.verify_parts);
-        // The newest generation may still be empty, and the result must not vouch for a backup that was not read.
+        // Verify the generation that holds the newest backup, because the newest generation may still be empty.
         let Some(newest) = backups(generations).next().filter(|_| parts > 0) else {
             return Ok(());
         };
@@ -138,7 +138,7 @@ impl Job<'_> {
 
     /// Verifies after the cleaning has failed. Returns the damage if there is any, and otherwise `failure`.
     fn verify_despite(&self, failure: ApiError) -> ApiError {
-        // A lock may belong to another prune, whose deletions would look like damage.
+        // Skip verifying a locked repository, because the deletions of another prune would look like damage.
         if self.work.verify_parts == 0 || matches!(failure.code, Code::BackupDamaged | Code::RepositoryLocked)
         {
             return failure;
@@ -193,7 +193,7 @@ impl Job<'_> {
         if !self.may_delete() {
             return Ok((generations, 0));
         }
-        // Old generations come first, because they free space without needing any.
+        // Clean old generations first, because deleting from them needs no free space.
         for generation in generations.iter_mut().rev() {
             let own = doomed.iter().filter(|(number, _)| *number == generation.number);
             let own: Vec<&str> = own.map(|(_, snapshot)| snapshot.as_str()).collect();
@@ -220,8 +220,8 @@ impl Job<'_> {
         let mut doomed = Vec::new();
         for backup in &self.work.delete {
             match self.find(generations, backup) {
-                // The controller has seen the backup, so an earlier attempt has deleted it. But a store that shows no
-                // repository may only have lost its storage.
+                // Treat a missing backup as deleted by an earlier attempt, since the controller has seen it. Do not if
+                // the store has no repository at all, because its storage may be unavailable.
                 Err(error) if error.code == Code::BackupNotFound && !generations.is_empty() => {}
                 found => doomed.push(found?),
             }
@@ -290,7 +290,7 @@ impl Job<'_> {
             let Err(failure) = outcome else {
                 continue;
             };
-            // restic leaves its lock if it is killed, and only this host can tell that it is dead.
+            // Remove the lock of a killed restic now, because only this host can tell that the process is dead.
             if let Some(pid) = failure.pid {
                 let repository = Repository::open(&self.store, &self.repository, generation)?;
                 lock::remove_of_child(&repository, pid)?;
@@ -300,7 +300,7 @@ impl Job<'_> {
             }
             return Err(failure.error);
         }
-        // restic 0.14 only warns about a snapshot that it cannot load.
+        // Check that the snapshots are gone, because restic 0.14 only warns about a snapshot that it cannot load.
         let left = self.store.list(&restic.repository, FileKind::Snapshot)?;
         match left.iter().find(|file| snapshots.contains(&file.name.as_str())) {
             Some(file) => {
@@ -330,7 +330,7 @@ impl Job<'_> {
                 break;
             }
             let files = self.store.list(&path, kind)?;
-            // Some REST servers list nothing while their own storage fails. So recheck after a non-empty listing.
+            // Recheck that no snapshot is left, because some REST servers return empty listings while their storage fails.
             if !files.is_empty() && is_empty()? {
                 map_in_parallel(&files, THREADS, |file| self.store.delete(&path, kind, &file.name))?;
             }

@@ -37,7 +37,7 @@ const LAUNCHER: &str = r#"echo $$ > "$HOME/pid"; ulimit -d "$MEMORY_KIB" 2>/dev/
 /// Output size at which restic is stopped. A healthy run writes a few lines.
 const OUTPUT_BYTES_MAX: u64 = 4 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// restic would wait for ever for a hung mount, so the worker probes the store.
+/// Interval at which the worker probes the store, because restic would wait forever on a hung mount.
 const PROBE_INTERVAL: Duration = Duration::from_secs(120);
 const INHERITED: [&str; 9] = [
     "PATH",
@@ -89,7 +89,7 @@ pub(super) struct Restic<'a> {
 pub(super) struct Failure {
     /// restic's full output. It may contain secrets.
     pub(super) output: String,
-    /// Never `backup_damaged`: restic's output alone does not prove damage.
+    /// The error to report. Never `backup_damaged`, because restic's output alone does not prove damage.
     pub(super) error: ApiError,
     /// The process ID that restic had.
     pub(super) pid: Option<i32>,
@@ -116,7 +116,7 @@ fn encoded(text: &str) -> String {
     utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
-/// Gives the command's program a file in memory with this content, and its path in the environment variable `name`.
+/// Passes `content` to `command` as an in-memory file, whose path is in the environment variable `name`.
 fn pass_file(command: &mut Command, name: &str, content: &str) -> io::Result<()> {
     let mut file = File::from(memfd_create(c"restic", MFdFlags::MFD_CLOEXEC)?);
     file.write_all(content.as_bytes())?;
@@ -183,9 +183,9 @@ impl Restic<'_> {
                 .iter()
                 .filter_map(|name| Some((name, std::env::var_os(name)?))),
         );
-        // restic shares the host with guests.
+        // Limit restic's CPU and memory use, because it shares the host with guests.
         command.envs([("GOMAXPROCS", "2"), ("GOGC", "50")]);
-        // Go collects garbage more often when it comes close to this, so that only live data reaches the hard limit.
+        // Set a soft limit at which Go collects garbage more often, so that only live data reaches the hard limit.
         let memory_kib = limits::memory_kib();
         command.env("GOMEMLIMIT", format!("{}KiB", memory_kib / 3 * 2));
         command.env("MEMORY_KIB", memory_kib.to_string());
@@ -194,7 +194,7 @@ impl Restic<'_> {
             Location::Folder(_) => {
                 command.arg("--no-cache");
             }
-            // restic also reads AWS's format, but that has no quoting for arbitrary keys.
+            // Use MinIO's JSON credentials format, because the AWS format cannot quote arbitrary keys.
             Location::S3(at) => {
                 let keys = serde_json::json!({"version": "9", "hosts": {"s3": {
                     "accessKey": credentials.user,
@@ -205,7 +205,7 @@ impl Restic<'_> {
                     .map_err(cannot_run)?;
                 command.args(["--option", "s3.bucket-lookup=path"]);
                 command.env("AWS_DEFAULT_REGION", &at.region);
-                // A restic that finds no keys tries this URL without a host, instead of asking a metadata service.
+                // Set an invalid URL, so that restic never queries a cloud metadata service if it finds no keys.
                 command.env("AWS_CONTAINER_CREDENTIALS_FULL_URI", "none");
             }
             Location::Rest(_) if credentials.user.is_empty() => {}
@@ -254,7 +254,7 @@ impl Restic<'_> {
             if nix::unistd::getppid() != worker {
                 return Err(io::ErrorKind::BrokenPipe.into());
             }
-            // restic gives new files the group's access if `config` has it, but only within the umask.
+            // Allow group access in the umask, so that restic can copy the group permissions of `config` to new files.
             nix::sys::stat::umask(nix::sys::stat::Mode::S_IRWXO);
             Ok(())
         };
@@ -262,10 +262,10 @@ impl Restic<'_> {
         unsafe { command.pre_exec(prepare) }.spawn()
     }
 
-    /// Returns whether restic has ended by itself.
+    /// Monitors the running restic. Returns true if it exited by itself.
     fn watch(&self, child: &mut Child, log: &File, is_hopeless: fn(&str) -> bool) -> Result<bool, ApiError> {
         let (mut probed, mut seen_bytes) = (Instant::now(), 0);
-        // A folder store has no cache. It may share the scratch folder's file system, and must be pruned when that is full.
+        // Skip the space check for a folder store: it has no cache, and may share a full file system that needs the prune.
         let has_cache = !matches!(Location::of(self.access)?, Location::Folder(_));
         let floor = has_cache.then(|| SpaceFloor::of(self.scratch));
         while child.try_wait().map_err(cannot_run)?.is_none() {

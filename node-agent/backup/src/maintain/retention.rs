@@ -1,4 +1,4 @@
-//! Which backups a policy no longer keeps.
+//! Selects the backups that have expired under their retention policy.
 //!
 //! The rules count backups, and periods that have a backup. They never measure an age, so a pause or a wrong clock does not
 //! expire anything. The current time only identifies future-dated backups, which are kept and not counted.
@@ -267,7 +267,7 @@ mod tests {
         }
 
         #[test]
-        fn a_second_run_deletes_nothing(mut backups in histories(), policy in policies()) {
+        fn applying_retention_is_idempotent(mut backups in histories(), policy in policies()) {
             for position in deleted(&backups, &policy, "", NOW_MS).into_iter().rev() {
                 backups.remove(position);
             }

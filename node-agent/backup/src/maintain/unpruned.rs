@@ -9,7 +9,7 @@ use crate::store::{FileKind, Store, sha256_hex};
 
 const MARKERS: &str = "unpruned";
 
-/// The marker of the repositories in `folder`.
+/// The marker file that records a pending prune for the repositories in `folder`.
 pub(super) struct Marker<'a> {
     pub(super) store: &'a dyn Store,
     pub(super) folder: &'a str,

@@ -1,7 +1,7 @@
 //! Runs `restic check`, and distinguishes repository damage from a store failure.
 //!
-//! restic ends in the same way for both. So the worker reads the files that restic complains about, and believes a
-//! complaint about their contents only if the store has answered all requests.
+//! restic exits in the same way in both cases. So the worker reads the files named in restic's errors, and trusts an
+//! error about their contents only if the store has answered all requests.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use super::restic::Restic;
 use crate::format::damaged;
 use crate::store::{FileKind, sha256_hex};
 
-/// restic divides the packs by the first byte of their names.
+/// Maximum number of verification subsets, because restic partitions packs by the first byte of their names.
 const PARTS_MAX: u64 = 256;
 /// Maximum number of files of each kind that are read to confirm damage.
 const SUSPECTS_MAX: usize = 16;
@@ -37,7 +37,7 @@ pub(super) fn subset(part: u32, parts: u32) -> String {
 /// Checks the repository's structure, and the data in `subset`. It takes no lock, so that restores can go on.
 pub(super) fn check(restic: &Restic<'_>, subset: Option<&str>) -> Result<(), ApiError> {
     let arguments: Vec<&str> = ["check", "--no-lock"].into_iter().chain(subset).collect();
-    // restic 0.14 would retry each of these packs for a minute.
+    // Stop at the first missing or wrongly sized pack, because restic 0.14 would retry each for a minute.
     let is_hopeless = |output: &str| output.contains(MISSING) || output.contains(WRONG_SIZE);
     let Err(failure) = restic.run(&arguments, is_hopeless) else {
         return Ok(());
@@ -53,7 +53,7 @@ pub(super) fn check(restic: &Restic<'_>, subset: Option<&str>) -> Result<(), Api
     }))
 }
 
-/// Describes the damage, if there is any.
+/// Checks the errors in restic's `output` against the store, and describes any confirmed damage.
 fn confirm(restic: &Restic<'_>, output: &str) -> Result<Option<String>, ApiError> {
     let (store, repository) = (restic.store, restic.repository.as_str());
     let missing = output
@@ -87,9 +87,9 @@ fn confirm(restic: &Restic<'_>, output: &str) -> Result<Option<String>, ApiError
     Ok(complaint.map(|words| format!("restic reports \"{words}\"")))
 }
 
-/// The first 8 digits of each ID in restic's complaints.
+/// The first 8 digits of each ID in restic's error messages.
 fn mentioned(output: &str) -> BTreeSet<&str> {
-    // An interrupted backup leaves such packs, and they do no harm.
+    // Ignore unreferenced packs, which are harmless leftovers of an interrupted backup.
     let complaints = output
         .lines()
         .filter(|line| !line.contains("not referenced in any index"));
@@ -102,14 +102,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subsets_together_cover_all_packs() {
+    fn verification_subsets_cover_all_packs() {
         assert_eq!(subset(3, 30), "--read-data-subset=3/30");
         let subsets: BTreeSet<_> = (1..=365).map(|part| subset(part, 365)).collect();
         assert_eq!(subsets, (1..=256).map(|part| subset(part, 256)).collect());
     }
 
     #[test]
-    fn suspect_ids_come_only_from_error_lines() {
+    fn file_ids_are_parsed_only_from_restic_error_lines() {
         let output = "pack 171202c5b843: not referenced in any index\nerror: load <snapshot/d199e3e7f8>: invalid data returned";
         assert_eq!(mentioned(output), BTreeSet::from(["d199e3e7"]));
     }

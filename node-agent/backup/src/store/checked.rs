@@ -15,7 +15,7 @@ const READ_BYTES_MAX: u64 = 256 << 20;
 /// Maximum elapsed time that is credited to a transfer when throttling.
 const CREDIT_MAX: Duration = Duration::from_secs(1);
 
-/// Passes only valid names and ranges that are not empty to a store, and lists no [`FileKind::Config`].
+/// A store wrapper that forwards only valid names and non-empty ranges, and never lists [`FileKind::Config`].
 pub(super) struct Checked {
     store: Box<dyn Store>,
     title: Title,
@@ -68,7 +68,7 @@ impl Store for Checked {
 
     fn put(&self, repository: &str, kind: FileKind, name: &str, content: Vec<u8>) -> Result<(), ApiError> {
         check_file(repository, kind, name)?;
-        // Another `config` would make the whole repository unreadable. All other names determine their content.
+        // Never overwrite `config`, which would make the repository unreadable. All other files are content-addressed.
         if kind == FileKind::Config {
             let stored = self.get(repository, kind, name, 0..content.len() as u64 + 1)?;
             if stored.is_some_and(|stored| stored != content) {
@@ -89,7 +89,7 @@ impl Store for Checked {
     ) -> Result<Option<Vec<u8>>, ApiError> {
         check_file(repository, kind, name)?;
         let wanted = range.end.saturating_sub(range.start).min(READ_BYTES_MAX);
-        // No file is this large, and servers and the kernel take offsets as signed numbers.
+        // Clamp the offset above any real file size, because servers and the kernel treat offsets as signed.
         let start = range.start.min(1 << 40);
         let mut content = self
             .store

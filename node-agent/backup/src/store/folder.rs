@@ -30,7 +30,7 @@ pub(super) struct Folder {
     root: PathBuf,
     title: Title,
     call_time_max: Duration,
-    /// Set when a call has hung. Its thread cannot be ended, so no further one is started.
+    /// Set after a call has timed out. Its thread cannot be killed, so later calls fail without starting a thread.
     has_hung: AtomicBool,
 }
 
@@ -114,7 +114,7 @@ impl Root {
         Ok(Self { path, metadata })
     }
 
-    /// Some file systems, such as SMB, have no owners and modes, so failures are ignored.
+    /// Sets the ownership and `mode` of `file`. Ignores failures, because file systems such as SMB support neither.
     fn share(&self, file: &File, mode: u32) {
         let (owner, group) = (self.metadata.uid(), self.metadata.gid());
         let _ = fchown(file, Some(owner), Some(group)).or_else(|_| fchown(file, None, Some(group)));

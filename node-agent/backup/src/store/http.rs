@@ -34,7 +34,7 @@ const ERROR_BYTES_MAX: usize = 64 << 10;
 #[derive(Default)]
 pub(super) struct Call {
     pub(super) method: Method,
-    /// The names are in lower case.
+    /// The request headers, with lower-case names.
     pub(super) headers: Vec<(&'static str, String)>,
     pub(super) body: Bytes,
     pub(super) answer_bytes_max: usize,
@@ -117,8 +117,8 @@ impl Server {
         })
     }
 
-    /// Returns the first answer that is not a temporary failure, or else the last one. Each attempt asks for the URL again,
-    /// because a signature expires.
+    /// Sends `call`, and retries temporary failures. Returns the last response. Calls `url` for each attempt, because
+    /// signed URLs expire.
     pub(super) fn send(&self, call: &Call, url: impl Fn() -> Url) -> Result<Response<Bytes>, ApiError> {
         let mut first_failure = None;
         let mut pause = PAUSE_MIN;

@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use drover_proto::ApiError;
 
-/// The folder of a file in a repository.
+/// The kind of a repository file, which determines its folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileKind {
-    /// The file `config`. Its name is ignored.
+    /// The file `config`. Store calls ignore their `name` argument for this kind.
     Config,
     /// `keys/`
     Key,
@@ -24,13 +24,13 @@ pub enum FileKind {
 /// A file of a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedFile {
-    /// The SHA-256 of its content, in hexadecimal. Files with other names are not listed.
+    /// The SHA-256 of the file's content, in hexadecimal. Files with other names are not listed.
     pub name: String,
-    /// Its size in bytes.
+    /// The file's size in bytes.
     pub bytes: u64,
 }
 
-/// A store. `repository` is a path such as `vms/UUID/1`.
+/// A storage backend for repositories. In all methods, `repository` is a path such as `vms/UUID/1`.
 ///
 /// Calls block, may be concurrent, retry temporary failures, and end within a bounded time. They fail
 /// with `store_unreachable`, `store_refused` or `store_full`.

@@ -12,7 +12,7 @@ pub(super) const VMS: &str = "vms";
 /// Maximum number of entries in a listing. A million packs hold 16 TiB.
 pub(super) const ENTRIES_MAX: usize = 4_000_000;
 
-/// The name of a file with this content.
+/// The hexadecimal SHA-256 of `content`, which a repository uses as the file name.
 pub fn sha256_hex(content: &[u8]) -> String {
     let hash = digest(&SHA256, content);
     hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()

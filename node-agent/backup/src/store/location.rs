@@ -14,7 +14,7 @@ use super::{Title, layout, rest};
 pub enum Location {
     /// An absolute path.
     Folder(PathBuf),
-    /// A bucket, or a part of one.
+    /// An S3 bucket, optionally with a key prefix.
     S3(BucketLocation),
     /// The base URL of the repositories. It ends with a slash.
     Rest(Url),
@@ -25,7 +25,7 @@ pub enum Location {
 pub struct BucketLocation {
     pub(super) endpoint: Url,
     pub(super) bucket: String,
-    /// Empty, or ends with a slash.
+    /// The key prefix within the bucket: empty, or ending with a slash.
     pub(super) prefix: String,
     pub(crate) region: String,
 }
@@ -59,7 +59,7 @@ impl Location {
             .split_once('/')
             .filter(|_| protocol == "s3")
             .ok_or_else(invalid)?;
-        // Without keys, restic would ask a cloud's metadata service for some.
+        // Require credentials, because restic would otherwise query a cloud metadata service for them.
         let credentials = access.credentials.as_ref();
         let Some(credentials) =
             credentials.filter(|given| !given.user.is_empty() && !given.secret.is_empty())

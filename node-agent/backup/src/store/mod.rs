@@ -40,7 +40,7 @@ pub fn open(access: &StoreAccess) -> Result<Arc<dyn Store>, ApiError> {
     Ok(Arc::new(Checked::new(store, access)))
 }
 
-/// Locks all files in `folder` and in the key check for the store's `object_lock_days` from now. Does nothing if that is 0.
+/// Extends Object Lock on `folder` and the key-check repository to `object_lock_days` from now. Does nothing for 0 days.
 ///
 /// # Errors
 /// Any [`Store`] error.

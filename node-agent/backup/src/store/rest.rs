@@ -16,12 +16,12 @@ use super::layout::{entry, is_hash, sha256_hex};
 use super::{FileKind, ListedFile, Store};
 use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 
-/// The protocol cannot list repositories. So each VM has a file with its UUID in `keys` of this folder, which has no
-/// `config`, and which restic therefore never prunes.
+/// The folder that lists the VMs, because the protocol cannot list repositories. Its `keys` subfolder has one file per
+/// VM, containing the UUID. It has no `config`, so restic never prunes it.
 const VM_LIST: &str = "vm-list";
 const UUID_BYTES_MAX: u64 = 128;
 const VMS_MAX: usize = 100_000;
-/// Listings are not paginated. This is enough for 700,000 packs, or 10 TiB.
+/// Size limit of a pack listing, which is not paginated. Enough for 700,000 packs, or 10 TiB.
 const PACK_LISTING_BYTES_MAX: usize = 64 << 20;
 const LISTING_BYTES_MAX: usize = 8 << 20;
 
@@ -37,7 +37,7 @@ struct Entry {
     size: u64,
 }
 
-/// The folder of a repository on the server. rest-server accepts only two levels, and the store's URL may need one.
+/// The repository's single-level folder name. rest-server accepts only two path levels, and the store's URL may use one.
 pub(super) fn folder(repository: &str) -> String {
     repository.replace('/', "-")
 }

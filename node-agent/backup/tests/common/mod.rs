@@ -1,4 +1,4 @@
-//! A store in a temporary folder, and streams for it.
+//! Test helpers that create a store in a temporary folder and build disk streams.
 
 use std::fs;
 use std::io::{self, Read};
@@ -85,7 +85,7 @@ pub fn flip_bit(path: &PathBuf) {
     fs::write(path, bytes).unwrap();
 }
 
-/// The stream, with a call of `action` before its last frame.
+/// A reader of `stream` that calls `action` before the last frame.
 pub fn before_end(stream: &[u8], action: impl FnOnce()) -> impl Read {
     struct Pause<F>(Option<F>);
     impl<F: FnOnce()> Read for Pause<F> {

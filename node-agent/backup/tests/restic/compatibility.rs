@@ -1,4 +1,4 @@
-//! restic checks, restores and prunes what `drover-backup` writes.
+//! Tests that restic can check, restore and prune repositories written by `drover-backup`.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Random histories of a sparse disk, compared with a model.
+//! Tests random sequences of changes and backups of a sparse disk against an in-memory model.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use proptest::test_runner::RngSeed;
 
 use crate::common::{BLOCK, Fixture, data};
 
-/// The byte that fills each block that is not zero.
+/// Maps the index of each non-zero block to its fill byte.
 type Model = BTreeMap<usize, u8>;
 
 /// Blocks at the edges of segments and groups.
@@ -33,7 +33,7 @@ struct Step {
     discarded: (usize, usize),
     written: Model,
     extent: Extent,
-    /// Whether an attempt with checkpoints fails first.
+    /// Whether the backup is preceded by a failed attempt that writes checkpoints.
     fails_first: bool,
 }
 
@@ -51,7 +51,7 @@ fn step() -> impl Strategy<Value = Step> {
     )
 }
 
-/// Changes the model, and returns the stream.
+/// Applies `step` to `model`, and returns the matching disk stream.
 fn apply(step: &Step, model: &mut Model, blocks: usize, extent: Extent) -> Vec<u8> {
     let discarded = step.discarded.0..step.discarded.1.min(blocks);
     let mut written = step.written.clone();

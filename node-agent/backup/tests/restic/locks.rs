@@ -1,4 +1,4 @@
-//! Locks between restic and `drover-backup`.
+//! Tests repository locking between restic and `drover-backup`.
 
 use std::fs;
 use std::time::Duration;

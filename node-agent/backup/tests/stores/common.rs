@@ -131,7 +131,7 @@ pub fn names(store: &dyn Store, repository: &str, kind: FileKind) -> Result<Vec<
         .collect())
 }
 
-/// The disk of a day. No two days have a block in common.
+/// The test disk's content on `day`. No two days share a block.
 pub fn disk(day: u64) -> Vec<u8> {
     sample(100 + day, 512 << 10)
 }
@@ -140,7 +140,7 @@ pub fn back_up(vm: &TestVm, day: u64) -> Result<VmBackup, ApiError> {
     vm.write_backup(&disk(day), "nightly", FIRST_DAY_MS + day * DAY_MS)
 }
 
-/// Keeps this many days of the policy "nightly", and verifies everything.
+/// A maintenance job that keeps `daily` daily backups of the policy "nightly" and verifies all data.
 pub fn keep_days(daily: u32) -> MaintainBackups {
     MaintainBackups {
         retention: vec![PolicyRetention {

@@ -1,4 +1,4 @@
-//! A store in a folder.
+//! Tests the folder store.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};

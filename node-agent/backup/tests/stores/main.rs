@@ -1,4 +1,4 @@
-//! The three kinds of store and their maintenance, with real servers on the loopback interface.
+//! Tests the folder, REST and S3 stores and their maintenance, with real servers on the loopback interface.
 
 mod common;
 mod folder;

@@ -1,4 +1,4 @@
-//! Deletion, damage, and a restic that fails.
+//! Tests how maintenance deletes backups, detects repository damage and handles restic failures.
 
 use std::fs::{self, Permissions};
 use std::os::fd::OwnedFd;
@@ -22,7 +22,7 @@ use tempfile::TempDir;
 use crate::common::{USER, assert_fails, back_up, disk, keep_days, maintain, maintenance};
 use crate::servers::Server;
 
-/// A restic that deletes the one snapshot that it is given, and is killed when it prunes.
+/// A fake restic script that deletes the given snapshot on `forget`, and is killed on `prune`.
 const FORGET_THEN_DIE: &str =
     r#"[ "$2" = forget ] || exit 137; rm -f "$(cat "$RESTIC_REPOSITORY_FILE")/snapshots/$3""#;
 
@@ -237,7 +237,7 @@ fn a_full_store_is_pruned_without_repacking() {
 }
 
 #[test]
-fn full_store_shared_with_scratch_is_pruned_without_repacking() {
+fn prune_skips_repacking_if_store_and_scratch_share_a_full_disk() {
     if !require(&[Capability::Namespaces]) {
         return;
     }

@@ -1,4 +1,4 @@
-//! A store on `rclone serve restic`.
+//! Tests the REST store against `rclone serve restic`.
 
 use drover_backup::store::{self, FileKind};
 use drover_backup::testing::{TestVm, sample};

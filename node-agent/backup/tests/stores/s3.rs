@@ -1,4 +1,4 @@
-//! A store in SeaweedFS.
+//! Tests the S3 store against SeaweedFS.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
@@ -159,14 +159,14 @@ fn recovery_reads_all_pages_of_versions() {
         store.delete(REPOSITORY, FileKind::Pack, name).unwrap();
     }
     assert_eq!(undelete(&access, Duration::MAX).unwrap(), [3]);
-    // With a zero time limit, a call ends after one page, even if nothing is hidden there.
+    // With a zero time limit, a call ends after one page, even if that page has nothing to recover.
     store.delete(REPOSITORY, FileKind::Pack, &stored[1099]).unwrap();
     assert_eq!(undelete(&access, Duration::ZERO).unwrap(), [0, 0, 1]);
     assert_eq!(names(&*store, REPOSITORY, FileKind::Pack).unwrap(), stored);
 }
 
 #[test]
-fn recovery_continues_after_a_refused_file_and_one_with_many_versions() {
+fn undelete_continues_past_rejected_and_heavily_versioned_files() {
     let [refused, junk, deleted] = ["a", "b", "c"].map(|digit| digit.repeat(64));
     let entry = |tag: &str, name: &str, version: u32| {
         format!(

@@ -1,4 +1,4 @@
-//! rclone, SeaweedFS, a proxy that throttles, and a server with scripted answers.
+//! Starts test servers: rclone, SeaweedFS, a throttling proxy, and a server with scripted responses.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -20,7 +20,7 @@ use tempfile::TempDir;
 
 use crate::common::{SECRET, USER, access};
 
-/// A server with its data. It is killed when this is dropped.
+/// A test server process and its data folder. The process is killed on drop.
 pub struct Server {
     child: Child,
     pub addr: SocketAddr,
@@ -63,7 +63,7 @@ impl Server {
         }
     }
 
-    /// `rclone serve restic` with these further options, and its store.
+    /// Starts `rclone serve restic` with extra `options`. Returns the server and its store settings.
     pub fn rest(options: &[&str]) -> (Self, StoreAccess) {
         let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
         let mut command = Command::new(on_path("rclone").expect("rclone is installed"));
@@ -75,7 +75,7 @@ impl Server {
         )
     }
 
-    /// SeaweedFS with the bucket `vms`, and a store in it.
+    /// Starts SeaweedFS with the bucket `vms`. Returns the server and its store settings.
     pub fn s3(object_lock_days: u32) -> (Self, StoreAccess) {
         let (addr, folder) = (reserved_addr(), tempfile::tempdir().expect("a folder"));
         let identities = serde_json::json!({"identities": [{
@@ -106,7 +106,7 @@ impl Server {
             "-filer.localSocket=filer.sock",
         ]);
         command.arg(format!("-s3.port={}", addr.port()));
-        // SeaweedFS has no option for these paths.
+        // Record the sockets for cleanup, because SeaweedFS always creates them in `/tmp`.
         let socket = |service: &str, port: u16| format!("/tmp/seaweedfs-{service}-grpc-{port}.sock");
         let mut sockets = vec![socket("s3", addr.port())];
         for option in [
@@ -179,7 +179,7 @@ fn bucket(addr: SocketAddr) -> (Bucket, Credentials) {
     (bucket, Credentials::new(USER, SECRET))
 }
 
-/// The body of a successful answer.
+/// Sends an S3 request, and returns the response body on success.
 fn send<'a, A: S3Action<'a>>(mut action: A, headers: &[(&'static str, &'static str)]) -> Option<String> {
     let mut request = Request::builder().method(A::METHOD.to_str());
     for (name, value) in headers {
@@ -224,7 +224,7 @@ pub fn locked_hours(server: &Server, path: &str) -> Option<i64> {
     Some((until.as_second() - jiff::Timestamp::now().as_second()) / 3600)
 }
 
-/// A proxy that answers its first connections with these statuses, and forwards the others. Also returns their count.
+/// Starts a proxy that answers its first connections with `statuses` and forwards the rest. Also returns a connection counter.
 pub fn throttle(server: SocketAddr, statuses: &'static [u16]) -> (SocketAddr, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let addr = listener.local_addr().expect("an address");

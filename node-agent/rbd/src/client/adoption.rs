@@ -4,9 +4,9 @@ use std::io;
 
 use super::{FEATURES, Image, Pool, check};
 
-/// Layering, for clones, and the exclusive lock, for fencing.
+/// Required RBD features: layering for clones, and the exclusive lock for fencing.
 const NEEDED_FEATURES: u64 = 0x5;
-/// A separate data pool, and `RBD_FEATURE_OPERATIONS`, which Ceph sets by itself.
+/// Tolerated RBD features: a separate data pool, and `RBD_FEATURE_OPERATIONS`, which Ceph sets by itself.
 const HARMLESS_FEATURES: u64 = 0x180;
 
 fn identity_object(image: &str) -> String {
@@ -14,8 +14,8 @@ fn identity_object(image: &str) -> String {
 }
 
 impl Pool {
-    /// The text that describes the image's volume. It is in an object of its own: librbd takes an image's lock to change its
-    /// metadata.
+    /// Reads the identity text of the image's volume. It is stored in a separate object, because librbd takes an
+    /// image's lock to change image metadata.
     pub fn identity(&self, image: &str) -> io::Result<Option<String>> {
         self.value(&identity_object(image))
     }

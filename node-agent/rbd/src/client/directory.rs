@@ -9,7 +9,7 @@ use super::{Pool, check, encode};
 const PAGE_ENTRIES: usize = 64;
 /// Buffer size for one entry, in bytes: twice Ceph's limit on object names.
 const ENTRY_BYTES_MAX: usize = 4096;
-/// `CEPH_NOSNAP`: the image itself.
+/// `CEPH_NOSNAP`: the snapshot ID that selects the live image.
 const NO_SNAPSHOT: u64 = u64::MAX - 1;
 /// `RBD_OPERATION_FEATURE_CLONE_PARENT`: set while a snapshot of the image has clones of format 2.
 const CLONE_PARENT: u64 = 1;
@@ -48,7 +48,7 @@ fn decode_trash(mut bytes: &[u8]) -> Option<Vec<(String, u8, String)>> {
     let mut entries = Vec::new();
     for _ in 0..decode_length(&mut bytes)? {
         let id = decode_text(&mut bytes)?;
-        // Two version numbers come before the length of the entry.
+        // Skip the two version bytes that precede the entry's length.
         bytes = bytes.get(2..)?;
         let length = decode_length(&mut bytes)?;
         let (entry, rest) = bytes.split_at_checked(length)?;
@@ -60,7 +60,7 @@ fn decode_trash(mut bytes: &[u8]) -> Option<Vec<(String, u8, String)>> {
 }
 
 impl Pool {
-    /// Calls a method that only reads; `None` if the object does not exist.
+    /// Calls a read-only method of the `rbd` object class; `None` if `object` does not exist.
     fn call(&self, object: &str, method: &CStr, input: &[u8], room: usize) -> io::Result<Option<Vec<u8>>> {
         let (object, mut output) = (CString::new(object)?, vec![0_u8; room]);
         // SAFETY: the strings are terminated, and the buffers have the given lengths.
@@ -99,7 +99,7 @@ impl Pool {
             .transpose()
     }
 
-    /// The names and ids of the images whose names extend `prefix`, sorted. Other images add no cost.
+    /// The sorted names and IDs of the images named `prefix` plus a suffix. The cost is independent of other images.
     pub fn find_images(&self, prefix: &str) -> io::Result<Vec<(String, String)>> {
         let mut found: Vec<(String, String)> = Vec::new();
         loop {
@@ -119,10 +119,10 @@ impl Pool {
         Ok(self.find_images("")?.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// Names that extend `prefix` of images whose removal was interrupted. librbd moves an image from the directory to the
+    /// Lists the images under `prefix` whose removal was interrupted. librbd moves an image from the directory to the
     /// trash before it removes the data; [`Self::remove`] finds it there, unless another image has the name now.
     pub fn interrupted_removals(&self, prefix: &str) -> io::Result<Vec<String>> {
-        // A client that removes the data has the image open. Late in a removal it cannot be opened any more.
+        // A watcher indicates a removal in progress. In the last phase of a removal the image cannot be opened.
         let is_in_progress = |id: &str| {
             let watchers = self.open_by_id(id).and_then(|image| image.watchers());
             watchers.is_ok_and(|watchers| !watchers.is_empty())
@@ -165,7 +165,7 @@ impl Pool {
             &NO_SNAPSHOT.to_le_bytes(),
             16,
         )?;
-        // The first byte is the logarithm of the size of its objects.
+        // Skip the first byte, which is the log2 of the image's object size.
         let size = |output: &[u8]| Some(u64::from_le_bytes(output.get(1..)?.try_into().ok()?));
         output
             .map(|output| size(&output).ok_or_else(malformed))
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_decoded_and_a_truncated_one_is_rejected() {
+    fn directory_decoder_accepts_only_complete_pages() {
         let page = b"\x01\0\0\0\x04\0\0\0disk\x02\0\0\x00a7";
         assert_eq!(
             decode_entries(page).unwrap(),

@@ -12,7 +12,7 @@ use super::Image;
 
 /// The largest size of an object, bytes.
 const OBJECT_BYTES_MAX: u64 = 32 << 20;
-/// The range whose objects are listed at once, bytes. If an object map is invalid, librbd needs a second for it.
+/// Bytes of an image covered by one object map query. Such a query takes a second if the map is invalid.
 const MAP_RANGE_BYTES: u64 = 16 << 30;
 /// Initial range of an exact search in bytes, and the maximum number of searches per hole.
 const SEARCH_BYTES: u64 = 4 << 20;
@@ -90,7 +90,7 @@ impl Holes {
     ///
     /// The image must be read-only or locked: later releases of Ceph take the lock for this, without fencing.
     pub fn skip(&self, image: &Image<'_>, at: u64) -> u64 {
-        // The ancestors are asked first, because flattening moves data from them into the image.
+        // Check the ancestors first, because concurrent flattening moves data from them into the image.
         let inherited = self.inherited.get_or_init(|| image.inherited().ok());
         let inherited = inherited.as_ref().map_or(at, |ranges| first_in(ranges, at));
         if inherited == at {

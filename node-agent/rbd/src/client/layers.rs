@@ -1,4 +1,4 @@
-//! The ancestors of a clone, and the calls that separate it from them.
+//! Finds the ancestors of a cloned image, and flattens the clone.
 
 use std::ffi::{CString, c_int, c_void};
 use std::io::{self, ErrorKind};
@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use super::{Image, Pool, check, text};
 use crate::library::{ImageInfo, LinkedImage, LinkedSnapshot};
 
-/// The longest comparison that Ceph 16 accepts, bytes.
+/// Maximum length of a compare-and-write request in Ceph 16, in bytes.
 const SECTOR_BYTES: usize = 512;
 
 /// The snapshot of which an image is a clone.
@@ -125,7 +125,7 @@ impl<'a> Image<'a> {
             )
         });
         match result {
-            // Another request has changed the sector, and so created the object.
+            // A mismatch counts as success: another request has changed the sector, and so created the object.
             Err(error) if error.raw_os_error() == Some(libc::EILSEQ) => Ok(()),
             result => result.map(drop),
         }

@@ -18,7 +18,7 @@ pub struct Layout {
     pub data_pool: String,
 }
 
-/// The answer to `ceph osd pool get POOL all`.
+/// The JSON output of `ceph osd pool get POOL all`.
 #[derive(Deserialize)]
 struct Properties {
     /// Present only for erasure-coded pools.

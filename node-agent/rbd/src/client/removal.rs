@@ -34,7 +34,7 @@ impl Pool {
         let (id, image) = (self.encoded_id(name)?, CString::new(name)?);
         // SAFETY: the handle is valid, and the string is terminated.
         let remove = || check(unsafe { (self.ceph.rbd_remove)(self.io, image.as_ptr()) });
-        // A new image may have the name by now.
+        // Compare IDs, because a new image may have reused the name.
         let is_left =
             || -> io::Result<bool> { Ok(self.open(name, false)?.is_some() && self.encoded_id(name)? == id) };
         let entry = match (remove(), id.as_deref()) {

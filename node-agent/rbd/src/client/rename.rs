@@ -10,7 +10,7 @@ use std::ptr::null_mut;
 
 use super::{Pool, VALUE_BYTES_MAX, check, encode, unless_missing};
 
-/// `MAX_ERRNO`: a comparison fails with the negative sum of this and the offset of the first difference.
+/// `MAX_ERRNO`. A failed RADOS comparison returns `-(MAX_ERRNO + offset)`, with the offset of the first difference.
 const MISMATCH: i32 = 4095;
 
 fn id_object(image: &str) -> String {
@@ -20,7 +20,7 @@ fn id_object(image: &str) -> String {
 impl Pool {
     /// Renames an image; fails with `AlreadyExists` if the name is taken.
     pub fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        // librbd may acquire the image's lock for the rename.
+        // Fence first, because librbd may acquire the image's lock for the rename.
         self.fence_lost_owner(from)?;
         self.free_name(to)?;
         let (old, new) = (CString::new(from)?, CString::new(to)?);
@@ -33,7 +33,7 @@ impl Pool {
         let Some(id) = self.encoded_id(name)? else {
             return Ok(());
         };
-        // An image that is being created is in the directory before it can be opened.
+        // Also check the directory, because an image being created is listed there before it can be opened.
         let shorter = name.strip_suffix(|_: char| true).unwrap_or_default();
         let is_listed = self.find_images(shorter)?.iter().any(|(other, _)| other == name);
         if is_listed || self.open(name, false)?.is_some() {
@@ -43,7 +43,7 @@ impl Pool {
         // SAFETY: the operation is released once, after its use; the name is terminated, and the id has the given length.
         let result = unsafe {
             let operation = (ceph.rados_create_write_op)();
-            // Another host may have freed the name and given it to an image by now.
+            // Remove the object only if its ID is unchanged, because another host may have reused the name.
             (ceph.rados_write_op_cmpext)(operation, id.as_ptr().cast(), id.len(), 0, null_mut());
             (ceph.rados_write_op_remove)(operation);
             let result = (ceph.rados_write_op_operate)(operation, self.io, object.as_ptr(), null_mut(), 0);

@@ -1,4 +1,4 @@
-//! How much space a pool has, and how much an image uses.
+//! Reports the free space of a pool and the space used by an image.
 
 use std::ffi::{CStr, CString, c_char};
 use std::io;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{Image, Pool, check};
 
-/// The range whose objects are listed at once, bytes; it bounds their memory.
+/// Bytes of an image covered by one object query. Limits the memory of the result.
 const OBJECTS_RANGE_BYTES: u64 = 64 << 30;
 
 /// An object that exists only while a client checks whether its pool is full.
@@ -19,7 +19,7 @@ pub fn is_full(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOSPC | libc::EDQUOT))
 }
 
-/// The answer to `ceph df`.
+/// The JSON output of `ceph df`.
 #[derive(Deserialize)]
 struct Usage {
     pools: Vec<PoolUsage>,
@@ -31,7 +31,7 @@ struct PoolUsage {
     stats: Stats,
 }
 
-/// Bytes of data, without replicas.
+/// Usage of a pool in bytes, excluding replicas.
 #[derive(Deserialize)]
 struct Stats {
     stored: u64,
@@ -75,7 +75,7 @@ impl Pool {
         self.check_space_in(unsafe { (self.ceph.rados_ioctx_get_id)(self.io) })
     }
 
-    /// librados does not tell whether a pool is full, so this tries to add a byte. Other failures are left to the real request.
+    /// Detects a full pool by trying to add one byte, because librados has no query for that. Ignores other errors.
     fn check_space_in(&self, pool_id: i64) -> io::Result<()> {
         let (ceph, mut io) = (self.ceph, null_mut());
         // SAFETY: the context is destroyed once, after its use; the name is terminated, and the data has the given length.

@@ -18,7 +18,7 @@ impl Pool {
         self.encoded_id(image)
     }
 
-    /// The image's record, if it has one. Reading stops soon after `bytes_max`.
+    /// Reads the image's change-tracking record, if any. Stops soon after `bytes_max` bytes.
     pub fn tracking_record(&self, image: &str, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
         let (object, mut record) = (CString::new(object(image))?, Vec::new());
         loop {
@@ -39,7 +39,7 @@ impl Pool {
         }
     }
 
-    /// Replaces the image's record, or removes it.
+    /// Replaces the image's change-tracking record, or removes it if `record` is `None`.
     pub fn set_tracking_record(&self, image: &str, record: Option<&[u8]>) -> io::Result<()> {
         let Some(record) = record else {
             return self.remove_object(&object(image));

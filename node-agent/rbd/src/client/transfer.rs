@@ -38,7 +38,7 @@ extern "C" fn completed<F: FnOnce(io::Result<Vec<u8>>)>(completion: Handle, star
 }
 
 impl Image<'_> {
-    /// Starts a transfer. A thread of librbd calls `done`, with the data of a read. After an error it is never called.
+    /// Starts a transfer. A librbd thread calls `done`, passing any data read. If starting fails, `done` is never called.
     pub(crate) fn start<F>(&self, mut transfer: Transfer, done: F) -> io::Result<()>
     where
         F: FnOnce(io::Result<Vec<u8>>) + Send + 'static,

@@ -51,7 +51,7 @@ impl<'a> Guests<'a> {
         }
     }
 
-    /// Presses each running guest's power button once. `again`: also if the cluster has pressed it before.
+    /// Presses each running guest's power button once. With `again`, includes guests whose button the cluster has pressed.
     pub(super) async fn press_power_buttons(&mut self, again: bool) -> anyhow::Result<Remaining> {
         let data_dir = self.data_dir.to_owned();
         let listed = within(LIST_TIMEOUT, move || open_vmms(&data_dir)).await;

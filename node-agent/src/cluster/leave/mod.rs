@@ -23,7 +23,7 @@ use super::certificate;
 use super::controllers::Controllers;
 use crate::config::Config;
 
-/// Time after which another controller is called as well.
+/// Time without an answer after which a call is also sent to the next controller.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time without an answer after which the cluster is considered lost; a leader election takes less.
@@ -136,7 +136,7 @@ async fn drain(
     }
 }
 
-/// Shuts guests down directly if no leader answers or the drain is overdue. Returns when further waiting is useless.
+/// Shuts guests down directly if no leader answers or the drain is overdue. Returns when no guest runs or time is up.
 async fn stop_guests_if_needed(
     config: &Config,
     deadline: Duration,

@@ -44,7 +44,7 @@ pub struct Console {
 }
 
 impl Console {
-    /// The service for the agent behind `context`.
+    /// Creates the service.
     pub fn new(context: Arc<Context>) -> Self {
         Self { context }
     }
@@ -66,7 +66,7 @@ impl Console {
         let vmms = self.context.vmms.lock().expect("the lock is never poisoned");
         let host = &self.context.config.name;
         let of_vm = || vmms.values().filter(|vmm| vmm.id.vm == vm);
-        // One epoch can also have an aborted target, and during a VMM upgrade the next VMM waits beside the running one.
+        // Prefer a confirmed epoch, so that neither an aborted migration target nor a waiting upgrade target is chosen.
         let newest = |vmm: &&Arc<VmmHandle>| (*vmm.epoch_confirmed.borrow(), vmm.id.epoch);
         let wanted = of_vm()
             .filter(|vmm| epoch == 0 || vmm.id.epoch == epoch)
@@ -78,7 +78,7 @@ impl Console {
                 format!("{host} has no VMM of {vm} for epoch {epoch}"),
             )
             .field("epoch")),
-            // Only the controllers know whether the VM exists.
+            // Do not return "VM not found": only the controllers know whether the VM exists.
             None => Err(ApiError::new(
                 Code::VmState,
                 format!("VM {vm:?} has no VMM on {host}: it has not started there yet or has ended"),

@@ -27,7 +27,7 @@ pub fn relay(
             () = answers.closed() => None,
         };
         if let Some(error) = error {
-            // The client may be gone.
+            // Ignore a send error, because the client may have disconnected.
             let _ = answers.send(Err(error.into())).await;
         }
     });

@@ -15,7 +15,6 @@ use crate::storage::pools::explained;
 use crate::storage::qcow2_export::Qcow2Export;
 use crate::util::pause::pause_point;
 
-/// The responses to the controller.
 pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ExportVolumeResponse, Status>> + Send>>;
 
 /// Opens the volume's content and streams it as qcow2. The controller checks that the content does not change.

@@ -88,7 +88,7 @@ mod tests {
     use crate::host::process::spawn_on;
 
     #[test]
-    fn masks_span_several_words() {
+    fn bit_mask_spans_multiple_machine_words() {
         assert_eq!(mask([129, 0, 63]), [(1_u64 << 63) | 1, 0, 2]);
     }
 
@@ -115,7 +115,7 @@ mod tests {
                 CgroupFiles::default(),
                 Some(Binding::to(&node)),
             ) {
-                // A child of another test has inherited the open file, and closes it with its exec.
+                // Retry: another test's child process holds the file open until it calls exec.
                 Err(error) if error.raw_os_error() == Some(libc::ETXTBSY) => std::thread::yield_now(),
                 spawned => break spawned.unwrap(),
             }

@@ -1,4 +1,4 @@
-//! Chooses the NUMA node of a new VM. Pure.
+//! Chooses the NUMA node of a new VM. Does no I/O.
 //!
 //! A VM fits if a node has memory left for it and a CPU for each of its vCPUs. Nodes are not overcommitted: pinned vCPUs would
 //! then wait for each other while another node idles, depending on which guests are busy and which stop later.
@@ -13,7 +13,6 @@ use super::topology::{Node, has_choice};
 /// One in this many CPUs of a node is reserved for the VMMs' device and migration threads, which are pinned there too.
 const CPUS_PER_SPARE_CPU: usize = 8;
 
-/// A VM on this host.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Guest {
     pub(super) vcpus: u32,

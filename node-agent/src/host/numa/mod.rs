@@ -38,7 +38,7 @@ pub(crate) struct Size {
 }
 
 impl Size {
-    /// The vCPU count including later hot-plug. A VMM never changes its node, so the node must fit all of them.
+    /// The maximum vCPU count after hot-plug. The NUMA node must fit this count, because a VMM never changes its node.
     fn possible_vcpus(self) -> u32 {
         self.max_vcpus.unwrap_or(self.vcpus)
     }

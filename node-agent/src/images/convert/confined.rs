@@ -1,4 +1,4 @@
-//! Runs a program that reads a hostile file.
+//! Runs an external program in a sandbox to read an untrusted image file.
 //!
 //! | layer | prevents |
 //! | --- | --- |
@@ -78,7 +78,7 @@ const MEMORY_BYTES_MAX: u64 = 2 << 30;
 const ERROR_BYTES_MAX: u64 = 1024;
 /// Maximum number of stderr characters shown in an error.
 const REASON_CHARS_MAX: usize = 140;
-/// Errors of the host, as programs print them, with their remedies. The image is not their cause.
+/// Error messages that point to a host problem rather than a bad image, each with its remedy.
 const HOST_ERRORS: [(&str, &str); 5] = [
     ("No space left on device", "free some space in the pool"),
     ("Disk quota exceeded", "raise the pool's quota"),
@@ -106,11 +106,11 @@ pub struct Confinement {
 
 /// One run of a program.
 pub struct Job<'a> {
-    /// The program.
+    /// The program to run.
     pub program: Program,
-    /// Its arguments.
+    /// The program's command-line arguments.
     pub args: &'a [&'a str],
-    /// Its standard input, which it may also open as [`INPUT`].
+    /// The program's standard input, which it may also open by the path [`INPUT`].
     pub input: &'a File,
     /// The only file that the program may write to, by the name [`output_path`]. It cannot enlarge the file.
     pub output: Option<&'a File>,
@@ -214,7 +214,7 @@ impl ChildLimits {
         // Reset the OOM score first, because that is not permitted after switching users.
         reset_oom_score();
         priority::reset();
-        // A process group of its own, outside the scheduling group of the agent's session.
+        // Start a new session, so that the child has its own process group and leaves the agent's scheduling group.
         nix::unistd::setsid()?;
         // SAFETY: system calls with constants, own descriptors and pointers to locals.
         unsafe {
@@ -273,7 +273,7 @@ fn filter(calls: &[libc::c_long], action: SeccompAction) -> io::Result<BpfProgra
 fn supervise(mut child: Child, job: &Job, may_continue: &dyn Fn() -> bool) -> io::Result<ExitStatus> {
     let pid = Pid::from_raw(child.id().cast_signed());
     let deadline = Instant::now() + job.time_limit;
-    // The child is not reaped yet, so that its id still names its group.
+    // Do not reap the child yet, so that its PID stays valid as the process group ID.
     let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
     let ended = loop {
         if waitid(Id::Pid(pid), flags) != Ok(WaitStatus::StillAlive) {
@@ -296,7 +296,7 @@ fn supervise(mut child: Child, job: &Job, may_continue: &dyn Fn() -> bool) -> io
     ended.and(status)
 }
 
-/// The beginning of a program's error output, as one line of printable ASCII: it may quote the image.
+/// Returns the start of a program's stderr as one line of printable ASCII, because it may quote the untrusted image.
 fn error_message(mut stderr: impl Read) -> String {
     let mut bytes = Vec::new();
     // After a read error, report the output read so far.

@@ -33,13 +33,13 @@ pub const QEMU_IMG: Program = Program {
 
 /// Time limit for reading an image's header.
 const INFO_TIME_LIMIT: Duration = Duration::from_secs(60);
-/// The time limit for a pass over an image grows by a second for this many bytes of its disk.
+/// Assumed minimum read rate. The timeout for reading an image grows with the disk's virtual size at this rate.
 const EMPTY_BYTES_PER_SECOND_MIN: u64 = 512 << 20;
 /// Assumed upper bound on the dirty data that `qemu-img` leaves in the page cache.
 const UNSYNCED_BYTES_MAX: u64 = 16 << 30;
-/// Longest answer of `qemu-img info`, bytes.
+/// Maximum output size of `qemu-img info`, in bytes.
 const INFO_BYTES_MAX: u64 = 1 << 20;
-/// Longest line of `qemu-img map` and of the progress, bytes.
+/// Maximum line length of `qemu-img`'s map and progress output, in bytes.
 const LINE_BYTES_MAX: u64 = 1024;
 /// Offset of the disk type in a VHD footer. A dynamic VHD has a copy of the footer at its start.
 const VHD_TYPE_AT: u64 = 60;
@@ -59,7 +59,7 @@ pub struct ForeignDisk {
 struct Extent {
     length: u64,
     data: bool,
-    /// The position in the file. Compressed data has none, and cannot be converted if it is incomplete.
+    /// The extent's file offset. `None` for compressed data, whose truncation the conversion detects instead.
     offset: Option<u64>,
 }
 
@@ -76,9 +76,9 @@ impl ForeignDisk {
     ) -> io::Result<Self> {
         let mut source = format!("driver={format},file.filename={INPUT}");
         match format {
-            // Otherwise QEMU takes the size of Azure's and VirtualBox's disks from their geometry, and cuts off their end.
+            // Use the stored size, because QEMU would truncate Azure and VirtualBox disks to their CHS geometry.
             "vpc" => source.push_str(",force_size_calc=current_size"),
-            // QEMU treats tables beyond the end of the file as empty.
+            // Check for truncation, because QEMU treats tables beyond the end of the file as empty.
             "qcow2" => _ = check_tables(&file)?,
             _ => {}
         }
@@ -118,7 +118,7 @@ impl ForeignDisk {
     pub fn copy_to(&self, to: &File, may_continue: &dyn Fn(u64) -> bool) -> io::Result<()> {
         copy::check_space(to)?;
         let target = output_path(to);
-        // The free space of a network file system does not count data that is still in the page cache.
+        // Allow for unsynced data, because a network file system's free space ignores data still in the page cache.
         let unsynced = self.bytes.min(UNSYNCED_BYTES_MAX);
         let is_tight = Space::of_file(to).is_some_and(|space| space.check(2 * unsynced).is_err());
         let cache = if is_tight { "writethrough" } else { "unsafe" };
@@ -148,7 +148,7 @@ impl ForeignDisk {
         };
         let private = to.metadata()?.permissions();
         if self.confinement.user.is_some() {
-            // Unlike a change of the owner, this works on NFS servers that do not trust root.
+            // Grant access with chmod, because chown fails on NFS servers with root squashing.
             to.set_permissions(Permissions::from_mode(0o666))?;
         }
         let shortage = Cell::new(None);
@@ -166,7 +166,7 @@ impl ForeignDisk {
         to.set_permissions(private)
     }
 
-    /// Some formats make `qemu-img` read all of an empty disk, at about 2 GiB/s.
+    /// The timeout for reading the image. With some formats `qemu-img` also reads empty ranges, at about 2 GiB/s.
     fn time_limit(&self) -> io::Result<Duration> {
         Ok(time_limit(&self.file)? + Duration::from_secs(self.bytes / EMPTY_BYTES_PER_SECOND_MIN))
     }
@@ -202,7 +202,7 @@ impl ForeignDisk {
         let job = self.job(&args, self.time_limit()?);
         self.confinement.run(&job, may_continue, |output| {
             let mut end = 0;
-            // The answer is an array with one entry in each line, and may have millions of them.
+            // Parse line by line, because the output is a JSON array with one entry per line and may have millions of entries.
             each_line(output, b'\n', |line| {
                 let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ',']))?;
                 if let Some(offset) = extent.offset.filter(|_| extent.data) {

@@ -16,15 +16,15 @@ use std::time::Duration;
 pub(super) const PROGRAM_FOLDERS: [&str; 3] = ["/usr/local/bin", "/usr/bin", "/bin"];
 /// Minimum time limit for reading a file. Even a small file may unpack into hundreds of GiB of zeros.
 const TIME_LIMIT_MIN: Duration = Duration::from_secs(3600);
-/// The time limit grows by a second for this many bytes of the file.
+/// Assumed minimum read rate. The timeout grows with the file's size at this rate.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
 
-/// A program of the distribution.
+/// An external program from a distribution package.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Program {
     /// The executable's name.
     pub name: &'static str,
-    /// Its package in Debian.
+    /// The Debian package that provides the program.
     pub package: &'static str,
 }
 

@@ -76,7 +76,7 @@ pub fn unpack(
     to.set_permissions(Permissions::from_mode(0o644))
 }
 
-/// Whether the file ends with a gzip stream of `content_bytes` and a signature. A stream ends with its size, modulo 2^32.
+/// Whether `packed` ends with a signature after a gzip stream of `content_bytes`. A gzip trailer stores that size modulo 2^32.
 fn is_signed(packed: &File, content_bytes: u64) -> io::Result<bool> {
     let at = packed.metadata()?.len().saturating_sub(SIGNATURE_BYTES_MAX);
     let (end, size) = (

@@ -80,7 +80,7 @@ fn next_round_ms(rules: &Rules, now_ms: u64) -> Option<u64> {
     rules.next_round_ns(now_ms * MS).map(|due_ns| due_ns / MS)
 }
 
-/// Returns the outcome after the last of the witnesses' answers.
+/// Runs a witness round with `answers`, and returns the outcome after the last answer.
 fn round(rules: &mut Rules, began_ms: u64, answers: &[bool], answered_ms: u64) -> Option<bool> {
     let calls = rules.begin_round(began_ms * MS).unwrap();
     let mut outcome = None;
@@ -105,7 +105,7 @@ fn with_five_witnesses(vmm: VmmInfo) -> Rules {
 }
 
 #[test]
-fn round_calls_all_witnesses_if_it_is_late_or_one_is_unreachable() {
+fn all_witnesses_are_called_when_the_lease_is_at_risk() {
     for (unreached, began_ms, expected) in [(None, 1_000, 3), (None, 1_001, 5), (Some(4), 600, 5)] {
         let mut rules = with_five_witnesses(leased());
         rules.probed(
@@ -156,7 +156,7 @@ fn round_begins_when_heartbeats_do_not_renew_a_lease() {
 }
 
 #[test]
-fn majority_suffices_to_extend_the_lease_from_the_round_start() {
+fn witness_majority_extends_the_lease_from_the_round_start() {
     for state in [VmmState::Running, VmmState::HandedOver] {
         let vmm = info("a", state, START + LEASE_MS);
         let mut rules = keeper_of(std::slice::from_ref(&vmm));
@@ -371,7 +371,7 @@ fn extension_needs_a_valid_lease_and_a_majority_under_current_terms() {
         let mut rules = keeper_of(&[leased()]);
         let (mut now, mut deadline, mut number) = (START, START + LEASE_MS, 1);
         let mut in_flight: Vec<(u64, WitnessRef)> = Vec::new();
-        // For the rounds under the current terms: when each began, and how many witnesses have heard it.
+        // The start time and acknowledgement count of each round under the current terms.
         let mut rounds: BTreeMap<u64, (u64, usize)> = BTreeMap::new();
         for (kind, pause, pick) in steps {
             now += pause;

@@ -21,7 +21,7 @@ pub struct Copies {
 }
 
 impl Copies {
-    /// Replaces the NIC's earlier copies with the source's `entries`, and returns how many it has added or updated.
+    /// Replaces the NIC's earlier copies with the source's `entries`, and returns the number added or updated.
     /// `is_last`: the guest has left the source, and later calls for the pre-copy do nothing.
     pub fn replace(
         &mut self,
@@ -65,7 +65,7 @@ pub fn forget(nics: &[Nic], others: &[Nic]) -> io::Result<()> {
     })
 }
 
-/// Disables TCP window checks in the zone. An entry that has missed packets would otherwise reject all later ones.
+/// Disables TCP window checks in `zone`, because a conntrack entry that has missed packets would reject all later packets.
 pub fn resume(zone: u16) -> io::Result<()> {
     table::merge(zone, &table::read(zone, |entry| entry.tcp_state != 0)?)
 }

@@ -1,4 +1,4 @@
-//! The migrations whose connections this host sends or receives. Pure.
+//! Tracks the migrations for which this host sends or receives conntrack entries. Does no I/O.
 //!
 //! The last copy follows the commit, when the source's desired state no longer has the VM. So a hand-over is remembered
 //! until its task removes it.
@@ -72,7 +72,7 @@ impl Handover {
     }
 }
 
-/// Adds and advances hand-overs by a new desired state.
+/// Creates hand-overs and advances their stages to match the desired state `vms`.
 pub(crate) fn update(handovers: &mut Handovers, vms: &[VmDesired], nics_of: impl Fn(&VmmId) -> Vec<Nic>) {
     for vm in vms.iter().filter(|vm| vm.firewall.is_some()) {
         let Some(migration) = pending(vm) else { continue };
@@ -91,7 +91,7 @@ pub(crate) fn update(handovers: &mut Handovers, vms: &[VmDesired], nics_of: impl
         .filter(|handover| handover.stage == Stage::PreCopy)
     {
         handover.stage = handover.stage_in(vms);
-        // The address changes when a link is lost.
+        // Refresh the source's address, because it changes when a network link is lost.
         let run = vms
             .iter()
             .find(|vm| vmm_of(vm) == handover.vmm && !vm.source_addr.is_empty());

@@ -1,6 +1,6 @@
 //! The messages of ctnetlink (`linux/netfilter/nfnetlink_conntrack.h`). Pure.
 //!
-//! Lengths and types have the host's byte order, and values the network's.
+//! Lengths and types are in host byte order; attribute values are in network byte order.
 
 use drover_proto::v1::TrackedConnection;
 
@@ -49,7 +49,7 @@ const LIBERAL: u8 = 0x0a;
 const IPS_COPIED: u32 = 0x06;
 const IPS_CONFIRMED: u32 = 0x08;
 
-/// A message of the kernel.
+/// A ctnetlink response from the kernel.
 pub(super) enum Answer {
     /// An entry, with its zone.
     Entry(u16, TrackedConnection),
@@ -83,7 +83,7 @@ pub(super) fn write(zone: u16, entry: &TrackedConnection) -> Vec<u8> {
                         put(out, TCP_STATE, &[entry.tcp_state as u8]);
                     }
                     for direction in TCP_FLAGS {
-                        // The flags, and their mask.
+                        // The first byte holds the TCP flags, the second their mask.
                         put(out, direction, &[LIBERAL, LIBERAL]);
                     }
                 });
@@ -99,7 +99,7 @@ pub(super) fn delete(zone: u16, entry: &TrackedConnection) -> Vec<u8> {
     })
 }
 
-/// The entry with the addresses and ports of its replies.
+/// The entry for the reply direction of `entry`, with source and destination swapped.
 pub(super) fn reversed(entry: &TrackedConnection) -> TrackedConnection {
     let mut reply = entry.clone();
     std::mem::swap(&mut reply.source, &mut reply.destination);

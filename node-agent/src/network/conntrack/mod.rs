@@ -1,4 +1,4 @@
-//! The tracked connections of NICs, which migrate with their VM. Equal rules on the target are not enough: without its
+//! Migrates the conntrack entries of NICs with their VM. Equal rules on the target are not enough: without a conntrack
 //! entry, a reply looks like the first packet of a connection in the other direction.
 
 pub mod copies;

@@ -1,4 +1,4 @@
-//! Which entries belong to a NIC, and which of them are copied during the pre-copy. Pure.
+//! Decides which conntrack entries belong to a NIC, and which are copied during the pre-copy. Does no I/O.
 
 use std::net::IpAddr;
 
@@ -8,7 +8,7 @@ use super::message;
 use crate::network::nic::Nic;
 
 const TCP_ESTABLISHED: u32 = 3;
-/// `TCP_CONNTRACK_SYN_SENT2`.
+/// The highest TCP state number, `TCP_CONNTRACK_SYN_SENT2`.
 const TCP_STATE_MAX: u32 = 9;
 /// Lifetime of a provisional entry. Its connection may end on the source, which the target never learns.
 const PROVISIONAL_TIMEOUT_S: u32 = 600;
@@ -35,14 +35,14 @@ pub fn is_declared(nic: &Nic, entry: &TrackedConnection) -> bool {
     })
 }
 
-/// The entry as it is copied while the guest still runs on the source. Connections that open or close wait for the last
-/// copy, because their state would be wrong by then.
+/// The version of `entry` to copy during the pre-copy. `None` for a connection that is opening or closing: its state
+/// would soon be stale, so only the final copy includes it.
 pub fn provisional(mut entry: TrackedConnection) -> Option<TrackedConnection> {
     entry.timeout_s = entry.timeout_s.min(PROVISIONAL_TIMEOUT_S);
     (entry.protocol != message::TCP || entry.tcp_state == TCP_ESTABLISHED).then_some(entry)
 }
 
-/// A guest without assigned or declared addresses may use any. Learnt ones would be incomplete.
+/// A guest without assigned or declared addresses may use any address. Learnt addresses are ignored, as they are incomplete.
 fn may_use(nic: &Nic, address: IpAddr) -> bool {
     let is_implied = match address {
         IpAddr::V4(address) => nic.ip.is_none_or(|assigned| assigned == address),

@@ -11,9 +11,9 @@ use super::message::{self, Answer};
 
 /// Maximum number of entries to read: the default size of the whole table.
 pub const ENTRIES_MAX: usize = 262_144;
-/// Requests in one datagram. The errors for all of them must fit into the socket's buffer.
+/// Number of requests per datagram. The error replies to a whole batch must fit into the socket's buffer.
 const BATCH: usize = 64;
-/// The kernel sends no larger datagram.
+/// Size of the largest datagram that the kernel sends.
 const DATAGRAM_BYTES_MAX: usize = 32 << 10;
 
 /// The entries of a zone that are `wanted`.
@@ -47,7 +47,7 @@ pub fn delete(zone: u16, unwanted: impl Fn(&TrackedConnection) -> bool) -> io::R
     send(&requests)
 }
 
-/// Adds entries of another host to a zone, while their packets may already pass here.
+/// Adds another host's conntrack `entries` to `zone`. Packets of those connections may already be passing through this host.
 ///
 /// An existing entry never returns to an earlier state. It is replaced if it has the opposite direction: the kernel has
 /// then taken a reply for the first packet. A copy whose own direction is uncertain replaces nothing.
@@ -60,7 +60,7 @@ pub fn merge(zone: u16, entries: &[TrackedConnection]) -> io::Result<()> {
     }
     let existing = read(zone, |_| true)?;
     let existing: HashMap<_, _> = existing.iter().map(|entry| (tuple(entry), entry)).collect();
-    // Packets may be waiting for the missing entries, so those come first.
+    // Add missing entries before updating existing ones, because packets may be waiting for them.
     let (mut missing, mut updates) = (Vec::new(), Vec::new());
     for entry in entries {
         if let Some(here) = existing.get(&tuple(entry)) {

@@ -27,17 +27,17 @@ impl<'a> Zones<'a> {
         zones
     }
 
-    /// Gives each NIC the zone of its segment, or else a free one. It is never 0, the host's own zone.
+    /// Assigns each NIC its segment's conntrack zone, or a free zone. Never assigns 0, the host's own zone.
     ///
-    /// A restarted agent must find the connections again. So a NIC keeps the zone that was stored with it, and a network to
-    /// which it has moved since gets the same zone each time, unless that is taken.
+    /// Zones are stable, so that a restarted agent finds the connections again: a NIC keeps its stored zone, and after
+    /// a move to another network gets that network's preferred zone, unless the zone is in use.
     pub fn assign(&mut self, nics: &mut [Nic]) {
         for nic in nics {
             let segment = self.segment(nic);
             nic.zone = self.used.get(&segment).copied().unwrap_or_else(|| {
                 let taken: BTreeSet<u16> = self.used.values().copied().chain([0]).collect();
                 let [high, low, ..] = *blake3::hash(segment.as_bytes()).as_bytes();
-                // The lower half is left to other programs, which count from 1.
+                // Use the upper half of the zone numbers, because other programs allocate from 1.
                 let others =
                     (0..=u16::MAX).map(|step| 0x8000 | u16::from_be_bytes([high, low]).wrapping_add(step));
                 let free = [nic.zone]
@@ -57,7 +57,7 @@ impl<'a> Zones<'a> {
             None => (self.added.iter().find(|bridge| bridge.network == nic.network))
                 .map(|bridge| &bridge.interface),
         };
-        // No network has a slash in its name.
+        // The slash prevents a clash with network names, which never contain a slash.
         interface.map_or_else(|| nic.network.clone(), |interface| format!("/{interface}"))
     }
 }
@@ -83,7 +83,7 @@ mod tests {
 
     /// Among a thousand names, about fifteen pairs prefer the same zone.
     #[test]
-    fn many_networks_get_different_zones_and_keep_them_in_any_order() {
+    fn conntrack_zones_are_unique_and_stable_in_any_order() {
         let config = NetworksConfig::default();
         let nic = |number| Nic::placeholder(&format!("net{number}"), None, 1500);
         let mut nics: Vec<Nic> = (0..1000).map(nic).collect();

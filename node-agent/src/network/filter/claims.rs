@@ -28,7 +28,7 @@ impl Claim {
         }
     }
 
-    /// Matches the frames that claim one of these single addresses.
+    /// An nftables match for frames that claim one of `addresses`, which must be single addresses.
     fn among(self, addresses: &[Cidr]) -> String {
         let bits = |block: &Cidr| match block.address() {
             IpAddr::V4(_) => None,
@@ -45,7 +45,7 @@ impl Claim {
         }
     }
 
-    /// Matches at least the frames that claim an address outside these blocks, and none that claims one inside.
+    /// An nftables match that covers all frames claiming an address outside `blocks`, and none claiming one inside.
     fn outside(self, blocks: &[Cidr]) -> String {
         match self {
             _ if blocks.is_empty() => String::new(),
@@ -87,7 +87,7 @@ pub(super) fn chains(ports: &[Port], groups: &Groups) -> String {
 }
 
 fn add_checks(chains: &mut BTreeMap<String, String>, mut declared: Vec<Cidr>) -> Vec<Check> {
-    // DHCP and duplicate address detection need the unspecified address.
+    // Let every guest use the unspecified address, because DHCP and duplicate address detection need it.
     declared.retain(|block| !block.address().is_unspecified());
     let mut checks = Vec::new();
     for (ip, _, addresses) in by_family(declared) {

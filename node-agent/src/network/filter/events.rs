@@ -10,19 +10,19 @@ use tokio::io::unix::AsyncFd;
 
 use crate::network::links::netlink_socket;
 
-/// The bit of `NFNLGRP_NFTABLES`.
+/// Bit mask of the netlink multicast group `NFNLGRP_NFTABLES`.
 const NFTABLES_GROUP: u32 = 1 << 6;
 /// The kernel's largest datagram of events (`NLMSG_GOODSIZE`).
 const DATAGRAM_BYTES: usize = 8192;
 
-/// A non-blocking socket that receives the events of these groups.
+/// Opens a non-blocking netfilter socket subscribed to the multicast `groups`.
 pub(super) fn netfilter_socket(groups: u32) -> io::Result<OwnedFd> {
     netlink_socket(SockProtocol::NetlinkNetFilter, groups)
 }
 
 pub(super) struct Events {
     socket: AsyncFd<OwnedFd>,
-    /// The table's name as events carry it.
+    /// The table's name, encoded as in netlink events.
     name: Vec<u8>,
     changed: AtomicBool,
 }

@@ -14,11 +14,11 @@ use super::render::hook;
 use crate::network::nic::Names;
 use crate::network::rules;
 
-/// The bit in a packet's mark. It is set just before the guard, and cleared just after it.
+/// The packet mark bit for accepted frames. It is set just before the guard chain and cleared just after.
 const ACCEPTED: u32 = 0x1000_0000;
-/// Runs after all other chains of the ordinary table.
+/// Priority of the guard, which runs after the filter chains of the ordinary table.
 const PRIORITY: i32 = -90;
-/// The name and number of each hook, and those of the `meta` key for its device.
+/// For each hook: its name and number, then the name and number of the `meta` key that holds the device name.
 const HOOKS: [(&str, u32, &str, u32); 2] =
     [("prerouting", 0, "iifname", 6), ("postrouting", 4, "oifname", 7)];
 
@@ -38,7 +38,7 @@ const VERDICT_REGISTER: u32 = 0;
 const EQUAL: u32 = 0;
 const DROP: u32 = 0;
 
-/// The chains that the ordinary table needs while there is a guard.
+/// The chains of the ordinary table that mark accepted frames, so that the guard table lets them pass.
 pub(super) fn marking_chains(names: &Names) -> String {
     let mut chains = String::new();
     for (name, _, device, _) in HOOKS {
@@ -53,7 +53,7 @@ pub(super) fn marking_chains(names: &Names) -> String {
     chains
 }
 
-/// Whether `nft --json` can list a table with an owner. Before version 1.1 its output breaks off there.
+/// Whether `nft --json` can list a table with an owner. Before version 1.1 the output is truncated at such a table.
 pub(super) async fn can_be_listed() -> bool {
     let version = rules::nft(&["--version"], "").await;
     version.is_ok_and(|version| !version.contains(" v0.") && !version.contains(" v1.0."))

@@ -44,7 +44,7 @@ pub(super) struct Filter {
     names: Names,
     /// nftables change events. `None`: the agent cannot subscribe to them.
     events: Option<Events>,
-    /// See [`guard::can_be_listed`].
+    /// Cached result of [`guard::can_be_listed`].
     can_list_guard: OnceCell<bool>,
     written: Mutex<Written>,
     reports: Mutex<Reports>,
@@ -59,7 +59,7 @@ struct Written {
     refused: Refused,
     /// Time of the last write. `None`: the rules must be written.
     time: Option<Instant>,
-    /// The first listing after the write.
+    /// The first `nft` listing after the write: the baseline for detecting changes by other programs.
     listing: Option<String>,
     /// The socket that owns the guard table, if any. A failed creation is not retried.
     guard: Option<io::Result<OwnedFd>>,
@@ -135,7 +135,7 @@ impl Filter {
         if has_rules && !written.wanted.tunnels.is_empty() {
             listing += &self.list("inet").await;
         }
-        // The last write may have hidden a flush, which has also removed the rules for isolation.
+        // The last write may have masked a flush by another program, which would also have removed the isolation rules.
         let is_uncertain = written.listing.is_none() && written.wanted.isolates;
         if has_rules && *written.listing.get_or_insert_with(|| listing.clone()) == listing {
             written.time = time;
@@ -145,7 +145,7 @@ impl Filter {
         true
     }
 
-    /// The zones in which `wanted` gives a policy to a NIC that has none now.
+    /// The conntrack zones of the NICs that have a policy in `wanted` but not in the current rules.
     pub async fn newly_filtered(&self, wanted: &Ruleset) -> BTreeSet<u16> {
         let written = self.written.lock().await;
         let unfiltered = written.ports.iter().filter(|port| port.nic.policy.is_none());
@@ -159,7 +159,7 @@ impl Filter {
             .collect()
     }
 
-    /// Writes the rules, unless they are in force.
+    /// Writes the `wanted` rules to the kernel, unless they are already applied.
     ///
     /// # Errors
     /// No rules can be written. The previous ones stay.
@@ -216,13 +216,13 @@ impl Filter {
         Ok(())
     }
 
-    /// Starts from the ports in force, and adds each change that the kernel accepts.
+    /// Starts from the currently applied ports, and applies each change in `wanted` that the kernel accepts.
     async fn write_acceptable(&self, written: &mut Written, wanted: &Ruleset) -> io::Result<Refused> {
         let mut accepted = wanted.clone();
         for port in &mut accepted.ports {
             match written.ports.iter().find(|known| known.nic.tap == port.nic.tap) {
                 Some(known) => port.clone_from(known),
-                // Without previous rules, no frame passes.
+                // The NIC has no previous rules to fall back to, so block all its frames.
                 None => {
                     port.nic = Nic {
                         tap: port.nic.tap.clone(),
@@ -250,7 +250,7 @@ impl Filter {
         Ok(refused)
     }
 
-    /// Writes the rules. A guard exists only together with rules that mark frames for it.
+    /// Writes the rules. The guard table may exist only while the rules mark accepted frames.
     async fn write(&self, written: &mut Written, ruleset: &Ruleset) -> io::Result<()> {
         let guarded = self.needs_guard(ruleset).await;
         if !guarded {
@@ -290,7 +290,7 @@ impl Filter {
         let listing = rules::nft(&["--terse", "--stateless", command.as_str()], "")
             .await
             .unwrap_or_default();
-        // Newer versions print the number of a set's elements in a comment.
+        // Strip comments, because newer `nft` versions print a set's element count there.
         let lines = listing.lines().filter_map(|line| line.split('#').next());
         lines.map(str::trim).collect::<Vec<_>>().join("\n")
     }

@@ -4,7 +4,7 @@ use crate::network::rules::set;
 
 #[derive(Default)]
 pub(super) struct PortMaps {
-    /// A map without ranges is a hash table.
+    /// Single ports, kept apart from ranges because the kernel stores a map without ranges as a hash table.
     singles: Vec<String>,
     /// The ranges of one map must not overlap. Each map is stored with its highest port.
     ranges: Vec<(u16, Vec<String>)>,
@@ -26,7 +26,7 @@ impl PortMaps {
         }
     }
 
-    /// A rule for each map. `port` is the expression that they look up.
+    /// Renders one rule per verdict map. `port` is the nftables expression used as the lookup key.
     pub fn rules(self, port: &str) -> String {
         let ranges = self.ranges.into_iter().map(|(_, elements)| elements);
         let maps = [self.singles].into_iter().chain(ranges);

@@ -14,11 +14,11 @@ use crate::network::policy::{Groups, Policy, Rule, Text};
 use crate::network::rules::{check_device, macs, set};
 use crate::vmm::id::VmmId;
 
-/// The bit in the mark of a TCP connection whose opening the host has not seen. Its entry may have the wrong direction.
+/// Conntrack mark bit for a TCP connection picked up mid-stream, whose entry may have the wrong direction.
 pub const PICKED_UP: u32 = 0x1000_0000;
 /// The lowest port that Linux and Windows give to clients.
 const CLIENT_PORT_MIN: u16 = 32_768;
-/// The kernel walks a limit's whole list for each new connection, so a limit is split into this many lists.
+/// Number of lists per connection limit. Splitting helps because the kernel scans a whole list for each new connection.
 const LIMIT_LISTS: u32 = 256;
 
 /// A NIC with its VMM and bridge.
@@ -28,7 +28,7 @@ pub struct Port {
     pub vmm: VmmId,
     /// The NIC.
     pub nic: Nic,
-    /// Absent: the NIC is connected to no bridge.
+    /// The name of the NIC's bridge; `None` if the NIC is not attached to a bridge.
     pub bridge: Option<String>,
 }
 
@@ -37,7 +37,7 @@ pub(super) fn counters(vmm: &VmmId) -> [String; 3] {
     ["inbound", "outbound", "over_limit"].map(|kind| name_of(kind, &vmm.to_string()))
 }
 
-/// A chain that exists exactly while the NIC has a policy.
+/// The name of the chain that exists only while `nic` has a firewall policy.
 pub(super) fn policy_chain(nic: &Nic) -> String {
     format!("{}_{}", nic.tap, SENT.name)
 }
@@ -113,7 +113,7 @@ pub(super) fn objects(names: &Names, ports: &[Port], groups: &Groups, limit: u32
     table.add_chain("receivers", hook("postrouting", -150) + &dispatch(RECEIVED));
     let limits = set(limits);
     table.add_chain("receiver_limits", format!("oifname vmap {limits}"));
-    // The last rule is for packets that are tracked for a NIC but do not reach it, as before its VM has arrived.
+    // The last rule covers packets tracked for a NIC but not delivered to it, such as before its VM has migrated here.
     let limits = format!(
         "iifname vmap {limits}\noifname != {} ct zone {zones} goto {}",
         set(limited),
@@ -126,7 +126,7 @@ pub(super) fn objects(names: &Names, ports: &[Port], groups: &Groups, limit: u32
 /// The rules that send the frames of each TAP to its chain `TAP_SUFFIX`, which must end with a verdict.
 pub(super) fn dispatch(device: &str, taps: &[&String], suffix: &str) -> String {
     let jumps = set(taps.iter().map(|tap| format!("\"{tap}\" : jump {tap}_{suffix}")));
-    // During a rewrite, the kernel empties the old rule's map while packets still use that rule.
+    // Drop frames that miss the map, because during a rewrite the kernel empties the old map while it is still in use.
     let missed = set(taps.iter().map(|tap| format!("\"{tap}\"")));
     format!("{device} vmap {jumps}\n{device} {missed} drop")
 }
@@ -155,13 +155,13 @@ struct Lookup<'a> {
     port: &'static str,
 }
 
-/// The keyword of each family in which a group has members, with a reference to their set.
+/// For each address family in which a group has members: the nftables keyword and a reference to the member set.
 type GroupSets = Vec<(&'static str, String)>;
 
 struct Renderer<'a> {
     groups: &'a Groups,
     objects: Objects,
-    /// Many NICs have the same groups and rules, which are rendered once.
+    /// Cache of rendered sets, because many NICs share the same groups and rules.
     sets: BTreeMap<(&'a str, String), GroupSets>,
     verdicts: BTreeMap<(Lookup<'a>, Vec<Rule>), String>,
 }
@@ -188,10 +188,10 @@ impl<'a> Renderer<'a> {
     /// Adds a chain that drops the connections over `limit`, and returns its name.
     fn add_limit(&mut self, counter: &str, limit: u32) -> String {
         let each = (limit / LIMIT_LISTS).max(1);
-        // The elements of a set keep the limit with which they were created.
+        // Derive the set's name from the limit, because existing elements keep the limit they were created with.
         let name = name_of("connections", &format!("{counter}/{each}"));
         let list = format!("numgen random mod {LIMIT_LISTS}");
-        // Removed elements count until the kernel has freed them.
+        // Oversize the set, because removed elements count towards its size until the kernel frees them.
         let body = format!("typeof {list}; flags dynamic; size {};", 4 * LIMIT_LISTS);
         self.objects.insert(("set", name.clone()), body);
         let drop = self.count_drop(counter);
@@ -231,7 +231,7 @@ impl<'a> Renderer<'a> {
         }
         let mut body = hook("prerouting", -250);
         if !jumps.is_empty() {
-            // The kernel never frees the zone's template of a frame that is not IP.
+            // Assign zones only to IP frames, because the kernel leaks the conntrack template of any other frame.
             body += &format!(
                 "meta pkttype other meta protocol {{ ip, ip6 }} meta ibrname vmap {}\n",
                 set(jumps)
@@ -289,7 +289,7 @@ impl<'a> Renderer<'a> {
                 mark_picked_up()
             );
             self.add_chain(&chain, body);
-            // Ports identify the client. A server's packet may create the entry only while the TAP is in `@recent`.
+            // Infer the client from the ports. A server's packet may create a conntrack entry only while the TAP is in `@recent`.
             let body = format!(
                 "tcp flags & (syn | ack) == syn {request}\n\
                  tcp flags & (syn | ack) == syn {drop}\n\
@@ -361,7 +361,7 @@ impl<'a> Renderer<'a> {
         }
         let mut sets = GroupSets::new();
         for (ip, kind, members) in by_family(self.groups.members(network, selector)) {
-            // A set without intervals is a hash table.
+            // Set the interval flag only if needed, because without it the kernel uses a hash table.
             let has_blocks = !members.iter().all(Cidr::is_single);
             let flags = if has_blocks { "flags interval; " } else { "" };
             let body = format!("type {kind}; {flags}elements = {}", set(members));

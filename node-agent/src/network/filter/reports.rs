@@ -1,4 +1,4 @@
-//! The policies in force for each VMM, and its dropped packets. Pure.
+//! Builds each VMM's firewall report: the applied policies and the dropped-packet counts. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::vmm::id::VmmId;
 pub(super) struct Reports(BTreeMap<VmmId, (FirewallReport, [u64; 3])>);
 
 impl Reports {
-    /// Records the ports in force, and why the others were refused, by TAP.
+    /// Records the applied `ports`. `refused` has the error for each TAP whose rules were rejected.
     pub fn set_rules(&mut self, ports: &[Port], refused: &BTreeMap<String, String>) {
         let mut earlier = std::mem::take(&mut self.0);
         for Port { vmm, nic, .. } in ports {
@@ -29,14 +29,14 @@ impl Reports {
         }
     }
 
-    /// Records a problem of all VMMs.
+    /// Sets `problem` in the report of every VMM.
     pub fn set_problem(&mut self, problem: &str) {
         for (report, _) in self.0.values_mut() {
             problem.clone_into(&mut report.problem);
         }
     }
 
-    /// Adds the counter increments from the output of `nft list counters`. A flush resets them.
+    /// Adds the counter increments from the output of `nft list counters`. A ruleset flush resets the kernel's counters.
     pub fn count(&mut self, listing: &str) {
         let words: Vec<&str> = listing.split_whitespace().collect();
         let values = words.windows(5).filter_map(|words| match *words {

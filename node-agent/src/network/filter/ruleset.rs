@@ -16,9 +16,9 @@ const REVISION: &str = "revision_";
 pub struct Ruleset {
     /// The NICs of all VMMs.
     pub ports: Vec<Port>,
-    /// The groups that their policies refer to.
+    /// The address groups that the NICs' policies refer to.
     pub groups: Groups,
-    /// The host itself receives nothing from these devices.
+    /// The bridge ports whose frames must not reach the host itself.
     pub isolated_ports: BTreeSet<String>,
     /// The tunnels' ends on this host.
     pub tunnels: Vec<Tunnel>,
@@ -26,7 +26,7 @@ pub struct Ruleset {
     pub gateways: BTreeSet<[u8; 6]>,
     /// Whether the host is the gateway of an isolated network, which needs the guard.
     pub isolates: bool,
-    /// See `Networks::revision`. The table has it in the name of an empty chain.
+    /// See `Networks::revision`. Stored in the kernel as the name of an empty chain.
     pub revision: u64,
 }
 
@@ -63,8 +63,8 @@ impl Ruleset {
         format!("{REVISION}{}", self.revision)
     }
 
-    /// Replaces all rules. Of the objects in `listing`, the bridge table as `nft` lists it, those that are still needed keep
-    /// their state. `limit` is the connection limit per VM.
+    /// The script that replaces all rules. `listing` is the `nft` listing of the bridge table; its objects that are
+    /// still needed keep their state. `limit` is the connection limit per VM.
     pub(super) fn script(
         &self,
         names: &Names,
@@ -111,8 +111,8 @@ impl Ruleset {
         Ok(script + &tables)
     }
 
-    /// Any table can switch tracking on for all bridges. A connection that entered the host's zone there would not be
-    /// translated when it is routed. `notrack` does not affect a frame that already has its network's zone.
+    /// Exempts bridged gateway frames from conntrack, which any table can enable for all bridges: a connection tracked in the
+    /// host's zone while bridged would skip NAT when routed. `notrack` does not affect frames that already have a zone.
     fn gateways_chain(&self) -> String {
         let macs = rules::set(self.gateways.iter().copied().map(rules::mac_text));
         format!(

@@ -99,7 +99,7 @@ fn blocked_port_forwards_and_dns_are_reported_until_allowed() {
 }
 
 #[test]
-fn each_kind_of_firewall_gets_its_own_command() {
+fn suggested_command_matches_the_firewall_type() {
     let table = |table: &str, chain: &str, other: &str| {
         let ruleset = format!(
             "table {table} {{\nchain {other} {{\naccept\n}}\n\
@@ -159,7 +159,7 @@ fn firewall_check_ignores_accept_rules_for_unrelated_traffic() {
 
 proptest! {
     #[test]
-    fn a_chain_that_ends_with_accept_is_never_reported(
+    fn chain_ending_in_accept_is_not_reported_as_blocking(
         rules in proptest::collection::vec("((jump|goto) (a|b)|dport|iifname|[{}]|!=|drop|[0-9]{1,6}-?|\"|x) (a|accept|[{]|drop)", 0..8),
     ) {
         let rules = rules.join("\n");

@@ -1,4 +1,4 @@
-//! The host's IPv4 addresses, and floating ones among them, by route netlink.
+//! Lists the host's IPv4 addresses, and adds and removes floating addresses, through rtnetlink.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -8,7 +8,7 @@ use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage, CacheIn
 use rtnetlink::{AddressMessageBuilder, Handle};
 use tokio::task::JoinSet;
 
-/// The kernel removes a floating address this long after its last renewal. An agent restarts faster.
+/// The kernel removes a floating address this long after its last renewal. An agent restart takes less time.
 const LIFETIME_S: u32 = 30;
 /// The metric by which agents recognise floating addresses. It has no effect, because a /32 has no subnet route.
 const FLOATING_METRIC: u32 = 0x6476;

@@ -19,7 +19,7 @@ use super::zone::{Query, Zone};
 use crate::network::plan::Link;
 
 const DNS_PORT: u16 = 53;
-/// Preferred to a random port, because translated connections outlive the agent.
+/// The name server's preferred port. It is fixed, because NAT entries that point to it survive an agent restart.
 pub const LOCAL_PORT: u16 = 10_053;
 /// Limits on pending forwarded queries and TCP connections, per network and per guest. The excess is dropped.
 const PENDING_MAX: usize = 256;
@@ -29,7 +29,7 @@ const FORWARDS_PER_GUEST_MAX: u32 = 8_192;
 const FORWARDS_PERIOD: Duration = Duration::from_secs(30);
 /// The largest datagram in common use (RFC 6891, 6.2.5), bytes.
 const DATAGRAM_MAX: usize = 4_096;
-/// Timeout for each upstream server. Resolvers wait for 5 s, in which all three are tried.
+/// Timeout per upstream server, chosen so that all three servers are tried within a resolver's 5 s timeout.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one TCP query, including the wait for its arrival.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -73,7 +73,7 @@ async fn bind(link: &Link, address: Ipv4Addr, port: u16) -> io::Result<(UdpSocke
     Ok((udp, tcp.listen(128)?))
 }
 
-/// The work in progress, with the guest that each task serves.
+/// The running query tasks, with the guest that each task serves.
 #[derive(Default)]
 struct Pending {
     tasks: JoinSet<()>,
@@ -141,7 +141,7 @@ async fn serve(udp: Arc<UdpSocket>, tcp: TcpListener, zone: watch::Receiver<Zone
     }
 }
 
-/// A response that cannot be sent is lost, and the guest retries.
+/// Handles one UDP query. Send errors are ignored, because the guest retries.
 fn serve_datagram(
     udp: &Arc<UdpSocket>,
     guest: SocketAddr,
@@ -152,7 +152,7 @@ fn serve_datagram(
     let Some(query) = Query::parse(message) else {
         return;
     };
-    // The VMs' names also resolve while slow upstream servers have used up the limits.
+    // Answer local names first, so that they resolve even when slow upstream servers have exhausted the query limits.
     if let Some(response) = resolver.zone.borrow().answer(&query) {
         let _ = udp.try_send_to(&response, guest);
         return;
@@ -207,7 +207,7 @@ async fn resolve(message: &[u8], guest: IpAddr, resolver: &Resolver, by_tcp: boo
 async fn ask(server: IpAddr, message: &[u8], by_tcp: bool) -> io::Result<Vec<u8>> {
     if by_tcp {
         let mut stream = TcpStream::connect((server, DNS_PORT)).await?;
-        // Closed connections would hold the host's ports for a minute, and migrations need those.
+        // Avoid `TIME_WAIT`, which would block local ports for a minute; migrations need those ports.
         stream.set_zero_linger()?;
         write_message(&mut stream, message).await?;
         return read_message(&mut stream).await;

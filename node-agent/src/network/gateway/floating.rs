@@ -29,7 +29,7 @@ use crate::network::rules::check_device;
 const ROUND: Duration = Duration::from_secs(1);
 /// Number of unanswered probes before the address is taken. A single probe could be lost.
 const SILENT_ROUNDS: u32 = 2;
-/// The target MAC of a claim. Other machines ignore this field of a request.
+/// The target MAC that marks an ARP probe as a claim to the address. Other machines ignore this field in a request.
 pub const CLAIM: [u8; 6] = *b"drover";
 
 /// Expiry of the host's lease, until which the controllers consider the host up.
@@ -37,7 +37,7 @@ pub const CLAIM: [u8; 6] = *b"drover";
 pub struct HostLease(Arc<Mutex<Option<Instant>>>);
 
 impl HostLease {
-    /// Sets the remaining time.
+    /// Sets the lease to expire after `remaining`.
     pub fn renew(&self, remaining: Duration) {
         *self.0.lock().expect("no task panics with the lock") = Instant::now().checked_add(remaining);
     }
@@ -57,7 +57,7 @@ pub struct Place {
     pub device_name: String,
     pub mac: [u8; 6],
     has_carrier: bool,
-    /// The host's other devices in the same LAN answer probes too.
+    /// The host's own MACs, needed because its other devices in the same LAN also answer ARP probes.
     own_macs: Vec<[u8; 6]>,
 }
 
@@ -157,7 +157,7 @@ impl Place {
     }
 }
 
-/// The task that keeps one floating address. Dropping it leaves the address to the next agent.
+/// The task that maintains one floating address. After a drop the address stays configured, for the next agent.
 #[derive(Default)]
 pub struct FloatingAddress {
     place: Option<Place>,
@@ -165,7 +165,7 @@ pub struct FloatingAddress {
 }
 
 impl FloatingAddress {
-    /// Whether an address is assigned, either held or still awaited.
+    /// Whether a floating address is configured, even if the host has not acquired it yet.
     pub fn is_set(&self) -> bool {
         self.place.is_some()
     }
@@ -176,7 +176,7 @@ impl FloatingAddress {
         self.place.as_ref().filter(is_held)
     }
 
-    /// Starts maintaining this address, and releases the previous address if it differs.
+    /// Starts maintaining the address in `place`, and releases the previous address if it differs.
     pub async fn set(&mut self, place: Option<Place>, lease: &HostLease) -> io::Result<()> {
         if self.place == place {
             return Ok(());

@@ -1,4 +1,4 @@
-//! The ports on which the host itself listens, from proc_net(5). A forward must not capture them.
+//! Reads the ports on which the host itself listens from proc_net(5), so that port forwards do not capture them.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -28,7 +28,7 @@ impl HostPorts {
                     [_, local, _, state, ..] if state == listening => {
                         ports.extend(parse(local).map(|(address, port)| (udp, address, port)));
                     }
-                    // The kernel lists TCP listeners before the connections, which can be many.
+                    // Stop at the first TCP connection, because the kernel lists all listeners first.
                     _ if !udp => break,
                     _ => {}
                 }

@@ -44,7 +44,7 @@ pub struct Options {
 }
 
 impl Options {
-    /// Invalid values, which the controllers never send, are left out. `own` are the host's addresses.
+    /// Parses the options, skipping invalid values, which the controllers never send. `own` are the host's addresses.
     pub fn new(network: &Network, own: impl Iterator<Item = Ipv4Addr>) -> Self {
         let parse = |text: &str| text.parse::<Cidr>().ok().filter(Cidr::is_ipv4);
         let cluster = network.cluster_addresses.iter().map(String::as_str);
@@ -69,12 +69,12 @@ impl Options {
     }
 }
 
-/// The number as a TCP or UDP port.
+/// Converts `number` to a TCP or UDP port; `None` if it is out of range.
 pub fn port(number: u32) -> Option<u16> {
     u16::try_from(number).ok().filter(|port| *port != 0)
 }
 
-/// The address, if a guest of the network can have it.
+/// Parses `text` as an address; `None` unless it is valid for a guest of `network`.
 pub fn guest_address(network: &Network, text: &str) -> Option<Ipv4Addr> {
     let address: Ipv4Addr = text.parse().ok()?;
     let subnet: Cidr = network.subnet.parse().ok()?;

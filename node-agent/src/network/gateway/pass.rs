@@ -1,4 +1,4 @@
-//! One pass over all gateways of the host: their name servers, floating addresses and rules.
+//! Reconciles the host's NAT gateways: their name servers, floating addresses and nftables rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +25,7 @@ const UDP: u32 = 17;
 /// The status bit of a connection whose destination is translated.
 const IPS_DST_NAT: u32 = 0x20;
 
-/// The input of a pass.
+/// The desired state of the host's gateways, as input to one reconcile pass.
 pub struct DesiredGateways<'a> {
     pub names: &'a Names,
     pub networks: &'a [Network],
@@ -77,14 +77,14 @@ pub struct Gateways {
     pub problems: BTreeMap<String, String>,
     /// `None`: not probed yet.
     features: Option<Features>,
-    /// The UDP forwards of the last script, and of the last one that was applied.
+    /// The UDP port forwards of the last generated script. The next field has those of the last applied script.
     planned: BTreeSet<(Ipv4Addr, Forward)>,
     applied: Option<BTreeSet<(Ipv4Addr, Forward)>>,
 }
 
 impl Gateways {
-    /// Starts and ends the gateways' tasks, and returns the script with their rules. An option that does not work affects
-    /// no other.
+    /// Starts and ends the gateways' tasks, and returns the script with their rules. A failing network option does not
+    /// affect the other options.
     pub async fn prepare(&mut self, desired: &DesiredGateways<'_>) -> io::Result<String> {
         self.problems.clear();
         for (device, services) in &mut self.services {
@@ -168,14 +168,14 @@ impl Gateways {
             }
             script += &stand_in::script(names, &held);
         } else if self.applied.is_none() {
-            // An earlier agent may have left the table. A kernel without its family refuses even the removal.
+            // Remove any table left by an earlier agent. Ignore errors: a kernel without the table's family rejects this.
             let _ = rules::apply(&stand_in::script(names, &[]), false).await;
         }
         Ok(script)
     }
 
-    /// Call this when the script is in force. The kernel translates only a flow's first packet, and a UDP flow can last
-    /// forever, so the flows to the ports of new forwards must begin again.
+    /// Resets the UDP flows to newly forwarded ports; call it after applying the script. The kernel chooses NAT only on
+    /// a flow's first packet, and a UDP flow can last forever.
     pub async fn restart_udp_flows(&mut self) -> io::Result<()> {
         let before = self.applied.replace(self.planned.clone());
         // After an agent restart, keep the flows that its forwards have already translated.
@@ -230,7 +230,7 @@ impl Services {
         Ok(())
     }
 
-    /// Keeps the floating address, if the network has one, and opens the forwards there.
+    /// Maintains the network's floating address, if any, and plans the port forwards on that address.
     async fn float(
         &mut self,
         desired: &DesiredGateways<'_>,
@@ -263,7 +263,7 @@ impl Services {
     }
 }
 
-/// Opens the forwards of a network without a floating address at each address where the host does not listen itself.
+/// For a network without a floating address, plans each port forward on every host address where the port is free.
 fn share_addresses(own: &[Address], ports: &HostPorts, plan: &mut Plan<'_>) -> io::Result<()> {
     let mut result = Ok(());
     if !plan.shares_addresses {
@@ -286,7 +286,7 @@ fn share_addresses(own: &[Address], ports: &HostPorts, plan: &mut Plan<'_>) -> i
     result
 }
 
-/// The options of these networks whose packets the host's own firewall drops, with the remedies.
+/// Reports the options of `networks` whose traffic the host's own firewall drops, with a remedy for each.
 pub async fn firewall_problems(names: &Names, networks: &[Network]) -> Vec<String> {
     let mut needed = Vec::new();
     if networks.iter().any(|network| network.resolves_names) {

@@ -13,31 +13,31 @@ pub struct Plan<'a> {
     pub device: &'a str,
     pub gateway: &'a Gateway,
     pub options: Options,
-    /// Each forward with each address at which it accepts connections.
+    /// Pairs of a listening address and a port forward that accepts connections on that address.
     pub entrances: Vec<(Ipv4Addr, Forward)>,
     /// Whether `entrances` uses the host's own addresses rather than a floating address.
     pub shares_addresses: bool,
     /// The floating address, if the host can hold it.
     pub floating: Option<Ipv4Addr>,
-    /// The port of its name server.
+    /// The port of the gateway's name server.
     pub dns_port: Option<u16>,
 }
 
 /// Matches packets for which the host has a socket. Not all kernels support it.
 pub const HAS_SOCKET: &str = "socket transparent 0";
 
-/// A set and a rule like those of [`limits`]. They need two modules, and nftables 1.0.3.
+/// A sample set and rule that probe support for [`limits`], which needs two kernel modules and nftables 1.0.3.
 pub const LIMIT_SAMPLE: (&str, &str) = (
     "set lists { typeof ip saddr . numgen random mod 2; flags dynamic; };",
     "add @lists { ip saddr . numgen random mod 2 ct count over 1 }",
 );
 
-/// How long the agent counts as running after it has written the rules, which it does at least every 15 s.
+/// How long after a write the rules assume that the agent is running. The agent rewrites them at least every 15 s.
 pub const ANSWERING_S: u32 = 25;
 
-/// The kernel walks a limit's whole list for each new connection, so a guest's limit is split into this many lists.
+/// Number of lists per connection limit. Splitting helps because the kernel scans a whole list for each new connection.
 const LIMIT_LISTS: u32 = 128;
-/// Empty lists are removed, so this suffices for a table of as many connections.
+/// Maximum number of lists in a set. Empty lists are removed, so this covers a conntrack table of the same size.
 const LIMIT_LISTS_MAX: u32 = 1 << 20;
 
 const BOTH: &str = "meta l4proto { tcp, udp }";
@@ -125,14 +125,14 @@ pub fn script<'a>(names: &Names, gateways: impl Iterator<Item = (&'a String, &'a
     )
 }
 
-/// The commands that extend the table of plain NAT, in the same transaction. `sees_sockets`: see [`HAS_SOCKET`].
+/// Commands that add the gateways' options to the basic NAT table, in the same transaction. `sees_sockets`: see [`HAS_SOCKET`].
 pub fn options(names: &Names, plans: &[Plan<'_>], sees_sockets: bool) -> String {
     if plans.is_empty() {
         return String::new();
     }
     let mut script = Script::new(names, "nat");
     script.hook("arriving", "nat", "prerouting", -100);
-    // With `bridge-nf-call-iptables`, a packet that a policy tracks also comes here while it is bridged.
+    // Skip bridged packets: with `bridge-nf-call-iptables`, those that a policy tracks also traverse this chain.
     script.add("arriving", &format!("iifname \"{}b*\" accept", names.prefix()));
     script.command(
         "add set",
@@ -140,7 +140,7 @@ pub fn options(names: &Names, plans: &[Plan<'_>], sees_sockets: bool) -> String 
     );
     script.hook("sent", "nat", "output", -100);
     script.hook("from_host", "filter", "output", 0);
-    // A base chain of its own, so that no accepted forward skips it.
+    // Use a separate base chain, so that accepting a port forward does not skip these checks.
     script.hook("checks", "filter", "forward", -1);
     for plan in plans {
         plan.name_server(&mut script);
@@ -168,7 +168,7 @@ pub fn limits(names: &Names, plans: &[Plan<'_>], connections_max: u32) -> String
         ("inbound", "postrouting", "oifname", "daddr"),
     ] {
         let list = format!("ip {guest} . numgen random mod {LIMIT_LISTS}");
-        // The elements of a set keep the limit with which they were created.
+        // Put the limit in the set's name, because existing elements keep the limit they were created with.
         let lists = format!("{name}_{each}");
         script.command(
             "add set",
@@ -176,7 +176,7 @@ pub fn limits(names: &Names, plans: &[Plan<'_>], connections_max: u32) -> String
         );
         script.hook(name, "filter", hook, 0);
         for plan in plans {
-            // Every packet of an unanswered flow is `new`, and the kernel may count each of them.
+            // Count only unconfirmed entries, because every packet of an unanswered flow is `new` and might be counted.
             let new = format!(
                 "{by} \"{}\" ip {guest} {} ct state new ct status & confirmed == 0",
                 plan.device,
@@ -208,7 +208,7 @@ impl Plan<'_> {
             script.insert("arriving", &format!("{query} th dport 53 dnat to {upstream}"));
         }
         let Some(port) = self.dns_port else { return };
-        // Each insertion comes before the previous one.
+        // `insert` prepends, so these rules are evaluated in reverse order.
         script.command("add element", &format!("answering {{ {address} }}"));
         script.insert(
             "arriving",
@@ -239,7 +239,7 @@ impl Plan<'_> {
                 );
             }
         }
-        // A client keeps its address, unless it is a neighbour of the VM, which would answer it directly.
+        // Preserve the client's source address, except in the VM's subnet, where replies would bypass the gateway.
         let forwarded = format!("oifname \"{device}\" ct status dnat");
         script.insert("out", &format!("{forwarded} accept"));
         script.insert("out", &format!("{forwarded} ip saddr {subnet} masquerade"));
@@ -283,14 +283,14 @@ impl Plan<'_> {
             "checks",
             &format!("iifname \"{device}\" ip saddr != {subnet} drop"),
         );
-        // Policies trust the addresses of the subnet.
+        // Drop outside packets with a source address in the subnet, because firewall policies trust those addresses.
         script.add(
             "checks",
             &format!("iifname != \"{device}\" oifname \"{device}\" ip saddr {subnet} drop"),
         );
     }
 
-    /// The address may be public, so it must not lead to the host's own services.
+    /// Blocks access to the host's own services through the floating address, which may be public.
     fn close_floating_address(&self, script: &mut Script) {
         let Some(address) = self.floating else { return };
         let ping = "icmp type { echo-request, echo-reply }";

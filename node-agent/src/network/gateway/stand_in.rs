@@ -11,7 +11,7 @@ use super::scripts::ANSWERING_S;
 use crate::network::plan::Names;
 use crate::network::rules::{mac_text, nft};
 
-/// A chain like those of [`script`]. Not all kernels support it.
+/// A sample chain that probes whether the kernel supports the chains of [`script`].
 pub const SAMPLE: &str = "type filter hook ingress device \"lo\" priority 0; fwd to \"lo\"";
 
 fn table(names: &Names) -> String {
@@ -26,8 +26,8 @@ pub async fn has_kept(names: &Names, ip: Ipv4Addr) -> bool {
         && !exists(format!("get element {table} claimed {{ {ip} }}")).await
 }
 
-/// Replaces the table. Its rules stop once they see a claim or another holder. They ignore probes, because a successor without
-/// a lease would then give the address up.
+/// The script that replaces the ARP responder table. The rules stop answering once another host claims or uses the
+/// address. They ignore ARP probes, because an answer would make a successor without a lease release the address.
 pub fn script(names: &Names, held: &[&Place]) -> String {
     let table = table(names);
     let mut script = format!("table {table}\ndelete table {table}\n");

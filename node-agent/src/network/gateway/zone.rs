@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 const HEADER_BYTES: usize = 12;
 const LABEL_BYTES_MAX: usize = 63;
 const NAME_BYTES_MAX: usize = 255;
-/// Short, because a VM can be created again with another address.
+/// TTL of DNS records. It is short, because a VM can be recreated with another address.
 const TTL_S: u8 = 5;
 
 // Bits of the header's third and fourth byte.
@@ -36,7 +36,7 @@ const RESERVED_NAMES: [&str; 3] = ["isatap", "localhost", "wpad"];
 
 /// A standard query.
 pub struct Query<'a> {
-    /// Its header and question.
+    /// The query's header and question section.
     head: &'a [u8],
     /// The queried name, in lower case and without the final dot.
     name: String,
@@ -91,7 +91,7 @@ impl<'a> Query<'a> {
         response
     }
 
-    /// The response for a name whose only record is this one.
+    /// The response for a name with a single record, of type `kind` with `data`.
     fn record(&self, kind: u16, data: &[u8]) -> Option<Vec<u8>> {
         let mut response = self.response(NO_ERROR);
         if kind == self.kind {
@@ -120,7 +120,7 @@ pub struct Zone {
     pub domain: String,
     /// VM addresses by name. `None`: the controllers have not sent them yet.
     pub vms: Option<BTreeMap<String, Ipv4Addr>>,
-    /// The servers for all other names.
+    /// The upstream servers, which resolve names outside this zone.
     pub upstream: Vec<IpAddr>,
 }
 
@@ -146,7 +146,7 @@ impl Zone {
             let (vm, _) = vms.iter().find(|(_, address)| address.to_bits() == bits)?;
             return query.record(TYPE_PTR, &encode(&format!("{vm}.{}", self.domain))?);
         }
-        // A name without the domain may also be a top-level domain, whose other records must resolve.
+        // Answer only A and AAAA for unqualified names: a name may also be a top-level domain with other records.
         let name = within.or([TYPE_A, TYPE_AAAA].contains(&query.kind).then_some(&query.name))?;
         match vms.get(name).filter(|_| !RESERVED_NAMES.contains(&name)) {
             Some(address) => query.record(TYPE_A, &address.octets()),

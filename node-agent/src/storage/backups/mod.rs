@@ -126,7 +126,7 @@ async fn maintain(run: &Run<'_>, order: &MaintainBackups) -> Result<BackupJobRes
     run.start(work).await?.finish(async { Ok(()) }).await
 }
 
-/// The worker beside the configured VMM, or else the installed one.
+/// Finds `drover-backup` next to the configured VMM binary, falling back to the installed program.
 fn find_program(config: &Config) -> Result<PathBuf, ApiError> {
     let beside = Some(config.vmm.with_file_name(PROGRAM)).filter(|path| path.is_file());
     beside.or_else(worker::installed).ok_or_else(|| {

@@ -38,7 +38,7 @@ impl ExportReader {
         Ok(reader)
     }
 
-    /// The version of the volume's content, from the fencing token behind its data; blocks. `writes`: its VM may write to it.
+    /// The version of the volume's content, from the fencing token after its data. Blocking. `writes`: the disk is writable.
     pub(super) fn version(volume: &Volume, writes: bool) -> Result<String, ApiError> {
         // A server may refuse to read less than a sector.
         let mut sector = [0; 512];
@@ -48,7 +48,7 @@ impl ExportReader {
             read.map_err(|error| unusable(volume, &error))?;
         }
         let generation = writer_generation_in(&sector).unwrap_or(0);
-        // An export has no lock that would show a running writer.
+        // Detect a newer writer by its generation, because an NBD export has no lock.
         if writes && generation > volume.writer_generation {
             let message = format!(
                 "export {} is used by a VM that was started meanwhile",
@@ -94,7 +94,7 @@ impl Content for ExportReader {
         Ok(self.info.bytes)
     }
 
-    /// Simple replies do not describe holes.
+    /// Reports the whole range as data, because NBD simple replies do not describe holes.
     fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>> {
         Ok((at < end).then_some((at, end)))
     }

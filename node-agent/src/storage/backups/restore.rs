@@ -1,4 +1,4 @@
-//! Creates contents and images from the disk stream of a backup.
+//! Restores volume data and image files from the disk stream of a backup.
 //!
 //! A pool gives a content its final name when its fill callback returns. Here each callback recurses into the next disk, and
 //! the last one waits for the worker's result. So nothing has a name before the whole backup is verified, and each pool removes
@@ -47,7 +47,7 @@ impl Target {
     }
 }
 
-/// Creates the contents and images that do not exist.
+/// Restores the volume data and image files of `order` that do not exist yet.
 pub(super) async fn restore(run: &Run<'_>, order: &ReadBackup) -> Result<BackupJobResult, ApiError> {
     let mut targets = Vec::new();
     for disk in &order.disks {
@@ -87,7 +87,7 @@ pub(super) async fn restore(run: &Run<'_>, order: &ReadBackup) -> Result<BackupJ
         runtime: Handle::current(),
     };
     let transfer = blocking(move || {
-        // The reader refuses data before the first disk.
+        // Read the first disk header. The sink is unused, because the reader rejects data before a header.
         let first = receiver.read_disk(&|_, _| Ok(()), "the backup")?;
         receiver.receive(&targets, first)
     });
@@ -142,9 +142,9 @@ impl Receiver {
         }
     }
 
-    /// Calls `fill` exactly once, also if the content exists, unless the pool fails before.
+    /// Calls `fill` exactly once, even if the volume's data already exists, unless the pool fails first.
     fn create_content(&self, pool: &dyn Backend, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
-        // The pool drops the error of `fill` if another host has created the content meanwhile.
+        // Save the result of `fill`, because the pool discards its error if another host has created the data meanwhile.
         let filled = Cell::new(None);
         let written = pool.write_content(&self.config, volume, &|sink| {
             let outcome = fill(sink);

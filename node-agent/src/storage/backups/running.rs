@@ -30,7 +30,7 @@ const EXIT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// A scratch file may use 1/N of the space above the reserve. The rest is for other backups, and for guests.
 const SCRATCH_SHARE: u64 = 8;
-/// A backup needs this much space above the reserve, and a scratch file of this size, in bytes.
+/// Minimum free space above the reserve for a backup, and minimum size limit of its scratch file, in bytes.
 const SCRATCH_BYTES_MIN: u64 = 4 << 20;
 /// The largest scratch file on a tmpfs, where it counts against the VMM's memory limit, in bytes.
 const TMPFS_SCRATCH_BYTES_MAX: u64 = 64 << 20;
@@ -71,7 +71,7 @@ pub(super) async fn send_disks(
         instant: &ready.instant,
     };
     let begun = call_vmm(vmm.client.clone().begin_backup(request)).await?;
-    // From here on a change of the devices makes the backup fail.
+    // Check the disks once: after the backup has begun, any device change makes it fail.
     check_disks(&begun, disks, &order.volumes)?;
     tokio::select! {
         biased;
@@ -93,7 +93,7 @@ fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume])
     for &(disk, volume) in disks {
         let device = found.remove(&disk.slot);
         let fits = device.is_some_and(|(name, bytes)| name == volume.name && bytes <= volume.size_bytes);
-        // The UEFI variables are not on the bus, and keep their volume while the VM runs.
+        // Exempt the UEFI variable store: it is not a bus device, and its volume cannot change while the VM runs.
         if !fits && !disk.uefi_variables {
             let name = &disk.volume;
             return Err(interrupted(format!(
@@ -109,7 +109,7 @@ fn check_disks(info: &VmmInfo, disks: &[(&VmDisk, &Volume)], volumes: &[Volume])
     }
 }
 
-/// An unlinked file, its limit in bytes, and its folder: the data folder or one of the VM's folder pools, whichever has the most room.
+/// Creates an unlinked file in the data folder or VM's pool with most free space. Returns it, its byte limit and its folder.
 async fn scratch_file(run: &Run<'_>, volumes: &[Volume]) -> Result<(File, u64, PathBuf), ApiError> {
     let config = run.config.clone();
     let pools: Vec<_> = volumes
@@ -172,7 +172,7 @@ async fn follow(vmm: &VmmHandle, mut info: VmmInfo, instant: &str) -> Result<Bac
     }
 }
 
-/// Cancels the VMM's backup, unless that has ended. If the call is lost, the backup fails on the stopped stream.
+/// Cancels the VMM's unfinished backup on drop. If the request is lost, the closed stream makes the backup fail.
 struct CancelOnDrop<'a> {
     vmm: &'a VmmHandle,
     instant: &'a str,

@@ -1,4 +1,4 @@
-//! Writes one disk to a disk stream, and reads neither holes nor blocks that the base has.
+//! Writes one disk to a disk stream, without reading holes or blocks that are unchanged since the base backup.
 
 use std::io::{self, Write};
 use std::ops::Range;
@@ -18,12 +18,12 @@ const PIECE_BYTES: u64 = 1 << 20;
 
 /// A disk or an image that has no writer.
 pub(super) struct Source {
-    /// Such as "volume root", for messages.
+    /// The name used in messages, such as "volume root".
     pub(super) subject: String,
     pub(super) header: DiskHeader,
     /// The data. If it is shorter than the disk, the rest is zero. `None`: the whole disk is zero.
     pub(super) content: Option<Box<dyn Content>>,
-    /// With [`Extent::Changes`] and [`Extent::Audit`]: the marked blocks.
+    /// The blocks marked as changed. Set for [`Extent::Changes`] and [`Extent::Audit`].
     pub(super) changed: Option<ChangedBlocks>,
 }
 
@@ -44,7 +44,7 @@ impl Source {
         let runs = changed.iter().flat_map(ChangedBlocks::runs);
         let marked = runs.map(|run| run.start * block..(run.end * block).min(size));
         let mut at = 0;
-        // The empty range at the end is there for the blocks after the last mark.
+        // Append an empty range, so that the loop also handles the blocks after the last changed range.
         for range in marked.chain(std::iter::once(size..size)) {
             if extent != Extent::Changes {
                 sender.send(at..range.start, false, output)?;
@@ -71,7 +71,7 @@ struct Sender {
 }
 
 impl Sender {
-    /// Sends a range of whole blocks. Unmarked zeros are sent too: they show the progress, and fail once the stream is stopped.
+    /// Sends whole blocks. Unchanged zero blocks are sent too, to report progress and to detect a stopped stream.
     fn send(&mut self, range: Range<u64>, marked: bool, output: &mut impl Write) -> Result<(), ApiError> {
         let mut offset = range.start;
         while offset < range.end {
@@ -95,7 +95,7 @@ impl Sender {
         Ok(())
     }
 
-    /// Returns the end of the piece that begins at `at`, and whether `buffer` has its data. Otherwise it is zero.
+    /// Returns the end of the piece at offset `at`, and true if its data is in `buffer` or false if it is all zeros.
     fn read_piece(&mut self, at: u64, end_max: u64) -> io::Result<(u64, bool)> {
         let size = self.source.header.size_bytes;
         let (block, stored) = (block_bytes(size), self.stored);
@@ -104,7 +104,7 @@ impl Sender {
         };
         if at >= self.data.end {
             let limit = end_max.min(stored);
-            // The search for holes would cost more than reading a few changed blocks.
+            // Treat a short range as data, because searching for holes costs more than reading a few blocks.
             let found = match limit.saturating_sub(at) <= PIECE_BYTES {
                 true => Some((at, limit)),
                 false => content.next_data(at, limit)?,
@@ -142,7 +142,7 @@ mod tests {
     const MARKED: [u64; 4] = [1, 2, 30, 40];
     const UNTOUCHED: u8 = 0xee;
 
-    /// The disk, the result of writing its stream over [`UNTOUCHED`], and the blocks in marked pieces.
+    /// Returns the source disk, the result of applying its stream over [`UNTOUCHED`], and the blocks flagged as changed.
     fn transfer(extent: Extent) -> (Vec<u8>, Vec<u8>, Vec<u64>) {
         let (file, mut disk) = (tempfile::tempfile().unwrap(), vec![0; SIZE as usize]);
         for (at, length) in [(BLOCK + 5000, 10), (5 * BLOCK - 1, 20 * BLOCK), (STORED - 3, 3)] {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_are_exactly_the_marked_blocks_including_holes() {
+    fn incremental_stream_sends_only_changed_blocks_including_holes() {
         let (mut expected, copy, _) = transfer(Extent::Changes);
         for (number, block) in (0..).zip(expected.chunks_mut(BLOCK as usize)) {
             if !MARKED.contains(&number) {

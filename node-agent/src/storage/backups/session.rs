@@ -1,4 +1,4 @@
-//! One worker and its disk stream.
+//! Runs one backup worker process and manages its disk stream.
 //!
 //! The worker and the other end of the stream, the transfer, run side by side. A failure of either, or the job's cancellation,
 //! stops the stream: its socket is shut down, which ends every blocked read and write, also those of a VMM. The second failure
@@ -82,7 +82,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    /// Another descriptor of the socket.
+    /// Duplicates the socket's file descriptor.
     pub(super) fn descriptor(&self) -> io::Result<OwnedFd> {
         self.socket.try_clone().map(OwnedFd::from)
     }
@@ -93,7 +93,7 @@ impl Stream {
         let _ = self.socket.shutdown(Shutdown::Write);
     }
 
-    /// Waits until the worker has sent its result, and returns true, or until the stream is stopped.
+    /// Waits for the outcome: true if the worker has sent its result, false if the stream was stopped.
     pub(super) async fn has_succeeded(&self) -> bool {
         self.wait_for(|state| state != State::Working).await;
         !self.is_stopped()
@@ -222,7 +222,7 @@ impl Session<'_> {
     }
 }
 
-/// The worker's next step. Meanwhile the observer gets its progress, and can stop the stream.
+/// Waits for the worker's next step. Meanwhile reports progress to `observer`, which can stop the stream.
 async fn next_step(worker: &mut Worker, stream: &Stream, observer: Observer<'_>) -> Result<Step, ApiError> {
     let progress = watch::Sender::new(SnapshotProgress::default());
     let abandoned = async {

@@ -73,7 +73,7 @@ async fn version(run: &Run<'_>, disk: &VmDisk, volume: &Volume) -> Result<String
     blocking(move || pool.content_version(&volume)).await
 }
 
-/// `None` if no VM has used the volume.
+/// Opens the volume for reading; `None` if no VM has used it.
 async fn open(run: &Run<'_>, volume: &Volume) -> Result<Option<Box<dyn Content>>, ApiError> {
     let volume = volume.clone();
     if volume.is_on_export() {
@@ -83,7 +83,7 @@ async fn open(run: &Run<'_>, volume: &Volume) -> Result<Option<Box<dyn Content>>
     run.storage.open_part(&Part::Volume(volume)).await
 }
 
-/// Begins the tracking for this backup. Returns the blocks that have changed since its base, or why all must be read.
+/// Starts change tracking for this backup. Returns the blocks changed since the base backup, or the reason for a full read.
 async fn changes(
     run: &Run<'_>,
     ready: &WorkerReady,

@@ -102,8 +102,8 @@ fn send_rest(
     Ok(())
 }
 
-/// `None` if the VM has no such image, or the host lacks it: a VM can migrate to a host without its kernel, and its disks need
-/// their backup there too.
+/// Opens a kernel or initrd; `None` if the VM has none or the host lacks the file. A missing file is not an error,
+/// because a VM can migrate to a host without its kernel and must still be backed up.
 fn open_image(folder: &Path, slot: u32, name: &str) -> Result<Option<Source>, ApiError> {
     if !is_image_name(name) {
         return Ok(None);

@@ -14,7 +14,7 @@ fn not_found() -> io::Error {
     io::Error::new(ErrorKind::NotFound, "not found; see `ctl pool scan`")
 }
 
-/// The id of an image. Unlike opening it, this does not find the old name that an interrupted rename leaves.
+/// Looks up an image's ID. Unlike opening the image, the lookup ignores a stale name left by an interrupted rename.
 fn id_of(pool: &Pool, image: &str) -> io::Result<String> {
     let shorter = image.strip_suffix(|_: char| true).unwrap_or_default();
     let mut images = pool.find_images(shorter)?.into_iter();
@@ -46,7 +46,7 @@ impl CephPool {
             let Some(number) = files_id.and_then(|id| id.strip_prefix('s')?.parse::<u64>().ok()) else {
                 continue;
             };
-            // The index of a copy is an empty line. Opening every manifest would be slow.
+            // Recognize a moved snapshot by its one-byte index (an empty line), because opening every manifest would be slow.
             if pool.image_bytes(&id)? != Some(1) {
                 continue;
             }
@@ -88,7 +88,7 @@ impl CephPool {
         {
             let image = pool.open(&name, false)?.ok_or_else(not_found)?;
             image.check_unwatched()?;
-            // Snapshots and clones refer to an image by its name.
+            // Rename only standalone images, because snapshots and clones refer to an image by name.
             if is_foreign || rename_to.is_some() {
                 image.check_standalone()?;
             }
@@ -102,12 +102,12 @@ impl CephPool {
             pool.rename(&name, &target)?;
         }
         if !is_foreign {
-            // The old token stays, and keeps refusing earlier writers.
+            // Move only the identity. The old name keeps its fencing token, so that earlier writers are still rejected.
             pool.set_identity(&target, pool.identity(&name)?.as_deref())?;
             pool.set_identity(&name, None)?;
             pool.set_tracking_record(&name, None)?;
         }
-        // A client may have opened the image by its old name just before the rename.
+        // Check again, because a client may have opened the image by its old name just before the rename.
         pool.open(&target, false)?
             .ok_or_else(not_found)?
             .check_unwatched()?;

@@ -27,7 +27,7 @@ use crate::storage::content::{Content, Sink};
 use crate::storage::volumes::not_desired;
 use crate::storage::volumes::source::Source;
 
-/// Name prefix of a base. Names of volumes have no underscore.
+/// Name prefix of a base image. It cannot clash with volume names, which have no underscore.
 const BASE: &str = "base_";
 /// The RBD snapshot of a complete base.
 const SNAPSHOT: &str = "base";
@@ -149,7 +149,7 @@ impl CephPool {
             Err(error) if error.kind() != ErrorKind::Interrupted => {}
             cloned => return cloned.map_err(failed),
         }
-        // Converters write only to files.
+        // Convert into a temporary file, because converters cannot write to RBD.
         let disk = source.open(volume, &config.data_dir, may_continue)?;
         let mut converted = tempfile::tempfile_in(&config.data_dir).map_err(failed)?;
         converted.set_len(disk.base_bytes).map_err(failed)?;
@@ -187,8 +187,8 @@ impl CephPool {
     }
 }
 
-/// Fails with `ResourceBusy` if the base is open. One that is still being created cannot be opened, and counts as busy unless
-/// it `is_own`.
+/// Removes a base image; fails with `ResourceBusy` if it is open. A base that is still being created cannot be opened,
+/// and counts as busy unless `is_own` is set.
 fn remove_base(pool: &Pool, base: &str, is_own: bool) -> io::Result<()> {
     let is_busy = match pool.open(base, false)? {
         Some(image) => !image.watchers()?.is_empty(),

@@ -25,7 +25,7 @@ use crate::vmm::id::is_name;
 
 /// Longest name of a disk, bytes.
 const NAME_BYTES_MAX: usize = 256;
-/// Time limit for the name, which is sent right after connecting.
+/// Timeout for receiving the disk name, which the client sends right after connecting.
 const NAME_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause after a connection could not be accepted.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -88,7 +88,7 @@ async fn run(stream: UnixStream, pools: CephPools, data_dir: PathBuf) {
     }
 }
 
-/// Reads byte by byte, because what follows is for the disk's process.
+/// Reads the disk name byte by byte, so that the following bytes stay in the socket for the disk server process.
 async fn read_name(stream: &mut UnixStream) -> io::Result<DiskName> {
     let mut name = String::new();
     while name.len() < NAME_BYTES_MAX {
@@ -117,7 +117,7 @@ async fn start(mut stream: UnixStream, pools: &CephPools, data_dir: &Path) -> io
     };
     let stream = stream.into_std()?;
     stream.set_nonblocking(false)?;
-    // This path works also after an upgrade has replaced the file.
+    // `/proc/self/exe` still works after an upgrade has replaced the agent's binary.
     let mut command = Command::new("/proc/self/exe");
     command
         .arg0("drover-agent")

@@ -10,9 +10,9 @@ use drover_rbd::{Holes, Pool, Reader};
 
 use crate::storage::content::{Content, PIECE_BYTES, Sink};
 
-/// The range whose extents are listed at once, bytes; it bounds their memory and the time of a call.
+/// Bytes of an image covered by one extent query. Limits the query's memory use and duration.
 const EXTENTS_RANGE_BYTES: u64 = 256 << 20;
-/// Pieces of this size are not written if they are zero, bytes.
+/// Granularity of zero detection, in bytes. All-zero chunks are not written.
 const SPARSE_BYTES: usize = 1 << 20;
 
 /// An image or an RBD snapshot that is being read.
@@ -21,7 +21,7 @@ pub struct ImageContent {
     holes: Holes,
     /// The range that was listed last, and its extents.
     listed: (Range<u64>, Vec<Range<u64>>),
-    /// The offset and the data of the last request to Ceph. Small requests would be slow.
+    /// Read cache: the offset and data of the last Ceph read. Avoids small requests, which are slow.
     buffer: (u64, Vec<u8>),
 }
 
@@ -98,13 +98,13 @@ pub fn create_once(
         created = create(&part).and_then(|()| pool.rename(&part, name));
     }
     let removed = if exists()? {
-        // Another host may have been faster, and its image is just as good.
+        // Another host may have created the image first, which counts as success.
         created = pool
             .finish_rename(&part, name)
             .and_then(|()| finish_renames(pool, name));
         remove_parts(pool, name)
     } else {
-        // Another host's temporary image may be complete, and about to become the image.
+        // Remove only this attempt's temporary image: another host may be about to rename its own into place.
         pool.remove(&part)
     };
     if let Err(error) = removed {
@@ -147,7 +147,7 @@ pub fn remove_parts(pool: &Pool, image: &str) -> io::Result<()> {
     remove_all(pool, &format!("{image}.part-"))
 }
 
-/// An interrupted rename leaves both names, and removing the part would remove the image.
+/// Completes interrupted renames. They leave both names, so removing the temporary name would delete the final image.
 fn finish_renames(pool: &Pool, image: &str) -> io::Result<()> {
     let parts = pool.find_images(&format!("{image}.part-"))?;
     parts

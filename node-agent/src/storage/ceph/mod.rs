@@ -1,4 +1,4 @@
-//! Pools on Ceph. The controllers say which exist; this host offers those that it reaches.
+//! Manages Ceph pools. The controllers define the pools, and this host offers those that it can reach.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -36,7 +36,7 @@ pub use self::volumes::CephPool;
 
 /// How often a pool is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// `PoolStatus.kind`
+/// The value of `PoolStatus.kind` for Ceph pools.
 const KIND: &str = "ceph";
 
 struct Watched {
@@ -71,7 +71,7 @@ impl CephPools {
         self.updates.send_replace(());
     }
 
-    /// Changes whenever the pools or a status are set.
+    /// A receiver that is notified whenever the pool list or a pool's status is set.
     pub(super) fn updates(&self) -> watch::Receiver<()> {
         self.updates.subscribe()
     }
@@ -81,7 +81,7 @@ impl CephPools {
         self.pools().get(name).map(|watched| watched.pool.clone())
     }
 
-    /// The pools that were checked, by name.
+    /// The status of each pool that has been checked, sorted by name.
     pub fn statuses(&self) -> Vec<PoolStatus> {
         let pools = self.pools();
         pools
@@ -133,7 +133,7 @@ fn measure(pool: &CephPool) -> PoolStatus {
         kind: KIND.to_owned(),
         file_bytes_max: 0,
         clones_instantly: Some(true),
-        // The check has a connection of its own. Each VMM reports whether its disks are affected.
+        // This check uses its own connection, so each VMM reports separately whether its disks are unresponsive.
         unresponsive: false,
     }
 }

@@ -15,7 +15,7 @@ use super::snapshots::{REMOVED, names_of};
 use super::{CephPool, images};
 use crate::storage::snapshots;
 
-/// Longest index, bytes.
+/// Maximum size of a snapshot's index, in bytes.
 const INDEX_BYTES_MAX: u64 = 64 << 10;
 /// Minimum time between two sweeps, unless a removal has failed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -38,8 +38,8 @@ fn parent_of(pool: &Pool, image: &str) -> io::Result<Option<String>> {
 }
 
 impl CephPool {
-    /// Runs one removal at a time. Several would take an image's lock from each other, and wait for owners that have ended.
-    /// `remove` returns the contents that it may have freed.
+    /// Serializes removals: concurrent ones would take an image's lock from each other and wait for owners that have
+    /// exited. `remove` returns the names of the images that may now be unreferenced.
     fn in_turn(&self, pool: &Pool, remove: impl FnOnce() -> io::Result<Vec<String>>) -> io::Result<()> {
         /// When each pool was last swept. A failure leaves no entry.
         static SWEPT: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
@@ -76,14 +76,14 @@ impl CephPool {
         })
     }
 
-    /// Removes a content's image, now or with the last of its snapshots and clones.
+    /// Removes a volume's RBD image. If it has snapshots or clones, removal is deferred until they are gone.
     pub(super) fn remove_image(&self, pool: &Pool, image: &str) -> io::Result<()> {
         self.in_turn(pool, || {
             let [_, removed] = names_of(image);
             pool.finish_rename(image, &removed)?;
             images::remove_parts(pool, &format!("{image}{PIN}"))?;
             let parent = parent_of(pool, image)?;
-            // With `rbd_move_to_trash_on_remove` set for the pool, librbd would remove an image with its snapshots.
+            // Check for snapshots first: with `rbd_move_to_trash_on_remove` set, librbd would remove them with the image.
             let removal = match snapshot_ids(pool, image)?.is_empty() {
                 true => pool.remove(image),
                 false => Err(ErrorKind::DirectoryNotEmpty.into()),
@@ -105,8 +105,8 @@ impl CephPool {
         pool.open(&self.index(id), false).map(|index| index.is_some())
     }
 
-    /// Removes the `.removed` images and the pins of these contents if nothing needs them, and then those of their ancestors
-    /// and the unused bases.
+    /// Removes the unreferenced `.removed` images and pins of `contents`, then does the same for their ancestors, and
+    /// finally removes unused base images.
     fn release(&self, pool: &Pool, mut contents: Vec<String>) -> io::Result<()> {
         while let Some(content) = contents.pop() {
             if !content.starts_with(&self.prefix) {
@@ -128,7 +128,7 @@ impl CephPool {
         self.release_bases(pool, None)
     }
 
-    /// Removes the image's RBD snapshots that have no index, and then the image if it can. Returns whether it did.
+    /// Removes the image's orphaned RBD snapshots (no index), then the image if possible. Returns whether the image was removed.
     fn remove_if_unused(&self, pool: &Pool, image: &str) -> io::Result<bool> {
         if pool.open(image, false)?.is_none() {
             return Ok(false);
@@ -173,7 +173,7 @@ impl CephPool {
         images.iter().map(finish).fold(Ok(()), Result::and)
     }
 
-    /// The sweep: removes the files that have no index, and releases all removed contents and pins.
+    /// Garbage-collects the pool: removes snapshot files without an index, and unreferenced `.removed` images and pins.
     pub(super) fn collect(&self, pool: &Pool) -> io::Result<()> {
         if let Err(error) = self.finish_removals(pool) {
             tracing::warn!(
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sweep_skips_trashed_contents_and_indexes() {
+    fn trash_sweep_skips_volume_images_and_snapshot_indexes() {
         let pool = CephPool::new("prod", &v1::CephPool::default());
         for (name, expected) in [
             ("web.7.removed", true),

@@ -25,14 +25,14 @@ use crate::storage::backend::kept_volumes;
 use crate::storage::content::{Content, Sink};
 use crate::storage::snapshots;
 
-/// Name prefix of an index. Names of volumes have no underscore.
+/// Name prefix of a snapshot's index image. It cannot clash with volume names, which have no underscore.
 const INDEX: &str = "snapshot_";
-/// Name suffix of a removed content.
+/// Name suffix of an image whose removal is deferred.
 pub(super) const REMOVED: &str = ".removed";
-/// A clone with more ancestors is flattened. Each one slows down the reads that pass it, and keeps its space.
+/// Maximum number of ancestors before a clone is flattened. Each ancestor slows down reads and occupies space.
 const ANCESTORS_MAX: usize = 4;
 
-/// The names of a content's image: before and after its removal.
+/// The two possible names of a volume's image: the normal name, and the name while its removal is deferred.
 pub(super) fn names_of(image: &str) -> [String; 2] {
     [image.to_owned(), format!("{image}{REMOVED}")]
 }
@@ -60,14 +60,14 @@ impl CephPool {
             .next()
     }
 
-    /// The highest number of a snapshot.
+    /// The highest snapshot number in the pool.
     pub(super) fn last_snapshot(&self) -> io::Result<u64> {
         let images = self.connect()?.find_images(&self.index(""))?;
         let number = |(image, _): &(String, String)| self.snapshot_of(image)?.strip_prefix('s')?.parse().ok();
         Ok(images.iter().filter_map(number).max().unwrap_or(0))
     }
 
-    /// Creates the index, and the folder for the VMM.
+    /// Creates the snapshot's index, and the local staging folder that the VMM writes to.
     pub(super) fn stage(&self, config: &Config, snapshot: &Snapshot) -> io::Result<PathBuf> {
         let folder = staging::create(config, &snapshot.id, snapshot.memory_bytes())?;
         self.create_index(config, snapshot).map(|()| folder)
@@ -103,7 +103,7 @@ impl CephPool {
                     &config.name,
                     |part| {
                         images::write(&pool, part, file.bytes()?, |sink| {
-                            // The file is removed if the snapshot is cancelled.
+                            // Stop if the staged file disappears, which means that the snapshot was cancelled.
                             file.read_all(u64::MAX, &|data, at| {
                                 entry.metadata().and_then(|_| sink(data, at))
                             })
@@ -128,7 +128,7 @@ impl CephPool {
         Ok(exists)
     }
 
-    /// Creates a file of a snapshot that moves into this pool, unless it exists. Its index names no volumes.
+    /// Creates a file of a snapshot that moves into this pool, unless it exists. A moved snapshot's index lists no volumes.
     pub(super) fn write_file(
         &self,
         config: &Config,
@@ -145,7 +145,7 @@ impl CephPool {
         })
     }
 
-    /// Copies the files that a VMM reads into the folder of the restore with this number.
+    /// Downloads the snapshot files that the VMM needs from Ceph into the restore's local staging folder.
     pub(super) fn download(
         &self,
         config: &Config,
@@ -179,7 +179,7 @@ impl CephPool {
             .ok_or_else(|| missing(&format!("{image}@{id}")))
     }
 
-    /// Creates the volume's content as a clone of `then` in the snapshot `id`, unless it exists.
+    /// Clones the volume's image from snapshot `id`, unless it exists. `then` is the source volume at snapshot time.
     pub(super) fn clone_volume(
         &self,
         config: &Config,
@@ -211,7 +211,7 @@ impl CephPool {
     }
 }
 
-/// Creates a new file; a cancelled download may still write to the previous one.
+/// Replaces `path` with a new file, because a cancelled download may still be writing to the old file.
 fn replace_file(path: &Path) -> io::Result<File> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error),

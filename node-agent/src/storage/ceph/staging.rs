@@ -17,13 +17,13 @@ use crate::storage::snapshots;
 
 /// Shortest time between two searches for unused folders.
 const CLEAN_INTERVAL: Duration = Duration::from_secs(2);
-/// Longest time between two searches. Cancelled work may still create its folder after the last change.
+/// Maximum interval between cleanups. Needed because cancelled work may create a folder after the last state change.
 const CLEAN_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The ids of the folders that are in use; `None` while that is uncertain.
 pub type InUse = Option<BTreeSet<String>>;
 
-/// The id of a restore's folder. Snapshots and restores take their numbers from one counter.
+/// The ID of a restore's staging folder. It is unique, because snapshots and restores share one counter.
 pub fn restore_id(number: u64) -> String {
     format!("s{number}")
 }

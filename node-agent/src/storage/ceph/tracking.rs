@@ -1,4 +1,4 @@
-//! The [records](crate::storage::tracking) of volumes on Ceph.
+//! Stores the [change-tracking records](crate::storage::tracking) of volumes on Ceph.
 
 use std::io;
 use std::time::Duration;
@@ -25,7 +25,7 @@ impl RecordStore for CephPool {
         self.connect()?.set_tracking_record(&image, Some(record))
     }
 
-    /// Opening the volume fences a lost writer. Every answered write is durable.
+    /// Only opens the volume, which fences a disconnected writer. No sync is needed: acknowledged writes are durable.
     fn settle(&self, volume: &Volume) -> io::Result<()> {
         let opened = self.open_volume(volume, Duration::ZERO);
         opened.map(drop).map_err(|fault| io::Error::other(fault.message))

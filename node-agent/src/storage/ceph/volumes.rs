@@ -52,7 +52,7 @@ pub struct CephPool {
 }
 
 impl CephPool {
-    /// The pool of the cluster with this id.
+    /// Creates a handle to `pool` for the Drover cluster `cluster_id`.
     pub fn new(cluster_id: &str, pool: &v1::CephPool) -> Self {
         let v1::CephPool {
             name,
@@ -76,7 +76,7 @@ impl CephPool {
         }
     }
 
-    /// The name of a content's image.
+    /// The RBD image name for `volume` and `content_id`.
     pub fn image(&self, volume: &str, content_id: u64) -> String {
         format!("{}{volume}.{content_id}", self.prefix)
     }
@@ -325,7 +325,7 @@ impl Backend for CephPool {
         })
     }
 
-    /// RBD allows every size of a volume, but a growth writes metadata. So this fails if the pool takes no writes.
+    /// Fails if the pool rejects writes. RBD supports every volume size, but growing an image writes metadata.
     fn try_size(&self, config: &Config, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
         let scratch = format!(
             "{}.trial.{}",
@@ -341,7 +341,7 @@ impl Backend for CephPool {
             .map_err(|error| crate::storage::sizes::refusal(volume, bytes, &error))
     }
 
-    /// The VMM opens the image by name, so it gets its final name at once, and its token records whether it is complete.
+    /// Creates the image under its final name, because the VMM opens it by name. The fencing token records completion.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
         let image = self.image(&volume.name, volume.content_id);
         let create = |pool: Pool| {
@@ -532,7 +532,7 @@ impl Backend for CephPool {
         let saved = check(0).and_then(|()| self.create_index(config, snapshot));
         saved.map_err(self.snapshot_error(id, Code::SnapshotFailed))?;
         let saved = if kept_volumes(snapshot).any(|(kept, _)| kept == slot) {
-            // This fences a lost writer, and refuses a later one.
+            // Opening the volume fences a disconnected writer, and fails if a newer writer has the volume.
             drop(self.open_volume(volume, LOST_WRITER_TIMEOUT)?);
             let image = self.image(&volume.name, volume.content_id);
             self.connect()
@@ -572,7 +572,7 @@ impl Backend for CephPool {
         target: RestoreTarget<'_>,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> Result<(), ApiError> {
-        // A volume that has left this pool cannot be a clone.
+        // Fall back to copying if the volume has moved to another pool, because it cannot be cloned there.
         let kept = kept_volumes(snapshot).find(|(kept, _)| *kept == slot);
         let Some((_, then)) = kept.filter(|_| target.volume.pool == self.name) else {
             return restore_by_copy(config, (self, snapshot, slot), target, may_continue);

@@ -40,7 +40,7 @@ pub(super) async fn cancelled(context: &Context, id: &str) {
     let _ = desired.wait_for(|ids| !ids.contains(id)).await;
 }
 
-/// Runs one attempt. Fails with `vm_stopped` only if the job was cancelled. Raises `bytes_total` to that of the worker.
+/// Runs one attempt. Fails with `vm_stopped` only if the job was cancelled. Raises `bytes_total` to the worker's total.
 pub(super) async fn run(
     context: &Context,
     job: &BackupJob,
@@ -80,7 +80,7 @@ fn is_temporary(code: Code) -> bool {
     )
 }
 
-/// The VMM that owns the epoch of a running VM's backup. The target of an aborted migration has that epoch too.
+/// Finds the running VM's VMM for a backup. The epoch alone is ambiguous: an aborted migration's target shares it.
 fn vmm_of(context: &Context, job: &BackupJob) -> Option<Arc<VmmHandle>> {
     let Some(Work::Take(take)) = &job.work else {
         return None;

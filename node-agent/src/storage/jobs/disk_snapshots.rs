@@ -55,8 +55,8 @@ pub(super) async fn restore(
     Ok(())
 }
 
-/// Gives the complete copy of a snapshot without memory a manifest, which its source may lack. A cluster that is restored from
-/// an earlier backup recognizes the copy by the id in it. Does nothing for other transfers.
+/// Writes a manifest, which the source may lack, into the completed copy of a disk-only snapshot. A cluster restored
+/// from an earlier backup recognizes the copy by the manifest's ID. Does nothing for other transfers.
 pub(super) async fn label_copy(
     storage: &dyn Storage,
     transfer: &Transfer,

@@ -1,4 +1,4 @@
-//! The work of each kind of job. It must be safe to repeat, because a restarted agent or another host begins it again.
+//! Implements each kind of job. Jobs must be idempotent, because a restarted agent or another host may rerun them.
 
 use std::sync::atomic::AtomicU64;
 
@@ -19,7 +19,7 @@ pub(super) enum Failure {
     Permanent(ApiError),
 }
 
-/// Does the work once. Only a backup job has a result, and may raise `bytes_total`.
+/// Runs one attempt of the job. Only a backup job returns a result or raises `bytes_total`.
 pub(super) async fn perform(
     context: &Context,
     work: &Work,
@@ -57,7 +57,7 @@ async fn classify(storage: &dyn Storage, volume: &Volume, done: Result<(), ApiEr
     let Err(fault) = done else {
         return Ok(());
     };
-    // If the pool is unavailable, the failure says nothing about the size or the image.
+    // Retry if the pool is unavailable, because the failure then does not prove that the size or image is invalid.
     storage
         .check_pool(&volume.pool)
         .await
@@ -65,7 +65,7 @@ async fn classify(storage: &dyn Storage, volume: &Volume, done: Result<(), ApiEr
     Err(Failure::Permanent(fault))
 }
 
-/// After a failed growth check for a volume's current size: the size of its file, or 0 if it has none.
+/// The size of the volume's file (0 if missing), reported after a growth check for the volume's current size has failed.
 pub(super) async fn file_bytes(storage: &dyn Storage, job: &Job) -> Option<u64> {
     let Some(Work::VolumeGrowth(volume)) = &job.work else {
         return None;

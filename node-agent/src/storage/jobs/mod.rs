@@ -1,4 +1,4 @@
-//! Long-running work on storage that the desired state orders, with its reports to the controllers.
+//! Runs the long-running storage jobs in the desired state, and reports their results to the controllers.
 //!
 //! The `runner` runs the host's jobs, whose work is in `kinds`. [`snapshots`] has the work that belongs to a run of a VM.
 

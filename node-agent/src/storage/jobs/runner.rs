@@ -1,4 +1,4 @@
-//! Runs a job of any kind and reports it. The supervisor starts it, and again after a temporary failure.
+//! Runs a job of any kind and reports the result. The supervisor starts the job, and retries it after a temporary failure.
 //!
 //! ```text
 //!   a copy: wait for a permit ──► work ──► done, or failed permanently ──► report, until it is accepted
@@ -23,7 +23,7 @@ use crate::cluster::older_controllers::report_again;
 use crate::context::Context;
 use crate::util::pause::pause_point;
 
-/// Time in which a backup job leaves the desired state after its result was accepted.
+/// Timeout for a backup job to leave the desired state after its result was accepted.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the job once.
@@ -59,15 +59,15 @@ pub(crate) async fn run(context: &Context, job: &Job) -> Result<(), ApiError> {
         report_backup(context, job, &result).await;
         return Ok(());
     }
-    // A host can lose a job and get it back between two watches, and then sees no change that would make it report again.
+    // Retry a rejected report: the job may be withdrawn and reassigned between two watches, which this host would not notice.
     while !report(context, job, result.clone(), REPORT_TIMEOUT).await? && is_desired(context, job) {
         sleep(PROGRESS_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Repeats only the report, and then waits for the job to be withdrawn. Running it again could freeze a guest, verify for hours,
-/// or start a worker that is killed with its lock in the repository.
+/// Retries the report, then waits for the job to be withdrawn. Rerunning the job instead could freeze a guest, verify
+/// for hours, or start a worker that gets killed and leaves its repository lock behind.
 async fn report_backup(context: &Context, job: &Job, result: &ReportJobRequest) {
     while report(context, job, result.clone(), REPORT_TIMEOUT).await != Ok(true) && is_desired(context, job) {
         sleep(PROGRESS_INTERVAL).await;

@@ -70,7 +70,7 @@ pub async fn take(
     self::report(context, report, REPORT_TIMEOUT).await.map(|()| true)
 }
 
-/// A snapshot records the sizes of the volumes, so it could never be restored if a disk has failed to grow.
+/// Fails if a disk is smaller than its volume: the snapshot records the volume sizes, so it could never be restored.
 fn check_disks_grown(snapshot: &Snapshot, devices: &[VmmDevice]) -> Result<(), ApiError> {
     for (slot, volume) in snapshot.saved_volumes() {
         let is_smaller =
@@ -456,7 +456,7 @@ mod tests {
             .await
             .unwrap();
         restore_disks(&context, &vmm, &desired, &restore).await.unwrap();
-        // There is no VMM that could take the snapshot, but its folder is there.
+        // The call fails because there is no VMM, but it still creates the snapshot's folder.
         try_to_take(&context, &vmm, &snapshot, &[1]).await.unwrap_err();
         let mut names = names_in(&dir.path().join("default"));
         names.sort_unstable();

@@ -28,13 +28,13 @@ use crate::util::pause::pause_point;
 
 /// Time without progress after which the job fails. If the source is down, the job is withdrawn much sooner.
 const STALL_MAX: Duration = Duration::from_secs(300);
-/// Time limit for one piece.
+/// Timeout for receiving one piece from the source host.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Time limit for the source's machine to accept a connection or data.
 const LINK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two checks for a cancellation.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// First pause between two attempts. It is short, because the source may get its offer just after this host got the job.
+/// Initial retry backoff. It is short, because the source may learn of the transfer just after this host.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Longest pause between two attempts.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -49,7 +49,7 @@ const CHECKPOINT_BYTES: u64 = 64 << 20;
 enum Broken {
     /// The link or the source has failed.
     Source(ApiError),
-    /// Another attempt would not help.
+    /// A permanent error, which is not retried.
     Final(ApiError),
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn run(
     may_continue: MayContinue,
 ) -> Result<(), ApiError> {
     let files = files_of(transfer);
-    // A snapshot without memory of a VM without writable disks has no file to copy. It only gets its manifest.
+    // An empty file list is valid for a disk-only snapshot of a VM without writable disks, which needs only a manifest.
     if files.is_empty() && transfer.snapshot.is_none() {
         return Err(ApiError::new(Code::Internal, "the transfer names no data"));
     }
@@ -89,20 +89,20 @@ pub(super) async fn run(
     label_copy(&*context.storage, transfer, may_continue).await
 }
 
-/// The copy of one file.
+/// The state of receiving one file.
 struct Receiver<'a> {
     context: &'a Context,
     transfer: &'a Transfer,
     file: &'a FileCopy,
     may_continue: MayContinue,
-    /// The progress of the earlier files, bytes.
+    /// Bytes of progress from the job's earlier files.
     done_before: u64,
     partial: Arc<dyn Partial>,
     /// The offset before which all data was written.
     at: u64,
     /// Data that was written since the last checkpoint began.
     unsaved_bytes: u64,
-    /// The last checkpoint, until its result was read.
+    /// The task that writes the latest checkpoint; `None` once its result was collected.
     saving: Option<JoinHandle<Result<(), ApiError>>>,
 }
 
@@ -114,7 +114,7 @@ impl Receiver<'_> {
             let Err(broken) = self.attempt().await else {
                 break;
             };
-            // After a failed write or sync, a later sync may succeed although data is missing.
+            // Do not trust the copy after a failed write or sync, because a later sync may succeed although data is missing.
             let is_intact = match &broken {
                 Broken::Source(_) => true,
                 Broken::Final(fault) => fault.code == Code::VmStopped,

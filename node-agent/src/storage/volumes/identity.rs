@@ -1,4 +1,4 @@
-//! The file `data-<content>.identity`, which describes the volume of the content beside it, and the adoption of contents.
+//! Adopts existing volume files, and manages `data-<content>.identity`, which records the volume that a data file belongs to.
 //!
 //! The file is only a hint for the time after the cluster has lost its record. It is not synced: an incomplete one counts as
 //! absent, and is written again when the volume is next used. Older agents ignore it.
@@ -65,7 +65,7 @@ pub fn prepare_adoption(pool: &Path, request: &PrepareAdoptionRequest) -> Result
     let found = describe(pool, &request.pool, &data)
         .map_err(failed)?
         .ok_or_else(not_found)?;
-    // A reader's lock is shared, so only an exclusive one finds every VMM. NFS grants that only to a writer.
+    // Open for writing, which NFS requires for an exclusive lock. Only an exclusive lock also detects read-only VMMs.
     let path = pool.join(&data.stored_name).join(data_file(data.content_id));
     let opened = File::options()
         .read(true)
@@ -88,7 +88,7 @@ pub fn prepare_adoption(pool: &Path, request: &PrepareAdoptionRequest) -> Result
         .ok_or_else(not_found)
 }
 
-/// Describes the content's volume folder, with that content as the first file; `None` if there is no such content.
+/// Describes the volume folder of `data`, listing that data file first; `None` if the file does not exist.
 fn describe(pool: &Path, pool_name: &str, data: &DataName) -> io::Result<Option<PoolVolume>> {
     let folder = pool.join(&data.stored_name);
     if !is_name(&data.stored_name) || !folder.try_exists()? {
@@ -107,7 +107,7 @@ fn describe(pool: &Path, pool_name: &str, data: &DataName) -> io::Result<Option<
     }))
 }
 
-/// Moves a content into another volume's folder. A link would give it two names for a moment, and two volumes could adopt it.
+/// Renames a data file into another volume's folder. A hard link would briefly let two volumes adopt the same file.
 fn rename(pool: &Path, from: &DataName, to: &DataName) -> io::Result<()> {
     if !is_name(&to.stored_name) {
         return Err(io::Error::other("invalid volume name"));

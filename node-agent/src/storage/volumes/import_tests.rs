@@ -1,4 +1,4 @@
-//! Imports trust known digests, and clone a base in pools with reflinks.
+//! Tests that imports use cached digests, and clone a base image in pools with reflinks.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -18,7 +18,7 @@ use crate::storage::bases;
 use crate::storage::pools::free_bytes;
 
 const MIB: u64 = 1 << 20;
-/// Not a whole number of blocks.
+/// Size of the test image, deliberately not a multiple of the block size.
 const IMAGE_BYTES: usize = (8 << 20) + 512;
 
 /// A pool, and an image outside of it.
@@ -130,7 +130,7 @@ fn overwrite(path: &Path) {
 #[test]
 fn a_known_digest_is_trusted_until_the_file_changes() {
     let mut setup = Setup::new();
-    // Reading the file would give another digest.
+    // Cache a fake digest, so that the import succeeds only if it does not hash the file.
     setup.digest = "0".repeat(64);
     let stamp = Stamp::of(&fs::metadata(&setup.image).unwrap());
     let known = vec![("a.raw".to_owned(), stamp, setup.digest.clone())];

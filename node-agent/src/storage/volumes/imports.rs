@@ -28,7 +28,7 @@ pub(crate) fn import(
 ) -> Result<(), ApiError> {
     let (path, folder) = (path(pool, volume), pool.join(&volume.name));
     let exists = || content_exists(volume, &path, "it is not created from an image");
-    // A host that finished first removes this host's temporary file.
+    // Ignore a failure if the file exists by then: a host that finished first removes this host's temporary file.
     if !exists()?
         && let Err(fault) = clone_or_convert(pool, volume, (source, host), may_continue)
         && !exists()?
@@ -52,7 +52,7 @@ fn clone_or_convert(
         bases::key(&volume.image, &volume.image_blake3),
     );
     let temp_name = format!(".{}.{host}.fill", data_file(volume.content_id));
-    // Without reflinks a base would double the space and the writes of the first volume.
+    // Cache base images only with reflinks, because a full copy would double the first volume's space and writes.
     let keeps_bases = copy::supports_reflinks(pool).unwrap_or(false);
     let wait = || Turn::wait(&pool.to_string_lossy(), &key, may_continue).ok_or_else(not_desired);
     let _turn = keeps_bases.then(wait).transpose()?;
@@ -62,7 +62,7 @@ fn clone_or_convert(
             copy::copy_thin(&base, to, go_on)
         });
         match cloned {
-            // On NFS an open file is lost when another host removes it.
+            // Fall back to converting, because on NFS an open base becomes unreadable when another host removes it.
             Err(fault) if fault.code != Code::VmStopped => {
                 tracing::warn!("converting the image, because its base cannot be cloned: {fault}");
             }
@@ -73,7 +73,7 @@ fn clone_or_convert(
     create_by_copy(pool, volume, &path, &temp_name, may_continue, |to, go_on| {
         disk.copy_to(to, go_on)?;
         if keeps_bases {
-            // A failed write must fail the import, and not only the base.
+            // Sync first, so that a write error fails the import instead of only the optional caching of the base.
             to.sync_all()?;
             if let Err(error) = keep_base(pool, volume, (&key, host), to, disk.base_bytes) {
                 tracing::warn!(image = volume.image, "cannot keep the converted image: {error}");
@@ -83,7 +83,7 @@ fn clone_or_convert(
     })
 }
 
-/// Makes the first `bytes` of the converted file a base.
+/// Caches the first `bytes` of the converted file as a base image.
 fn keep_base(
     pool: &Path,
     volume: &Volume,

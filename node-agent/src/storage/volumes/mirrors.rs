@@ -1,5 +1,5 @@
-//! The file into which the target of a migration receives a volume. It has a temporary name until it is complete, so that a
-//! file with a content's name is always whole. Only one VMM ever receives a content.
+//! Manages the file into which a migration target receives a volume. The file has a temporary name until it is
+//! complete, so a file with the final name is never partial. Each file is written by only one VMM.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

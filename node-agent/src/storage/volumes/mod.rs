@@ -52,7 +52,7 @@ fn data_file(content: u64) -> String {
     }
 }
 
-/// The content id in the name of a complete content's file.
+/// Parses the content ID from the name of a completed data file.
 fn content_of(file: &str) -> Option<u64> {
     let digits = file
         .strip_prefix("data-")
@@ -65,7 +65,7 @@ fn content_of(file: &str) -> Option<u64> {
 const WRITER: &str = "writer";
 /// The length of a fencing token, in bytes.
 const TOKEN_BYTES: usize = 40;
-/// Locked while a file grows on storage that cannot do that in one step.
+/// Name of the lock file that is held while growing a volume on storage without `fallocate`.
 const GROW_LOCK: &str = "grows";
 /// The error text for a missing file of a volume that was used before.
 const MISSING: &str =
@@ -192,7 +192,7 @@ pub fn restore_content(
     Ok(path)
 }
 
-/// Whether the content exists; then it is complete and still unused. `other`: the error for volumes without a content id.
+/// Whether the data file exists, in which case it is complete and unused. `other`: error text if the volume has no content ID.
 fn content_exists(volume: &Volume, path: &Path, other: &str) -> Result<bool, ApiError> {
     if !is_name(&volume.name) || volume.content_id == 0 {
         return Err(unusable(volume, path, other));
@@ -309,7 +309,7 @@ pub fn list(pool: &Path, name: &str) -> io::Result<Vec<PoolVolume>> {
     Ok(volumes)
 }
 
-/// The complete contents in a volume's folder, by id.
+/// Lists the completed data files in a volume's folder, sorted by content ID.
 fn contents(folder: &Path) -> io::Result<Vec<PoolFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(folder)? {
@@ -375,7 +375,7 @@ pub fn remove_content(pool: &Path, volume: &str, content: u64) -> io::Result<()>
     File::open(&folder)?.sync_all()
 }
 
-/// Removes the incomplete files of a content, of all hosts.
+/// Removes all hosts' temporary files for the content ID `content`.
 fn remove_temp_files(folder: &Path, content: u64) -> io::Result<()> {
     let temp_prefix = format!(".{}.", data_file(content));
     for entry in fs::read_dir(folder)? {
@@ -513,7 +513,7 @@ fn create(
         return Err(error);
     }
     match fs::hard_link(&temp_name, path) {
-        // Another host was faster, and its file is just as good.
+        // `AlreadyExists` is not an error: another host has created an equivalent file first.
         Err(error) if error.kind() != ErrorKind::AlreadyExists => {
             remove(&temp_name)?;
             return Err(error);
@@ -683,7 +683,7 @@ mod tests {
         // An import that is cancelled halfway leaves nothing behind.
         let (code, _) = put(&of(&content), &|bytes| bytes < MIB).unwrap_err();
         assert_eq!((code, left()), (Code::VmStopped, 0));
-        // A file with its final name stays: the order may have ended because another host has reported this file.
+        // Cancelling keeps a completed file, because the job may have ended when another host reported that file.
         let path = pool.join("data/data-9.raw");
         put(&of(&content), &|_| !path.exists()).unwrap();
         let mut found = fs::read(&path).unwrap();
@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_size_is_refused_and_stays_as_it_is() {
+    fn volume_file_of_wrong_size_is_rejected_and_left_unchanged() {
         let pool = tempfile::tempdir().unwrap();
         fs::create_dir(pool.path().join("data")).unwrap();
         let path = pool.path().join("data/data.raw");
@@ -762,7 +762,7 @@ mod tests {
     }
 
     #[test]
-    fn no_file_is_created_for_a_used_volume_migration_or_missing_pool() {
+    fn missing_file_is_an_error_if_volume_is_used_or_pool_is_absent() {
         let pool = tempfile::tempdir().unwrap();
         let none = pool.path().join("not-mounted");
         refused(&none, &volume(false), &start(1));
@@ -785,7 +785,7 @@ mod tests {
         fs::write(folder.join(".data.raw.host1.vm1.1"), b"half").unwrap();
         let path = ensure(pool.path(), &volume(false), "host1", &start(1)).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().len(), 64 * MIB);
-        // The other host checked before this file existed, and tries to link its own only now.
+        // Simulate a second host that saw no file earlier and now tries to link its own.
         let file = OpenOptions::new().write(true).open(&path).unwrap();
         file.write_all_at(b"kept", 0).unwrap();
         create(

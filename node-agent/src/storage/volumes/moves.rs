@@ -35,7 +35,7 @@ pub fn copy_content(
             check_no_writer(from, from_pool, source)?;
             // Free the temporary files of interrupted attempts. This also removes the file of a host that is still copying.
             if Space::of_folder(to_pool).is_some_and(|space| space.check(allocated_bytes(from)).is_err()) {
-                // The copy reports the lack of space, unless it is a reflink.
+                // Do not fail here: the copy reports a lack of space itself, and a reflink needs no space.
                 let _ = remove_temp_files(&to_pool.join(&target.name), target.content_id);
             }
         }
@@ -47,12 +47,12 @@ pub fn copy_content(
             may_continue,
             |to, may_continue| from.map_or(Ok(()), |from| copy::copy_thin(&from, to, may_continue)),
         );
-        // A host that finished first removes this host's temporary file.
+        // Judge success by the final file, because a host that finished first removes this host's temporary file.
         if !exists()? {
             return copied.and(Err(failed(io::ErrorKind::NotFound.into())));
         }
     }
-    // The host that linked the file may have crashed before the link was durable.
+    // Sync the folder, because the host that linked the file may have crashed before the link was durable.
     let folder = to_pool.join(&target.name);
     remove_temp_files(&folder, target.content_id)
         .and_then(|()| File::open(&folder)?.sync_all())
@@ -60,8 +60,8 @@ pub fn copy_content(
         .map_err(failed)
 }
 
-/// A lost host's writes may arrive as long as the storage keeps its lock. The lock is not kept here: a VM that is started
-/// meanwhile ends the move, and must not wait for it.
+/// Fails if a writer has the file locked; a lost host's writes may arrive until the storage drops its lock. Does not
+/// keep the lock, because a VM that starts meanwhile cancels the move and must not wait.
 pub(super) fn check_no_writer(file: &File, pool: &Path, volume: &Volume) -> Result<(), ApiError> {
     match flock(file, FlockOperation::NonBlockingLockShared)
         .and_then(|()| flock(file, FlockOperation::Unlock))

@@ -1,6 +1,6 @@
 //! The image from which a volume is created, checked against the digest that the volume names.
 //!
-//! The file is hashed only if the scan of the images folder has no digest for its size and times.
+//! The image is hashed only if no digest is cached for its current size and timestamps.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -104,7 +104,7 @@ impl SourceDisk<'_> {
         if Stamp::of(&self.file.metadata()?) == self.stamp {
             return Ok(());
         }
-        // Deleting or replacing the image changes its times too, but not the open file's content.
+        // Compare digests, because deleting or replacing the image changes its timestamps but not the open file's data.
         check_digest(&self.file, self.digest, &|| may_continue(self.base_bytes))
     }
 }

@@ -1,4 +1,4 @@
-//! Copies leave the reserve of a small pool, and their work depends on a volume's data, not on its size.
+//! Tests that copies keep a pool's reserve free, and that their cost depends on allocated data rather than volume size.
 
 use std::os::unix::fs::FileExt;
 
@@ -37,7 +37,7 @@ fn pool_with(volume: &Volume, data: &[u8], offsets: &[u64]) -> TempDir {
     pool
 }
 
-/// A way to copy a volume with its pool's folder into another one.
+/// A copy function. Source and target are each given as a pool folder and a volume.
 type CopyVolume = fn((&Path, &Volume), (&Path, &Volume)) -> Result<(), ApiError>;
 
 const COPIES: [(&str, CopyVolume); 3] = [
@@ -90,10 +90,10 @@ impl Drop for SmallPool {
 }
 
 #[test]
-fn a_copy_that_would_use_the_reserve_fails_and_gives_its_space_back() {
+fn copy_into_reserved_space_fails_and_frees_its_space() {
     let Some(small) = SmallPool::mount() else { return };
     let (source, target) = (volume(1, 8 * MIB), volume(2, 8 * MIB));
-    // The data would fit without the reserve.
+    // The data fits into the pool only by using the free-space reserve.
     let from = pool_with(&source, &vec![7; 1984 << 10], &[MIB]);
     for (what, copy) in COPIES {
         small.assert_refused(what, copy((from.path(), &source), (small.0.path(), &target)));
@@ -156,7 +156,7 @@ fn bytes_read(work: impl FnOnce()) -> u64 {
 
 #[test]
 fn copies_and_exports_of_a_thin_volume_read_only_its_data() {
-    // A file system may report a huge page as data.
+    // The limit is generous, because a file system may report a whole huge page as data.
     const BYTES_MAX: u64 = 16 * MIB;
     let (source, target, offsets) = (volume(1, TIB), volume(2, TIB), [0, TIB / 3, TIB - 4]);
     let from = pool_with(&source, b"data", &offsets);

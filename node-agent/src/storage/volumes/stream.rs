@@ -27,7 +27,7 @@ pub(crate) fn open_idle(pool: &Path, volume: &Volume) -> Result<Option<File>, Ap
 
 /// A version string that changes when a VM takes the volume, or any program writes to its file.
 pub(crate) fn version(pool: &Path, volume: &Volume) -> Result<String, ApiError> {
-    // Opening the file makes NFS ask its server for the times.
+    // Open the file, so that NFS fetches fresh timestamps from the server.
     let Some(file) = open_content(pool, volume)? else {
         return Ok(String::new());
     };
@@ -40,7 +40,7 @@ pub(crate) fn version(pool: &Path, volume: &Volume) -> Result<String, ApiError> 
     Ok(format!("{generation:?} {bytes} {modified:?}"))
 }
 
-/// Creates the folder for the copy of a move, and returns the path of that copy.
+/// Creates the destination folder of a volume move, and returns the path of the destination file.
 pub(crate) fn prepare_copy(pool: &Path, volume: &Volume) -> Result<PathBuf, ApiError> {
     let path = path(pool, volume);
     content_exists(volume, &path, "the move has no content id")?;
@@ -77,7 +77,7 @@ pub fn write_content(pool: &Path, volume: &Volume, host: &str, fill: Fill<'_>) -
                 copy::stopped()
             })
         });
-        // A host that finished first removes this host's temporary file.
+        // Judge success by the final file, because a host that finished first removes this host's temporary file.
         if !exists()? {
             let error = created.err().unwrap_or_else(|| io::ErrorKind::NotFound.into());
             return Err(fault.take().unwrap_or_else(|| failed(error)));

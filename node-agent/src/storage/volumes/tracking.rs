@@ -1,4 +1,4 @@
-//! The file `data-<content>.tracking`, with the [record](crate::storage::tracking) of the content beside it.
+//! Stores a data file's [change-tracking record](crate::storage::tracking) next to it, in `data-<content>.tracking`.
 //!
 //! The record has a checksum, so the file is written in place and not synced. Older agents ignore it.
 
@@ -87,7 +87,7 @@ impl RecordStore for Pool {
             .write_all(record)
     }
 
-    /// A VMM that crashed may have left writes in this host's page cache.
+    /// Syncs the volume's file, because a crashed VMM may have left writes in this host's page cache.
     fn settle(&self, volume: &Volume) -> io::Result<()> {
         let data =
             stream::open_idle(pool_folder(self)?, volume).map_err(|fault| io::Error::other(fault.message))?;
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn record_is_stored_only_if_its_token_is_current() {
+    fn tracking_record_with_a_stale_fencing_token_is_not_stored() {
         let idle = Idle::backed_up();
         let late = load(&idle.pool, &idle.volume).unwrap().unwrap();
         let mut record = late.clone();

@@ -1,4 +1,4 @@
-//! [`Processes`] on Linux: joins the installed program, the sandbox and [`crate::host::process`].
+//! Implements [`Processes`] on Linux with the installed program, the sandbox and [`crate::host::process`].
 
 use std::collections::BTreeMap;
 use std::io;
@@ -32,7 +32,7 @@ use crate::vmm::id::VmmId;
 use crate::vmm::installed::{InstalledVmm, VmmSupport, probe_nbd_export};
 use crate::vmm::sandbox::{self, Ids, Sandbox};
 
-/// A placeholder: the connector opens the VMM's socket instead.
+/// A placeholder URL; the connector opens the VMM's Unix socket instead.
 const VMM: &str = "http://vmm.drover";
 /// Extra time that a registration waits for the VMM features needed to start VMs. If they were registered as missing, they
 /// would be hidden from guests in the whole cluster.

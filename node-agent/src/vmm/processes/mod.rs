@@ -46,7 +46,7 @@ pub enum Descriptors<'a> {
     },
     /// A connection to the NBD export with this URI.
     Export(&'a str),
-    /// This many descriptors that can become TAP queues.
+    /// The given number of TUN descriptors, for use as TAP queues.
     Tun(usize),
     /// The sockets and the certificate for an outgoing migration.
     Migration(&'a TlsFiles, &'a StartOutgoingRequest),
@@ -64,7 +64,7 @@ pub enum Descriptors<'a> {
 /// The installed VMM program and its processes, which outlive the agent.
 #[tonic::async_trait]
 pub trait Processes: Send + Sync {
-    /// Fills `spec` with the program's version and features. After `complete_by`, waits only for those needed to start VMs.
+    /// Writes the program's version and features to `spec`. After `complete_by`, waits only for features needed to start VMs.
     async fn describe(&self, spec: &mut HostSpec, complete_by: Instant);
 
     /// Waits until [`Processes::describe`] would change `spec`.
@@ -79,7 +79,7 @@ pub trait Processes: Send + Sync {
     /// Executes the program. The VMM's folder must contain its marker and `config`.
     fn start(&self, vmm: &VmmHandle, config: &VmmConfig) -> Result<(), ApiError>;
 
-    /// Looks for a VMM of an earlier agent; returns its exit if it no longer runs.
+    /// Adopts a VMM that an earlier agent started. Returns the VMM's exit if it is no longer running.
     fn adopt(&self, vmm: &VmmHandle) -> Option<Exit>;
 
     /// Waits until a started or adopted VMM has exited.

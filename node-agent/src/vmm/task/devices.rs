@@ -30,7 +30,7 @@ const SERIAL_CHARS_MAX: usize = 20;
 /// Serial number of the UEFI variables disk. Fixed, because saved state includes it and a clone's volume has another name.
 const VARIABLES_SERIAL: &str = "uefi-variables";
 
-/// The id under which a running VM may create files for unused volumes. Even a VM that migrated here counts as started here.
+/// The id used to create files for new volumes of a running VM. It is always a cold-start id, even after a migration.
 fn run_id(vmm: &VmmHandle) -> VmmId {
     VmmId::start(&vmm.id.vm, vmm.id.epoch)
 }
@@ -171,7 +171,7 @@ pub async fn resize(
         return Ok(());
     };
     if fault.code == Code::DiskUnusable {
-        // The VMM sees only that the file is too small. The pool can tell why.
+        // Probe the pool for the cause, because the VMM reports only that the file is too small.
         context.storage.try_size(&volume, size_bytes).await?;
     }
     Err(fault)
@@ -216,7 +216,7 @@ pub(super) async fn refill_tun_fds(context: &Context, vmm: &VmmHandle) {
     }
 }
 
-/// Reconnects to NBD exports for a sandboxed VMM, which cannot open connections itself: passes one for each request.
+/// Opens and passes a new NBD connection whenever a sandboxed VMM requests it, because that VMM cannot connect by itself.
 pub(super) async fn reconnect_nbd(context: &Context, vmm: &VmmHandle) {
     let mut passed: BTreeMap<String, u64> = BTreeMap::new();
     loop {

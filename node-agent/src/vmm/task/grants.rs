@@ -40,7 +40,7 @@ pub(super) async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     let mut epoch_confirmed = vmm.epoch_confirmed.subscribe();
     let vm = (vmm.id.vm.clone(), vmm.id.epoch);
     let mut granted_ns = 0;
-    // Not persisted: a restarted agent sends its heartbeats later, so it cannot receive older terms.
+    // The revision need not be persisted: a restarted agent's heartbeats are newer, so they cannot return older terms.
     let mut highest_revision = 0;
     let mut backoff = Backoff::new(GRANT_RETRY_INTERVAL);
     loop {
@@ -69,7 +69,7 @@ pub(super) async fn forward_grants(context: &Context, vmm: &VmmHandle) {
                 }
                 Err(fault) => {
                     tracing::debug!(vmm = %vmm.id, "the VMM did not accept the grant: {fault}");
-                    // Use a newer grant if there is one.
+                    // Back off, then retry with the newest grant.
                     let _ = timeout(backoff.next_pause(), info.changed()).await;
                     continue;
                 }
@@ -84,8 +84,8 @@ pub(super) async fn forward_grants(context: &Context, vmm: &VmmHandle) {
     }
 }
 
-/// While the agent has no valid grants, sends an invalid grant, so that the watchdog can still detect a hang. The
-/// watchdog adds the keeper's extensions to the end of the lease.
+/// Probes the VMM with an invalid grant while the agent has no valid grants, so that the watchdog can still detect a
+/// hang. The watchdog itself accounts for the keeper's lease extensions.
 async fn probe(context: &Context, vmm: &VmmHandle) {
     let mut grants = context.grants.subscribe();
     let lease_end_ns = grants.borrow_and_update().deadline_ns;
@@ -119,7 +119,7 @@ async fn send_grant(vmm: &VmmHandle, request: GrantRequest, lease_end_ns: u64) -
         is_first
     });
     let answer = call_vmm(vmm.client.clone().grant(request)).await;
-    // A refusal is an answer, too. These codes stand for a timeout or a broken connection.
+    // Only a timeout or a broken connection counts as no answer; a rejection shows that the VMM is responsive.
     let is_silence = |fault: &ApiError| {
         matches!(
             fault.code,
@@ -179,7 +179,7 @@ pub(super) async fn commit_when_ready<F: Future<Output = ()>>(
             }
             context.heartbeat_now.notify_one();
         } else if !*vmm.epoch_confirmed.borrow() {
-            // With a confirmed epoch, a refusal only means that the controllers have forgotten a committed migration.
+            // Only for an unconfirmed epoch: otherwise the migration was committed, and the controllers have forgotten it.
             let aborted = || ApiError::new(Code::MigrationEnded, "the migration was aborted").into();
             notify(VmmEvent::CommitRefused(answer.reason.unwrap_or_else(aborted))).await;
         }
@@ -207,7 +207,7 @@ async fn commit(context: &Context, vmm: &VmmHandle, migration: &str) -> (u64, Co
                 Ok(stored) => request.stored_disks = stored,
                 Err(fault) => {
                     tracing::warn!(vmm = %vmm.id, "cannot store the copies of its disks: {fault}");
-                    // The commit is refused without the copies. Storing and committing are retried until the log has an outcome.
+                    // Request an abort, because the commit needs the disk copies. The loop retries until the log has an outcome.
                     let phase = MigrationPhase::Ready.into();
                     let _ = abort(context, migration.to_owned(), fault.into(), phase).await;
                 }

@@ -1,4 +1,4 @@
-//! The reports that the controllers accept at the cluster's feature level.
+//! Determines which reports the controllers accept at the cluster's feature level.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_level_is_reached_before_the_registration() {
+    fn feature_level_checks_fail_before_registration() {
         let reached = [2, 3, 4, u32::MAX].map(|registered| has_reached(&registered.into(), 3));
         assert_eq!(reached, [false, true, true, false]);
     }

@@ -21,7 +21,7 @@ use crate::vmm::processes::Exit;
 /// How long a cancelled start may take to end by itself.
 const ABANDON_AFTER: Duration = Duration::from_millis(500);
 
-/// Starts the VMM if it is `fresh`, sets `exists` once it has a process, and waits for its exit.
+/// Starts the VMM if `fresh` is set, sets `exists` once the process exists, and waits for the process to exit.
 pub(super) async fn run(
     context: &Arc<Context>,
     vmm: &Arc<VmmHandle>,
@@ -47,11 +47,11 @@ pub(super) async fn run(
 }
 
 pub(super) async fn wait_for_process(exists: &watch::Sender<bool>) {
-    // The sender outlives this call.
+    // The wait cannot fail, because the sender outlives this call.
     let _ = exists.subscribe().wait_for(|exists| *exists).await;
 }
 
-/// Returns if the start is cancelled and the VMM has still not answered.
+/// Waits until the start is abandoned: it was cancelled, and the VMM has still not answered.
 pub(super) async fn wait_until_abandoned(vmm: &VmmHandle) {
     let mut was_cancelled = false;
     while vmm.info.borrow().is_none() {
@@ -69,7 +69,7 @@ pub(super) async fn wait_until_abandoned(vmm: &VmmHandle) {
     std::future::pending().await
 }
 
-/// Kills the process of an abandoned start as soon as there is one. Never ends.
+/// Waits for the process of an abandoned start to appear, and kills it. Never returns.
 pub(super) async fn kill_abandoned(context: &Context, vmm: &VmmHandle, exists: &watch::Sender<bool>) {
     wait_for_process(exists).await;
     if let Err(error) = context.processes.kill(vmm).await {

@@ -63,7 +63,7 @@ use crate::storage::jobs::snapshots;
 use crate::supervisor::events::{Event, VmmEvent};
 use crate::vmm::processes::Exit;
 
-/// Supervises the VMM until it exits. `fresh`: start it first, for this desired state.
+/// Supervises the VMM until it exits. If `fresh` holds a desired state, starts the VMM from that state first.
 pub async fn supervise(
     context: Arc<Context>,
     vmm: Arc<VmmHandle>,

@@ -1,5 +1,5 @@
-//! The target agent's part for disks that move with their VM: it stores their copies before it proposes the commit, and
-//! removes incomplete ones.
+//! Handles disks that migrate with their VM, on the target host: stores the disk copies before the commit is proposed,
+//! and removes incomplete copies.
 
 use drover_proto::ApiError;
 use drover_proto::v1::{VmDesired, VmRole, Volume};
@@ -75,7 +75,7 @@ mod tests {
 
     use super::*;
 
-    /// Each store finishes only when all have begun.
+    /// Runs `count_stored` with fake operations that finish only after all of them have started.
     async fn store_together(results: Vec<Result<(), ApiError>>) -> Result<u32, ApiError> {
         let all_begun = &Barrier::new(results.len());
         let stores = results.into_iter().map(|result| async move {
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn copies_are_stored_in_parallel_and_one_failure_fails_all() {
+    async fn disk_copies_are_stored_in_parallel_and_errors_propagate() {
         assert_eq!(store_together(vec![Ok(()); 3]).await, Ok(3));
         let full = ApiError::new(Code::DiskUnusable, "the pool is full");
         assert_eq!(store_together(vec![Ok(()), Err(full.clone())]).await, Err(full));

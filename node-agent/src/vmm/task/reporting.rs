@@ -52,7 +52,7 @@ pub(super) async fn report_liveness(context: &Context, vmm: &VmmHandle, watchdog
 
 /// Reports that the VMM was sent SIGKILL. An evacuation can then give up on a process that is stuck in the kernel.
 pub(crate) async fn report_killed(context: &Context, vmm: &VmmHandle) -> Result<(), ApiError> {
-    // The target of an aborted migration may share its epoch with a later run.
+    // Report only for a confirmed epoch, because the target of an aborted migration may share its epoch with a later run.
     let is_run = *vmm.epoch_confirmed.borrow();
     if !is_run || !knows_hung_vmms(context) {
         return Ok(());

@@ -34,9 +34,9 @@ use crate::vmm::id::VmmId;
 use crate::vmm::processes::Installed;
 use crate::vmm::seed::{self, SEED_FILE, SEED_SERIAL};
 
-/// How often a start that waits checks whether the VM is still desired.
+/// Interval at which a waiting VMM start checks for cancellation.
 pub(super) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The VMM's configuration, in its folder.
+/// Name of the configuration file in a VMM's folder.
 const CONFIG_FILE: &str = "config.json";
 
 pub(super) async fn start(
@@ -67,10 +67,10 @@ pub(super) async fn start(
     config.disks = disks(context, vmm, spec, desired, &mut records).await?;
     vmm.volumes.send_replace(desired.volumes.clone());
     config.device_model = offered_device_model(desired.device_model, installed.device_model);
-    // An older VMM refuses this key.
+    // Omit `generation` for an older VMM, which rejects that key.
     config.generation = Some(desired.generation.clone())
         .filter(|generation| !generation.is_empty() && installed.device_model >= DEVICE_MODEL_GUESTS);
-    // An older VMM refuses this key too. A guest that does not boot here has the device model of its saved state.
+    // Omit `guest_agent` for an older VMM, which rejects it. A received or restored guest keeps its saved device model.
     config.guest_agent = spec.guest_agent
         && installed.device_model >= DEVICE_MODEL_GUESTS
         && (!boots(desired) || config.offered_device_model() >= DEVICE_MODEL_GUESTS);
@@ -99,7 +99,7 @@ pub(super) async fn start(
             ..DiskConfig::default()
         });
     }
-    // An older VMM refuses this key, and can only boot directly.
+    // Omit `suggest_firmware` for an older VMM, which rejects that key and supports only direct boot.
     config.suggest_firmware =
         boots(desired) && spec.boot() == BootMode::Auto && installed.device_model >= DEVICE_MODEL_FIRMWARE;
     config.cd_first = config.suggest_firmware && boot::is_cd_first(spec);
@@ -150,7 +150,7 @@ async fn installed(context: &Context, vmm: &VmmHandle) -> Result<Installed, ApiE
     Err(no_longer_desired())
 }
 
-/// Called before each step that changes something, because the start may have been abandoned during the previous one.
+/// Fails if the start was cancelled. Call it before each step with side effects, because cancellation can come at any time.
 fn check_desired(vmm: &VmmHandle) -> Result<(), ApiError> {
     match vmm.cancelled.load(Ordering::SeqCst) {
         true => Err(no_longer_desired()),
@@ -223,7 +223,7 @@ fn vmm_config(
                 LostLink::First => config.second_ip.unwrap_or(config.migration_ip),
                 LostLink::Second => config.advertise.ip(),
             },
-            // The controllers have already checked this against the cluster's policy.
+            // The controllers have already checked `plaintext` against the cluster's policy.
             plaintext: migration.options.is_some_and(|options| options.plaintext),
             local: migration.is_upgrade(),
             post_copy: config.post_copy,

@@ -20,7 +20,7 @@ use crate::host::store::write_private;
 use crate::storage::volumes;
 use crate::vmm::handle::{VmmHandle, wait_for_info};
 
-/// How long a VMM may flush its disks after a stop or a reboot. Without its records the next backup reads everything.
+/// Timeout for a VMM's disk flush after a stop or reboot. Without changed-block records, the next backup reads all data.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flush timeout after a VMM failure; shorter, because this host's storage may be the cause.
 const FAILED_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
@@ -44,7 +44,7 @@ pub(crate) fn flush_timeout(info: &VmmInfo) -> Option<Duration> {
     }
 }
 
-/// Stores the answer to `Destroy` if the VMM must still flush. It closes its socket first, so a watch may miss that state.
+/// Stores the `Destroy` response if the VMM must still flush. A watch may miss that state, as the VMM closes its socket first.
 pub(crate) fn note_destroyed(vmm: &VmmHandle, info: VmmInfo) {
     if flush_timeout(&info).is_some() {
         vmm.note_info(info);

@@ -1,7 +1,7 @@
 //! Finds a hung VMM, reports it, and kills it if its VM is highly available.
 //!
-//! A VMM hangs if it does not answer a grant. Every heartbeat brings one, and the VMM needs its main lock for it. Silence is
-//! counted in steps of a second, so a paused or starved agent adds nothing to it.
+//! A VMM counts as hung if it does not answer a grant. Each heartbeat causes a grant, which needs the VMM's main lock.
+//! Unanswered time is counted in one-second steps, so that time in which the agent is stalled does not count.
 //!
 //! While no heartbeat is answered, the agent sends invalid grants instead. Unless the keeper extends the host's lease, its
 //! VMs may be failing over, and a hung VMM would keep their disks locked.
@@ -72,7 +72,6 @@ impl Silence {
     }
 }
 
-/// The watchdog of one VMM.
 #[derive(Default)]
 pub(super) struct Watchdog {
     /// Whether the VMM hangs; `None` until that is known.
@@ -114,7 +113,7 @@ impl Watchdog {
         }
     }
 
-    /// Counts the silence and returns after killing the VMM. Never kills before `lease_end_ns`: the guest may be healthy.
+    /// Counts unanswered seconds and returns after killing the VMM. Never kills before `lease_end_ns`: the guest may be healthy.
     async fn count_silence(&self, context: &Context, vmm: &VmmHandle, mut lease_end_ns: u64) {
         let mut silence = Silence::default();
         loop {
@@ -122,7 +121,7 @@ impl Watchdog {
             if silence.total_s >= REPORT_S {
                 self.set_hangs(vmm, true);
             } else {
-                // The VMM may have accepted an extension of which the agent has learned only now.
+                // Include the keeper's latest lease extension, which the VMM may have accepted before it hung.
                 lease_end_ns = lease_end_ns.max(context.keeper.known.borrow().deadline_ns);
             }
             let restarts = |vm: &VmDesired| {
@@ -161,7 +160,7 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     if (has_grants && !is_granted) || now_ns.saturating_sub(began_ns) > STEP_NS_MAX {
         return Step::Disturbed;
     }
-    // Excuse the VMM only under a lease: without one, a failover may be waiting for this VMM's locks.
+    // Allow the longer timeout only while the lease is valid: after expiry, a failover may be waiting for this VMM's locks.
     if has_lease && is_desired(context, vmm, may_wait_for_page) {
         return Step::Excused;
     }
@@ -176,7 +175,7 @@ async fn next_step(context: &Context, vmm: &VmmHandle) -> Step {
     });
     match lacks_pool || context.processes.is_runnable(vmm).await {
         true if has_lease => Step::Excused,
-        // The whole network may be down, and the guest can continue when it is back.
+        // Postpone the kill: the whole network may be down, and the guest can continue once the network recovers.
         true => Step::Disturbed,
         false => Step::Silent,
     }

@@ -1,4 +1,4 @@
-//! Random commands of two teams. Every name of the other team contains [`SECRET`].
+//! Tests redaction with random commands from two teams. All object names of the hidden team contain [`SECRET`].
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -128,7 +128,7 @@ fn plan(vm: &str, to: &str) -> v1::PlanMigration {
     }
 }
 
-/// The report of the VM's agent. A failure names all VMs of the host.
+/// Builds an agent's report for `vm`. A failure message names all VMs on the same host.
 fn report(state: &State, vm: &Vm, reported: VmState) -> Kind {
     let name_of = |vm: &Vm| vm.spec.as_ref().unwrap().name.clone();
     let neighbours: Vec<String> = state.vms_on(host_of(vm)).map(name_of).collect();

@@ -249,7 +249,7 @@ impl Link {
             let offered = request.events.len();
             let ask = |mut agent: Agent| async move { agent.write_screen(request).await };
             let is_all_accepted = match self.call(&location, Duration::ZERO, ask).await {
-                // The queue may already hold input for the new boot.
+                // After a reboot, remove nothing from the queue, which may already hold input for the new boot.
                 Ok(_) if self.boot() != boot => return Ok(Delivery::Rebooted),
                 Ok(answer) => {
                     lock(input).accept(offered.min(answer.accepted as usize));
@@ -268,7 +268,7 @@ impl Link {
     }
 }
 
-/// Rejects a VM that has no screen until a user starts it or changes its boot mode.
+/// Rejects a VM that has no screen because it is stopped or boots a kernel directly.
 fn check_screen(name: &str, vm: &Vm) -> Result<(), ApiError> {
     let (code, message) = if vm.spec.as_ref().is_none_or(VmSpec::boots_directly) {
         let remedy = "use its serial console, or stop it and set its boot mode to uefi or bios";

@@ -39,7 +39,7 @@ const NAME_TIMEOUT: Duration = Duration::from_secs(4);
 const READ_WAIT: Duration = Duration::from_secs(10);
 /// Shortest time between two updates, however fast viewer and VMM are.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
-/// The VMM releases the keys of a viewer that is silent for 5 s.
+/// Interval of input keep-alives. The VMM releases a viewer's held keys after 5 s without a message.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long input delivery continues after a viewer disconnects. Scripts disconnect right after their last key.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,10 +48,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of one response, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The responses to the client.
 pub(crate) type ResponseStream = Pin<Box<dyn Stream<Item = Result<ConnectScreenResponse, Status>> + Send>>;
 
-/// The messages of a client.
 pub(crate) trait Requests:
     Stream<Item = Result<ConnectScreenRequest, Status>> + Send + Unpin + 'static
 {
@@ -212,7 +210,7 @@ impl Viewer<'_> {
                 lock(&self.session).set_screen_size(painter.picture().size());
                 self.send(&update.unwrap_or_default()).await;
             }
-            // Without an update, the viewer has the same pixels already.
+            // Record the boot even if no update was sent, because the viewer then already shows the same pixels.
             *lock(&self.shown_boot) = Some(boot);
             sleep_until(next).await;
         }

@@ -1,4 +1,4 @@
-//! The warnings and host checks that follow from a cluster's state and the leader's memory.
+//! Tests the availability warnings and host checks that are derived from the state and the leader's memory.
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{

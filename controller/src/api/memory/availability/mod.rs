@@ -22,7 +22,7 @@ use super::leader_memory::LeaderMemory;
 use super::witnesses::{WitnessStatus, is_reached};
 use crate::machine_ip::machine_ip;
 
-/// The report of a host that has been silent for longer is ignored.
+/// Maximum time since a host's last heartbeat for which its keeper report is still used.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 /// Minimum number of machines needed to tolerate the loss of one.
 const MACHINES_MIN: usize = 3;
@@ -49,7 +49,7 @@ pub(crate) enum Gap {
 }
 
 impl Gap {
-    /// Returns the host's gap, or `None` if a majority of witnesses would extend its leases.
+    /// Returns why witnesses would not extend the host's leases, or `None` if a majority of them would.
     pub(crate) fn of(host: &Host, memory: &LeaderMemory) -> Option<Self> {
         if !has_keeper(host) {
             return Some(Self::NoKeeper);
@@ -63,7 +63,7 @@ impl Gap {
         if host.lacks_witnesses() {
             return Some(Self::WitnessesMissing);
         }
-        // A silent host has no gap here: it still reaches witnesses, or the leader has not queried them yet.
+        // Report no problem for a host without recent heartbeats: it still reaches witnesses, or they were not queried yet.
         if !memory
             .leases
             .is_responsive(name_of(host), REPORT_AGE_MAX, Instant::now())
@@ -203,7 +203,7 @@ fn health(status: WitnessStatus) -> WitnessHealth {
 
 /// Maps daemons to machines by IP address. Each daemon on a loopback address counts as a separate machine.
 struct Machines<'a> {
-    /// A machine has the name of its first host, or else of its first controller.
+    /// Machine names by IP address. A machine is named after its first host, or else its first controller.
     names: BTreeMap<IpAddr, &'a str>,
     count: usize,
 }

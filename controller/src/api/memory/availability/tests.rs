@@ -13,7 +13,7 @@ fn controllers(roles: &[(u8, &str)]) -> Vec<Member> {
     roles.iter().enumerate().map(member).collect()
 }
 
-/// The warning if host1 to host3, at 10.0.0.1 to 10.0.0.3, are the witnesses.
+/// Returns the failover warning for a cluster whose witnesses are host1 to host3, at 10.0.0.1 to 10.0.0.3.
 fn warning_of(roles: &[(u8, &str)], answers: [Option<bool>; 3]) -> Option<AvailabilityWarning> {
     let addrs = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
     let names = ["host1", "host2", "host3"];

@@ -63,7 +63,7 @@ pub(super) fn warnings(state: &State) -> Vec<AvailabilityWarning> {
     hosts.into_iter().map(of_cause).collect()
 }
 
-/// The failed check `state` of an unreachable host.
+/// Returns a failed host check named `state` if `host` is unreachable.
 pub(crate) fn check(host: &Host) -> Option<HostCheck> {
     let cause = Cause::of(host)?;
     let message = format!("it is {}", cause.message());

@@ -51,7 +51,7 @@ impl TryFrom<String> for UrlPrefix {
 }
 
 impl UrlPrefix {
-    /// `/isos` contains `/isos/a`, but not `/isos-private`.
+    /// Whether `url` is under this prefix, by whole path segments: `/isos` contains `/isos/a`, but not `/isos-private`.
     fn contains(&self, url: &Url) -> bool {
         let rest = url.path().strip_prefix(self.0.path().trim_end_matches('/'));
         url.origin() == self.0.origin() && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))

@@ -17,7 +17,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 struct Unused(BTreeMap<String, Instant>);
 
 impl Unused {
-    /// The images to remove now.
+    /// Updates the table of unused downloads, and returns the images whose grace time has expired.
     fn update(&mut self, state: &State, now: Instant) -> Vec<String> {
         let up = state.hosts().filter(|host| host.is_reachable());
         let images = up.flat_map(|host| &host.spec).flat_map(|spec| &spec.images);

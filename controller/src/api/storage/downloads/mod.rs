@@ -46,7 +46,6 @@ const IMAGES_MAX: usize = 256;
 /// How long the hosts may take to report a new image.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The downloads of one controller.
 pub(crate) struct Downloads {
     fetcher: Fetcher,
     turns: Turns,

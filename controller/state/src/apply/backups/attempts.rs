@@ -41,7 +41,7 @@ fn describe_vm(state: &State, vm: &Vm, take: &mut TakeBackup) {
     take.epoch = if occupies(vm) { epoch_of(vm) } else { 0 };
     let networks = spec.nics.iter().filter_map(|nic| state.network(&nic.network));
     let mut networks: Vec<_> = networks.cloned().collect();
-    // Forwards name other VMs, and a floating address belongs to this cluster's LAN.
+    // Omit the forwards, which name other VMs, and the floating address, which belongs to this cluster's LAN.
     for network in &mut networks {
         network.clear_gateway_options();
         // The restoring cluster decides whether the network resolves names.
@@ -341,7 +341,7 @@ impl Tx<'_> {
         self.state.backups.tasks.insert(task.number, task);
     }
 
-    /// The VM can run elsewhere, so its restore does not wait for a host that has failed to get the images.
+    /// Skips a host that failed to receive the images. The restore need not wait, because the VM can run elsewhere.
     fn skip_image_host(&mut self, task: BackupTask) {
         self.note_missing_images(&task, |host| host == task.host);
         self.pass_to_next_image_host(task);

@@ -1,4 +1,4 @@
-//! The commands of backups. `crate::backups` has their rules.
+//! Applies the backup commands. `crate::backups` has the backup rules.
 
 mod attempts;
 mod records;

@@ -1,4 +1,4 @@
-//! What the cluster remembers about each VM's backups: results, failures, and the last labels of a deleted VM.
+//! Records each VM's backup results and failures, and the last labels of deleted VMs.
 
 use drover_proto::text::Text;
 use drover_proto::v1::backup_job::Work;
@@ -47,7 +47,6 @@ impl Tx<'_> {
         }
     }
 
-    /// Changes the VM's records in all stores.
     pub(super) fn change_records_of(&mut self, uuid: &str, change: impl Fn(&mut BackupRecord)) {
         let records = self.state.backups.records_of(uuid);
         let stores: Vec<String> = records.iter().map(|record| record.store.clone()).collect();
@@ -117,7 +116,7 @@ impl Tx<'_> {
             (record.audited_ms, record.untracked_blocks) = (now_ms, untracked);
         }
         if (record.last_good.as_ref()).is_some_and(|last| last.generation != backup.generation) {
-            // Any recorded damage applies only to the previous backup generation.
+            // Reset the maintenance results, because any recorded damage applies only to the previous backup generation.
             (record.maintenance_failure, record.verified_parts) = (None, 0);
         }
         (record.last_good, record.good_event) = (Some(backup), event);
@@ -137,7 +136,7 @@ impl Tx<'_> {
         if task.prunes {
             record.last_pruner.clear();
         }
-        // This success shows that the hosts, not the store, caused the earlier failures.
+        // The store works, so blame the earlier failures on the hosts that reported them.
         let mut failed = Vec::new();
         for host in task.failed_hosts.iter().chain(&record.failed_hosts) {
             if *host != task.host && !failed.contains(host) && failed.len() < BACKUP_HOSTS_TRIED_MAX {
@@ -162,7 +161,7 @@ impl Tx<'_> {
             .take_if(|why| if is_damage(why) { ends_round } else { !is_unpruned });
     }
 
-    /// A job deletes its backup before it prunes. So once an attempt has begun, that backup no longer counts as good.
+    /// Stops counting a backup as good once a job has tried to delete it, because the job deletes before it prunes.
     pub(super) fn note_unfinished_deletion(&mut self, task: &BackupTask) {
         let Work::Maintain(work) = work_of(task) else {
             return;

@@ -1,4 +1,4 @@
-//! The commands that begin a backup, a deletion, a verification or scheduled work.
+//! Starts backup tasks: backups, deletions, verifications and scheduled work.
 
 use drover_proto::v1::backup_job::Work;
 use drover_proto::v1::{

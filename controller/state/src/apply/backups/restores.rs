@@ -15,13 +15,15 @@ use crate::apply::restore_specs::forget_identity;
 use crate::apply::{Applied, Tx, applied};
 use crate::backups::pools::choose_pools;
 use crate::backups::saved::Saved;
-use crate::backups::tasks::{can_fill, image_hosts};
+use crate::backups::tasks::image_hosts;
 use crate::fields::{self, invalid, quoted};
 use crate::levels::COPY_RULES;
 use crate::limits::{INITRD_BACKUP_SLOT, KERNEL_BACKUP_SLOT};
 use crate::networks::addresses::assign_addresses;
 use crate::networks::forwards::forwards_to;
 use crate::operations::conflicts::{Intent, check_free, check_name_not_restored};
+use crate::scheduling::affinity::Rules;
+use crate::scheduling::placement::{Purpose, check_feasible_on};
 use crate::state::backups::staged;
 use crate::state::{State, snapshot_number, spec_of};
 use crate::storage::clone_names::volume_of_clone;
@@ -30,7 +32,7 @@ use crate::storage::snapshots::{is_unchanged, snapshot_spec};
 use crate::storage::stored_names::rename_disk;
 use crate::vms::checks::wrong_vm_state;
 use crate::vms::copies::CopyFor;
-use crate::vms::{boot, cloud, copy_notes, uuid};
+use crate::vms::{boot, cloud, copy_notes, cpu, uuid};
 
 fn keeps_identity(asked: &RestoreVmBackupRequest) -> bool {
     asked.new_name.is_empty() || asked.keep_identity
@@ -58,7 +60,7 @@ fn counterpart<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> 
 fn unchanged_volume<'a>(state: &'a State, vm: &Vm, saved: &VmDisk, then: &Volume) -> Option<&'a Volume> {
     let now = counterpart(state, vm, saved, then).filter(|_| saved.read_only)?;
     let then = Volume {
-        // The backup's size is rounded.
+        // Ignore the size of an NBD export, because the backup stores a rounded size.
         size_bytes: if now.is_on_export() {
             now.size_bytes
         } else {
@@ -121,12 +123,16 @@ fn reassign_addresses(state: &State, spec: &mut VmSpec, is_team: bool) -> Result
     assign_addresses(state, spec, is_team).map_err(|fault| fault.field("networks"))
 }
 
-/// Whether the host exists, takes VMs, and has the pools of the restored volumes.
-fn can_pin(state: &State, task: &BackupTask, host: &str) -> bool {
+/// Whether the host could start the VM. Ignores its current load, and its images, which it may not have reported yet.
+fn can_pin(state: &State, spec: &VmSpec, host: &str) -> bool {
     let host = state
         .host(host)
         .filter(|host| host.is_reachable() && host.cordon.is_none());
-    host.is_some_and(|host| can_fill(task, host))
+    host.is_some_and(|host| {
+        check_feasible_on(state, spec, Purpose::Start, host).is_ok()
+            && cpu::check_cpu(state, spec, Purpose::Start, host).is_ok()
+            && Rules::new(state, spec, Purpose::Start).check(state, host).is_ok()
+    })
 }
 
 /// The notes for the operation that restores `saved` as `spec`.
@@ -261,7 +267,7 @@ impl Tx<'_> {
         })
     }
 
-    /// May leave the state half changed if it fails.
+    /// Creates or updates the restored VM. A failure may leave the state partly changed.
     fn install_vm(&mut self, asked: &RestoreVmBackupRequest, saved: &Saved, task: &BackupTask) -> Applied {
         let name = task.restored_vm.as_str();
         let now = self.state.vm_with_uuid(&task.target).cloned();
@@ -280,7 +286,7 @@ impl Tx<'_> {
         self.name_disks(now.as_ref(), saved, &names, &mut spec)?;
         let mut notes = Vec::new();
         if self.state.feature_level >= COPY_RULES {
-            if now.is_none() && keeps_identity(asked) && can_pin(self.state, task, &saved.pin) {
+            if now.is_none() && keeps_identity(asked) && can_pin(self.state, &spec, &saved.pin) {
                 spec.host.clone_from(&saved.pin);
             }
             notes = restore_notes(self.state, asked, saved, task, &spec);

@@ -1,4 +1,4 @@
-//! Adding, changing and removing stores and policies.
+//! Adds, changes and removes backup stores and backup policies.
 
 use drover_proto::v1::{
     AddBackupStoreRequest, AdvanceBackupPolicy, BackupPolicy, BackupStore, CommandResponse,
@@ -52,7 +52,7 @@ impl Tx<'_> {
         match known.map(|known| known.recovery_key == stored.recovery_key) {
             None => stored.store.get_or_insert_default().created_ms = self.now_ms,
             Some(true) => {}
-            // A different key cannot open any of the known backups.
+            // Forget the store's recorded backups, because the new key cannot decrypt them.
             Some(false) => {
                 self.forget_backups_in(&name)?;
                 stored.store.get_or_insert_default().cluster_backup_ms = 0;
@@ -132,7 +132,7 @@ impl Tx<'_> {
         policy.last_run_ms = before.last_run_ms;
         let has_same_times = (&before.times, &before.days, &before.time_zone)
             == (&policy.times, &policy.days, &policy.time_zone);
-        // Do not catch up on runs that fall into a pause or into the time of the previous schedule.
+        // Reset the schedule, so that runs missed during a pause or under the previous schedule are not made up.
         if !has_same_times || before.paused {
             stored.since_ms = self.now_ms;
         }

@@ -5,7 +5,7 @@
 //!                                         └── failure or cancellation ──> the contents are removed
 //! ```
 //!
-//! Until the commit the volumes are only in their task, so there is nothing else to undo.
+//! Until the commit, only the backup task records the volumes, so a failure needs no other rollback.
 
 use std::collections::BTreeMap;
 

@@ -100,7 +100,7 @@ impl Tx<'_> {
         let is_part = !id.is_empty()
             && !matches!(
                 kind,
-                // A `NoteAction` reports an action that has already happened, so it must reach the audit log.
+                // Never reject a `NoteAction` here: its action has already happened, and must reach the audit log.
                 Some(
                     Kind::NoteAction(_)
                         | Kind::BeginOperation(_)
@@ -120,7 +120,7 @@ impl Tx<'_> {
             Some(Kind::NoteAction(note)) if self.caller.starts_with("user/") && note.error.is_none() => {
                 match &note.action {
                     Some(Noted::ImportImage(name)) => self.release_image(name, id),
-                    // After a failure on one host, the clean-up tries again.
+                    // Release the image only if all hosts have deleted it. Otherwise the clean-up retries the deletion.
                     Some(Noted::DeleteImage(name)) if note.hosts.iter().all(|on| on.failure.is_none()) => {
                         self.release_image(name, "")
                     }
@@ -136,7 +136,7 @@ impl Tx<'_> {
     fn check_step_fits(&self, id: &str, kind: Option<&Kind>) -> Result<(), ApiError> {
         self.state.check_operation_open(id, self.caller)?;
         let operation = self.state.stored_operation(id);
-        // The clean-up would delete a guest that has run.
+        // Reject clones and restores except in validations, because a rollback would delete a guest that has run.
         if matches!(kind, Some(Kind::CloneVm(_) | Kind::RestoreVm(_)))
             && operation.is_some_and(|found| found.kind != VALIDATION.name)
         {
@@ -146,7 +146,7 @@ impl Tx<'_> {
             return Err(ApiError::new(Code::InvalidArgument, message));
         }
         let steps = operation.map_or(0, |found| found.steps.len());
-        // A restore as a new VM creates the most objects.
+        // Leave enough steps for the command that creates the most objects: a restore as a new VM.
         if steps + DISKS_MAX + 2 <= OPERATION_STEPS_MAX {
             return Ok(());
         }

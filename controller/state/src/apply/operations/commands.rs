@@ -105,7 +105,7 @@ impl Tx<'_> {
         }
         let is_foreign = operation.client().is_some_and(|client| client != self.caller);
         if let Some(principal) = self.principal.as_ref().filter(|_| is_foreign) {
-            // The operation's clean-up also deletes volumes, networks and images that none of its VMs uses.
+            // Require a cluster-wide role, because the clean-up also deletes unattached volumes, networks and images.
             let what = "cancelling what another user's client does";
             principal.check(self.state, what, operation.role(), || Scope::Cluster)?;
         }

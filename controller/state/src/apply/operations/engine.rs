@@ -313,7 +313,7 @@ impl Tx<'_> {
     }
 }
 
-/// Ends the forward steps. The clean-up follows.
+/// Stops running the operation's steps, so that its clean-up can begin.
 pub(super) fn stop_steps(operation: &mut StoredOperation, why: Option<Reason>) {
     operation.set_state(OperationState::Undoing);
     operation.reason = why;

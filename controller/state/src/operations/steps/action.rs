@@ -87,7 +87,7 @@ pub(crate) enum Status {
     /// Running, and the operation can no longer be cancelled.
     Committed,
     Done,
-    /// The code `cancelled` ends the operation as cancelled.
+    /// The step failed. A reason with the code `cancelled` marks the operation as cancelled instead.
     Failed(Reason),
 }
 
@@ -148,7 +148,7 @@ impl Work {
         }
     }
 
-    /// No host that is up can do the work.
+    /// A wait because no host that is up can execute the step.
     pub(crate) fn without_host(message: impl Into<Text>, pools: &[&str]) -> Self {
         Self {
             waits_for: Some(Text::into_reason(message.into(), Code::HostDown.as_str())),
@@ -184,7 +184,7 @@ pub(crate) fn add_subject(operation: &mut StoredOperation, kind: &str, name: &st
     }
 }
 
-/// Adds a VM that a team must see in order to see the operation.
+/// Adds a VM to the operation's subjects. A team needs access to that VM to see the operation.
 pub(crate) fn add_vm(operation: &mut StoredOperation, name: &str, uuid: &str, labels: &[String]) {
     add_subject(operation, "vm", name);
     if operation.vms.iter().all(|vm| vm.uuid != uuid) {

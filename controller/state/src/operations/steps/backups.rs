@@ -48,7 +48,7 @@ impl Action for Task {
     }
 
     fn bind(&self, state: &State, _: &CommandResponse, operation: &mut StoredOperation, at: usize) {
-        // The operation is about to get this number.
+        // The task has the operation's number, which is not assigned yet and will be `last_operation + 1`.
         operation.steps[at].number = state.last_operation + 1;
         let Some(task) = task_of(state, &operation.steps[at]) else {
             return;
@@ -167,7 +167,7 @@ impl Action for Attach {
     fn bind(&self, _: &State, response: &CommandResponse, operation: &mut StoredOperation, at: usize) {
         let Some(vm) = &response.vm else { return };
         bind_vm(vm, operation, at);
-        // A copy gets a different name if a user has taken the planned name meanwhile.
+        // Refresh the subjects, because a restored copy is renamed if a user has taken its planned name meanwhile.
         operation
             .subjects
             .retain(|subject| !subject.starts_with("volume/"));

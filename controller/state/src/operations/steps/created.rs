@@ -95,7 +95,7 @@ impl Action for NewSnapshot {
     }
 }
 
-/// `StoredStep.number` is the volume's creation time, which a move or a restore does not change.
+/// The step for a created volume. `StoredStep.number` is the creation time, which moves and restores preserve.
 pub(crate) struct NewVolume;
 
 impl Action for NewVolume {
@@ -133,7 +133,7 @@ impl Action for NewVolume {
     }
 }
 
-/// `StoredStep.number` is the network's creation time.
+/// The step for a created network. `StoredStep.number` is the network's creation time.
 pub(crate) struct NewNetwork;
 
 fn has_network(state: &State, step: &StoredStep) -> bool {
@@ -172,7 +172,7 @@ impl Action for NewNetwork {
     }
 }
 
-/// Images are files on hosts. The leader deletes them, and ends the step with `ReportImageRemoval`.
+/// The step for an uploaded image. To undo it, the leader deletes the files, and ends the step with `ReportImageRemoval`.
 ///
 /// The step owns its image from the start of the upload, so it is stored as done. `StoredStep.number` is the result of
 /// the upload, or 0 while there is none.
@@ -192,7 +192,7 @@ impl Action for NewImage {
         format!("import image {}", step.name)
     }
 
-    /// No response names an image: `RecordImage` sets the name.
+    /// Does nothing, because `RecordImage` sets the image's name.
     fn bind(&self, _: &State, _: &CommandResponse, _: &mut StoredOperation, _: usize) {}
 
     fn shown_state(&self, operation: &StoredOperation, step: &StoredStep) -> StepState {

@@ -47,7 +47,7 @@ impl Action for Move {
     }
 
     fn examine(&self, state: &State, operation: &StoredOperation, step: &StoredStep) -> Status {
-        // If the restore failed, the engine proceeds to it and undoes the move. A stranded restore fails the move.
+        // A failed restore step makes the engine undo the move. A restore that would wait forever fails the move step.
         let has_restore_failed = (operation.steps.get(1))
             .filter(|restore| !Restore.is_stranded(state, restore))
             .is_some_and(|restore| matches!(Restore.examine(state, operation, restore), Status::Failed(_)));

@@ -107,7 +107,7 @@ impl Action for Delete {
         };
         Work {
             host: host.to_owned(),
-            // An agent retries a removal that fails, and reports nothing.
+            // Use a timeout, because an agent retries a failed removal without reporting the failure.
             is_limited: true,
             ..Work::default()
         }

@@ -1,7 +1,7 @@
 //! Decides whether a host's CPUs are contended, or have capacity for another VM.
 //!
-//! Demand is the CPU time that was used or waited for. A source is judged by its lowest figures and a target by its
-//! highest, and the thresholds are far apart, so that a move does not trigger another move.
+//! Demand is the CPU time that was used or waited for. Sources are rated by minimum load and targets by peak load, and
+//! the thresholds are far apart, so that a move does not trigger another move.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,11 @@ const TARGET_DEMAND_PERCENT_MAX: u64 = 70;
 pub struct CpuUse {
     /// Number of CPUs or vCPUs.
     pub cpus: u32,
-    /// Lowest demand; 0 if a minute was not measured.
+    /// Lowest CPU demand in the period; 0 if any minute lacks a measurement.
     pub sustained_demand: u64,
-    /// Lowest wait; 0 if a minute was not measured.
+    /// Lowest CPU wait in the period; 0 if any minute lacks a measurement.
     pub sustained_wait: u64,
-    /// Highest demand.
+    /// Highest CPU demand in the period.
     pub peak_demand: u64,
 }
 

@@ -120,7 +120,7 @@ struct Planner {
     now_ms: u64,
     /// VMs that have moved recently.
     resting: BTreeSet<String>,
-    /// VMs, each with a host that it must not return to.
+    /// (VM, host) pairs for which a move back to the host is forbidden.
     left: BTreeSet<(String, String)>,
 }
 
@@ -202,7 +202,7 @@ impl Planner {
                 .take(CPU_CANDIDATES_MAX)
                 .find(|(vm, _, to, _)| self.may_move_to(vm, to))
         };
-        // VMs that fit nowhere may exhaust the first search, so a second one starts at another host each minute.
+        // Unplaceable VMs may use up the first search's budget, so retry from a source host that rotates each minute.
         let turn = ((self.now_ms / 60_000) as usize).checked_rem(sources.len())?;
         let (vm, used, to, target) = search(0).or_else(|| search(turn))?;
         let from = host_of(vm);

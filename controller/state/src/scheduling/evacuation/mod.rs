@@ -63,7 +63,7 @@ impl Planner {
         now_ms: u64,
         pools: impl Fn(&str) -> Option<Vec<PoolStatus>>,
     ) -> Vec<Kind> {
-        // Storage and switches go down with the cluster, and the extent of a loss is unknown if most hosts are silent.
+        // Suspend evacuations during a cluster shutdown, recovery or mass host loss, when outage reports are unreliable.
         let is_suspended =
             state.shutdown().is_some() || state.recovery().is_some() || state.grace_period().is_some();
         if is_suspended || state.feature_level() < EVACUATIONS {
@@ -96,7 +96,7 @@ impl Planner {
                 break;
             }
             let losses: Vec<_> = self.hosts[&host].evacuated(now_ms).collect();
-            // A heartbeat shows a loss before the registration does.
+            // Exclude targets by their tracked losses, because heartbeats report a loss before the host's record does.
             let shares_loss = |other: &Outage| losses.iter().any(|(lost, _)| other.losses.contains_key(lost));
             let steps = Steps {
                 host: &host,
@@ -110,7 +110,7 @@ impl Planner {
         commands
     }
 
-    /// Updates the losses. Reads no VM, so a healthy cluster costs one pass over its hosts.
+    /// Updates each host's lost pools and uplinks. Reads no VMs, so a healthy cluster costs one pass over the hosts.
     fn observe(&mut self, state: &State, now_ms: u64, pools: impl Fn(&str) -> Option<Vec<PoolStatus>>) {
         let uplinks = state.networks().map(Resource::uplink_of).collect();
         let mut reports: BTreeMap<&str, (&HostSpec, BTreeMap<Resource, Problem>)> = BTreeMap::new();
@@ -166,7 +166,7 @@ impl Outage {
             .filter(move |(_, loss)| now_ms >= loss.since_ms + SETTLE_MS)
     }
 
-    /// The losses that trigger an evacuation: settled, and not widespread.
+    /// The lost resources that trigger an evacuation: past the debounce time, and not lost by most hosts.
     fn evacuated(&self, now_ms: u64) -> impl Iterator<Item = (&Resource, &Loss)> {
         self.settled(now_ms).filter(|(_, loss)| !loss.is_widespread)
     }

@@ -71,7 +71,7 @@ fn track(since_ms: &mut Option<u64>, holds: bool, now_ms: u64) {
 #[derive(Default)]
 pub(super) struct Attempts {
     epoch: u64,
-    /// The last migration whose end was counted, or that preceded the evacuation.
+    /// ID of the last migration already counted as an attempt, or of the last migration before the evacuation.
     counted: String,
     aborts: u32,
     /// The target of the last aborted migration.
@@ -145,7 +145,7 @@ pub(super) struct Steps<'a> {
     pub(super) host: &'a str,
     pub(super) losses: &'a [(&'a Resource, &'a Loss)],
     pub(super) now_ms: u64,
-    /// Whether another host is responsive and has lost none of these resources.
+    /// Whether a host can be a target: it is responsive, and has lost none of the resources that the source lost.
     pub(super) is_target: &'a dyn Fn(&str) -> bool,
 }
 
@@ -161,7 +161,7 @@ impl Steps<'_> {
             .vms_on(self.host)
             .filter(|vm| occupies(vm) && vm.desired_running);
         let mut vms: Vec<_> = vms.filter_map(|vm| Some((vm, self.cause(state, vm)?))).collect();
-        // Each VM gets its first attempt before another gets its second.
+        // Sort by abort count, so that every VM is tried once before any VM is retried.
         let aborts = |vm: &Vm| all.get(&spec_of(vm).name).map_or(0, |attempts| attempts.aborts);
         vms.sort_by_key(|&(vm, _)| (aborts(vm), restart_order(vm)));
         // Reserve capacity only once per host, because it may cost a search for each waiting VM.
@@ -232,7 +232,7 @@ impl Steps<'_> {
         }
     }
 
-    /// `None`: all suitable hosts are busy. Any other target is preferred to `failed_target`.
+    /// Plans the VM's migration, avoiding `failed_target` if possible. `None` if all suitable hosts are busy.
     fn plan_migration(
         &self,
         state: &State,

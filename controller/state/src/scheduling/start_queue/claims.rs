@@ -17,11 +17,11 @@ use crate::vms::checks::{awaits_first_report, fails_over, has_reason, priority_r
 #[derive(Clone, Copy)]
 pub(super) struct Claim<'a> {
     pub(super) vm: &'a Vm,
-    /// Whether the VM may start now. Otherwise it only reserves capacity.
+    /// Whether the VM may start now. If false, the VM only reserves capacity.
     pub(super) is_due: bool,
 }
 
-/// The queue, in order. Empty if no VM may start now.
+/// The VMs that need a host, in start order. Empty if no VM may start now.
 pub(super) fn claims<'a>(
     state: &'a State,
     now_ms: u64,
@@ -80,7 +80,7 @@ fn is_due(state: &State, vm: &Vm, now_ms: u64) -> bool {
         VmState::Unknown => needs_failover(state, vm),
         VmState::Failed => false,
         _ => {
-            // A start in the future was recorded by a leader with another clock.
+            // A start time can be in the future if an earlier leader's clock was ahead, hence `checked_sub`.
             let is_recent = now_ms
                 .checked_sub(vm.started_ms)
                 .is_some_and(|since| since < RESET_INTERVAL_MS);
@@ -91,7 +91,7 @@ fn is_due(state: &State, vm: &Vm, now_ms: u64) -> bool {
 
 /// The VMs that are about to lose their host, because it is unresponsive or cannot start them.
 fn endangered<'a>(state: &'a State, is_responsive: &dyn Fn(&str) -> bool) -> impl Iterator<Item = &'a Vm> {
-    // A host that witnesses hear keeps its VMs until somebody fences it.
+    // Skip hosts that are in contact with witnesses, because they keep their VMs until they are fenced.
     let hosts = (state.hosts()).filter(|host| !host.is_heard_by_witnesses() || host.fenced_ms != 0);
     let hosts = hosts.filter_map(move |host| {
         let is_up = host.state() == HostState::Up;

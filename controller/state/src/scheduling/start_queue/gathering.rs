@@ -31,7 +31,7 @@ pub(super) enum Gathering {
     Stay(Text),
 }
 
-/// `is_responsive`: whether a host has sent a heartbeat lately.
+/// Decides whether to move the VM's volumes so that it can start. `is_responsive` tests for a recent heartbeat.
 pub(super) fn gathering(
     state: &State,
     vm: &Vm,
@@ -75,7 +75,7 @@ fn recent_failure<'a>(state: &'a State, vm: &Vm, now_ms: u64) -> Option<&'a Stor
         .take_while(|operation| operation.reason.is_some());
     let last = failures.next()?;
     let pause_ms = GATHERING_PAUSE_MS << failures.take(DOUBLINGS_MAX).count();
-    // A time in the future was recorded by a leader with another clock.
+    // A timestamp can be in the future if an earlier leader's clock was ahead, hence `checked_sub`.
     let is_recent = now_ms
         .checked_sub(last.changed_ms)
         .is_some_and(|since| since < pause_ms);
@@ -108,7 +108,7 @@ pub(super) fn continued(fault: ApiError, more: Text) -> ApiError {
     ApiError::typed(fault.code, start.and(more))
 }
 
-/// The reason of a VM whose volumes move to `host`.
+/// The wait reason shown for a VM while its volumes move to `host`.
 pub(super) fn awaits_volumes(vm: &Vm, host: &str) -> ApiError {
     let message = format!(
         "{0} waits until its volumes have been copied to {host}; see `ctl operation list --vm {0}`",

@@ -18,7 +18,6 @@ use crate::vms::checks::{awaits_first_report, is_highly_available};
 /// Restores may take long, so they are not counted.
 pub const BOOTS_AT_ONCE_MAX: usize = 16;
 
-/// The host for a VM.
 pub(super) enum Choice {
     /// The VM can start on this host now.
     Now(String),

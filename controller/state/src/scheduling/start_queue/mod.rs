@@ -37,7 +37,7 @@ use crate::storage::snapshots::start_purpose;
 use crate::vms::checks::priority_rank;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 
-/// Maximum number of reorderings tried if VMs of equal priority take a VM's only hosts. Each costs a whole plan.
+/// Maximum number of retries with a reordered queue when VMs of equal priority displace a VM. Each retry replans fully.
 const RETRIES_MAX: usize = 4;
 /// Maximum reservations per plan; each costs a scan of the hosts. Exceeded only briefly, after an election or mass host
 /// loss, and lower priorities then wait. Failed VMs may wait long, so beyond the limit they are skipped.
@@ -64,7 +64,7 @@ pub struct Plan<'a> {
     pub waiting: Vec<(&'a Vm, ApiError)>,
     /// The waiting VMs whose volumes should begin to move, with the hosts on which they will then start.
     pub gatherings: Vec<(&'a Vm, String)>,
-    /// The positions in the queue of the VMs that fit no host only because of VMs before them.
+    /// Queue positions of the VMs that fit no host only because earlier VMs took the capacity.
     displaced: Vec<usize>,
 }
 
@@ -148,14 +148,14 @@ fn count_by_priority(queue: &[Claim<'_>], positions: &[usize]) -> [usize; 3] {
     })
 }
 
-/// Moves the claims at these sorted positions to the front of their priority.
+/// Moves the queue entries at the sorted `positions` ahead of all other entries of the same priority.
 fn promote(queue: &mut Vec<Claim<'_>>, positions: &[usize]) {
     let mut numbered: Vec<_> = queue.drain(..).enumerate().collect();
     numbered.sort_by_key(|(at, claim)| (priority_rank(claim.vm), positions.binary_search(at).is_err()));
     queue.extend(numbered.into_iter().map(|(_, claim)| claim));
 }
 
-/// Gives capacity to the claims in the order of the queue.
+/// Assigns hosts and capacity to the VMs in queue order.
 fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, choose: Chooser) -> Plan<'a> {
     let (mut room, mut plan) = (Room::new(state), Plan::default());
     let mut order = StartOrder::new(state, situation.now_ms);
@@ -175,7 +175,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, cho
             plan.waiting.extend(is_due.then_some((vm, fault)));
             continue;
         }
-        // No later VM can start, so skip the reservation. Earlier VMs still reserve, to reveal missing capacity.
+        // Skip the reservation if no later VM can start. The first VMs still reserve, to detect missing capacity.
         if is_due && at >= RESERVATIONS_MAX && Some(at) > last_unordered && order.holds(vm) {
             plan.waiting.push((vm, held(vm)));
             continue;
@@ -190,7 +190,7 @@ fn assign<'a>(state: &State, queue: &[Claim<'a>], situation: &Situation<'_>, cho
         room.turn_to(vm);
         let (host, can_start) = match choose(&room.later, vm, situation.is_responsive) {
             Ok(Choice::Now(host)) => (host, is_due),
-            // The plan is made again when a starting VM runs, or a heartbeat has arrived.
+            // Stop if all hosts are busy. Planning reruns when a VM finishes starting or a heartbeat arrives.
             Ok(_) if !*has_free_host.get_or_insert_with(|| find_free_host(&room.later)) => break,
             Ok(Choice::Later(host)) => (host, false),
             Ok(Choice::OnlySilentHosts) => continue,

@@ -20,9 +20,9 @@ use crate::vms::checks::{fails_over, has_autostart, priority_rank};
 pub(super) struct StartOrder<'a> {
     state: &'a State,
     now_ms: u64,
-    /// The rank among lost or recently started VMs. Computed lazily, because it can require a scan of all VMs.
+    /// Highest priority rank among lost or recently started VMs. Lazy, because it may require a scan of all VMs.
     in_state: OnceCell<u8>,
-    /// The rank among the VMs that were passed to [`StartOrder::note`].
+    /// Highest priority rank among the VMs passed to [`StartOrder::note`].
     in_plan: u8,
 }
 
@@ -36,7 +36,7 @@ impl<'a> StartOrder<'a> {
         }
     }
 
-    /// Whether the VM has to wait.
+    /// Whether the VM must wait for higher-priority VMs to start.
     pub(super) fn holds(&self, vm: &Vm) -> bool {
         vm.ordered_start
             && !drover_failpoints::seeded_bug("low-priority-takes-room")

@@ -1,4 +1,4 @@
-//! The capacity that is left while a plan is made.
+//! Tracks the hosts' remaining capacity while starts are planned.
 //!
 //! A VM's reservation is dropped if its host returns. A VM displaced by that reservation then fits, unless smaller,
 //! lower-priority VMs have taken the capacity. So a displaced VM blocks its candidate host for lower priorities.
@@ -17,7 +17,7 @@ pub(super) struct Room<'a> {
     pub(super) later: State,
     /// Like `later`, but without tentative reservations. `None` until the first tentative reservation.
     certain: Option<State>,
-    /// The VMs of the current priority that fit only into `certain`, with their hosts.
+    /// VMs of the current priority that fit only if tentative reservations are dropped, with their candidate hosts.
     next_in_line: Vec<(&'a Vm, String)>,
 }
 
@@ -42,7 +42,7 @@ impl<'a> Room<'a> {
 
     /// Gives the VM capacity on the host. Unless the VM `starts`, it does not count as a boot.
     pub(super) fn take(&mut self, Claim { vm, is_due }: Claim<'_>, host: &str, starts: bool) {
-        // A failed VM is certain to start after its backoff.
+        // A failed VM's reservation is not tentative, because the VM always starts after its backoff.
         if !is_due && vm.state() != VmState::Failed {
             self.certain.get_or_insert_with(|| self.later.clone());
         } else if let Some(certain) = &mut self.certain {

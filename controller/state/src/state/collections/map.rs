@@ -21,7 +21,7 @@ fn count_visit() {
     }
 }
 
-/// The values are boxed, because an insertion keeps copies of its value on the stack at every level of the tree.
+/// A persistent ordered map. Values are boxed, because an insertion copies the value onto the stack at each tree level.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Map<K: Ord, V>(RedBlackTreeMapSync<K, Box<V>>);
 

@@ -60,7 +60,7 @@ impl<K: Ord + Clone, By: Ord + Copy, Totals> Index<K, By, Totals> {
 pub(crate) struct Table<K: Ord, V: Row> {
     rows: Map<K, V>,
     index: Index<K, V::By, V::Totals>,
-    /// The key of the open row, and the rows that the index describes.
+    /// The key of the row last returned by `get_mut`, and a copy of the rows as they were last indexed.
     open: Option<(K, Map<K, V>)>,
     /// The keys that the current command may have changed.
     changed: BTreeSet<K>,
@@ -132,7 +132,7 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
         self.index().totals.clone()
     }
 
-    /// The numbers and keys of the rows with this tag.
+    /// The sort numbers and keys of the rows indexed under `by` and `name`.
     pub(crate) fn tagged(&self, by: V::By, name: &str) -> Tagged<K> {
         self.index()
             .tagged
@@ -141,7 +141,7 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
             .unwrap_or_default()
     }
 
-    /// The rows with this tag, by number and key.
+    /// The rows indexed under `by` and `name`, ordered by sort number and key.
     pub(crate) fn find(&self, by: V::By, name: &str) -> std::vec::IntoIter<&V> {
         let tagged = self.tagged(by, name);
         let rows: Vec<&V> = tagged.keys().filter_map(|(_, key)| self.rows.get(key)).collect();
@@ -206,7 +206,7 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
         self.changed.insert(key);
     }
 
-    /// Separates two commands of a batch.
+    /// Ends change tracking for the current command of a batch.
     pub(crate) fn end_command(&mut self) {
         self.close();
         self.changed_earlier.extend(std::mem::take(&mut self.changed));

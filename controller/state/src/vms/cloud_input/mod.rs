@@ -48,7 +48,7 @@ enum Format {
     Archive,
     /// A multipart MIME message. Its parts are not validated.
     Mime,
-    /// Anything else.
+    /// Any other format, such as a script.
     Text,
 }
 
@@ -180,7 +180,7 @@ fn network_config(text: &str) -> Result<String, String> {
     Ok(unix_lines(text))
 }
 
-/// cloud-init knows the versions 1 and 2, at the top level or below `network`, and `config: disabled`.
+/// Requires network-config version 1 or 2 (at the top level or under `network`), or `config: disabled`.
 fn check_network_version(outline: &Outline) -> Result<(), String> {
     let below: &[&str] = match outline.value(&["network"]) {
         Some((Node::Alias, _)) => return Ok(()),

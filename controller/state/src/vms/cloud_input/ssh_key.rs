@@ -19,7 +19,7 @@ enum Part {
     Bytes(usize),
     /// The modulus of an RSA key.
     Modulus,
-    /// Any content.
+    /// A field whose content is not validated.
     Any,
 }
 

@@ -203,7 +203,7 @@ fn network_config_requires_supported_version() {
     }
 }
 
-/// A key of this type with these fields, in base64.
+/// Builds a base64 SSH key blob of type `name` from `fields`.
 fn encoded(name: &str, fields: &[&[u8]]) -> String {
     let mut blob = Vec::new();
     for field in [name.as_bytes()].iter().chain(fields) {

@@ -35,9 +35,7 @@ const NO_BREAK: &str = "a no-break space, where YAML needs a normal one; replace
 /// A YAML node, without its children.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Node {
-    /// A mapping.
     Mapping,
-    /// A list.
     Sequence,
     /// A reference to an anchor.
     Alias,
@@ -162,7 +160,7 @@ fn problem((line, character): Position, cause: &str) -> String {
     format!("line {line}, character {character}: {cause}")
 }
 
-/// Puts a node into its place: the root, a key, a value or an item.
+/// Adds `node` to the outline as the root, a mapping key, a mapping value or a list item.
 fn add(outline: &mut Outline, frames: &mut Vec<Frame>, node: Node, at: Position) -> Result<(), String> {
     let is_collection = matches!(node, Node::Mapping | Node::Sequence);
     let is_mapping = node == Node::Mapping;

@@ -126,7 +126,7 @@ impl Cluster {
             kind: Some(kind),
             ..Command::default()
         };
-        // Tests of limits fill the state, where a recomputation after each command would take minutes.
+        // Count commands to limit index checks: checking after every command would take minutes with a full state.
         thread_local!(static COMMANDS: std::cell::Cell<u32> = const { std::cell::Cell::new(0) });
         into_result(match COMMANDS.replace(COMMANDS.get() + 1) {
             ..200 => crate::indexes::apply_checked(&mut self.state, &command),

@@ -9,7 +9,7 @@ use drover_state::start_queue::{self, Situation};
 use super::*;
 
 impl Cluster {
-    /// host1, host2 and so on, with this much memory in MiB.
+    /// A cluster of host1, host2 and so on. `sizes` gives each host's memory in MiB.
     pub fn with_hosts(sizes: &[u64]) -> Self {
         let mut c = Self {
             state: State::default(),
@@ -53,7 +53,7 @@ impl Cluster {
         self.ok(host_up(host, &format!("boot-at-{}", self.now_ms)));
     }
 
-    /// The VM's agent reports this state of the current run.
+    /// Reports `state` for the VM's current run, as its agent would.
     pub fn report_run(&mut self, name: &str, state: VmState) {
         self.ok(report(
             drover_state::host_of(self.vm(name)),

@@ -1,4 +1,4 @@
-// Roles of a user or token: each for everything, or for the VMs with a label.
+// Form field for the roles of a user or token. Each role is cluster-wide or limited to VMs with a label.
 
 import type { RoleBinding } from "../../api/types";
 import { ROLE_MEANINGS, ROLES } from "../../lib/roles";

@@ -34,7 +34,7 @@ export function EventLog() {
     run(async () => {
       const older = olderThan(events ?? [], AT_ONCE);
       const { items } = older ? (await read("/events", { query: older })).value : { items: [] };
-      // The oldest events are not kept for ever.
+      // A gap in the sequence numbers also ends the list, because the cluster discards its oldest events.
       const isLast =
         !older || older.after === 0 || items.length === 0 || (items[0]?.seq ?? 0) > older.after + 1;
       setBeginning(isLast);

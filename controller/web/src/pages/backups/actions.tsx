@@ -20,7 +20,7 @@ interface Props {
   onClose: () => void;
 }
 
-/** Tells the user of a new operation, whose progress the lists of operations show. */
+/** Notifies the user of a new operation and refreshes the lists that show its progress. */
 export function announce({ id, title, subjects }: Operation): void {
   touch(`operation/${id}`, ...subjects);
   say(`Started operation ${id}: ${title}`);

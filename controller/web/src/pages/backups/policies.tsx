@@ -1,4 +1,4 @@
-// The schedules of backups.
+// Lists and edits backup policies.
 
 import { change } from "../../api/client";
 import { touch, useLive } from "../../api/live";

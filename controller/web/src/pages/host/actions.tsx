@@ -116,7 +116,7 @@ function ConfirmFence({ name, onClose }: { name: string; onClose: () => void }) 
   );
 }
 
-/** The only action that can make a VM run twice, so a click is not enough. */
+/** Confirms that a host is powered off. A mistake can make a VM run twice, so one click is not enough. */
 function ConfirmOff({ name, onClose }: { name: string; onClose: () => void }) {
   const [isSeen, setSeen] = useState(false);
   return (

@@ -46,7 +46,7 @@ export function MigratePage({ name }: { name: string }) {
 /** Sorts the hosts: the best first, then other suitable hosts, then unsuitable ones. */
 function inOrder({ hosts, host }: Placement): HostFit[] {
   const rank = (fit: HostFit) => (fit.obstacle ? 2 : fit.best ? 0 : 1);
-  // Placement rejects a host that lacks a pool, but a migration to it can move the disks. Its dry run decides.
+  // Placement rejects a host that lacks a pool, but a migration can move the disks, so let the dry run decide.
   return hosts
     .filter((fit) => fit.host !== host)
     .map((fit) => (fit.obstacle?.code === POOL_MISSING ? { ...fit, obstacle: null } : fit))

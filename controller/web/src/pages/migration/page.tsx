@@ -32,7 +32,7 @@ const ENDED_MS = 60_000;
 /** Phases in which the VM belongs to the target and the migration cannot be cancelled. */
 const COMMITTED: MigrationPhase[] = ["committed", "post-copy"];
 
-/** The cluster reports the copy of the disks as the beginning of pre-copy. */
+/** Migration phases as displayed. The cluster reports `disk-copy` as the beginning of pre-copy. */
 const PHASES: [phases: (MigrationPhase | "disk-copy")[], name: string][] = [
   [["planned", "preparing"], "Prepare"],
   [["disk-copy"], "Copy disks"],

@@ -87,14 +87,14 @@ function exists(reading: Promise<unknown>): Promise<boolean> {
   );
 }
 
-/** Refuses a name in use before any long step. */
+/** Rejects a VM name that is already in use, before any slow step begins. */
 async function checkVmName(vm: string): Promise<void> {
   if (await exists(read("/vms/{vm}", { path: { vm } }))) {
     throw new ApiError(`VM ${vm} already exists; choose another name`, "vm_exists");
   }
 }
 
-/** An existing volume is never reused: it may hold the data of a deleted VM. */
+/** Rejects an existing volume name, because that volume may hold the data of a deleted VM. */
 async function checkVolumeName(volume: string): Promise<void> {
   if (await exists(read("/volumes/{volume}", { path: { volume } }))) {
     const remedy = "choose another name, boot from that volume, or delete it under Storage";
@@ -102,7 +102,7 @@ async function checkVolumeName(volume: string): Promise<void> {
   }
 }
 
-/** The cluster would refuse another file with this name only after the whole transfer. */
+/** Rejects an existing image name early; the cluster would report a conflict only after the whole transfer. */
 async function checkImageName(name: string): Promise<void> {
   if ((await copiesOf(name)).length > 0) {
     throw new ApiError(

@@ -21,7 +21,7 @@ const BOOTS = [
 export interface DiskPanelProps {
   form: Form<NewVmForm>;
   image: Form<ImageSource>;
-  /** The user cannot add images. */
+  /** Whether the user is a label-scoped operator, who cannot add images. */
   isScoped: boolean;
 }
 

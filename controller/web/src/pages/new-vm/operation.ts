@@ -10,7 +10,7 @@ import { isActive } from "../../lib/states";
 
 /** Renewal interval. The cluster's 150 s timeout also covers hidden tabs, whose timers may fire once a minute. */
 const RENEW_MS = 20_000;
-/** The next attempt needs the same names, so the form waits for the clean-up. A lost host can delay it without limit. */
+/** Timeout for the clean-up, which frees the names for a retry. A lost host can delay the clean-up indefinitely. */
 const CLEAN_UP_MS = 30_000;
 
 /** Runs `steps` with the ID of a new operation, or with null if the cluster's feature level has no operations. */
@@ -28,7 +28,7 @@ export async function inOperation(
   );
   if (!begun) return steps(null);
   const { id } = begun;
-  // If the operation has ended, the next step is refused.
+  // Ignore renewal errors: if the operation has ended, the cluster rejects the next step.
   const renew = () => change("POST", "/operations/{id}/renew", { path: { id } }).catch(() => null);
   const renewal = setInterval(() => void renew(), RENEW_MS);
   try {
@@ -47,7 +47,7 @@ export async function inOperation(
   }
 }
 
-/** Returns the operation after its clean-up. If that is not seen in time, it warns and returns null. */
+/** Ends the operation and returns it after its clean-up. On timeout, warns the user and returns null. */
 async function end(id: string, reason: Reason, task: Task): Promise<Operation | null> {
   const path = { id };
   task.report("Removing the new volume and network");

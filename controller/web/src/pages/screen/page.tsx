@@ -56,7 +56,7 @@ export function ScreenPage({ name }: { name: string }) {
 
   useEffect(() => viewer.current?.setScaled(isScaled), [isScaled, isShown]);
 
-  // The VM may have been stopped and started again between two readings.
+  // Reconnect when the epoch changes, because the VM may have been stopped and started between two polls.
   const epoch = vm?.placement.epoch;
   useEffect(() => viewer.current?.resume(), [epoch]);
 

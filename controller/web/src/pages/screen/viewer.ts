@@ -93,7 +93,7 @@ export class Viewer {
       return;
     }
     this.failures += 1;
-    // A browser does not say why a connection was refused.
+    // List the likely causes, because browsers do not report why a WebSocket was refused.
     if (this.failures > FAILURES_MAX) {
       const causes = "the controller is unreachable, or too many screens are open";
       this.listener.state({ state: "closed", reason: `Cannot connect: ${causes}` });

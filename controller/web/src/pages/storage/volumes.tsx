@@ -40,7 +40,7 @@ interface LineProps {
 
 export function Volumes() {
   const search = query.value.get("search") ?? "";
-  // The list is read from its start after each new volume.
+  // Counts created volumes, so that the list reloads from its first page after each creation.
   const [created, setCreated] = useState(0);
   const create = (close: () => void) => (
     <CreateDialog onClose={close} onCreated={() => setCreated(created + 1)} />

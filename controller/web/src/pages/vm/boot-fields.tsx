@@ -80,7 +80,7 @@ interface ReplacementProps {
   onValue: (value: string | null) => void;
 }
 
-/** Replaces or removes a text that the console cannot read. */
+/** Field that replaces or removes a write-only text setting. */
 function Replacement({ noun, exists, value, onValue }: ReplacementProps) {
   return (
     <>

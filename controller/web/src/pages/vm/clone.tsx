@@ -107,6 +107,11 @@ function ProgressDialog({ id, name, onClose }: Started & { onClose: () => void }
         <Loaded live={live}>{(found) => <OperationProgress operation={found} />}</Loaded>
       </div>
       {(!operation || isActive(operation)) && <p class="muted">The operation continues if you close this.</p>}
+      {operation?.state === "succeeded" && (
+        <p>
+          <a href={at`/vms/${name}`}>Open {name}</a>
+        </p>
+      )}
       <footer>
         <Button onClick={onClose}>Close</Button>
         {operation && <CancelButton operation={operation}>Cancel the clone</CancelButton>}

@@ -1,4 +1,4 @@
-// A guest's last panic or hang, and the NMI that provokes one.
+// Shows a guest's last panic or hang, and sends an NMI to trigger a panic.
 
 import { useState } from "preact/hooks";
 

@@ -9,7 +9,7 @@ import { Facts, Panel } from "../../parts/panel";
 
 export function FirewallPanel({ vm }: { vm: Vm }) {
   const live = useLive(firewallStatus({ vm: vm.name }));
-  // The page itself reports a deleted VM.
+  // Hide the panel if the cluster is too old or the VM was deleted; the VM page reports a deletion.
   if (live.error && (needsUpgrade(live.error) || live.error.status === 404)) return null;
   return (
     <Panel title="Firewall">

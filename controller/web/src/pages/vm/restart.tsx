@@ -11,7 +11,7 @@ import { Check } from "../../parts/field";
 import { Notice } from "../../parts/notice";
 import { say } from "../../parts/toasts";
 
-/** Stays usable during a restart, so that a guest that ignores the power button can be forced. */
+/** Restart button. Stays enabled during a restart, so that the user can force one if the guest ignores the power button. */
 export function RestartButton({ vm }: { vm: Vm }) {
   const [isOpen, setOpen] = useState(false);
   const why =

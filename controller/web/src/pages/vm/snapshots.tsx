@@ -36,7 +36,7 @@ const TONES: Record<SnapshotPhase, Tone> = {
 
 type Question = { what: "take" } | { what: "restore" | "clone" | "move" | "delete"; snapshot: Snapshot };
 
-/** A snapshot of a deleted VM may have the same name as one of the current VM. */
+/** Display name of a snapshot. Adds the ID if its VM was deleted, because the current VM may reuse the snapshot name. */
 function nameOf({ id, name, vm_deleted }: Snapshot): string {
   return vm_deleted && name !== id ? `${name} (${id})` : name;
 }

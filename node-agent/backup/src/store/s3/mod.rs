@@ -20,9 +20,9 @@ use super::layout::{self, ENTRIES_MAX, VMS};
 use super::{BucketLocation, FileKind, ListedFile, Store};
 use xml::Page;
 
-/// How long a signature is valid, in seconds. It also covers a clock that is behind.
+/// Lifetime of a request signature, in seconds. Long enough to tolerate a local clock that is behind.
 const SIGNATURE_SECONDS: u64 = 3600;
-/// A page has at most 1,000 keys of 1,024 bytes.
+/// Size limit of a listing page, which has at most 1,000 keys of 1,024 bytes.
 const PAGE_BYTES_MAX: usize = 4 << 20;
 /// Page limit, which also stops an endless listing of empty pages.
 const PAGES_MAX: usize = 20_000;
@@ -31,7 +31,7 @@ pub(super) struct S3 {
     server: Server,
     bucket: Bucket,
     credentials: Credentials,
-    /// Empty, or ends with a slash.
+    /// The key prefix within the bucket: empty, or ending with a slash.
     prefix: String,
     object_lock_days: u32,
 }
@@ -89,7 +89,7 @@ impl S3 {
         format!("{}{}", self.prefix, layout::path(repository, kind, name))
     }
 
-    /// The empty key means the bucket.
+    /// Sends a signed request for the object `key`, or for the bucket if `key` is empty.
     fn send(&self, call: &Call, key: &str, query: &[(&str, &str)]) -> Result<Response<Bytes>, ApiError> {
         let method = match call.method {
             Method::PUT => rusty_s3::Method::Put,
@@ -121,7 +121,7 @@ impl S3 {
         })
     }
 
-    /// Quotes only the error's code, because its message may repeat the request.
+    /// Converts an S3 error response. Includes only its code, because its message may echo the signed request.
     fn refusal(&self, answer: &Response<Bytes>, verb: &str, key: &str) -> ApiError {
         let code = xml::error_code(answer.body());
         let refused = |remedy| Some((Code::StoreRefused, remedy));
@@ -215,7 +215,7 @@ impl S3 {
         Err(self.server.nonsense("a listing that does not end"))
     }
 
-    /// Collects what `select` takes from each page of the current objects.
+    /// Lists the current objects, and collects the items that `select` extracts from each page.
     fn collect<T>(
         &self,
         prefix: &str,

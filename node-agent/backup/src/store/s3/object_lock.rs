@@ -16,14 +16,14 @@ use crate::store::http::Call;
 use crate::store::layout::{KEY_CHECK, VMS, is_component, is_hash, sha256_hex};
 use crate::tasks::{REQUESTS_MAX, map_in_parallel};
 
-/// In this mode not even the bucket's owner can shorten a lock.
+/// The Object Lock retention mode. In compliance mode not even the bucket's owner can shorten a lock.
 pub(super) const MODE: &str = "COMPLIANCE";
 const DAY_SECONDS: i64 = 24 * 3600;
-/// Larger versions were not written by Drover or by its restic.
+/// Maximum size of a version to recover. Neither Drover nor its restic runs write larger files.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Number of oldest versions to try. An attacker cannot know a file's name before its first version exists.
 const CANDIDATES_MAX: usize = 3;
-/// A file with more delete markers is uploaded again, which takes fewer requests.
+/// Maximum number of delete markers to remove per file. With more, uploading the file again takes fewer requests.
 const MARKERS_MAX: usize = 8;
 
 /// The progress of one call of `undelete`.
@@ -32,7 +32,7 @@ struct Recovery<'a> {
     limit: Duration,
     response: UndeleteBackupStoreResponse,
     cursor: &'a mut UndeleteCursor,
-    /// Each call processes at least one key, so that repeated calls finish.
+    /// Whether this call has processed a key. Each call must process at least one, so that repeated calls finish.
     has_advanced: bool,
 }
 
@@ -71,7 +71,7 @@ impl S3 {
         (is_ours && !folder.ends_with("/locks") && (name == "config" || is_hash(name))).then_some(name)
     }
 
-    /// New backups reuse old packs, so all files must stay locked as long as the newest backup.
+    /// Extends Object Lock on all protected files in `folders`, because new backups reuse old packs.
     pub(in crate::store) fn extend_locks(&self, folders: &[&str]) -> Result<(), ApiError> {
         let Some(until) = self.locked_until() else {
             return Ok(());
@@ -104,7 +104,7 @@ impl S3 {
         if answer.status().is_success() || is_missing(&answer) {
             return Ok(());
         }
-        // The lock may already expire later.
+        // A rejected extension is harmless if the existing lock already expires later.
         let current = self.send(&Call::get(0), key, &query)?;
         match xml::field(current.body(), "RetainUntilDate").parse::<Timestamp>() {
             Ok(current) if current >= until => Ok(()),
@@ -130,7 +130,7 @@ impl S3 {
         let mut pending: Vec<Object> = Vec::new();
         self.pages(&self.prefix, &[("versions", "")], position, |page| {
             let was_open = !pending.is_empty();
-            // Some servers begin with the marker's own key.
+            // Skip the pagination marker's own key, which some servers list again.
             pending.extend(page.objects.into_iter().filter(|object| object.key != after));
             let last_key = pending.iter().map(|object| object.key.clone()).max();
             let open = last_key.filter(|_| !page.next.is_empty());
@@ -167,7 +167,7 @@ impl S3 {
         }
     }
 
-    /// Returns whether it has changed the current version.
+    /// Restores a file's original content from its `versions`. Returns whether the current version changed.
     fn recover(&self, name: &str, versions: &[Object]) -> Result<bool, ApiError> {
         let key = &versions[0].key;
         let (markers, contents): (Vec<_>, Vec<_>) =
@@ -175,7 +175,7 @@ impl S3 {
         if contents.len() == 1 && markers.len() <= MARKERS_MAX && self.remove_markers(&markers)? {
             return Ok(true);
         }
-        // A `config` is not named by its hash, but it is written only once.
+        // `config` has no hash to verify, but it is written only once, so its oldest version is the original.
         for version in contents
             .iter()
             .rev()
@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thinning_keeps_the_current_and_the_oldest_versions() {
+    fn version_filter_keeps_current_and_oldest_object_versions() {
         let version = |number: u64| Object {
             bytes: number,
             is_latest: number == 0,

@@ -1,4 +1,4 @@
-//! Reads the answers of S3. Namespaces are ignored, because servers differ in them.
+//! Parses the XML responses of S3. Ignores XML namespaces, which differ between servers.
 
 use roxmltree::{Document, Node};
 
@@ -46,7 +46,7 @@ pub(super) fn error_code(body: &[u8]) -> String {
 }
 
 impl Page {
-    /// `None` also for a truncated page that does not say where to continue, which would hide files.
+    /// Parses a listing page. `None` if it is invalid, or truncated without a continuation marker, which would hide files.
     pub(super) fn parse(body: &[u8]) -> Option<Self> {
         let document = parse(body)?;
         let root = document.root_element();
@@ -105,7 +105,7 @@ mod tests {
         <Contents><Key>k</Key><Size>7</Size></Contents></ListBucketResult>";
 
     #[test]
-    fn a_truncated_page_needs_a_continuation() {
+    fn truncated_listing_requires_a_continuation_marker() {
         let page = Page::parse(PAGE.as_bytes()).unwrap();
         assert_eq!(page.next, [("continuation-token", "a&b".to_owned())]);
         assert_eq!((page.objects[0].key.as_str(), page.objects[0].bytes), ("k", 7));
@@ -127,7 +127,7 @@ mod tests {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_page_that_was_cut_off_is_refused(end in 0..PAGE.len()) {
+        fn listing_parser_rejects_incomplete_xml(end in 0..PAGE.len()) {
             prop_assert_eq!(Page::parse(&PAGE.as_bytes()[..end]), None);
         }
 

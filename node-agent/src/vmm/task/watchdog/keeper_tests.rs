@@ -18,7 +18,7 @@ use crate::vmm::id::VmmId;
 use crate::vmm::processes::{Descriptors, Exit, Installed, Processes};
 
 const HOUR_NS: u64 = 3_600_000_000_000;
-/// Longer than every limit of the watchdog.
+/// A duration longer than all watchdog timeouts.
 const LONG: Duration = Duration::from_secs(2 * KILL_EXCUSED_S as u64);
 
 /// A `Processes` stub that implements only `kill`.
@@ -84,7 +84,7 @@ fn extend(context: &Context) {
         .send_modify(|known| known.deadline_ns = boottime_ns() + HOUR_NS);
 }
 
-/// Whether the VMM is killed if the agent learns of an extension after this many seconds of silence.
+/// Whether the VMM is killed if the agent learns of a lease extension `extended_after_s` seconds into the hang.
 async fn is_killed(extended_after_s: u32) -> bool {
     let (mut context, _files) = idle_agent().await;
     let (vmm, watchdog) = (silent_vmm(&mut context), Watchdog::default());
