@@ -122,7 +122,11 @@ impl Tx<'_> {
             Some(now) if is_clone => {
                 notes.extend(copy_notes::omitted_forwards(&forwards_to(self.state, &now.name)))
             }
-            Some(now) => notes.extend(copy_notes::changes(&now, spec)),
+            Some(now) => notes.extend(copy_notes::changes(
+                &now,
+                spec,
+                forwards_to(self.state, &now.name),
+            )),
             None => {}
         }
         notes

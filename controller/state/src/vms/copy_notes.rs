@@ -71,8 +71,8 @@ pub(crate) fn against_copy(saved: &VmSpec, now: Option<&VmSpec>, result: &VmSpec
         .collect()
 }
 
-/// Describes the changes of a restore in place.
-pub(crate) fn changes(before: &VmSpec, result: &VmSpec) -> Vec<Reason> {
+/// Describes the changes of a restore in place. `forwards` are the port forwards to the VM.
+pub(crate) fn changes(before: &VmSpec, result: &VmSpec, mut forwards: Vec<BackedUpForward>) -> Vec<Reason> {
     let sizes = [
         ("vCPUs", before.vcpus.into(), result.vcpus.into(), ""),
         ("memory", before.memory_mib, result.memory_mib, " MiB"),
@@ -84,6 +84,12 @@ pub(crate) fn changes(before: &VmSpec, result: &VmSpec) -> Vec<Reason> {
         .collect();
     let mut notes = Vec::from_iter(note(Code::SettingChanged, "the restore changes", &settings));
     notes.extend(device_changes(before, result));
+    forwards.retain(|forward| result.nics.iter().all(|nic| nic.network != forward.network));
+    notes.extend(note(
+        Code::SettingChanged,
+        "port forwards lose their NIC",
+        &described(&forwards),
+    ));
     notes
 }
 
@@ -92,7 +98,8 @@ pub(crate) fn device_changes(before: &VmSpec, result: &VmSpec) -> Vec<Reason> {
     let devices = |spec: &VmSpec| -> Vec<String> {
         let disks = spec.guest_disks().map(|disk| format!("volume {}", disk.volume));
         let nics = (spec.nics.iter()).map(|nic| format!("NIC {} ({})", nic.mac, place_of(nic)));
-        disks.chain(nics).collect()
+        let seed = spec.cloud_init.iter().map(|_| "cloud-init seed disk".to_owned());
+        disks.chain(nics).chain(seed).collect()
     };
     let only_in = |(title, one, other): (&str, &VmSpec, &VmSpec)| {
         let (mut own, others) = (devices(one), devices(other));
@@ -108,12 +115,54 @@ pub(crate) fn device_changes(before: &VmSpec, result: &VmSpec) -> Vec<Reason> {
 
 /// Names the original's port forwards. A new VM never gets them, because opening a port is an administrator's decision.
 pub(crate) fn omitted_forwards(forwards: &[BackedUpForward]) -> Option<Reason> {
+    let title = "port forwards are left out, see `ctl network forward add`";
+    note(Code::SettingOmitted, title, &described(forwards))
+}
+
+fn described(forwards: &[BackedUpForward]) -> Vec<String> {
     let describe = |saved: &BackedUpForward| {
         let forward = saved.forward.as_ref()?;
         let port = port_text(forward.udp, forward.port);
         Some(format!("{port} of {} to port {}", saved.network, forward.vm_port))
     };
-    let items: Vec<String> = forwards.iter().filter_map(describe).collect();
-    let title = "port forwards are left out, see `ctl network forward add`";
-    note(Code::SettingOmitted, title, &items)
+    forwards.iter().filter_map(describe).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use drover_proto::v1::{PortForward, VmNic};
+
+    use super::*;
+
+    #[test]
+    fn notes_name_a_returning_seed_disk_and_forwards_without_a_nic() {
+        let nics = vec![VmNic {
+            network: "kept".into(),
+            ..VmNic::default()
+        }];
+        let before = VmSpec {
+            nics,
+            ..VmSpec::default()
+        };
+        let result = VmSpec {
+            cloud_init: Some(Default::default()),
+            ..before.clone()
+        };
+        let forwards = ["kept", "lost"].map(|network| BackedUpForward {
+            network: network.into(),
+            forward: Some(PortForward {
+                port: 8443,
+                vm_port: 443,
+                ..PortForward::default()
+            }),
+        });
+        let notes = changes(&before, &result, forwards.into());
+        assert_eq!(
+            Vec::from_iter(notes.into_iter().map(|Reason { message, .. }| message)),
+            [
+                "the VM gets: cloud-init seed disk",
+                "port forwards lose their NIC: tcp/8443 of lost to port 443"
+            ]
+        );
+    }
 }

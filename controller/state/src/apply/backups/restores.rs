@@ -150,7 +150,9 @@ fn restore_notes(
     let now = state.vm_with_uuid(&task.uuid).map(spec_of);
     let mut notes = copy_notes::against_copy(&then, now, spec);
     match now {
-        Some(now) if keeps_identity(asked) => notes.extend(copy_notes::changes(now, spec)),
+        Some(now) if keeps_identity(asked) => {
+            notes.extend(copy_notes::changes(now, spec, forwards_to(state, &now.name)))
+        }
         Some(now) => notes.extend(copy_notes::omitted_forwards(&forwards_to(state, &now.name))),
         None => notes.extend(copy_notes::omitted_forwards(&saved.vm.forwards)),
     }
