@@ -44,6 +44,18 @@ fn main() -> Result<()> {
     fs::write(out.join("commands.rs"), commands::generate(&pool)?)?;
     fs::write(out.join("levels.rs"), levels::generate(&pool)?)?;
     fs::write(out.join("messages.rs"), messages::generate(&pool)?)?;
+    // prost-build stops packing a repeated field that has any option. That would change the length of log entries, by which
+    // controllers recognize unknown fields.
+    let mut descriptors = compiler.file_descriptor_set();
+    let all_messages = descriptors
+        .file
+        .iter_mut()
+        .flat_map(|file| &mut file.message_type);
+    for field in all_messages.flat_map(|message| &mut message.field) {
+        if let Some(options) = &mut field.options {
+            options.packed.get_or_insert(true);
+        }
+    }
     // Messages that may hold secrets have a custom `Debug`: see src/secrets.rs.
     tonic_prost_build::configure()
         .skip_debug([
@@ -73,7 +85,7 @@ fn main() -> Result<()> {
             "drover.v1.Token",
             "drover.v1.User",
         ])
-        .compile_fds(compiler.file_descriptor_set())?;
+        .compile_fds(descriptors)?;
     let generated = out.join("drover.v1.rs");
     fs::write(
         &generated,

@@ -56,6 +56,15 @@ fn command_fields_are_stripped_below_their_feature_level() {
     }
 }
 
+/// A controller stops at an entry whose length differs from that of its own encoding.
+#[test]
+fn a_declared_level_does_not_change_a_fields_encoding() {
+    for sample in command_samples() {
+        let command = Command::decode(sample.bytes).unwrap();
+        assert_eq!(command.encode_to_vec(), sample.bytes, "{}", sample.path);
+    }
+}
+
 proptest! {
     #[test]
     fn command_feature_level_is_the_highest_level_of_its_fields((mut kind, fields) in commands(), level in 0..FEATURE_LEVEL) {
