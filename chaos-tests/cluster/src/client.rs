@@ -143,10 +143,10 @@ impl Client {
             })
     }
 
-    /// Sends an encoded request for `method` to one controller, once, and waits for its answer to begin.
+    /// Sends an encoded request for `method`, such as `Controller/GetVm`, to one controller, and waits for its answer to begin.
     pub fn send_encoded(&self, controller: usize, method: &str, request: &[u8]) -> Result<(), ApiError> {
         let mut grpc = tonic::client::Grpc::new(self.channels[controller].clone());
-        let path = format!("/drover.v1.Controller/{method}")
+        let path = format!("/drover.v1.{method}")
             .parse()
             .expect("a method's name is a valid path");
         let answer = self.runtime.block_on(async {

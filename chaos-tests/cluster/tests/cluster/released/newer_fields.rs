@@ -1,7 +1,11 @@
 //! A released leader never gets a field that it would drop.
 
+use drover_chaos_cluster::cluster::{CLUSTER_ID, controller_addrs};
 use drover_chaos_cluster::machine::CLUSTER_NEEDS;
 use drover_interfaces::{Sample, samples};
+use drover_pki::{Credentials, IdentityKind};
+use drover_proto::unary::Payload;
+use drover_proto::v1;
 
 use super::*;
 
@@ -42,11 +46,11 @@ const OPTIONS: &[(u32, &str)] = &[
     (3, "volume create data --size 1G --team team=web"),
     (
         3,
-        "pool add ceph --ceph /etc/ceph/ceph.conf --rbd-pool vms --namespace a",
+        "pool add ceph --ceph /c --keyring /k --rbd-pool vms --namespace a",
     ),
     (
         3,
-        "pool add ceph --ceph /etc/ceph/ceph.conf --rbd-pool vms --data-pool a",
+        "pool add ceph --ceph /c --keyring /k --rbd-pool vms --data-pool a",
     ),
 ];
 
@@ -63,7 +67,7 @@ fn assert_ctl_refuses_newer_options(cluster: &Cluster) {
 
 fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
     let check = |sample: &Sample| {
-        let answer = client.send_encoded(follower, sample.root, sample.bytes);
+        let answer = client.send_encoded(follower, &format!("Controller/{}", sample.root), sample.bytes);
         let is_refused = answer.as_ref().is_err_and(|fault| {
             fault.code == Code::ProtocolVersion && fault.message.contains("needs feature level")
         });
@@ -75,9 +79,10 @@ fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
         };
         assert_eq!(is_refused, level > released_level(), "{sample:?}: {answer:?}");
     };
-    // The follower serves connections to guests itself.
-    let is_forwarded =
-        |sample: &&Sample| !sample.is_hint && !["Command", "ConnectPort"].contains(&sample.root);
+    // The follower serves connections to guests itself, and users may not call `NoteImport`.
+    let is_forwarded = |sample: &&Sample| {
+        !sample.is_hint && !["Command", "ConnectPort", "NoteImport"].contains(&sample.root)
+    };
     let requests = Vec::from_iter(samples().iter().filter(is_forwarded));
     assert!(requests.iter().any(|sample| sample.path == "keep_record"));
     // At level 0 each refusal takes seconds.
@@ -90,13 +95,46 @@ fn assert_follower_refuses_newer_fields(client: &Client, follower: usize) {
     }
 }
 
+/// Registers a host without an agent, because a VM can be created only if a host has its kernel.
+fn register_image(cluster: &Cluster) {
+    let spec = v1::HostSpec {
+        name: "absent".into(),
+        agent_addr: "127.0.0.1:1".into(),
+        migration_ip: "127.0.0.1".into(),
+        capacity: Some(v1::HostCapacity {
+            cpus: 2,
+            memory_mib: 1_024,
+        }),
+        device_model: 10,
+        images: vec![v1::Image {
+            name: "probe".into(),
+            kind: "elf-pvh".into(),
+            ..Default::default()
+        }],
+        boot_id: "boot-1".into(),
+        ..Default::default()
+    };
+    let files = cluster
+        .issue(IdentityKind::Host, &spec.name)
+        .expect("a certificate");
+    let credentials = Credentials::load(&files, CLUSTER_ID).expect("its files are valid");
+    let host = Client::new(&credentials, &controller_addrs()).expect("a client");
+    let request = v1::RegisterHostRequest {
+        spec: Some(spec),
+        ..Default::default()
+    };
+    let answer = host.send_encoded(cluster.leader(), "Fleet/RegisterHost", &request.to_wire());
+    answer.expect("the host is registered");
+}
+
 #[test]
-fn exactly_the_fields_above_the_leaders_level_are_refused() {
+fn a_cluster_without_hosts_refuses_exactly_the_fields_above_its_level() {
     if !require(&CLUSTER_NEEDS) {
         return;
     }
     let (released, own) = programs();
     let mut cluster = start(&released, 0);
+    register_image(&cluster);
     let spec = probe_spec(VM, "", 64, 1, STEADY);
     cluster.client.create_vm(&spec, false).expect("the VM is created");
     assert_ctl_refuses_newer_options(&cluster);

@@ -44,6 +44,9 @@ const LIVE_KEYS: [(&str, &[&str]); 6] = [
             "no_spare",
             "no_failover",
             "availability",
+            // The feature level rises. `start_controllers` checks it.
+            "current",
+            "supported",
         ],
     ),
     (
