@@ -52,6 +52,17 @@ mtype = {
 #ifndef IGNORES_HOST          /* the witnesses neither record nor answer the keeper's calls */
 #define IGNORES_HOST false
 #endif
+#ifndef MAY_GO_DOWN
+#define MAY_GO_DOWN true
+#endif
+#ifndef BLOCKS_HEARTBEATS
+#define BLOCKS_HEARTBEATS (host == GOING_DOWN)
+#endif
+
+/* Hook: the silence that a witness reports after it has answered a call. */
+#ifndef SILENCE_AFTER_CALL
+#define SILENCE_AFTER_CALL(before) 0
+#endif
 
 /* Hooks: statements, each part of the event that it names. */
 #ifndef ON_TICK
@@ -68,6 +79,9 @@ mtype = {
 #endif
 #ifndef ON_EXTENSION          /* likewise */
 #define ON_EXTENSION skip
+#endif
+#ifndef ON_CALL_ENDED
+#define ON_CALL_ENDED skip
 #endif
 #ifndef ON_NEW_LEADER
 #define ON_NEW_LEADER skip
@@ -110,8 +124,12 @@ mtype terms = OLD_TERMS;  /* those that the keeper may be using */
 
 #define SILENCE_NEEDED (TIMEOUT + (WEAK(NO_ROUND_TRIP) -> 0 : query))
 #define IS_SILENT(set) ((set) == 0 || IS_MAJORITY(silent, set) || WEAK(ONE_SILENT_WITNESS) && (silent & (set)))
+#define QUERY_PROVES_SILENCE \
+  (query != NONE && (leaderSilence >= SILENCE_NEEDED || WEAK(OWN_GRANTS_IGNORED)) && \
+   (terms == NEW_TERMS || IS_SILENT(WITNESSES)) && (terms == OLD_TERMS || IS_SILENT(NEW_WITNESSES)))
+#define MAY_EXTEND (IS_MAJORITY(answers, KEEPER_WITNESSES) && (IS_EXTENSIBLE || wasValid || WEAK(REVIVAL)))
 
-inline end_call() { call = NONE; answers = 0; wasValid = false }
+inline end_call() { call = NONE; answers = 0; wasValid = false; ON_CALL_ENDED }
 inline end_query() { query = NONE; silent = 0 }
 inline deliver(deadline) { left = MAX(left, deadline); deadline = 0 }
 inline send_to_vmm(deadline) { if :: PROMPT_VMM -> deliver(deadline) :: else fi }
@@ -141,8 +159,8 @@ active proctype agent() {
 /* The keeper knows nothing of grants, and remembers nothing but its terms. So a restart only loses a call. */
 active proctype keeper() {
   do
-  :: d_step { call = 0; answers = 0; wasValid = WEAK(VALID_AT_CALL) && left > 0 }
-  :: d_step { IS_MAJORITY(answers, KEEPER_WITNESSES) && (IS_EXTENSIBLE || wasValid || WEAK(REVIVAL)) ->
+  :: d_step { end_call(); call = 0; wasValid = WEAK(VALID_AT_CALL) && left > 0 }
+  :: d_step { MAY_EXTEND ->
        extension = KEEPER_LEASE - (WEAK(LEASE_FROM_ANSWER) -> 0 : call);
        send_to_vmm(extension);
        end_call() }
@@ -154,7 +172,7 @@ active proctype keeper() {
 inline witness(w) {
   do
   :: d_step { call != NONE && HAS(KEEPER_WITNESSES, w) && !IGNORES_HOST ->
-       silence[w] = 0; answers = answers | 1 << w }
+       silence[w] = SILENCE_AFTER_CALL(silence[w]); answers = answers | 1 << w }
   :: d_step { query != NONE && silence[w] >= SILENCE_NEEDED -> silent = silent | 1 << w }
   /* A restart, or a very late call. */
   :: d_step { silence[w] = (WEAK(RESTART_IS_SILENCE) -> SILENCE_MAX : 0) }
@@ -181,13 +199,10 @@ inline answer_with_grants() {
 
 active proctype leader() {
   do
-  :: d_step { heartbeat != NONE && host != GOING_DOWN ->
+  :: d_step { heartbeat != NONE && !BLOCKS_HEARTBEATS ->
        leaderSilence = 0; host = UP; ON_HEARTBEAT_ANSWERED; answer_with_grants() }
   :: d_step { host == UP -> query = 0; silent = 0 }
-  :: d_step { host == UP && query != NONE && (leaderSilence >= SILENCE_NEEDED || WEAK(OWN_GRANTS_IGNORED)) &&
-              (terms == NEW_TERMS || IS_SILENT(WITNESSES)) &&
-              (terms == OLD_TERMS || IS_SILENT(NEW_WITNESSES)) ->
-       host = GOING_DOWN; end_query() }
+  :: d_step { host == UP && MAY_GO_DOWN && QUERY_PROVES_SILENCE -> host = GOING_DOWN; end_query() }
   :: d_step { host == GOING_DOWN -> host = DOWN }
   /* A new leader. The proposal of the previous one is committed by now, or never. */
   :: d_step { leaderSilence = 0; end_query(); host = (host == GOING_DOWN -> UP : host); ON_NEW_LEADER }
