@@ -272,7 +272,7 @@ pub struct Sample {
     pub throttle: u32,
 }
 
-/// What to do after a round.
+/// The sender's next action after a pre-copy round.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
     /// Pause and send the rest.

@@ -81,7 +81,7 @@ pub trait PostCopyVm: Sync {
     /// Places whole pages from `first` on, all of one region, except where memory already has one; wakes the threads
     /// that wait for them.
     fn place_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError>;
-    /// As `place_pages`, with zeroes.
+    /// Like `place_pages`, but fills the pages with zeros.
     fn place_zeros(&self, first: u64, count: u64) -> Result<(), ApiError>;
     /// Marks these missing pages, all in one region, as zero. To save memory, a VM whose discarded pages read as zero
     /// after `unregister` need not place them: `place_zeros` is called for each page that is accessed earlier.

@@ -9,7 +9,7 @@ use drover_proto::v1::Receipt;
 pub struct Received {
     /// The receipt so far: the blackout's `commit`, `resume`, `total` and `total_ms` are still to come.
     pub receipt: Receipt,
-    /// When everything was restored: `commit` counts from here.
+    /// Time at which the VM's state was restored. The `commit` duration is measured from this time.
     pub ready_at: Instant,
     /// Time from the source's connect to the start of the pause.
     pub before_blackout: Duration,

@@ -102,7 +102,7 @@ pub trait SourceVm: Sync {
 pub trait TargetVm: Sync {
     /// The guest's memory.
     fn layout(&self) -> Layout;
-    /// Writes whole pages from `first` on, all of one region.
+    /// Writes whole pages, starting at page number `first`. All pages must be in the same memory region.
     fn write_pages(&self, first: u64, data: &[u8]) -> Result<(), ApiError>;
     /// Lets `fill` write whole pages from `first` on, all of one region, in place: it is called with their memory, in one or several
     /// ascending parts. Returns `false` without calling it if that is not possible; the pages then go through `write_pages`. Only

@@ -122,7 +122,7 @@ pub enum ConfigError {
         path: PathBuf,
         /// The name of the invalid field.
         field: &'static str,
-        /// The value and what is expected.
+        /// A description of the invalid value and of the expected one.
         problem: String,
     },
 }

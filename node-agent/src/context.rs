@@ -43,7 +43,7 @@ pub struct Context {
     pub store: Mutex<Store>,
     /// Serializes changes of the store, so that a hung disk blocks only one thread.
     store_turn: tokio::sync::Mutex<()>,
-    /// The store's content after its last change.
+    /// A copy of the epochs in the store, updated after each change.
     pub(crate) epochs: watch::Sender<Epochs>,
     /// Why the data folder is slow or unusable.
     pub(crate) problem: watch::Sender<Option<Reason>>,

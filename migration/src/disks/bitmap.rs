@@ -20,7 +20,7 @@ pub(super) struct Bitmap {
 }
 
 impl Bitmap {
-    /// `total_bytes` is the size of all moving disks.
+    /// Creates the bitmap for a disk of `disk_bytes`. `total_bytes` is the size of all migrating disks.
     pub fn new(disk_bytes: u64, total_bytes: u64) -> Self {
         let bytes_per_bit = total_bytes.div_ceil(BITS_MAX).next_power_of_two().max(BLOCK);
         let words = disk_bytes.div_ceil(bytes_per_bit * WORD_BITS) as usize;

@@ -120,7 +120,7 @@ impl Cache {
 }
 
 impl Shard {
-    /// A slot that is free, or whose page was not sent lately.
+    /// Finds a cache slot that is free, or whose page was not sent in a recent round.
     fn find_slot(&mut self, round: u32, slots: usize) -> Option<usize> {
         if self.owners.len() < slots {
             // Reserve the full capacity to avoid reallocation. Physical memory is used only once it is written.

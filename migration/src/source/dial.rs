@@ -28,7 +28,7 @@ pub(super) trait Dial<S> {
     }
 }
 
-/// Makes one connection after the other.
+/// A dialer that opens its connections sequentially.
 pub(super) struct InTurn<D>(pub D);
 
 impl<S, D: FnMut(ConnectionKind) -> Result<S, ApiError>> Dial<S> for InTurn<D> {

@@ -20,7 +20,7 @@ pub struct Config {
     pub intent: Intent,
     /// The parts of the blackout other than pages.
     pub costs: Costs,
-    /// For the receipt: how dirty pages are found.
+    /// Name of the dirty page tracking method, reported in the receipt.
     pub tracker: String,
     /// Seeded bug for checking the tests: skip the final pass after the pause.
     pub skip_final_pass: bool,

@@ -37,7 +37,7 @@ pub(super) struct PageQueue {
     rewritten_pages: u64,
     /// Pages of this round that were deferred to the next one.
     deferred: u64,
-    /// `pending` is lent out, to be merged with the dirty log.
+    /// Whether `pending` is temporarily moved out, to be merged with the dirty log.
     lent: bool,
     /// Seeded bug for checking the tests: drop pages that were deferred because the guest rewrote them.
     drop_deferred: bool,

@@ -215,7 +215,7 @@ impl FrameKind {
     ];
 }
 
-/// Adds pages without copying them; `parts` gets their memory.
+/// Adds pages to the batch without copying them, and appends their memory ranges to `parts`.
 fn add_borrowed<'vm>(batch: &mut Batch, run: Run, vm: &'vm dyn SourceVm, parts: &mut Vec<&'vm [u8]>) {
     let mut first = run.first;
     while first < run.end() {

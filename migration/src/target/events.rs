@@ -20,7 +20,7 @@ pub enum Event<'a> {
     Restored,
     /// The missing pages are registered: any access to one now blocks.
     MissingRegistered,
-    /// These pages, which were missing, are in memory.
+    /// These previously missing pages were written to guest memory.
     Placed(Runs<'a>),
     /// The VM is marked ready and may receive a grant.
     MarkedReady,

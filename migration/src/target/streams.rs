@@ -45,7 +45,7 @@ pub(super) struct PageReceivers<'a> {
     progress: AtomicU64,
     closed: AtomicBool,
     failed: Mutex<Option<ApiError>>,
-    /// In a post-copy: a new control channel waits to replace the current one.
+    /// Whether a new control channel waits to replace the current one during post-copy.
     pub(super) reconnected: AtomicBool,
     /// Result of a restore on its own thread.
     pub(super) restored: Mutex<Option<Result<(), ApiError>>>,

@@ -143,7 +143,7 @@ pub(crate) fn next_data(file: &File, at: u64, bytes: u64) -> io::Result<Option<(
     }
     match seek(file, SeekFrom::Data(at)) {
         Ok(start) => Ok(Some((start, seek(file, SeekFrom::Hole(start))?.min(bytes)))),
-        // Only a hole is left (lseek(2)).
+        // The rest of the file is a hole (lseek(2)).
         Err(Errno::NXIO) => Ok(None),
         // The file system does not report holes.
         Err(Errno::INVAL) => Ok(Some((at, bytes))),

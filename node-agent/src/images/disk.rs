@@ -12,9 +12,9 @@ use super::reader::Disk;
 
 /// The disk in an image.
 pub enum ImageDisk {
-    /// Raw or plain qcow2.
+    /// A raw or plain qcow2 image, which the agent reads itself.
     Native(Disk),
-    /// Read by `qemu-img`.
+    /// An image that the agent reads through `qemu-img`.
     Foreign(ForeignDisk),
 }
 

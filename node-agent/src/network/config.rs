@@ -24,7 +24,7 @@ pub struct NetworksConfig {
     pub vxlan: Option<VxlanConfig>,
 }
 
-/// A network of kind bridge on this host. Neither field: a bridge between this host's VMs only.
+/// A network of kind bridge on this host. If neither field is set, the bridge connects only this host's VMs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BridgeConfig {

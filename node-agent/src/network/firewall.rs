@@ -26,15 +26,15 @@ const FOREIGN_BRIDGES: [&str; 5] = ["docker", "virbr", "lxc", "lxd", "incus"];
 /// A kind of traffic that the host's firewall must allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Traffic<'a> {
-    /// From other hosts to this range of TCP ports.
+    /// Traffic from other hosts to this range of TCP ports.
     Tcp(u16, u16),
-    /// From other hosts to the tunnels' port.
+    /// Traffic from other hosts to the VXLAN port.
     Tunnels,
     /// Traffic routed by a gateway.
     Nat,
-    /// From outside through a port forward.
+    /// Traffic from outside through a port forward.
     Forwards,
-    /// From guests to this port of their gateway's name server.
+    /// Traffic from guests to this port of their gateway's name server.
     Names(u16),
     /// Traffic forwarded by the named bridge, if the kernel passes bridged packets to the IP rules.
     Bridged(&'a str),

@@ -88,7 +88,7 @@ mod tests {
         frame(0x0806, &arp)
     }
 
-    /// Neighbour discovery of this type, from `source` and about `target`.
+    /// Builds a neighbour discovery frame of the given type, sent by `source` for the address `target`.
     fn discovery(kind: u8, source: &str, target: &str) -> Vec<u8> {
         let [source, target] = [source, target].map(|ip| ip.parse::<std::net::Ipv6Addr>().unwrap().octets());
         let mut packet = vec![0x60, 0, 0, 0, 0, 24, 58, 255];

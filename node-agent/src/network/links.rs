@@ -250,7 +250,7 @@ impl Kernel {
             .await
     }
 
-    /// Removes a device that could not be finished, so that the next pass makes it again and reports the error again.
+    /// Removes a device whose setup failed, so that the next pass creates it again and reports the error again.
     async fn remove_unfinished(&self, name: &str, finished: io::Result<()>) -> io::Result<()> {
         if finished.is_err() {
             let links = self.links().await?;

@@ -92,13 +92,13 @@ pub struct Networks {
 /// The desired state of the host's networks.
 #[derive(Clone, Default)]
 pub struct DesiredNetworks {
-    /// The NICs of all VMMs that run or will start, by VMM; also those without any NIC.
+    /// The NICs of each VMM that runs or will start. A VMM without NICs has an empty entry.
     nics: BTreeMap<VmmId, Vec<Nic>>,
     /// VMMs whose `nics.json` cannot be read, so that their TAPs are unknown.
     unreadable: BTreeSet<VmmId>,
     /// The other ends of the tunnels, by network; `None` before the first desired state.
     peers: Option<BTreeMap<String, BTreeSet<IpAddr>>>,
-    /// Networks with NAT that this host is the gateway host of.
+    /// The NAT networks whose gateway runs on this host.
     gateways: Vec<Network>,
     /// The host's lease, which must be valid to acquire a floating address.
     lease: gateway::HostLease,
@@ -275,7 +275,8 @@ impl Networks {
         self.desired().nics.get(key).cloned().unwrap_or_default()
     }
 
-    /// Makes the devices and rules for the VMM's first NICs. They exist when this returns. Returns the NICs. `several`: see [`Nic::several`].
+    /// Creates the devices and rules for the VMM's initial NICs, and returns the NICs once they exist. `several` selects
+    /// multi-queue TAPs.
     ///
     /// # Errors
     /// `network_unavailable`, with the cause.
@@ -483,7 +484,7 @@ impl Networks {
         };
     }
 
-    /// Sets the other ends of the tunnels, the groups and the names, from the desired state.
+    /// Sets the tunnel peers, the firewall's address groups and the DNS names from the desired state.
     pub fn set_peers(&self, peers: &[NetworkPeers]) {
         if self.desired().set_peers(peers) {
             self.again.notify_one();

@@ -16,7 +16,7 @@ pub const NICS_MAX: usize = 8;
 /// Length of a MAC address, in bytes.
 pub(super) const MAC_BYTES: usize = 6;
 
-/// One NIC of one VMM: enough to make its devices again, also for an agent that has no desired state yet.
+/// A VMM's NIC, with all settings that an agent needs to recreate its devices before it has a desired state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Nic {
     /// The name of the NIC's TAP device.
@@ -209,7 +209,7 @@ fn digest(text: &str, chars: usize) -> String {
         .collect()
 }
 
-/// The NICs of a VMM from the desired state of its VM, without their policy; `several`: see [`Nic::several`].
+/// Builds a VMM's NICs from its VM's desired state, without firewall policies. `several` selects multi-queue TAPs.
 ///
 /// # Errors
 /// `network_unavailable`, with the value that is invalid.

@@ -52,15 +52,15 @@ pub struct Link {
 /// The desired devices, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DesiredDevices {
-    /// Bridges to be made, with their MTU.
+    /// The desired bridges, with their MTU in bytes.
     pub bridges: BTreeMap<String, u32>,
-    /// Tunnels to be made.
+    /// The desired VXLAN devices.
     pub vxlans: BTreeMap<String, Vxlan>,
     /// VLAN devices to create. Each is a bridge's uplink.
     pub vlans: BTreeMap<String, Vlan>,
-    /// TAPs to be made.
+    /// The desired TAPs.
     pub taps: BTreeMap<String, Tap>,
-    /// Gateways of networks with NAT to be made.
+    /// The desired NAT gateways.
     pub gateways: BTreeMap<String, Gateway>,
     /// The desired bridge of each TAP, tunnel and uplink.
     pub ports: BTreeMap<String, String>,
@@ -270,7 +270,7 @@ fn port_mac(mac: [u8; MAC_BYTES]) -> [u8; MAC_BYTES] {
 /// One change of a device.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Make a bridge and set it up.
+    /// Create a bridge and set it up.
     MakeBridge(String, u32),
     /// Create a tunnel and leave it down.
     MakeVxlan(String, Vxlan),

@@ -43,7 +43,7 @@ pub struct Tunnel {
     pub port: u16,
     /// The host's address.
     pub local: IpAddr,
-    /// The addresses of the other ends; `None`: the controllers have not reported them yet.
+    /// The addresses of the tunnel's peers; `None` until the controllers have reported them.
     pub peers: Option<BTreeSet<IpAddr>>,
 }
 
@@ -213,7 +213,7 @@ pub(super) fn tables<'a>(
 /// The addresses of switch protocols (IEEE 802.1Q, table 8-1). A guest that takes part in the spanning tree could make a switch disable the host's port.
 const SWITCHES: &str = "01:80:c2:00:00:00-01:80:c2:00:00:0f";
 
-/// Answers of DHCP servers (RFC 2131, 4.1; RFC 8415, 7.2). A guest could redirect the traffic of others with them.
+/// Matches DHCP server replies (RFC 2131, 4.1; RFC 8415, 7.2), with which a guest could redirect other guests' traffic.
 const SERVERS: &str = "ether type ip udp dport 68 drop\n\
      \t\tether type ip6 udp dport 546 drop";
 

@@ -334,7 +334,7 @@ pub fn next(
         return Some(Action::SetCd { id, revision, image });
     }
     let revision = spec.devices_revision;
-    // First free the slots that hold another device than specified.
+    // First free each slot whose device differs from the specification.
     let leftover = current.devices.iter().find(|device| {
         let known = all.iter().any(|desired| desired.is(device));
         is_attached(device) && !known && is_hotpluggable(device)

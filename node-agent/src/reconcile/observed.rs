@@ -12,7 +12,7 @@ use crate::vmm::id::VmmId;
 pub struct Observed {
     /// The host's name.
     pub host: String,
-    /// VMMs whose end has not been reported and forgotten yet.
+    /// The VMMs on this host, including exited ones that are not yet reported and cleaned up.
     pub vmms: Vec<ObservedVmm>,
     /// All VMMs that were ever started here and still have a marker, including those in `vmms`.
     pub markers: BTreeSet<VmmId>,

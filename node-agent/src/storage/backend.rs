@@ -55,7 +55,7 @@ pub trait Backend: Send + Sync {
         Err(no_adoption())
     }
 
-    /// Returns the volume's files for a VMM, and creates the content if `creator` is allowed to. Stores the volume's
+    /// Returns the volume's files for a VMM, and creates the data file if `creator` is allowed to. Stores the volume's
     /// identity, unless the migration source has already stored it.
     fn files(
         &self,
@@ -128,7 +128,7 @@ pub trait Backend: Send + Sync {
         Err(no_transfers())
     }
 
-    /// Removes a content; succeeds if it does not exist.
+    /// Removes one version of a volume's data; succeeds if it does not exist.
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError>;
 
     /// Opens a volume, or its content in a snapshot; `None` if the volume was never used.
@@ -146,7 +146,7 @@ pub trait Backend: Send + Sync {
     /// Creates the folder to which a VMM writes the snapshot, unless it exists.
     fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError>;
 
-    /// Adds a volume without a writer, which is in the pool `source.0`, to a snapshot in this pool; idempotent.
+    /// Copies an idle volume from the pool `source.0` into a snapshot in this pool; idempotent.
     fn save_disk(
         &self,
         config: &Config,
@@ -214,7 +214,7 @@ pub(super) fn mark_with(
     }
 }
 
-/// A volume that is restored.
+/// The destination of a volume restore.
 pub struct RestoreTarget<'a> {
     /// The pool that receives the restored volume.
     pub pool: &'a dyn Backend,

@@ -31,7 +31,7 @@ use crate::util::files::unless_missing;
 
 /// The folder of the bases in a pool. Volume names never start with a dot.
 pub(super) const FOLDER: &str = ".bases";
-/// A base in a folder is removed after this time without a clone.
+/// Time after which an unused base image is removed from a folder pool.
 pub(super) const UNUSED_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Interval between scans for base images to remove.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);

@@ -26,7 +26,7 @@ pub trait Content: Send {
         0
     }
 
-    /// The start and the end of the next range between `at` and `end` that may not be zero.
+    /// The start and end offset of the next range between `at` and `end` that may contain non-zero data.
     fn next_data(&mut self, at: u64, end: u64) -> io::Result<Option<(u64, u64)>>;
 
     /// Fills `out` with the data at offset `at`.

@@ -195,7 +195,7 @@ enum Order {
 /// A [`Partial`] for storage that creates a file in one call. Dropping it makes that call fail.
 pub(super) struct Piped {
     orders: SyncSender<Order>,
-    /// The space of the storage before the copy, if it is known.
+    /// The storage's free space before the copy began, if known.
     space: Option<Space>,
     thread: Mutex<Option<JoinHandle<Result<(), ApiError>>>>,
 }

@@ -436,7 +436,7 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
         let why = check(&dir.path().join("none")).unwrap_err();
         assert!(why.contains("mounted on this host"), "{why}");
-        // Not even root can write there.
+        // Use a path to which even root cannot write.
         let why = check(Path::new("/proc/sys")).unwrap_err();
         assert!(!why.is_empty());
         let why = explained(&ErrorKind::ReadOnlyFilesystem.into());

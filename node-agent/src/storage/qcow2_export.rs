@@ -30,9 +30,9 @@ const COPIED: u64 = 1 << 63;
 const HEADER_BYTES: u32 = 104;
 /// The largest L1 table that QEMU opens, in entries.
 const L1_ENTRIES_MAX: u64 = 4 << 20;
-/// A response ends after this many steps, each of which reads at most one cluster.
+/// Maximum number of steps per response. Each step reads at most one cluster.
 const STEPS_MAX: usize = 128;
-/// A response ends when it has this much data.
+/// Size in bytes at which a response is sent.
 const RESPONSE_BYTES: usize = 1 << 20;
 
 static ZEROS: [u8; CLUSTER_BYTES] = [0; CLUSTER_BYTES];
@@ -93,7 +93,7 @@ struct Layout {
 }
 
 impl Layout {
-    /// `payload`: the number of data clusters and L2 tables.
+    /// Computes the layout for `payload` clusters of data and L2 tables.
     fn new(regions: u64, payload: u64) -> Self {
         let refcount_table = 1 + regions.div_ceil(ENTRIES);
         // The refcount blocks also count themselves and their table.

@@ -9,7 +9,7 @@ use std::io;
 use drover_backup_protocol::tracking::{BackupInstant, ChangedBlocks, Record, Token, Tracking};
 use drover_proto::v1::Volume;
 
-/// The change-tracking state that a pool stores for a content.
+/// The change-tracking state that a pool stores with a volume's data.
 pub struct Stored {
     /// The current fencing token.
     pub token: Token,

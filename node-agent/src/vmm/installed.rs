@@ -53,7 +53,7 @@ const OK: &str = "ok";
 /// The exit code of a program that does not know the option (clap's code for usage errors).
 const USAGE: i32 = 2;
 
-/// The answer to one query.
+/// The result of querying the installed VMM program for its version or for a feature.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Answer {
     /// There is no answer yet.

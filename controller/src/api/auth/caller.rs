@@ -41,9 +41,9 @@ const OPERATION_BYTES_MAX: usize = 32;
 /// A gRPC service and its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Service {
-    /// For users, and for controllers themselves.
+    /// The service for users and other controllers.
     Controller,
-    /// For hosts; each may only act for itself.
+    /// The service for hosts. Each host may act only for itself.
     Fleet,
 }
 
@@ -190,7 +190,7 @@ impl Caller {
         format!("{}/{}", self.identity.kind, self.identity.name)
     }
 
-    /// Refuses a host that acts for another one.
+    /// Rejects a host that acts on behalf of another host.
     pub(crate) fn check_speaks_for(&self, host: &str) -> Result<(), ApiError> {
         if self.identity.kind != IdentityKind::Host || self.identity.name == host {
             return Ok(());

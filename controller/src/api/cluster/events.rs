@@ -45,7 +45,7 @@ async fn wait_for(
         if !answer.events.is_empty() || Instant::now() >= until {
             return Ok(answer);
         }
-        // After a timeout this checks once more and then returns.
+        // After a timeout, the loop checks for events once more and then returns.
         if let Ok(Err(_)) = timeout_at(until, changed.changed()).await {
             return Err(ApiError::new(
                 Code::NoLeader,

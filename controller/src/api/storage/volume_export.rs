@@ -103,7 +103,7 @@ pub(crate) async fn export(api: &Api, request: Request<ExportVolumeRequest>) -> 
 }
 
 impl Export {
-    /// Passes on the agent's responses up to the last one.
+    /// Forwards all of the agent's responses to the client.
     async fn forward(mut self, responses: &mpsc::Sender<ExportVolumeResponse>) -> Result<(), Status> {
         loop {
             let response = self.next_response().await?;

@@ -70,7 +70,7 @@ impl Discards {
         self.are_enough = pages <= FEW_PAGES || !shrinks || self.passes >= PASSES_MAX;
     }
 
-    /// Takes unsent frames until they have `runs_max` runs.
+    /// Removes and returns unsent frames, stopping once they contain `runs_max` page runs.
     fn take_round(&mut self, runs_max: u64) -> Vec<Missing> {
         let (mut frames, mut runs) = (Vec::new(), 0);
         while runs < runs_max

@@ -35,7 +35,7 @@ const WAIT_MS_MAX: u32 = 30_000;
 /// Time limit of a forecast, for which the VMM observes the guest.
 const WATCHING: Duration = Duration::from_millis(1_500);
 
-/// Longest time for which a VMM waits for its guest's agent.
+/// Timeout for a VMM's request to the guest agent.
 const GUEST_AGENT_WAIT: Duration = Duration::from_secs(2);
 
 /// The Agent service.

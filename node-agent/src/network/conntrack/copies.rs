@@ -9,7 +9,8 @@ use super::ownership::{is_declared, may_belong_to, provisional};
 use super::table::{self, tuple};
 use crate::network::nic::Nic;
 
-/// Timeout of a copied entry that may belong to another VM, whose close this host would miss. Exceeds TCP's keep-alive.
+/// Timeout of a copied entry that may belong to another VM, because this host would not see that connection close.
+/// Longer than TCP's keep-alive interval.
 const UNCERTAIN_TIMEOUT_S: u32 = 3 * 3600;
 
 /// The conntrack entries copied by one migration.
@@ -34,7 +35,7 @@ impl Copies {
         }
         self.is_complete = is_last;
         let previous = self.previous.entry(nic.tap.clone()).or_default();
-        // Copied entries are not limited, so closed connections would fill the table during a long pre-copy.
+        // Delete outdated copies: no limit applies to them, so closed connections would fill the table during a long pre-copy.
         // Non-TCP entries are left to expire: the source also expires those of another VM that has already moved here.
         let of_tcp = previous.iter().filter(|entry| entry.tcp_state != 0);
         let mut ended: HashSet<_> = of_tcp.map(tuple).collect();

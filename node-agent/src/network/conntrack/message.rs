@@ -154,7 +154,7 @@ fn parse_entry(attributes: &[u8]) -> Option<Answer> {
     Some(Answer::Entry(number(attributes, CTA_ZONE) as u16, entry))
 }
 
-/// The attributes for identifier, type and code.
+/// The netlink attribute types of the ICMP identifier, type and code.
 fn icmp_attributes(protocol: u32) -> Option<[u16; 3]> {
     match protocol {
         ICMP => Some([4, 5, 6]),

@@ -42,7 +42,8 @@ pub fn provisional(mut entry: TrackedConnection) -> Option<TrackedConnection> {
     (entry.protocol != message::TCP || entry.tcp_state == TCP_ESTABLISHED).then_some(entry)
 }
 
-/// A guest without assigned or declared addresses may use any address. Learnt addresses are ignored, as they are incomplete.
+/// Whether the NIC may use the address. A NIC without assigned or declared addresses may use any. Learnt addresses
+/// are ignored, because they are incomplete.
 fn may_use(nic: &Nic, address: IpAddr) -> bool {
     let is_implied = match address {
         IpAddr::V4(address) => nic.ip.is_none_or(|assigned| assigned == address),

@@ -79,7 +79,7 @@ pub(super) fn chains(ports: &[Port], groups: &Groups) -> String {
     if taps.is_empty() {
         return String::new();
     }
-    // This priority runs before MAC learning and connection tracking.
+    // At this priority the chain runs before MAC learning and connection tracking.
     let base = hook("prerouting", -290) + &dispatch("iifname", &taps, "declared");
     chains.insert("declared".to_owned(), base);
     let declaration = |(name, body)| format!("chain {name} {{\n{body}\n}}\n");

@@ -290,7 +290,7 @@ impl Filter {
         let listing = rules::nft(&["--terse", "--stateless", command.as_str()], "")
             .await
             .unwrap_or_default();
-        // Strip comments, because newer `nft` versions print a set's element count there.
+        // Strip comments, because newer `nft` versions print a set's changing element count in a comment.
         let lines = listing.lines().filter_map(|line| line.split('#').next());
         lines.map(str::trim).collect::<Vec<_>>().join("\n")
     }

@@ -302,7 +302,7 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// A verdict that accepts what the rules allow, and continues otherwise. `None` allows everything.
+    /// A verdict that accepts the packets that the rules allow, and continues for all others. `None` allows all packets.
     fn verdict(&mut self, lookup: Lookup<'a>, rules: Option<&[Rule]>) -> String {
         let Some(rules) = rules else {
             return "accept".to_owned();

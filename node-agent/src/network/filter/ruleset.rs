@@ -11,7 +11,7 @@ use crate::network::rules::{self, Tunnel};
 
 const REVISION: &str = "revision_";
 
-/// Everything that the rules depend on.
+/// All inputs from which the nftables rules are generated.
 #[derive(Clone, Default)]
 pub struct Ruleset {
     /// The NICs of all VMMs.

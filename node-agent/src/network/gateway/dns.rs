@@ -81,7 +81,7 @@ struct Pending {
 }
 
 impl Pending {
-    /// Starts the work, or drops it if a limit is reached.
+    /// Spawns a task for a guest's query, or drops the query if a limit is reached.
     fn start(&mut self, guest: IpAddr, work: impl Future<Output = ()> + Send + 'static) {
         while let Some(ended) = self.tasks.try_join_next_with_id() {
             self.guests

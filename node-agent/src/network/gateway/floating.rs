@@ -48,7 +48,7 @@ impl HostLease {
     }
 }
 
-/// A floating address with the device that is in its LAN.
+/// A floating address, and the host's network device in the same LAN.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub ip: Ipv4Addr,

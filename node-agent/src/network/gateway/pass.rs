@@ -37,7 +37,7 @@ pub struct DesiredGateways<'a> {
 }
 
 impl DesiredGateways<'_> {
-    /// The ports of isolated networks' gateways that are on no bridge yet.
+    /// The gateway ports of isolated networks that have not joined their bridge yet.
     pub fn unattached_isolated_ports(&self) -> Vec<String> {
         let isolated = self.networks.iter().filter(|network| network.isolate);
         isolated
@@ -75,7 +75,7 @@ pub struct Gateways {
     services: BTreeMap<String, Services>,
     /// Errors of the options that failed in the last pass, by device. Each begins with the name of its network.
     pub problems: BTreeMap<String, String>,
-    /// `None`: not probed yet.
+    /// The supported nftables features; `None` until they are probed.
     features: Option<Features>,
     /// The UDP port forwards of the last generated script. The next field has those of the last applied script.
     planned: BTreeSet<(Ipv4Addr, Forward)>,

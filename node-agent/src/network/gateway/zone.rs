@@ -12,7 +12,7 @@ const NAME_BYTES_MAX: usize = 255;
 /// TTL of DNS records. It is short, because a VM can be recreated with another address.
 const TTL_S: u8 = 5;
 
-// Bits of the header's third and fourth byte.
+// Flag bits in the third and fourth byte of the DNS header.
 const RESPONSE: u8 = 0x80;
 const OPCODE: u8 = 0x78;
 const AUTHORITATIVE: u8 = 0x04;

@@ -38,7 +38,7 @@ use crate::config::Config;
 use crate::host::background::blocking;
 use crate::vmm::handle::VmmHandle;
 
-/// The folder in the data folder that has a scratch folder for each worker.
+/// Subfolder of the data folder that holds each worker's scratch folder.
 const SCRATCH_FOLDER: &str = "backups";
 
 /// The backup jobs of this host.

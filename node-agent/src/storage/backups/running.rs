@@ -35,7 +35,7 @@ const SCRATCH_BYTES_MIN: u64 = 4 << 20;
 /// The largest scratch file on a tmpfs, where it counts against the VMM's memory limit, in bytes.
 const TMPFS_SCRATCH_BYTES_MAX: u64 = 64 << 20;
 
-/// Returns once the VMM has sent the last disk. However this future ends, the VMM's backup ends too.
+/// Returns once the VMM has sent the last disk. The VMM's backup is cancelled if this future fails or is dropped.
 pub(super) async fn send_disks(
     run: &Run<'_>,
     order: &TakeBackup,

@@ -28,7 +28,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// Writes the header and the pieces. Blocks on storage and on the worker.
+    /// Writes the disk's header and data frames. Blocks on storage and on the worker.
     pub(super) fn send(mut self, output: &mut impl Write) -> Result<(), ApiError> {
         let (size, extent) = (self.header.size_bytes, self.header.extent);
         let (block, changed) = (block_bytes(size), self.changed.take());

@@ -19,7 +19,7 @@ const SPARSE_BYTES: usize = 1 << 20;
 pub struct ImageContent {
     reader: Reader,
     holes: Holes,
-    /// The range that was listed last, and its extents.
+    /// The byte range of the last extent query, and the data extents found in it.
     listed: (Range<u64>, Vec<Range<u64>>),
     /// Read cache: the offset and data of the last Ceph read. Avoids small requests, which are slow.
     buffer: (u64, Vec<u8>),

@@ -96,7 +96,7 @@ impl CephPool {
         })
     }
 
-    /// Removes the pin of a flattened image, and the ancestors that nothing needs any more.
+    /// Removes the pin snapshot of a flattened image, and the ancestor images that are no longer referenced.
     pub(super) fn unpin(&self, image: &str) -> io::Result<()> {
         self.release(&self.connect()?, vec![image.to_owned()])
     }

@@ -170,7 +170,7 @@ impl CephPool {
         Ok(folder)
     }
 
-    /// Opens the content that the volume in `slot` had at the snapshot's instant.
+    /// Opens the snapshot's copy of the disk in `slot`.
     pub(super) fn open_disk(&self, id: &str, slot: u32, then: &Volume) -> io::Result<Box<dyn Content>> {
         let copy = format!("{}.{}", self.index(id), snapshots::disk_name(slot));
         let [image, removed] = names_of(&self.image(&then.name, then.content_id));

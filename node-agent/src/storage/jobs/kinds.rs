@@ -10,10 +10,10 @@ use super::{backups, disk_snapshots, transfer};
 use crate::context::Context;
 use crate::storage::{MayContinue, Storage};
 
-/// Why a job is not done.
+/// The ways in which a job attempt can fail.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// The job is tried again.
+    /// A temporary failure, after which the job is retried.
     Temporary(ApiError),
     /// The job is reported as failed, unless the code is `vm_stopped`: then it was cancelled.
     Permanent(ApiError),

@@ -100,7 +100,7 @@ struct Receiver<'a> {
     partial: Arc<dyn Partial>,
     /// The offset before which all data was written.
     at: u64,
-    /// Data that was written since the last checkpoint began.
+    /// Bytes written since the last checkpoint began.
     unsaved_bytes: u64,
     /// The task that writes the latest checkpoint; `None` once its result was collected.
     saving: Option<JoinHandle<Result<(), ApiError>>>,

@@ -27,9 +27,9 @@ pub(crate) struct Source {
     pub(super) data_dir: Option<PathBuf>,
 }
 
-/// The disk in a checked image.
+/// The disk inside an image whose digest was verified.
 pub(crate) struct SourceDisk<'a> {
-    /// The size of a base: whole MiB, because only whole blocks can be cloned into a larger file. At most the volume's size.
+    /// The base image's size, rounded to whole MiB because reflinks need whole blocks. At most the volume's size.
     pub(crate) base_bytes: u64,
     disk: ImageDisk,
     file: File,

@@ -28,7 +28,7 @@ pub struct Installed {
 
 /// The end of a VMM's process.
 pub struct Exit {
-    /// The reason to report if the end was unexpected.
+    /// The reason to report if the exit was unexpected.
     pub reason: Reason,
     /// The VMM's lock, if the VMM was not a child of this agent.
     pub lock: Option<ExitedVmmLock>,
