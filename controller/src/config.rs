@@ -1,7 +1,7 @@
 //! Reads and checks the controller's configuration file; docs/reference/configuration.md describes its fields.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use drover_pki::TlsFiles;
@@ -20,6 +20,8 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const NAME_BYTES_MAX: usize = 63;
 /// Minimum election timeout in heartbeat intervals, so that one or two late heartbeats do not start an election.
 const HEARTBEATS_PER_ELECTION: u64 = 3;
+/// Default TCP port of the witness process.
+const WITNESS_PORT: u16 = 7103;
 
 /// An error in the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +73,9 @@ pub struct Config {
     /// The controller's IP address on a second network link, with the same port. Absent if there is only one link.
     #[serde(default)]
     pub second_ip: Option<IpAddr>,
+    /// TCP port of the witness process; 0: none. If absent, 7103, or none if `advertise` is at 127.0.0.1 or `::1`.
+    #[serde(default)]
+    pub witness_port: Option<u16>,
     /// The initial members.
     pub members: Vec<MemberConfig>,
     /// If true, the controller joins an existing cluster by contacting `members`, and never forms a new cluster.
@@ -262,6 +267,13 @@ impl Config {
         {
             return wrong("second_ip", format!("is {ip}, {expected}"));
         }
+        if let Some(port) = self.witness_port.filter(|port| *port != 0)
+            && (port == self.listen.port() || self.api_listen.is_some_and(|api| api.port() == port))
+        {
+            let problem =
+                format!("is {port}, as in listen or api_listen; expected another port, or 0 for none");
+            return wrong("witness_port", problem);
+        }
         self.check_api()?;
         self.check_raft()
     }
@@ -322,6 +334,14 @@ impl Config {
         Ok(())
     }
 
+    /// The port of the witness process, if there is to be one.
+    pub(crate) fn effective_witness_port(&self) -> Option<u16> {
+        // Controllers at these addresses share one machine, and would compete for the default port.
+        let ip = self.advertise.ip();
+        let default = (ip != Ipv4Addr::LOCALHOST && ip != Ipv6Addr::LOCALHOST).then_some(WITNESS_PORT);
+        self.witness_port.or(default).filter(|port| *port != 0)
+    }
+
     /// This controller as a Raft peer.
     pub fn me(&self) -> Peer {
         Peer {
@@ -362,6 +382,7 @@ impl Config {
             allow_plaintext: settings.allow_plaintext.unwrap_or(default.allow_plaintext),
             start_delay_ms: default.start_delay_ms,
             team_images: false,
+            fence_after_ms: 0,
             migration_policy: None,
         })
     }
@@ -438,9 +459,25 @@ mod tests {
     }
 
     #[test]
+    fn witness_port_has_a_default_except_on_localhost() {
+        let mut config = load(&valid()).unwrap();
+        for (advertise, configured, expected) in [
+            ("10.0.0.1:7001", None, Some(7103)),
+            ("10.0.0.1:7001", Some(0), None),
+            ("127.0.0.1:7001", None, None),
+            ("[::1]:7001", None, None),
+            ("127.0.0.1:7001", Some(9000), Some(9000)),
+        ] {
+            (config.advertise, config.witness_port) = (advertise.parse().unwrap(), configured);
+            assert_eq!(config.effective_witness_port(), expected, "{advertise}");
+        }
+    }
+
+    #[test]
     fn error_names_the_invalid_field_its_value_and_the_allowed_values() {
         let member = json!({"id": 1, "name": "c1", "addr": "127.0.0.1:7001"});
         for (pointer, value, expected) in [
+            ("/witness_port", json!(7001), "witness_port is 7001, as in listen"),
             ("/leader", json!(true), "unknown field `leader`"),
             ("/cluster_id", Value::Null, "missing field `cluster_id`"),
             (

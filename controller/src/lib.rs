@@ -20,3 +20,4 @@ pub mod server;
 pub mod services;
 pub mod threads;
 mod trusted_proxies;
+pub mod witness_process;

@@ -8,14 +8,18 @@ use anyhow::Context;
 use clap::Parser;
 use drover_controller::config::Config;
 use drover_controller::server::Controller;
+use drover_controller::witness_process::{self, WitnessProcess};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// `ctl dev` searches the help for `witness_port`, to learn whether the program accepts that key.
+const WITNESS_HELP: &str = "The controller starts the process drover-witness, which outlives it; see witness_port in the configuration.";
+
 /// Controller of a Drover cluster: replicates the cluster's state and serves the API and the web console
 #[derive(Parser)]
-#[command(version = drover_proto::program_version!())]
+#[command(version = drover_proto::program_version!(), after_help = WITNESS_HELP)]
 struct Arguments {
     /// Configuration file (JSON); see docs/reference/configuration.md
     #[arg(long, value_name = "FILE")]
@@ -24,8 +28,12 @@ struct Arguments {
 
 fn main() -> ExitCode {
     drover_pki::install_provider();
-    let arguments = Arguments::parse();
-    if let Err(error) = run(&arguments) {
+    let words: Vec<_> = std::env::args_os().collect();
+    let ended = match words.as_slice() {
+        [_, flag, order] if flag == witness_process::FLAG => run_witness(&order.to_string_lossy()),
+        _ => run(&Arguments::parse()),
+    };
+    if let Err(error) = ended {
         eprintln!("drover-controller: {error:#}");
         return ExitCode::FAILURE;
     }
@@ -57,9 +65,19 @@ fn limit_stop(ended: &anyhow::Result<()>) {
     });
 }
 
+#[allow(unsafe_code)]
+fn run_witness(order: &str) -> anyhow::Result<()> {
+    // Close what the controller has inherited or opened without CLOEXEC. Best effort: kernels before 5.9 reject the call.
+    // SAFETY: this process has not opened a file yet, so nothing in it owns these descriptors.
+    unsafe { libc::syscall(libc::SYS_close_range, 3_u32, u32::MAX, 0_u32) };
+    drover_telemetry::init(LOG_DEFAULT)?;
+    witness_process::run(order).context("witness process")
+}
+
 fn run(arguments: &Arguments) -> anyhow::Result<()> {
     drover_telemetry::init(LOG_DEFAULT)?;
     let config = Config::load(&arguments.config)?;
+    let witness = WitnessProcess::plan(&config, &arguments.config);
     let [_raft, _planning, _users, idle] =
         drover_controller::threads::dedicate().context("starting threads")?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -71,11 +89,12 @@ fn run(arguments: &Arguments) -> anyhow::Result<()> {
         let mut terminate = signal(SignalKind::terminate()).context("signals")?;
         let mut interrupt = signal(SignalKind::interrupt()).context("signals")?;
         loop {
-            let controller = Controller::start(&config).await?;
+            let controller = Controller::start_with_witness(&config, witness.addrs()).await?;
             let ended = tokio::select! {
                 _ = terminate.recv() => Some(Ok(())),
                 _ = interrupt.recv() => Some(Ok(())),
                 restart = controller.interrupted() => restart.err().map(Err),
+                never = witness.supervise(&controller) => match never {},
             };
             if let Some(ended) = &ended {
                 limit_stop(ended);

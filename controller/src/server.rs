@@ -31,7 +31,7 @@ use crate::rest::Port;
 use crate::services::{Resources, Services};
 
 /// The folder for renewed certificates inside the data folder.
-const RENEWED_FOLDER: &str = "identity";
+pub(crate) const RENEWED_FOLDER: &str = "identity";
 /// How long the store of a previous process may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const OPEN_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -44,6 +44,7 @@ const RESETS_MAX: usize = 1024;
 /// A running controller.
 pub struct Controller {
     services: Services,
+    credentials: Arc<Credentials>,
     stop: Option<oneshot::Sender<()>>,
     serving: JoinHandle<Result<(), tonic::transport::Error>>,
     /// The API port, for browsers and programs without a certificate.
@@ -56,10 +57,18 @@ impl Controller {
     /// # Errors
     /// Anything that prevents the start, with context.
     pub async fn start(config: &Config) -> anyhow::Result<Self> {
+        Self::start_with_witness(config, Vec::new()).await
+    }
+
+    /// Like [`Controller::start`], for a controller whose witness process is at `witness_addrs`. It does not start that process.
+    ///
+    /// # Errors
+    /// Like [`Controller::start`].
+    pub async fn start_with_witness(config: &Config, witness_addrs: Vec<String>) -> anyhow::Result<Self> {
         let listener = TcpListener::bind(config.listen)
             .await
             .with_context(|| format!("cannot listen on {}", config.listen))?;
-        Self::start_on(config, listener).await
+        Self::start_boxed(config, listener, witness_addrs).await
     }
 
     /// Starts a controller on an existing listener.
@@ -67,12 +76,24 @@ impl Controller {
     /// # Errors
     /// Like [`Controller::start`].
     pub fn start_on(config: &Config, listener: TcpListener) -> BoxFuture<'_, anyhow::Result<Self>> {
-        // An `async fn` is compiled by each crate that awaits it, with all the services that it starts. A boxed one is
-        // compiled once, here.
-        Box::pin(Self::start_services(config, listener))
+        Self::start_boxed(config, listener, Vec::new())
     }
 
-    async fn start_services(config: &Config, listener: TcpListener) -> anyhow::Result<Self> {
+    fn start_boxed(
+        config: &Config,
+        listener: TcpListener,
+        witness_addrs: Vec<String>,
+    ) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled by each crate that awaits it, with all the services that it starts. A boxed one is
+        // compiled once, here.
+        Box::pin(Self::start_services(config, listener, witness_addrs))
+    }
+
+    async fn start_services(
+        config: &Config,
+        listener: TcpListener,
+        witness_addrs: Vec<String>,
+    ) -> anyhow::Result<Self> {
         let credentials = Arc::new(credentials(config)?);
         let incoming = Incoming::new(listener, CONNECTIONS).also_at(config.second_ip);
         let incoming = incoming.context("cannot listen on second_ip")?;
@@ -85,7 +106,7 @@ impl Controller {
             credentials: credentials.clone(),
             bmcs: Arc::new(RedfishBmcs),
         };
-        let services = Services::start(config, resources).await?;
+        let services = Services::start_with_witness(config, resources, witness_addrs).await?;
         let api_port = match Port::open(config, &services.api, &services.limits, &services.http).await {
             Ok(port) => port,
             Err(error) => {
@@ -104,13 +125,14 @@ impl Controller {
             // reset before a busy leader accepts them would close the connection and fail every heartbeat on it.
             .http2_max_pending_accept_reset_streams(Some(STREAMS_PER_CONNECTION_MAX as usize))
             .add_routes(services.routes());
-        let incoming = incoming.secured(credentials);
+        let incoming = incoming.secured(credentials.clone());
         let serving = tokio::spawn(router.serve_with_incoming_shutdown(incoming, async {
             let _ = stopped.await;
         }));
         tracing::info!(name = config.name, id = config.id, listen = %config.listen, "controller started");
         Ok(Self {
             services,
+            credentials,
             stop: Some(stop),
             serving,
             api_port,
@@ -120,6 +142,15 @@ impl Controller {
     /// The replicated log of this controller.
     pub fn consensus(&self) -> &Consensus {
         self.services.consensus()
+    }
+
+    pub(crate) fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
+
+    /// See [`Services::set_witness_addrs`].
+    pub fn set_witness_addrs(&self, addrs: Vec<String>) {
+        self.services.set_witness_addrs(addrs);
     }
 
     /// The address of the API port, if `api_listen` is configured.

@@ -66,12 +66,25 @@ impl Services {
     /// # Errors
     /// The store or the folder cannot be used.
     pub fn start(config: &Config, resources: Resources) -> BoxFuture<'_, anyhow::Result<Self>> {
-        // An `async fn` is compiled by each crate that awaits it, with all the tasks that it starts. A boxed one is
-        // compiled once, here.
-        Box::pin(Self::start_tasks(config, resources))
+        Self::start_with_witness(config, resources, Vec::new())
     }
 
-    async fn start_tasks(config: &Config, resources: Resources) -> anyhow::Result<Self> {
+    /// Like [`Services::start`], but even the first link report has `witness_addrs`.
+    pub(crate) fn start_with_witness(
+        config: &Config,
+        resources: Resources,
+        witness_addrs: Vec<String>,
+    ) -> BoxFuture<'_, anyhow::Result<Self>> {
+        // An `async fn` is compiled by each crate that awaits it, with all the tasks that it starts. A boxed one is
+        // compiled once, here.
+        Box::pin(Self::start_tasks(config, resources, witness_addrs))
+    }
+
+    async fn start_tasks(
+        config: &Config,
+        resources: Resources,
+        witness_addrs: Vec<String>,
+    ) -> anyhow::Result<Self> {
         let Resources {
             mut folder,
             store,
@@ -109,7 +122,7 @@ impl Services {
         let folder = Arc::new(Mutex::new(folder));
         let mut tasks = reconcile::spawn(&consensus, &memory);
         tasks.spawn(note_memory(consensus.clone(), folder.clone()));
-        tasks.spawn(consensus.exchange_links(config.second_ip, &config.data_dir));
+        tasks.spawn(consensus.exchange_links(config.second_ip, witness_addrs, &config.data_dir));
         tasks.spawn(certificate::follow_revocations(
             consensus.clone(),
             credentials.clone(),
@@ -169,6 +182,11 @@ impl Services {
     /// Replaces the program `drover-backup`, through which the leader reaches backup stores. Only the first call has an effect.
     pub fn set_backup_workers(&self, workers: Arc<dyn BackupWorkers>) {
         self.api.set_backup_workers(workers);
+    }
+
+    /// Tells the other controllers the addresses (`ip:port`) of this controller's witness process. Empty: it has none.
+    pub fn set_witness_addrs(&self, addrs: Vec<String>) {
+        self.consensus.set_witness_addrs(addrs);
     }
 
     /// The replicated log of this controller.

@@ -26,7 +26,7 @@ use std::fs::File;
 use std::future::poll_fn;
 use std::io::Read;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -176,6 +176,8 @@ pub struct Client {
     peers: Vec<Peer>,
     metadata: Metadata,
     preferred: AtomicUsize,
+    /// The feature level that [`Client::check_level`] last read.
+    known_level: AtomicU32,
     outage: Option<Outage>,
 }
 
@@ -206,6 +208,7 @@ impl Client {
                 operation: None,
             },
             preferred: AtomicUsize::new(0),
+            known_level: AtomicU32::new(0),
             outage: None,
         })
     }
@@ -226,6 +229,7 @@ impl Client {
                 operation: Some(MetadataValue::try_from(id).map_err(invalid)?),
             },
             preferred: AtomicUsize::new(self.preferred.load(Ordering::Relaxed)),
+            known_level: AtomicU32::new(0),
             outage: self.outage,
         })
     }

@@ -56,10 +56,10 @@ groups:
           summary: "{{ $value }} witnesses do not answer. Failover needs a majority of them; see ctl cluster status."
           runbook: docs/runbooks/alerts.md#droverwitnessmissing
       - alert: DroverHostWithoutWitnesses
-        # A cluster of fewer than three machines cannot have witnesses.
+        # Witnesses are not expected if they are switched off, or if the cluster is too small for them.
         expr: |
           max without (instance) (drover_hosts_without_witnesses) > 0
-            and on (cluster) (drover_witnesses > 0 or drover_hosts_without_witnesses >= 3)
+            and on (cluster) (drover_witnesses > 0 or drover_witnesses_expected > 0)
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -99,6 +99,12 @@ groups:
         annotations:
           summary: "{{ $value }} BMCs could not switch their host off if it were lost; ctl events says which and why."
           runbook: docs/runbooks/alerts.md#droverbmcunusable
+      - alert: DroverBmcMismatch
+        expr: max without (instance) (drover_bmc_mismatch) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "The BMC of {{ $labels.host }} may control another machine, and is not used; ctl host show says why."
+          runbook: docs/runbooks/alerts.md#droverbmcmismatch
       - alert: DroverVmFailed
         expr: max without (instance) (drover_vms{state="failed"}) > 0
         labels: { severity: warning }

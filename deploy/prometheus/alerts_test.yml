@@ -197,15 +197,17 @@ tests:
               runbook: docs/runbooks/alerts.md#droverwitnessmissing
       - { alertname: DroverWitnessMissing, eval_time: 8m }
 
-  - name: Hosts lack witnesses, except in a cluster that is too small for them
+  - name: Hosts lack witnesses, except in a cluster that expects none
     interval: 1m
     input_series:
       - { series: 'drover_witnesses{cluster="prod",instance="c1"}', values: "3x10" }
       - { series: 'drover_hosts_without_witnesses{cluster="prod",instance="c1"}', values: "1x10" }
       - { series: 'drover_witnesses{cluster="blocked",instance="c1"}', values: "0x10" }
       - { series: 'drover_hosts_without_witnesses{cluster="blocked",instance="c1"}', values: "3x10" }
-      - { series: 'drover_witnesses{cluster="small",instance="c1"}', values: "0x10" }
-      - { series: 'drover_hosts_without_witnesses{cluster="small",instance="c1"}', values: "2x10" }
+      - { series: 'drover_witnesses_expected{cluster="blocked",instance="c1"}', values: "1x10" }
+      - { series: 'drover_witnesses{cluster="without",instance="c1"}', values: "0x10" }
+      - { series: 'drover_witnesses_expected{cluster="without",instance="c1"}', values: "0x10" }
+      - { series: 'drover_hosts_without_witnesses{cluster="without",instance="c1"}', values: "7x10" }
     alert_rule_test:
       - { alertname: DroverHostWithoutWitnesses, eval_time: 4m }
       - alertname: DroverHostWithoutWitnesses
@@ -289,6 +291,20 @@ tests:
             exp_annotations:
               summary: 1 BMCs could not switch their host off if it were lost; ctl events says which and why.
               runbook: docs/runbooks/alerts.md#droverbmcunusable
+
+  - name: A BMC does not match its host
+    interval: 1m
+    input_series:
+      - { series: 'drover_bmc_mismatch{cluster="prod",instance="c1",host="host2"}', values: "_ _ 1 1" }
+    alert_rule_test:
+      - { alertname: DroverBmcMismatch, eval_time: 1m }
+      - alertname: DroverBmcMismatch
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: { severity: warning, cluster: prod, host: host2 }
+            exp_annotations:
+              summary: The BMC of host2 may control another machine, and is not used; ctl host show says why.
+              runbook: docs/runbooks/alerts.md#droverbmcmismatch
 
   - name: A certificate ends within 60 days
     interval: 1m

@@ -269,7 +269,10 @@ impl Agent {
     ) -> Result<(Self, Routes), AgentError> {
         let (addr, spec) = (
             config.listen,
-            host_spec(&config, &machine.hardware, &data.installation),
+            HostSpec {
+                hardware_id: machine.inspector.hardware_id(),
+                ..host_spec(&config, &machine.hardware, &data.installation)
+            },
         );
         // Load the stored state, or the first network update would remove gateways and bridges and undo NIC and policy changes.
         let before = runs::load_desired(&config.data_dir);

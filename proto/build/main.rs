@@ -47,12 +47,11 @@ fn main() -> Result<()> {
     // prost-build stops packing a repeated field that has any option. That would change the length of log entries, by which
     // controllers recognize unknown fields.
     let mut descriptors = compiler.file_descriptor_set();
-    let all_messages = descriptors
-        .file
-        .iter_mut()
-        .flat_map(|file| &mut file.message_type);
-    for field in all_messages.flat_map(|message| &mut message.field) {
-        if let Some(options) = &mut field.options {
+    let files = descriptors.file.iter_mut();
+    let mut pending: Vec<_> = files.flat_map(|file| &mut file.message_type).collect();
+    while let Some(message) = pending.pop() {
+        pending.extend(&mut message.nested_type);
+        for options in message.field.iter_mut().flat_map(|field| &mut field.options) {
             options.packed.get_or_insert(true);
         }
     }

@@ -3,6 +3,8 @@
 //! An older controller drops an unknown field from a request, and stops at a log entry that has one. Therefore a user's
 //! request with a field above the cluster's level is refused, and an agent's report is stripped of it.
 
+use crate::v1::Volume;
+use crate::vcpus::{VCPUS_MAX, VCPUS_MAX_OLDER};
 use crate::{ApiError, Code};
 
 /// A field or enum value that was added to its message at a later feature level.
@@ -64,6 +66,17 @@ pub fn required_by(request: &dyn Leveled) -> Option<Since> {
         }
     });
     newest
+}
+
+/// The level required by a valid vCPU count that earlier releases reject.
+pub fn of_vcpus(vcpus: u32) -> Option<Since> {
+    let is_large = (VCPUS_MAX_OLDER + 1..=VCPUS_MAX).contains(&vcpus);
+    is_large.then_some(Since::new("vcpus above 32", 3))
+}
+
+/// The level required by a new volume with `kept_for`. Level 2 knows that field, but ignores it in requests.
+pub fn of_new_volume(volume: Option<&Volume>) -> Option<Since> {
+    (!volume?.kept_for.is_empty()).then_some(Since::new("team", 3))
 }
 
 #[allow(unused_variables, irrefutable_let_patterns, clippy::all, clippy::pedantic)]

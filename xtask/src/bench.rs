@@ -92,8 +92,8 @@ usage: cargo xtask bench migration|storage|backup|failover|drain|api|scale|vmm|d
                    keeper's memory (keeper-memory), and the time until a dead host's 20 VMs run elsewhere (dead-host, dead-host-2s)
   drain            a host with 10 writing guests that is emptied, beside their migrations one by one
   api              reads of the REST interface with 1,000 VMs, alone and beside 200 event streams
-  scale            three controllers with simulated hosts of 20 VMs each, and five witnesses (rows idle, change, reads, steady,
-                   witness_idle, failover, leader_killed, all_restarted, all_away); needs neither root nor KVM
+  scale            three controllers with simulated hosts of 20 VMs each, and their witnesses (rows idle, change, reads, steady,
+                   witness_idle, dead_host, failover, leader_killed, all_restarted, all_away); needs neither root nor KVM
   vmm              a VMM's start, and what it holds of memory beside its guest's
   disk             throughput, p99 latency and CPU time of a virtio disk without the page cache (rows read-1, read-32, read-4x32,
                    write-32, write-4x1, read-1M-1, write-1M-32, write-flush-1, mixed-flush-32), and on storage with 1 ms of

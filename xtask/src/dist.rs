@@ -205,6 +205,10 @@ fn agent(out: &Path, binaries: &Path) -> Outcome<Tree> {
         "usr/lib/tmpfiles.d/drover-agent.conf",
     )?;
     tree.add(
+        "deploy/debian/hardware.conf",
+        "usr/lib/tmpfiles.d/drover-hardware.conf",
+    )?;
+    tree.add(
         "deploy/debian/devices.link",
         "usr/lib/systemd/network/60-drover.link",
     )?;

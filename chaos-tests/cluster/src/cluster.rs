@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use drover_capabilities::require;
+use drover_capabilities::{Capability, require};
 use drover_pki::{ClusterCa, Credentials, IdentityKind, TlsFiles};
 use drover_proto::pool_mark::{MARK_FILE, Mark};
 use drover_proto::v1::{HostState, VmState, VmmState};
@@ -30,6 +30,7 @@ use crate::network::{Network, second_ip};
 use crate::privileges::{Privileges, needs_root, packaged_user};
 use crate::process::{Daemon, Spawner, find, find_children, kill_all, pause_all};
 use crate::slowdown::slowdown;
+use crate::vmm_groups::VmmGroups;
 use crate::vmms::{VmmPoller, VmmSample};
 use crate::{Client, Points, await_some};
 
@@ -47,6 +48,12 @@ const AGENT_PORT: u16 = 7101;
 
 /// The port on which each keeper serves as a witness.
 pub const WITNESS_PORT: u16 = AGENT_PORT + 1;
+
+/// The port of each controller's witness process.
+pub const CONTROLLER_WITNESS_PORT: u16 = 7103;
+
+/// The port of [`Cluster::start_second_agent`], whose keeper takes the next one.
+const SECOND_AGENT_PORT: u16 = 7111;
 
 /// The VMM's program; what is installed on a host lies in the host's folder.
 const VMM: &str = "drover-vmm";
@@ -90,7 +97,7 @@ pub struct Cluster {
     machines: Machines,
     spawner: Spawner,
     binaries: PathBuf,
-    /// Whether the agents query KVM. Otherwise no VM can start.
+    /// Whether the agents query KVM. Otherwise VMs start only in the stand-in VMM.
     uses_kvm: bool,
     /// See [`Setup::raises_priority`].
     raises_priority: bool,
@@ -99,6 +106,7 @@ pub struct Cluster {
     ca: ClusterCa,
     root: TempDir,
     _huge_pages: Option<HugePages>,
+    _groups: VmmGroups,
 }
 
 /// The name of host number `index`.
@@ -197,6 +205,18 @@ impl Cluster {
         Self::launch_controllers(setup, true)
     }
 
+    /// Like [`Cluster::without_hosts`], but on a machine without KVM the program `stand_in` replaces the VMM.
+    pub fn with_any_vmm(setup: &Setup, stand_in: &Path) -> Result<Self> {
+        let cluster = Self::launch_controllers(setup, Capability::Kvm.missing().is_none())?;
+        if !cluster.uses_kvm {
+            for host in &cluster.hosts {
+                fs::remove_file(host.dir.join(VMM))?;
+                std::os::unix::fs::symlink(stand_in, host.dir.join(VMM))?;
+            }
+        }
+        Ok(cluster)
+    }
+
     fn launch_controllers(setup: &Setup, uses_kvm: bool) -> Result<Self> {
         let Setup {
             settings, binaries, ..
@@ -279,6 +299,7 @@ impl Cluster {
             .enable_all()
             .build()?;
         let mut cluster = Self {
+            _groups: VmmGroups::of(hosts.iter().map(|host| host.dir.join("data"))),
             client,
             at_most_one_runner,
             network,
@@ -444,7 +465,7 @@ impl Cluster {
         Daemon::start(&self.spawner, command)
     }
 
-    /// `kill -9` of a controller.
+    /// `kill -9` of a controller. Its witness process lives on, so guests keep their leases.
     pub fn kill_controller(&mut self, index: usize) {
         self.controllers[index].daemon = None;
     }
@@ -506,7 +527,7 @@ impl Cluster {
         let mut config = self.hosts[index].config();
         config["data_dir"] = json!("second");
         for address in ["listen", "advertise"] {
-            config[address] = json!(format!("{}:{}", self.ip_of_host(index), WITNESS_PORT + 1));
+            config[address] = json!(format!("{}:{}", self.ip_of_host(index), SECOND_AGENT_PORT));
         }
         fs::write(&config_file, config.to_string()).expect("a configuration can be written");
         let program = self.binaries.join("drover-agent");

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   test's thread (namespace "hub": a bridge, 10.213.0.1)
-//!     ├─ veth ── c1, c2, c3            10.213.0.11 … 13    drover-controller
+//!     ├─ veth ── c1, c2, c3            10.213.0.11 … 13    drover-controller → its witness process
 //!     └─ veth ── host1, host2, host3   10.213.0.21 … 23    drover-agent → drover-keeper, drover-vmm …
 //! ```
 //!
@@ -11,7 +11,7 @@
 //!
 //! Nothing survives a test run, however it ends. The network namespaces have no name and no mount: they live as long as a
 //! file descriptor or a process holds them. All processes are in one PID namespace whose first process dies with the
-//! test, and the kernel kills the rest with it, the keepers and VMMs that outlive their agents among them.
+//! test, and the kernel kills the rest with it, including the witnesses, keepers and VMMs that outlive their parents.
 //!
 //! The binaries are those of a chaos build (pause points, seeded bugs), which `cargo xtask test` puts into
 //! `<target>/chaos-bin`. A test fails if they are missing, and is skipped if the machine lacks a capability such as KVM.
@@ -43,6 +43,7 @@ pub mod process;
 pub mod run_config;
 pub mod slowdown;
 pub mod soak;
+pub mod vmm_groups;
 pub mod vmms;
 
 pub use client::{Client, probe_spec};

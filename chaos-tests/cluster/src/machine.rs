@@ -2,12 +2,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use drover_capabilities::{Capability, require};
-
-use crate::slowed;
 
 /// Marks a folder that is kept after the test.
 pub(crate) const KEPT: &str = "kept";
@@ -17,9 +14,6 @@ pub const FOLDER: &str = "drover-chaos-";
 
 /// What every cluster needs. A cluster with guests also needs KVM.
 pub const CLUSTER_NEEDS: [Capability; 3] = [Capability::Namespaces, Capability::Ip, Capability::Nft];
-
-/// An empty control group of this age is a leftover. A younger one may belong to a VMM that another test is starting.
-const LEFTOVER_AGE: Duration = Duration::from_secs(60);
 
 /// The target folder this test was built into.
 pub fn target_dir() -> Result<PathBuf> {
@@ -61,27 +55,6 @@ fn missing_program(binaries: &Path, probe: &Path, made_by: &str) -> Option<Strin
         .map(|file| format!("{} is missing: run `{made_by}`", file.display()))
 }
 
-/// Removes the empty control groups of VMMs that ended with their agents; one that is in use stays.
-///
-/// Their parent stays too: released agents in other tests create it only once, when they start.
-fn sweep_groups() {
-    let own = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    for line in own.lines() {
-        let mut parts = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (parts.next(), parts.next()) else {
-            continue;
-        };
-        let mount = Path::new("/sys/fs/cgroup").join(controllers);
-        let all = mount.join(group.trim_start_matches('/')).join("drover");
-        for entry in fs::read_dir(&all).into_iter().flatten().flatten() {
-            let created = entry.metadata().and_then(|group| group.modified());
-            if created.is_ok_and(|created| created.elapsed().is_ok_and(|age| age > slowed(LEFTOVER_AGE))) {
-                let _ = fs::remove_dir(entry.path());
-            }
-        }
-    }
-}
-
 /// Where control groups of version 2 are mounted.
 pub fn groups() -> Option<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
@@ -92,7 +65,6 @@ pub fn groups() -> Option<PathBuf> {
 
 /// Removes the folders and control groups of tests that were killed. Nothing else of them is left: see [`crate::process`].
 pub(crate) fn sweep() {
-    sweep_groups();
     let Ok(entries) = fs::read_dir(std::env::temp_dir()) else {
         return;
     };

@@ -238,6 +238,12 @@ pub fn find_keepers(folder: &Path) -> Vec<Pid> {
     find_by(|words| matches!(words, [_, "--keeper", order, ..] if order.contains(&*wanted)))
 }
 
+/// The witness processes of the controllers whose folder is `folder` or is inside it.
+pub fn find_witnesses(folder: &Path) -> Vec<Pid> {
+    let wanted = folder.to_string_lossy();
+    find_by(|words| words.contains(&"--witness") && words.iter().any(|word| word.contains(&*wanted)))
+}
+
 /// The children of `parent` that run `program`.
 pub(crate) fn find_children(parent: Pid, program: &str) -> Vec<Pid> {
     let mut found = find_by(|words| words.first().is_some_and(|first| first.ends_with(program)));

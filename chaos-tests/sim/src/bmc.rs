@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use drover_controller::bmc::{Bmc, BmcError, Bmcs, Power, Reset};
-use drover_proto::v1::BmcLogin;
+use drover_proto::v1::{BmcLogin, BmcSystem, HardwareId};
 use drover_proto::{ApiError, Code};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -27,6 +27,23 @@ static LATENCY_MS: Mutex<u64> = Mutex::new(LATENCY_MS_USUAL);
 /// Sets how long a request or an answer takes at most, ms.
 pub fn set_latency_ms(most: u64) {
     *lock(&LATENCY_MS) = most;
+}
+
+/// A host, and the other machine to which its BMC's URL leads.
+static DETOUR: Mutex<Option<(&'static str, Arc<Server>)>> = Mutex::new(None);
+
+/// Lets the URL of a host's BMC lead to another machine. `None`: all URLs are right.
+pub fn set_detour(detour: Option<(&'static str, Arc<Server>)>) {
+    *lock(&DETOUR) = detour;
+}
+
+/// The id that a host's firmware and its BMC report. All machines share one chassis.
+pub fn hardware_id(host: &str) -> HardwareId {
+    let uuid = host.bytes().fold(0, |uuid, byte| (uuid << 8) | u128::from(byte));
+    HardwareId {
+        uuid: format!("{uuid:032x}"),
+        serials: vec!["CHASSIS7".to_owned()],
+    }
 }
 
 /// The URL of a host's BMC.
@@ -53,7 +70,9 @@ impl Client {
         act: impl FnOnce(&Arc<Server>) -> T + Send + 'static,
     ) -> Result<T, BmcError> {
         let latency = || random::millis(1, *lock(&LATENCY_MS));
-        let (server, (answer, answered)) = (self.0.clone(), oneshot::channel());
+        let detour = lock(&DETOUR).clone().filter(|(host, _)| *host == self.0.name);
+        let server = detour.map_or_else(|| self.0.clone(), |(_, other)| other);
+        let (answer, answered) = oneshot::channel();
         kernel::after(latency(), move || {
             if !server.is_plugged_in() {
                 return kernel::after(CALL_TIMEOUT, move || drop(answer));
@@ -67,14 +86,28 @@ impl Client {
     }
 }
 
+fn reported_power(server: &Arc<Server>) -> Power {
+    match server.is_on() && !*lock(&server.bmc_has_lost_track) {
+        true => Power::Other("On".to_owned()),
+        false => Power::Off,
+    }
+}
+
 #[tonic::async_trait]
 impl Bmc for Client {
     async fn power(&self) -> Result<Power, BmcError> {
-        let power = |server: &Arc<Server>| match server.is_on() && !*lock(&server.bmc_has_lost_track) {
-            true => Power::Other("On".to_owned()),
-            false => Power::Off,
-        };
-        self.call(power).await
+        self.call(reported_power).await
+    }
+
+    async fn read(&self) -> Result<(Power, Option<BmcSystem>), BmcError> {
+        self.call(|server| {
+            let system = BmcSystem {
+                path: "/redfish/v1/Systems/1".to_owned(),
+                hardware_id: Some(hardware_id(server.name)),
+            };
+            (reported_power(server), Some(system))
+        })
+        .await
     }
 
     async fn check(&self) -> Result<Power, BmcError> {

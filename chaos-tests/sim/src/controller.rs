@@ -16,6 +16,7 @@ use crate::bmc::SimulatedBmcs;
 use crate::disk::Disk;
 use crate::kernel::{self, MachineId, ProcessId, lock, net};
 use crate::timeline::{note, violation};
+use crate::witness_process;
 
 /// The port of its services.
 pub const PORT: u16 = 7001;
@@ -178,6 +179,7 @@ impl Controller {
         }
         let (process, signal) = (self.machine.start(self.name), Arc::new(Notify::new()));
         life.process = Some((process, signal.clone()));
+        process.spawn(witness_process::supervise(self.machine, self.credentials.clone()));
         let controller = self.clone();
         process.spawn(async move {
             if let Err(error) = controller.main(&signal).await {
@@ -204,6 +206,7 @@ impl Controller {
             };
             let mut services = Services::start(&config, resources).await?;
             services.set_backup_workers(Arc::new(Workers));
+            services.set_witness_addrs(witness_process::addrs(self.machine, config.second_ip.is_some()));
             net::serve(PORT, services.routes());
             lock(&self.life).consensus = Some(services.consensus().clone());
             let ended = tokio::select! {

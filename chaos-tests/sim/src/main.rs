@@ -1,7 +1,7 @@
 //! `drover-sim`: runs real controllers and agents under simulated time, networks, disks and faults. See docs/internals/testing.md.
 //!
 //! ```text
-//!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc
+//!   search ─► child, one for each seed ─► run ─┬─ cluster ─┬─ controller ── real services, disk, bmc, witness_process
 //!                                              │           └─ server ─ host ── real agent and keeper, vmm, storage, backups
 //!                                              ├─ users, faults
 //!                                              └─ checks ─► timeline
@@ -31,6 +31,7 @@ mod storage;
 mod timeline;
 mod users;
 mod vmm;
+mod witness_process;
 
 use std::num::NonZero;
 use std::ops::RangeInclusive;

@@ -7,6 +7,8 @@ use crate::identities::HOSTS_MAX;
 use crate::kernel::random;
 
 const HOSTS_USUAL: u8 = 5;
+/// The smallest cluster in which a minority of the hosts can be a majority of five witnesses.
+const HOSTS_MANY: u8 = 7;
 /// One run in so many has enough hosts for the leader to pace them. It takes as long as twenty others.
 const RUNS_PER_LARGE_CLUSTER: u64 = 400;
 
@@ -68,7 +70,8 @@ impl Shape {
         let hosts = match random::below(RUNS_PER_LARGE_CLUSTER) {
             0 => HOSTS_MAX,
             _ if random::chance(8) => 2,
-            _ => random::one_of([3, HOSTS_USUAL, HOSTS_USUAL]),
+            _ if random::chance(12) => HOSTS_MANY,
+            _ => random::one_of([3, 3, HOSTS_USUAL, HOSTS_USUAL, HOSTS_USUAL]),
         };
         let sizes = random::one_of([[8_192; 3], [1_024, 4_096, 16_384], [640, 1_024, 1_536]]);
         let (keepers_percent, has_two_links) = (random::one_of([100, 100, 65]), random::chance(20));

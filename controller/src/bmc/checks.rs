@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::v1::command::Kind;
+use drover_proto::v1::{BmcIdentity, BmcSystem};
 use drover_proto::{ApiError, Code};
-use drover_state::levels::BMC_CHECKS;
-use drover_state::{State, bmc_access};
+use drover_state::levels::{BMC_CHECKS, BMC_IDENTITY};
+use drover_state::{State, bmc_access, changed_bmc_system};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -16,7 +17,7 @@ use super::driver::{Bmc, BmcError, Bmcs, Power};
 use crate::consensus::Consensus;
 
 const INTERVAL: Duration = Duration::from_secs(3600);
-/// Interval between checks of a BMC whose last check failed.
+/// Interval between checks of a BMC whose last check failed, or that does not match its host.
 const INTERVAL_AFTER_FAILURE: Duration = Duration::from_secs(300);
 /// Delay before a failed check is retried. By then a host that was just switched off has been declared down.
 const CONFIRM_DELAY: Duration = Duration::from_secs(10);
@@ -27,18 +28,27 @@ const TICK: Duration = Duration::from_secs(2);
 const AT_ONCE_MAX: usize = 32;
 
 /// Checks that the BMC is able to switch its host off. `is_up` is true if the host is responding.
-pub(crate) async fn check(bmc: Box<dyn Bmc>, is_up: bool, within: Duration) -> Result<(), BmcError> {
-    let checked = timeout(within, bmc.check()).await;
-    let late = |_| {
-        BmcError::Other(format!(
+/// Also returns the BMC's system if that could be read, even if the check fails.
+pub(crate) async fn check(
+    bmc: Box<dyn Bmc>,
+    is_up: bool,
+    within: Duration,
+) -> (Result<(), BmcError>, Option<BmcSystem>) {
+    let mut system = None;
+    let checking = async {
+        system = bmc.read().await?.1;
+        match bmc.check().await? {
+            Power::Off if is_up => Err(BmcError::MisreportsOff),
+            _ => Ok(()),
+        }
+    };
+    let result = timeout(within, checking).await.unwrap_or_else(|_| {
+        Err(BmcError::Other(format!(
             "the BMC did not complete its check within {} s",
             within.as_secs()
-        ))
-    };
-    match checked.map_err(late)?? {
-        Power::Off if is_up => Err(BmcError::MisreportsOff),
-        _ => Ok(()),
-    }
+        )))
+    });
+    (result, system)
 }
 
 /// Checks the BMCs periodically whenever this controller is the leader. Never returns.
@@ -56,10 +66,15 @@ async fn check_while_leading(consensus: &Consensus, bmcs: &Arc<dyn Bmcs>) {
     // When each host's last check began.
     let mut began: BTreeMap<String, Instant> = BTreeMap::new();
     let mut checks = JoinSet::new();
+    let mut level = 0;
     loop {
         while checks.try_join_next().is_some() {}
         let now = Instant::now();
         let due = consensus.read(|state| {
+            // A higher feature level may record more of a check.
+            if std::mem::replace(&mut level, state.feature_level()) != level {
+                began.clear();
+            }
             began.retain(|host, _| state.host(host).is_some());
             due_hosts(state, |host| began.get(host).map(|began| now - *began))
         });
@@ -78,10 +93,12 @@ fn due_hosts(state: &State, age: impl Fn(&str) -> Option<Duration>) -> Vec<Strin
     }
     let due = state.hosts().filter_map(|host| {
         let (name, bmc) = (&host.spec.as_ref()?.name, host.bmc.as_ref()?);
-        let interval = bmc
-            .check_problem
-            .as_ref()
-            .map_or(INTERVAL, |_| INTERVAL_AFTER_FAILURE);
+        let has_failed = bmc.check_problem.is_some() || bmc.identity() == BmcIdentity::Mismatch;
+        let interval = if has_failed {
+            INTERVAL_AFTER_FAILURE
+        } else {
+            INTERVAL
+        };
         let is_busy = bmc.switching_off_ms != 0 || bmc.switching_on;
         (!bmc.login_rejected && !is_busy && age(name).is_none_or(|age| age >= interval)).then(|| name.clone())
     });
@@ -100,15 +117,16 @@ async fn check_and_record(consensus: Consensus, bmcs: Arc<dyn Bmcs>, name: Strin
         })
     };
     let attempt = || async {
-        let bmc = bmcs.open(&access.url, &access.login);
-        let bmc = bmc.map_err(|fault| BmcError::Other(fault.message))?;
-        check(bmc, matches!(host(), Some((true, _))), CHECK_TIMEOUT).await
+        match bmcs.open(&access.url, &access.login) {
+            Ok(bmc) => check(bmc, matches!(host(), Some((true, _))), CHECK_TIMEOUT).await,
+            Err(fault) => (Err(BmcError::Other(fault.message)), None),
+        }
     };
     let is_rejected = |result: &Result<(), BmcError>| matches!(result, Err(BmcError::LoginRejected(_)));
-    let mut result = attempt().await;
+    let (mut result, mut system) = attempt().await;
     if result.is_err() && !is_rejected(&result) {
         sleep(CONFIRM_DELAY).await;
-        result = attempt().await;
+        (result, system) = attempt().await;
     }
     let login_rejected = is_rejected(&result);
     let problem = result.err().map(|error| match error {
@@ -116,12 +134,22 @@ async fn check_and_record(consensus: Consensus, bmcs: Arc<dyn Bmcs>, name: Strin
         BmcError::MisreportsOff => ApiError::new(Code::HostUp, error.to_string()),
         _ => error.into(),
     });
-    let note = access.note(problem, login_rejected);
+    let Some((is_running, Some(bmc))) = host() else {
+        return;
+    };
+    let mut note = access.note(problem, login_rejected);
     // Only a check while the host is running can show that the BMC no longer misreports "off".
-    let is_new = matches!(host(), Some((is_running, Some(bmc))) if {
-        let misreports = bmc.check_problem.as_ref().is_some_and(|why| why.code == Code::HostUp.as_str());
-        bmc.check_problem != note.problem && (is_running || login_rejected || !misreports)
-    });
+    let misreports = bmc
+        .check_problem
+        .as_ref()
+        .is_some_and(|why| why.code == Code::HostUp.as_str());
+    if misreports && !is_running && !login_rejected {
+        note.problem.clone_from(&bmc.check_problem);
+    }
+    if consensus.read(State::feature_level) >= BMC_IDENTITY {
+        note.system = system.filter(|system| changed_bmc_system(&bmc, system).is_some());
+    }
+    let is_new = note.problem != bmc.check_problem || note.system.is_some();
     if is_new && let Err(fault) = consensus.propose_as_leader(Kind::NoteBmcCheck(note)).await {
         tracing::info!(host = name, %fault, "the result of a BMC's check was not recorded");
     }

@@ -1,6 +1,6 @@
 //! The operations that the controller needs of a BMC, independent of its protocol.
 
-use drover_proto::v1::BmcLogin;
+use drover_proto::v1::{BmcLogin, BmcSystem};
 use drover_proto::{ApiError, Code};
 
 /// The power state that a BMC reports.
@@ -51,6 +51,11 @@ impl From<BmcError> for ApiError {
 pub trait Bmc: Send + Sync {
     /// Reads the power state.
     async fn power(&self) -> Result<Power, BmcError>;
+
+    /// Reads the power state and, from the same response, which machine has it. `None`: the protocol does not tell.
+    async fn read(&self) -> Result<(Power, Option<BmcSystem>), BmcError> {
+        Ok((self.power().await?, None))
+    }
 
     /// Switches the machine off or on.
     async fn reset(&self, to: Reset) -> Result<(), BmcError>;

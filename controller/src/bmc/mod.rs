@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `switch`, `evidence` | switch one host; decide when it is off |
 //! | `hearing` | whether this leader is in contact with enough hosts to switch one off |
+//! | `identity` | verify that each reading is from the host's own system |
 //! | `checks` | check regularly that each BMC can switch its host off |
 //! | `driver`, `redfish` | the BMC interface; its Redfish implementation |
 
@@ -13,6 +14,7 @@ mod checks;
 mod driver;
 mod evidence;
 mod hearing;
+mod identity;
 mod redfish;
 mod switch;
 
@@ -33,6 +35,7 @@ pub(crate) use self::checks::{check, check_regularly};
 pub use self::driver::{Bmc, BmcError, Bmcs, Power, Reset};
 use self::evidence::Evidence;
 use self::hearing::{Heard, Hears};
+use self::identity::Verifier;
 pub use self::redfish::{Redfish, RedfishBmcs};
 use self::switch::POLL_INTERVAL;
 use crate::consensus::Consensus;
@@ -80,13 +83,16 @@ async fn execute(consensus: Consensus, bmcs: Arc<dyn Bmcs>, hears: Hears, order:
     let host = &order.login.host;
     let recorded = match order.change {
         PowerChange::Off { since_ms } => execute_off(&consensus, &*bmcs, &hears, &order, since_ms).await,
-        PowerChange::On => {
-            let end = EndSwitchOn {
-                host: host.clone(),
-                reason: switch_on(&*bmcs, &order).await.err().map(Into::into),
-            };
-            consensus.propose_as_leader(Kind::EndSwitchOn(end)).await
-        }
+        PowerChange::On => match switch_on(&consensus, &*bmcs, &order).await {
+            Err(fault) if fault.code != Code::BmcFailed => Err(fault),
+            result => {
+                let end = EndSwitchOn {
+                    host: host.clone(),
+                    reason: result.err().map(Into::into),
+                };
+                consensus.propose_as_leader(Kind::EndSwitchOn(end)).await
+            }
+        },
     };
     if let Err(fault) = recorded {
         // If the order is still in the state, it is started again.
@@ -125,7 +131,7 @@ async fn execute_off(
         reason: result.err().map(Into::into),
     };
     consensus.propose_as_leader(Kind::EndSwitchOff(end)).await?;
-    if switches_on && let Err(fault) = switch_on(bmcs, order).await {
+    if switches_on && let Err(fault) = switch_on(consensus, bmcs, order).await {
         tracing::warn!(host, %fault, "host was switched off, but could not be switched on again");
     }
     Ok(())
@@ -150,6 +156,7 @@ async fn switch_off(
         cut.map(|cut| cut == PowerCut::Prompt || Instant::now() >= delayed_until)
     };
     let bmc = open(bmcs, order)?;
+    let verifier = Verifier::new(consensus, order);
     // Wait two heartbeats first, because the host may reconnect or more hosts may fail.
     let heartbeat_ms = consensus.read(|state| state.settings().heartbeat_ms);
     sleep(Duration::from_millis(heartbeat_ms * 2)).await;
@@ -158,12 +165,12 @@ async fn switch_off(
     let count = || is_due().map(|_| consensus.read(|state| Heard::count(state, hears)));
     hearing::wait_for_half(limit, count).await?;
     // Read the power state before the delay, so that VMs do not wait out the delay if the BMC died with its host.
-    let mut before = switch::first_reading(&*bmc).await?;
+    let mut before = switch::first_reading(&*bmc, &verifier).await?;
     if !is_due()? {
         while !is_due()? {
             sleep(DELAY_CHECK_INTERVAL).await;
         }
-        before = switch::first_reading(&*bmc).await?;
+        before = switch::first_reading(&*bmc, &verifier).await?;
     }
     tracing::warn!(host, url = order.url, "host is lost with VMs, switching it off");
     let entry = Kind::OrderSwitchOff(OrderSwitchOff {
@@ -172,14 +179,21 @@ async fn switch_off(
         found_off: before == Power::Off && consensus.read(State::feature_level) >= BMC_CHECKS,
     });
     let confirm = || consensus.propose_as_leader(entry.clone());
-    switch::switch_off(&*bmc, &before, Evidence::new(order.misreports_off), confirm).await?;
+    switch::switch_off(
+        &*bmc,
+        &verifier,
+        &before,
+        Evidence::new(order.misreports_off),
+        confirm,
+    )
+    .await?;
     Ok(before)
 }
 
 /// Switches the host on, so that it can run VMs if it is intact.
-async fn switch_on(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<(), ApiError> {
+async fn switch_on(consensus: &Consensus, bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<(), ApiError> {
     let bmc = open(bmcs, order)?;
-    Ok(switch::switch_on(&*bmc).await?)
+    switch::switch_on(&*bmc, &Verifier::new(consensus, order)).await
 }
 
 fn open(bmcs: &dyn Bmcs, order: &PowerOrder) -> Result<Box<dyn Bmc>, ApiError> {

@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::driver::{Bmc, BmcError, Power, Reset};
 use super::evidence::{CACHE_TIME, Evidence};
+use super::identity::Verifier;
 
 /// Timeout for a BMC's first response. Failover of VMs without storage fencing is delayed meanwhile.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,10 +29,18 @@ async fn pause_after(error: BmcError, until: Instant) -> Result<(), BmcError> {
     Ok(())
 }
 
-pub(super) async fn first_reading(bmc: &dyn Bmc) -> Result<Power, BmcError> {
+/// Reads the power state, and verifies that it is the host's. The outer error ends the order; the inner one may pass.
+async fn read(bmc: &dyn Bmc, verifier: &Verifier<'_>) -> Result<Result<Power, BmcError>, ApiError> {
+    match bmc.read().await {
+        Ok((power, system)) => verifier.verify(system).await.map(|()| Ok(power)),
+        Err(error) => Ok(Err(error)),
+    }
+}
+
+pub(super) async fn first_reading(bmc: &dyn Bmc, verifier: &Verifier<'_>) -> Result<Power, ApiError> {
     let until = Instant::now() + CONTACT_TIMEOUT;
     loop {
-        match bmc.power().await {
+        match read(bmc, verifier).await? {
             Ok(power) => return Ok(power),
             Err(error) => pause_after(error, until).await?,
         }
@@ -42,6 +51,7 @@ pub(super) async fn first_reading(bmc: &dyn Bmc) -> Result<Power, BmcError> {
 /// have been replaced while it waited.
 pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
     bmc: &dyn Bmc,
+    verifier: &Verifier<'_>,
     first: &Power,
     mut evidence: Evidence,
     confirm: impl Fn() -> F,
@@ -54,7 +64,8 @@ pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
     evidence.on_reading(Duration::ZERO, first);
     let mut command = Command::new(bmc, Reset::ForceOff);
     loop {
-        if evidence.needs_command() && command.is_due() {
+        // After a failed reading, another machine may have the address. The next reading verifies it.
+        if !has_failed && evidence.needs_command() && command.is_due() {
             confirm().await?;
             match command.send().await {
                 Ok(()) => evidence.on_accepted(began.elapsed()),
@@ -63,7 +74,7 @@ pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
             }
         }
         let asked_at = began.elapsed();
-        let error = match bmc.power().await {
+        let error = match read(bmc, verifier).await? {
             Ok(power) if evidence.on_reading(asked_at, &power) => return Ok(()),
             Ok(power) => {
                 // The failure discarded the evidence, so extend the deadline to collect it again.
@@ -84,11 +95,11 @@ pub(super) async fn switch_off<F: Future<Output = Result<(), ApiError>>>(
 }
 
 /// Returns when the host is not off any more. A previous leader may have switched it on already.
-pub(super) async fn switch_on(bmc: &dyn Bmc) -> Result<(), BmcError> {
+pub(super) async fn switch_on(bmc: &dyn Bmc, verifier: &Verifier<'_>) -> Result<(), ApiError> {
     let until = Instant::now() + ON_TIMEOUT;
     let mut command = Command::new(bmc, Reset::On);
     loop {
-        let error = match bmc.power().await {
+        let error = match read(bmc, verifier).await? {
             Ok(Power::Other(_)) => return Ok(()),
             Ok(Power::Off) => {
                 if command.is_due() {

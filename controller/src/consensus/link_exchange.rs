@@ -1,7 +1,8 @@
 //! Controllers tell each other their second addresses and which links work, with or without a leader. Each stores the
 //! addresses in a file, so that it finds the others after a restart while the first link is lost.
 //!
-//! Nothing is sent between two controllers that have one address each.
+//! The reports also name the witness processes. Two controllers with one address each exchange them after a start or a
+//! change, and otherwise rarely.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,6 +25,8 @@ use super::peer::Peer;
 
 /// Interval between link report exchanges, and the timeout of each exchange.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between exchanges of unchanged reports if both controllers have one address.
+const SINGLE_LINK_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Exchange {
     consensus: Consensus,
@@ -32,6 +35,8 @@ struct Exchange {
     file: PathBuf,
     /// The addresses last read from or written to `file`.
     stored: BTreeMap<String, IpAddr>,
+    /// When each controller last answered, and the witness addresses that it was sent, by its address.
+    delivered: BTreeMap<String, (Instant, Vec<String>)>,
 }
 
 impl Consensus {
@@ -39,6 +44,7 @@ impl Consensus {
     pub(crate) fn exchange_links(
         &self,
         second_ip: Option<IpAddr>,
+        witness_addrs: Vec<String>,
         folder: &Path,
     ) -> impl Future<Output = ()> + use<> {
         let file = folder.join(SecondIps::FILE);
@@ -46,8 +52,14 @@ impl Consensus {
         let stored = fs::read(&file).unwrap_or_default();
         let stored: BTreeMap<String, IpAddr> = serde_json::from_slice(&stored).unwrap_or_default();
         for (addr, ip) in &stored {
-            self.inner.contacts.links.note(addr, link_report(Some(*ip), []));
+            self.inner.contacts.links.note_stored(addr, *ip);
         }
+        self.inner.contacts.links.change_own(&self.me().addr, |own| {
+            *own = LinkReport {
+                witness_addrs,
+                ..link_report(second_ip, [])
+            };
+        });
         let window = Duration::from_millis(self.inner.tuning.election_max_ms);
         let mut exchange = Exchange {
             consensus: self.clone(),
@@ -55,12 +67,24 @@ impl Consensus {
             second_ip,
             file,
             stored,
+            delivered: BTreeMap::new(),
         };
         exchange.publish(&self.peers());
         exchange.run()
     }
 
-    /// The latest link report of the controller at `addr`, if any.
+    /// Sets the addresses of the witness process in this controller's link report.
+    pub(crate) fn set_witness_addrs(&self, addrs: Vec<String>) {
+        let reports = &self.inner.contacts.links;
+        reports.change_own(&self.me().addr, |own| own.witness_addrs = addrs);
+    }
+
+    /// The second address of the controller at `addr`, if known. Empty: it has none.
+    pub(crate) fn second_ip_of(&self, addr: &str) -> Option<String> {
+        self.inner.contacts.links.second_ip_of(addr)
+    }
+
+    /// The latest link report of the controller at `addr`. `None`: there has been none since this controller started.
     pub(crate) fn link_report(&self, addr: &str) -> Option<LinkReport> {
         self.inner.contacts.links.of(addr)
     }
@@ -68,7 +92,7 @@ impl Consensus {
     /// The second address of each member that has sent a link report; empty for a member with only one address.
     pub(crate) fn second_ips(&self) -> Vec<ControllerSecondIp> {
         let of = |peer: Peer| {
-            let second_ip = self.link_report(&peer.addr)?.second_ip;
+            let second_ip = self.second_ip_of(&peer.addr)?;
             Some(ControllerSecondIp {
                 addr: peer.addr,
                 second_ip,
@@ -107,9 +131,12 @@ impl Exchange {
             let state = self.channels.state(peer.id, &peer.address());
             states.extend(state.map(|state| (peer.addr.clone(), state)));
         }
-        let own = link_report(self.second_ip, states);
-        inner.contacts.links.note_own(&me.addr, own.clone());
-        own
+        let (reports, controllers) = (
+            &inner.contacts.links,
+            link_report(self.second_ip, states).controllers,
+        );
+        reports.change_own(&me.addr, |own| own.controllers = controllers);
+        reports.own()
     }
 
     fn store(&mut self) {
@@ -127,9 +154,12 @@ impl Exchange {
         let (inner, me) = (&self.consensus.inner, self.consensus.me());
         let (reports, formation) = (&inner.contacts.links, &inner.formation);
         let known = reports.second_ips();
+        self.delivered
+            .retain(|_, (at, addrs)| at.elapsed() < SINGLE_LINK_INTERVAL && *addrs == own.witness_addrs);
         let mut calls = Vec::new();
         for peer in peers {
-            if peer.id == me.id || (self.second_ip.is_none() && !known.contains_key(&peer.addr)) {
+            let is_single_link = self.second_ip.is_none() && !known.contains_key(&peer.addr);
+            if peer.id == me.id || (is_single_link && self.delivered.contains_key(&peer.addr)) {
                 continue;
             }
             let Ok(link) = self.channels.to(peer.id, &peer.address()) else {
@@ -149,11 +179,15 @@ impl Exchange {
                     Ok(Err(status)) if status.code() == Code::Unimplemented => {
                         reports.note(&peer.addr, LinkReport::default());
                     }
-                    _ => {}
+                    _ => return None,
                 }
+                Some(peer.addr.clone())
             });
         }
-        join_all(calls).await;
+        for addr in join_all(calls).await.into_iter().flatten() {
+            self.delivered
+                .insert(addr, (Instant::now(), own.witness_addrs.clone()));
+        }
     }
 }
 

@@ -1,11 +1,12 @@
 //! The latest link report of each controller, including this controller.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::{ControllerLinks, LinkReport};
+use drover_witness::ADDRS_MAX;
 
 use super::peer::Peer;
 
@@ -18,19 +19,24 @@ const VIEW_VALID_FOR: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub(crate) struct LinkReports {
-    /// Arrival time and report, keyed by the controller's primary address.
-    all: Mutex<BTreeMap<String, (Instant, LinkReport)>>,
+    /// Arrival time and report, keyed by the controller's primary address. An entry without a time has only the
+    /// second address that was stored before this controller started.
+    all: Mutex<BTreeMap<String, (Option<Instant>, LinkReport)>>,
     own: Mutex<LinkReport>,
 }
 
-/// Truncates `report` to the size limits and clears an invalid second address.
+/// Truncates `report` to the size limits and removes invalid addresses.
 pub(crate) fn bounded_report(mut report: LinkReport) -> LinkReport {
     if report.second_ip.parse::<IpAddr>().is_err() {
         report.second_ip.clear();
     }
     let is_short = |links: &ControllerLinks| links.addr.len() <= ADDR_BYTES_MAX;
     let controllers = report.controllers.into_iter().filter(is_short);
+    let is_callable = |addr: &SocketAddr| !addr.ip().is_unspecified() && addr.port() != 0;
+    let witness_addrs = report.witness_addrs.iter().take(ADDRS_MAX);
+    let witness_addrs = witness_addrs.filter_map(|addr| addr.parse().ok().filter(is_callable));
     LinkReport {
+        witness_addrs: witness_addrs.map(|addr| addr.to_string()).collect(),
         second_ip: report.second_ip,
         controllers: controllers.take(CONTROLLERS_MAX).collect(),
     }
@@ -39,30 +45,45 @@ pub(crate) fn bounded_report(mut report: LinkReport) -> LinkReport {
 impl LinkReports {
     /// Stores a report just received from the controller at `addr`.
     pub(crate) fn note(&self, addr: &str, report: LinkReport) {
+        self.insert(addr, Some(Instant::now()), report);
+    }
+
+    /// Stores the second address that the controller at `addr` had before this controller started.
+    pub(crate) fn note_stored(&self, addr: &str, second_ip: IpAddr) {
+        self.insert(addr, None, drover_pki::link_report(Some(second_ip), []));
+    }
+
+    fn insert(&self, addr: &str, at: Option<Instant>, report: LinkReport) {
         let mut reports = self.lock();
         if addr.len() <= ADDR_BYTES_MAX && (reports.len() < 2 * CONTROLLERS_MAX || reports.contains_key(addr))
         {
-            reports.insert(addr.to_owned(), (Instant::now(), bounded_report(report)));
+            reports.insert(addr.to_owned(), (at, bounded_report(report)));
         }
     }
 
-    /// Sets this controller's own report; `addr` is its address.
-    pub(crate) fn note_own(&self, addr: &str, report: LinkReport) {
-        self.note(addr, report.clone());
-        *self.own.lock().unwrap_or_else(PoisonError::into_inner) = report;
+    /// Changes this controller's own report; `addr` is its address.
+    pub(crate) fn change_own(&self, addr: &str, change: impl FnOnce(&mut LinkReport)) {
+        let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut own);
+        self.note(addr, own.clone());
     }
 
     pub(crate) fn own(&self) -> LinkReport {
         self.own.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The latest report of the controller at `addr`. An expired report keeps only the second address.
+    /// The latest report of the controller at `addr`. An expired report keeps only the addresses.
     pub(crate) fn of(&self, addr: &str) -> Option<LinkReport> {
         let (at, mut report) = self.lock().get(addr)?.clone();
-        if at.elapsed() > VIEW_VALID_FOR {
+        if at?.elapsed() > VIEW_VALID_FOR {
             report.controllers.clear();
         }
         Some(report)
+    }
+
+    /// The reported or stored second address of the controller at `addr`. Empty: it has none.
+    pub(crate) fn second_ip_of(&self, addr: &str) -> Option<String> {
+        Some(self.lock().get(addr)?.1.second_ip.clone())
     }
 
     /// The controllers' second addresses, keyed by primary address.
@@ -81,7 +102,35 @@ impl LinkReports {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Instant, LinkReport)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, (Option<Instant>, LinkReport)>> {
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn witness_addresses_are_validated_and_bounded() {
+        let kept = |addrs: &[&str]| {
+            let witness_addrs = addrs.iter().map(ToString::to_string).collect();
+            bounded_report(LinkReport {
+                witness_addrs,
+                ..LinkReport::default()
+            })
+            .witness_addrs
+        };
+        assert_eq!(kept(&["c1:7103", "10.0.0.1:7103"]), ["10.0.0.1:7103"]);
+        assert!(kept(&["0.0.0.0:7103", "10.0.0.1:0"]).is_empty());
+        assert_eq!(kept(&["10.0.0.1:7103"; 100]).len(), ADDRS_MAX);
+    }
+
+    #[test]
+    fn stored_second_address_does_not_count_as_a_link_report() {
+        let reports = LinkReports::default();
+        reports.note_stored("10.0.0.1:7001", [10, 1, 0, 1].into());
+        assert_eq!(reports.of("10.0.0.1:7001"), None);
+        assert_eq!(reports.second_ip_of("10.0.0.1:7001").unwrap(), "10.1.0.1");
     }
 }

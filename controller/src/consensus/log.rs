@@ -18,6 +18,7 @@ use super::disk::Disk;
 use super::formation::Formation;
 use super::highest_vote::HighestVote;
 use super::types::{Entry, LogId, TypeConfig, Vote};
+use super::unapplied::Unapplied;
 use super::wire;
 
 /// Maximum bytes of the entries in one message to a follower; well below [`super::wire::MESSAGE_BYTES_MAX`].
@@ -38,6 +39,7 @@ pub(crate) struct Log {
     snapshot: watch::Receiver<SavedSnapshot>,
     disk: Arc<Disk>,
     highest: Arc<HighestVote>,
+    unapplied: Arc<Unapplied>,
 }
 
 pub(crate) fn any_error(error: impl std::error::Error + 'static) -> AnyError {
@@ -52,6 +54,7 @@ impl Log {
         snapshot: watch::Receiver<SavedSnapshot>,
         disk: Arc<Disk>,
         highest: Arc<HighestVote>,
+        unapplied: Arc<Unapplied>,
     ) -> Self {
         Self {
             me,
@@ -60,6 +63,7 @@ impl Log {
             snapshot,
             disk,
             highest,
+            unapplied,
         }
     }
 
@@ -229,7 +233,11 @@ impl RaftLogStorage<TypeConfig> for Log {
             index: entry.log_id.index,
             bytes: wire::entry_to_proto(&entry).encode_to_vec(),
         };
-        let entries: Vec<_> = entries.into_iter().map(encode).collect();
+        let entries: Vec<_> = entries
+            .into_iter()
+            .inspect(|entry| self.unapplied.on_append(entry))
+            .map(encode)
+            .collect();
         // Awaiting the sync here adds no delay, because openraft blocks until the callback anyway.
         let flushed = self.disk.durable(|done| self.store.append(&entries, done)).await;
         callback.log_io_completed(flushed.map_err(io::Error::other));

@@ -44,6 +44,7 @@ mod service;
 mod start;
 mod state_machine;
 mod types;
+mod unapplied;
 mod wakeups;
 mod watchdog;
 mod wire;
@@ -80,7 +81,7 @@ use self::members::Members;
 use self::newcomer::Newcomer;
 use self::peer::{leader_of, peers_of};
 use self::proposer::Proposer;
-use self::read_index::ReadIndex;
+use self::read_index::{ReadIndex, await_applied};
 use self::resign::Resignation;
 use self::service::ServiceContext;
 use self::state_machine::Shared;
@@ -321,6 +322,13 @@ impl Consensus {
         self.read(is_held)
     }
 
+    /// The members that vote. During a change, both the old and the new ones.
+    pub(crate) fn voting_peers(&self) -> Vec<Peer> {
+        let stored = self.inner.raft.metrics().borrow().membership_config.clone();
+        let votes = |peer: &Peer| stored.voter_ids().any(|id| id == peer.id);
+        peers_of(stored.membership()).filter(votes).collect()
+    }
+
     /// The members according to the log, or to the configuration before the cluster is formed.
     pub fn peers(&self) -> Vec<Peer> {
         let metrics = self.inner.raft.metrics();
@@ -339,7 +347,27 @@ impl Consensus {
     /// # Errors
     /// `no_leader` if this member does not lead, or could not confirm it in time.
     pub async fn linearize(&self) -> Result<(), ApiError> {
-        self.inner.read_index.linearize().await
+        let committed = self.confirm_lead().await?;
+        await_applied(self.inner.shared.reach(committed)).await
+    }
+
+    /// The first half of [`Self::linearize`]: returns a log index that covers everything committed before this call.
+    pub(crate) async fn confirm_lead(&self) -> Result<u64, ApiError> {
+        self.inner.read_index.confirm().await
+    }
+
+    /// Reads a state in which the grants, identity, lease and terms of `host` reflect all entries up to `committed`, from
+    /// [`Self::confirm_lead`]. The state may lack other entries, including those that only add a grant.
+    ///
+    /// # Errors
+    /// `no_leader` if a needed entry is not applied in time. Otherwise the error of `look`.
+    pub(crate) async fn read_for_host<R>(
+        &self,
+        host: &str,
+        committed: u64,
+        look: impl FnOnce(&State) -> Result<R, ApiError>,
+    ) -> Result<R, ApiError> {
+        await_applied(self.inner.shared.read_for_host(host, committed, look)).await?
     }
 
     /// Checks that the state is known to be at most 10 s old.
@@ -449,7 +477,7 @@ impl Consensus {
             role: self.role(&metrics, &peer).to_owned(),
             matched: self.matched(&metrics, peer.id),
             certificate_until_s: self.certificate_until_s(peer.id),
-            second_ip: self.link_report(&peer.addr).unwrap_or_default().second_ip,
+            second_ip: self.second_ip_of(&peer.addr).unwrap_or_default(),
             lost_link: self
                 .read(|state| state.lost_link_of_controller(&peer.name))
                 .into(),

@@ -3,6 +3,9 @@
 //! A guest is paused while its hand-over is written, so hand-overs have entries of their own and overtake other commands.
 //! Other commands also wait for a hand-over in flight: openraft handles no acknowledgement while it syncs a later entry.
 //!
+//! An entry takes only a few commands of users. So a failover never queues behind their backlog, and has little work ahead of
+//! it in the log.
+//!
 //! Overtaking is safe because no waiting command has been answered, so any order of them could have occurred anyway.
 
 use std::time::Duration;
@@ -14,8 +17,20 @@ use tokio::time::Instant;
 const ENTRIES_IN_FLIGHT_MAX: usize = 2;
 /// Maximum time that hand-overs may delay a routine command, so that a series of hand-overs cannot starve it.
 const HOLD_MAX: Duration = Duration::from_millis(50);
+/// Maximum number of users' commands in an entry. With fewer, a full backlog would time out on a disk that needs 1 s per sync.
+const USER_COMMANDS_MAX: usize = 64;
 
-/// The priority class of a command or log entry: hand-over or routine.
+/// The priority of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    HandOver,
+    /// Any other command of the leader or an agent.
+    Cluster,
+    /// A command that overtakes no other.
+    User,
+}
+
+/// The priority of a log entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Lane {
     HandOver,
@@ -38,8 +53,8 @@ impl InFlight {
 /// Commands waiting to be written to the log.
 pub(super) struct ProposalQueue<T> {
     hand_overs: Vec<T>,
-    routine: Vec<T>,
-    /// The arrival of the oldest routine command.
+    routine: Vec<(Class, T)>,
+    /// The arrival of the oldest routine command, or the time at which an entry had no room for it.
     routine_since: Option<Instant>,
 }
 
@@ -56,11 +71,11 @@ impl<T> ProposalQueue<T> {
         self.hand_overs.len() + self.routine.len()
     }
 
-    pub(super) fn push(&mut self, lane: Lane, command: T, now: Instant) {
-        match lane {
-            Lane::HandOver => self.hand_overs.push(command),
-            Lane::Routine => {
-                self.routine.push(command);
+    pub(super) fn push(&mut self, class: Class, command: T, now: Instant) {
+        match class {
+            Class::HandOver => self.hand_overs.push(command),
+            Class::Cluster | Class::User => {
+                self.routine.push((class, command));
                 self.routine_since.get_or_insert(now);
             }
         }
@@ -75,9 +90,13 @@ impl<T> ProposalQueue<T> {
         if in_flight.hand_overs > 0 && now < held_until {
             return None;
         }
-        self.routine_since = None;
-        let mut commands = std::mem::take(&mut self.hand_overs);
-        commands.append(&mut self.routine);
+        let (mut commands, mut of_users) = (std::mem::take(&mut self.hand_overs), 0);
+        let fitting = self.routine.extract_if(.., |(class, _)| {
+            of_users += usize::from(*class == Class::User);
+            *class != Class::User || of_users <= USER_COMMANDS_MAX
+        });
+        commands.extend(fitting.map(|(_, command)| command));
+        self.routine_since = (!self.routine.is_empty()).then_some(now);
         Some((Lane::Routine, commands))
     }
 
@@ -100,9 +119,22 @@ mod tests {
     /// Creates a queue with a routine command followed by a hand-over.
     fn queue(now: Instant) -> ProposalQueue<&'static str> {
         let mut queue = ProposalQueue::new();
-        queue.push(Routine, "report", now);
-        queue.push(HandOver, "commit", now);
+        queue.push(Class::Cluster, "report", now);
+        queue.push(Class::HandOver, "commit", now);
         queue
+    }
+
+    #[test]
+    fn failover_overtakes_a_backlog_of_users() {
+        let (now, failover) = (Instant::now(), usize::MAX);
+        let mut queue = ProposalQueue::new();
+        (0..USER_COMMANDS_MAX + 2).for_each(|number| queue.push(Class::User, number, now));
+        queue.push(Class::Cluster, failover, now);
+        let first = (0..USER_COMMANDS_MAX).chain([failover]).collect();
+        assert_eq!(queue.take(in_flight(0, 0), now), Some((Routine, first)));
+        let rest = vec![USER_COMMANDS_MAX, USER_COMMANDS_MAX + 1];
+        assert_eq!(queue.take(in_flight(0, 1), now), Some((Routine, rest)));
+        assert_eq!(queue.take(in_flight(0, 0), now), None);
     }
 
     #[test]
@@ -128,7 +160,7 @@ mod tests {
     fn queue_flushes_all_held_commands_after_the_hold_timeout() {
         let now = Instant::now();
         let mut queue = queue(now);
-        queue.push(Routine, "later", now + HOLD_MAX / 2);
+        queue.push(Class::Cluster, "later", now + HOLD_MAX / 2);
         assert_eq!(queue.take(in_flight(2, 0), now + HOLD_MAX / 2), None);
         assert_eq!(queue.held_until(in_flight(2, 0)), Some(now + HOLD_MAX));
         assert_eq!(

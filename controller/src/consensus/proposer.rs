@@ -8,7 +8,7 @@
 //!                             ├─┴ entry 3 ──┤
 //! ```
 //!
-//! Hand-overs go first: see [`super::proposal_queue`].
+//! Hand-overs go first, and users' commands are rationed: see [`super::proposal_queue`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use super::peer::not_leader;
-use super::proposal_queue::{InFlight, Lane, ProposalQueue};
+use super::proposal_queue::{Class, InFlight, Lane, ProposalQueue};
 use super::state_machine::Shared;
 use super::types::{Proposal, Raft};
 use crate::pieces::pieces;
@@ -76,12 +76,18 @@ struct Waiting {
 }
 
 impl Waiting {
-    fn lane(&self) -> Lane {
+    fn class(&self) -> Class {
         match self.command.kind {
-            Some(Kind::CommitHandover(_)) => Lane::HandOver,
-            _ => Lane::Routine,
+            Some(Kind::CommitHandover(_)) => Class::HandOver,
+            // A flush must overtake nothing.
+            _ if self.is_flush || is_of_user(&self.command) => Class::User,
+            _ => Class::Cluster,
         }
     }
+}
+
+pub(super) fn is_of_user(command: &v1::Command) -> bool {
+    command.caller.starts_with("user/")
 }
 
 /// The handle of the task that writes entries.
@@ -187,7 +193,7 @@ async fn serve(mut commands: mpsc::Receiver<Waiting>, raft: Raft, shared: Arc<Sh
                 }
                 let now = Instant::now();
                 for one in arrived.drain(..) {
-                    queue.push(one.lane(), one, now);
+                    queue.push(one.class(), one, now);
                 }
             }
         }

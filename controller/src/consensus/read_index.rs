@@ -1,4 +1,5 @@
 //! Linearizable reads (Raft dissertation §6.4, ReadIndex). Concurrent callers share one confirmation round.
+//! A round only yields the commit index. Each caller then waits for the entries that it needs, so no round waits for `apply`.
 //!
 //! ```text
 //! callers   a   b c        d
@@ -21,8 +22,10 @@ const WAITING_MAX: usize = 4096;
 const ROUND_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Timeout of a round, in heartbeat intervals. A failed call is retried after one interval.
 const ROUND_HEARTBEATS: u32 = 4;
+/// Timeout for applying the entries that a read needs.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-type Caller = oneshot::Sender<Result<(), ApiError>>;
+type Caller = oneshot::Sender<Result<u64, ApiError>>;
 
 /// The handle of the task that confirms the leadership.
 #[derive(Clone)]
@@ -44,8 +47,8 @@ impl ReadIndex {
         )
     }
 
-    /// See [`super::Consensus::linearize`].
-    pub(crate) async fn linearize(&self) -> Result<(), ApiError> {
+    /// See [`super::Consensus::confirm_lead`].
+    pub(crate) async fn confirm(&self) -> Result<u64, ApiError> {
         let stopped = || ApiError::new(Code::NoLeader, "this controller is shutting down");
         let (caller, confirmed) = oneshot::channel();
         self.callers.send(caller).await.map_err(|_| stopped())?;
@@ -53,8 +56,16 @@ impl ReadIndex {
     }
 }
 
+/// Limits a caller's wait for committed entries.
+pub(super) async fn await_applied<T>(applied: impl Future<Output = T>) -> Result<T, ApiError> {
+    timeout(APPLY_TIMEOUT, applied).await.map_err(|_| {
+        let message = "this controller has not applied all committed entries yet; try again";
+        ApiError::new(Code::NoLeader, message)
+    })
+}
+
 /// Runs one round for all callers that are waiting when it starts, then the next.
-async fn serve<F: Future<Output = Result<(), ApiError>>>(
+async fn serve<F: Future<Output = Result<u64, ApiError>>>(
     mut waiting: mpsc::Receiver<Caller>,
     round: impl Fn() -> F,
 ) {
@@ -69,7 +80,7 @@ async fn serve<F: Future<Output = Result<(), ApiError>>>(
 }
 
 impl LeadContext {
-    async fn confirm(mut self, limit: Duration) -> Result<(), ApiError> {
+    async fn confirm(mut self, limit: Duration) -> Result<u64, ApiError> {
         let (elected, mut missing) = (self.shared.vote.get(), "its first entry is not committed");
         let confirmed = async {
             // Wait until the leadership is established, so that the commit index covers earlier leaders' entries.
@@ -78,9 +89,7 @@ impl LeadContext {
             let committed = self.shared.disk.committed();
             missing = "no majority of the controllers answered";
             self.rounds.confirm(elected.vote).await;
-            missing = "the state machine is behind";
-            self.shared.reach(committed).await;
-            Some(())
+            Some(committed)
         };
         let confirmed = tokio::select! {
             biased;
@@ -122,7 +131,7 @@ mod tests {
             let end = end.clone();
             async move {
                 end.acquire().await.expect("never closed").forget();
-                Ok(())
+                Ok(7)
             }
         }));
         Stage {
@@ -143,7 +152,7 @@ mod tests {
         let Stage { rounds, begun, ends } = stage();
         let call = || {
             let rounds = rounds.clone();
-            tokio::spawn(async move { rounds.linearize().await })
+            tokio::spawn(async move { rounds.confirm().await })
         };
         let first = call();
         until(|| begun.load(Ordering::SeqCst) == 1).await;
@@ -151,7 +160,7 @@ mod tests {
         until(|| rounds.callers.capacity() == WAITING_MAX - 50).await;
 
         ends.add_permits(1);
-        assert_eq!(first.await.unwrap(), Ok(()));
+        assert_eq!(first.await.unwrap(), Ok(7));
         until(|| begun.load(Ordering::SeqCst) == 2).await;
         assert!(
             late.iter().all(|caller| !caller.is_finished()),
@@ -160,17 +169,17 @@ mod tests {
 
         ends.add_permits(1);
         for caller in late {
-            assert_eq!(caller.await.unwrap(), Ok(()));
+            assert_eq!(caller.await.unwrap(), Ok(7));
         }
         assert_eq!(begun.load(Ordering::SeqCst), 2, "fifty callers, one round");
     }
 
     #[tokio::test]
-    async fn linearize_fails_after_the_task_has_stopped() {
+    async fn confirmation_fails_after_the_task_has_stopped() {
         let (callers, waiting) = mpsc::channel(1);
         drop(waiting);
         assert_eq!(
-            ReadIndex { callers }.linearize().await.unwrap_err().code,
+            ReadIndex { callers }.confirm().await.unwrap_err().code,
             Code::NoLeader
         );
     }

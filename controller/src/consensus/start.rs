@@ -85,6 +85,7 @@ impl Opened {
             machine.saved_snapshot(),
             shared.disk.clone(),
             shared.vote.clone(),
+            shared.unapplied.clone(),
         );
         log.recover()
             .await

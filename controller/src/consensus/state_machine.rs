@@ -7,6 +7,7 @@ use std::io::Cursor;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use drover_failpoints::{pause_point, seeded_bug};
 use drover_proto::v1;
 use drover_proto::v1::command::Kind;
 use drover_state::{Effect, State, Topic};
@@ -25,7 +26,9 @@ use super::freshness::Freshness;
 use super::highest_vote::HighestVote;
 use super::log::{SavedSnapshot, any_error};
 use super::log_time::LogTime;
+use super::proposer::is_of_user;
 use super::types::{Answer, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig};
+use super::unapplied::Unapplied;
 use super::wakeups::Wakeups;
 use super::wire;
 use crate::threads::{Threads, compute};
@@ -58,6 +61,7 @@ pub(crate) struct Shared {
     pub(crate) freshness: Freshness,
     pub(crate) disk: Arc<Disk>,
     pub(crate) vote: Arc<HighestVote>,
+    pub(super) unapplied: Arc<Unapplied>,
 }
 
 impl Shared {
@@ -80,6 +84,28 @@ impl Shared {
         let _ = self.index().wait_for(|_| self.applied_index() >= index).await;
     }
 
+    /// Waits for a state in which no entry up to `committed` can still change a grant of `host`, and reads that state.
+    pub(super) async fn read_for_host<R>(
+        &self,
+        host: &str,
+        committed: u64,
+        look: impl FnOnce(&State) -> R,
+    ) -> R {
+        let mut index = self.index();
+        loop {
+            let applied = self.applied();
+            let next = applied.last.map_or(0, |last| last.index) + 1;
+            if !self.unapplied.may_affect(next..=committed, &applied.state, host)
+                || seeded_bug("grant-before-apply")
+            {
+                return look(&applied.state);
+            }
+            drop(applied);
+            // Cannot fail, because `self` owns the channel's sender.
+            let _ = index.changed().await;
+        }
+    }
+
     /// Subscribes to the applied index, which changes with every applied batch of entries.
     pub(crate) fn index(&self) -> watch::Receiver<u64> {
         self.index.subscribe()
@@ -99,6 +125,7 @@ impl Shared {
             &mut *self.applied.write().unwrap_or_else(PoisonError::into_inner),
             &mut version,
         );
+        self.unapplied.on_applied(self.applied_index());
     }
 
     fn announce(&self, topics: &[Topic]) {
@@ -156,6 +183,7 @@ impl StateMachine {
             freshness: Freshness::new(Instant::now()),
             disk: Arc::default(),
             vote: Arc::default(),
+            unapplied: Arc::default(),
         };
         let snapshots = Snapshots {
             store,
@@ -248,7 +276,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
                 EntryPayload::Normal(Proposal(command)) => {
                     self.shared.time.on_entry(command.now_ms);
-                    hands_over |= holds_hand_over(&command);
+                    hands_over |= holds(&command, |one| matches!(one.kind, Some(Kind::CommitHandover(_))));
+                    if cfg!(feature = "chaos") && holds(&command, is_of_user) {
+                        // Blocks this thread, as a slow command does.
+                        pause_point("controller.before_user_command");
+                    }
                     let (answer, effects) = drover_state::apply_with_details(&mut applied.state, &command);
                     handle_effects(effects, &mut topics);
                     Answer(Box::new(answer))
@@ -324,11 +356,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 }
 
-fn holds_hand_over(command: &v1::Command) -> bool {
-    match &command.kind {
-        Some(Kind::CommitHandover(_)) => true,
-        Some(Kind::Batch(batch)) => batch.commands.iter().any(holds_hand_over),
-        _ => false,
+/// Whether the entry has a command that `fits`.
+fn holds(entry: &v1::Command, fits: fn(&v1::Command) -> bool) -> bool {
+    match &entry.kind {
+        Some(Kind::Batch(batch)) => batch.commands.iter().any(fits),
+        _ => fits(entry),
     }
 }
 
@@ -414,6 +446,7 @@ mod tests {
             store,
             Formation::default(),
             watch::channel(Ok(Some(all))).1,
+            Arc::default(),
             Arc::default(),
             Arc::default(),
         )

@@ -16,7 +16,7 @@ use prometheus_client::metrics::MetricType;
 use super::gauges::{Figure, gauges};
 use super::pools::{self, PoolSpace};
 use super::{hosts, load};
-use crate::api::memory::availability::availability;
+use crate::api::memory::availability::{NO_WITNESSES, availability};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::consensus::Consensus;
 
@@ -174,6 +174,8 @@ fn encode_witnesses(encoder: &mut DescriptorEncoder<'_>, found: &Availability) -
         .witnesses
         .iter()
         .filter(|witness| witness.answers != Some(false));
+    let are_expected =
+        !found.witnesses.is_empty() || found.warnings.iter().any(|warning| warning.code == NO_WITNESSES);
     let figures = [
         (
             "witnesses",
@@ -184,6 +186,11 @@ fn encode_witnesses(encoder: &mut DescriptorEncoder<'_>, found: &Availability) -
             "witnesses_answering",
             "Witnesses whose latest probe has not failed",
             answering.count() as f64,
+        ),
+        (
+            "witnesses_expected",
+            "Whether the cluster should have witnesses",
+            f64::from(u8::from(are_expected)),
         ),
         (
             "hosts_without_witnesses",
@@ -208,6 +215,8 @@ struct LeaderView {
     pools: BTreeMap<String, PoolSpace>,
     troubled_disks: u64,
     unusable_bmcs: u64,
+    /// Name of each host whose BMC may control another machine.
+    bmc_mismatches: Vec<Labels>,
     /// Host name and error code for each host that reports a data folder problem.
     host_problems: Vec<Labels>,
     unresponsive_vms: u64,
@@ -246,6 +255,13 @@ impl LeaderView {
                 let labels = vec![("role", "host".to_owned()), ("name", spec.name.clone())];
                 view.certificates.push((labels, spec.certificate_until_s));
                 view.add_lost_link("host", &spec.name, host.lost_link());
+                if host
+                    .bmc
+                    .iter()
+                    .any(|bmc| drover_state::check_bmc_identity(bmc).is_err())
+                {
+                    view.bmc_mismatches.push(vec![("host", spec.name.clone())]);
+                }
                 if let Some(problem) = &host.problem {
                     let code = label_value(&problem.code);
                     view.host_problems
@@ -307,6 +323,12 @@ impl LeaderView {
             "unusable_bmcs",
             "BMCs that have failed their regular check",
             [(Labels::new(), self.unusable_bmcs as f64)],
+        )?;
+        gauges(
+            encoder,
+            "bmc_mismatch",
+            "1 for each host whose BMC may control another machine",
+            self.bmc_mismatches.iter().map(|labels| (labels.clone(), 1.0)),
         )?;
         gauges(
             encoder,
@@ -460,6 +482,7 @@ mod tests {
             [
                 "witnesses 3.0",
                 "witnesses_answering 2.0",
+                "witnesses_expected 1.0",
                 "hosts_without_witnesses 1.0"
             ]
         );

@@ -7,21 +7,25 @@
 //! If most hosts fell silent together, a grace period begins before any of them is declared down. A new leader restarts
 //! the grace period on its monotonic clock.
 //!
+//! On an unreachable host, this task also ends single runs (`ended_runs`), and starts the timed fence.
+//!
 //! This task never declares a host up; the host's next heartbeat does.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    BeginGracePeriod, EndGracePeriod, Host, HostDown, HostState, NoteUnreachable, Reason,
+    BeginGracePeriod, EndGracePeriod, ExpireRuns, FenceHostRequest, Host, HostDown, HostState,
+    NoteUnreachable, Reason,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::GRACE_PERIODS;
 
 use super::Clock;
+use super::ended_runs::EndedRuns;
 use super::silences::{Inquiry, Obstacle, Suspect};
 use crate::api::memory::leader_memory::LeaderMemory;
 use crate::api::memory::leases::long_silence;
@@ -35,6 +39,9 @@ pub(super) struct Leases {
     memory: Arc<LeaderMemory>,
     term: u64,
     pub(super) inquiry: Inquiry,
+    pub(super) ended_runs: EndedRuns,
+    /// The commands that are repeated until their outcome is known, by host. These hosts get no grants.
+    expiring: BTreeMap<String, ExpireRuns>,
     /// When this leader last proposed a grace period for the then silent hosts, and whether the proposal was committed.
     planned: Option<(Instant, bool)>,
     /// The id of the current grace period, and when its timer started.
@@ -51,6 +58,8 @@ impl Leases {
             memory,
             term: 0,
             inquiry: Inquiry::default(),
+            ended_runs: EndedRuns::default(),
+            expiring: BTreeMap::new(),
             planned: None,
             elapsing: None,
             next_expiry: None,
@@ -60,12 +69,14 @@ impl Leases {
 
     pub(super) fn begin(&mut self, term: u64) {
         (self.term, self.planned, self.elapsing) = (term, None, None);
-        self.inquiry = Inquiry::default();
+        (self.inquiry, self.ended_runs, self.expiring) = Default::default();
     }
 
     pub(super) fn plan(&mut self, state: &State, now: Clock) -> Vec<Kind> {
         let now = now.instant;
-        self.update_suspects(state, now);
+        let suspects = self.suspects(state, now);
+        self.inquiry.update(&suspects, now);
+        self.ended_runs.update(state, &suspects);
         let expiry = self.memory.leases.next_expiry(timeout(state), now);
         self.next_expiry = expiry.map(|at| (at + AFTER_EXPIRY).max(now + PLAN_INTERVAL_MIN));
         // Propose only the grace period, so that a partitioned leader blocks here and cannot declare returning hosts down.
@@ -73,14 +84,26 @@ impl Leases {
             return vec![begin];
         }
         let end = self.end_grace_period(state, now);
-        let is_lost = |host: &str, received: Instant| self.inquiry.is_lost(host, received);
+        let replaced = suspects
+            .iter()
+            .filter(|suspect| self.is_replaced(state, suspect.name, now));
+        let replaced: BTreeSet<_> = replaced.map(|suspect| (suspect.name, suspect.received)).collect();
+        let is_lost = |host: &str, received: Instant| {
+            self.inquiry.is_lost(host, received) || replaced.contains(&(host, received))
+        };
         let leases = &self.memory.leases;
         let lost = leases.begin_host_down_by(self.term, hosts(state), timeout(state), now, is_lost);
         if lost.is_empty() {
+            let ended = self.end_runs(state);
             let notes = state
                 .hosts()
                 .filter_map(|host| self.note_unreachable(state, host, now));
-            return end.into_iter().chain(notes).collect();
+            return end
+                .into_iter()
+                .chain(ended)
+                .chain(notes)
+                .chain(due_fences(state, &suspects, now))
+                .collect();
         }
         lost.into_iter()
             .map(|host| Kind::HostDown(HostDown { host }))
@@ -99,6 +122,7 @@ impl Leases {
     pub(super) fn is_idle(&self, state: &State) -> bool {
         self.next_expiry.is_some()
             && !self.has_silent_hosts
+            && self.expiring.is_empty()
             && state.grace_period().is_none()
             && state.hosts().all(|host| host.unreachable.is_none())
     }
@@ -107,12 +131,46 @@ impl Leases {
         let unknown = matches!(outcome, Err(fault) if fault.code == Code::NoLeader);
         match kind {
             Kind::HostDown(down) if !unknown => self.memory.leases.finish_host_down(self.term, &down.host),
+            Kind::ExpireRuns(expire) if !unknown => {
+                self.expiring.remove(&expire.host);
+                self.memory.leases.finish_expiry(self.term, &expire.host);
+            }
             Kind::BeginGracePeriod(_) => self.planned = self.planned.map(|(at, _)| (at, outcome.is_ok())),
             _ => {}
         }
     }
 
-    fn update_suspects(&mut self, state: &State, now: Instant) {
+    /// Whether a new boot may replace the host although its witnesses are missing. Without runs, there is no lease to wait for.
+    fn is_replaced(&self, state: &State, host: &str, now: Instant) -> bool {
+        state.host(host).is_some_and(Host::lacks_witnesses)
+            && self.memory.witnesses.is_rebooted(host, now)
+            && !state.has_runs(host)
+            && !drover_failpoints::seeded_bug("reboot-needs-testimony")
+    }
+
+    fn end_runs(&mut self, state: &State) -> Vec<Kind> {
+        let mut reports = Vec::new();
+        for verdict in self.ended_runs.verdicts(state) {
+            reports.extend(verdict.exited.into_iter().map(Kind::ReportVm));
+            let (host, runs) = (verdict.host, verdict.expired);
+            if !runs.is_empty()
+                && self
+                    .memory
+                    .leases
+                    .begin_expiry(self.term, &host, verdict.received)
+            {
+                self.expiring.insert(host.clone(), ExpireRuns { host, runs });
+            }
+        }
+        self.expiring
+            .values()
+            .cloned()
+            .map(Kind::ExpireRuns)
+            .chain(reports)
+            .collect()
+    }
+
+    fn suspects<'a>(&mut self, state: &'a State, now: Instant) -> Vec<Suspect<'a>> {
         let silent = self
             .memory
             .leases
@@ -129,7 +187,7 @@ impl Leases {
                 is_fenced: host.fenced_ms != 0,
             })
         });
-        self.inquiry.update(&suspects.collect::<Vec<_>>(), now);
+        suspects.collect()
     }
 
     /// The command that updates `Host.unreachable`, if needed. A new leader keeps the value until it has new evidence.
@@ -162,8 +220,12 @@ impl Leases {
         }
         let (leases, inquiry) = (&self.memory.leases, &self.inquiry);
         let is_lost = |host: &str, received: Instant| inquiry.is_lost(host, received);
-        let heard = |host: &str| inquiry.heard(host);
-        let silence = leases.mass_silence_by(self.term, hosts(state), timeout(state), now, is_lost, heard)?;
+        let silence_by = |heard: &dyn Fn(&str) -> Option<Instant>| {
+            leases.mass_silence_by(self.term, hosts(state), timeout(state), now, is_lost, heard)
+        };
+        // Also begin if most heartbeats have just stopped, whatever the witnesses heard. An idle host calls no witnesses.
+        let of_leader = || silence_by(&|_| None).filter(|silence| now <= silence.since + 2 * timeout(state));
+        let silence = silence_by(&|host| inquiry.heard(host)).or_else(of_leader)?;
         let is_covered = matches!(self.planned, Some((at, true)) if silence.since < at);
         if is_covered && state.grace_period().is_some() {
             return None;
@@ -192,6 +254,31 @@ impl Leases {
             now.saturating_duration_since(since) >= Duration::from_millis(state.grace_period_ms());
         (has_elapsed || hosts(state).all(answers)).then_some(Kind::EndGracePeriod(EndGracePeriod { id }))
     }
+}
+
+/// Fences the hosts that only witnesses have heard for `fence_after_ms`, unless the controllers may be the ones that are cut off.
+fn due_fences(state: &State, suspects: &[Suspect<'_>], now: Instant) -> Vec<Kind> {
+    let after = Duration::from_millis(state.settings().fence_after_ms);
+    let is_paused =
+        state.grace_period().is_some() || state.recovery().is_some() || state.shutdown().is_some();
+    let down = hosts(state).filter(|(_, is_up)| !is_up);
+    if after.is_zero() || is_paused || (suspects.len() + down.count()) * 2 > state.host_count() {
+        return Vec::new();
+    }
+    let is_due = |suspect: &&Suspect<'_>| {
+        let is_heard = state.host(suspect.name).is_some_and(Host::is_heard_by_witnesses);
+        is_heard && !suspect.is_fenced && now >= suspect.received + after
+    };
+    let fence = |suspect: &Suspect<'_>| FenceHostRequest {
+        name: suspect.name.to_owned(),
+        ..FenceHostRequest::default()
+    };
+    suspects
+        .iter()
+        .filter(is_due)
+        .map(fence)
+        .map(Kind::FenceHost)
+        .collect()
 }
 
 /// The name of each host, and whether it is up.
@@ -230,8 +317,11 @@ fn explain(name: &str, host: &Host, obstacle: Obstacle) -> Reason {
 }
 
 #[cfg(test)]
+mod unreachable_tests;
+
+#[cfg(test)]
 mod tests {
-    use drover_proto::v1::{EndLeaseChange, FenceHostRequest, UpdateSettingsRequest};
+    use drover_proto::v1::{EndLeaseChange, UpdateSettingsRequest};
 
     use super::*;
     use crate::reconcile::tests_support::{apply, cluster, cluster_with_witnesses};
@@ -332,9 +422,9 @@ mod tests {
     }
 
     #[test]
-    fn grace_period_is_skipped_if_most_hosts_still_reach_witnesses() {
-        let down = Kind::HostDown(HostDown { host: "host1".into() });
-        assert_eq!(plan_after_answers([6_000, 100, 100]), [down]);
+    fn grace_period_begins_when_only_the_leader_misses_most_hosts() {
+        let begin = Kind::BeginGracePeriod(BeginGracePeriod { lost: 3, hosts: 3 });
+        assert_eq!(plan_after_answers([6_000, 100, 100]), [begin]);
     }
 
     /// Returns the lease task and the current instant after `ms` milliseconds without heartbeats.

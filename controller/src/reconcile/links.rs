@@ -76,7 +76,13 @@ impl Links {
             .into_iter()
             .filter(|peer| self.consensus.answers(&peer.name))
         {
-            let report = self.consensus.link_report(&peer.addr).unwrap_or_default();
+            let report = self
+                .consensus
+                .link_report(&peer.addr)
+                .unwrap_or_else(|| LinkReport {
+                    second_ip: self.consensus.second_ip_of(&peer.addr).unwrap_or_default(),
+                    ..LinkReport::default()
+                });
             reports.insert(Machine::Controller(peer.name), report);
         }
         reports

@@ -15,6 +15,7 @@ mod balance;
 mod clock;
 mod cluster_shutdown;
 pub mod drains;
+mod ended_runs;
 mod evacuations;
 pub mod failover;
 mod host_problems;
@@ -67,7 +68,7 @@ const COMMANDS_AT_ONCE_MAX: usize = 256;
 pub struct Clock {
     /// Monotonic time, for measuring durations.
     pub instant: Instant,
-    /// For comparisons with the state: the cluster's time, Unix milliseconds.
+    /// The cluster's time in Unix milliseconds, for comparisons with times in the state.
     pub unix_ms: u64,
 }
 
@@ -104,7 +105,7 @@ trait Reconciler: Send + 'static {
 pub fn spawn(consensus: &Consensus, memory: &Arc<LeaderMemory>) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
     let links = Arc::new(WitnessLinks::new(consensus.credentials()));
-    let watch = lease_watch::LeaseWatch::new(memory.clone(), links.clone());
+    let watch = lease_watch::LeaseWatch::new(consensus.clone(), memory.clone(), links.clone());
     start(&mut tasks, consensus, watch);
     let witnesses = witnesses::Witnesses::new(consensus.clone(), memory.clone(), links);
     start(&mut tasks, consensus, witnesses);
@@ -346,7 +347,13 @@ pub(crate) mod tests_support {
             addrs: vec![format!("10.0.0.{number}:7102")],
         };
         let witnesses = (1..=3).map(witness).collect();
-        apply(&mut state, Kind::SetWitnesses(SetWitnesses { witnesses }));
+        apply(
+            &mut state,
+            Kind::SetWitnesses(SetWitnesses {
+                witnesses,
+                is_default: false,
+            }),
+        );
         let without_terms = |number: u8| ReportedTerms {
             host: format!("host{number}"),
             number: 0,

@@ -26,7 +26,7 @@ const QUERY_INTERVAL_MIN: Duration = Duration::from_millis(20);
 /// How long a host's verdict may be overdue before its witnesses are reported missing. Covers one query timeout.
 const PATIENCE: Duration = Duration::from_secs(3);
 /// Witnesses round the reported time since a host's last contact down to a multiple of this.
-const RESOLUTION: Duration = Duration::from_millis(1);
+pub(super) const RESOLUTION: Duration = Duration::from_millis(1);
 
 /// A host that is recorded as up but has not contacted the leader within its timeout.
 pub(super) struct Suspect<'a> {
@@ -44,7 +44,19 @@ pub(super) struct Query {
     pub(super) witness: WitnessRef,
     pub(super) request: QuerySilenceRequest,
     /// A time taken just before the call was sent. All calls of one query share it as their id.
-    sent: Instant,
+    pub(super) sent: Instant,
+}
+
+impl Query {
+    /// The silence that an answer at `now` must report to cover the whole `timeout` before the query was sent.
+    pub(super) fn silence_needed(&self, timeout: Duration, now: Instant) -> Duration {
+        // The witness may have read its clock at the end of the round trip. Add 1/8 of the round trip for clock drift.
+        let round_trip = match seeded_bug("no-query-round-trip") {
+            true => Duration::ZERO,
+            false => now.saturating_duration_since(self.sent),
+        };
+        timeout + round_trip + round_trip / 8
+    }
 }
 
 /// Why a suspected host cannot be declared down.
@@ -242,12 +254,7 @@ impl Case {
         if was_heard {
             self.heard = self.heard.max(query.sent.checked_sub(silence + RESOLUTION));
         }
-        // The witness may have read its clock at the end of the round trip. Add 1/8 of the round trip for clock drift.
-        let round_trip = match seeded_bug("no-query-round-trip") {
-            true => Duration::ZERO,
-            false => now.saturating_duration_since(query.sent),
-        };
-        let lacking = (self.timeout + round_trip + round_trip / 8).saturating_sub(silence);
+        let lacking = query.silence_needed(self.timeout, now).saturating_sub(silence);
         if !lacking.is_zero() {
             let due = now + lacking + RESOLUTION;
             // A witness that restarts again and again must not postpone the alert forever.

@@ -30,11 +30,13 @@ struct NewBmc {
     password: String,
     /// Certificate of the BMC or of its CA, in PEM. Required for `https`.
     certificate: Option<String>,
+    /// Whether to use the BMC although its UUID or serial number differs from the host's. Default: false.
+    accept_identity: Option<bool>,
 }
 
 /// Set the BMC that powers a host off when it is lost
 ///
-/// The request is refused if the BMC does not respond.
+/// The request is refused if the BMC does not respond, or controls another machine.
 #[utoipa::path(post, path = "/hosts/{host}/bmc", request_body = NewBmc, responses((status = 200, body = HostView)))]
 async fn set_host_bmc(call: Call, At(name): At<String>, Input(bmc): Input<NewBmc>) -> Answer<HostView> {
     if bmc.url.is_empty() {
@@ -48,8 +50,8 @@ async fn set_host_bmc(call: Call, At(name): At<String>, Input(bmc): Input<NewBmc
         user: bmc.user,
         password: bmc.password,
         certificate: bmc.certificate.unwrap_or_default(),
-        set_labels: Vec::new(),
-        remove_labels: Vec::new(),
+        accept_identity: bmc.accept_identity.unwrap_or_default(),
+        ..SetHostBmcRequest::default()
     };
     answer(call.api.set_host_bmc(call.with(request))).await
 }

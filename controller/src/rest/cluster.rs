@@ -9,7 +9,7 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code, feature_hold};
 use drover_state::Revised;
 use drover_views::requests::{MigrationPolicyChange, check_team_images_applied};
-use drover_views::{BalanceMoveView, ClusterView, PolicyView};
+use drover_views::{BalanceMoveView, ClusterView, PolicyView, WitnessMode};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -77,9 +77,24 @@ struct SettingsChange {
     /// Changes to the migration policy of the cluster; null resets all its fields.
     #[serde(default, deserialize_with = "MigrationPolicyChange::null_as_reset")]
     migration_policy: Option<MigrationPolicyChange>,
+    /// Time after which an unreachable host that witnesses still hear is fenced, in milliseconds: 10000 to 86400000, or
+    /// 0 for never. Fencing restarts the host's highly available VMs on other hosts, even if their guests are healthy.
+    fence_after_ms: Option<u64>,
+    /// New selection of the witnesses.
+    witnesses: Option<NewWitnessChoice>,
 }
 
-/// Change the lease, the start delay, the migration policy or teams' images
+/// A selection of the witnesses.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewWitnessChoice {
+    /// Rule by which the witnesses are selected; `inherited` is refused.
+    mode: WitnessMode,
+    /// Names of one, three or five hosts. Only for the mode `named`.
+    hosts: Option<Vec<String>>,
+}
+
+/// Change the lease, the witnesses, the automatic fence, the start delay, the migration policy or teams' images
 #[utoipa::path(patch, path = "/cluster/settings", request_body = SettingsChange, responses((status = 200, body = ClusterView)))]
 async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> Answer<ClusterView> {
     let request = v1::UpdateSettingsRequest {
@@ -88,6 +103,11 @@ async fn change_settings(call: Call, Input(change): Input<SettingsChange>) -> An
         start_delay_ms: change.start_delay_ms,
         team_images: change.team_images,
         migration_policy: change.migration_policy.map(v1::MigrationPolicyChange::from),
+        fence_after_ms: change.fence_after_ms,
+        witnesses: change.witnesses.map(|choice| v1::WitnessChoice {
+            mode: v1::WitnessMode::from(choice.mode).into(),
+            hosts: choice.hosts.unwrap_or_default(),
+        }),
     };
     let changed: Answer<ClusterView> = answer(call.api.update_settings(call.with(request))).await;
     let cluster = changed?;

@@ -8,7 +8,7 @@
 //! written only after all controllers support them, and a member that finds one anyway stops.
 
 use drover_proto::cpu::CLUSTER_PROFILE;
-use drover_proto::levels::{Leveled, level_of_fields};
+use drover_proto::levels::{Leveled, level_of_fields, of_new_volume};
 use drover_proto::v1::Receipt;
 use drover_proto::v1::command::Kind;
 
@@ -273,6 +273,12 @@ pub const COPY_RULES: u32 = 4;
 /// The conflict table covers every command during every operation, including drains, host removals and cluster shutdowns.
 pub const ALL_CONFLICTS: u32 = 4;
 
+/// Administrators choose the witnesses, which by default run beside the controllers. Single runs of an unreachable host end.
+pub const WITNESS_CHOICE: u32 = 4;
+
+/// A BMC's system belongs to one host, and is compared with that host's hardware identity.
+pub const BMC_IDENTITY: u32 = 4;
+
 /// The level that a controller needs to apply the command: the highest of its kind, its fields and their values.
 pub fn level_of(kind: &Kind) -> u32 {
     let of_values = match kind {
@@ -280,10 +286,7 @@ pub fn level_of(kind: &Kind) -> u32 {
         Kind::CreateVm(create) if create.spec.iter().any(|spec| spec.cpu_profile == CLUSTER_PROFILE) => {
             CLUSTER_CPUS
         }
-        // Require `TEAM_STORAGE`, because level 2 controllers decode `kept_for` but ignore it in requests.
-        Kind::CreateVolume(create) if create.volume.iter().any(|new| !new.kept_for.is_empty()) => {
-            TEAM_STORAGE
-        }
+        Kind::CreateVolume(create) => of_new_volume(create.volume.as_ref()).map_or(0, |field| field.level),
         _ => 0,
     };
     of_values

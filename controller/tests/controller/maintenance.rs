@@ -112,7 +112,7 @@ async fn get_backup_with_allow_stale_works_without_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn host_shutdown_shortens_the_deadline_of_a_running_drain() {
+async fn host_shutdown_takes_over_a_running_drain_and_shortens_its_deadline() {
     let cluster = single().await;
     let (mut admin, mut host1) = (user(&cluster, 0), agent(&cluster, 0, "host1"));
     register(&mut host1, "host1", "127.0.0.1:1").await;
@@ -129,8 +129,18 @@ async fn host_shutdown_shortens_the_deadline_of_a_running_drain() {
     };
     let deadline_ms = |answer: tonic::Response<v1::Host>| answer.into_inner().drain.unwrap().deadline_ms;
     let of_user = deadline_ms(admin.drain_host(within(1_800_000)).await.unwrap());
+    let taken_over = host1.leave_host(within(0)).await.unwrap().into_inner();
+    let drain = taken_over.drain.unwrap();
+    assert_eq!((&*drain.requested_by, drain.deadline_ms), ("host/host1", of_user));
     let of_host = deadline_ms(host1.leave_host(within(400_000)).await.unwrap());
     assert!(of_host < of_user);
     let polled = deadline_ms(host1.leave_host(within(400_000)).await.unwrap());
     assert_eq!(polled, of_host);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_reports_its_raised_feature_level_to_the_first_caller() {
+    let cluster = Cluster::start(1, &patient()).await;
+    let caller = user(&cluster, 0).who_am_i(v1::WhoAmIRequest::default()).await;
+    assert_ne!(caller.unwrap().into_inner().feature_level, 0);
 }

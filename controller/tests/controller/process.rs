@@ -27,7 +27,7 @@ const CALLS: usize = 1_000;
 const READS: usize = 200;
 
 /// A controller process and its log output.
-struct Process {
+pub struct Process {
     child: Child,
     says: Receiver<String>,
     has_started: Cell<bool>,
@@ -43,6 +43,15 @@ impl Process {
         let mut command = Command::new("prlimit");
         command.arg(format!("--data={}", 1 << 30)).arg(PROGRAM);
         Self::run(command, config)
+    }
+
+    /// Starts a controller with its pause points in the folder `points`, and waits until it listens.
+    pub fn with_pause_points(config: &Path, points: &Path) -> Self {
+        let mut command = Command::new(PROGRAM);
+        command.env("DROVER_POINTS_DIR", points);
+        let process = Self::run(command, config);
+        process.await_start();
+        process
     }
 
     fn run(mut command: Command, config: &Path) -> Self {

@@ -8,7 +8,7 @@ use drover_proto::Code;
 use drover_proto::v1::fleet_client::FleetClient;
 use drover_proto::v1::{self, KeeperReport, WitnessRef};
 use drover_state::State;
-use drover_state::levels::WITNESSES;
+use drover_state::levels::WITNESS_CHOICE;
 use drover_witness::{WitnessLinks, WitnessService};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -120,13 +120,26 @@ async fn work_until(
     .await;
 }
 
+async fn choose_hosts(cluster: &Cluster) {
+    until("the feature level is raised", || {
+        (cluster.node(0).read(State::feature_level) >= WITNESS_CHOICE).then_some(())
+    })
+    .await;
+    let witnesses = Some(v1::WitnessChoice {
+        mode: v1::WitnessMode::Hosts.into(),
+        hosts: Vec::new(),
+    });
+    let request = v1::UpdateSettingsRequest {
+        witnesses,
+        ..Default::default()
+    };
+    user(cluster, 0).update_settings(request).await.unwrap();
+}
+
 /// One controller, and three hosts whose keepers have terms.
 async fn with_witnesses(timing: &serde_json::Value) -> (Cluster, Vec<Host>) {
     let cluster = Cluster::start(1, timing).await;
-    until("the feature level is raised", || {
-        (cluster.node(0).read(State::feature_level) >= WITNESSES).then_some(())
-    })
-    .await;
+    choose_hosts(&cluster).await;
     let mut hosts = Vec::new();
     for name in ["host1", "host2", "host3"] {
         hosts.push(Host::join(&cluster, name).await);
@@ -141,10 +154,7 @@ async fn with_witnesses(timing: &serde_json::Value) -> (Cluster, Vec<Host>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn hosts_are_not_asked_to_probe_a_candidate_that_the_leader_cannot_reach() {
     let cluster = Cluster::start(1, &usual()).await;
-    until("the feature level is raised", || {
-        (cluster.node(0).read(State::feature_level) >= WITNESSES).then_some(())
-    })
-    .await;
+    choose_hosts(&cluster).await;
     let mut hosts = Vec::new();
     for name in ["host1", "host2", "host3", "host4"] {
         let mut host = Host::join(&cluster, name).await;

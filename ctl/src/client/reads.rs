@@ -1,5 +1,7 @@
 //! Reads that many commands need.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use drover_proto::levels::Since;
 use drover_proto::{Code, rpc, v1};
 use drover_views::VolumeView;
@@ -13,7 +15,12 @@ impl Client {
     pub fn check_level(&self, field: Option<Since>) -> LocalBoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let Some(field) = field else { return Ok(()) };
-            Ok(field.check(self.feature_level().await?)?)
+            if self.known_level.load(Relaxed) < field.level {
+                let level = self.feature_level().await?;
+                self.known_level.store(level, Relaxed);
+                field.check(level)?;
+            }
+            Ok(())
         })
     }
 

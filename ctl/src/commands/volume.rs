@@ -3,7 +3,7 @@
 
 use clap::{Args, Subcommand};
 use drover_proto::{Code, rpc, v1};
-use drover_views::requests::{NewVolume, check_team_supported};
+use drover_views::requests::NewVolume;
 use drover_views::{VolumeState, VolumeView};
 
 use super::operation::follow::{Started, with_wait_hint};
@@ -176,9 +176,6 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         no_wait,
         timeout,
     } = args;
-    if team.is_some() {
-        check_team_supported(session.client.feature_level().await?)?;
-    }
     let source = (image.clone(), nbd.is_some());
     let new = NewVolume {
         name,
@@ -188,7 +185,10 @@ async fn create(session: &Session, args: CreateVolumeArgs) -> Result<()> {
         export: nbd,
         team,
     };
-    let mut view = VolumeView::from(session.client.ask::<rpc::CreateVolume>(new.into()).await?);
+    let request: v1::CreateVolumeRequest = new.into();
+    let required = drover_proto::levels::of_new_volume(request.volume.as_ref());
+    session.client.check_level(required).await?;
+    let mut view = VolumeView::from(session.client.ask::<rpc::CreateVolume>(request).await?);
     if (view.image.clone(), view.export.is_some()) != source {
         // It is empty, and nobody has it.
         delete(session, &view.name, false).await?;

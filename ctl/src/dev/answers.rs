@@ -16,9 +16,9 @@ pub struct Ended {
 /// One process; a row of `ctl dev status` too.
 #[derive(Serialize, Deserialize)]
 pub struct ProcessView {
-    /// A daemon's name, `emulated machine`, `keeper of HOST`, or a VMM's VM, host and instance.
+    /// A daemon's name, `emulated machine`, `keeper of HOST`, `witness of CONTROLLER`, or a VMM's VM, host and instance.
     pub name: String,
-    /// `controller`, `agent`, `keeper`, `vmm` or `qemu`.
+    /// `controller`, `witness`, `agent`, `keeper`, `vmm` or `qemu`.
     pub kind: String,
     /// `up` or `down`.
     pub state: String,

@@ -27,7 +27,7 @@ const EMULATED_LEASE_MS: u32 = 30_000;
 /// Fewer heartbeats leave more of that processor to the guests.
 const EMULATED_HEARTBEAT_MS: u32 = 2_000;
 /// This machine as an emulated one reaches it.
-const GATEWAY: &str = "10.0.2.2";
+pub const GATEWAY: &str = "10.0.2.2";
 
 impl Folder {
     /// Makes what is missing: CA, identities, configurations, the context.
@@ -118,6 +118,9 @@ impl Folder {
             "members": members,
             "tls": beside(tls),
         });
+        if let Some(port) = self.plan.controller_witness_ports.get(at) {
+            config["witness_port"] = json!(port);
+        }
         if self.plan.emulated {
             config["settings"] = json!({
                 "max_downtime_ms": EMULATED_MAX_DOWNTIME_MS,

@@ -27,6 +27,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::emulated::EmulatedHosts;
 use crate::client::request_id;
 use crate::context::DEV_CONTEXT_FILE;
 use crate::failure::{CliError, Exit, Result};
@@ -55,6 +56,9 @@ pub struct Plan {
     /// The ports of the hosts' keepers, in the order of the hosts. Their default, the port after the agent's, may be taken.
     #[serde(default)]
     pub witness_ports: Vec<u16>,
+    /// The ports of the controllers' witness processes, in the order of the controllers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub controller_witness_ports: Vec<u16>,
     /// Whether the hosts run in an emulated machine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub emulated: bool,
@@ -133,7 +137,8 @@ impl Folder {
     /// The folder at `root`, made when it is not there, with hosts that are emulated or not and have these pools.
     pub fn open_or_create(root: &Path, emulated: bool, pools: Pools) -> Result<Self> {
         if let Some(mut folder) = Self::open(root)? {
-            if folder.plan.add_missing_ports()? {
+            let is_machine_running = EmulatedHosts::new(&folder).process().is_some();
+            if folder.plan.add_missing_ports(is_machine_running)? {
                 write_json(&folder.root.join("dev.json"), &json!(folder.plan))?;
             }
             return Ok(folder);
@@ -257,15 +262,21 @@ impl Plan {
             hosts,
             api_ports: Vec::new(),
             witness_ports: Vec::new(),
+            controller_witness_ports: Vec::new(),
             emulated,
             pools,
         };
-        plan.add_missing_ports()?;
+        plan.add_missing_ports(false)?;
         Ok(plan)
     }
 
     /// Chooses the ports that a new plan lacks, or one of an older version. Returns whether there were any.
-    fn add_missing_ports(&mut self) -> Result<bool> {
+    fn add_missing_ports(&mut self, is_machine_running: bool) -> Result<bool> {
+        // A running emulated machine keeps the `ctl` that booted it, which may refuse the key `controller_witness_ports`.
+        let controller_witnesses = match is_machine_running {
+            true => self.controller_witness_ports.len(),
+            false => self.controllers.len(),
+        };
         let before = self.clone();
         let mut taken: Vec<u16> = self
             .controllers
@@ -276,6 +287,7 @@ impl Plan {
         for (ports, count) in [
             (&mut self.api_ports, self.controllers.len()),
             (&mut self.witness_ports, self.hosts.len()),
+            (&mut self.controller_witness_ports, controller_witnesses),
         ] {
             if ports.len() != count {
                 *ports = free_ports(count, &taken)?;
@@ -404,10 +416,22 @@ mod tests {
             .map(|node| node.port)
             .chain(made.plan.api_ports.iter().copied())
             .chain(made.plan.witness_ports.iter().copied())
+            .chain(made.plan.controller_witness_ports.iter().copied())
             .collect();
-        assert_eq!(ports.len(), 2 * (CONTROLLERS + HOSTS));
+        assert_eq!(ports.len(), 3 * CONTROLLERS + 2 * HOSTS);
         assert!(ports.iter().all(|port| PORTS.contains(port)));
         assert_eq!(fs::metadata(&root).unwrap().permissions().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn older_plan_gets_controller_witness_ports_only_while_its_machine_is_off() {
+        let mut plan = Plan::choose(true, Pools::Shared).unwrap();
+        plan.controller_witness_ports.clear();
+        assert!(!plan.add_missing_ports(true).unwrap());
+        assert!(json!(plan).get("controller_witness_ports").is_none());
+        assert!(plan.add_missing_ports(false).unwrap());
+        assert!(!plan.add_missing_ports(true).unwrap());
+        assert_eq!(plan.controller_witness_ports.len(), CONTROLLERS);
     }
 
     #[test]

@@ -9,8 +9,8 @@ use super::answers::Ended;
 use super::daemons::{Daemon, Kind, Programs, Started, daemons, start_missing};
 use super::folder::Folder;
 use super::process::{self, ProcessId, not_ending};
-use super::{cgroups, keepers, network, status, vmms};
-use crate::failure::Result;
+use super::{cgroups, forwarder, keepers, network, status, vmms};
+use crate::failure::{CliError, Result};
 use crate::output::print;
 
 /// A daemon that has not ended so long after SIGTERM is killed.
@@ -25,12 +25,20 @@ pub enum HostsCommand {
     Down,
     /// Show agents and VMMs
     Status,
+    /// Pass connections to the controllers' witnesses out of the emulated machine
+    #[command(hide = true)]
+    Forward,
 }
 
 /// `ctl dev hosts …`
-pub fn run(folder: &Folder, command: HostsCommand) -> Result<()> {
+pub async fn run(folder: &Folder, command: HostsCommand) -> Result<()> {
+    let not_forwarded = |error| CliError::io("cannot forward the witnesses' ports", &error);
     let answer = match command {
+        HostsCommand::Forward => return forwarder::run(folder).await.map_err(not_forwarded),
         HostsCommand::Up => {
+            if folder.plan.emulated {
+                forwarder::start(folder).map_err(not_forwarded)?;
+            }
             let started = start(folder, &Programs::new())?;
             let names: Vec<_> = started.iter().map(|started| started.name().to_owned()).collect();
             serde_json::json!(names)

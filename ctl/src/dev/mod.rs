@@ -1,8 +1,8 @@
 //! `ctl dev`: a whole cluster on this machine, three controllers and three hosts, in one folder.
 //!
 //! The processes are the real ones with real certificates; only the machine is shared. `up` starts whatever is missing
-//! and waits until there is a leader and every host is up. `down` ends it all, VMMs and keepers too: they outlive their
-//! agents, so they are found on their own. Neither ever signals a process that is not surely ours.
+//! and waits until there is a leader and every host is up. `down` ends it all, also VMMs, keepers and witnesses: they outlive
+//! their parents, so they are found on their own. Neither ever signals a process that is not surely ours.
 //!
 //! Without a usable `/dev/kvm` the hosts run in an emulated machine (`emulated`), the controllers here as always.
 
@@ -13,6 +13,7 @@ mod config;
 mod daemons;
 mod emulated;
 mod folder;
+mod forwarder;
 mod hosts;
 mod keepers;
 mod linux;
@@ -24,6 +25,7 @@ mod retry;
 mod spawn;
 mod status;
 mod vmms;
+mod witnesses;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -151,7 +153,7 @@ pub async fn run(command: &DevCommand, out: Output) -> Result<()> {
         DevCommand::Down { dir, purge, timeout } => down(&root(dir)?, *purge, *timeout, out).await,
         DevCommand::Status { dir } => status::show(&existing(&root(dir)?)?, None, out).await,
         DevCommand::Exec { dir, program } => exec(&existing(&root(dir)?)?, program),
-        DevCommand::Hosts { dir, command } => hosts::run(&existing(&root(dir)?)?, *command),
+        DevCommand::Hosts { dir, command } => hosts::run(&existing(&root(dir)?)?, *command).await,
     }
 }
 
@@ -198,7 +200,10 @@ async fn up(
     let programs = Programs::new();
     let vmm = programs.vmm()?;
     let lock = Folder::lock(root)?;
-    let folder = open_for_up(root, emulate, pools, out)?;
+    let mut folder = open_for_up(root, emulate, pools, out)?;
+    if !witnesses::is_supported_by(&programs.daemon(Kind::Controller)?) {
+        folder.plan.controller_witness_ports.clear();
+    }
     folder.prepare(if folder.plan.emulated {
         Path::new(emulated::VMM)
     } else {
@@ -409,6 +414,9 @@ async fn down(root: &Path, purge: bool, timeout: Option<Duration>, out: Output) 
         None => hosts::end(&folder)?,
     };
     not_ending(&process::end(&controllers, GRACE))?;
+    let witnesses = witnesses::running(&folder).into_iter();
+    let witnesses: Vec<_> = witnesses.map(|(_, witness)| witness).collect();
+    not_ending(&process::end(&witnesses, GRACE))?;
     let ended = serde_json::json!({
         "controllers": controllers.len(), "hosts": hosts, "vmms_ended": vmms, "purged": purge,
     });

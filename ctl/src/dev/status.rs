@@ -7,7 +7,8 @@ use super::daemons::{Daemon, Kind, daemons};
 use super::emulated::EmulatedHosts;
 use super::folder::Folder;
 use super::login::Login;
-use super::{keepers, vmms};
+use super::process::ProcessId;
+use super::{keepers, vmms, witnesses};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::failure::Result;
@@ -35,16 +36,7 @@ pub fn hosts(folder: &Folder) -> Vec<ProcessView> {
     let agents = daemons.iter().filter(|daemon| daemon.kind == Kind::Agent);
     let mut processes: Vec<_> = agents.map(process).collect();
     for (host, keeper) in keepers::running(folder) {
-        let log = format!("{host}/daemon.log");
-        processes.push(ProcessView {
-            name: format!("keeper of {host}"),
-            kind: "keeper".to_owned(),
-            state: "up".to_owned(),
-            pid: Some(keeper.pid),
-            addr: None,
-            log: folder.root.join(&log).display().to_string(),
-            log_inside: log,
-        });
+        processes.push(companion(folder, "keeper", host, &keeper));
     }
     for vmm in vmms::running(&folder.root) {
         let log = format!("{}/data/vms/{}/{}/vmm.log", vmm.host, vmm.vm, vmm.instance);
@@ -59,6 +51,20 @@ pub fn hosts(folder: &Folder) -> Vec<ProcessView> {
         });
     }
     processes
+}
+
+/// A keeper or witness process, which writes to the log of the daemon that started it.
+fn companion(folder: &Folder, kind: &str, daemon: &str, process: &ProcessId) -> ProcessView {
+    let log = format!("{daemon}/daemon.log");
+    ProcessView {
+        name: format!("{kind} of {daemon}"),
+        kind: kind.to_owned(),
+        state: "up".to_owned(),
+        pid: Some(process.pid),
+        addr: None,
+        log: folder.root.join(&log).display().to_string(),
+        log_inside: log,
+    }
 }
 
 /// The emulated machine, and what it says runs in it; the agents are down when it is.
@@ -105,6 +111,9 @@ pub async fn show(folder: &Folder, login: Option<Login>, out: Output) -> Result<
     } else {
         hosts(folder)
     });
+    for (controller, witness) in witnesses::running(folder) {
+        processes.push(companion(folder, "witness", controller, &witness));
+    }
     let view = StatusView {
         dir: folder.root.display().to_string(),
         context: folder.context_file().display().to_string(),

@@ -99,7 +99,7 @@ async fn start_unit(
     out.note(&format!("starting {unit}"));
     systemctl(&["enable", "--now", unit])?;
     let sequel = format!(
-        "see `journalctl -u {unit}`, check that the machines reach each other at ports 7001, 7101 and 7102, and repeat this command"
+        "see `journalctl -u {unit}`, check that the machines reach each other at ports 7001 and 7101 to 7103, and repeat this command"
     );
     let wait = wait_for(&format!("{unit} to join the cluster"), &sequel, timeout, out);
     wait.until(is_ready, done_if).await.map(drop)

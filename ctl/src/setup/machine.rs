@@ -18,6 +18,8 @@ use crate::wait::WAIT_DEFAULT;
 
 pub const CONTROLLER_PORT: u16 = 7001;
 pub const AGENT_PORT: u16 = 7101;
+/// The default `witness_port` of a controller. The configuration omits that key, because older controllers refuse it.
+const WITNESS_PORT: u16 = 7103;
 pub const API_PORT: u16 = 7443;
 /// The user of the agent and its VMMs. Its group may read the configuration.
 const USER: &str = "drover";
@@ -177,6 +179,11 @@ impl Machine {
         let ports = [
             (CONTROLLER_PORT, self.controller_user.is_some()),
             (API_PORT, self.controller_user.is_some()),
+            // The controller replaces a witness process that an earlier one has left.
+            (
+                WITNESS_PORT,
+                self.controller_user.is_some() && !has_witness_process(),
+            ),
             (AGENT_PORT, self.vmm.is_some()),
         ];
         for (port, _) in ports.into_iter().filter(|(_, is_needed)| *is_needed) {
@@ -266,6 +273,11 @@ fn find_address(peer: Option<SocketAddr>) -> Result<IpAddr> {
             "found the addresses {found:?}; say with --address at which the other machines reach this one"
         ))),
     }
+}
+
+fn has_witness_process() -> bool {
+    let name_of = |pid: i32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    crate::dev::process::pids().any(|pid| name_of(pid) == "drover-witness\n")
 }
 
 /// Whether nothing is in a folder that could belong to somebody else.

@@ -1,6 +1,6 @@
 //! Tables of the cluster and its controllers.
 
-use drover_views::{AvailabilityView, ClusterView, MemberView, WitnessView};
+use drover_views::{AvailabilityView, ClusterView, MemberView, UndecidedHostView, WitnessView};
 
 use super::cell::{addresses, dash};
 use crate::output::{Detailed, Tabular};
@@ -55,6 +55,9 @@ impl Detailed for ClusterView {
         fields.extend(self.settings.migration_policy.row());
         if self.settings.team_images {
             fields.push(("team images", "on".to_owned()));
+        }
+        if self.settings.fence_after_ms != 0 {
+            fields.push(("fence after", format!("{} ms", self.settings.fence_after_ms)));
         }
         if let Some(level) = self.feature_level {
             let line = match level.held {
@@ -114,7 +117,76 @@ fn witness_fields(found: &AvailabilityView) -> Vec<(&'static str, String)> {
     };
     let mut fields = vec![("witnesses", summary)];
     fields.extend(found.witnesses.iter().map(|witness| ("", witness_line(witness))));
+    let Some(choice) = &found.witness_choice else {
+        return fields;
+    };
+    fields.push(("witness mode", choice.to_string()));
+    if !found.blocks_failover.is_empty() {
+        fields.push(("no failover", after_loss_of(&found.blocks_failover)));
+    }
+    fields.extend(labelled("guests pause", pause_lines(found)));
+    fields.extend(labelled("undecided", undecided_lines(&found.undecided_hosts)));
     fields
+}
+
+/// Gives the first line the label, and the other lines none.
+fn labelled(label: &'static str, lines: Vec<String>) -> impl Iterator<Item = (&'static str, String)> {
+    std::iter::once(label).chain(std::iter::repeat("")).zip(lines)
+}
+
+fn after_loss_of(losses: &[String]) -> String {
+    format!("after the loss of {}", losses.join(" or "))
+}
+
+/// The losses that pause highly available guests on other hosts: first the single ones, then the general rule.
+fn pause_lines(found: &AvailabilityView) -> Vec<String> {
+    let mut lines = Vec::new();
+    if !found.pauses_guests.is_empty() {
+        lines.push(after_loss_of(&found.pauses_guests));
+    }
+    let names: Vec<&str> = found
+        .witnesses
+        .iter()
+        .map(|witness| witness.name.as_str())
+        .collect();
+    if names.is_empty() {
+        lines.push("while the controllers have no majority".to_owned());
+    } else if found.witnesses.iter().all(|witness| witness.is_controller) {
+        lines.push(match names.as_slice() {
+            [name] => format!("while the machine of controller {name} is lost"),
+            names => format!(
+                "while the machines of any {} of the controllers {} are lost",
+                names.len() / 2 + 1,
+                names.join(", ")
+            ),
+        });
+        lines.push(
+            "`ctl cluster set --witnesses hosts` uses hosts instead, whose loss can prevent a failover"
+                .to_owned(),
+        );
+    } else {
+        lines.push("while neither the controllers nor the witnesses have a majority".to_owned());
+    }
+    lines
+}
+
+fn undecided_lines(hosts: &[UndecidedHostView]) -> Vec<String> {
+    let line = |host: &UndecidedHostView| {
+        let state = if host.rebooted {
+            "has rebooted"
+        } else {
+            "is silent"
+        };
+        format!("{} {state}; VMs that wait: {}", host.name, host.vms)
+    };
+    let mut lines: Vec<String> = hosts.iter().map(line).collect();
+    if hosts.iter().any(|host| !host.rebooted) {
+        lines.push("run `ctl host confirm-off HOST...` for the hosts that are powered off".to_owned());
+    }
+    if hosts.iter().any(|host| host.rebooted) {
+        lines.push("run `ctl host confirm-off --rebooted` unless a rebooted host is a copy".to_owned());
+    }
+    lines
 }
 
 fn witness_line(witness: &WitnessView) -> String {

@@ -122,9 +122,14 @@ impl Detailed for HostView {
                     .map(|data| ("", format!("left on the host: {data}"))),
             );
         }
+        fields.extend([("labels", joined(&self.labels, ", ")), ("bmc", bmc_line(self))]);
+        if let Some(identity) = &self.bmc_identity {
+            fields.push((
+                "bmc identity",
+                format!("{} ({})", identity.result, identity.message),
+            ));
+        }
         fields.extend([
-            ("labels", joined(&self.labels, ", ")),
-            ("bmc", bmc_line(self)),
             ("vms", self.vms.to_string()),
             ("vcpus", format!("{} on {} CPUs", self.used_vcpus, self.cpus)),
             (

@@ -124,3 +124,12 @@ fn the_boot_disk_and_the_network_are_sent_only_to_controllers_that_know_them() {
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert_eq!(spec_of(&fake, "vm2").unwrap().cloud_init, None);
 }
+
+#[test]
+fn create_asks_for_the_feature_level_once() {
+    let fake = Fake::start();
+    let ended = fake.run("vm create vm1 --cdrom setup.iso --vcpus 64");
+    assert_eq!(ended.code, Some(0), "{ended:?}");
+    let calls = fake.state().calls.clone();
+    assert_eq!(calls.iter().filter(|(call, _)| *call == "who_am_i").count(), 1);
+}

@@ -45,6 +45,10 @@ fn assert_built() {
     }
 }
 
+fn is_companion(name: &str) -> bool {
+    name.starts_with("keeper of ") || name.starts_with("witness of ")
+}
+
 fn probe() -> PathBuf {
     let built = Path::new(env!("CARGO_BIN_EXE_ctl")).ancestors().nth(2).unwrap();
     built.join("guest/probe")
@@ -111,10 +115,10 @@ impl Dev {
         ended.json()
     }
 
-    /// Process ids by name, without the keepers, which the agents start in their own time.
+    /// Process ids by name, without the keepers and witnesses, which the daemons start in their own time.
     pub fn pids(&self) -> Vec<(String, Option<i32>)> {
         let mut pids = self.all_pids();
-        pids.retain(|(name, _)| !name.starts_with("keeper of "));
+        pids.retain(|(name, _)| !is_companion(name));
         pids
     }
 
@@ -183,17 +187,17 @@ fn a_development_cluster_comes_up_is_mended_and_goes_without_a_trace() {
         assert!(new.is_some(), "{name}");
     }
 
-    let keepers = await_some("a keeper for each host", || {
+    let companions = await_some("a keeper or witness for each daemon", || {
         let mut all = dev.all_pids();
-        all.retain(|(name, _)| name.starts_with("keeper of "));
-        if all.len() == 3 {
+        all.retain(|(name, _)| is_companion(name));
+        if all.len() == 6 {
             Ok(all)
         } else {
             Err(format!("{all:?}"))
         }
     });
     let down = dev.done("dev down");
-    for (name, pid) in keepers {
+    for (name, pid) in companions {
         let cmdline = std::fs::read(format!("/proc/{}/cmdline", pid.unwrap()));
         assert!(cmdline.unwrap_or_default().is_empty(), "{name} still runs");
     }

@@ -51,6 +51,8 @@ pub struct State {
     pub shutdowns: Vec<u64>,
     /// The cluster's settings.
     pub settings: v1::Settings,
+    /// Witnesses and undecided hosts.
+    pub availability: Option<v1::Availability>,
     /// Controllers.
     pub members: Vec<v1::Member>,
     /// What has come of a backup.
@@ -491,6 +493,7 @@ impl Controller for Service {
             leader: "c1".into(),
             members: state.members.clone(),
             awaited_confirmation: state.awaited_confirmation.clone(),
+            availability: state.availability.clone(),
             shutdown,
             ..cluster
         }))
@@ -826,8 +829,14 @@ impl Controller for Service {
     async fn confirm_host_off(&self, request: Request<v1::ConfirmHostOffRequest>) -> Answer<v1::Host> {
         let request = request.into_inner();
         let state = self.enter("confirm_host_off", &request.request_id)?;
-        let host = state.hosts.first().cloned().expect("the test has a host");
-        if host.state() == v1::HostState::Up {
+        let is_named = |host: &&v1::Host| host.spec.as_ref().is_some_and(|spec| spec.name == request.name);
+        let host = state
+            .hosts
+            .iter()
+            .find(is_named)
+            .cloned()
+            .expect("the test has the host");
+        if host.is_reachable() {
             let message = format!("name is {}, which is up", request.name);
             return Err(ApiError::new(Code::HostUp, message).field("name").into());
         }
@@ -915,6 +924,10 @@ impl Controller for Service {
         let host = state.hosts.first_mut().expect("the test has a host");
         host.bmc = (!request.url.is_empty()).then(|| v1::Bmc {
             url: format!("{} {login}", request.url),
+            identity: match request.accept_identity {
+                true => v1::BmcIdentity::Accepted.into(),
+                false => v1::BmcIdentity::Unspecified.into(),
+            },
             ..v1::Bmc::default()
         });
         let host = host.clone();
@@ -1069,6 +1082,7 @@ impl Controller for Service {
         let settings = &mut state.settings;
         settings.lease_ms = request.lease_ms.unwrap_or(settings.lease_ms);
         settings.start_delay_ms = request.start_delay_ms.unwrap_or(settings.start_delay_ms);
+        settings.fence_after_ms = request.fence_after_ms.unwrap_or(settings.fence_after_ms);
         settings.team_images = team_images.unwrap_or(settings.team_images);
         settings.migration_policy = request
             .migration_policy
@@ -1076,6 +1090,10 @@ impl Controller for Service {
             .applied_to(settings.migration_policy);
         let cluster = v1::Cluster {
             settings: Some(*settings),
+            availability: Some(v1::Availability {
+                witness_choice: request.witnesses,
+                ..v1::Availability::default()
+            }),
             ..v1::Cluster::default()
         };
         answer(state, cluster)

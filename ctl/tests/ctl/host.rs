@@ -30,10 +30,10 @@ fn confirmed(fake: &Fake) -> bool {
 }
 
 /// What is asked on a terminal, and how it ends with this answer.
-fn answered(fake: &Fake, line: &str) -> (String, Option<i32>) {
+pub fn answered(fake: &Fake, command: &str, line: &str) -> (String, Option<i32>) {
     let terminal = openpty(None, None).unwrap();
     let mut child = fake
-        .ctl("host confirm-off host1")
+        .ctl(command)
         .stdin(terminal.slave)
         .stderr(Stdio::piped())
         .stdout(Stdio::null())
@@ -59,10 +59,10 @@ fn a_host_is_confirmed_off_only_by_its_name_typed_or_by_yes() {
         ended.code == Some(2) && ended.stderr.contains("--yes"),
         "{ended:?}"
     );
-    let (asked, code) = answered(&fake, "yes");
+    let (asked, code) = answered(&fake, "host confirm-off host1", "yes");
     assert!(asked.contains("start on other hosts: db"), "{asked}");
     assert_eq!((code, confirmed(&fake)), (Some(2), false));
-    assert_eq!(answered(&fake, "host1").1, Some(0));
+    assert_eq!(answered(&fake, "host confirm-off host1", "host1").1, Some(0));
     assert!(confirmed(&fake));
 
     let fake = lost();
@@ -224,6 +224,7 @@ fn a_maintenance_run_stops_at_the_first_failure_and_the_same_command_goes_on_fro
 #[test]
 fn a_hosts_bmc_is_named_with_who_may_use_it_and_taken_away_again() {
     let fake = Fake::start();
+    fake.state().feature_level = 4;
     fake.state().hosts = vec![host("host1")];
     let file = |name: &str, text: &str| {
         let path = fake.dir.path().join(name);
@@ -239,6 +240,10 @@ fn a_hosts_bmc_is_named_with_who_may_use_it_and_taken_away_again() {
     let shown = fake.run(&format!("{named} --label rack=a -o json")).json();
     assert_eq!(shown["bmc"], "https://bmc1 root+cal:vin+shown");
     assert_eq!(shown["labels"], serde_json::json!(["rack=a"]));
+    let set = fake.run(&named);
+    assert!(set.stdout.contains("nothing could be compared"), "{set:?}");
+    let shown = fake.run(&format!("{named} --bmc-accept-identity -o json")).json();
+    assert_eq!(shown["bmc_identity"]["result"], "accepted");
     let broken = file("broken", "root\ncalvin\n");
     let refused = fake.run(&format!(
         "host set host1 --bmc https://bmc1 --bmc-credentials {broken}"

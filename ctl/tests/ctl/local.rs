@@ -113,9 +113,13 @@ fn the_last_host_resumes_and_shuts_down_its_guests_and_the_cluster_leaves_them_s
     });
     assert_fails(&run("host keep-running --yes"), 4, "has a valid lease");
 
-    // Agents first: they would restart their keepers.
+    // Daemons first: they would restart their keepers and witnesses.
     signal(&dev, &["c1", "c2", "c3", "host"], Signal::SIGKILL);
-    signal(&dev, &["keeper of host2", "keeper of host3"], Signal::SIGKILL);
+    signal(
+        &dev,
+        &["keeper of host2", "keeper of host3", "witness of "],
+        Signal::SIGKILL,
+    );
     await_states(json!(["frozen", "frozen", "frozen"]));
     let list = done("local list");
     assert_eq!(list["vms"][0]["lease_left_ms"], 0);

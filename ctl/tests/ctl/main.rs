@@ -44,3 +44,4 @@ mod vm_move;
 mod volume;
 mod volume_export;
 mod wait;
+mod witnesses;

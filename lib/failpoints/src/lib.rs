@@ -10,7 +10,7 @@
 //! `DROVER_SEEDED_BUG=<name>` enables one seeded bug; `cargo xtask test seeded-bugs` expects each to be caught.
 
 /// All seeded bugs.
-pub const SEEDED_BUGS: [&str; 35] = [
+pub const SEEDED_BUGS: [&str; 43] = [
     "no-final-dirty-pass",
     "resume-before-commit",
     "resume-on-lost-reply",
@@ -46,6 +46,14 @@ pub const SEEDED_BUGS: [&str; 35] = [
     "low-priority-takes-room",
     "hung-vmm-ignored",
     "shorter-lease-at-once",
+    "witnesses-on-first-hosts",
+    "reboot-needs-testimony",
+    "ended-runs-ignored",
+    "useless-witnesses-stay",
+    "no-query-relay",
+    "unnamed-run-extended",
+    "grant-before-apply",
+    "bmc-identity-ignored",
 ];
 
 /// Whether the seeded bug `name` is enabled. Always `false` without the feature `chaos`.

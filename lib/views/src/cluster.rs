@@ -227,6 +227,8 @@ pub struct SettingsView {
     pub allow_plaintext: bool,
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, in milliseconds.
     pub start_delay_ms: u64,
+    /// Time after which an unreachable host that witnesses still hear is fenced, in milliseconds; 0: never.
+    pub fence_after_ms: u64,
     /// Whether teams may create volumes from disk images, and so read these.
     pub team_images: bool,
     /// Migration policy of the cluster, without the fields that have their defaults.
@@ -257,6 +259,7 @@ impl From<v1::Cluster> for ClusterView {
                 switchover_timeout_ms: settings.switchover_timeout_ms,
                 allow_plaintext: settings.allow_plaintext,
                 start_delay_ms: settings.start_delay_ms,
+                fence_after_ms: settings.fence_after_ms,
                 team_images: settings.team_images,
                 migration_policy,
             },

@@ -4,6 +4,7 @@ use drover_proto::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::bmc::BmcIdentityView;
 use crate::drain::{CordonView, DrainView};
 use crate::enums::view_enum;
 use crate::link::lost_link_name;
@@ -108,6 +109,8 @@ pub struct HostView {
     pub address_bits: Option<u32>,
     /// URL of the BMC that powers the host off when it is lost; null if none is configured.
     pub bmc: Option<String>,
+    /// Whether the BMC controls this host; null if no BMC is configured.
+    pub bmc_identity: Option<BmcIdentityView>,
     /// Reason why the last power-off through the BMC failed; null if it did not fail.
     pub bmc_problem: Option<ReasonView>,
     /// Reason why the BMC could not power the host off, according to its regular check; null if the check passed.
@@ -259,6 +262,7 @@ impl From<v1::Host> for HostView {
             tsc_scaling: spec.kvm_cpu.as_ref().map(|cpu| cpu.tsc_scaling),
             address_bits: spec.kvm_cpu.as_ref().and_then(|cpu| some(cpu.address_bits)),
             bmc: host.bmc.as_ref().map(|bmc| bmc.url.clone()),
+            bmc_identity: host.bmc.as_ref().map(BmcIdentityView::from),
             bmc_check_problem: ReasonView::from_proto(
                 host.bmc.as_ref().and_then(|bmc| bmc.check_problem.clone()),
             ),

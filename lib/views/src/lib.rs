@@ -6,6 +6,7 @@
 mod access;
 mod availability;
 mod backup;
+mod bmc;
 mod boot;
 mod ceph_pool;
 mod cluster;
@@ -49,11 +50,14 @@ pub use access::{
     AuditView, CreatedJoinTokenView, CreatedTokenView, JoinTokenView, Role, RoleView, TokenView, UserView,
     WhoAmIView, role_word,
 };
-pub use availability::{AvailabilityView, AvailabilityWarningView, WitnessView};
+pub use availability::{
+    AvailabilityView, AvailabilityWarningView, UndecidedHostView, WitnessChoiceView, WitnessMode, WitnessView,
+};
 pub use backup::{
     BackupConsistency, BackupDiskView, BackupPolicyView, BackupRetentionView, BackupStatusView,
     BackupStoreView, UndeletedFilesView, VmBackupListView, VmBackupView,
 };
+pub use bmc::{BmcIdentity, BmcIdentityView};
 pub use boot::{BootDevice, BootMode};
 pub use ceph_pool::CephPoolView;
 pub use cluster::{

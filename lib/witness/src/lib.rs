@@ -8,12 +8,14 @@
 //! heard it for a whole lease. ARCHITECTURE.md explains why these two rules keep a VM from running twice.
 
 mod links;
+mod server;
 mod service;
 mod table;
 
 pub use links::{Silences, WitnessLinks, probe_timeout};
+pub use server::serve;
 pub use service::WitnessService;
-pub use table::FENCE_MAX;
+pub use table::{FENCE_MAX, RUNS_MAX, run_silence};
 
 /// Most witnesses in one set.
 pub const WITNESSES_MAX: usize = 5;

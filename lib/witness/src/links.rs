@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use drover_pki::{Credentials, Link, controller_dns, dial_watched, host_dns};
 use drover_proto::v1::witness_client::WitnessClient;
-use drover_proto::v1::{HearRequest, ProbeWitnessRequest, QuerySilenceRequest, WitnessRef};
+use drover_proto::v1::{
+    HearRequest, KeeperRuns, ProbeWitnessRequest, QuerySilenceRequest, QuerySilenceResponse, WitnessRef,
+};
 use drover_proto::{ApiError, Code};
 use futures_util::StreamExt;
 use futures_util::future::join_all;
@@ -21,8 +23,8 @@ use crate::ADDRS_MAX;
 /// A connection fails if the peer's machine acknowledges nothing for this long. Otherwise TCP's growing pauses would
 /// keep it silent for longer than a lease after a link has returned.
 const LINK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Largest response, in bytes.
-const RESPONSE_BYTES_MAX: usize = 64 << 10;
+/// Largest response, in bytes. The longest lists of runs fit.
+const RESPONSE_BYTES_MAX: usize = 256 << 10;
 
 /// Time limit of a probe, which may include a TLS handshake: a quarter of the lease, from 2 to 5 s. Long leases are for slow
 /// machines, where a failed survey would only cause more handshakes.
@@ -39,6 +41,20 @@ pub struct Silences {
     pub hosts: Vec<Duration>,
     /// The time since the witness started. It has never heard a host whose silence is this long.
     pub running: Duration,
+}
+
+impl From<&QuerySilenceResponse> for Silences {
+    fn from(answer: &QuerySilenceResponse) -> Self {
+        Self {
+            hosts: answer
+                .silence_ms
+                .iter()
+                .copied()
+                .map(Duration::from_millis)
+                .collect(),
+            running: Duration::from_millis(answer.running_ms),
+        }
+    }
 }
 
 /// The connections to witnesses. They are opened by the first call, and stay open until [`WitnessLinks::keep_only`].
@@ -66,7 +82,21 @@ impl WitnessLinks {
 
     /// Succeeds if the witness has recorded a call of this host that was sent after this function was entered.
     pub async fn hear(&self, witness: &WitnessRef, within: Duration) -> Result<(), ApiError> {
-        let call = |mut client: Client| async move { client.hear(HearRequest {}).await };
+        let call = |mut client: Client| async move { client.hear(HearRequest::default()).await };
+        self.first_answer(witness, within, call).await.map(drop)
+    }
+
+    /// Like [`Self::hear`], for a keeper that extends only `runs.extended`.
+    pub async fn hear_runs(
+        &self,
+        witness: &WitnessRef,
+        runs: &KeeperRuns,
+        within: Duration,
+    ) -> Result<(), ApiError> {
+        let call = |mut client: Client| {
+            let runs = Some(runs.clone());
+            async move { client.hear(HearRequest { runs }).await }
+        };
         self.first_answer(witness, within, call).await.map(drop)
     }
 
@@ -77,6 +107,16 @@ impl WitnessLinks {
         query: &QuerySilenceRequest,
         within: Duration,
     ) -> Result<Silences, ApiError> {
+        Ok(Silences::from(&self.ask(witness, query, within).await?))
+    }
+
+    /// Like [`Self::query`], but returns the whole answer.
+    pub async fn ask(
+        &self,
+        witness: &WitnessRef,
+        query: &QuerySilenceRequest,
+        within: Duration,
+    ) -> Result<QuerySilenceResponse, ApiError> {
         let call = |mut client: Client| {
             let query = query.clone();
             async move { client.query_silence(query).await }
@@ -90,10 +130,11 @@ impl WitnessLinks {
             );
             return Err(ApiError::new(Code::Internal, message));
         }
-        Ok(Silences {
-            hosts: answer.silence_ms.into_iter().map(Duration::from_millis).collect(),
-            running: Duration::from_millis(answer.running_ms),
-        })
+        // An older controller answers for itself, and has not heard the calls to the other witness.
+        if answer.relayed != query.relay_to.is_some() {
+            return Err(missing(format!("{} is too old to relay a query", witness.name)));
+        }
+        Ok(answer)
     }
 
     /// The addresses at which the witness does not answer.

@@ -12,14 +12,19 @@ use drover_proto::v1::{
 use drover_proto::{ApiError, Code};
 use tonic::{Request, Response, Status};
 
-use crate::table::Table;
+use crate::links::WitnessLinks;
+use crate::table::{Table, whole_ms};
 
 /// Largest request, in bytes. The longest names of all hosts fit twice.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// Time limit of a relayed query. Its witness is on this machine.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A witness. It uses the monotonic clock, which can only understate a silence if the machine sleeps.
 pub struct WitnessService {
     credentials: Arc<Credentials>,
+    /// The connection for relayed queries.
+    relay: WitnessLinks,
     started: Instant,
     table: Mutex<Table>,
 }
@@ -31,6 +36,7 @@ impl WitnessService {
     pub fn server(credentials: Arc<Credentials>) -> WitnessServer<Self> {
         let started = Instant::now();
         let service = Self {
+            relay: WitnessLinks::new(credentials.clone()),
             credentials,
             started,
             table: Mutex::new(Table::new(started)),
@@ -52,16 +58,12 @@ impl WitnessService {
     }
 }
 
-fn whole_ms(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
-}
-
 #[tonic::async_trait]
 impl Witness for WitnessService {
     async fn hear(&self, request: Request<HearRequest>) -> Result<Response<HearResponse>, Status> {
         let host = &self.caller(&request, &[IdentityKind::Host])?.name;
         // The clock is read under the lock, so that calls and queries take effect in the order of their times.
-        if self.table().hear(host, Instant::now()) {
+        if self.table().hear(host, request.into_inner().runs, Instant::now()) {
             return Ok(Response::new(HearResponse {}));
         }
         Err(ApiError::new(Code::Denied, format!("{host} is being fenced")).into())
@@ -80,7 +82,15 @@ impl Witness for WitnessService {
         request: Request<QuerySilenceRequest>,
     ) -> Result<Response<QuerySilenceResponse>, Status> {
         self.caller(&request, &[IdentityKind::Controller])?;
-        let query = request.into_inner();
+        let mut query = request.into_inner();
+        if let Some(witness) = query.relay_to.take() {
+            self.relay.keep_only([&witness]);
+            let answer = self.relay.ask(&witness, &query, RELAY_TIMEOUT).await?;
+            return Ok(Response::new(QuerySilenceResponse {
+                relayed: true,
+                ..answer
+            }));
+        }
         let mut table = self.table();
         let now = Instant::now();
         table.fence(&query.fenced, Duration::from_millis(query.fence_ms), now);
@@ -88,6 +98,8 @@ impl Witness for WitnessService {
         Ok(Response::new(QuerySilenceResponse {
             silence_ms: silences.map(whole_ms).collect(),
             running_ms: whole_ms(now.saturating_duration_since(self.started)),
+            runs: (!query.runs_of.is_empty()).then(|| table.run_silences(&query.runs_of, now)),
+            relayed: false,
         }))
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use drover_pki::{ClusterCa, Credentials, IdentityKind, Incoming, Room};
 use drover_proto::Code;
-use drover_proto::v1::{QuerySilenceRequest, Revocation, Revocations, WitnessRef};
+use drover_proto::v1::{KeeperRuns, QuerySilenceRequest, Revocation, Revocations, RunId, WitnessRef};
 use drover_witness::{WitnessLinks, WitnessService};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -65,6 +65,7 @@ fn query(hosts: &[&str], fenced: &[&str]) -> QuerySilenceRequest {
         hosts: names(hosts),
         fenced: names(fenced),
         fence_ms: 120_000,
+        ..QuerySilenceRequest::default()
     }
 }
 
@@ -139,4 +140,38 @@ async fn another_controller_cannot_answer_for_a_witness() {
     host.hear(&witness, PATIENCE).await.unwrap();
     witness.name = "c2".to_owned();
     assert!(host.hear(&witness, PATIENCE).await.is_err());
+}
+
+#[tokio::test]
+async fn a_relayed_query_is_answered_by_the_named_witness() {
+    let cluster = Cluster::new();
+    let (witness, _) = cluster.witness("witness").await;
+    let (relay, _) = cluster.witness_on(IdentityKind::Controller, "c2").await;
+    let runs = KeeperRuns {
+        extended: vec![RunId {
+            vm: "vm1".to_owned(),
+            epoch: 7,
+        }],
+        exited: Vec::new(),
+    };
+    let host = cluster.links(IdentityKind::Host, "host1");
+    host.hear_runs(&witness, &runs, PATIENCE).await.unwrap();
+    let mut request = QuerySilenceRequest {
+        runs_of: "host1".to_owned(),
+        relay_to: Some(witness),
+        ..QuerySilenceRequest::default()
+    };
+    let leader = cluster.links(IdentityKind::Controller, "c1");
+    let answer = leader.ask(&relay, &request, PATIENCE).await.unwrap();
+    assert_eq!(answer.runs.unwrap().latest, Some(runs));
+    assert_eq!(
+        host.ask(&relay, &request, PATIENCE).await.unwrap_err().code,
+        Code::Denied
+    );
+
+    request.relay_to.as_mut().unwrap().name = "another".to_owned();
+    assert!(
+        leader.ask(&relay, &request, PATIENCE).await.is_err(),
+        "the certificate has another name"
+    );
 }

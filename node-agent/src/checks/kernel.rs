@@ -108,12 +108,36 @@ pub fn swap(read: &impl Fn(&str) -> String) -> HostCheck {
     )
 }
 
-/// Checks clock synchronization: migrations advance a guest's clock by the hosts' time difference, and certificates expire.
+/// The state of the clock, or -1 after an error, and its parameters.
 #[allow(unsafe_code, reason = "no crate of the workspace wraps adjtimex(2)")]
-pub fn clock() -> HostCheck {
+fn adjtimex() -> (libc::c_int, libc::timex) {
     // SAFETY: `timex` consists of integers, so zeroes are valid; with `modes` 0 the call only writes to it.
-    let state = unsafe { libc::adjtimex(&mut std::mem::zeroed::<libc::timex>()) };
-    match state {
+    unsafe {
+        let mut parameters = std::mem::zeroed::<libc::timex>();
+        (libc::adjtimex(&mut parameters), parameters)
+    }
+}
+
+/// By how much the kernel speeds its clocks up or slows them down, in parts per million. `None`: unknown.
+pub(super) fn clock_slew_ppm() -> Option<u64> {
+    let (state, parameters) = adjtimex();
+    (state != -1).then(|| slew_ppm(&parameters))
+}
+
+fn slew_ppm(parameters: &libc::timex) -> u64 {
+    let offset_us = match parameters.status & libc::STA_NANO {
+        0 => parameters.offset,
+        _ => parameters.offset / 1_000,
+    };
+    // The kernel's PLL corrects this part of the offset each second (`ntp_offset_chunk` in kernel/time/ntp.c).
+    let pll_ppm = offset_us >> (2 + parameters.constant.clamp(0, 10));
+    // `tick` is the length of 1/100 s in microseconds, and `freq` is in ppm with 16 fractional bits.
+    ((parameters.tick - 10_000) * 100 + parameters.freq / 65_536 + pll_ppm).unsigned_abs()
+}
+
+/// Checks clock synchronization: migrations advance a guest's clock by the hosts' time difference, and certificates expire.
+pub fn clock() -> HostCheck {
+    match adjtimex().0 {
         libc::TIME_ERROR => HostCheck::warning(
             "clock",
             "it is not synchronized",
@@ -137,6 +161,20 @@ pub(super) mod tests {
         |path| {
             let found = files.iter().find(|(name, _)| *name == path);
             found.map_or_else(String::new, |(_, text)| (*text).to_owned())
+        }
+    }
+
+    #[test]
+    fn slew_includes_the_offset_that_the_pll_corrects() {
+        let (_, mut parameters) = adjtimex();
+        (parameters.tick, parameters.freq, parameters.constant) = (10_001, 20 << 16, 1);
+        for (status, offset, ppm) in [
+            (0, 0, 120),
+            (0, 400_000, 50_120),
+            (libc::STA_NANO, -400_000_000, 49_880),
+        ] {
+            (parameters.status, parameters.offset) = (status, offset);
+            assert_eq!(slew_ppm(&parameters), ppm);
         }
     }
 

@@ -2,6 +2,7 @@
 //!
 //! Each check reads the host anew, so that it shows whether a remedy has worked.
 
+mod clock_rate;
 mod controller_disk;
 mod fencing;
 mod kernel;
@@ -15,14 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use drover_proto::ApiError;
-use drover_proto::v1::{CheckResult, HostCheck, PoolStatus, ProbeHostRequest};
+use drover_proto::v1::{CheckResult, HardwareId, HostCheck, PoolStatus, ProbeHostRequest, Settings};
 use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::config::Config;
-use crate::host::hardware::KvmQuery;
+use crate::host::hardware::{self, KvmQuery};
 use crate::host::{capabilities, numa};
 use crate::network::firewall::{Firewall, Traffic};
 use crate::network::plan::Names;
@@ -41,6 +42,16 @@ const CONCURRENT_MAX: usize = 32;
 pub trait Inspector: Send + Sync {
     /// Checks the kernel's settings, the firewall, and the mounts of `pools`.
     async fn inspect(&self, pools: Vec<PoolStatus>) -> Vec<HostCheck>;
+
+    /// Checks that corrections of the clock stay within the drift margin of `settings`. `None`: not checked.
+    async fn check_clock_rate(&self, _settings: Settings) -> Option<HostCheck> {
+        None
+    }
+
+    /// The UUID and serial numbers that the cluster compares with those from the machine's BMC.
+    fn hardware_id(&self) -> Option<HardwareId> {
+        None
+    }
 
     /// Listens for the probes of other hosts for some seconds; returns the TCP port at the migration address.
     async fn listen(&self) -> io::Result<u16>;
@@ -179,6 +190,20 @@ impl Inspector for LinuxInspector {
         let (firewall, pools) = tokio::join!(self.firewall(), pools);
         checks.extend(firewall.into_iter().chain(pools.into_iter().flatten()));
         checks
+    }
+
+    async fn check_clock_rate(&self, settings: Settings) -> Option<HostCheck> {
+        // Reading chrony's configuration blocks if the system disk hangs.
+        let permit = self.pool_threads.clone().try_acquire_owned().ok()?;
+        let checked = spawn_blocking(move || {
+            let _permit = permit;
+            clock_rate::check(&settings, kernel::clock_slew_ppm(), "/".as_ref())
+        });
+        timeout(POOL_TIMEOUT, checked).await.ok()?.ok()
+    }
+
+    fn hardware_id(&self) -> Option<HardwareId> {
+        hardware::id("/sys/class/dmi/id".as_ref())
     }
 
     async fn listen(&self) -> io::Result<u16> {

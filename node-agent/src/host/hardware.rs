@@ -2,8 +2,9 @@
 
 use std::fs;
 use std::io;
+use std::path::Path;
 
-use drover_proto::v1::HostCapacity;
+use drover_proto::v1::{HardwareId, HostCapacity};
 use kvm_ioctls::Kvm;
 
 /// Memory reserved for every host, MiB: kernel, agent and controller.
@@ -139,11 +140,46 @@ pub fn boot_id() -> io::Result<String> {
         .to_owned())
 }
 
+/// The machine's UUID and serial numbers from `dmi`, the folder of SMBIOS values in sysfs. `None` if there are none, as in
+/// a VM without firmware. Only root may read them, unless `drover-hardware.conf` of the package is in effect.
+pub(crate) fn id(dmi: &Path) -> Option<HardwareId> {
+    let read = |name: &str| match fs::read_to_string(dmi.join(name)) {
+        Ok(text) => Some(text.trim().to_owned()),
+        Err(error) => {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::info!(%error, "cannot read {}/{name}, so it is not compared with a BMC", dmi.display());
+            }
+            None
+        }
+    };
+    let id = HardwareId {
+        uuid: read("product_uuid").unwrap_or_default(),
+        // Omit `chassis_serial`, which all blades of a chassis share.
+        serials: ["product_serial", "board_serial"]
+            .into_iter()
+            .filter_map(read)
+            .collect(),
+    };
+    (id != HardwareId::default()).then_some(id)
+}
+
 #[cfg(test)]
 mod tests {
     use drover_capabilities::{Capability, require};
 
     use super::*;
+
+    #[test]
+    fn hardware_id_has_the_values_that_can_be_read() {
+        let dmi = tempfile::tempdir().unwrap();
+        assert_eq!(id(dmi.path()), None);
+        fs::write(dmi.path().join("product_uuid"), "a-b\n").unwrap();
+        fs::write(dmi.path().join("product_serial"), [0xff; 8]).unwrap();
+        fs::write(dmi.path().join("board_serial"), "ZM19 \n").unwrap();
+        let read = id(dmi.path()).unwrap();
+        assert_eq!(read.uuid, "a-b");
+        assert_eq!(read.serials, ["ZM19"]);
+    }
 
     #[test]
     fn cpu_count_is_configured_or_measured() {

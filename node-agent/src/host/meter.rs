@@ -1,7 +1,7 @@
 //! Reads the kernel's counters of CPU time and memory. The files are readable also for VMMs of another user.
 
 use std::fs;
-use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,13 +56,9 @@ impl Meter {
     }
 
     /// The id under which procfs lists a process. It differs from `pid` if procfs belongs to an outer PID namespace.
-    #[allow(unsafe_code)]
     pub(crate) fn listed_pid(&self, pid: u32) -> Option<u32> {
-        // SAFETY: pidfd_open(2) takes no pointers.
-        let opened = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
-        let fd = RawFd::try_from(opened).ok().filter(|fd| *fd >= 0)?;
-        // SAFETY: the descriptor is new, so nothing else owns it.
-        let _owned = unsafe { OwnedFd::from_raw_fd(fd) };
+        let pidfd = super::process::open_pidfd(pid).ok()?;
+        let fd = pidfd.as_raw_fd();
         let info = fs::read_to_string(self.proc.join(format!("self/fdinfo/{fd}"))).ok()?;
         let [listed] = numbers(&info, "Pid:")?;
         listed.try_into().ok()

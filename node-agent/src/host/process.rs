@@ -7,10 +7,14 @@
 //! A VMM that ignores the request to end is killed: a child by its process id, which is valid until the agent has waited for
 //! it; another VMM by the process id that the kernel reports for its socket while its lock is held. The VMM itself is not
 //! asked, because it may hang.
-#![allow(unsafe_code, reason = "pre_exec, for setsid and prctl in the child")]
+#![allow(
+    unsafe_code,
+    reason = "pre_exec, for setsid and prctl in the child; pidfd_open"
+)]
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -171,6 +175,15 @@ pub async fn listener_pid(folder: &Path) -> io::Result<u32> {
     peer.pid()
         .and_then(|pid| u32::try_from(pid).ok())
         .ok_or_else(|| io::Error::other("the kernel reports no process for its socket"))
+}
+
+/// Opens a descriptor for a process, which becomes readable when all its threads have exited (`pidfd_open`(2)).
+pub(crate) fn open_pidfd(pid: u32) -> io::Result<OwnedFd> {
+    // SAFETY: pidfd_open(2) takes no pointers.
+    let opened = Errno::result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
+    let fd = RawFd::try_from(opened).map_err(io::Error::other)?;
+    // SAFETY: the descriptor is new, so nothing else owns it.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
 /// The process's start time in clock ticks, used to detect PID reuse (`proc_pid_stat`(5), field 22).

@@ -169,11 +169,11 @@ impl Store {
         {
             let folder = self.folder(&id);
             if !folder.join("started").exists() {
-                continue; // Without a marker, it was never executed.
+                continue; // A VMM without a marker was never started.
             }
             highest = highest.max(id.epoch);
             if folder.join(OVER).exists() {
-                clear(&folder)?; // The agent may have been killed before it did this.
+                clear(&folder)?; // A killed agent may have left the folder uncleared.
             } else {
                 open.push(id.clone());
             }
@@ -277,7 +277,7 @@ impl Store {
     pub fn end(&mut self, id: &VmmId) -> Result<(), StoreError> {
         let folder = self.folder(id);
         if !self.markers.contains(id) {
-            return Ok(()); // It was never started.
+            return Ok(()); // The VMM was never started.
         }
         write_synced(&folder.join(OVER), b"")?;
         clear(&folder)?;

@@ -83,7 +83,7 @@ const COMPRESSED: [(&[u8], &str, &str, &str); 7] = [
     (&[0x1f, 0x8b], "gz", ".gz", "gzip -d"),
     (&[0xfd, b'7', b'z', b'X', b'Z', 0], "xz", ".xz", "xz -d"),
     (&[0x28, 0xb5, 0x2f, 0xfd], "zst", ".zst", "zstd -d"),
-    (&[0x50, 0x2a, 0x4d, 0x18], "zst", ".zst", "zstd -d"), // From pzstd.
+    (&[0x50, 0x2a, 0x4d, 0x18], "zst", ".zst", "zstd -d"), // pzstd's first frame.
     (&[0x02, 0x21, 0x4c, 0x18], "lz4", ".lz4", "lz4 -d"),
     (&[0x04, 0x22, 0x4d, 0x18], "lz4", ".lz4", "lz4 -d"),
     (b"BZh", "bz2", ".bz2", "bzip2 -d"),
@@ -169,7 +169,7 @@ impl From<Detected> for ImageKind {
     }
 }
 
-/// A kernel's kind, or what is wrong with it.
+/// The detected kernel format, or the reason why the kernel is unusable.
 type Detected = Result<&'static str, String>;
 
 /// Detects the kind of the image at `path`. Reads only its headers and tables.

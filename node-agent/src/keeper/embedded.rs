@@ -25,9 +25,10 @@ pub struct EmbeddedKeeper {
 impl EmbeddedKeeper {
     /// Creates a keeper that has no lease terms yet.
     pub fn new(credentials: Arc<Credentials>) -> Self {
-        Self {
-            shared: Arc::new(Shared::new(credentials)),
-        }
+        let shared = Arc::new(Shared::new(credentials));
+        // The one VMM stands for all runs of its host.
+        shared.rules().omits_runs = true;
+        Self { shared }
     }
 
     /// Applies the request's lease terms, witness survey and heartbeat times.

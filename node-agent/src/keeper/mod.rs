@@ -6,11 +6,12 @@
 //!                                     └── WatchInfo, Grant ──► VMMs
 //! ```
 //!
-//! In the keeper, `rules` decides, `tasks` does the calls, `service` answers the agent, and [`program`] is the process
-//! around them. In the agent, `supervision` starts and configures the keeper through [`Keepers`], `terms` decides
-//! which terms it gets, and the other tasks use the `handle`.
+//! In the keeper, `rules` decides, `tasks` and `vmms` do the calls, `exits` proves that runs have ended, `service` answers
+//! the agent, and [`program`] is the process around them. In the agent, `supervision` starts and configures the keeper
+//! through [`Keepers`], `terms` decides which terms it gets, and the other tasks use the `handle`.
 
 mod embedded;
+mod exits;
 pub(crate) mod handle;
 mod keepers;
 pub(crate) mod linux;
@@ -23,9 +24,11 @@ mod tasks;
 mod terms;
 #[cfg(test)]
 mod tests;
+mod vmms;
 
 #[doc(hidden)]
 pub use embedded::EmbeddedKeeper;
+pub use exits::VmmExits;
 pub use keepers::Keepers;
 pub use linux::link_to;
 pub use service::{Keeper, KeeperSetup};

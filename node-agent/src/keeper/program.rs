@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use drover_pki::{Credentials, PING_TIMEOUT, TlsFiles};
+use drover_pki::{Credentials, TlsFiles};
 use drover_proto::data_folder::{KEEPER, KEEPER_SOCKET, short_socket_path};
 use serde::{Deserialize, Serialize};
 use tokio::net::{UnixListener, UnixStream};
@@ -37,10 +37,6 @@ use crate::vmm::processes::linux::link_to;
 
 const LOCK: &str = "lock";
 const PORT: &str = "port";
-/// Maximum concurrent calls on one connection.
-const STREAMS_MAX: u32 = 256;
-/// How often a silent peer is pinged, so that the connections of lost machines end.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The keeper's startup settings, passed as JSON in the `--keeper` argument.
 #[derive(Serialize, Deserialize)]
@@ -121,13 +117,7 @@ async fn serve(order: Order, folder: PathBuf) -> anyhow::Result<()> {
         link_to_vmm: Arc::new(|folder: &Path| link_to(folder, None)),
     });
     let mut servers = JoinSet::new();
-    let server = Server::builder()
-        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(PING_TIMEOUT))
-        .max_concurrent_streams(STREAMS_MAX)
-        .add_routes(witness)
-        .serve_with_incoming(incoming.secured(credentials));
-    servers.spawn(server);
+    servers.spawn(drover_witness::serve(witness, incoming.secured(credentials)));
     let callers = UnixListenerStream::new(socket).filter(is_allowed);
     servers.spawn(Server::builder().add_routes(control).serve_with_incoming(callers));
     tracing::info!(port, "keeper listening");

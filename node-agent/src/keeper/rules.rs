@@ -8,19 +8,22 @@
 //!
 //! A lease that has expired is never extended, because the host may have been declared down since. Only
 //! [`Rules::keep_running`], which requires an operator's confirmation, overrides that.
+//!
+//! A round names the runs that it may extend, so that the leader can end any other run while the host is still heard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::{repeat, repeat_n};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use drover_failpoints::seeded_bug;
 use drover_proto::v1::{
-    ConfigureKeeperRequest, GrantRequest, KeeperReport, KeeperStatus, KeeperTerms, KeptRun, Lineage, VmmInfo,
-    VmmState, WitnessRef, WitnessSurvey,
+    ConfigureKeeperRequest, ExitedRun, GrantRequest, KeeperReport, KeeperRuns, KeeperStatus, KeeperTerms,
+    KeptRun, Lineage, RunId, VmmInfo, VmmState, WitnessRef, WitnessSurvey,
 };
 use drover_proto::{ApiError, Code};
-use drover_witness::majority;
+use drover_witness::{RUNS_MAX, majority};
 
 /// A lease runs low when less than this percentage of it remains. Normal heartbeats renew it earlier.
 const LOW_PERCENT: u64 = 70;
@@ -40,6 +43,11 @@ const HEAR_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 const HEAR_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 /// Number of witnesses that a round calls immediately. With five witnesses, three are a majority and save 40% of the calls.
 const FIRST_CALLS: usize = 3;
+/// Number of leases for which an ended run alone causes rounds. The leader asks after one lease without a heartbeat.
+const EXIT_CALL_LEASES: u64 = 2;
+/// Number of leases after the last heartbeat for which a gateway without guests causes rounds. That outlasts a slow leader,
+/// and still lets a host without an agent be declared down.
+const GATEWAY_CALL_LEASES: u64 = 3;
 
 /// The time at which only `LOW_PERCENT` of a lease remains, given its duration `lease_ns` and expiry `deadline_ns`.
 pub(super) fn low_at_ns(deadline_ns: u64, lease_ns: u64) -> u64 {
@@ -58,10 +66,19 @@ struct Reading {
     deadline_ns: u64,
     without_lease: bool,
     read_ns: u64,
+    /// For a source that is paused for a hand-over: the migration, and the time at which its extensions end.
+    hand_over: Option<(String, u64)>,
 }
 
 impl Reading {
-    fn new(info: &VmmInfo, read_ns: u64) -> Self {
+    fn new(info: &VmmInfo, read_ns: u64, previous: Option<&Self>, lease_ns: u64) -> Self {
+        let hand_over = (info.state() == VmmState::HandedOver).then(|| {
+            let id = info.migration.as_ref().map_or("", |migration| &migration.id);
+            previous
+                .and_then(|previous| previous.hand_over.clone())
+                .filter(|(known, _)| known == id)
+                .unwrap_or_else(|| (id.to_owned(), read_ns.saturating_add(lease_ns)))
+        });
         Self {
             run: KeptRun {
                 vm: info.vm.clone(),
@@ -71,6 +88,7 @@ impl Reading {
             deadline_ns: info.deadline_boottime_ns,
             without_lease: info.without_lease,
             read_ns,
+            hand_over,
         }
     }
 
@@ -79,13 +97,42 @@ impl Reading {
         matches!(self.state, VmmState::Running | VmmState::Frozen)
     }
 
-    /// Whether the VMM depends on a lease. This includes a source paused for a hand-over, because an abort resumes it.
-    fn needs_lease(&self) -> bool {
-        !self.without_lease && (self.is_live() || self.state == VmmState::HandedOver)
+    /// Whether the VMM depends on a lease. A source that is paused for a hand-over does, because an abort resumes it. That
+    /// lasts only for one lease: without an agent no abort arrives, and the run must expire.
+    fn needs_lease(&self, now_ns: u64) -> bool {
+        let may_resume = self.hand_over.iter().any(|(_, until_ns)| now_ns < *until_ns);
+        !self.without_lease && (self.is_live() || may_resume)
     }
 
     fn has_valid_lease(&self, now_ns: u64) -> bool {
-        self.needs_lease() && (now_ns < self.deadline_ns || seeded_bug("keeper-revives-lease"))
+        self.needs_lease(now_ns) && (now_ns < self.deadline_ns || seeded_bug("keeper-revives-lease"))
+    }
+}
+
+/// A run that has ended, and that the agent has not reported yet.
+struct Exit {
+    run: ExitedRun,
+    seen_ns: u64,
+    /// Whether the leader would treat the run differently if the host were declared down instead.
+    needs_round: bool,
+}
+
+/// The runs that a round may extend.
+#[derive(Default)]
+enum Named {
+    /// Any run, because the calls have no list.
+    #[default]
+    All,
+    /// These runs, by the folder of their VMM.
+    Only(BTreeMap<PathBuf, KeptRun>),
+}
+
+impl Named {
+    fn includes(&self, folder: &Path, vmm: &Reading) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(runs) => runs.get(folder) == Some(&vmm.run),
+        }
     }
 }
 
@@ -93,6 +140,8 @@ impl Reading {
 pub(super) struct Calls {
     pub(super) round: u64,
     pub(super) witnesses: Vec<WitnessRef>,
+    /// The lists to send with each call. `None`: the calls stand for all runs.
+    pub(super) runs: Option<Arc<KeeperRuns>>,
     /// Timeout of the calls, measured from the start of the round.
     pub(super) timeout: Duration,
     reserve_delay: Duration,
@@ -108,6 +157,7 @@ impl Calls {
 
 struct Round {
     began_ns: u64,
+    named: Named,
     unanswered: usize,
     /// The witnesses that have acknowledged this round, as (is controller, name).
     heard_by: BTreeSet<(bool, String)>,
@@ -126,6 +176,11 @@ pub(super) struct Rules {
     granted_until_ns: u64,
     /// The latest reading of each VMM, by folder. `None`: the VMM has not answered yet, or has exited.
     vmms: BTreeMap<PathBuf, Option<Reading>>,
+    /// The ended runs among `vmms`.
+    exits: BTreeMap<PathBuf, Exit>,
+    is_gateway: bool,
+    /// Whether no call lists runs.
+    pub(super) omits_runs: bool,
     /// The number of the latest round.
     rounds: u64,
     round: Option<Round>,
@@ -133,6 +188,8 @@ pub(super) struct Rules {
     retry_at_ns: u64,
     /// Leases may be extended up to this deadline, set by the latest successful round under the current terms.
     heard_until_ns: u64,
+    /// The runs to which `heard_until_ns` applies.
+    heard_runs: Named,
     /// The latest lease deadline that these rules have ever allowed.
     allowed_until_ns: u64,
     extended_ns: u64,
@@ -170,6 +227,8 @@ impl Rules {
         if self.heartbeat_ns > self.kept_since_ns {
             self.kept.clear();
         }
+        self.is_gateway = request.is_gateway;
+        self.exits.retain(|folder, _| folders.contains(folder));
         self.vmms.retain(|folder, _| folders.contains(folder));
         for folder in folders {
             self.vmms.entry(folder.clone()).or_default();
@@ -219,22 +278,47 @@ impl Rules {
         (self.lease_ns() / 4).clamp(RETRY_NS, POLL_NS)
     }
 
+    /// Each VMM that has answered, with its folder.
+    fn readings_by_folder(&self) -> impl Iterator<Item = (&PathBuf, &Reading)> {
+        self.vmms
+            .iter()
+            .filter_map(|(folder, vmm)| Some((folder, vmm.as_ref()?)))
+    }
+
+    /// When the VMM's lease runs low.
+    fn lease_low_ns(&self, vmm: &Reading) -> u64 {
+        match self.low_at_ns(vmm.deadline_ns) {
+            low_ns if low_ns <= vmm.read_ns => low_ns,
+            // Use the later time, because the agent has probably renewed the lease since the VMM was polled.
+            low_ns => low_ns.max(self.low_at_ns(self.granted_until_ns)),
+        }
+    }
+
     /// When the guests next need a witness round. `None` if calls would only keep the host from being declared down.
     fn needed_at_ns(&self, now_ns: u64) -> Option<u64> {
         if !self.kept.is_empty() {
             return Some(0);
         }
-        let grants_low_ns = self.low_at_ns(self.granted_until_ns);
-        let low_ns = |vmm: &Reading| match self.low_at_ns(vmm.deadline_ns) {
-            low_ns if low_ns <= vmm.read_ns => low_ns,
-            // Use the later time, because the agent has probably renewed the lease since the VMM was polled.
-            low_ns => low_ns.max(grants_low_ns),
-        };
         let valid = self.readings().filter(|vmm| vmm.has_valid_lease(now_ns));
-        valid.map(low_ns).min().or_else(|| {
-            let runs = self.readings().any(|vmm| vmm.state == VmmState::Running);
-            (runs && !self.readings().any(Reading::needs_lease)).then_some(grants_low_ns)
+        valid.map(|vmm| self.lease_low_ns(vmm)).min().or_else(|| {
+            let gateway_until_ns = self
+                .lease_ns()
+                .saturating_mul(GATEWAY_CALL_LEASES)
+                .saturating_add(self.heartbeat_ns);
+            let is_used = (self.is_gateway && now_ns < gateway_until_ns)
+                || self.readings().any(|vmm| vmm.state == VmmState::Running);
+            let awaits_failover = self.readings().any(|vmm| vmm.needs_lease(now_ns));
+            let must_call = (is_used && !awaits_failover) || self.has_exit_to_report(now_ns);
+            must_call.then_some(self.low_at_ns(self.granted_until_ns))
         })
+    }
+
+    fn has_exit_to_report(&self, now_ns: u64) -> bool {
+        let period_ns = self.lease_ns().saturating_mul(EXIT_CALL_LEASES);
+        let age_ns = |exit: &Exit| now_ns.saturating_sub(exit.seen_ns.max(self.heartbeat_ns));
+        self.exits
+            .values()
+            .any(|exit| exit.needs_round && age_ns(exit) < period_ns)
     }
 
     /// When the next round is due, given the current state.
@@ -243,7 +327,49 @@ impl Rules {
             return None;
         }
         let earliest_ns = self.low_at_ns(self.heard_until_ns).max(self.retry_at_ns);
-        Some(self.needed_at_ns(now_ns)?.max(earliest_ns))
+        let regular_ns = self.needed_at_ns(now_ns)?.max(earliest_ns);
+        // A successful round does not postpone the next one for a run that it has not named.
+        let retry_ns = if self.last_round_failed {
+            self.retry_at_ns
+        } else {
+            0
+        };
+        let unnamed = self
+            .readings_by_folder()
+            .filter(|(folder, vmm)| vmm.has_valid_lease(now_ns) && !self.heard_runs.includes(folder, vmm))
+            .map(|(_, vmm)| self.lease_low_ns(vmm).max(retry_ns));
+        Some(unnamed.fold(regular_ns, u64::min))
+    }
+
+    /// The runs that a round beginning at `now_ns` may extend, and the lists for its calls.
+    fn name_runs(&self, now_ns: u64) -> (Named, Option<Arc<KeeperRuns>>) {
+        let named: BTreeMap<PathBuf, KeptRun> = self
+            .readings_by_folder()
+            .filter(|(_, vmm)| vmm.has_valid_lease(now_ns) || self.kept.contains(&vmm.run))
+            .map(|(folder, vmm)| (folder.clone(), vmm.run.clone()))
+            .collect();
+        // A new keeper reads its VMMs one by one, and their leases may not last for a second round.
+        let is_starting =
+            self.rounds == 0 && self.exits.is_empty() && self.vmms.values().any(Option::is_none);
+        if self.omits_runs || is_starting || named.len() > RUNS_MAX {
+            return (Named::All, None);
+        }
+        let listed = named
+            .values()
+            .skip(usize::from(seeded_bug("unnamed-run-extended")));
+        let runs = KeeperRuns {
+            extended: listed
+                .cloned()
+                .map(|KeptRun { vm, epoch }| RunId { vm, epoch })
+                .collect(),
+            exited: self
+                .exits
+                .values()
+                .take(RUNS_MAX)
+                .map(|exit| exit.run.clone())
+                .collect(),
+        };
+        (Named::Only(named), Some(Arc::new(runs)))
     }
 
     /// Begins a round if one is due. Send its calls after `now_ns`, and pass each result to [`Self::answered`].
@@ -254,9 +380,11 @@ impl Rules {
         let turn = usize::try_from(self.rounds).unwrap_or(0) % witnesses.len();
         let first = turn * FIRST_CALLS % witnesses.len();
         witnesses.rotate_left(first);
+        let (named, runs) = self.name_runs(now_ns);
         self.rounds += 1;
         self.round = Some(Round {
             began_ns: now_ns,
+            named,
             unanswered: witnesses.len(),
             heard_by: BTreeSet::new(),
         });
@@ -264,6 +392,7 @@ impl Rules {
         Some(Calls {
             round: self.rounds,
             witnesses,
+            runs,
             timeout,
             reserve_delay: if self.is_at_risk(now_ns) {
                 Duration::ZERO
@@ -306,6 +435,7 @@ impl Rules {
         }
         let (heard, unanswered, began_ns) = (round.heard_by.len(), round.unanswered, round.began_ns);
         if heard >= needed {
+            self.heard_runs = std::mem::take(&mut round.named);
             let from_ns = if seeded_bug("lease-from-answer") {
                 now_ns
             } else {
@@ -336,11 +466,11 @@ impl Rules {
     /// Records a VMM's info and returns the lease extension to send, if any. Read `now_ns` after the info has arrived and
     /// after the latest other input to these rules.
     pub(super) fn read(&mut self, folder: &Path, info: &VmmInfo, now_ns: u64) -> Option<GrantRequest> {
-        let vmm = Reading::new(info, now_ns);
-        let is_kept = vmm.needs_lease() && vmm.is_live() && self.kept.contains(&vmm.run);
+        let vmm = Reading::new(info, now_ns, self.vmms.get(folder)?.as_ref(), self.lease_ns());
+        let is_kept = vmm.needs_lease(now_ns) && vmm.is_live() && self.kept.contains(&vmm.run);
         let deadline_ns = if is_kept && self.low_at_ns(vmm.deadline_ns) <= now_ns {
             now_ns.saturating_add(self.lease_ns())
-        } else if vmm.has_valid_lease(now_ns) {
+        } else if vmm.has_valid_lease(now_ns) && self.heard_runs.includes(folder, &vmm) {
             self.heard_until_ns
         } else {
             0
@@ -359,15 +489,29 @@ impl Rules {
     /// Records a VMM's answer to a lease extension.
     pub(super) fn extended(&mut self, folder: &Path, info: &VmmInfo, now_ns: u64) {
         self.extended_ns = now_ns;
+        let lease_ns = self.lease_ns();
         if let Some(vmm) = self.vmms.get_mut(folder) {
-            *vmm = Some(Reading::new(info, now_ns));
+            *vmm = Some(Reading::new(info, now_ns, vmm.as_ref(), lease_ns));
         }
     }
 
-    /// Records that nothing listens on the VMM's socket.
+    /// Records that a call to the VMM has failed. Its run is no longer named, but does not count as ended.
     pub(super) fn gone(&mut self, folder: &Path) {
         if let Some(vmm) = self.vmms.get_mut(folder) {
             *vmm = None;
+        }
+    }
+
+    /// Records the proven end of a VMM. Calls list `run` for as long as the agent lists the folder.
+    pub(super) fn ended(&mut self, folder: &Path, run: Option<ExitedRun>, without_lease: bool, now_ns: u64) {
+        self.gone(folder);
+        if let Some(run) = run.filter(|_| self.vmms.contains_key(folder)) {
+            let exit = Exit {
+                needs_round: run.powered_off || without_lease,
+                run,
+                seen_ns: now_ns,
+            };
+            self.exits.insert(folder.to_owned(), exit);
         }
     }
 

@@ -15,7 +15,9 @@ use tokio::task::JoinSet;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use super::exits::{LinuxExits, VmmExits};
 use super::tasks::{self, Shared};
+use super::vmms::follow_vmms;
 use crate::util::clock::boottime_ns;
 
 /// The inputs for starting a keeper.
@@ -42,6 +44,11 @@ impl Keeper {
     /// Starts a keeper without terms. Also returns its services: first `Keeper` for the local socket, then `Witness`. The
     /// caller must already have bound the witness addresses.
     pub fn start(setup: KeeperSetup) -> (Self, Routes, Routes) {
+        Self::start_with(setup, Arc::new(LinuxExits))
+    }
+
+    /// Like [`Keeper::start`], for VMMs that are not processes of this machine.
+    pub fn start_with(setup: KeeperSetup, exits: Arc<dyn VmmExits>) -> (Self, Routes, Routes) {
         let witness = Routes::new(WitnessService::server(setup.credentials.clone()));
         let shared = Arc::new(Shared::new(setup.credentials));
         let mut tasks = JoinSet::new();
@@ -49,9 +56,8 @@ impl Keeper {
         tasks.spawn(tasks::probe_witnesses(shared.clone()));
         tasks.spawn(tasks::reload_certificate(shared.clone()));
         let link_to_vmm = setup.link_to_vmm;
-        tasks.spawn(tasks::follow_vmms(shared.clone(), move |folder: &Path| {
-            link_to_vmm(folder)
-        }));
+        let link_to = move |folder: &Path| link_to_vmm(folder);
+        tasks.spawn(follow_vmms(shared.clone(), link_to, exits));
         let identity = KeeperStatus {
             instance: setup.instance,
             build: setup.build,

@@ -29,6 +29,9 @@ const RETRY_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Time without an answer after which a keeper is killed.
 const HUNG_AFTER: Duration = Duration::from_secs(30);
+/// The lowest feature level at which single runs fail over (`drover_state::levels::WITNESS_CHOICE`). Below it, a gateway's
+/// calls would block the failover of its dead guests.
+const SINGLE_RUNS_LEVEL: u32 = 4;
 
 /// Supervises the keeper forever. Start it after the VMMs are adopted, or the keeper would stop extending their leases.
 pub(crate) async fn supervise(context: Arc<Context>) {
@@ -124,7 +127,7 @@ impl Configured {
         ))
     }
 
-    /// Whether `next` must be sent. A new heartbeat alone matters only if there are VMMs or a witness is unreachable.
+    /// Whether `next` must be sent. A new heartbeat alone matters only with VMMs, a gateway or an unreachable witness.
     fn is_outdated_by(&self, next: &ConfigureKeeperRequest) -> bool {
         let last = &self.request;
         let misses_witness = self
@@ -132,8 +135,9 @@ impl Configured {
             .report
             .iter()
             .any(|report| !report.unreached_addrs.is_empty());
-        let follows_heartbeats = misses_witness || !next.vmm_folders.is_empty();
+        let follows_heartbeats = misses_witness || next.is_gateway || !next.vmm_folders.is_empty();
         (follows_heartbeats && next.heartbeat_boottime_ns != last.heartbeat_boottime_ns)
+            || next.is_gateway != last.is_gateway
             || next.vmm_folders != last.vmm_folders
             || (&next.terms, next.lineage, &next.survey) != (&last.terms, last.lineage, &last.survey)
     }
@@ -203,12 +207,16 @@ fn configuration(context: &Context) -> ConfigureKeeperRequest {
         sent_boottime_ns: boottime_ns(),
         ..ConfigureKeeperRequest::default()
     };
+    // This includes VMMs that have exited, so the keeper reports their runs until the controllers know of the end.
     for vmm in context.vmms.lock().expect("the lock is never poisoned").values() {
-        if !vmm.exited.load(Ordering::SeqCst) {
-            request
-                .vmm_folders
-                .push(vmm.folder.as_os_str().as_bytes().to_vec());
-        }
+        request
+            .vmm_folders
+            .push(vmm.folder.as_os_str().as_bytes().to_vec());
+    }
+    // The level is `u32::MAX` before the registration.
+    if (SINGLE_RUNS_LEVEL..u32::MAX).contains(&context.registered_level.load(Ordering::Relaxed)) {
+        let desired = context.desired.lock().expect("the lock is never poisoned");
+        request.is_gateway = !desired.gateways.is_empty();
     }
     {
         let grants = context.grants.borrow();
@@ -233,9 +241,10 @@ async fn call<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Res
 
 #[cfg(test)]
 mod tests {
-    use drover_proto::v1::{KeeperReport, KeeperTerms, WitnessSurvey};
+    use drover_proto::v1::{KeeperReport, KeeperTerms, Network, WitnessSurvey};
 
     use super::*;
+    use crate::tests_support::idle_agent;
 
     const SECOND_NS: u64 = 1_000_000_000;
 
@@ -287,6 +296,20 @@ mod tests {
         };
         assert_eq!(calls(request.clone(), KeeperReport::default(), 60), 60);
         assert_eq!(calls(request, KeeperReport::default(), 0), 118);
+    }
+
+    #[tokio::test]
+    async fn gateway_passes_each_heartbeat_to_its_keeper_from_level_4() {
+        let (context, _files) = idle_agent().await;
+        assert!(!configuration(&context).is_gateway);
+        context.desired.lock().unwrap().gateways.push(Network::default());
+        for (level, expected) in [(3, 12), (4, 60)] {
+            context.registered_level.store(level, Ordering::Relaxed);
+            assert_eq!(
+                calls(configuration(&context), KeeperReport::default(), 60),
+                expected
+            );
+        }
     }
 
     #[test]

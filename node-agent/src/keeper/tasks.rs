@@ -1,25 +1,22 @@
-//! The keeper's tasks that call witnesses and VMMs. They run forever and independently of each other.
+//! The keeper's tasks that call witnesses and reload the certificate. They run forever and independently of each other.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use drover_pki::{Credentials, Link};
-use drover_proto::Code;
-use drover_proto::v1::vmm_client::VmmClient;
-use drover_proto::v1::{ConfigureKeeperRequest, WatchInfoRequest};
+use drover_pki::Credentials;
+use drover_proto::v1::ConfigureKeeperRequest;
 use drover_witness::{WitnessLinks, probe_timeout};
 use futures_util::StreamExt;
 use futures_util::future::{join, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
-use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::rules::{PROBE_INTERVAL_MIN, Rules};
 use crate::util::clock::boottime_ns;
-use crate::vmm::handle::call_vmm;
 
 /// Pause after the certificate could not be loaded.
 const RELOAD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
@@ -31,7 +28,7 @@ pub(super) struct Shared {
     pub(super) credentials: Arc<Credentials>,
     links: WitnessLinks,
     rules: Mutex<Rules>,
-    folders: watch::Sender<BTreeSet<PathBuf>>,
+    pub(super) folders: watch::Sender<BTreeSet<PathBuf>>,
     /// Signals that the time of the next round may have changed.
     pub(super) reschedule: Notify,
     probe_now: Notify,
@@ -91,8 +88,9 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
         let now_ns = boottime_ns();
         let calls = shared.rules().begin_round(now_ns);
         if let Some(calls) = calls {
-            let (round, limit) = (calls.round, calls.timeout);
+            let (round, limit, runs) = (calls.round, calls.timeout, calls.runs.clone());
             for (witness, delay) in calls.with_delays() {
+                let runs = runs.clone();
                 in_flight.push(async move {
                     if !delay.is_zero() {
                         sleep(delay).await;
@@ -100,7 +98,11 @@ pub(super) async fn call_witnesses(shared: Arc<Shared>) {
                             return None;
                         }
                     }
-                    let outcome = shared.links.hear(&witness, limit.saturating_sub(delay)).await;
+                    let limit = limit.saturating_sub(delay);
+                    let outcome = match &runs {
+                        Some(runs) => shared.links.hear_runs(&witness, runs, limit).await,
+                        None => shared.links.hear(&witness, limit).await,
+                    };
                     Some((round, witness, outcome))
                 });
             }
@@ -186,69 +188,5 @@ pub(super) async fn reload_certificate(shared: Arc<Shared>) {
             let _ = timeout(RELOAD_RETRY_INTERVAL, shared.certificate_changed.notified()).await;
             shared.certificate_changed.notify_one();
         }
-    }
-}
-
-/// Runs one task for each VMM.
-pub(super) async fn follow_vmms(shared: Arc<Shared>, link_to: impl Fn(&Path) -> Link) {
-    let mut folders = shared.folders.subscribe();
-    let mut tasks = JoinSet::new();
-    let mut followed: BTreeMap<PathBuf, AbortHandle> = BTreeMap::new();
-    loop {
-        let wanted = folders.borrow_and_update().clone();
-        followed.retain(|folder, task| {
-            if !wanted.contains(folder) {
-                task.abort();
-            }
-            wanted.contains(folder)
-        });
-        for folder in wanted {
-            followed.entry(folder).or_insert_with_key(|folder| {
-                tasks.spawn(follow_vmm(shared.clone(), folder.clone(), link_to(folder)))
-            });
-        }
-        tokio::select! {
-            biased;
-            _ = folders.changed() => {}
-            Some(Err(error)) = tasks.join_next() => {
-                if let Ok(panic) = error.try_into_panic() {
-                    std::panic::resume_unwind(panic);
-                }
-            }
-        }
-    }
-}
-
-async fn follow_vmm(shared: Arc<Shared>, folder: PathBuf, link: Link) {
-    let mut client = VmmClient::new(link);
-    let mut extend_now = shared.extend_now.subscribe();
-    loop {
-        // This sequence number never matches, so the VMM answers at once.
-        let request = WatchInfoRequest {
-            seen_seq: u64::MAX,
-            wait_ms: 0,
-        };
-        let answer = call_vmm(client.watch_info(request)).await;
-        let extension = {
-            let mut rules = shared.rules();
-            match answer {
-                Ok(info) => rules.read(&folder, &info, boottime_ns()),
-                // The VMM hangs; keep its last reading.
-                Err(fault) if fault.code == Code::HostUnreachable => None,
-                Err(_) => {
-                    rules.gone(&folder);
-                    None
-                }
-            }
-        };
-        if let Some(extension) = extension {
-            match call_vmm(client.grant(extension)).await {
-                Ok(info) => shared.rules().extended(&folder, &info, boottime_ns()),
-                Err(fault) => tracing::warn!(vmm = %folder.display(), "cannot extend its lease: {fault}"),
-            }
-        }
-        shared.reschedule.notify_one();
-        let pause = shared.rules().poll_interval(&folder, boottime_ns());
-        let _ = timeout(pause, extend_now.changed()).await;
     }
 }

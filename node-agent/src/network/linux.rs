@@ -57,13 +57,13 @@ struct KernelAccess {
     policies: Option<String>,
     /// Whether `nft` has accepted a sample of the rules.
     can_filter: bool,
-    /// See [`LinuxDevices::firewall_problems`].
+    /// The cached result of [`LinuxDevices::firewall_problems`].
     firewall: Recent<[Option<String>; 2]>,
     /// See [`NetworkSupport::nat`].
     nat: Recent<String>,
     /// The rules for gateways.
     nat_rules: AppliedRules,
-    /// Since when the tunnels' device has had no carrier.
+    /// The time at which the tunnels' device lost its carrier.
     carrier_lost: Option<Instant>,
 }
 
@@ -176,7 +176,7 @@ impl NetworkDevices for LinuxDevices {
         match self.try_reconcile(&mut access, desired).await {
             Ok(problems) => problems,
             Err(error) => {
-                access.kernel = None; // The connection itself may be broken.
+                access.kernel = None; // Reconnect, because the netlink socket may be broken.
                 BTreeMap::from([(String::new(), error.to_string())])
             }
         }

@@ -130,10 +130,10 @@ fn program() -> [libc::sock_filter; 18] {
         step(LOAD_BYTE, 23, 0, 0),
         step(EQUALS, 17, 0, 12), // UDP
         step(LOAD_HALF, 20, 0, 0),
-        step(HAS_BITS, 0x1fff, 10, 0), // a later fragment
+        step(HAS_BITS, 0x1fff, 10, 0), // not the first fragment: drop
         step(HEADER_LENGTH, 14, 0, 0),
         step(LOAD_BEHIND, 16, 0, 0),
-        step(EQUALS, 67, 6, 7), // to a DHCP server
+        step(EQUALS, 67, 6, 7), // DHCP server port: accept
         step(EQUALS, 0x86dd, 0, 6),
         step(LOAD_BYTE, 20, 0, 0),
         step(EQUALS, 58, 0, 4), // ICMPv6

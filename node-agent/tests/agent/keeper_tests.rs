@@ -13,6 +13,7 @@ use drover_proto::{ApiError, Code};
 use drover_witness::WitnessService;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
+use tonic::service::Routes;
 use tonic::transport::Server;
 
 use crate::PATIENCE;
@@ -62,7 +63,7 @@ pub async fn until_keeper(world: &World, what: &str, wanted: impl Fn(&KeeperStat
 }
 
 /// Offers terms with one witness, and waits until a heartbeat confirms them. The witness does not answer yet.
-async fn offer_terms(world: &World) -> (TcpListener, KeeperStatus) {
+pub async fn offer_terms(world: &World) -> (TcpListener, KeeperStatus) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let terms = KeeperTerms {
         number: 5,
@@ -83,6 +84,24 @@ async fn offer_terms(world: &World) -> (TcpListener, KeeperStatus) {
         listener,
         until_keeper(world, "has terms", |status| status.terms.is_some()).await,
     )
+}
+
+/// Serves the witness that [`offer_terms`] has named.
+pub fn serve_witness(world: &World, listener: TcpListener, service: impl FnOnce(Arc<Credentials>) -> Routes) {
+    let folder = world.dir.path().join("tls");
+    let files = world
+        .ca
+        .issue_to(&folder, IdentityKind::Controller, "c2")
+        .unwrap();
+    let credentials = Arc::new(Credentials::load(&files, "test").unwrap());
+    let room = Room {
+        all: 64,
+        neighbours: 64,
+    };
+    let witness = Server::builder()
+        .add_routes(service(credentials.clone()))
+        .serve_with_incoming(Incoming::new(listener, room).secured(credentials));
+    tokio::spawn(witness);
 }
 
 fn process(status: &KeeperStatus) -> VmmInfo {
@@ -113,20 +132,9 @@ pub async fn the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers
         "no witness has answered"
     );
 
-    let folder = world.dir.path().join("tls");
-    let files = world
-        .ca
-        .issue_to(&folder, IdentityKind::Controller, "c2")
-        .unwrap();
-    let credentials = Arc::new(Credentials::load(&files, "test").unwrap());
-    let room = Room {
-        all: 64,
-        neighbours: 64,
-    };
-    let witness = Server::builder()
-        .add_service(WitnessService::server(credentials.clone()))
-        .serve_with_incoming(Incoming::new(listener, room).secured(credentials));
-    tokio::spawn(witness);
+    serve_witness(&world, listener, |credentials| {
+        Routes::new(WitnessService::server(credentials))
+    });
     let is_extended = |info: &VmmInfo| info.deadline_boottime_ns > beyond_grants_ns;
     let info = world.until_vmm("e1-start", "extended", is_extended).await;
     assert!(info.deadline_boottime_ns <= boottime_ns() + TERMS_LEASE_MS * 1_000_000);

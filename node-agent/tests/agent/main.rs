@@ -17,6 +17,7 @@ mod fake_vmm;
 mod fleet_tests;
 mod image_tests;
 mod job_tests;
+mod keeper_exit_tests;
 mod keeper_identity_tests;
 mod keeper_tests;
 mod memory_tests;
@@ -94,6 +95,9 @@ tests! {
     image_tests::only_controllers_store_and_remove_images_and_digests_are_registered,
     keeper_identity_tests::a_running_keeper_refuses_a_controller_once_it_is_revoked,
     keeper_identity_tests::a_running_keeper_uses_the_certificate_that_its_agent_has_renewed,
+    keeper_exit_tests::keeper_reports_a_killed_vmm_whose_folder_is_deleted,
+    keeper_exit_tests::keeper_reports_an_ended_guest_and_leaves_its_vmm_to_the_agent,
+    keeper_exit_tests::keeper_reports_a_forced_off_vm_while_the_agent_is_cut_off,
     keeper_tests::the_keeper_extends_a_lease_without_the_agent_once_a_witness_answers,
     keeper_tests::replaced_keeper_retains_terms_and_port_without_controllers,
     keeper_tests::keeper_terms_survive_a_cluster_restore_but_not_a_new_cluster,

@@ -18,6 +18,8 @@ use crate::tool::{cargo, command, git, show};
 
 /// The feature level that introduced backups of VMs.
 const VM_BACKUPS: u32 = 3;
+/// The only feature level whose default witnesses are hosts.
+const WITNESSES_ON_HOSTS: u32 = 3;
 /// The time that two cores need to build one release.
 const BUILD_TIME: Duration = minutes(20);
 /// In the release's target folder. The last one says that all are there.
@@ -32,6 +34,10 @@ const PROGRAMS: [&str; 4] = [
 pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
     RELEASES.into_iter().filter_map(move |(commit, level)| {
         if test.id.contains("::vm_backups::") && level < VM_BACKUPS {
+            return None;
+        }
+        let inherits_witnesses = test.id.contains("::inherited_witnesses::");
+        if inherits_witnesses && level != WITNESSES_ON_HOSTS {
             return None;
         }
         let id = format!("{} from {commit}", test.id);
@@ -49,7 +55,7 @@ pub fn jobs(test: &Test) -> impl Iterator<Item = Job<'_>> {
             let job = Job::new(&id, UPGRADE.load, move |slot| {
                 run(slot, "DROVER_RELEASED", provide(commit))
             });
-            return Some(match test.id.contains("_without_hosts_") {
+            return Some(match inherits_witnesses || test.id.contains("_without_hosts_") {
                 true => job.needing(&[Capability::Namespaces]),
                 false => job.needing(&[Capability::Namespaces, Capability::Kvm]),
             });
@@ -127,7 +133,8 @@ fn build(commit: &str, folder: &Path) -> Outcome<()> {
     show(git(&["archive", "--prefix=source/", commit, "-o"]).arg(&archive))?;
     extract(&archive, folder)?;
     for what in [
-        "-p drover-controller -p drover-node-agent -p drover-vmm",
+        // Only with this feature can an agent start without KVM.
+        "-p drover-controller -p drover-node-agent -p drover-vmm --features drover-node-agent/chaos",
         "-p drover-probe --profile guest",
     ] {
         show(

@@ -17,7 +17,7 @@ struct Seeded {
     rule: &'static [&'static str],
 }
 
-const CAUGHT_BY: [Seeded; 9] = [
+const CAUGHT_BY: [Seeded; 10] = [
     Seeded {
         bug: "no-final-dirty-pass",
         test: "drover-chaos-cluster::cluster switchover::what_is_written_between_the_last_round_and_the_pause_is_not_lost",
@@ -69,6 +69,11 @@ const CAUGHT_BY: [Seeded; 9] = [
         bug: "stale-tracking-accepted",
         test: "drover-vmm block::tracker_tests::a_record_is_rejected_after_another_writer",
         rule: &["a stale record was accepted"],
+    },
+    Seeded {
+        bug: "grant-before-apply",
+        test: "drover-controller::controller heartbeats::grant_reflects_a_stop_that_is_committed_but_not_applied",
+        rule: &["a run was granted after its stop was committed"],
     },
 ];
 

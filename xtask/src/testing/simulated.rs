@@ -14,7 +14,7 @@ const SEEDS: &str = "2000";
 const EARLY_HOST_DOWN: &[&str] = &["down-means-expired", "heard-host-is-spared", "harm-has-a-cause"];
 
 /// The seeded bugs that the simulator must find, and the rules that they break.
-pub const FOUND_BY: [(&str, &[&str]); 26] = [
+pub const FOUND_BY: [(&str, &[&str]); 33] = [
     (
         "no-grace-after-mass-loss",
         &["no-needless-restart", "harm-has-a-cause"],
@@ -45,6 +45,16 @@ pub const FOUND_BY: [(&str, &[&str]); 26] = [
         "first-off-counts",
         &["one-runner", "one-writer", "off-means-off", "down-means-expired"],
     ),
+    (
+        "bmc-identity-ignored",
+        &[
+            "harm-has-a-cause",
+            "off-means-off",
+            "one-runner",
+            "one-writer",
+            "down-means-expired",
+        ],
+    ),
     ("move-survives-start", &["no-write-lost"]),
     ("move-keeps-original", &["hosts-can-be-retired"]),
     ("removal-ignores-data", &["hosts-can-be-retired"]),
@@ -69,6 +79,18 @@ pub const FOUND_BY: [(&str, &[&str]); 26] = [
     ("own-grants-ignored", EARLY_HOST_DOWN),
     ("old-terms-dropped", EARLY_HOST_DOWN),
     ("witness-restart-is-silence", EARLY_HOST_DOWN),
+    (
+        "witnesses-on-first-hosts",
+        &["failover-in-time", "rebooted-host-joins", "operation-ends"],
+    ),
+    (
+        "reboot-needs-testimony",
+        &["rebooted-host-joins", "failover-in-time"],
+    ),
+    ("ended-runs-ignored", &["failover-in-time"]),
+    ("useless-witnesses-stay", &["useless-witnesses-are-dropped"]),
+    ("no-query-relay", &["failover-in-time", "rebooted-host-joins"]),
+    ("unnamed-run-extended", &["ended-run-is-expired"]),
 ];
 
 /// The search without bugs, and one job for each bug.

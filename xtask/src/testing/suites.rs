@@ -261,6 +261,12 @@ pub const SUITES: &[Suite] = &[
         content: Content::Tests(&[cluster!("witnesses::hosts::"), cluster!("witnesses::machines::")]),
     },
     Suite {
+        name: "witnesses-failovers",
+        tier: Tier::Rotating,
+        minutes: 4,
+        content: Content::Tests(&[cluster!("witnesses::failovers::")]),
+    },
+    Suite {
         name: "cluster-agents",
         tier: Tier::Rotating,
         minutes: 6,
@@ -366,7 +372,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "upgrade",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 7,
         content: Content::Tests(&[UPGRADE]),
     },
     Suite {

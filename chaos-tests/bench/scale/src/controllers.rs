@@ -28,18 +28,22 @@ pub struct Controller {
 
 /// Configures and starts the controllers.
 pub fn start(binaries: &Path, folder: &Path, certificates: &Certificates) -> Result<Vec<Controller>> {
-    let addrs = free_addrs(2 * NAMES.len())?;
-    let (addrs, api_addrs) = addrs.split_at(NAMES.len());
+    let addrs = free_addrs(3 * NAMES.len())?;
+    let (addrs, others) = addrs.split_at(NAMES.len());
+    let (api_addrs, witness_addrs) = others.split_at(NAMES.len());
     let member = |at: usize| json!({"id": at + 1, "name": NAMES[at], "addr": addrs[at]});
     let members: Vec<_> = (0..NAMES.len()).map(member).collect();
     let mut controllers = Vec::new();
     for (at, name) in NAMES.into_iter().enumerate() {
         let (addr, api_addr, home) = (addrs[at], api_addrs[at], folder.join(name));
-        let config = json!({
+        let mut config = json!({
             "cluster_id": CLUSTER_ID, "id": at + 1, "name": name, "data_dir": "data", "members": members,
             "listen": addr, "advertise": addr, "api_listen": api_addr,
             "tls": certificates.files(IdentityKind::Controller, name)?,
         });
+        if have_witnesses(binaries)? {
+            config["witness_port"] = witness_addrs[at].port().into();
+        }
         fs::create_dir(&home)?;
         fs::write(home.join("controller.json"), config.to_string())?;
         let program = binaries.join("drover-controller");
@@ -55,6 +59,14 @@ pub fn start(binaries: &Path, folder: &Path, certificates: &Certificates) -> Res
         controllers.push(controller);
     }
     Ok(controllers)
+}
+
+/// Whether these controllers start witness processes. Older ones choose the keepers of the first hosts.
+pub fn have_witnesses(binaries: &Path) -> Result<bool> {
+    let program = binaries.join("drover-controller");
+    let help = process::command(&program).arg("--help").output();
+    let help = help.with_context(|| format!("starting {}", program.display()))?;
+    Ok(String::from_utf8_lossy(&help.stdout).contains("witness_port"))
 }
 
 pub fn free_addrs(count: usize) -> std::io::Result<Vec<SocketAddr>> {
@@ -96,6 +108,11 @@ impl Controller {
                 .map_or(0.0, |child| process::cpu_s(child.id()))
     }
 
+    /// Its witness process, which outlives it.
+    pub fn witness_pid(&self) -> Option<u32> {
+        process::with_option("--witness", &self.home)
+    }
+
     pub fn rss_mib(&self) -> Option<u64> {
         process::rss_mib(self.child.as_ref()?.id())
     }
@@ -104,5 +121,8 @@ impl Controller {
 impl Drop for Controller {
     fn drop(&mut self) {
         self.kill();
+        if let Some(pid) = self.witness_pid() {
+            process::kill(pid);
+        }
     }
 }

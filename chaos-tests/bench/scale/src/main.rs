@@ -4,7 +4,7 @@
 //!   main thread:   phases ──► users ──┐
 //!                                     ├──► three controller processes on loopback
 //!   other threads: simulated hosts ───┘
-//!                        └──► five keeper processes, as witnesses
+//!                        └──► the controllers' witness processes
 //! ```
 //!
 //! All share the machine's cores, so every phase reports the CPU time of each. With `DROVER_KEEP=1` the folder with the
@@ -31,7 +31,7 @@ use clap::{Parser, value_parser};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Connections of a host: to three controllers and five witnesses, and some that are being replaced.
+/// Connections of a host: to three controllers and up to five witnesses, and some that are being replaced.
 const FILES_PER_HOST: u64 = 10;
 
 /// Measures three real controllers with simulated hosts

@@ -71,6 +71,22 @@ pub fn threads_named(name: &str) -> io::Result<Vec<u32>> {
     Ok(tasks.filter(has_name).filter_map(id).collect())
 }
 
+/// The process whose first argument is `option`, and whose other arguments mention `folder`.
+pub fn with_option(option: &str, folder: &Path) -> Option<u32> {
+    let (folder, entries) = (folder.to_str()?, std::fs::read_dir("/proc").ok()?);
+    let mut pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+    pids.find(|pid: &u32| {
+        let line = std::fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split('\0').nth(1) == Some(option) && line.contains(folder)
+    })
+}
+
+/// Sends SIGKILL to a process that is not a child.
+pub fn kill(pid: u32) {
+    // It may have ended already.
+    let _ = nix::sys::signal::kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
+}
+
 /// CPU seconds of a process; 0 if it does not exist.
 pub fn cpu_s(pid: u32) -> f64 {
     ClockId::pid_cpu_clock_id(Pid::from_raw(pid.cast_signed())).map_or(0.0, seconds)

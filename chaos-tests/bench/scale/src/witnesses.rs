@@ -1,7 +1,6 @@
-//! The real keeper processes that serve as witnesses.
+//! The real keeper processes of the first hosts, which a leader prefers if it chooses hosts as witnesses.
 //!
-//! They belong to the first hosts, which the leader prefers among equals. The other hosts name a port that refuses
-//! connections, so a survey that includes one of them fails.
+//! With the default witnesses they are idle. The other hosts name a port that refuses connections.
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
@@ -15,7 +14,7 @@ use drover_pki::Credentials;
 use crate::certificates::CLUSTER_ID;
 use crate::process;
 
-/// The number of witnesses that a cluster of this many hosts chooses.
+/// The number of keepers that a leader would choose among this many hosts.
 pub fn wanted(hosts: usize) -> usize {
     if hosts >= 5 { 5 } else { 3 }
 }

@@ -116,8 +116,15 @@ fn prepare(arguments: &Arguments, rule: Rule) -> Result<(Cluster, Vec<VmmSample>
         (setup.binaries, setup.raises_priority) = (baseline.clone(), false);
     }
     let mut cluster = Cluster::without_hosts(&setup)?;
-    if rule == Rule::WithoutWitnesses {
-        // The leader activates no witnesses that it cannot reach.
+    if rule == Rule::WithoutWitnesses && arguments.baseline.is_none() {
+        cluster.leader();
+        scene::ctl(
+            &cluster,
+            &setup.binaries,
+            &["cluster", "set", "--witnesses", "none"],
+        )?;
+    } else if rule == Rule::WithoutWitnesses {
+        // Older leaders lack that setting, but activate no keepers that they cannot reach.
         for host in 0..HOSTS {
             cluster
                 .network

@@ -75,7 +75,8 @@ pub fn shorten_lease(cluster: &Cluster, binaries: &Path) -> Result<()> {
     Ok(())
 }
 
-fn ctl(cluster: &Cluster, binaries: &Path, words: &[&str]) -> Result<()> {
+/// Runs a `ctl` command that must succeed.
+pub fn ctl(cluster: &Cluster, binaries: &Path, words: &[&str]) -> Result<()> {
     let output = cluster.ctl_in(binaries).args(words).output()?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "ctl {}: {said}", words.join(" "));

@@ -1,16 +1,19 @@
-//! The hosts' keepers, the witnesses that the cluster names, and the freezes that they are to prevent.
+//! The hosts' keepers, the controllers' witness processes, and the freezes that they are to prevent.
 
 use std::fs;
 use std::time::Duration;
 
 use anyhow::Result;
 use drover_proto::v1::keeper_client::KeeperClient;
-use drover_proto::v1::{GetKeeperStatusRequest, Host, KeeperStatus, VmmState, WitnessRef};
+use drover_proto::v1::{
+    Availability, GetKeeperStatusRequest, Host, KeeperStatus, VmmState, WitnessChoice, WitnessMode,
+    WitnessRef,
+};
 use nix::unistd::Pid;
 use tonic::transport::Endpoint;
 
-use super::{Cluster, host_name};
-use crate::process::{find_keepers, kill_all, pause_all};
+use super::{CONTROLLER_WITNESS_PORT, CONTROLLERS, Cluster, host_name};
+use crate::process::{find_keepers, find_witnesses, kill_all, pause_all};
 use crate::vmms::folders;
 use crate::{await_some, slowed};
 
@@ -31,6 +34,30 @@ impl Cluster {
     /// Stops a host's keeper (`SIGSTOP`), or lets it continue.
     pub fn pause_keeper(&self, index: usize, paused: bool) {
         pause_all(self.keepers(index), paused);
+    }
+
+    /// The processes of a controller's witness: one, except while the controller starts it.
+    pub fn witness_processes(&self, index: usize) -> Vec<Pid> {
+        find_witnesses(self.controller_dir(index))
+    }
+
+    /// `kill -9` of a controller and its witness process, as if their machine had lost its power.
+    pub fn kill_controller_and_witness(&mut self, index: usize) {
+        self.kill_controller(index);
+        kill_all(&self.witness_processes(index));
+    }
+
+    /// Stops a controller's witness process (`SIGSTOP`), or lets it continue.
+    pub fn pause_witness(&self, index: usize, paused: bool) {
+        pause_all(self.witness_processes(index), paused);
+    }
+
+    /// The witnesses and warnings in the cluster's status.
+    pub fn availability(&self) -> Result<Availability, String> {
+        let status = self.client.cluster().map_err(|fault| fault.to_string())?;
+        status
+            .availability
+            .ok_or_else(|| "the status has no availability".to_owned())
     }
 
     fn keeper_status(&self, index: usize) -> Result<KeeperStatus> {
@@ -69,11 +96,12 @@ impl Cluster {
         let names: Vec<String> = hosts.iter().map(|&host| host_name(host)).collect();
         await_some(&format!("the witnesses of {names:?}"), || {
             let known = self.client.hosts().map_err(|fault| fault.to_string())?;
+            let choice = self.availability()?.witness_choice.unwrap_or_default();
             let mut witnesses = Vec::new();
             for (&index, name) in hosts.iter().zip(&names) {
                 let host = known.iter().find(|host| is_named(host, name));
                 let terms = match host.map(|host| host.terms.as_slice()) {
-                    Some([only]) if are_final(&only.witnesses, &names) => only,
+                    Some([only]) if are_final(&only.witnesses, &choice, &names) => only,
                     other => return Err(format!("the terms of {name} are {other:?}")),
                 };
                 // A host's first terms are in its record before its keeper has them.
@@ -121,8 +149,23 @@ fn is_named(host: &Host, name: &str) -> bool {
     host.spec.as_ref().is_some_and(|spec| spec.name == name)
 }
 
-/// Whether the cluster has no reason to change these witnesses while `hosts` are up. Controllers only fill up to three.
-fn are_final(witnesses: &[WitnessRef], hosts: &[String]) -> bool {
+/// Whether the cluster has no reason to change these witnesses while `hosts` are up.
+fn are_final(witnesses: &[WitnessRef], choice: &WitnessChoice, hosts: &[String]) -> bool {
+    match choice.mode() {
+        WitnessMode::Controllers | WitnessMode::Inherited => {
+            let port = format!(":{CONTROLLER_WITNESS_PORT}");
+            let mut addrs = witnesses.iter().flat_map(|witness| &witness.addrs);
+            witnesses.len() == CONTROLLERS && addrs.all(|addr| addr.ends_with(&port))
+        }
+        WitnessMode::Named => witnesses.iter().map(|witness| &witness.name).eq(&choice.hosts),
+        WitnessMode::None => witnesses.is_empty(),
+        // Released controllers report no choice.
+        WitnessMode::Hosts | WitnessMode::Unspecified => are_final_hosts(witnesses, hosts),
+    }
+}
+
+/// Controllers only fill a set of hosts up to three.
+fn are_final_hosts(witnesses: &[WitnessRef], hosts: &[String]) -> bool {
     let wanted = if hosts.len() >= 5 { 5 } else { 3 };
     let controllers = witnesses.iter().filter(|witness| witness.is_controller).count();
     witnesses.len() == wanted

@@ -7,10 +7,11 @@ use super::{CONTROLLERS, Cluster, controller_addrs, controller_name};
 use crate::await_some;
 
 impl Cluster {
-    /// Removes a killed controller, adds one with a new name, key and folder, and waits until that votes. It has the same
+    /// Kills and removes a controller, adds one with a new name, key and folder, and waits until that votes. It has the same
     /// address, because the test's clients know no others. Each controller can be replaced once.
     pub fn replace_controller(&mut self, index: usize) {
         let (old, new) = (controller_name(index), controller_name(CONTROLLERS + index));
+        self.kill_controller_and_witness(index);
         let addr = controller_addrs().swap_remove(index);
         // A new leader refuses the removal until it has heard from the other member.
         for words in [

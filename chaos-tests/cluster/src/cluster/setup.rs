@@ -94,7 +94,7 @@ pub struct Setup {
 
 impl Setup {
     /// The programs of the chaos build. Fails the test if they have not been built.
-    pub(super) fn of_test(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Self {
+    pub fn of_test(settings: &Settings, hosts: usize, sandbox: Option<&'static str>) -> Self {
         let target = target_dir().expect("tests run from a target folder");
         let (binaries, probe) = (target.join(TEST_PROGRAMS), target.join("guest/probe"));
         assert_built(&binaries, &probe, "cargo xtask test");

@@ -118,7 +118,7 @@ impl Losses {
             Fault::HostDeaf(host) => cluster.network.cut_one_way(CONTROLLERS + host, true),
             Fault::AgentDies(host) => cluster.kill_agent(host),
             Fault::KeeperDies(host) => cluster.kill_keeper(host),
-            Fault::ControllerDies(index) => cluster.kill_controller(index),
+            Fault::ControllerDies(index) => cluster.kill_controller_and_witness(index),
             Fault::LeaderCutOff => cluster.unplug_controller(leader),
             Fault::AllControllersDie => (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index)),
         }

@@ -28,11 +28,11 @@ pub enum Fault {
     AgentDies(usize),
     /// The host's keeper ends. Its agent starts another, if it can.
     KeeperDies(usize),
-    /// A controller ends.
+    /// A controller and its witness process end.
     ControllerDies(usize),
     /// The leader is cut off.
     LeaderCutOff,
-    /// No controller runs.
+    /// No controller runs, but their witness processes continue.
     AllControllersDie,
 }
 

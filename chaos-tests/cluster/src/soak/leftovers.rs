@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use drover_proto::v1::MigrationPhase;
 
 use crate::Cluster;
-use crate::cluster::{HOSTS, WITNESS_PORT, host_ip, host_name};
-use crate::process::{find, find_keepers};
+use crate::cluster::{CONTROLLERS, HOSTS, WITNESS_PORT, controller_name, host_ip, host_name};
+use crate::process::{find, find_keepers, find_witnesses};
 use crate::vmms::folders;
 
 /// How the VMM names guest memory, in a tmpfs of its own or as a memfd.
@@ -48,6 +48,7 @@ pub fn find_leftovers(cluster: &Cluster, vm: &str, vmms: usize) -> Vec<String> {
         .into_iter()
         .chain(find("drover-controller", root))
         .chain(find_keepers(root))
+        .chain(find_witnesses(root))
         .chain(running);
     let mut memories = BTreeSet::new();
     for pid in daemons {
@@ -90,8 +91,21 @@ pub fn find_leftovers(cluster: &Cluster, vm: &str, vmms: usize) -> Vec<String> {
             devices.len()
         ));
     }
+    witness_processes(cluster, &mut left);
     records(cluster, vm, &mut left);
     left
+}
+
+/// A controller that was killed and started again must not have added a witness process.
+fn witness_processes(cluster: &Cluster, left: &mut Vec<String>) {
+    for index in 0..CONTROLLERS {
+        let (name, found) = (controller_name(index), cluster.witness_processes(index));
+        if found.len() != 1 {
+            left.push(format!(
+                "{name} has the witness processes {found:?}, one is wanted"
+            ));
+        }
+    }
 }
 
 /// VMMs' control sockets that lie in the hosts' folders.

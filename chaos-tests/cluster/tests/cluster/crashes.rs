@@ -109,8 +109,7 @@ fn a_migration_a_snapshot_and_a_freeze_never_trigger_the_watchdog() {
     let (_, epoch) = cluster.await_runs_exactly_once(VM);
 
     cluster.await_witnesses();
-    (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index));
-    (0..HOSTS).for_each(|host| cluster.cut_hosts(host, next(host)));
+    (0..CONTROLLERS).for_each(|index| cluster.kill_controller_and_witness(index));
     await_some("the end of the lease", || {
         match failover::state_of(&cluster, VM) {
             Some(drover_proto::v1::VmmState::Frozen) => Ok(()),
@@ -119,7 +118,6 @@ fn a_migration_a_snapshot_and_a_freeze_never_trigger_the_watchdog() {
     });
     // Nothing happens that could be awaited: the freeze has to outlast the watchdog's timeout.
     std::thread::sleep(std::time::Duration::from_secs(8));
-    (0..HOSTS).for_each(|host| cluster.heal_host(host));
     (0..CONTROLLERS).for_each(|index| cluster.start_controller(index));
     cluster.await_ready();
     assert_sound_at_the_end(&cluster, &mut console);

@@ -56,7 +56,6 @@ fn a_vm_of_a_host_that_is_cut_off_freezes_there_before_it_runs_elsewhere_and_goe
     let console = boot_highly_available(&cluster);
     let (lost, epoch) = cluster.await_runs_exactly_once(VM);
     cluster.await_witnesses();
-    // Its keeper still reaches one of the three witnesses: itself.
     cluster.network.unplug(CONTROLLERS + lost);
     assert_failed_over(&cluster, lost, epoch, &console);
     cluster.await_frozen(lost, VM);
@@ -132,14 +131,12 @@ fn without_controllers_and_witnesses_only_a_highly_available_vm_freezes() {
         .client
         .await_vm(VM, "without a lease", |vm| vm.without_lease);
     cluster.await_witnesses();
-    (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index));
-    (0..HOSTS).for_each(|host| cluster.cut_hosts(host, next(host)));
+    (0..CONTROLLERS).for_each(|index| cluster.kill_controller_and_witness(index));
     drover_chaos_cluster::await_some("the end of the lease", || match state_of(&cluster, "ha") {
         Some(VmmState::Frozen) => Ok(()),
         other => Err(format!("{other:?}")),
     });
     assert_eq!(state_of(&cluster, VM), Some(VmmState::Running));
-    (0..HOSTS).for_each(|host| cluster.heal_host(host));
     (0..CONTROLLERS).for_each(|index| cluster.start_controller(index));
     cluster.await_ready();
     for vm in [VM, "ha"] {

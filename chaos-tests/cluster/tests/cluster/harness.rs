@@ -12,10 +12,12 @@ use drover_chaos_cluster::failed::panic_message;
 use drover_chaos_cluster::machine::CLUSTER_NEEDS;
 use drover_chaos_cluster::network::{Link, Network, second_ip};
 use drover_chaos_cluster::points::{BEFORE_IMPORT, BEFORE_SNAPSHOT};
-use drover_chaos_cluster::process::{Daemon, Spawner, find};
-use drover_chaos_cluster::{Cluster, Settings};
+use drover_chaos_cluster::process::{Daemon, Spawner, find, find_witnesses};
+use drover_chaos_cluster::{Cluster, Settings, Setup};
 
 use super::scratch::ctl;
+use super::witnesses::{STAND_IN_VMM, boot_on, kill_controllers};
+use super::{CONTROLLERS, VM};
 
 const ONE: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 11);
 const OTHER: Ipv4Addr = Ipv4Addr::new(10, 213, 0, 12);
@@ -134,6 +136,35 @@ fn a_detached_grandchild_dies_with_the_spawner() {
     assert_eq!(count(), 1, "the detached one lives on");
     drop(spawner);
     assert_eq!(count(), 0, "nothing outlives the spawner");
+}
+
+#[test]
+fn a_cluster_leaves_no_witness_process_and_no_control_group() {
+    if !require(&CLUSTER_NEEDS) || !require(&[Capability::Cgroups]) {
+        return;
+    }
+    // Only root may create groups at the top of a hierarchy.
+    let setup = Setup {
+        as_root: true,
+        ..Setup::of_test(&Settings::default(), 1, None)
+    };
+    let mut cluster = Cluster::with_any_vmm(&setup, Path::new(STAND_IN_VMM)).expect("the cluster starts");
+    cluster.start_agents();
+    cluster.await_witnesses();
+    boot_on(&cluster, VM, 0);
+    let root = cluster.scratch().to_owned();
+    let vmm = find("drover-vmm", &root)[0];
+    let listed = std::fs::read_to_string(format!("/proc/{vmm}/cgroup")).expect("the VMM lives");
+    let own = listed.lines().find(|line| line.contains("/drover/"));
+    let (_, group) = own
+        .and_then(|line| line.split_once(':'))
+        .expect("the VMM has a group");
+    let group = format!("/sys/fs/cgroup/{}", group.replacen(':', "", 1));
+    kill_controllers(&mut cluster);
+    let left = || (find_witnesses(&root).len(), Path::new(&group).exists());
+    assert_eq!(left(), (CONTROLLERS, true));
+    drop(cluster);
+    assert_eq!(left(), (0, false));
 }
 
 #[test]

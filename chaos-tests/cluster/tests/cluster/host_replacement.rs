@@ -104,7 +104,6 @@ fn all_three_hosts_are_replaced_and_every_snapshot_restores() {
         cluster.await_no_leftovers();
         cluster.run(&format!("host remove {name}"));
         cluster.kill_host(host);
-        cluster.kill_controller(host);
         fs::remove_dir_all(cluster.folder(&local_pool(host))).unwrap();
         cluster.replace_controller(host);
         cluster.join(HOSTS + host..HOSTS + host + 1);

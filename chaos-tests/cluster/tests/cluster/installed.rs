@@ -4,6 +4,7 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use drover_chaos_cluster::await_some;
 use serde_json::{Value, json};
@@ -17,6 +18,8 @@ const MACHINES: [(&str, &str); 5] = [
     ("host1", "10.0.0.11"),
     ("host2", "10.0.0.12"),
 ];
+/// Three default leases.
+const OUTAGE: Duration = Duration::from_secs(15);
 /// Starts of a unit within ten seconds that systemd allows unless it is told otherwise.
 const STARTS: u32 = 5;
 
@@ -117,6 +120,32 @@ fn vm(lab: &Lab) -> Value {
     json_of(&said)
 }
 
+/// The witness processes outlive their units, keep the guest of host2 running, and are adopted by the next controllers.
+fn stop_all_controllers(lab: &Lab) {
+    let controllers = ["c1", "c2", "c3"];
+    let witnesses = || controllers.map(|machine| lab.await_witness(machine));
+    let freezes = || {
+        lab.on("host2", "cat /var/lib/drover/agent/vms/web/*/vmm.log")
+            .matches("VMM_STATE_FROZEN")
+            .count()
+    };
+    lab.await_on("c1", "ctl cluster status -o json", |said| {
+        said.contains(r#""hosts_with_witnesses": 2"#)
+    });
+    let before = (witnesses(), freezes());
+    for machine in controllers {
+        lab.on(machine, "systemctl stop drover-controller");
+    }
+    std::thread::sleep(OUTAGE);
+    for machine in controllers {
+        lab.on(machine, "systemctl start drover-controller");
+    }
+    lab.await_on("c1", "ctl cluster status", |said| {
+        said.matches("follower").count() == 2
+    });
+    assert_eq!((witnesses(), freezes()), before);
+}
+
 #[test]
 fn what_the_page_says_makes_a_cluster_whose_vms_outlive_restarts_of_daemons_and_hosts() {
     let Some(lab) = Lab::or_skip(&MACHINES) else {
@@ -160,6 +189,8 @@ fn what_the_page_says_makes_a_cluster_whose_vms_outlive_restarts_of_daemons_and_
         );
         assert!(said.starts_with(priorities), "{program}: {said}");
     }
+
+    stop_all_controllers(&lab);
 
     // An agent that fails again and again is started again for as long as it takes, under its VM.
     lab.on(

@@ -177,6 +177,12 @@ impl Lab {
         })
     }
 
+    /// Waits until a machine has one witness process, which listens, and returns its id.
+    pub fn await_witness(&self, machine: &str) -> String {
+        let script = "ss -Hltn 'sport = 7103' | grep -q .; pgrep -x drover-witness";
+        self.await_on(machine, script, |said| said.lines().count() == 1)
+    }
+
     pub fn journal(&self, machine: &str) -> String {
         self.try_on(machine, "journalctl --no-pager --lines 60 -u 'drover-*'")
             .1

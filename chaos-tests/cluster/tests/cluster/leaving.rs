@@ -38,7 +38,7 @@ fn shut_down(cluster: &mut Cluster, machines: &[usize], seconds: u32, target: &s
         leaving.retain_mut(|(index, leave)| {
             let Some(how) = leave.ended() else { return true };
             assert_eq!(how, "exit status: 0", "{}", host_name(*index));
-            cluster.kill_controller(*index);
+            cluster.kill_controller_and_witness(*index);
             cluster.kill_host(*index);
             false
         });
@@ -122,8 +122,6 @@ fn a_reboot_that_ends_the_quorum_stops_no_guest_and_a_frozen_one_never_runs_for_
     };
     lose_first_machine(&mut cluster);
     shut_down(&mut cluster, &[1], 10, "reboot.target");
-    // Here the last controller has an address of its own, so it may have become the second witness that the host needs.
-    cluster.network.cut_between(CONTROLLERS + LAST, LAST);
     cluster.await_frozen(LAST, "leased");
     let mut last = cluster.start_leave(LAST, 600, "poweroff.target");
     assert_eq!(
@@ -132,7 +130,6 @@ fn a_reboot_that_ends_the_quorum_stops_no_guest_and_a_frozen_one_never_runs_for_
     );
     assert!(cluster.agent_said(LAST, "leased cannot shut down without a lease"));
     assert!(has_shut_down(&cluster, "plain"));
-    cluster.heal_host(LAST);
     cluster.start_controller(1);
     assert_eq!(cluster.await_runs_exactly_once("leased"), (LAST, 1));
     cluster.at_most_one_runner.assert_clean();

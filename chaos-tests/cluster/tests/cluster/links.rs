@@ -60,13 +60,10 @@ fn a_leader_that_was_cut_off_extends_no_lease() {
     let (host, epoch) = cluster.await_runs_exactly_once(VM);
     cluster.await_witnesses();
     let leader = cluster.leader();
-    // The VM's host sees the old leader only, and the old leader sees no other controller.
+    // The VM's host sees only the old leader and its witness, and the old leader sees no other controller.
     for other in (0..CONTROLLERS).filter(|&other| other != leader) {
         cluster.network.cut_between(leader, other);
         cluster.network.cut_between(CONTROLLERS + host, other);
-    }
-    for other in [next(host), next(next(host))] {
-        cluster.cut_hosts(host, other);
     }
     cluster.await_frozen(host, VM);
     cluster.network.heal(leader);

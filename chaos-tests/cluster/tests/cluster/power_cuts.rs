@@ -31,7 +31,7 @@ fn start(cluster: &Cluster, spec: &VmSpec) -> usize {
 
 /// Ends all processes. The controllers and the hosts that `return` then boot.
 fn cut_power(cluster: &mut Cluster, returns: impl Fn(&usize) -> bool) {
-    (0..CONTROLLERS).for_each(|index| cluster.kill_controller(index));
+    (0..CONTROLLERS).for_each(|index| cluster.kill_controller_and_witness(index));
     (0..HOSTS).for_each(|index| cluster.kill_host(index));
     (0..CONTROLLERS).for_each(|index| cluster.start_controller(index));
     (0..HOSTS)

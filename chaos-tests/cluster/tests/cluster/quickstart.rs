@@ -150,6 +150,7 @@ fn install(lab: &Lab) {
         "completions/ctl",
         "userfaultfd.rules",
         "tmpfiles.d/drover-agent.conf",
+        "tmpfiles.d/drover-hardware.conf",
         "60-drover.link",
         "/usr/bin/drover-backup",
     ] {
@@ -248,7 +249,9 @@ fn use_ctl_without_own_controller(lab: &Lab) {
     lab.await_on("node1", "ctl cluster status", |said| {
         said.matches("follower").count() == 2
     });
+    let witness = lab.await_witness("node1");
     lab.on("node1", "systemctl stop drover-controller");
+    assert_eq!(lab.await_witness("node1"), witness);
     let key = || lab.on("node1", "sha256sum /etc/drover/admin.key");
     let first = key();
     lab.await_on("node1", "ctl host list", |said| said.matches(" up ").count() == 3);
@@ -265,13 +268,14 @@ fn use_ctl_without_own_controller(lab: &Lab) {
     }
 }
 
-/// Starts node1's controller as earlier packages did, for the upgrade to mend.
+/// Starts node1's controller as earlier packages did, without a witness process, for the upgrade to mend.
 fn start_controller_as_drover(lab: &Lab) {
+    lab.on("node1", &format!("kill {}", lab.await_witness("node1")));
     let folder = "/run/systemd/system/drover-controller.service.d";
     lab.write(
         "node1",
         &format!("{folder}/user.conf"),
-        "[Service]\nUser=drover\nGroup=drover\n",
+        "[Service]\nUser=drover\nGroup=drover\nUnsetEnvironment=DROVER_WITNESS_SURVIVES\n",
     );
     lab.on("node1", "chown drover: /etc/drover/controller.* /etc/drover/ca.pem; systemctl daemon-reload; systemctl start drover-controller");
     lab.await_on("node1", "ss -Hltn 'sport = 7001'", |said| !said.is_empty());
@@ -503,6 +507,7 @@ fn upgrade(lab: &Lab) {
             "only the daemons restart"
         );
         assert_users_apart(lab, machine);
+        lab.await_witness(machine);
         await_reports(lab);
     }
     assert_eq!(await_running(lab, 1), before, "the VM has run on");

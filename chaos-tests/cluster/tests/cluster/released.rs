@@ -2,6 +2,7 @@
 //!
 //! docs/internals/testing.md says where the released programs come from.
 
+mod inherited_witnesses;
 mod newer_fields;
 mod rollback;
 mod stored_data;
@@ -73,8 +74,8 @@ fn await_released_level(client: &Client) {
     });
 }
 
-fn start(released: &Path, hosts: usize) -> Cluster {
-    let setup = Setup {
+fn released_setup(released: &Path, hosts: usize) -> Setup {
+    Setup {
         settings: Settings::default(),
         binaries: released.to_owned(),
         probe: released.join("probe"),
@@ -85,8 +86,12 @@ fn start(released: &Path, hosts: usize) -> Cluster {
         sandbox: None,
         as_root: false,
         raises_priority: false,
-    };
-    let mut cluster = Cluster::start(&setup).expect("the released version's cluster starts");
+    }
+}
+
+fn start(released: &Path, hosts: usize) -> Cluster {
+    let mut cluster =
+        Cluster::start(&released_setup(released, hosts)).expect("the released version's cluster starts");
     await_released_level(&cluster.client);
     for controller in 0..CONTROLLERS {
         cluster.configure_controller(controller, |config| {
@@ -168,7 +173,7 @@ fn step(
     }
 }
 
-fn await_newest_level(client: &Client) {
+pub(super) fn await_newest_level(client: &Client) {
     await_some("the newest feature level", || match client.cluster() {
         Ok(cluster) if cluster.feature_level == FEATURE_LEVEL => Ok(()),
         other => Err(format!("{other:?}")),

@@ -2,16 +2,20 @@
 //!
 //! The evidence that a guest never froze is its VMM's log. [`Cluster::await_frozen`] reads the same log where a guest must
 //! freeze.
+//!
+//! Only the tests with disks or migrations need KVM. Without it, the others use the stand-in VMM.
 
 mod controllers;
+mod failovers;
 mod hosts;
 mod links;
 mod machines;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use drover_chaos_cluster::{Machines, VmmSample, await_some};
+use drover_chaos_cluster::machine::{CLUSTER_NEEDS, can_run_guests};
+use drover_chaos_cluster::{Machines, Setup, VmmSample, await_some};
 use drover_proto::Code;
 use drover_proto::v1::{Event, RestartPolicy, VmState};
 
@@ -22,26 +26,54 @@ use super::*;
 const OTHER: &str = "vm2";
 
 /// A guest that does little.
-const QUIET: &str = "own=4M rate=100";
+pub(super) const QUIET: &str = "own=4M rate=100";
 
 /// The number of leases for which a failure lasts that must have no effect.
 const LEASES: u32 = 3;
 
 /// Each host runs on the machine of a controller.
-const SHARED: Machines = Machines {
+pub(super) const SHARED: Machines = Machines {
     are_shared: true,
     have_second_links: false,
 };
 
-/// A cluster whose witnesses are active.
+/// The program that replaces the VMM on a machine without KVM.
+pub(super) const STAND_IN_VMM: &str = env!("CARGO_BIN_EXE_drover-stand-in-vmm");
+
+/// The option of `ctl cluster set` with which the leader chooses hosts as witnesses.
+const ON_HOSTS: &str = "--witnesses hosts";
+
+/// The time between two checks during a long wait.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A cluster whose agents have not started yet.
+fn controllers_on(hosts: usize, machines: Machines) -> Option<Cluster> {
+    require(&CLUSTER_NEEDS).then(|| {
+        let setup = Setup {
+            machines,
+            ..Setup::of_test(&Settings::default(), hosts, None)
+        };
+        Cluster::with_any_vmm(&setup, Path::new(STAND_IN_VMM)).expect("the cluster starts")
+    })
+}
+
+/// A cluster whose default witnesses are active.
 fn cluster_on(hosts: usize, machines: Machines) -> Option<Cluster> {
-    let mut cluster = Cluster::on_machines_or_skip(&Settings::default(), hosts, machines)?;
+    let mut cluster = controllers_on(hosts, machines)?;
     cluster.start_agents();
     cluster.await_witnesses();
     Some(cluster)
 }
 
-/// Three hosts, which are the witnesses, and controllers on machines of their own.
+/// A cluster that has changed to the witnesses of this option of `ctl cluster set`.
+fn cluster_choosing(option: &str, hosts: usize, machines: Machines) -> Option<Cluster> {
+    let cluster = cluster_on(hosts, machines)?;
+    ctl(&cluster, &format!("cluster set {option}"));
+    cluster.await_witnesses();
+    Some(cluster)
+}
+
+/// Three hosts, and controllers with their witnesses on machines of their own.
 fn witnessed_cluster() -> Option<Cluster> {
     cluster_on(HOSTS, Machines::default())
 }
@@ -58,7 +90,7 @@ pub(super) fn boot_pinned(cluster: &Cluster, vm: &str, host: usize, parameters: 
 }
 
 /// Boots a highly available guest on a host, which it may leave.
-fn boot_on(cluster: &Cluster, vm: &str, host: usize) -> Console {
+pub(super) fn boot_on(cluster: &Cluster, vm: &str, host: usize) -> Console {
     let console = boot_pinned(cluster, vm, host, QUIET);
     ctl(cluster, &format!("vm set {vm} --any-host"));
     console
@@ -78,7 +110,7 @@ fn throughout(time: Duration, mut check: impl FnMut()) {
         if is_over {
             return;
         }
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(CHECK_INTERVAL);
     }
 }
 
@@ -171,7 +203,7 @@ fn await_unreachable(cluster: &Cluster, host: usize, code: Code) {
 }
 
 /// Waits until the VM of the host `lost` runs elsewhere, in the epoch after `epoch`. Returns the new host.
-fn await_failover(cluster: &Cluster, vm: &str, lost: usize, epoch: u64) -> usize {
+pub(super) fn await_failover(cluster: &Cluster, vm: &str, lost: usize, epoch: u64) -> usize {
     cluster.client.await_vm(vm, "started elsewhere", |vm| {
         vm.state() == VmState::Running && vm.placement.as_ref().is_some_and(|now| now.epoch > epoch)
     });

@@ -144,7 +144,7 @@ impl Outages {
             sync_time,
         });
         self.witnessing
-            .sample(leader.filter(|_| is_led && !self.is_restoring));
+            .sample(leader.filter(|_| is_led && !self.is_restoring), &quorum);
         self.quorum = quorum;
     }
 

@@ -4,8 +4,9 @@
 //! waits that the manual describes: the grace period after a mass loss, fencing by a BMC, and a configured start delay. A hung
 //! VMM that holds a lock must be fenced too, which its agent does by killing it.
 //!
-//! The deadline of a host with witnesses counts from when a majority of each of its terms last heard it or started. None applies
-//! while the leader reaches no such majority, or while they hear a host that has a guest and that nobody fences.
+//! A guest that still runs needs no failover, unless its host is to be fenced. With [default settings](super::defaults), the
+//! deadline counts from when the guest stopped, at the latest. Otherwise it counts from when a majority of each of the host's
+//! terms last heard the run or started, and none applies while the leader reaches no such majority.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,12 +14,14 @@ use std::time::Duration;
 
 use drover_proto::Code;
 use drover_proto::v1::{MigrationPhase, PlacementRuleKind, Vm, VmState};
-use drover_state::levels::{EVACUATIONS, SELECTIVE_FENCING};
+use drover_state::levels::{EVACUATIONS, SELECTIVE_FENCING, WITNESS_CHOICE};
 use drover_state::{State, epoch_of, host_of, is_permanent, occupies};
 use tokio::time::sleep;
 
 use super::causes::PATIENCE;
+use super::defaults::is_failover_promised;
 use super::health::{Quorum, agent_runs};
+use super::reboots::{JOINS, Reboots};
 use super::room::{fit, healthy_hosts, is_being_fenced, is_highly_available, is_in_group, rank, spec_of};
 use super::testimony::{has_unknown_boot, proven_silence};
 use super::witnesses::KEEPS_GUESTS;
@@ -67,11 +70,13 @@ struct Scene<'a> {
     state: &'a State,
     quorum: &'a Quorum,
     vmms: Vec<Observed>,
+    /// The time since the last fault began or healed.
+    age: Duration,
 }
 
 /// Returns when the cluster has done all that it can do without a repair.
 pub async fn await_recovery() {
-    let mut duties = BTreeMap::new();
+    let (mut duties, mut reboots, began) = (BTreeMap::new(), Reboots::default(), kernel::now());
     loop {
         sleep(SAMPLE_INTERVAL).await;
         let quorum = Quorum::now();
@@ -83,7 +88,9 @@ pub async fn await_recovery() {
                 state,
                 quorum: &quorum,
                 vmms: vmm::observe(),
+                age: kernel::now() - began,
             };
+            reboots.check(state, &quorum);
             let mut earlier = std::mem::take(&mut duties);
             for vm in state.vms() {
                 let name = &spec_of(vm).name;
@@ -94,13 +101,13 @@ pub async fn await_recovery() {
                 );
             }
         });
-        if duties.is_empty() {
+        if duties.is_empty() && reboots.is_empty() {
             return;
         }
     }
 }
 
-/// The names of these rules, and of the one for the deadlines of leases.
+/// The names of these rules, and of those for the deadlines of leases and reboots.
 pub fn deadline_rules() -> impl Iterator<Item = &'static str> {
     let troubles = [
         Trouble::DeadHost,
@@ -111,7 +118,11 @@ pub fn deadline_rules() -> impl Iterator<Item = &'static str> {
     troubles
         .into_iter()
         .map(|trouble| trouble.rule().0)
-        .chain([KEEPS_GUESTS])
+        .chain([KEEPS_GUESTS, JOINS])
+}
+
+fn writes(vm: &Vm) -> bool {
+    spec_of(vm).disks.iter().any(|disk| !disk.read_only)
 }
 
 fn has_reason(vm: &Vm, code: Code) -> bool {
@@ -140,9 +151,14 @@ impl Scene<'_> {
         })
     }
 
+    /// Whether the agent that has started the host's runs is gone or cut off.
+    fn is_lost(&self, server: &Server) -> bool {
+        self.quorum.has_lost(server) || has_unknown_boot(self.state, server)
+    }
+
     fn trouble_of(&self, vm: &Vm) -> Option<Trouble> {
         let server = cluster().server(host_of(vm)).filter(|_| occupies(vm))?;
-        if self.quorum.has_lost(server) {
+        if self.is_lost(server) {
             return Some(Trouble::DeadHost);
         }
         let vmm = self.vmm_of(vm).filter(|_| self.quorum.is_reached_by(server))?;
@@ -186,9 +202,13 @@ impl Scene<'_> {
         let is_locked = trouble == Trouble::DeadHost && self.locks_disks(vm, host_of(vm));
         let migration = self.state.migration(&vm.migration);
         let lacks_pages = migration.is_some_and(|migration| migration.phase() == MigrationPhase::PostCopy);
-        let patience = if is_locked {
+        let lacks_pool = cluster()
+            .server(host_of(vm))
+            .is_some_and(|server| lock(&server.host).defects().has(Defect::LostPool));
+        let patience = if is_locked && !lacks_pool {
             HANG_TIME
-        } else if (trouble == Trouble::LostPool && self.hangs_as_reader(vm))
+        } else if is_locked
+            || (trouble == Trouble::LostPool && self.hangs_as_reader(vm))
             || (trouble == Trouble::HungVmm && lacks_pages)
         {
             EXCUSED_HANG_TIME
@@ -211,24 +231,53 @@ impl Scene<'_> {
         Duration::from_millis(of_host.unwrap_or_else(|| self.state.host_timeout_ms()))
     }
 
-    /// For how long the leader has had what it needs to declare the VM's host down; forever if it need not do that. `None`:
-    /// the host rightly stays unreachable.
-    fn silence_at(&self, vm: &Vm) -> Option<Duration> {
-        let is_lost = |server: &&Arc<Server>| {
-            occupies(vm) && (self.quorum.has_lost(server) || has_unknown_boot(self.state, server))
-        };
-        let Some(server) = cluster().server(host_of(vm)).filter(is_lost) else {
+    /// Whether the administrator has fenced the host, or has asked for a timed fence that applies.
+    fn is_to_be_fenced(&self, server: &Server) -> bool {
+        let lost = cluster()
+            .servers
+            .iter()
+            .filter(|other| !self.quorum.is_reached_by(other) || self.is_lost(other));
+        let is_timed =
+            self.state.settings().fence_after_ms != 0 && lost.count() * 2 < self.state.host_count();
+        is_timed
+            || self
+                .state
+                .host(server.name)
+                .is_some_and(|host| host.fenced_ms != 0)
+    }
+
+    fn has_bmc(&self, server: &Server) -> bool {
+        self.state
+            .host(server.name)
+            .is_some_and(|host| host.bmc.is_some())
+    }
+
+    /// For how long the cluster has been able to give the VM's run up; forever if its host is not lost. `None`: the run
+    /// rightly stays.
+    fn lost_for(&self, vm: &Vm) -> Option<Duration> {
+        let server = cluster().server(host_of(vm));
+        let Some(server) = server.filter(|server| occupies(vm) && self.is_lost(server)) else {
             return Some(Duration::MAX);
         };
-        let silence = proven_silence(self.state, server)?;
-        let host = self.state.host(server.name);
-        let is_kept = silence < self.timeout_of(server.name)
-            && host.is_some_and(|host| host.unreachable.is_some() && host.fenced_ms == 0)
-            && self
-                .vmms
-                .iter()
-                .any(|vmm| vmm.machine == server.machine && vmm.expired_for.is_none());
-        (!is_kept).then_some(silence)
+        let is_promised = is_failover_promised(self.state, self.quorum, server.name);
+        let silence = proven_silence(self.state, server).or(is_promised.then_some(Duration::ZERO))?;
+        let has_guests = self
+            .vmms
+            .iter()
+            .any(|vmm| vmm.machine == server.machine && vmm.expired_for.is_none());
+        let own = self.vmm_of(vm);
+        // Only a power cut keeps a living VMM from completing a write, and that would end the host's other guests.
+        let needs_power_cut = own.is_some() && writes(vm) && self.has_bmc(server);
+        let needs_whole_host = needs_power_cut || self.state.feature_level() < WITNESS_CHOICE;
+        if own.is_some_and(|vmm| vmm.runs) || (has_guests && needs_whole_host) {
+            let is_kept = self.age > self.timeout_of(server.name) && !self.is_to_be_fenced(server);
+            return (!is_kept).then_some(silence);
+        }
+        Some(if is_promised || has_guests {
+            Duration::MAX
+        } else {
+            silence
+        })
     }
 
     /// Whether the VMM hangs, and so cannot migrate, while its VM only reads from the lost pool. An evacuation never restarts
@@ -251,15 +300,17 @@ impl Scene<'_> {
                 && vmm.machine.name() == host
                 && (vmm.machine.is_paused() || vmm.hangs.iter().any(|hang| hang.contains(&kernel::now())))
         };
-        storage::is_locking()
-            && spec_of(vm).disks.iter().any(|disk| !disk.read_only)
-            && self.vmms.iter().any(hangs)
+        storage::is_locking() && writes(vm) && self.vmms.iter().any(hangs)
     }
 
-    /// Whether only a BMC, a person or the storage's own timeout could release the locks of the VM's old run.
+    /// Whether only a person or the storage's own timeout could release the locks of the VM's old run.
     fn stays_locked(&self, vm: &Vm, duty: &Duty) -> bool {
-        let cannot_kill =
-            |server: &Arc<Server>| !agent_runs(server) || lock(&server.host).defects().has(Defect::LostPool);
+        let cannot_kill = |server: &Arc<Server>| {
+            // No power is cut while most hosts are lost, because the controllers may be the ones that are cut off.
+            let lost = cluster().servers.iter().filter(|other| self.is_lost(other));
+            let has_working_bmc = self.has_bmc(server) && lost.count() * 2 <= self.state.host_count();
+            !agent_runs(server) && !has_working_bmc
+        };
         duty.trouble == Trouble::DeadHost
             && has_reason(vm, Code::DiskLocked)
             && self.locks_disks(vm, &duty.host)
@@ -291,8 +342,7 @@ impl Scene<'_> {
 
     fn must_wait(&self, vm: &Vm) -> bool {
         // No simulated storage fences a writer.
-        let needs_fencing = spec_of(vm).disks.iter().any(|disk| !disk.read_only)
-            || self.state.feature_level() < SELECTIVE_FENCING;
+        let needs_fencing = writes(vm) || self.state.feature_level() < SELECTIVE_FENCING;
         self.state.grace_period().is_some()
             || (needs_fencing && is_being_fenced(self.state, vm))
             || (self.state.settings().start_delay_ms > 0 && has_reason(vm, Code::StartOrder))
@@ -313,11 +363,13 @@ impl Scene<'_> {
                 .any(|server| fit(self.state, &rivals, server, &[]))
     }
 
-    /// Whether VMs of a higher priority need the VM's room, and wait for a person because too few witnesses answer.
+    /// Whether VMs of a higher priority need the VM's room, and wait for a person because too few of the witnesses
+    /// that the administrator has chosen answer.
     fn yields_to_unreachable_host(&self, vm: &Vm) -> bool {
         let is_undecided = |other: &Vm| {
             let host = self.state.host(host_of(other));
             host.is_some_and(|host| host.unreachable.is_some() && !host.is_heard_by_witnesses())
+                && !is_failover_promised(self.state, self.quorum, host_of(other))
         };
         let is_ahead = |other: &&Vm| {
             rank(other) > rank(vm) && is_highly_available(other) && occupies(other) && is_undecided(other)
@@ -355,7 +407,7 @@ impl Scene<'_> {
             duty.elapsed += SAMPLE_INTERVAL;
         }
         for member in duty.group.iter().filter_map(|name| self.state.vm(name)) {
-            duty.elapsed = duty.elapsed.min(self.silence_at(member)?);
+            duty.elapsed = duty.elapsed.min(self.lost_for(member)?);
         }
         if duty.elapsed > duty.limit || kernel::now() > duty.began + WAIT_TIME_MAX.max(duty.limit) {
             if self.yields_to_unreachable_host(vm) || lacks_deleted_volume(vm) {

@@ -36,6 +36,7 @@ impl Memory {
         let mut running = vmm::observe();
         self.check_freezes(&running);
         self.check_hosts_down(&running);
+        self.check_expired_runs(&running);
         let is_hidden = |vmm: &Observed| {
             self.unreported
                 .iter()

@@ -8,6 +8,7 @@ use crate::controller::Controller;
 use crate::kernel::net::{Quality, quality};
 use crate::kernel::{MachineId, ProcessId, lock};
 use crate::server::Server;
+use crate::witness_process;
 
 /// A disk with syncs of this length still works.
 const SYNC_TIME_MAX: Duration = Duration::from_secs(1);
@@ -76,6 +77,13 @@ impl Quorum {
     /// Whether a majority can commit entries once it has a leader.
     pub fn exists(&self) -> bool {
         !self.majorities.is_empty()
+    }
+
+    /// Whether all machines of such a majority can also start their witness processes.
+    pub fn has_healthy_machines(&self) -> bool {
+        self.majorities
+            .iter()
+            .any(|group| group.iter().copied().all(witness_process::can_start))
     }
 
     /// Whether the controller on `machine` is part of such a majority.

@@ -6,11 +6,13 @@
 mod backups;
 mod causes;
 mod deadlines;
+mod defaults;
 mod guests;
 mod health;
 mod operations;
 mod priorities;
 mod readiness;
+mod reboots;
 mod replicas;
 mod retirement;
 mod room;
@@ -27,6 +29,7 @@ use std::time::Duration;
 pub use self::backups::BACKUP_GOALS;
 use self::causes::Outages;
 pub use self::deadlines::{await_recovery, deadline_rules};
+pub use self::defaults::has_default_witnesses;
 use self::operations::Temporaries;
 pub use self::operations::{Object, USER_SNAPSHOT};
 use self::priorities::Priorities;
@@ -34,6 +37,7 @@ pub use self::retirement::{RETIREMENT, Retirement, has_room_elsewhere};
 pub use self::schedules::POLICY_MINUTES;
 pub use self::settled::{await_rest, settle};
 pub use self::testimony::{proven_silence, witness_of};
+pub use self::witnesses::DROP_TIME;
 use crate::cluster::cluster;
 use crate::kernel::{self, ProcessId, lock};
 use crate::timeline::violation;
@@ -64,6 +68,9 @@ struct Log {
     off: BTreeSet<String>,
     /// Hosts that were declared down, and have not been up since.
     down: BTreeSet<String>,
+    /// The runs on unreachable hosts, by VM and epoch, and the runs that the cluster has ended there.
+    unreachable_runs: BTreeSet<(String, u64)>,
+    expired_runs: BTreeSet<(String, u64)>,
     /// VMs whose users last asked them to stop.
     stopped: BTreeSet<String>,
     /// The names of the VMs, by UUID.

@@ -9,7 +9,7 @@ use drover_state::levels::FEATURE_LEVEL;
 use drover_state::{State, broken_references, epoch_of, host_of, occupies, power, uuid_of};
 
 use super::room::spec_of;
-use super::{Memory, Wanted};
+use super::{Memory, Wanted, defaults};
 use crate::controller::Controller;
 use crate::identities::{TEAM_LABEL, TEAM_USER};
 use crate::kernel::{self, ProcessId};
@@ -46,7 +46,9 @@ impl Memory {
             if is_newest {
                 self.log.index = index;
                 self.log.first_applied.insert(index, kernel::now());
+                defaults::follow(state);
                 self.follow(state);
+                self.follow_expired_runs(state);
                 self.outages.follow(state);
                 self.log.priorities.follow(state, &self.outages);
                 self.log.temporaries.follow(state);

@@ -4,7 +4,8 @@ use drover_proto::v1::{Host, PlacementRule, PlacementRuleKind, RestartPolicy, Vm
 use drover_state::{State, host_of, occupies};
 
 use super::health::Quorum;
-use super::testimony::{has_unknown_boot, proven_silence};
+use super::reboots::may_join;
+use super::testimony::has_unknown_boot;
 use crate::cluster::cluster;
 use crate::kernel::lock;
 use crate::pools;
@@ -33,14 +34,14 @@ pub fn is_open(host: &Host) -> bool {
     host.cordon.is_none() && host.quarantined_ms == 0
 }
 
-/// The hosts that work, and that may get VMs. One that has rebooted cannot return while its witnesses are missing.
+/// The hosts that work, and that may get VMs.
 pub fn healthy_hosts(state: &State, quorum: &Quorum) -> Vec<&'static Server> {
     let is_healthy = |server: &&Server| {
         let is_intact = !lock(&server.host).defects().any();
         state.host(server.name).is_some_and(is_open)
             && quorum.is_reached_by(server)
             && is_intact
-            && (!has_unknown_boot(state, server) || proven_silence(state, server).is_some())
+            && (!has_unknown_boot(state, server) || may_join(state, quorum, server))
     };
     cluster()
         .servers

@@ -9,6 +9,7 @@ use drover_state::terms::has_keeper;
 use drover_state::{State, content_to_fill, drain_phase, epoch_of, host_of, is_permanent, start_purpose};
 use tokio::time::sleep;
 
+use super::defaults::has_former_witnesses;
 use super::operations::Unsettled;
 use super::{lacks_deleted_volume, with};
 use crate::backups::store;
@@ -239,6 +240,9 @@ fn unended_operation(state: &State) -> Option<String> {
             _ if host.unreachable.is_some() || host.fenced_ms != 0 => Some(format!("{name} is unreachable")),
             _ if host.terms.len() > 1 && has_keeper(host) => {
                 Some(format!("the terms of {name} are changing"))
+            }
+            _ if has_keeper(host) && has_former_witnesses(state, name) => {
+                Some(format!("{name} still has former witnesses"))
             }
             _ => (host.state() != HostState::Up).then(|| format!("{name} is down")),
         }

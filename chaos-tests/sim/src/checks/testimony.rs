@@ -21,7 +21,7 @@ pub fn witness_of(witness: &WitnessRef) -> Option<Witness> {
 fn answering(terms: &KeeperTerms, topic: Topic, caller: Option<MachineId>) -> impl Iterator<Item = Witness> {
     terms.witnesses.iter().filter_map(move |named| {
         let witness = witness_of(named).filter(|witness| !witness.process.is_paused())?;
-        let reaches = |caller| net::reaches(topic, caller, witness.process.machine(), named.addrs.len());
+        let reaches = |caller| net::reaches(topic, caller, witness.process.machine(), &named.addrs);
         caller.is_none_or(reaches).then_some(witness)
     })
 }
@@ -45,6 +45,17 @@ impl WorkingKeeper {
     pub fn reaches_majority(&self) -> bool {
         let reached = answering(&self.terms, Topic::Hear, Some(self.process.machine()));
         reached.count() >= majority(self.terms.witnesses.len())
+    }
+
+    /// The number of its terms, if neither `leader` nor most hosts can reach a majority of their witnesses.
+    pub fn useless_terms(&self, leader: MachineId) -> Option<u64> {
+        let misses = |caller| {
+            answering(&self.terms, Topic::Probe, Some(caller)).count() < majority(self.terms.witnesses.len())
+        };
+        let servers = &cluster().servers;
+        let is_useless = misses(leader)
+            && servers.iter().filter(|server| misses(server.machine)).count() * 2 > servers.len();
+        is_useless.then_some(self.terms.number)
     }
 
     /// Whether a majority of its witnesses has heard it lately, and would tell `leader` so.

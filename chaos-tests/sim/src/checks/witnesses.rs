@@ -3,13 +3,18 @@
 //! - `down-means-expired`: from `HostDown` until `HostUp`, no VMM of the host that needs a lease has a future deadline.
 //! - `witnesses-keep-guests`: no guest freezes while its keeper has terms and reaches most of its witnesses.
 //! - `heard-host-is-spared`: a host that most of its witnesses hear is neither declared down nor switched off.
+//! - `ended-run-is-expired`: a run that the cluster has ended on an unreachable host has no valid lease.
+//! - `useless-witnesses-are-dropped`: a host that the leader hears does not keep witnesses that nobody reaches.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use drover_state::State;
+use drover_proto::v1::Vm;
+use drover_state::levels::WITNESS_CHOICE;
+use drover_state::{State, epoch_of, host_of, occupies};
 
-use super::health::agent_runs;
+use super::health::{Quorum, agent_runs};
+use super::room::spec_of;
 use super::testimony::WorkingKeeper;
 use super::{Memory, SAMPLE_INTERVAL};
 use crate::cluster::cluster;
@@ -22,6 +27,8 @@ use crate::vmm::{self, Observed};
 pub const KEEPS_GUESTS: &str = "witnesses-keep-guests";
 /// How long a keeper may take to learn of a lease, give up an earlier call and extend the lease.
 const EXTENSION_TIME: Duration = Duration::from_millis(2_500);
+/// How long a keeper may have useless witnesses: 60 s until the leader drops them, 10 s until new terms, and some probes.
+pub const DROP_TIME: Duration = Duration::from_secs(90);
 
 /// Since when each condition has held for a host without a break.
 #[derive(Default)]
@@ -33,6 +40,10 @@ struct Periods {
     informed: Option<Duration>,
     /// The cluster has a quorum, and a majority would tell its leader that they hear the host.
     vouched_for: Option<Duration>,
+    /// The keeper's terms are useless, and the leader could replace them.
+    useless: Option<Duration>,
+    /// The number of those terms, and that leader's term.
+    useless_terms: Option<(u64, u64)>,
 }
 
 /// What the rules remember.
@@ -47,9 +58,22 @@ fn has_lasted(since: Option<Duration>, time: Duration) -> bool {
     since.is_some_and(|since| kernel::now() >= since + time)
 }
 
+/// The leader's term, unless the cluster is in a state in which it keeps the host's witnesses.
+fn term_that_may_drop(server: &Server) -> Option<u64> {
+    let (leader, term) = cluster().leader()?;
+    let may_drop = |state: &State| {
+        state.feature_level() >= WITNESS_CHOICE
+            && state.host_is_up(server.name)
+            && state.recovery().is_none()
+            && state.shutdown().is_none()
+            && state.grace_period().is_none()
+    };
+    leader.consensus()?.read(may_drop).then_some(term)
+}
+
 impl Witnessing {
     /// `leader` is the machine of the leader, if the cluster has a quorum.
-    pub fn sample(&mut self, leader: Option<MachineId>) {
+    pub fn sample(&mut self, leader: Option<MachineId>, quorum: &Quorum) {
         let extend = |since: Option<Duration>, holds: bool| holds.then(|| since.unwrap_or_else(kernel::now));
         for server in &cluster().servers {
             let Some(keeper) = WorkingKeeper::of(server) else {
@@ -61,12 +85,26 @@ impl Witnessing {
             let before = before.unwrap_or_default();
             let is_kept = keeper.reaches_majority();
             let is_vouched_for = leader.is_some_and(|leader| keeper.is_vouched_for(leader));
+            let useless_terms = leader
+                .filter(|_| !is_kept && quorum.is_reached_by(server))
+                .and_then(|leader| Some((keeper.useless_terms(leader)?, term_that_may_drop(server)?)));
             let periods = Periods {
                 keeper: Some(keeper.process),
                 kept: extend(before.kept, is_kept),
                 informed: extend(before.informed, is_kept && agent_runs(server)),
                 vouched_for: extend(before.vouched_for, is_vouched_for),
+                useless: extend(
+                    before.useless.filter(|_| before.useless_terms == useless_terms),
+                    useless_terms.is_some(),
+                ),
+                useless_terms,
             };
+            if has_lasted(periods.useless, DROP_TIME) {
+                violation(
+                    "useless-witnesses-are-dropped",
+                    format!("{} has had unreachable witnesses for {DROP_TIME:?}", server.name),
+                );
+            }
             self.hosts.insert(server.name, periods);
         }
     }
@@ -144,6 +182,40 @@ impl Witnessing {
 }
 
 impl Memory {
+    pub(super) fn follow_expired_runs(&mut self, state: &State) {
+        let has_ended = |(name, epoch): &(String, u64)| {
+            state
+                .vm(name)
+                .is_none_or(|vm| !occupies(vm) || epoch_of(vm) != *epoch)
+        };
+        let is_unreachable = |vm: &&Vm| {
+            occupies(vm)
+                && state
+                    .host(host_of(vm))
+                    .is_some_and(|host| host.unreachable.is_some())
+        };
+        let runs = state
+            .vms()
+            .filter(is_unreachable)
+            .map(|vm| (spec_of(vm).name.clone(), epoch_of(vm)));
+        let before = std::mem::replace(&mut self.log.unreachable_runs, runs.collect());
+        self.log.expired_runs.extend(before.into_iter().filter(has_ended));
+    }
+
+    pub(super) fn check_expired_runs(&self, vmms: &[Observed]) {
+        for (vm, epoch) in &self.log.expired_runs {
+            let is_leased =
+                |vmm: &&Observed| vmm.runs && !vmm.without_lease && vmm.vm == *vm && vmm.epoch == *epoch;
+            if let Some(vmm) = vmms.iter().find(is_leased) {
+                let host = vmm.machine.name();
+                violation(
+                    "ended-run-is-expired",
+                    format!("{vm} with epoch {epoch} counts as ended, but has a valid lease on {host}"),
+                );
+            }
+        }
+    }
+
     pub(super) fn check_hosts_down(&self, vmms: &[Observed]) {
         let is_leased = |vmm: &&Observed| vmm.expired_for.is_none() && !vmm.without_lease;
         for host in &self.log.down {

@@ -26,7 +26,7 @@ use crate::users::steps;
 use crate::vmm;
 
 /// How long a healthy cluster gets to start or stop a VM, or to send a snapshot of its log.
-const STEP_TIME: Duration = Duration::from_secs(3);
+pub(super) const STEP_TIME: Duration = Duration::from_secs(3);
 /// Longer than any lease that users set, and than the copy of a volume.
 pub(super) const WAIT_TIME: Duration = Duration::from_secs(15);
 /// How long an agent takes to report a data folder that hangs.
@@ -37,10 +37,10 @@ const LONG_LEASE_MS: u64 = 12_000;
 /// The longest lease that every flap outlasts.
 const FLAP_LEASE_MS_MAX: u64 = 5_000;
 /// No other VM gets this name.
-const OWN_VM: &str = "vm9";
+pub(super) const OWN_VM: &str = "vm9";
 
 /// One of the running guests with or without a lease: its VM and its host.
-fn some_guest(has_lease: bool) -> Option<(String, Arc<Server>)> {
+pub(super) fn some_guest(has_lease: bool) -> Option<(String, Arc<Server>)> {
     let mut vmms = vmm::observe();
     vmms.retain(|vmm| vmm.runs && vmm.without_lease != has_lease);
     let vmm = random::pick(&vmms)?;

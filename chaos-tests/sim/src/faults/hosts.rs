@@ -4,15 +4,20 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use drover_proto::v1::RestartPolicy;
 use drover_state::{host_of, occupies};
+use tokio::time::sleep;
 
+use super::aimed::OWN_VM;
 use super::{Fault, some_server};
 use crate::cluster::cluster;
 use crate::host::Defect;
-use crate::kernel::{lock, net, random};
+use crate::kernel::{MachineId, lock, net, random};
 use crate::server::Server;
 use crate::shape::has_guest_features;
 use crate::timeline::note;
+use crate::users::steps;
+use crate::vmm::Observed;
 use crate::{bmc, checks, storage, vmm};
 
 /// The agent may return with new programs, as after an upgrade of its package.
@@ -29,6 +34,42 @@ pub(super) async fn agent_crash(fault: Fault) {
     if is_on && host.agent().is_none() {
         host.start_agent();
     }
+}
+
+/// An agent dies, and later one of its guests stops. The host with most guests is chosen, so that others still run.
+pub(super) async fn agent_then_vmm(fault: Fault) {
+    let mut vmms = vmm::observe();
+    vmms.retain(|vmm| vmm.runs);
+    let guests_on = |machine: &MachineId| vmms.iter().filter(|vmm| vmm.machine == *machine).count();
+    let machines = vmms
+        .iter()
+        .filter(|vmm| !vmm.without_lease)
+        .map(|vmm| vmm.machine);
+    let Some(machine) = machines.max_by_key(guests_on) else {
+        return;
+    };
+    let Some(server) = cluster().server_on(machine) else {
+        return;
+    };
+    if guests_on(&machine) == 1 && fault.repair.is_some() {
+        let restart = random::one_of([RestartPolicy::OnFailure, RestartPolicy::Never]);
+        steps::create_pinned_vm(OWN_VM, server.name, restart).await;
+        sleep(random::millis(500, 2_000)).await;
+    }
+    note!("fault: the agent of {} is killed", server.name);
+    lock(&server.host).kill_agent();
+    sleep(random::millis(0, 9_000)).await;
+    let fits = |vmm: &Observed| vmm.machine == machine && vmm.vm != OWN_VM;
+    let ((vm, _hang), what) = match random::below(4) {
+        0 => (vmm::hang_one(fits).unzip(), "hangs"),
+        1 => ((vmm::crash_guest(fits), None), "has a guest that crashes"),
+        _ => ((vmm::kill_one(fits), None), "is killed"),
+    };
+    if let Some(vm) = vm {
+        note!("fault: a VMM of {vm} {what}");
+    }
+    fault.last(&format!("the agent of {} is dead", server.name)).await;
+    lock(&server.host).start_agent();
 }
 
 pub(super) async fn pause(fault: Fault) {
@@ -80,10 +121,10 @@ pub(super) async fn vmm_failure(fault: Fault) {
         1 | 4 if has_guest_features() && random::chance(70) => {
             (vmm::reboot_guest(), "has a guest that reboots")
         }
-        0 | 1 => (vmm::kill_one(), "is killed"),
+        0 | 1 => (vmm::kill_one(|_| true), "is killed"),
         2 if has_guest_features() => (vmm::panic_guest(), "has a guest that panics"),
         3 if has_guest_features() && random::chance(70) => (vmm::hang_guest(), "has a guest that hangs"),
-        2 | 3 => (vmm::crash_guest(), "has a guest that crashes"),
+        2 | 3 => (vmm::crash_guest(|_| true), "has a guest that crashes"),
         _ => (vmm::power_off_guest(), "has a guest that powers off"),
     };
     if let Some(vm) = victim {
@@ -92,7 +133,7 @@ pub(super) async fn vmm_failure(fault: Fault) {
 }
 
 pub(super) async fn hung_vmm(fault: Fault) {
-    if let Some((vm, _hang)) = vmm::hang_one() {
+    if let Some((vm, _hang)) = vmm::hang_one(|_| true) {
         fault.last(&format!("a VMM of {vm} hangs")).await;
     }
 }

@@ -2,12 +2,20 @@
 
 use std::time::Duration;
 
+use drover_state::State;
+use drover_state::levels::WITNESS_CHOICE;
+use drover_state::terms::has_witnesses;
+use tokio::time::sleep;
+
+use super::aimed::holds;
 use super::network::{everybody, names};
-use super::{Fault, some_server};
-use crate::cluster::cluster;
+use super::{Fault, power, some_controller, some_server};
+use crate::cluster::{cluster, until};
 use crate::controller::Controller;
 use crate::kernel::net::{Effect, Impairment, Scope, Topic, impair_only};
 use crate::kernel::{MachineId, lock, random};
+use crate::timeline::note;
+use crate::{checks, witness_process};
 
 /// No witness gets a call `Hear` from these machines.
 pub(super) fn mute(machines: &[MachineId]) -> Impairment {
@@ -79,13 +87,7 @@ async fn firewall(fault: Fault, scope: Scope, one: &[MachineId], other: &[Machin
 pub(super) async fn cut_from_controllers(mut fault: Fault) {
     fault.duration += random::millis(0, 8_000);
     let controllers = cluster().controller_machines();
-    firewall(
-        fault,
-        Scope::ExceptWitnesses,
-        &[some_server().machine],
-        &controllers,
-    )
-    .await;
+    firewall(fault, Scope::OtherPorts, &[some_server().machine], &controllers).await;
 }
 
 /// A host, or the controllers, lose some of the witnesses.
@@ -97,7 +99,7 @@ pub(super) async fn cut_from_witnesses(mut fault: Fault) {
     let mut others = everybody();
     others.retain(|_| random::chance(50));
     fault.duration += random::millis(0, 8_000);
-    firewall(fault, Scope::Witnesses, &victims, &others).await;
+    firewall(fault, Scope::WitnessPorts, &victims, &others).await;
 }
 
 pub(super) async fn slow_witnesses(mut fault: Fault) {
@@ -117,4 +119,58 @@ pub(super) async fn slow_witnesses(mut fault: Fault) {
             names(&slow)
         ))
         .await;
+}
+
+/// A controller's witness process is killed, hangs, or cannot start.
+pub(super) async fn witness_failure(fault: Fault) {
+    let machine = some_controller().machine;
+    let Some(process) = witness_process::on(machine) else {
+        return;
+    };
+    let name = process.name();
+    match random::below(3) {
+        0 => {
+            process.kill();
+            fault.begin(&format!("{name} is killed"));
+        }
+        1 => {
+            process.pause(true);
+            fault.last(&format!("{name} hangs")).await;
+            process.pause(false);
+        }
+        _ => {
+            let _crash = witness_process::crash(machine);
+            fault.last(&format!("{name} is dead")).await;
+        }
+    }
+}
+
+fn close_ports(machines: &[MachineId]) -> Impairment {
+    impair_only(Scope::WitnessPorts, &everybody(), machines, Effect::CutCalls)
+}
+
+/// The firewalls of most machines close the witnesses' ports.
+pub(super) async fn closed_ports(fault: Fault) {
+    let mut machines = everybody();
+    machines.retain(|_| random::chance(80));
+    let _closed = close_ports(&machines);
+    fault
+        .last(&format!("the witness ports of {} are closed", names(&machines)))
+        .await;
+}
+
+/// All firewalls close the witnesses' ports. A host dies soon, or when the cluster has had time to drop its witnesses.
+pub(super) async fn death_behind_closed_ports(fault: Fault) {
+    note!("fault: all witness ports are closed for good");
+    let _closed = close_ports(&everybody());
+    if random::chance(35) && holds(|state| state.feature_level() >= WITNESS_CHOICE) {
+        let are_dropped = |state: &State| {
+            !state
+                .hosts()
+                .any(|host| host.is_reachable() && has_witnesses(host))
+        };
+        until(checks::DROP_TIME, || holds(are_dropped)).await;
+    }
+    sleep(random::millis(500, 3_000)).await;
+    power::death(fault).await;
 }

@@ -6,11 +6,13 @@
 mod aimed;
 mod backups;
 mod controllers;
+mod domains;
 mod hosts;
 mod keepers;
 mod network;
 mod power;
 mod witnessed;
+mod wrong_bmc;
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -69,6 +71,12 @@ const KINDS: &[Kind] = &[
     ("cut from controllers", 2, 15, |fault| Box::pin(keepers::cut_from_controllers(fault))),
     ("cut from witnesses", 2, 15, |fault| Box::pin(keepers::cut_from_witnesses(fault))),
     ("slow witnesses", 2, 0, |fault| Box::pin(keepers::slow_witnesses(fault))),
+    ("witness failure", 2, 15, |fault| Box::pin(keepers::witness_failure(fault))),
+    ("closed ports", 1, 50, |fault| Box::pin(keepers::closed_ports(fault))),
+    ("dead agent, then VMM", 2, 25, |fault| Box::pin(hosts::agent_then_vmm(fault))),
+    ("lost rack or room", 1, 25, |fault| Box::pin(domains::loss(fault))),
+    ("partial return", 1, 40, |fault| Box::pin(domains::partial_return(fault))),
+    ("partial boot", 2, 30, |fault| Box::pin(domains::partial_boot(fault))),
 ];
 /// Every run with VM backups has these too.
 #[rustfmt::skip]
@@ -88,6 +96,7 @@ const THEMES: [&[&str]; 5] = [
         "cut from witnesses",
         "slow witnesses",
         "keeper crash",
+        "witness failure",
     ],
 ];
 /// One of these may open a run, while nothing else disturbs its timing. The weights are runs in a thousand.
@@ -113,10 +122,11 @@ const FURTHER_FIRST_KINDS: &[Kind] = &[
     ("heartbeat in a query", 40, 0, |fault| Box::pin(witnessed::heartbeat_in_query(fault))),
     ("changing majority in a query", 60, 0, |fault| Box::pin(witnessed::changing_majority(fault))),
     ("missed terms", 35, 0, |fault| Box::pin(witnessed::missed_terms(fault))),
+    ("cut with a wrong BMC", 30, 0, |fault| Box::pin(wrong_bmc::cut(fault))),
 ];
 /// Time for the first VMs to start, and for the first election to excuse nothing any more.
 const WARM_UP_TIME: Duration = Duration::from_secs(2);
-/// One of these ends each run that allows permanent faults.
+/// One of these ends each run that allows permanent faults among the random ones.
 #[rustfmt::skip]
 const LAST_KINDS: &[Kind] = &[
     ("dead host", 9, 100, |fault| Box::pin(power::death(fault))),
@@ -125,6 +135,16 @@ const LAST_KINDS: &[Kind] = &[
     ("blackout", 5, 100, |fault| Box::pin(power::blackout(fault))),
     ("hung VMM", 1, 100, |fault| Box::pin(hosts::hung_vmm(fault))),
     ("lost access", 2, 100, |fault| Box::pin(hosts::lost_access(fault))),
+];
+
+/// One of these may end any other run. A badly placed or unreachable set of witnesses would prevent its failovers. The weights
+/// are runs in a hundred.
+#[rustfmt::skip]
+const SOLE_LAST_KINDS: &[Kind] = &[
+    ("lost rack or room", 10, 100, |fault| Box::pin(domains::loss(fault))),
+    ("partial return", 22, 100, |fault| Box::pin(domains::partial_return(fault))),
+    ("dead agent, then VMM", 18, 100, |fault| Box::pin(hosts::agent_then_vmm(fault))),
+    ("dead host, closed ports", 20, 100, |fault| Box::pin(keepers::death_behind_closed_ports(fault))),
 ];
 
 /// Faults that have begun, and that have healed.
@@ -211,7 +231,7 @@ impl Faults {
     }
 
     fn begin(&mut self, (kind, _, permanent, episode): &Kind, may_last: bool, changing: mpsc::Sender<()>) {
-        let is_permanent = self.allows_permanent && may_last && random::chance(*permanent);
+        let is_permanent = may_last && random::chance(*permanent);
         let episode = episode(Fault {
             kind,
             duration: duration(),
@@ -258,14 +278,14 @@ impl Faults {
         let (changing, mut ended) = mpsc::channel(1);
         sleep(random::millis(0, pause_ms / 2)).await;
         while let Some(kind) = random::weighted(&kinds).filter(|_| kernel::now() < end) {
-            self.begin(kind, may_last(), changing.clone());
+            self.begin(kind, self.allows_permanent && may_last(), changing.clone());
             sleep(random::millis(0, pause_ms).min(end.saturating_sub(kernel::now()))).await;
         }
         drop(changing);
         ended.recv().await;
     }
 
-    /// Begins one more permanent fault, if the run allows it.
+    /// In most runs, begins one more permanent fault.
     pub async fn strike_last(&mut self) {
         // Priorities decide only if many VMs start at once, and not all fit.
         let favour = |kind: &Kind| {
@@ -279,7 +299,12 @@ impl Faults {
             .iter()
             .map(|kind| (kind.1 * favour(kind), kind))
             .collect();
-        if let Some(kind) = random::weighted(&kinds).filter(|_| self.allows_permanent) {
+        let sole: Vec<_> = SOLE_LAST_KINDS.iter().map(|kind| (kind.1, kind)).collect();
+        let chosen = match self.allows_permanent {
+            true => random::weighted(&kinds),
+            false => random::at_weight(&sole, random::below(100)),
+        };
+        if let Some(kind) = chosen {
             let (changing, mut ended) = mpsc::channel(1);
             self.begin(kind, true, changing);
             ended.recv().await;

@@ -35,7 +35,7 @@ fn both_ways(one: &[MachineId], other: &[MachineId], effect: Effect) -> [Impairm
 }
 
 /// Cuts both directions, or only one. TCP needs both to connect, so no call crosses a permanent cut.
-async fn cut(fault: Fault, one: &[MachineId], other: &[MachineId]) {
+pub(super) async fn cut(fault: Fault, one: &[MachineId], other: &[MachineId]) {
     let (arrow, _cuts) = match random::below(6) {
         0 if fault.repair.is_none() => ("->", vec![impair(one, other, Effect::Cut)]),
         1 if fault.repair.is_none() => ("<-", vec![impair(other, one, Effect::Cut)]),

@@ -23,11 +23,12 @@ use crate::kernel::{self, MachineId, ProcessId, lock, random};
 use crate::server::Server;
 use crate::timeline::note;
 use crate::users::steps;
-use crate::{checks, vmm};
+use crate::{checks, vmm, witness_process};
 
 /// How long a new cluster gets to hand out terms.
 const TERMS_TIME: Duration = Duration::from_secs(4);
 const LONG_LEASE_MS: u64 = 8_000;
+const FENCE_AFTER_MS: u64 = 10_000;
 
 /// A host with a running guest whose lease its keeper can extend.
 struct Victim {
@@ -146,9 +147,16 @@ pub(super) async fn restarted_witnesses(fault: Fault) {
     sleep(random::millis(2_200, 4_000)).await;
     let _muted = victim.mute();
     for witness in victim.other_witnesses() {
-        let server = cluster().server_on(witness.process.machine());
-        if let Some(keeper) = server.and_then(|server| lock(&server.host).keeper()) {
-            note!("fault: {} is killed", witness.process.name());
+        note!("fault: {} is killed", witness.process.name());
+        let machine = witness.process.machine();
+        if witness_process::on(machine) == Some(witness.process) {
+            witness.process.kill();
+        } else if let Some(controller) = cluster().controller_in(witness.process) {
+            drop(controller.kill());
+        } else if let Some(keeper) = cluster()
+            .server_on(machine)
+            .and_then(|server| lock(&server.host).keeper())
+        {
             keeper.end_process();
         }
     }
@@ -234,7 +242,7 @@ pub(super) async fn missed_terms(fault: Fault) {
     sleep(random::millis(4_500, 10_000)).await;
 }
 
-/// An agent dies for good, and the administrator fences its host.
+/// An agent dies for good, and the administrator fences its host or sets a timed fence.
 pub(super) async fn fenced_host(fault: Fault) {
     let Some(Victim { server, .. }) = random::take(&mut Victim::all()) else {
         return power::death(fault).await;
@@ -243,7 +251,10 @@ pub(super) async fn fenced_host(fault: Fault) {
     lock(&server.host).kill_agent();
     let is_lost = |state: &State| state.host(server.name).is_some_and(|host| !host.is_reachable());
     until(WAIT_TIME, || holds(is_lost)).await;
-    steps::fence_host(server.name).await;
+    let is_timed = random::chance(40) && steps::set_fence_after(FENCE_AFTER_MS).await;
+    if !is_timed {
+        steps::fence_host(server.name).await;
+    }
     fault.last(&format!("the agent of {} is dead", server.name)).await;
     lock(&server.host).start_agent();
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use drover_node_agent::keeper::{self, KeeperSetup, Keepers};
+use drover_node_agent::keeper::{self, KeeperSetup, Keepers, VmmExits};
 use drover_pki::{Credentials, Link, PendingAnswer, Transport};
 use drover_proto::v1::keeper_client::KeeperClient;
 use drover_proto::v1::{GetKeeperStatusRequest, KeeperTerms};
@@ -19,8 +19,6 @@ use crate::kernel::{MachineId, ProcessId, lock, net, random};
 use crate::timeline::{note, violation};
 use crate::vmm::Vmm;
 
-/// The port of the Witness service.
-const PORT: u16 = 7003;
 /// Interval at which the simulator reads the keeper's terms.
 const STATUS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -93,8 +91,9 @@ impl Keeper {
     /// What `drover-agent --keeper` does.
     async fn main(self, process: ProcessId, setup: KeeperSetup) {
         sleep(random::millis(5, 50)).await;
-        let (mut running, control, witness) = keeper::Keeper::start(setup);
-        net::serve(PORT, witness);
+        let (mut running, control, witness) =
+            keeper::Keeper::start_with(setup, Arc::new(Exits(self.machine)));
+        net::serve(net::KEEPER_PORT, witness);
         let socket = net::local(process, control);
         lock(&self.life).socket = Some(socket.clone());
         let mut client = KeeperClient::new(socket);
@@ -138,6 +137,18 @@ impl Transport for Keeper {
     }
 }
 
+/// Watches the VMM processes of a machine.
+struct Exits(MachineId);
+
+#[tonic::async_trait]
+impl VmmExits for Exits {
+    async fn wait_for_exit(&self, folder: &Path) {
+        if let Some(vmm) = Vmm::find(self.0, folder) {
+            vmm.exited().await;
+        }
+    }
+}
+
 /// The keeper as one agent sees it.
 pub(super) struct Program {
     pub(super) keeper: Keeper,
@@ -169,7 +180,7 @@ impl Keepers for Program {
             instance: random::between(1, 1 << 48),
             build: Keepers::build(self),
             witness_addrs: links
-                .map(|link| format!("{}:{PORT}", net::on_link(machine.ip(), link)))
+                .map(|link| format!("{}:{}", net::on_link(machine.ip(), link), net::KEEPER_PORT))
                 .collect(),
             link_to_vmm: Arc::new(move |folder: &Path| {
                 Link::over(Arc::new(VmmSocket {

@@ -310,6 +310,7 @@ async fn start(
         }
     };
     let devices = Devices {
+        hardware_id: crate::bmc::hardware_id(&config.name),
         ip: config.migration_ip,
         defects: defects.clone(),
     };

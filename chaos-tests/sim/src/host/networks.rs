@@ -10,7 +10,7 @@ use drover_node_agent::network::plan::Nic;
 use drover_node_agent::network::support::NetworkSupport;
 use drover_node_agent::network::{DesiredNetworks, NetworkDevices};
 use drover_proto::ApiError;
-use drover_proto::v1::{HostCheck, PoolStatus, ProbeHostRequest, VmDesired};
+use drover_proto::v1::{HardwareId, HostCheck, PoolStatus, ProbeHostRequest, VmDesired};
 
 use super::defects::{BRIDGE, Defect, Defects};
 use crate::kernel::{MachineId, current_machine, lock};
@@ -33,6 +33,8 @@ pub fn has_rules(machine: MachineId, run: &VmDesired) -> bool {
 /// The devices of a host.
 #[derive(Clone)]
 pub struct Devices {
+    /// The id in the firmware.
+    pub hardware_id: HardwareId,
     pub ip: IpAddr,
     pub defects: Defects,
 }
@@ -72,6 +74,10 @@ impl NetworkDevices for Devices {
 /// There are no sockets to probe, and no kernel to check.
 #[tonic::async_trait]
 impl Inspector for Devices {
+    fn hardware_id(&self) -> Option<HardwareId> {
+        Some(self.hardware_id.clone())
+    }
+
     async fn inspect(&self, _: Vec<PoolStatus>) -> Vec<HostCheck> {
         Vec::new()
     }

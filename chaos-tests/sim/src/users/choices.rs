@@ -3,6 +3,7 @@
 use drover_proto::v1::{
     Balloon, BootDevice, BootMode, CloudInit, Host, Migration, MigrationPolicy, MigrationPolicyChange,
     PlacementRule, PlacementRuleKind, RestartPolicy, Snapshot, Vm, VmDisk, VmNic, VmSpec, VmState, Volume,
+    WitnessChoice, WitnessMode,
 };
 use drover_state::State;
 use drover_state::levels::{AUTOSTART, GUEST_AGENT, LARGE_VMS, MIGRATION_POLICIES, TEAM_STORAGE};
@@ -97,6 +98,28 @@ pub fn migration_policy_change() -> MigrationPolicyChange {
         reset_throttle: chance(50),
         reset_postcopy: chance(50),
         reset_bandwidth: chance(50),
+    }
+}
+
+/// A choice of witnesses.
+pub fn witness_choice() -> WitnessChoice {
+    let mode = one_of([
+        WitnessMode::Controllers,
+        WitnessMode::Hosts,
+        WitnessMode::Hosts,
+        WitnessMode::Named,
+        WitnessMode::None,
+    ]);
+    let count = if mode == WitnessMode::Named {
+        one_of([1, 3, 3, 5])
+    } else {
+        0
+    };
+    let mut servers = cluster().servers.clone();
+    let hosts = (0..count).filter_map(|_| random::take(&mut servers));
+    WitnessChoice {
+        mode: mode.into(),
+        hosts: hosts.map(|server| server.name.to_owned()).collect(),
     }
 }
 

@@ -6,7 +6,7 @@ use drover_state::{drain_phase, occupies};
 
 use super::choices::{
     Choices, boot_device, boot_mode, host_name, migration_policy, migration_policy_change, name, pool_name,
-    rule, sometimes, team_label,
+    rule, sometimes, team_label, witness_choice,
 };
 use super::client::Request;
 use crate::bmc;
@@ -210,6 +210,8 @@ pub const COMMANDS: &[Command] = &[
         team_images: chance(30).then(|| chance(70)),
         migration_policy: chance(50).then(migration_policy_change),
     }),
+    CHOOSE_WITNESSES,
+    command!("UpdateSettings", 1, |_| UpdateSettingsRequest { fence_after_ms: Some(one_of([0, 10_000, 15_000])) }),
     command!("ShutdownCluster", 1, |_| ShutdownClusterRequest { force_after_ms: chance(50).then(|| one_of([1_000, 4_000]))? }),
     command!("StartCluster", 4, |of| let _shutdown = of.0.shutdown()?;
         StartClusterRequest {}),
@@ -236,6 +238,10 @@ pub const COMMANDS: &[Command] = &[
         sso: Some(v1::SingleSignOn { subject: "https://sso.example u3".to_owned(), roles: viewer() }),
     }.by_controller()),
 ];
+
+/// Changes the choice of witnesses.
+#[rustfmt::skip]
+pub const CHOOSE_WITNESSES: Command = command!("UpdateSettings", 2, |_| UpdateSettingsRequest { witnesses: Some(witness_choice()) });
 
 /// Adds a vCPU, mostly to a running VM. At its maximum, a stopped VM goes back to one vCPU instead.
 #[rustfmt::skip]

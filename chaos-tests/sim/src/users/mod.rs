@@ -23,7 +23,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use self::choices::Choices;
-use self::commands::{ADD_VCPU, COMMANDS, Command, FREEZE, LIMIT_IO, SET_GUEST_AGENT, command_for};
+use self::commands::{
+    ADD_VCPU, CHOOSE_WITNESSES, COMMANDS, Command, FREEZE, LIMIT_IO, SET_GUEST_AGENT, command_for,
+};
 pub use self::hold::hold_level;
 pub use self::operations::list_operations;
 pub use self::retirement::retire_host;
@@ -105,6 +107,9 @@ pub async fn populate() {
         for _ in 0..count {
             send(command_for(method)).await;
         }
+    }
+    if random::chance(20) {
+        send(&CHOOSE_WITNESSES).await;
     }
     if has_backups() {
         for command in &backups::COMMANDS[..3] {

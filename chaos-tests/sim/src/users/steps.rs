@@ -101,6 +101,27 @@ pub async fn set_lease(lease_ms: u64) -> bool {
     ask("UpdateSettings", request).await
 }
 
+/// Makes the keepers of `hosts` the witnesses.
+pub async fn name_witnesses(hosts: Vec<String>) -> bool {
+    let mode = v1::WitnessMode::Named.into();
+    let request = move |request_id| v1::UpdateSettingsRequest {
+        request_id,
+        witnesses: Some(v1::WitnessChoice { mode, hosts }),
+        ..Default::default()
+    };
+    ask("UpdateSettings", request).await
+}
+
+/// Sets the time after which the leader fences an unreachable host.
+pub async fn set_fence_after(fence_after_ms: u64) -> bool {
+    let request = move |request_id| v1::UpdateSettingsRequest {
+        request_id,
+        fence_after_ms: Some(fence_after_ms),
+        ..Default::default()
+    };
+    ask("UpdateSettings", request).await
+}
+
 /// Fences an unreachable host.
 pub async fn fence_host(host: &str) -> bool {
     let name = host.to_owned();

@@ -59,7 +59,8 @@ pub async fn keep_intervening(end: Duration) {
     }
 }
 
-/// Rescues the hosts whose witnesses will never return, such as copies of hosts. Call it after the repair. Never returns.
+/// Rescues the hosts whose witnesses will never return, such as copies of hosts. Default witnesses must not need
+/// that. Call it after the repair. Never returns.
 pub async fn rescue_hosts() {
     let mut stuck_since = BTreeMap::new();
     loop {
@@ -67,7 +68,11 @@ pub async fn rescue_hosts() {
         for server in &cluster().servers {
             let is_stuck = |state: &State| {
                 let is_said = is_unreachable(state, server, Code::WitnessesMissing);
-                Some(is_said && checks::proven_silence(state, server).is_none())
+                Some(
+                    is_said
+                        && !checks::has_default_witnesses(state, server.name)
+                        && checks::proven_silence(state, server).is_none(),
+                )
             };
             let since = stuck_since.remove(server.name).unwrap_or_else(kernel::now);
             if cluster().look(is_stuck) != Some(true) {

@@ -163,16 +163,16 @@ fn strike(fits: impl Fn(&Observed) -> bool, fault: impl FnOnce(&Instance)) -> Op
     Some(victim.core().config.vm.clone())
 }
 
-/// Kills a VMM.
-pub fn kill_one() -> Option<String> {
-    strike(|_| true, |victim| victim.exit(KILLED, Cause::Fault))
+/// Kills a VMM that `fits`.
+pub fn kill_one(fits: impl Fn(&Observed) -> bool) -> Option<String> {
+    strike(fits, |victim| victim.exit(KILLED, Cause::Fault))
 }
 
-/// Lets a running guest crash.
-pub fn crash_guest() -> Option<String> {
+/// Lets the running guest of a VMM that `fits` crash.
+pub fn crash_guest(fits: impl Fn(&Observed) -> bool) -> Option<String> {
     let crash = ApiError::new(Code::GuestTripleFault, "triple fault");
     strike(
-        |vmm| vmm.runs,
+        |vmm| vmm.runs && fits(vmm),
         |victim| victim.change(|core| core.fail(crash, Cause::Fault)),
     )
 }
@@ -205,10 +205,10 @@ pub fn power_off_guest() -> Option<String> {
 
 /// Lets a VMM hang: it answers no call, keeps its locks, and its migration stands still. Its vCPUs have timers of their
 /// own, so they run on until the lease ends.
-pub fn hang_one() -> Option<(String, Hang)> {
-    let victim = random::pick(&living())
-        .filter(|victim| !victim.is_hung())
-        .cloned()?;
+pub fn hang_one(fits: impl Fn(&Observed) -> bool) -> Option<(String, Hang)> {
+    let mut victims = living().clone();
+    victims.retain(|instance| !instance.is_hung() && fits(&instance.observe()));
+    let victim = random::take(&mut victims)?;
     victim.set_hung(true);
     let vm = victim.core().config.vm.clone();
     Some((vm, Hang(victim)))

@@ -25,10 +25,11 @@ use crate::protocol::schema;
 /// Interval between keep-alive comments on a stream.
 const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// The kinds of events that report a problem.
-const PROBLEMS: [&str; 25] = [
+const PROBLEMS: [&str; 26] = [
     "cluster.restored",
     "cluster.shutdown",
     "controller.link_lost",
+    "host.bmc_mismatch",
     "host.bmc_unusable",
     "host.down",
     "host.drain_failed",

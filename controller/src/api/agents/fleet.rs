@@ -222,9 +222,11 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
     let terms_number = request.keeper.as_ref().map_or(0, |keeper| keeper.terms_number);
     let witnesses = &call.api.memory.witnesses;
     witnesses.note_report(host, request.keeper.take(), Instant::now());
-    call.api.pacing.linearize_together(&call.api.consensus).await?;
+    let consensus = &call.api.consensus;
+    call.api.pacing.next_round(consensus).await;
+    let committed = consensus.confirm_lead().await?;
     may_answer(&call, host)?;
-    let (down, boot_id) = call.api.consensus.read(|state| {
+    let (down, boot_id) = consensus.read(|state| {
         let host = state.host(host);
         let down = host.is_some_and(|host| host.state() == HostState::Down);
         let boot_id = host
@@ -247,15 +249,8 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
         call.propose("", Kind::HostUp(up)).await?;
         may_answer(&call, host)?;
     }
-    call.check_still_leading()?;
-    let controllers: Vec<String> = call
-        .api
-        .consensus
-        .peers()
-        .into_iter()
-        .map(|peer| peer.addr)
-        .collect();
-    call.api.consensus.read(|state| {
+    let answer = |state: &State| {
+        call.check_still_leading()?;
         // Another agent may have registered under this host name since the first check.
         if !drover_failpoints::seeded_bug("no-takeover-check") {
             is_known(state)?;
@@ -273,7 +268,7 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
         let terms = with_keeper.and_then(|host| host.terms.last());
         Ok(HeartbeatResponse {
             revocations: outdated.map(|_| state.revocations().of_daemons()),
-            controllers: controllers.clone(),
+            controllers: consensus.peers().into_iter().map(|peer| peer.addr).collect(),
             second_ips: second_ips.unwrap_or_default(),
             lease_ms: state.settings().lease_ms.min(lease_ms_max),
             grants: if has_unknown_terms(state, host, terms_number) {
@@ -290,7 +285,8 @@ async fn heartbeat(call: Call, mut request: HeartbeatRequest) -> Result<Heartbea
             authority: state.authority_id().to_vec(),
             feature_level: state.feature_level(),
         })
-    })
+    };
+    consensus.read_for_host(host, committed, answer).await
 }
 
 /// Whether the keeper's terms `number` is unknown, so the leader would not query its witnesses. The keeper then needs new terms.

@@ -28,13 +28,14 @@ pub(super) async fn leave_host(call: Call, mut request: DrainHostRequest) -> Res
         }
         let (spec, drain) = (host.spec.as_ref()?, host.drain.as_ref()?);
         let is_done = match drain.phase() {
-            // A drain that a user started continues, with the deadline of this request.
+            // The host takes over a drain that a user started.
             DrainPhase::Moving
                 if state.feature_level() >= ALL_CONFLICTS
                     && drain.requested_by != call.caller.audit_name() =>
             {
                 false
             }
+            // The drain continues unchanged if it meets the policy and the deadline of this request.
             DrainPhase::Moving => {
                 let now_ms = call.api.consensus.now_ms(state);
                 let ends_in_time = drain.deadline_ms <= now_ms.saturating_add(request.within_ms);
@@ -179,7 +180,7 @@ fn need(
     } else {
         // If no controller is unreachable, none can return to replace this controller in the quorum.
         (
-            "without it there is no quorum, and highly available guests without witnesses freeze",
+            "without it there is no quorum, and highly available guests that are left without witnesses freeze",
             true,
             absent == 0,
         )

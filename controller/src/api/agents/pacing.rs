@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use drover_proto::ApiError;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -36,14 +35,13 @@ fn paced_hosts(consensus: &Consensus) -> Option<u64> {
 }
 
 impl Pacing {
-    /// Batches [`Consensus::linearize`] with other agents' calls, so that they share one round of messages.
-    pub(super) async fn linearize_together(&self, consensus: &Consensus) -> Result<(), ApiError> {
+    /// Aligns agents' calls, so that one round of messages confirms the leadership for all of them.
+    pub(super) async fn next_round(&self, consensus: &Consensus) {
         if let Some(hosts) = paced_hosts(consensus) {
             let round_us = hosts * ROUND_US_PER_HOST;
             let elapsed_us = self.started.elapsed().as_micros() as u64;
             sleep(Duration::from_micros(round_us - elapsed_us % round_us)).await;
         }
-        consensus.linearize().await
     }
 
     /// Lets one watch continue at a time, after the other tasks that are ready. So a busy leader delays watches, not heartbeats.

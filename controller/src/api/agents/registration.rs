@@ -14,7 +14,7 @@
 //! query. An agent whose keeper may have terms therefore names its own boot as the known one. If the cluster has no such
 //! host, the request is refused, and the agent kills the keeper first. A restored cluster gets the terms in the report.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use drover_proto::cpu::FEATURES_NAMED_LATER;
 use drover_proto::levels::Leveled;
@@ -26,6 +26,7 @@ use drover_proto::{ApiError, Code};
 use drover_state::State;
 use drover_state::levels::{HOST_UPDATES, KVM_CPUS};
 use prost::Message;
+use tokio::time::timeout;
 
 use super::identity::refuse_removed;
 use super::lineage::check_registration;
@@ -56,7 +57,7 @@ pub(crate) async fn register_host(
             spec.certificate_authority.clear();
         }
         refuse_removed(state, &call.caller)?;
-        drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation)?;
+        check_takeover(&call, state, &spec)?;
         check_registration(state.lineage(), request.lineage, request.has_runs)?;
         check_has_vms(state, &spec.name, request.has_runs)?;
         let known = state.host(&spec.name).and_then(|host| host.spec.as_ref());
@@ -73,8 +74,6 @@ pub(crate) async fn register_host(
             let message = format!("the cluster does not know {host}: its keeper must drop its terms first");
             return Err(ApiError::new(Code::HostNotFound, message).field("known_boot_id"));
         }
-        // Start a new lease, so that the expired lease of a just-removed host of the same name does not apply.
-        (None, _) => call.api.memory.leases.note(call.term, &host, Instant::now()),
         (Some(known), Some(repeated)) if !known.is_empty() && ![repeated, &spec.boot_id].contains(&known) => {
             return Ok(RegisterHostResponse {
                 known_boot_id: known.clone(),
@@ -86,7 +85,7 @@ pub(crate) async fn register_host(
     // Below this feature level, `apply` does not compare boot IDs.
     let known_boot_id = (level >= HOST_UPDATES).then(|| known_boot_id.unwrap_or_default());
     match request.runs {
-        _ if !awaits_runs => drop(call.propose("", registration(spec, known_boot_id)).await?),
+        _ if !awaits_runs => commit(&call, &host, registration(spec, known_boot_id)).await?,
         None if request.lineage.is_none() => {
             let message = format!(
                 "the cluster is being restored, but the agent on {} is too old to report its VMs: upgrade it; the VMs keep running",
@@ -118,6 +117,38 @@ pub(crate) async fn register_host(
         terms,
         ..RegisterHostResponse::default()
     })
+}
+
+/// Checks that the agent may act for the host, and remembers a refused new boot.
+fn check_takeover(call: &Call, state: &State, spec: &HostSpec) -> Result<(), ApiError> {
+    drover_state::check_takeover(state, &spec.name, &spec.boot_id, &spec.installation).inspect_err(|_| {
+        let known = state.host(&spec.name).and_then(|host| host.spec.as_ref());
+        if known.is_some_and(|known| drover_state::id_changed(&known.boot_id, &spec.boot_id)) {
+            call.api.memory.witnesses.note_reboot(&spec.name, Instant::now());
+        }
+    })
+}
+
+/// Proposes the command that completes a registration. The host's timeout starts only afterwards, however long that takes.
+///
+/// The exception is a registered host with runs. Its heartbeats do not wait for the registration, and an agent that only ever
+/// registers must not prevent the failover.
+async fn commit(call: &Call, host: &str, kind: Kind) -> Result<(), ApiError> {
+    let mut proposal = call.propose("", kind);
+    let has_runs =
+        |state: &State| !state.awaits_report_of(host) && state.vms_on(host).any(drover_state::occupies);
+    if call.api.consensus.read(has_runs) {
+        return proposal.await.map(drop);
+    }
+    let interval = Duration::from_millis(call.api.consensus.read(|state| state.settings().heartbeat_ms));
+    let note_contact = || call.api.memory.leases.note(call.term, host, Instant::now());
+    loop {
+        note_contact();
+        if let Ok(outcome) = timeout(interval, &mut proposal).await {
+            note_contact();
+            return outcome.map(drop);
+        }
+    }
 }
 
 fn registration(spec: HostSpec, known_boot_id: Option<String>) -> Kind {
@@ -198,8 +229,7 @@ async fn adopt(
         call.propose("", Kind::AdoptHost(piece)).await?;
         known_boot_id = known_boot_id.map(|_| spec.boot_id.clone());
     }
-    // Start the host's lease now, because the last command marks the host as up.
-    call.api.memory.leases.note(call.term, &spec.name, Instant::now());
+    let host = spec.name.clone();
     let last = AdoptHost {
         spec: Some(spec),
         runs: (!runs.terms.is_empty()).then_some(HostRuns {
@@ -210,7 +240,7 @@ async fn adopt(
         all,
         known_boot_id,
     };
-    call.propose("", Kind::AdoptHost(last)).await.map(drop)
+    commit(call, &host, Kind::AdoptHost(last)).await
 }
 
 /// Below [`KVM_CPUS`], `apply` requires a target to have every optional CPU feature. Older VMMs do not report the newer

@@ -12,7 +12,8 @@ use crate::api::wait_of;
 pub(super) async fn watch_desired(call: Call, request: WatchDesiredRequest) -> Result<HostDesired, ApiError> {
     let (host, consensus) = (request.host.as_str(), &call.api.consensus);
     call.caller.check_speaks_for(host)?;
-    call.api.pacing.linearize_together(consensus).await?;
+    call.api.pacing.next_round(consensus).await;
+    consensus.linearize().await?;
     known_host(&call, host)?;
     if consensus.read(|state| state.recovery().is_some()) {
         let message = "the cluster is being restored from a backup and waits for reports of its hosts";

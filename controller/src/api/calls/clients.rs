@@ -1,6 +1,7 @@
 //! The service `Controller`, for users: the handler of each method. Its role and scope are options in controller.proto, and
 //! a method with the option `command` needs no handler.
 
+use drover_proto::levels::{of_new_volume, of_vcpus, required_by};
 use drover_proto::rpc::{self, Rpc};
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::controller_server::Controller;
@@ -16,6 +17,7 @@ use super::levels;
 use super::requests::{Answer, Incoming, Reply};
 use super::shown::{cluster, known_migration};
 use crate::api::Api;
+use crate::api::auth::caller::{Caller, Service};
 use crate::api::auth::{join_tokens, log_in, passwords, quotas, secrets, tokens, users};
 use crate::api::backups;
 use crate::api::backups::stores::STORE_TIME;
@@ -86,8 +88,8 @@ handlers! {
     // VMs.
     ListVms => read_by(vms::list);
     GetVm => read(vms::get);
-    CreateVm => requiring(levels::of_new_vm).call(vms::create);
-    UpdateVm => requiring(|asked| levels::of_vcpus(asked.vcpus)).call(vms::update);
+    CreateVm => requiring(|asked| of_vcpus(asked.spec.as_ref()?.vcpus)).call(vms::create);
+    UpdateVm => requiring(|asked| of_vcpus(asked.vcpus)).call(vms::update);
     ChangeVm => change_if(Some(admission::resize), Kind::ChangeVm);
     ExplainPlacement => read(vms::explain_placement);
     ReadConsole => call(console::read);
@@ -97,7 +99,7 @@ handlers! {
 
     // Volumes, snapshots, networks and images.
     ListVolumes => read_by(volumes::list);
-    CreateVolume => requiring(levels::of_new_volume).slow(exports::PROBE_TIMEOUT).call(volumes::create);
+    CreateVolume => requiring(|asked| of_new_volume(asked.volume.as_ref())).slow(exports::PROBE_TIMEOUT).call(volumes::create);
     ScanPool => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::scan);
     AdoptVolume => slow(pool_scan::HOSTS_TIMEOUT).call(pool_scan::adopt);
     ListSnapshots => read_by(snapshots::list);
@@ -148,7 +150,7 @@ handlers! {
     CloneVm => change_if(Some(admission::clone), Kind::CloneVm);
 
     // Users, tokens and the audit log.
-    WhoAmI => read_by(users::who_am_i);
+    WhoAmI => requiring(|_| Some(levels::ANY_LEVEL)).read_by(users::who_am_i);
     ListUsers => read(|api, _| {
         Ok(v1::ListUsersResponse { users: api.consensus.read(drover_state::access::list_users) })
     });
@@ -194,22 +196,25 @@ handlers! {
     PostcopyMigration => change(|asked| Kind::RequestPostCopy(RequestPostCopy { id: asked.id }));
 }
 
-impl Handled for rpc::NoteImport {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        images::note_import(api, request).await
-    }
+/// Implements `Handled` for methods whose handlers authorize the caller themselves, without [`Incoming`].
+macro_rules! direct_handlers {
+    ($($method:ident => $handler:path;)*) => {
+        $(impl Handled for rpc::$method {
+            async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
+                if let Some(field) = required_by(request.get_ref()) {
+                    Caller::from_request(&request, &api.shared.cluster, Service::Controller)?;
+                    levels::check(&api.shared.consensus, field).await?;
+                }
+                $handler(api, request).await
+            }
+        })*
+    };
 }
 
-impl Handled for rpc::GetScreenshot {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        screen::screenshot(api, request).await
-    }
-}
-
-impl Handled for rpc::SendKeys {
-    async fn handle(api: &Api, request: Request<Self::Request>) -> Answer<Self::Response> {
-        screen::send_keys(api, request).await
-    }
+direct_handlers! {
+    NoteImport => images::note_import;
+    GetScreenshot => screen::screenshot;
+    SendKeys => screen::send_keys;
 }
 
 macro_rules! service {

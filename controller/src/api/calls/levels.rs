@@ -5,16 +5,20 @@
 use std::time::Duration;
 
 use drover_proto::levels::Since;
-use drover_proto::vcpus::{VCPUS_MAX, VCPUS_MAX_OLDER};
 use drover_proto::{ApiError, Code, v1};
 use drover_state::State;
-use drover_state::levels::{LARGE_VMS, MIGRATION_POLICIES, TEAM_STORAGE};
+use drover_state::levels::MIGRATION_POLICIES;
 use futures_util::future::BoxFuture;
 
 use crate::consensus::Consensus;
 
 /// Timeout for a new cluster or member to get past feature level 0. Shorter than `ctl`'s call timeout.
 const FIRST_LEVEL_WAIT: Duration = Duration::from_secs(4);
+/// The same timeout for [`ANY_LEVEL`]. Shorter, because a follower and the leader both wait during an upgrade from level 0.
+const ANY_LEVEL_WAIT: Duration = Duration::from_millis(1_500);
+
+/// A requirement that every level meets. It only makes a request wait for a new cluster's first feature level.
+pub(super) const ANY_LEVEL: Since = Since::new("", 0);
 
 /// Rejects `field` if it requires a higher feature level than the cluster has.
 pub(super) fn check(consensus: &Consensus, field: Since) -> BoxFuture<'_, Result<(), ApiError>> {
@@ -22,6 +26,10 @@ pub(super) fn check(consensus: &Consensus, field: Since) -> BoxFuture<'_, Result
         let mut changed = consensus.changed();
         let raised =
             async { while consensus.read(State::feature_level) == 0 && changed.changed().await.is_ok() {} };
+        if field == ANY_LEVEL {
+            let _ = tokio::time::timeout(ANY_LEVEL_WAIT, raised).await;
+            return Ok(());
+        }
         let _ = tokio::time::timeout(FIRST_LEVEL_WAIT, raised).await;
         if consensus.read(|state| state.cluster_id().is_empty()) {
             let message = "this controller has not received the cluster's state yet; try again";
@@ -29,20 +37,6 @@ pub(super) fn check(consensus: &Consensus, field: Since) -> BoxFuture<'_, Result
         }
         field.check(consensus.read(State::feature_level))
     })
-}
-
-pub(super) fn of_vcpus(vcpus: u32) -> Option<Since> {
-    let is_large = (VCPUS_MAX_OLDER + 1..=VCPUS_MAX).contains(&vcpus);
-    is_large.then_some(Since::new("vcpus above 32", LARGE_VMS))
-}
-
-pub(super) fn of_new_vm(request: &v1::CreateVmRequest) -> Option<Since> {
-    of_vcpus(request.spec.as_ref()?.vcpus)
-}
-
-/// Feature level required by a volume with `kept_for`. Level 2 knows that field, but ignores it in requests.
-pub(super) fn of_new_volume(request: &v1::CreateVolumeRequest) -> Option<Since> {
-    (!request.volume.as_ref()?.kept_for.is_empty()).then_some(Since::new("team", TEAM_STORAGE))
 }
 
 /// Feature level required by policy overrides. Only those that enable a setting count, because older levels default to off.

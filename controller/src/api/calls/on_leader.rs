@@ -99,7 +99,7 @@ impl Call {
     pub(crate) fn command(&self, request_id: &str, kind: Option<Kind>) -> Result<Command, ApiError> {
         let caller = &self.caller;
         let mut command = Command {
-            now_ms: 0, // stamped by the leader's consensus
+            now_ms: 0, // The leader sets the time when it proposes the command.
             request_id: request_id.to_owned(),
             caller: caller.audit_name(),
             kind,

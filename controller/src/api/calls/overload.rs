@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::turns::Turns;
 use crate::threads::{compute, processors};
 
-/// Maximum concurrent changes by users. With [`STOPS_MAX`] it bounds the number of commands ahead of a hand-over.
+/// Maximum concurrent changes by users. With [`STOPS_MAX`] it bounds their backlog in the proposal queue.
 const CHANGES_MAX: usize = 512;
 /// Additional slots reserved for the methods in [`STOPS`].
 const STOPS_MAX: usize = 128;

@@ -5,6 +5,8 @@ use std::time::Duration;
 use drover_proto::ApiError;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{BmcLogin, Host, SetHostBmcRequest};
+use drover_state::State;
+use drover_state::levels::BMC_IDENTITY;
 
 use crate::api::calls::on_leader::Call;
 use crate::bmc::check;
@@ -19,6 +21,7 @@ pub(crate) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host
         let host = state.host(&asked.name)?;
         Some(host.is_reachable())
     });
+    asked.system = None;
     if !asked.url.is_empty() && is_up.is_some() {
         let login = BmcLogin {
             host: asked.name.clone(),
@@ -27,8 +30,9 @@ pub(crate) async fn set(call: Call, mut asked: SetHostBmcRequest) -> Result<Host
             certificate: asked.certificate.clone(),
         };
         let bmc = call.api.bmcs.open(&asked.url, &login)?;
-        let checked = check(bmc, is_up == Some(true), PROBE_TIMEOUT).await;
+        let (checked, system) = check(bmc, is_up == Some(true), PROBE_TIMEOUT).await;
         checked.map_err(|error| ApiError::from(error).field("url"))?;
+        asked.system = system.filter(|_| call.api.consensus.read(State::feature_level) >= BMC_IDENTITY);
     }
     let request_id = std::mem::take(&mut asked.request_id);
     call.change(&request_id, Kind::SetHostBmc(asked)).await

@@ -26,7 +26,8 @@ struct FreezeReport {
     /// Epoch and the VMM's sequence number.
     at: (u64, u64),
     frozen: bool,
-    reason: Option<Reason>,
+    /// Boxed, because every running VM has a report and few have a reason.
+    reason: Option<Box<Reason>>,
 }
 
 impl Freezes {
@@ -60,7 +61,7 @@ impl Freezes {
         let newest = FreezeReport {
             at: (epoch, seq),
             frozen,
-            reason,
+            reason: reason.map(Box::new),
         };
         table.vms.insert(vm.to_owned(), newest);
     }
@@ -69,7 +70,7 @@ impl Freezes {
     pub(crate) fn merge(&self, term: Option<u64>, mut vm: Vm) -> Vm {
         if let Some(freeze) = self.table().freeze_of(term, &vm) {
             vm.set_state(VmState::Paused);
-            vm.reason.clone_from(&freeze.reason);
+            vm.reason = freeze.reason.as_deref().cloned();
         }
         vm
     }

@@ -63,6 +63,8 @@ struct Lease {
     last_silence: Option<Instant>,
     /// A HostDown entry is being written: no grants until it is applied.
     going_down: bool,
+    /// An ExpireRuns entry is being written: no grants until it is applied.
+    expiring_runs: bool,
     /// The host's pools, as of its last heartbeat.
     pools: Vec<PoolStatus>,
 }
@@ -118,7 +120,7 @@ impl Leases {
     pub fn may_answer(&self, term: u64, host: &str) -> bool {
         let table = self.lock_for_term(term);
         let lease = table.as_ref().and_then(|table| table.hosts.get(host));
-        lease.is_some_and(|lease| !lease.going_down)
+        lease.is_some_and(|lease| !lease.going_down && !lease.expiring_runs)
     }
 
     /// The `hosts` that are up and have sent no heartbeat for `timeout`, each with the time of its last heartbeat.
@@ -246,6 +248,25 @@ impl Leases {
         }
     }
 
+    /// Withholds the host's grants until [`Leases::finish_expiry`]. Returns false instead if it was heard after `received`.
+    pub(crate) fn begin_expiry(&self, term: u64, host: &str, received: Instant) -> bool {
+        let mut table = self.lock_for_term(term);
+        let lease = table.as_mut().and_then(|table| table.hosts.get_mut(host));
+        let Some(lease) = lease.filter(|lease| lease.received == received) else {
+            return false;
+        };
+        lease.expiring_runs = true;
+        true
+    }
+
+    /// Unblocks the host's heartbeats once its ExpireRuns entry was applied, or certainly never will be.
+    pub(crate) fn finish_expiry(&self, term: u64, host: &str) {
+        let mut table = self.lock_for_term(term);
+        if let Some(lease) = table.as_mut().and_then(|table| table.hosts.get_mut(host)) {
+            lease.expiring_runs = false;
+        }
+    }
+
     /// Locks the table for a term and clears it if the term is new. The guard is empty for an old term.
     fn lock_for_term(&self, term: u64) -> TermGuard<'_> {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
@@ -307,6 +328,7 @@ impl Table {
                     heard: None,
                     last_silence: None,
                     going_down: false,
+                    expiring_runs: false,
                     pools: Vec::new(),
                 },
             );

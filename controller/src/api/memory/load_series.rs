@@ -7,6 +7,8 @@ use drover_proto::v1::{Load, LoadHistory, LoadMinute};
 use drover_state::balance::{CpuUse, SUSTAINED_MINUTES};
 
 const MINUTES: usize = 60;
+/// Number of minutes with full precision: the current one, and the last complete one for metrics.
+const EXACT_MINUTES: usize = 2;
 /// How long a report stays current. Long enough to tolerate two lost reports.
 pub(super) const CURRENT_FOR: Duration = REPORT_INTERVAL_MAX.saturating_mul(4);
 
@@ -38,11 +40,15 @@ impl Minute {
         self.reports += 1.0;
     }
 
+    /// All are NaN if the minute has no report.
+    fn averages(&self) -> [[f32; 4]; 3] {
+        self.sums
+            .map(|group| group.map(|sum| (sum / self.reports).round()))
+    }
+
     #[allow(clippy::cast_sign_loss, reason = "these are averages of unsigned numbers")]
     fn average(&self) -> Option<Load> {
-        let [[cpus, cpu, wait, memory], traffic, times] = self
-            .sums
-            .map(|group| group.map(|sum| (sum / self.reports).round()));
+        let [[cpus, cpu, wait, memory], traffic, times] = self.averages();
         let known = |group: [f32; 4]| (!group[0].is_nan()).then(|| group.map(|rate| rate as u64));
         (self.reports > 0.0).then(|| Load {
             cpus: cpus as u32,
@@ -55,36 +61,77 @@ impl Minute {
     }
 }
 
+/// A minute's averages as unsigned floats with 6 bits of exponent and 10 of fraction. Values above 2,048 lose up to 0.1 %.
+#[derive(Clone, Copy, Debug)]
+struct PackedMinute([[u16; 4]; 3]);
+
+impl PackedMinute {
+    const UNKNOWN: u16 = u16::MAX;
+    const EMPTY: Self = Self([[Self::UNKNOWN; 4]; 3]);
+    /// Number of an `f32`'s 23 fraction bits that are dropped.
+    const DROPPED_BITS: u32 = 13;
+    /// Subtracted from the bits of an `f32`. Averages are whole numbers, so only 0 is below it.
+    const BIAS: u32 = 0.5_f32.to_bits();
+
+    fn pack(minute: &Minute) -> Self {
+        let pack = |value: f32| {
+            let bits = value.to_bits().saturating_sub(Self::BIAS) >> Self::DROPPED_BITS;
+            match value.is_nan() {
+                true => Self::UNKNOWN,
+                false => bits.min(u32::from(Self::UNKNOWN - 1)) as u16,
+            }
+        };
+        Self(minute.averages().map(|group| group.map(pack)))
+    }
+
+    fn unpack(self) -> Minute {
+        let unpack = |bits: u16| match bits {
+            0 => 0.0,
+            Self::UNKNOWN => f32::NAN,
+            _ => f32::from_bits((u32::from(bits) << Self::DROPPED_BITS) + Self::BIAS),
+        };
+        Minute {
+            reports: f32::from(self.0 != Self::EMPTY.0),
+            sums: self.0.map(|group| group.map(unpack)),
+        }
+    }
+}
+
 /// Fixed-size load history. Minutes are numbered from the creation of the series.
 #[derive(Debug)]
 pub(crate) struct LoadSeries {
     began: Instant,
     newest: Load,
     newest_at: Instant,
-    ring: [Minute; MINUTES],
+    exact: [Minute; EXACT_MINUTES],
+    ring: [PackedMinute; MINUTES],
 }
 
-const _: () = assert!(size_of::<LoadSeries>() * drover_state::limits::VMS_MAX < 64 << 20);
+const _: () = assert!(size_of::<LoadSeries>() * drover_state::limits::VMS_MAX < 34 << 20);
 
 impl LoadSeries {
     pub(super) fn new(load: Load, now: Instant) -> Self {
-        let mut ring = [Minute::default(); MINUTES];
-        ring[0].add(load);
-        Self {
+        let mut series = Self {
             began: now,
             newest: load,
             newest_at: now,
-            ring,
-        }
+            exact: Default::default(),
+            ring: [PackedMinute::EMPTY; MINUTES],
+        };
+        series.add(load, now);
+        series
     }
 
     pub(super) fn add(&mut self, load: Load, now: Instant) {
         let now = now.max(self.newest_at);
         let minute = self.minute_of(now);
         for begun in (self.minute_of(self.newest_at) + 1..=minute).take(MINUTES) {
-            self.ring[begun % MINUTES] = Minute::default();
+            self.exact[begun % EXACT_MINUTES] = Minute::default();
+            self.ring[begun % MINUTES] = PackedMinute::EMPTY;
         }
-        self.ring[minute % MINUTES].add(load);
+        let exact = &mut self.exact[minute % EXACT_MINUTES];
+        exact.add(load);
+        self.ring[minute % MINUTES] = PackedMinute::pack(exact);
         (self.newest, self.newest_at) = (load, now);
     }
 
@@ -95,8 +142,14 @@ impl LoadSeries {
     /// Number and average load of each of the last `count` minutes up to `until`. Skips minutes without a report.
     fn minutes(&self, count: usize, until: Instant) -> impl Iterator<Item = (usize, Load)> {
         let first = (self.minute_of(until.max(self.newest_at)) + 1).saturating_sub(count);
-        (first..=self.minute_of(self.newest_at))
-            .filter_map(|minute| Some((minute, self.ring[minute % MINUTES].average()?)))
+        let newest = self.minute_of(self.newest_at);
+        (first..=newest).filter_map(move |number| {
+            let minute = match newest - number < EXACT_MINUTES {
+                true => self.exact[number % EXACT_MINUTES],
+                false => self.ring[number % MINUTES].unpack(),
+            };
+            Some((number, minute.average()?))
+        })
     }
 
     pub(crate) fn current(&self, now: Instant) -> Option<Load> {
@@ -157,6 +210,29 @@ mod tests {
             cpu_millicores: millicores,
             cpu_wait_millicores: millicores / 10,
             ..Load::default()
+        }
+    }
+
+    #[test]
+    fn packing_loses_at_most_a_thousandth() {
+        for memory_bytes in [0, 1, 2_047, 4_099, 3_456_789_000, 1 << 62] {
+            let mut minute = Minute::default();
+            minute.add(Load {
+                memory_bytes,
+                ..cpu(317)
+            });
+            let load = PackedMinute::pack(&minute).unpack().average().unwrap();
+            assert!(
+                memory_bytes - load.memory_bytes <= memory_bytes / 1_000,
+                "{load:?}"
+            );
+            assert_eq!(
+                Load {
+                    memory_bytes: 0,
+                    ..load
+                },
+                cpu(317)
+            );
         }
     }
 

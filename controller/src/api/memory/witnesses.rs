@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use drover_proto::v1::{Host, HostState, KeeperReport, WitnessRef, WitnessSurvey};
 use drover_state::State;
 use drover_state::terms::has_keeper;
 use drover_witness::{ADDRS_MAX, WITNESSES_MAX};
 
+/// Keys of the host labels that name failure domains, largest first.
+pub(crate) const DOMAIN_KEYS: [&str; 3] = ["zone", "room", "rack"];
 /// Maximum number of addresses kept from a report: enough for a keeper's witnesses and a survey's candidates.
 const UNREACHED_ADDRS_MAX: usize = 2 * WITNESSES_MAX * ADDRS_MAX;
 /// Maximum length of a witness address, in bytes.
 const ADDR_BYTES_MAX: usize = 64;
+/// How long a refused registration shows that a new boot is waiting. Agents retry more often.
+const REBOOT_VALID_FOR: Duration = Duration::from_secs(30);
 
 /// The leader's knowledge of keepers and witnesses.
 #[derive(Debug, Default)]
@@ -23,6 +27,8 @@ struct Table {
     observed: Observations,
     survey: Option<WitnessSurvey>,
     obstacle: Option<String>,
+    /// When another boot of each host was last refused.
+    reboots: BTreeMap<String, Instant>,
 }
 
 /// The latest reports and probes.
@@ -60,6 +66,7 @@ impl Witnesses {
     /// Stores the keeper report from a heartbeat received at `now`. `None` clears it.
     pub fn note_report(&self, host: &str, report: Option<KeeperReport>, now: Instant) {
         let mut table = self.lock();
+        table.reboots.remove(host);
         let reports = &mut table.observed.reports;
         let earlier = reports.remove(host);
         let Some(mut report) = report else { return };
@@ -70,6 +77,19 @@ impl Witnesses {
         report.unreached_addrs = addrs.take(UNREACHED_ADDRS_MAX).cloned().collect();
         let same = earlier.filter(|(earlier, _)| earlier.terms_number == report.terms_number);
         reports.insert(host.to_owned(), (report, same.map_or(now, |(_, since)| since)));
+    }
+
+    /// Records that another boot of a known host was refused at `now`. The host's next heartbeat clears the record.
+    pub(crate) fn note_reboot(&self, host: &str, now: Instant) {
+        self.lock().reboots.insert(host.to_owned(), now);
+    }
+
+    /// Whether another boot of the host is waiting to register. It may also be a copy of the host.
+    pub(crate) fn is_rebooted(&self, host: &str, now: Instant) -> bool {
+        self.lock()
+            .reboots
+            .get(host)
+            .is_some_and(|at| now <= *at + REBOOT_VALID_FOR)
     }
 
     /// The report in the host's latest heartbeat.
@@ -99,6 +119,7 @@ impl Witnesses {
             .observed
             .reports
             .retain(|host, _| state.host(host).is_some());
+        table.reboots.retain(|host, _| state.host(host).is_some());
         table.observed.clone()
     }
 

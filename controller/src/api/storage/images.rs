@@ -190,9 +190,6 @@ pub(crate) async fn note_import(
     if !caller.forwarded {
         api.shared.admit::<rpc::NoteImport>(&caller, request.get_ref())?;
     }
-    if let Some(field) = drover_proto::levels::required_by(request.get_ref()) {
-        field.check(api.shared.consensus.read(State::feature_level))?;
-    }
     record_import(api, request).await
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use axum::http::Method;
 use drover_proto::ApiError;
-use drover_proto::v1::BmcLogin;
+use drover_proto::v1::{BmcLogin, BmcSystem, HardwareId};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
@@ -45,6 +45,7 @@ pub struct Redfish {
 }
 
 struct System {
+    identity: BmcSystem,
     power: Power,
     /// The path of the `ComputerSystem.Reset` action.
     reset: String,
@@ -112,7 +113,16 @@ impl Redfish {
             word => Power::Other(word.chars().take(40).collect()),
         };
         let action = &system["Actions"]["#ComputerSystem.Reset"];
+        let text = |key: &str| client::printable(system[key].as_str().unwrap_or_default());
         Ok(System {
+            identity: BmcSystem {
+                // Prefer the BMC's own spelling, because a system may have several paths.
+                path: client::printable(system["@odata.id"].as_str().unwrap_or(path)),
+                hardware_id: Some(HardwareId {
+                    uuid: text("UUID"),
+                    serials: vec![text("SerialNumber")],
+                }),
+            },
             power,
             reset: action["target"]
                 .as_str()
@@ -154,6 +164,11 @@ impl Redfish {
 impl Bmc for Redfish {
     async fn power(&self) -> Result<Power, BmcError> {
         Ok(self.system().await?.power)
+    }
+
+    async fn read(&self) -> Result<(Power, Option<BmcSystem>), BmcError> {
+        let system = self.system().await?;
+        Ok((system.power, Some(system.identity)))
     }
 
     async fn reset(&self, to: Reset) -> Result<(), BmcError> {

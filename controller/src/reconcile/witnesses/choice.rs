@@ -1,12 +1,12 @@
-//! Chooses the witnesses among the cluster's machines. A pure function that keeps the current set unless another is better.
+//! Chooses the witnesses in the mode `hosts`. A pure function that keeps the current set unless another is better.
 
 use drover_proto::v1::WitnessRef;
 use drover_witness::{WITNESSES_MAX, majority};
 
+pub(super) use crate::api::memory::witnesses::DOMAIN_KEYS;
+
 /// The minimum number of witnesses that tolerates one failure.
 pub(super) const WITNESSES_MIN: usize = 3;
-/// Keys of the host labels that name failure domains, largest first.
-pub(super) const DOMAIN_KEYS: [&str; 3] = ["zone", "room", "rack"];
 
 /// How suitable a machine is as a witness, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

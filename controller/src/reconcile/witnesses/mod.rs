@@ -2,12 +2,14 @@
 //!
 //! | file | what |
 //! | --- | --- |
+//! | `candidates` | the machines of each mode |
 //! | `choice` | the best set of witnesses among some machines |
 //! | `selection` | which machines are usable, and the survey before a change |
 //! | `terms` | offers and confirmations of terms |
 //!
 //! This file does their I/O. It probes the witnesses, which also keeps the connections open for the task `leases`.
 
+mod candidates;
 mod choice;
 mod selection;
 mod terms;
@@ -17,18 +19,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use drover_proto::v1::command::Kind;
-use drover_proto::v1::{HostState, SetWitnesses, WitnessRef, WitnessSurvey};
+use drover_proto::v1::{HostState, WitnessMode, WitnessRef, WitnessSurvey};
 use drover_state::State;
 use drover_witness::{WitnessLinks, probe_timeout};
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use self::selection::{Selection, Situation, Step};
+use self::candidates::Situation;
+use self::selection::{Selection, Step};
 use self::terms::TermChanges;
 use super::{Clock, Reconciler, starts};
 use crate::api::memory::leader_memory::LeaderMemory;
-use crate::consensus::Consensus;
+use crate::consensus::{Consensus, Peer};
 
 /// In a steady state, witnesses are probed once per lease, but at least this often.
 const PROBE_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -125,10 +128,21 @@ impl Reconciler for Witnesses {
         let memory = self.memory.clone();
         let (controllers, observed) = (self.consensus.peers(), memory.witnesses.observations(state));
         let second_ips = self.consensus.second_ips();
+        let with_witness = |peer: Peer| {
+            let report = self.consensus.link_report(&peer.addr);
+            (peer, report.map(|report| report.witness_addrs))
+        };
+        let voters: Vec<_> = self
+            .consensus
+            .voting_peers()
+            .into_iter()
+            .map(with_witness)
+            .collect();
         let is_responsive = starts::is_responsive(&memory, state, now);
         let situation = Situation {
             state,
             controllers: &controllers,
+            voters: &voters,
             second_ips: &second_ips,
             observed: &observed,
             is_responsive: &is_responsive,
@@ -136,7 +150,7 @@ impl Reconciler for Witnesses {
         };
         let (survey, obstacle) = match self.selection.step(&situation) {
             // Propose only this command, so that no host is offered terms with the old witness set.
-            Step::Activate(witnesses) => return vec![Kind::SetWitnesses(SetWitnesses { witnesses })],
+            Step::Activate(set) => return vec![Kind::SetWitnesses(set)],
             Step::Keep(obstacle) => (None, obstacle),
             Step::Survey(survey) => {
                 let names: Vec<&str> = survey
@@ -152,7 +166,7 @@ impl Reconciler for Witnesses {
             }
         };
         let is_settled = survey.is_none()
-            && obstacle.is_none()
+            && (obstacle.is_none() || state.witness_mode() == WitnessMode::None)
             && !self.selection.has_outages()
             && observed.probes.iter().all(|(_, unreached)| unreached.is_empty())
             && terms::are_current(&situation);

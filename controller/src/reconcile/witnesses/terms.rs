@@ -6,7 +6,7 @@ use drover_proto::v1::command::Kind;
 use drover_proto::v1::{ConfirmTerms, Host, OfferTerms, ReportedTerms};
 use drover_state::terms::{extension_ms, latest_number};
 
-use super::selection::Situation;
+use super::candidates::Situation;
 use crate::api::memory::witnesses::up_with_keepers;
 
 /// Minimum time between two plans, so that the updates of many hosts are batched into one log entry.
@@ -113,7 +113,13 @@ mod tests {
                 ..WitnessRef::default()
             };
             let witnesses = names.chars().map(witness).collect();
-            apply(&mut self.state, Kind::SetWitnesses(SetWitnesses { witnesses }));
+            apply(
+                &mut self.state,
+                Kind::SetWitnesses(SetWitnesses {
+                    witnesses,
+                    is_default: false,
+                }),
+            );
         }
 
         fn report_latest(&self, second: u64) {
@@ -130,6 +136,7 @@ mod tests {
             let commands = self.changes.plan(&Situation {
                 state: &self.state,
                 controllers: &[],
+                voters: &[],
                 second_ips: &[],
                 observed: &self.memory.observations(&self.state),
                 is_responsive: &|_| true,

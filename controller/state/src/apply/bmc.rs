@@ -19,6 +19,7 @@ use drover_proto::v1::{
 };
 use drover_proto::{ApiError, Code};
 
+use super::bmc_identity::{check_bmc_identity, new_bmc};
 use super::{Applied, Tx, bounded};
 use crate::fields;
 use crate::hosts::check_not_switching_off;
@@ -109,6 +110,7 @@ impl Tx<'_> {
             let message = format!("{field} has {} bytes, at most {most} are allowed", text.len());
             return Err(ApiError::new(Code::InvalidArgument, message).field(field));
         }
+        let bmc = new_bmc(self.state, asked)?;
         let host = self.known_host("name", name)?;
         check_not_switching_off(host)?;
         let labels = changed_labels(
@@ -124,9 +126,8 @@ impl Tx<'_> {
             format!("{caller} removed the BMC of {name}: the cluster cannot switch the host off any more")
         } else {
             host.bmc = Some(Bmc {
-                url: asked.url.clone(),
                 switching_on: host.bmc.as_ref().is_some_and(|bmc| bmc.switching_on),
-                ..Bmc::default()
+                ..bmc
             });
             let login = BmcLogin {
                 host: name.clone(),
@@ -141,6 +142,7 @@ impl Tx<'_> {
             )
         };
         self.host_event("host.bmc", name, message);
+        self.compare_bmcs();
         self.store_host_labels(name, labels);
         if is_down && asked.url.is_empty() {
             self.finish_leased_stops(name);
@@ -156,6 +158,7 @@ impl Tx<'_> {
         let allowed = power_cut(self.state, name, order.since_ms);
         let bmc = self.pending_switch_off(name, order.since_ms)?;
         allowed?;
+        check_bmc_identity(bmc)?;
         if !std::mem::replace(&mut bmc.ordered, true) {
             // Keep the first reading: a later leader repeats the order, and may find the host already switched off.
             bmc.found_off = order.found_off;
@@ -187,6 +190,9 @@ impl Tx<'_> {
         }
         let records_switch_on = self.state.feature_level >= SWITCH_ONS;
         let bmc = self.pending_switch_off(name, end.since_ms)?;
+        if end.reason.is_none() {
+            check_bmc_identity(bmc)?;
+        }
         let found_off = std::mem::take(&mut bmc.found_off);
         // Keep a pending switch-on: it means that the cluster itself switched the host off.
         bmc.switching_on = records_switch_on && end.reason.is_none() && (bmc.switching_on || !found_off);
@@ -350,7 +356,7 @@ mod tests {
         for host in ["host1", "host2"] {
             let bmc = SetHostBmcRequest {
                 name: host.into(),
-                url: "http://bmc1".into(),
+                url: format!("http://bmc-{host}"),
                 password: "secret".into(),
                 ..SetHostBmcRequest::default()
             };

@@ -4,6 +4,7 @@ use drover_proto::ApiError;
 use drover_proto::v1::{BmcLogin, NoteBmcCheck};
 use prost::Message;
 
+use super::bmc_identity::changed_bmc_system;
 use super::{Applied, Tx, bounded};
 use crate::state::State;
 use crate::state::digest::digest;
@@ -25,6 +26,7 @@ impl BmcAccess {
             login_digest: self.digest(),
             problem: problem.map(|problem| bounded(&problem.into())),
             login_rejected,
+            system: None,
         }
     }
 
@@ -51,6 +53,13 @@ impl Tx<'_> {
         };
         let problem = note.problem.as_ref().map(bounded);
         bmc.login_rejected = note.login_rejected;
+        if let Some(system) = note
+            .system
+            .as_ref()
+            .and_then(|system| changed_bmc_system(bmc, system))
+        {
+            bmc.system = Some(system);
+        }
         if std::mem::replace(&mut bmc.check_problem, problem.clone()) != problem {
             let (kind, message) = match problem {
                 Some(why) => (
@@ -63,6 +72,9 @@ impl Tx<'_> {
                 None => ("host.bmc_usable", format!("the BMC of {name} works again")),
             };
             self.host_event(kind, name, message);
+        }
+        if note.system.is_some() {
+            self.compare_bmcs();
         }
         Ok(self.host_response(name))
     }

@@ -46,6 +46,7 @@ impl Tx<'_> {
         }
         self.state.hosts.remove(name);
         self.state.bmc_logins.remove(name);
+        self.compare_bmcs();
         if cleans_up {
             self.fail_imports_without_image(name);
         }

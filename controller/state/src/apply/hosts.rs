@@ -67,6 +67,8 @@ impl Tx<'_> {
             let message = format!("all controllers support feature level {level}, which is now in use");
             self.event("cluster.feature_level", subject, message);
             self.assign_uuids();
+            self.compare_bmcs();
+            self.state.inherit_witnesses(level);
         }
         Ok(CommandResponse {
             current: true,
@@ -124,11 +126,22 @@ impl Tx<'_> {
                 return Ok(self.host_response(&spec.name));
             }
         }
+        // An agent that was downgraded or cannot read the id must not end a BMC mismatch.
+        if spec.hardware_id.is_none() {
+            spec.hardware_id = known
+                .filter(|known| !id_changed(&known.installation, &spec.installation))
+                .and_then(|known| known.hardware_id.clone());
+        }
         let has_new_limits =
             !spec.pool_limits.is_empty() && known.is_none_or(|known| known.pool_limits != spec.pool_limits);
+        let has_new_hardware =
+            known.and_then(|known| known.hardware_id.as_ref()) != spec.hardware_id.as_ref();
         let (name, dropped) = (spec.name.clone(), dropped_pools(self.state, &spec));
         let response = self.store_host(spec, dropped)?;
         self.abort_moves_in_dropped_pools(&name);
+        if has_new_hardware {
+            self.compare_bmcs();
+        }
         if has_new_limits {
             self.recheck_sizes();
         }

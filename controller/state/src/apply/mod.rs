@@ -18,6 +18,7 @@ mod availability;
 mod backups;
 mod bmc;
 mod bmc_checks;
+mod bmc_identity;
 mod boot;
 mod changes;
 mod clock;
@@ -85,6 +86,7 @@ mod witnesses;
 pub use availability::{is_disk_locked, is_permanent, may_restart, needs_failover};
 pub use bmc::{PowerChange, PowerOrder, power_orders};
 pub use bmc_checks::{BmcAccess, bmc_access};
+pub use bmc_identity::{changed_bmc_system, check_bmc_identity};
 pub use changes::with_field_of_request;
 pub use devices::has_disk_problem;
 
@@ -107,6 +109,7 @@ use crate::requests::revision::check_revision;
 use crate::requests::subjects::action_and_subject;
 use crate::state::State;
 use crate::state::digest::digest;
+use crate::state::stored_response::StoredResponse;
 use crate::vms::cloud::without_secrets;
 use crate::vms::uuid::uuid_of;
 
@@ -239,7 +242,7 @@ pub fn known_answer(state: &State, command: &Command) -> Result<Option<CommandRe
     // A response stored before the feature level was raised may belong to another user.
     let record = own.or_else(|| state.requests.by_id.get(id));
     if let Some(record) = record.filter(|record| record.digest == digest_of(command)) {
-        return Ok(Some(record.response.clone().unwrap_or_default()));
+        return Ok(Some(record.decode().unwrap_or_default()));
     }
     if own.is_none() {
         return Ok(None);
@@ -306,7 +309,10 @@ fn remember(state: &mut State, command: &Command, response: &CommandResponse) {
         digest: digest_of(command),
     };
     state.requests.order.enqueue_mut(record.request_id.clone());
-    state.requests.by_id.insert(record.request_id.clone(), record);
+    state
+        .requests
+        .by_id
+        .insert(record.request_id.clone(), StoredResponse::new(&record));
     while state.requests.order.len() > REQUESTS_MAX {
         if let Some(oldest) = state.requests.order.peek() {
             state.requests.by_id.remove(oldest);

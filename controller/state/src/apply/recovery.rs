@@ -285,6 +285,7 @@ impl Tx<'_> {
         }
         if self.state.feature_level >= WITNESSES {
             // Regardless of the backup's feature level, the lost cluster may have used lease keepers since.
+            backup.inherit_witnesses(self.state.feature_level);
             backup.forget_keepers();
         }
         self.adjust_times_of(&mut backup);

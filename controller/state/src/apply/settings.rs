@@ -1,4 +1,4 @@
-//! Changes of the lease, the start delay, the cluster's migration policy and teams' access to disk images.
+//! Changes of the lease, the witnesses, the timed fence, the start delay, the migration policy and teams' access to disk images.
 //!
 //! A longer lease applies at once, to grants and to the time after which a host is declared down. A shorter lease applies to
 //! grants first, because VMMs may still hold longer ones:
@@ -9,13 +9,16 @@
 //!
 //! This covers grants. The lease that keepers extend changes with each host's terms: see [`crate::terms`].
 
-use drover_proto::v1::{EndLeaseChange, HostState, LeaseChange, Settings, UpdateSettingsRequest};
+use drover_proto::v1::{
+    EndLeaseChange, HostState, LeaseChange, Settings, UpdateSettingsRequest, WitnessMode,
+};
 use drover_proto::{ApiError, Code};
 
 use super::{Applied, Tx, applied};
 use crate::fields::{check_range, invalid, listed};
 use crate::hosts::host_name;
 use crate::hosts::terms::has_witnesses;
+use crate::hosts::witness_choice::{checked_choice, describe};
 use crate::levels::TEAM_STORAGE;
 use crate::limits::{LEASE_MS_MAX, LEASE_MS_MIN, LEASE_WITHOUT_WITNESSES_MS_MIN, START_DELAY_MS_MAX};
 use crate::migrations::migration_policy::changed_policy;
@@ -25,6 +28,8 @@ use crate::state::{State, timeout_ms};
 const HEARTBEATS_MIN: u64 = 3;
 /// The least drift margin after a change of the lease, ms. It also covers the 200 ms in which a VMM may still send to an NBD server.
 const DRIFT_MARGIN_MS_MIN: u64 = 500;
+/// Bounds of the time before an automatic fence, in ms. The minimum lets an agent restart.
+const FENCE_AFTER_MS: std::ops::RangeInclusive<u64> = 10_000..=86_400_000;
 
 impl State {
     /// The longest host timeout that can have been set after this state was saved in a backup, ms. The feature level
@@ -62,6 +67,28 @@ impl Tx<'_> {
             settings.team_images = is_open;
         }
         settings.migration_policy = changed_policy(settings.migration_policy, asked.migration_policy)?;
+        if let Some(after_ms) = asked.fence_after_ms {
+            if after_ms != 0 {
+                check_range("fence_after_ms", after_ms, FENCE_AFTER_MS)?;
+            }
+            settings.fence_after_ms = after_ms;
+        }
+        if let Some(choice) = &asked.witnesses {
+            let choice = checked_choice(self.state, choice)?;
+            let least_ms = lease_without_witnesses_ms_min(self.state);
+            if choice.mode() == WitnessMode::None && settings.lease_ms < least_ms {
+                let message = format!(
+                    "a lease of {} ms needs witnesses; also set a lease of at least {least_ms} ms",
+                    settings.lease_ms
+                );
+                return Err(invalid("witnesses", message));
+            }
+            if choice != self.state.witness_choice() {
+                let message = format!("{} chose the witnesses: {}", self.caller, describe(&choice));
+                self.state.witness_choice = Some(choice).into();
+                self.cluster_event("cluster.settings", message);
+            }
+        }
         if settings == self.state.settings {
             return Ok(applied());
         }
@@ -75,9 +102,14 @@ impl Tx<'_> {
             (true, false) => "; teams can no longer use disk images",
             _ => "",
         };
+        let fence = match settings.fence_after_ms {
+            after_ms if after_ms == self.state.settings.fence_after_ms => String::new(),
+            0 => "; unreachable hosts are no longer fenced automatically".to_owned(),
+            after_ms => format!("; unreachable hosts are fenced after {after_ms} ms"),
+        };
         self.state.settings = settings;
         let message = format!(
-            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}{images}",
+            "{} changed the settings: lease {} ms, drift margin {} ms, start delay {} ms; migration policy: {}{images}{fence}",
             self.caller,
             settings.lease_ms,
             settings.drift_margin_ms,
@@ -113,10 +145,14 @@ impl Tx<'_> {
     }
 }
 
+fn lease_without_witnesses_ms_min(state: &State) -> u64 {
+    LEASE_WITHOUT_WITNESSES_MS_MIN.max(state.settings.heartbeat_ms.saturating_mul(HEARTBEATS_MIN))
+}
+
 /// Requires witnesses on every host if the lease could expire during an election or after one lost heartbeat.
 fn check_short_lease(state: &State, lease_ms: u64) -> Result<(), ApiError> {
     let heartbeat_ms = state.settings.heartbeat_ms;
-    let least_ms = LEASE_WITHOUT_WITNESSES_MS_MIN.max(heartbeat_ms.saturating_mul(HEARTBEATS_MIN));
+    let least_ms = lease_without_witnesses_ms_min(state);
     if lease_ms >= least_ms {
         return Ok(());
     }
@@ -134,7 +170,11 @@ fn check_short_lease(state: &State, lease_ms: u64) -> Result<(), ApiError> {
         })
         .map(|host| host_name(host).to_owned())
         .collect();
-    let why = if state.witnesses().is_empty() {
+    let why = if state.witness_mode() == WitnessMode::None {
+        "they are switched off; run `ctl cluster set --witnesses controllers` first".to_owned()
+    } else if state.witnesses().is_empty() && state.witness_mode() != WitnessMode::Hosts {
+        "the cluster has no witnesses; `ctl cluster status` says why".to_owned()
+    } else if state.witnesses().is_empty() {
         "the cluster has no witnesses, which need three machines".to_owned()
     } else if !cut_off.is_empty() {
         format!(

@@ -1,7 +1,7 @@
 //! Hosts that the leader cannot reach but cannot declare down. They stay up, so their runs continue.
 //!
 //! ```text
-//!   up <──> heard_by_witnesses ── fenced by a user, or silent everywhere ──────────> down
+//!   up <──> heard_by_witnesses ── fenced, or silent everywhere ────────────────────> down
 //!    ^              ^v                                                                 ^
 //!    └────> witnesses_missing ─── witnesses return, or a user or BMC confirms "off" ───┘
 //! ```
@@ -9,11 +9,14 @@
 //! The leader decides which of these states a host is in. The host's jobs pass to other hosts as if it was down, because no
 //! job relies on a lease.
 
-use drover_proto::v1::{FenceHostRequest, Host, HostState, NoteUnreachable};
+use drover_proto::v1::{ExpireRuns, FenceHostRequest, Host, HostState, NoteUnreachable, VmState};
 use drover_proto::{ApiError, Code};
 
-use super::{Applied, Tx, bounded};
+use super::{Applied, Tx, bounded, reason};
 use crate::hosts::check_not_switching_off;
+use crate::hosts::fencing::may_end_expired_run;
+use crate::state::{epoch_of, host_of};
+use crate::vms::checks::priority_rank;
 
 impl Tx<'_> {
     pub(super) fn note_unreachable(&mut self, note: &NoteUnreachable) -> Applied {
@@ -67,6 +70,32 @@ impl Tx<'_> {
             withdraw_switch_off(host);
         }
         self.host_event("host.reachable", name, format!("{name} is reachable again"));
+    }
+
+    pub(super) fn expire_runs(&mut self, ExpireRuns { host, runs }: &ExpireRuns) -> Applied {
+        let mut runs = Vec::from_iter(runs);
+        runs.sort_by_key(|run| self.state.vm(&run.vm).map(priority_rank));
+        for run in runs {
+            let name = &run.vm;
+            let vm = self
+                .state
+                .vm(name)
+                .filter(|vm| host_of(vm) == host && epoch_of(vm) == run.epoch);
+            let Some(vm) = vm.filter(|vm| may_end_expired_run(self.state, vm)) else {
+                continue;
+            };
+            let because = format!("its lease has expired on {host}, which is unreachable");
+            if vm.state() == VmState::Stopping || !vm.desired_running {
+                self.finish_run(name, &because);
+                continue;
+            }
+            let message = format!("{name} is restarted: {because}");
+            let why = reason(Code::HostDown, message.clone());
+            self.end_run_tasks(name, because, &why);
+            self.set_vm_state(name, VmState::Pending, Some(why));
+            self.vm_event("vm.failover", name, message);
+        }
+        Ok(self.host_response(host))
     }
 
     pub(super) fn fence_host(&mut self, FenceHostRequest { name, .. }: &FenceHostRequest) -> Applied {

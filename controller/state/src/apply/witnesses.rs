@@ -2,30 +2,43 @@
 
 use std::collections::BTreeSet;
 
-use drover_proto::v1::{ConfirmTerms, HostState, KeeperTerms, OfferTerms, ReportedTerms, SetWitnesses};
+use drover_proto::v1::{
+    ConfirmTerms, HostState, KeeperTerms, OfferTerms, ReportedTerms, SetWitnesses, WitnessMode,
+};
 
 use super::{Applied, Tx, applied};
 use crate::fields::{self, invalid};
 use crate::hosts::terms::{check_addrs, has_keeper, latest_number};
-
-/// The allowed numbers of witnesses.
-const SET_SIZES: [usize; 3] = [0, 3, 5];
+use crate::levels::WITNESS_CHOICE;
 
 impl Tx<'_> {
-    pub(super) fn set_witnesses(&mut self, SetWitnesses { witnesses }: &SetWitnesses) -> Applied {
+    pub(super) fn set_witnesses(
+        &mut self,
+        SetWitnesses {
+            witnesses,
+            is_default,
+        }: &SetWitnesses,
+    ) -> Applied {
+        let (sizes, expected): (&[usize], _) = match self.state.feature_level >= WITNESS_CHOICE {
+            true => (&[0, 1, 3, 5], "0, 1, 3 or 5"),
+            false => (&[0, 3, 5], "0, 3 or 5"),
+        };
         let mut distinct = BTreeSet::new();
         for witness in witnesses {
             fields::text("witnesses.name", &witness.name)?;
             check_addrs("witnesses.addrs", &witness.addrs)?;
             distinct.insert((witness.is_controller, &witness.name));
         }
-        if distinct.len() != witnesses.len() || !SET_SIZES.contains(&witnesses.len()) {
+        if distinct.len() != witnesses.len() || !sizes.contains(&witnesses.len()) {
             let message = format!(
-                "witnesses has {} entries for {} machines, expected 0, 3 or 5 different ones",
+                "witnesses has {} entries for {} machines, expected {expected} different ones",
                 witnesses.len(),
                 distinct.len()
             );
             return Err(invalid("witnesses", message));
+        }
+        if *is_default && self.state.witness_mode() == WitnessMode::Inherited {
+            self.state.witness_choice = None.into();
         }
         if self.state.witnesses() == witnesses.as_slice() {
             return Ok(applied());
@@ -35,6 +48,10 @@ impl Tx<'_> {
         let message = match names.is_empty() {
             true => "the cluster has no witnesses any more: highly available guests need the controllers"
                 .to_owned(),
+            false if *is_default => format!(
+                "the witnesses now run beside the controllers {}",
+                names.join(", ")
+            ),
             false => format!("the witnesses are now {}", names.join(", ")),
         };
         self.cluster_event("cluster.witnesses", message);

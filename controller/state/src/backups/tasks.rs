@@ -20,6 +20,7 @@ use drover_proto::{ApiError, Code, text};
 use crate::backups::settings::{repository_access, store_access};
 use crate::hosts::cluster_shutdown::check_not_shut_down;
 use crate::hosts::{has_pool, host_name};
+use crate::levels::ALL_CONFLICTS;
 use crate::limits::{BACKUP_HOSTS_TRIED_MAX, HOST_BACKUP_JOBS_MAX};
 use crate::operations::conflicts::{Intent, check_free, check_not_being_copied};
 use crate::reasons::vm_name;
@@ -351,6 +352,13 @@ pub(crate) fn check_possible(state: &State, task: &BackupTask) -> Result<(), Api
         return Err(ApiError::typed(Code::VmState, message));
     }
     check_free(Intent::SnapshotStopped, "vm", vm)?;
+    let is_lost = |then: &&Volume| vm.lost_volumes.contains(&then.name);
+    if state.feature_level >= ALL_CONFLICTS
+        && let Some(Volume { name, .. }) = task.replaced.iter().find(is_lost)
+    {
+        let message = format!("volume {name} was abandoned with its host; restore the backup again");
+        return Err(ApiError::new(Code::VolumeChanged, message));
+    }
     let is_ready = |then: &&Volume| {
         let mut disks = spec_of(vm).disks.iter();
         let is_written = disks.any(|disk| disk.volume == then.name && !disk.read_only);

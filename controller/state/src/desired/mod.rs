@@ -5,6 +5,7 @@
 //! stopping or failed VM is in neither, so its agent destroys the VMM. It stays in `stopping` until the agent reports its
 //! end, or its host is down. Withholding grants does not end a run, because the host's keeper extends every valid lease.
 
+pub(crate) mod grant_scope;
 pub(crate) mod host_view;
 mod jobs;
 mod older_agents;

@@ -9,14 +9,14 @@
 //! A power cut ends all guests of the host. So it is immediate only if a VM of row 2 benefits and the host has no VM of
 //! row 3. All guests of an unreachable host belong to row 3, because their leases may be valid.
 
-use drover_proto::v1::{Host, HostState, Vm, VmDisk};
+use drover_proto::v1::{BmcIdentity, Host, HostState, Vm, VmDisk, VmState};
 use drover_proto::{ApiError, Code};
 
 use crate::levels::SELECTIVE_FENCING;
 use crate::scheduling::placement::select_host;
-use crate::state::{State, host_of, occupies, spec_of};
+use crate::state::{State, host_of, is_committed, occupies, spec_of};
 use crate::storage::snapshots::start_purpose;
-use crate::vms::checks::is_highly_available;
+use crate::vms::checks::{has_reason, is_highly_available};
 
 /// How long a lost host has to return before a [`PowerCut::Delayed`], in ms. Enough for a slow restart of its agent.
 pub const POWER_CUT_DELAY_MS: u64 = 60_000;
@@ -130,7 +130,29 @@ pub fn awaits_power_cut(state: &State, vm: &Vm) -> bool {
 
 /// Whether fencing the VM relies on its host's BMC to prevent late writes. Lease expiry alone is then not enough.
 pub(crate) fn relies_on_bmc(state: &State, vm: &Vm) -> bool {
-    state.host(host_of(vm)).is_some_and(|host| host.bmc.is_some()) && !is_fenced_by_storage(state, vm)
+    let bmc = state.host(host_of(vm)).and_then(|host| host.bmc.as_ref());
+    bmc.is_some_and(|bmc| bmc.identity() != BmcIdentity::Mismatch) && !is_fenced_by_storage(state, vm)
+}
+
+/// Whether the VM's run on an unreachable host may be ended once its lease has expired. A run that no other host can replace
+/// stays, because its guest continues with its memory when the agent returns.
+pub fn may_end_expired_run(state: &State, vm: &Vm) -> bool {
+    let may_be_handed_over = state
+        .migration(&vm.migration)
+        .is_some_and(|migration| !is_committed(migration));
+    // One run at a time: the room for an earlier one looks free until it is placed.
+    let awaits_placement =
+        |other: &Vm| other.state() == VmState::Pending && has_reason(other, Code::HostDown);
+    let has_successor = || {
+        is_highly_available(vm)
+            && !state.vms_on(host_of(vm)).any(awaits_placement)
+            && select_host(state, spec_of(vm), start_purpose(state, vm)).is_ok()
+    };
+    state.check_not_unreachable(host_of(vm)).is_err()
+        && state.grace_period().is_none()
+        && occupies(vm)
+        && !(vm.without_lease || may_be_handed_over || relies_on_bmc(state, vm))
+        && (vm.state() == VmState::Stopping || !vm.desired_running || has_successor())
 }
 
 /// Only Ceph is trusted to fence writers. Fencing in a folder pool depends on its file system and on settings that the
@@ -141,4 +163,19 @@ fn is_fenced_by_storage(state: &State, vm: &Vm) -> bool {
         disk.read_only || volume.is_some_and(|volume| state.ceph_pools.contains_key(&volume.pool))
     };
     state.feature_level >= SELECTIVE_FENCING && !vm.without_lease && spec_of(vm).disks.iter().all(is_fenced)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_vm_relies_on_a_mismatched_bmc() {
+        for (identity, expected) in [(BmcIdentity::Unverified, true), (BmcIdentity::Mismatch, false)] {
+            let (mut state, mut host, vm) = (State::default(), Host::default(), Vm::default());
+            host.bmc.get_or_insert_default().set_identity(identity);
+            state.hosts.insert(host_of(&vm).to_owned(), host);
+            assert_eq!(relies_on_bmc(&state, &vm), expected);
+        }
+    }
 }

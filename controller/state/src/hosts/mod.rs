@@ -1,12 +1,15 @@
 //! Capabilities and status of hosts, as reported by their agents.
 
+pub(crate) mod bmc_identity;
 pub mod cluster_shutdown;
 pub mod fencing;
+pub(crate) mod hardware_id;
 pub(crate) mod identity;
 mod links;
 pub(crate) mod outages;
 pub mod terms;
 mod unreachable;
+pub(crate) mod witness_choice;
 
 use drover_proto::v1::{Drain, DrainPhase, Host, HostSpec, Network, NetworkKind};
 use drover_proto::{ApiError, Code};

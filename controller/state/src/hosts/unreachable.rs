@@ -34,6 +34,12 @@ impl State {
         Some(stored(self.feature_level, fault.into()))
     }
 
+    /// Whether any VMM that the cluster still depends on may exist on the host.
+    pub fn has_runs(&self, name: &str) -> bool {
+        let has_stray_runs = self.host(name).is_some_and(|host| !host.stray_runs.is_empty());
+        has_stray_runs || self.vms_involving(name).into_iter().any(occupies)
+    }
+
     /// Whether withholding grants lets the VM's lease expire. A keeper would extend it for as long as the VMM runs.
     pub(crate) fn lease_runs_out(&self, vm: &Vm) -> bool {
         let extends = |terms: &KeeperTerms| !terms.witnesses.is_empty();

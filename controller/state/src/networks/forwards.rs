@@ -57,6 +57,7 @@ fn user_of(state: &State, network: &str, udp: bool, port: u32) -> Option<String>
     let user = match (udp, port) {
         (false, 22) => "SSH",
         (false, 7001 | 7443) => "the controllers",
+        (false, 7103) if state.feature_level() >= crate::levels::WITNESS_CHOICE => "the controllers",
         (false, 7101 | 7102) => "the agents",
         (false, _) if hosts.any(|host| ports_of(host).any(|own| own == port)) => "the agents",
         (false, _) if MIGRATION_PORTS.contains(&port) => "migrations, like all from 32768 to 60999",

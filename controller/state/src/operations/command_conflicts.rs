@@ -7,12 +7,14 @@ use std::collections::BTreeSet;
 
 use drover_proto::text::Text;
 use drover_proto::v1::command::Kind as K;
-use drover_proto::v1::{Command, RestoreVmBackup, UpdateVmRequest};
+use drover_proto::v1::{Command, RestoreVmBackup, StoredOperation, UpdateVmRequest};
 use drover_proto::{ApiError, Code, text};
 
 use super::conflicts::{
     being_restored, check_name_not_restored, check_not_being_copied, check_not_being_restored,
+    disk_restore_refusal,
 };
+use super::kinds::{SNAPSHOT_DELETION, SNAPSHOT_MOVE};
 use super::table::{id_of, is_background};
 use crate::backups::saved::source_uuid;
 use crate::fields::listed;
@@ -120,7 +122,7 @@ fn needs<'a>(state: &'a State, command: &'a K) -> Vec<Need<'a>> {
         | K::EndSnapshotMove(_) | K::ReportSnapshot(_) | K::BeginRestore(_) | K::ReportVolume(_)
         | K::ExpireOperation(_) | K::RecordImage(_) | K::ReportImageRemoval(_) | K::NoteClusterBackup(_)
         | K::AdvanceBackupPolicy(_) | K::ScheduleBackup(_) | K::StartBackupTask(_) | K::ReportBackupJob(_)
-        | K::EndBackupTask(_) | K::EndDrain(_) | K::FailOverVm(_)
+        | K::EndBackupTask(_) | K::EndDrain(_) | K::FailOverVm(_) | K::ExpireRuns(_)
         => Vec::new(),
     }
 }
@@ -201,17 +203,31 @@ const BUSY: [Code; 11] = [
     Code::VolumeNotReady,
 ];
 
+/// Whether the operation can cause a refusal with `code`. Moving or deleting a snapshot does not keep its VM busy.
+fn can_cause(operation: &StoredOperation, code: Code) -> bool {
+    use Code::{SnapshotActive, SnapshotInUse, SnapshotNotReady, VolumeInUse};
+    if [SNAPSHOT_DELETION.name, SNAPSHOT_MOVE.name].contains(&operation.kind.as_str()) {
+        return [SnapshotActive, SnapshotInUse, SnapshotNotReady, VolumeInUse].contains(&code);
+    }
+    !is_background(operation)
+}
+
 /// Adds the IDs of the operations on the command's objects to its refusal, unless the refusal names them already.
 pub(crate) fn with_operation_ids(state: &State, command: &Command, fault: ApiError) -> ApiError {
     if state.feature_level < ALL_CONFLICTS || !BUSY.contains(&fault.code) {
         return fault;
     }
     let needs = command.kind.iter().flat_map(|kind| needs(state, kind));
-    let operations = needs
-        .flat_map(|need| subjects(state, need))
-        .flat_map(|subject| state.operations_on(&subject));
+    let subjects: Vec<String> = needs.flat_map(|need| subjects(state, need)).collect();
+    // The conflict table does not know the feature level, and must keep the wording of released levels.
+    let reworded = |subject: &String| disk_restore_refusal(state.vm(subject.strip_prefix("vm/")?)?);
+    let fault = match subjects.iter().find_map(reworded) {
+        Some(refusal) if refusal.code == fault.code => refusal.field(fault.field),
+        _ => fault,
+    };
+    let operations = subjects.iter().flat_map(|subject| state.operations_on(subject));
     let mut ids: BTreeSet<String> = operations
-        .filter(|found| !is_background(found))
+        .filter(|found| can_cause(found, fault.code))
         .map(id_of)
         .collect();
     let message = Text::from(&fault);

@@ -12,6 +12,7 @@ use crate::reasons::vm_name;
 use crate::state::backups::{MAINTAIN_STEP, TAKE_STEP, TaskBy};
 use crate::state::index::{By, READS_VOLUMES_TASK};
 use crate::state::{State, spec_of};
+use crate::storage::disk_snapshots::disk_restore_of;
 use crate::vms::restore_waits::check_runs_nowhere_else;
 use crate::vms::uuid::uuid_of;
 
@@ -302,6 +303,13 @@ fn check_no_restore(field: &str, vm: &Vm) -> Result<(), ApiError> {
         remedy
     ];
     Err(ApiError::typed(Code::RestoreActive, message).field(field))
+}
+
+/// The refusal for a VM whose disks are being restored from a snapshot without memory. Such a restore starts no VM.
+pub(super) fn disk_restore_refusal(vm: &Vm) -> Option<ApiError> {
+    let id = &disk_restore_of(vm)?.snapshot;
+    let rest = format!(" is being restored from snapshot {id}; wait for the restore, or cancel it");
+    Some(ApiError::typed(Code::RestoreActive, text![vm_name(vm), rest]))
 }
 
 fn check_not_restoring(intent: Intent<'_>, field: &str, vm: &Vm) -> Result<(), ApiError> {

@@ -42,7 +42,7 @@ pub(crate) const SNAPSHOT_DELETION: OperationKind = kind("snapshot-deletion", &[
 const RESTORE: OperationKind = kind("restore", &[&restore::Restore]);
 /// A restore whose snapshot must move first. It is stored as a [`RESTORE`] with an extra step.
 const RESTORE_AFTER_MOVE: OperationKind = kind("restore", &[&snapshot_moves::Move, &restore::Restore]);
-const SNAPSHOT_MOVE: OperationKind = kind("snapshot-move", &[&snapshot_moves::Move]);
+pub(crate) const SNAPSHOT_MOVE: OperationKind = kind("snapshot-move", &[&snapshot_moves::Move]);
 const VOLUME_CREATION: OperationKind = kind("volume-creation", &[&volumes::Fill]);
 const VOLUME_MOVE: OperationKind = kind("volume-move", &[&volumes::Move]);
 pub(crate) const VM_MOVE: OperationKind = OperationKind {

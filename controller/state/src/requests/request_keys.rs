@@ -23,7 +23,7 @@ impl State {
         // Ignore an id that contains the separator, because it could match another user's cache key.
         let older = self.requests.by_id.get(request_id);
         let older = older.filter(|_| !request_id.contains(SEPARATOR));
-        own.or(older)?.response.as_ref()
+        own.or(older)?.get()
     }
 
     /// The request ids of all cached responses, for all callers.

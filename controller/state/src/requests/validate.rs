@@ -308,6 +308,10 @@ pub(crate) fn host_spec(spec: &HostSpec) -> Result<HostSpec, ApiError> {
     spec.more_local_pools = more_local_pools(&spec)?;
     networks::check_host(&mut spec)?;
     spec.vmm = spec.vmm.as_ref().map(vmm_build);
+    spec.hardware_id = spec
+        .hardware_id
+        .as_ref()
+        .and_then(crate::hosts::hardware_id::cleaned);
     spec.post_copy = spec.post_copy.chars().take(POST_COPY_CHARS_MAX).collect();
     spec.firewall = spec.firewall.chars().take(POST_COPY_CHARS_MAX).collect();
     spec.sandbox = spec.sandbox.chars().take(POST_COPY_CHARS_MAX).collect();
@@ -539,6 +543,7 @@ pub(crate) fn settings(settings: Option<&Settings>) -> Result<Settings, ApiError
         allow_plaintext: given.allow_plaintext,
         start_delay_ms: 0,
         team_images: false,
+        fence_after_ms: 0,
         migration_policy: None,
     };
     let bounded = [

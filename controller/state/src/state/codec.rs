@@ -22,6 +22,7 @@ use crate::limits::{
 use crate::operations::kinds::{action_named, kind_named};
 use crate::state::backups::Backups;
 use crate::state::collections::Table;
+use crate::state::stored_response::StoredResponse;
 use crate::state::view_cache::ViewCache;
 use crate::state::{Pieces, Removals, Requests, SpareMigrations, State, migration_number, snapshot_number};
 
@@ -61,8 +62,7 @@ impl State {
             .requests
             .order
             .iter()
-            .filter_map(|id| self.requests.by_id.get(id))
-            .cloned();
+            .filter_map(|id| Some(self.requests.by_id.get(id)?.to_record(id)));
         StateSnapshot {
             cluster_id: self.cluster_id.clone(),
             settings: Some(self.settings),
@@ -95,6 +95,7 @@ impl State {
             mass_loss: self.mass_loss,
             lease_change: self.lease_change,
             witnesses: self.witnesses().to_vec(),
+            witness_choice: (*self.witness_choice).clone(),
             shutdown: self.shutdown().cloned(),
             restored_backup: self.restored_backup,
             restoring: self.restoring.concat(),
@@ -228,6 +229,7 @@ impl State {
             mass_loss: snapshot.mass_loss,
             lease_change: snapshot.lease_change,
             witnesses: snapshot.witnesses.into(),
+            witness_choice: snapshot.witness_choice.into(),
             shutdown: snapshot.shutdown.into(),
             restored_backup: snapshot.restored_backup,
             restoring: Pieces::default(),
@@ -305,7 +307,9 @@ fn requests_of(list: Vec<RequestRecord>) -> Result<Requests, DecodeError> {
         if requests.by_id.contains_key(&record.request_id) {
             return Err(DecodeError::List("requests"));
         }
-        requests.by_id.insert(record.request_id.clone(), record);
+        requests
+            .by_id
+            .insert(record.request_id.clone(), StoredResponse::new(&record));
     }
     Ok(requests)
 }

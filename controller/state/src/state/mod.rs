@@ -11,6 +11,7 @@ pub(crate) mod index;
 mod queries;
 pub(crate) mod references;
 mod rows;
+pub(crate) mod stored_response;
 pub(crate) mod view_cache;
 
 pub use index::Usage;
@@ -27,14 +28,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use drover_proto::v1::{
     AuditRecord, Authority, AwaitedController, BmcLogin, CephPool, ClusterClock, ClusterShutdown, Event,
     Host, HostState, JoinToken, LeaseChange, Lineage, MassLoss, Migration, MigrationPhase, Network, Policy,
-    Quota, Recovery, RequestRecord, Restore, RestoredBackup, Revocations, Settings, Snapshot,
-    StoredOperation, Token, User, Vm, Volume, WitnessRef,
+    Quota, Recovery, Restore, RestoredBackup, Revocations, Settings, Snapshot, StoredOperation, Token, User,
+    Vm, Volume, WitnessChoice, WitnessRef,
 };
 use rpds::QueueSync;
 
 use crate::state::backups::Backups;
 use crate::state::collections::{CopyOnWrite, Map, Table};
 use crate::state::index::VmBy;
+use crate::state::stored_response::StoredResponse;
 use crate::state::view_cache::ViewCache;
 
 /// Pending removals of old volume data: maps (volume, content id) to the pool.
@@ -79,6 +81,8 @@ pub struct State {
     pub(crate) lease_change: Option<LeaseChange>,
     /// The currently chosen witnesses. Each host's keeper terms list the witnesses that it actually uses.
     pub(crate) witnesses: CopyOnWrite<Vec<WitnessRef>>,
+    /// Which machines should be the witnesses. `None`: the default.
+    pub(crate) witness_choice: CopyOnWrite<Option<WitnessChoice>>,
     pub(crate) shutdown: CopyOnWrite<Option<ClusterShutdown>>,
     pub(crate) restored_backup: Option<RestoredBackup>,
     /// The received part of a backup that is being restored.
@@ -142,7 +146,7 @@ impl PartialEq for Pieces {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Requests {
     pub(crate) order: QueueSync<String>,
-    pub(crate) by_id: Map<String, RequestRecord>,
+    pub(crate) by_id: Map<String, StoredResponse>,
 }
 
 impl Default for State {
@@ -180,6 +184,7 @@ impl Default for State {
             mass_loss: None,
             lease_change: None,
             witnesses: CopyOnWrite::default(),
+            witness_choice: CopyOnWrite::default(),
             shutdown: CopyOnWrite::default(),
             restored_backup: None,
             restoring: Pieces::default(),
@@ -425,6 +430,7 @@ pub fn default_settings() -> Settings {
         allow_plaintext: false,
         start_delay_ms: 0,
         team_images: false,
+        fence_after_ms: 0,
         migration_policy: None,
     }
 }

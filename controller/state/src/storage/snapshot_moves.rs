@@ -113,11 +113,15 @@ pub(crate) fn check_not_read(state: &State, snapshot: &Snapshot) -> Result<(), A
     let Some(vm) = restoring.find(|vm| occupies(vm) || has_job(vm)) else {
         return Ok(());
     };
+    let until = match has_job(vm) && state.feature_level >= crate::levels::ALL_CONFLICTS {
+        true => "this is complete",
+        false => "it has started",
+    };
     let message = text![
         "VM ",
         vm_name(vm),
         format!(
-            " is being restored from snapshot {}; wait until it has started",
+            " is being restored from snapshot {}; wait until {until}",
             snapshot.name
         )
     ];

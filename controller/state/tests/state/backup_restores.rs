@@ -497,3 +497,23 @@ fn cluster_backup_taken_during_a_vm_restore_adopts_the_restored_data() {
         assert_eq!(spec(&c, "vm1").disks[0].volume, "db");
     }
 }
+
+#[test]
+fn restore_fails_with_the_name_of_an_abandoned_volume() {
+    let mut c = empty_cluster("prod");
+    c.ok(Kind::RegisterHost(HostSpec {
+        local_pool: "local-host1".into(),
+        pools: vec!["local-host1".into()],
+        ..backup_host("host1")
+    }));
+    c.ok(create_volume("data", "local-host1", MIB));
+    c.ok(create_with_disks("vm1", &["data"]));
+    c.run("vm1", "host1");
+    let source = backed_up(&mut c, "vm1");
+    halt(&mut c, "vm1");
+    let id = c.ok(restore_as(&source, "")).operation;
+    c.ok(crate::world::remove_host1(true));
+    let restore = operation(&c, &id);
+    let message = &restore.reason.as_ref().unwrap().message;
+    assert!(message.contains("volume data was abandoned"), "{message}");
+}

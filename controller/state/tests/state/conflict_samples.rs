@@ -20,7 +20,7 @@ use crate::{ceph_pools, join_tokens, quotas};
 
 /// Commands that only hosts and the leader send.
 pub const INTERNAL: &str = "\
-    InitCluster RegisterHost UpdateHost HostDown HostUp NoteUnreachable RaiseFeatureLevel Batch NoteDrain
+    InitCluster RegisterHost UpdateHost HostDown HostUp NoteUnreachable RaiseFeatureLevel Batch NoteDrain ExpireRuns
     NoteDataObstacle StopLeasedVms AdmitController AdoptHost EndSwitchOff OrderSwitchOff EndSwitchOn
     NoteBmcCheck NoteOutage NoteStrandedVm EvacuateVm BeginGracePeriod EndGracePeriod NoteControllers
     UseJoinToken NoteAction SetClock EndLeaseChange SetWitnesses OfferTerms ConfirmTerms AdvanceShutdown

@@ -273,3 +273,25 @@ fn starting_the_source_vm_rolls_back_a_clone_that_reads_its_files() {
     assert_eq!(record.state(), OperationState::Undoing);
     assert_eq!(record.reason.unwrap().code, "volume_changed");
 }
+
+#[test]
+fn refusal_during_a_disk_restore_does_not_mention_a_start() {
+    let mut c = stopped();
+    c.ok(take_disks("vm1", "a"));
+    finish_jobs(&mut c);
+    let id = c.ok(restore("vm1", "a", "")).operation;
+    let fault = c.fault(detach_disk("vm1", "data"));
+    let remedy = format!("wait for the restore, or cancel it (in progress: operation {id})");
+    assert!(fault.message.ends_with(&remedy), "{fault}");
+}
+
+#[test]
+fn refusal_does_not_name_an_unrelated_snapshot_deletion() {
+    let mut c = stopped();
+    c.ok(take_disks("vm1", "a"));
+    finish_jobs(&mut c);
+    assert_ne!(c.ok(drop_snapshot("vm1", "a")).operation, "");
+    let fault = c.fault(plan("vm1", "host2"));
+    assert_eq!(fault.code, Code::VmState);
+    assert!(!fault.message.contains("operation"), "{fault}");
+}

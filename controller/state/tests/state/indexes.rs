@@ -1,8 +1,8 @@
-//! Compares indexes, cached revisions and touched topics with a recomputation. The property test and the scenarios apply their
-//! commands through [`apply_checked`].
+//! Compares indexes, cached revisions, touched topics and grant scopes with a recomputation. The property test and the scenarios
+//! apply their commands through [`apply_checked`].
 
 use drover_proto::v1::{Command, CommandResponse, Vm, VmSpec, VmState};
-use drover_state::{Effect, HostView, State, Topic, apply, desired, host_of, occupies};
+use drover_state::{Effect, GrantScope, HostView, State, Topic, apply, desired, grants, host_of, occupies};
 
 fn host_names(state: &State) -> impl Iterator<Item = &str> {
     state.hosts().flat_map(|host| &host.spec).map(|spec| &*spec.name)
@@ -25,19 +25,35 @@ pub fn apply_checked(state: &mut State, command: &Command) -> CommandResponse {
     let rebuilt = State::decode(&state.encode()).unwrap();
     assert!(*state == rebuilt, "an index differs after {command:?}");
     queries_equal_scans(state);
+    grants_outside_the_scope_stay(&before, state, command);
     for (host, mut known) in known {
         let expected = desired(&rebuilt, host);
         let is_woken = is_touched(Topic::Host(host.to_owned()))
             || HostView::new(&before, host).peer_topics().any(is_touched);
         assert!(is_woken || known == expected, "{host} sleeps after {command:?}");
-        assert_eq!(
-            HostView::new(state, host).grants(),
-            drover_state::grants(&rebuilt, host)
-        );
+        assert_eq!(HostView::new(state, host).grants(), grants(&rebuilt, host));
         known.update(HostView::new(state, host).answer(&known.next_request()));
         assert_eq!(known, expected, "{host} after {command:?}");
     }
     response
+}
+
+fn grants_outside_the_scope_stay(before: &State, after: &State, command: &Command) {
+    let scope = GrantScope::of(command);
+    for host in host_names(before).filter(|host| !GrantScope::may_affect(&[&scope], before, host)) {
+        let kept = grants(after, host);
+        for grant in grants(before, host) {
+            assert!(
+                kept.contains(&grant),
+                "{grant:?} is outside the scope of {command:?}"
+            );
+        }
+        let [old, new] = [before, after].map(|state| {
+            let host = state.host(host).unwrap();
+            (host.state(), &host.terms, state.settings().lease_ms)
+        });
+        assert_eq!(old, new, "{host} is outside the scope of {command:?}");
+    }
 }
 
 fn queries_equal_scans(state: &State) {

@@ -8,6 +8,7 @@ mod backup_restores;
 mod backup_support;
 mod backups;
 mod balance;
+mod bmc_identity;
 mod boot;
 mod ceph_pools;
 mod changes;

@@ -3,8 +3,9 @@
 use drover_proto::Code;
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    ConfirmTerms, CreateVm, CreateVolume, EndLeaseChange, HostSpec, KeeperTerms, OfferTerms, ReportedTerms,
-    SetWitnesses, UpdateSettingsRequest, VmDisk, VmSpec, Volume, WitnessRef,
+    ConfirmTerms, CreateVm, CreateVolume, EndLeaseChange, HostSpec, KeeperTerms, OfferTerms,
+    RaiseFeatureLevel, ReportedTerms, SetWitnesses, UpdateSettingsRequest, VmDisk, VmSpec, Volume,
+    WitnessChoice, WitnessMode, WitnessRef,
 };
 use drover_state::State;
 
@@ -25,7 +26,10 @@ fn choose(names: &str) -> Kind {
         addrs: vec!["127.0.0.1:7102".into()],
     };
     let witnesses = names.chars().map(witness).collect();
-    Kind::SetWitnesses(SetWitnesses { witnesses })
+    Kind::SetWitnesses(SetWitnesses {
+        witnesses,
+        is_default: false,
+    })
 }
 
 fn reported(host: &str, number: u64) -> Vec<ReportedTerms> {
@@ -177,4 +181,41 @@ fn invalid_witnesses_and_addresses_are_refused() {
         };
         assert_eq!(c.fault(Kind::RegisterHost(spec)).field, "spec.witness_addrs");
     }
+}
+
+#[test]
+fn a_choice_of_witnesses_is_validated_and_stored() {
+    let set = |mode: WitnessMode, hosts: &[&str]| {
+        let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+        let witnesses = Some(WitnessChoice {
+            mode: mode.into(),
+            hosts,
+        });
+        Kind::UpdateSettings(UpdateSettingsRequest {
+            witnesses,
+            ..Default::default()
+        })
+    };
+    let mut c = Cluster::new();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: drover_state::levels::WITNESS_CHOICE,
+    }));
+    c.ok(Kind::RegisterHost(with_keeper("host1")));
+    for (mode, hosts, words) in [
+        (WitnessMode::Inherited, &[][..], "got inherited"),
+        (WitnessMode::Hosts, &["host1"], "needs the mode named"),
+        (WitnessMode::Named, &[], "0 entries"),
+        (WitnessMode::Named, &["host1"; 3], "3 entries for 1 hosts"),
+        (WitnessMode::Named, &["host9"], "not found"),
+        (WitnessMode::Named, &["host2"], "no keeper"),
+    ] {
+        let fault = c.fault(set(mode, hosts));
+        assert!(fault.message.contains(words), "{fault}");
+    }
+    assert_eq!(c.state.witness_mode(), WitnessMode::Controllers);
+    c.ok(set(WitnessMode::Named, &["host1"]));
+    assert_eq!(
+        State::decode(&c.state.encode()).unwrap().witness_choice().hosts,
+        ["host1"]
+    );
 }

@@ -2,13 +2,13 @@
 
 use drover_proto::v1::command::Kind;
 use drover_proto::v1::{
-    AdvanceShutdown, ConfirmHostOffRequest, DrainHostRequest, EndSwitchOff, FenceHostRequest, Host,
-    HostState, NoteUnreachable, OrderSwitchOff, RaiseFeatureLevel, SetHostBmcRequest, ShutdownClusterRequest,
-    VmPower, VmState,
+    AdvanceShutdown, ConfirmHostOffRequest, DrainHostRequest, EndSwitchOff, ExpireRuns, FenceHostRequest,
+    Host, HostState, NoteUnreachable, OrderSwitchOff, RaiseFeatureLevel, RunId, SetHostBmcRequest,
+    ShutdownClusterRequest, VmPower, VmState,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::fencing::{PowerCut, power_cut};
-use drover_state::levels::WITNESSES;
+use drover_state::levels::{WITNESS_CHOICE, WITNESSES};
 use drover_state::placement::{Purpose, select_host};
 use drover_state::{check_takeover, cluster_shutdown, needs_failover, power, power_orders};
 
@@ -257,4 +257,56 @@ fn failed_power_cut_does_not_mark_vm_stopped() {
         (host1(&c).state(), c.vm("vm1").state()),
         (HostState::Up, VmState::Stopping)
     );
+}
+
+pub fn expire(host: &str, vm: &str, epoch: u64) -> Kind {
+    Kind::ExpireRuns(ExpireRuns {
+        host: host.into(),
+        runs: vec![RunId { vm: vm.into(), epoch }],
+    })
+}
+
+#[test]
+fn an_expired_run_ends_only_if_it_is_stopping_or_another_host_can_replace_it() {
+    let heard = || note_unreachable("host1", HEARD);
+    for (before, epoch, expected) in [
+        (vec![heard()], 1, VmState::Pending),
+        (vec![heard(), stop("vm1")], 1, VmState::Stopped),
+        (vec![heard()], 0, VmState::Running),
+        (vec![], 1, VmState::Running),
+        (vec![plan("vm1", "host2"), heard()], 1, VmState::Running),
+        (
+            vec![heard(), host_down("host2"), host_down("host3")],
+            1,
+            VmState::Running,
+        ),
+    ] {
+        let mut c = running();
+        c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+            level: WITNESS_CHOICE,
+        }));
+        for kind in before.iter().cloned().chain([expire("host1", "vm1", epoch)]) {
+            c.ok(kind);
+        }
+        assert_eq!(c.vm("vm1").state(), expected, "{before:?}");
+    }
+}
+
+#[test]
+fn the_next_expired_run_ends_only_after_the_previous_vm_was_placed() {
+    let mut c = running();
+    c.ok(Kind::RaiseFeatureLevel(RaiseFeatureLevel {
+        level: WITNESS_CHOICE,
+    }));
+    c.ok(highly_available(create("vm2")));
+    c.run("vm2", "host1");
+    c.ok(note_unreachable("host1", HEARD));
+    for (before, expected) in [
+        (expire("host1", "vm1", 1), VmState::Running),
+        (place("vm1", "host2", 1), VmState::Pending),
+    ] {
+        c.ok(before);
+        c.ok(expire("host1", "vm2", 1));
+        assert_eq!(c.vm("vm2").state(), expected);
+    }
 }

@@ -16,13 +16,20 @@ use crate::support::{CLUSTER, Cluster, patient};
 
 /// Serves a fake BMC of a powered-on machine (user root, password calvin). Returns the request body that sets it.
 pub async fn serve_bmc() -> Value {
-    async fn system(headers: HeaderMap) -> Result<Json<Value>, StatusCode> {
+    serve_bmc_with(|_| Value::Null).await
+}
+
+/// Like [`serve_bmc`]. `on_request` sees the method of each request, and returns the system's serial number.
+pub async fn serve_bmc_with(on_request: impl Fn(Method) -> Value + Clone + Send + Sync + 'static) -> Value {
+    let system = move |method: Method, headers: HeaderMap| async move {
         if headers[AUTHORIZATION] != "Basic cm9vdDpjYWx2aW4=" {
             return Err(StatusCode::UNAUTHORIZED);
         }
         let actions = json!({"#ComputerSystem.Reset": {"target": "/reset"}});
-        Ok(Json(json!({"PowerState": "On", "Actions": actions})))
-    }
+        Ok(Json(
+            json!({"PowerState": "On", "Actions": actions, "SerialNumber": on_request(method)}),
+        ))
+    };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/redfish/v1/Systems/1", listener.local_addr().unwrap());
     let router: Router = Router::new().fallback(system);
@@ -102,6 +109,8 @@ async fn invalid_settings_and_shutdowns_are_refused() {
         ("lease_ms", 0),
         ("lease_ms", u64::MAX),
         ("start_delay_ms", u64::MAX),
+        ("fence_after_ms", 1),
+        ("fence_after_ms", u64::MAX),
     ] {
         let refused = admin.patch("/cluster/settings", json!({key: value})).await;
         assert_eq!(refused.refusal(400).1, key);
@@ -111,6 +120,28 @@ async fn invalid_settings_and_shutdowns_are_refused() {
             .post("/cluster/shutdown", json!({"force_after_ms": value}))
             .await;
         assert_eq!(refused.refusal(400).1, "force_after_ms");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn witnesses_and_the_automatic_fence_are_set_and_shown() {
+    let (_cluster, admin) = cluster_with_host().await;
+    let change = json!({"witnesses": {"mode": "none"}, "fence_after_ms": 120_000});
+    let changed = admin.patch("/cluster/settings", change).await.done();
+    assert_eq!(changed["settings"]["fence_after_ms"], 120_000);
+    assert_eq!(
+        changed["availability"]["witness_choice"],
+        json!({"mode": "none", "hosts": []})
+    );
+    for choice in [
+        json!({"mode": "inherited"}),
+        json!({"mode": "named"}),
+        json!({"mode": "hosts", "hosts": ["host1"]}),
+    ] {
+        let refused = admin
+            .patch("/cluster/settings", json!({"witnesses": choice}))
+            .await;
+        assert_eq!(refused.refusal(400).0, "invalid_argument");
     }
 }
 

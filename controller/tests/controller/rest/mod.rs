@@ -3,6 +3,7 @@
 mod access;
 mod administration;
 mod backup;
+mod bmc_identity;
 mod boot;
 mod changes;
 mod connect;

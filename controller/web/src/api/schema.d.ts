@@ -342,7 +342,7 @@ export interface paths {
         delete?: never;
         options?: never;
         head?: never;
-        /** Change the lease, the start delay, the migration policy or teams' images */
+        /** Change the lease, the witnesses, the automatic fence, the start delay, the migration policy or teams' images */
         patch: operations["change_settings"];
         trace?: never;
     };
@@ -633,7 +633,7 @@ export interface paths {
         put?: never;
         /**
          * Set the BMC that powers a host off when it is lost
-         * @description The request is refused if the BMC does not respond.
+         * @description The request is refused if the BMC does not respond, or controls another machine.
          */
         post: operations["set_host_bmc"];
         /** Remove the BMC of a host */
@@ -2573,6 +2573,8 @@ export interface components {
         };
         /** @description The cluster's witnesses, and the warnings about failover. Only the leader knows which machines answer. */
         AvailabilityView: {
+            /** @description Machines and failure domains, such as `rack=a`, each of whose loss would prevent a failover. */
+            blocks_failover: string[];
             /**
              * Format: int32
              * @description Number of hosts that are up or unreachable.
@@ -2583,8 +2585,13 @@ export interface components {
              * @description Number of those hosts whose guests keep running without the controllers.
              */
             hosts_with_witnesses: number;
+            /** @description Machines and failure domains, each of whose loss would pause the highly available guests of other hosts. */
+            pauses_guests: string[];
+            /** @description Lost hosts that wait for the confirmation that they are off. */
+            undecided_hosts: components["schemas"]["UndecidedHostView"][];
             /** @description Conditions that prevent or endanger failover, or can freeze guests. */
             warnings: components["schemas"]["AvailabilityWarningView"][];
+            witness_choice: components["schemas"]["WitnessChoiceView"] | null;
             /** @description Reason why there are no witnesses, or why a change of them waits; null if there is none, or if it is unknown. */
             witness_obstacle: string | null;
             /** @description Witnesses of the cluster; empty if it has none. */
@@ -2594,7 +2601,8 @@ export interface components {
         AvailabilityWarningView: {
             /**
              * @description Stable code: `failover_impossible`, `failover_at_risk`, `no_witnesses`, `keeper_missing`, `witnesses_unreached`,
-             *     `lease_too_short`, `link_lost` or `host_unreachable`.
+             *     `lease_too_short`, `link_lost`, `host_unreachable`, `host_rebooted`, `witnesses_inherited`,
+             *     `witness_process_missing` or `witness_removed`.
              */
             code: string;
             /** @description Human-readable explanation. Its wording may change. */
@@ -2979,6 +2987,23 @@ export interface components {
              * @description The whole blackout, in microseconds.
              */
             total: number;
+        };
+        /**
+         * @description Whether a BMC controls the host for which it is set.
+         *
+         *     - `unverified`: Nothing could be compared. The BMC is used.
+         *     - `verified`: The BMC reports the host's UUID or serial number.
+         *     - `accepted`: An administrator has accepted the values that the BMC and the host report.
+         *     - `mismatch`: The BMC may control another machine, and is not used.
+         * @enum {string}
+         */
+        BmcIdentity: "unverified" | "verified" | "accepted" | "mismatch";
+        /** @description The comparison of a BMC with its host. */
+        BmcIdentityView: {
+            /** @description Explanation of the result, with the compared values. */
+            message: string;
+            /** @description Result of the comparison. */
+            result: components["schemas"]["BmcIdentity"];
         };
         /**
          * @description A device from which the firmware boots.
@@ -3989,6 +4014,7 @@ export interface components {
             /** @description URL of the BMC that powers the host off when it is lost; null if none is configured. */
             bmc: string | null;
             bmc_check_problem: components["schemas"]["ReasonView"] | null;
+            bmc_identity: components["schemas"]["BmcIdentityView"] | null;
             bmc_problem: components["schemas"]["ReasonView"] | null;
             /** @description Boot ID of the host's kernel; changes with each reboot. */
             boot_id: string;
@@ -4678,6 +4704,8 @@ export interface components {
         };
         /** @description The address and the credentials of a Redfish BMC. */
         NewBmc: {
+            /** @description Whether to use the BMC although its UUID or serial number differs from the host's. Default: false. */
+            accept_identity?: boolean | null;
             /** @description Certificate of the BMC or of its CA, in PEM. Required for `https`. */
             certificate?: string | null;
             /** @description Password of the BMC user. Responses never include it. */
@@ -5322,6 +5350,13 @@ export interface components {
         NewVolumeName: {
             /** @description New name of the volume. */
             name: string;
+        };
+        /** @description A selection of the witnesses. */
+        NewWitnessChoice: {
+            /** @description Names of one, three or five hosts. Only for the mode `named`. */
+            hosts?: string[] | null;
+            /** @description Rule by which the witnesses are selected; `inherited` is refused. */
+            mode: components["schemas"]["WitnessMode"];
         };
         /**
          * @description Changes to a NIC, which also apply to a running VM. Absent fields stay unchanged, and a list replaces the current one.
@@ -6169,6 +6204,12 @@ export interface components {
         SettingsChange: {
             /**
              * Format: int64
+             * @description Time after which an unreachable host that witnesses still hear is fenced, in milliseconds: 10000 to 86400000, or
+             *     0 for never. Fencing restarts the host's highly available VMs on other hosts, even if their guests are healthy.
+             */
+            fence_after_ms?: number | null;
+            /**
+             * Format: int64
              * @description Time for which highly available guests run without contact to the controllers and the witnesses, in milliseconds:
              *     2000 to 30000. Below 3500, or three times `heartbeat_ms`, all hosts need witnesses. A longer lease delays failover.
              */
@@ -6182,6 +6223,7 @@ export interface components {
             start_delay_ms?: number | null;
             /** @description Whether teams may create volumes from disk images, which lets them read the images' contents. */
             team_images?: boolean | null;
+            witnesses?: components["schemas"]["NewWitnessChoice"] | null;
         };
         /** @description The settings of the cluster. */
         SettingsView: {
@@ -6192,6 +6234,11 @@ export interface components {
              * @description Time that the leader waits after a lease has expired before it declares the host down, in milliseconds.
              */
             drift_margin_ms: number;
+            /**
+             * Format: int64
+             * @description Time after which an unreachable host that witnesses still hear is fenced, in milliseconds; 0: never.
+             */
+            fence_after_ms: number;
             /**
              * Format: int64
              * @description Interval between the heartbeats of a host, in milliseconds.
@@ -6496,6 +6543,18 @@ export interface components {
             session: boolean;
             /** @description Name of the user who owns the token. */
             user: string;
+        };
+        /** @description A lost host that waits for the confirmation that it is off. */
+        UndecidedHostView: {
+            /** @description Name of the host. */
+            name: string;
+            /** @description Whether a new boot of the host, or a copy of the host, is trying to register. */
+            rebooted: boolean;
+            /**
+             * Format: int32
+             * @description Number of VMs that wait for the confirmation.
+             */
+            vms: number;
         };
         /** @description The result of recovering the deleted files of a store. */
         UndeletedFilesView: {
@@ -6977,6 +7036,24 @@ export interface components {
              */
             us: number;
         };
+        /** @description The setting that selects the witnesses. */
+        WitnessChoiceView: {
+            /** @description Names of the witnesses in the mode `named`; otherwise empty. */
+            hosts: string[];
+            /** @description Rule by which the witnesses are selected. */
+            mode: components["schemas"]["WitnessMode"];
+        };
+        /**
+         * @description Rule by which the witnesses are selected.
+         *
+         *     - `controllers`: One witness runs beside each controller. This is the default.
+         *     - `hosts`: The leader chooses three or five machines, preferably hosts, and replaces those that fail.
+         *     - `named`: The hosts in `hosts` are the witnesses.
+         *     - `none`: The cluster has no witnesses.
+         *     - `inherited`: Like `hosts`, until three controllers have reachable witnesses. Only an upgrade sets this mode.
+         * @enum {string}
+         */
+        WitnessMode: "controllers" | "hosts" | "named" | "none" | "inherited";
         /** @description A host or controller that extends the leases of hosts that cannot reach the leader. */
         WitnessView: {
             /** @description Addresses of the witness, as `ip:port`, one for each link. */

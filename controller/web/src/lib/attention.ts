@@ -28,6 +28,10 @@ const WARNING_TITLES: Record<string, string> = {
   no_witnesses: "The cluster has no witnesses",
   keeper_missing: "Some hosts have no working keeper",
   witnesses_unreached: "Some hosts cannot reach their witnesses",
+  witnesses_inherited: "The witnesses have not moved to the controllers",
+  witness_process_missing: "Some controllers have no witness process",
+  witness_removed: "A host that is named as a witness was removed",
+  host_rebooted: "Rebooted hosts wait for a confirmation",
   lease_too_short: "The lease is too short without witnesses",
   link_lost: "A link is lost",
 };
@@ -190,6 +194,9 @@ function ofHost(host: Host, nowMs: number): Finding[] {
       "are quarantined",
       "A host that was lost three times within an hour accepts no new VMs",
     );
+  }
+  if (host.bmc_identity?.result === "mismatch") {
+    add("warn", `Host ${name} may have the wrong BMC`, "may have wrong BMCs", host.bmc_identity.message);
   }
   if (host.bmc_check_problem) {
     add("warn", `The BMC of host ${name} is unusable`, "have unusable BMCs", host.bmc_check_problem.message);

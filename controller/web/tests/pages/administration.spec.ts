@@ -29,8 +29,10 @@ test("a BMC is set and removed", async ({ page }) => {
   const url = "https://bmc.example";
   await serve(page, admin, { "/hosts/host1": machine });
   await onChange(page, "POST /hosts/host1/bmc", (body) => {
-    expect(body).toEqual({ url, user: "root", password: "secret", certificate: "PEM" });
-    return Object.assign(machine, { bmc: url });
+    const login = { user: "root", password: "secret", certificate: "PEM" };
+    expect(body).toEqual({ url, ...login, accept_identity: false });
+    const bmc_identity = { result: "unverified", message: "nothing could be compared" };
+    return Object.assign(machine, { bmc: url, bmc_identity });
   });
   await onChange(page, "DELETE /hosts/host1/bmc", () => Object.assign(machine, { bmc: null }));
   await page.goto("/hosts/host1");
@@ -44,6 +46,7 @@ test("a BMC is set and removed", async ({ page }) => {
     await page.getByLabel(label).fill(text);
   }
   await submit(page, "Check and save");
+  await expect(page.getByRole("region", { name: "BMC" })).toContainText("nothing could be compared");
   await click(page, "Remove the BMC");
   await submit(page, "Remove the BMC");
   await expect(page.getByRole("region", { name: "BMC" })).toContainText("None.");

@@ -98,6 +98,7 @@ export function host(name: string, changes: Partial<Host> = {}): Host {
     sandbox: "ok",
     exports: "ok",
     bmc: null,
+    bmc_identity: null,
     bmc_check_problem: null,
     bmc_problem: null,
     problem: null,
@@ -306,6 +307,10 @@ export const availability: Availability = {
   hosts_up: 3,
   hosts_with_witnesses: 3,
   witness_obstacle: null,
+  witness_choice: { mode: "hosts", hosts: [] },
+  blocks_failover: [],
+  pauses_guests: [],
+  undecided_hosts: [],
   warnings: [],
 };
 
@@ -350,6 +355,7 @@ export const cluster: Cluster = {
   settings: {
     lease_ms: 5000,
     start_delay_ms: 0,
+    fence_after_ms: 0,
     team_images: false,
     migration_policy: {
       max_downtime_ms: null,

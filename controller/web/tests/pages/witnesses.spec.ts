@@ -1,9 +1,10 @@
-// Tests the display of witnesses, network links and failover warnings.
+// Tests witnesses, undecided hosts, network links and failover warnings.
 
 import { expect, test } from "@playwright/test";
 
 import type { Availability } from "../../src/api/types";
 import { admin, availability, cluster, serve } from "./fixtures";
+import { click, onChange, refuse, submit } from "./steps";
 
 function clusterWith(changes: Partial<Availability>) {
   return { "/cluster": { ...cluster, availability: { ...availability, ...changes } } };
@@ -35,4 +36,64 @@ test("a controller's lost link is marked", async ({ page }) => {
   await serve(page, admin, { "/cluster": { ...cluster, members } });
   await page.goto("/");
   await expect(page.getByText("10.0.0.1:7001, 10.9.0.1 (link lost)")).toBeVisible();
+});
+
+test("the losses that prevent a failover or pause guests are named", async ({ page }) => {
+  const witnesses = availability.witnesses.map((each) => ({ ...each, is_controller: true }));
+  await serve(
+    page,
+    admin,
+    clusterWith({ witnesses, blocks_failover: ["host1", "rack=a"], pauses_guests: ["rack=a"] }),
+  );
+  await page.goto("/cluster");
+  await expect(page.getByText("after the loss of host1 or rack=a")).toBeVisible();
+  await expect(page.getByText("after the loss of rack=a, and while the machines of any 2 of")).toBeVisible();
+});
+
+test("the witnesses and the automatic fence are changed", async ({ page }) => {
+  const bodies: unknown[] = [];
+  await serve(page, admin, clusterWith({ witness_choice: { mode: "inherited", hosts: [] } }));
+  await onChange(page, "PATCH /cluster/settings", (body) => {
+    bodies.push(body);
+    return cluster;
+  });
+  await page.goto("/cluster");
+  await click(page, "Choose the witnesses");
+  await expect(page.getByLabel("Witness mode")).toHaveValue("hosts");
+  await page.getByLabel("Witness mode").selectOption("named");
+  await page.getByLabel("Host names").fill("host1, host2,host3 ");
+  await submit(page, "Save");
+  await click(page, "Change the settings");
+  await page.getByLabel("Fence unreachable hosts after").fill("120000");
+  await submit(page, "Save");
+  expect(bodies).toEqual([
+    { witnesses: { mode: "named", hosts: ["host1", "host2", "host3"] } },
+    { fence_after_ms: 120_000 },
+  ]);
+});
+
+test("several hosts are confirmed off together, also after a refusal", async ({ page }) => {
+  const confirmed: string[] = [];
+  const undecided_hosts = [1, 2, 3, 4].map((number) => ({
+    name: `host${number}`,
+    vms: 2,
+    rebooted: number < 3,
+  }));
+  await serve(page, admin, clusterWith({ undecided_hosts }));
+  for (const { name } of undecided_hosts) {
+    await onChange(page, `POST /hosts/${name}/confirm-off`, () => {
+      confirmed.push(name);
+      return {};
+    });
+  }
+  await refuse(page, "POST /hosts/host1/confirm-off", "host_up", 1);
+  await page.goto("/cluster");
+  await click(page, "Confirm power-off");
+  await expect(page.getByRole("button", { name: "Confirm 2 hosts" })).toBeDisabled();
+  await page.getByLabel("host3 is silent").check();
+  await page.getByLabel("I have verified").check();
+  await click(page, "Confirm 3 hosts");
+  await expect(page.getByRole("dialog")).toContainText("Confirmed 2 of 3 hosts. host1: host_up");
+  await submit(page, "Confirm 1 host");
+  expect(confirmed).toEqual(["host2", "host3", "host1"]);
 });

@@ -13,16 +13,42 @@ use crate::commands::migrate::policy::{POLICY_OPTIONS, PolicyChangeArgs};
 use crate::failure::{CliError, Exit, Result};
 use crate::units::{parse_duration, to_ms};
 
+/// The options that change a setting, apart from the migration policy.
+const SETTING_OPTIONS: [&str; 6] = [
+    "lease",
+    "witnesses",
+    "witness_hosts",
+    "fence_after",
+    "start_delay",
+    "team_images",
+];
+
 /// `ctl cluster set …`
 #[derive(Debug, Args)]
 #[command(subcommand_negates_reqs = true, arg_required_else_help = true)]
-#[command(group(ArgGroup::new("what").required(true).multiple(true).args(["lease", "start_delay", "team_images", "feature_level"]).args(POLICY_OPTIONS)))]
+#[command(group(ArgGroup::new("what").required(true).multiple(true).args(SETTING_OPTIONS).arg("feature_level").args(POLICY_OPTIONS)))]
 #[command(override_usage = "ctl cluster set <OPTIONS>\n       ctl cluster set <COMMAND>")]
 pub struct SetArgs {
     /// Time for which highly available guests run without contact to the controllers and the witnesses, 2s to 30s;
     /// below 3500ms all hosts need witnesses. A longer lease tolerates longer interruptions, but delays failover
     #[arg(long, value_parser = parse_duration, value_name = "DURATION")]
     lease: Option<Duration>,
+    /// controllers: a witness beside each controller (the default); hosts: three or five hosts that the cluster chooses,
+    /// whose loss can prevent a failover; none: highly available guests pause without the controllers
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE")]
+    witnesses: Option<Witnesses>,
+    /// Use these one, three or five hosts as witnesses, separated by commas
+    #[arg(
+        long,
+        value_delimiter = ',',
+        value_name = "HOSTS",
+        conflicts_with = "witnesses"
+    )]
+    witness_hosts: Vec<String>,
+    /// Fence a host that is unreachable for this long, 10s to 24h, or off. Its highly available VMs then restart on
+    /// other hosts, even if their guests are healthy
+    #[arg(long, value_parser = parse_fence_after, value_name = "DURATION")]
+    fence_after: Option<Duration>,
     /// Delay between the starts of VMs of different priorities after a power cut or a cluster shutdown, 0 to 1h
     #[arg(long, value_parser = parse_delay, value_name = "DURATION")]
     start_delay: Option<Duration>,
@@ -31,12 +57,35 @@ pub struct SetArgs {
     team_images: Option<Switch>,
     /// hold: keep the current level, so that an upgrade can be rolled back; auto: raise it when all controllers support
     /// a higher one, which cannot be undone
-    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = ["lease", "start_delay", "team_images"], conflicts_with_all = POLICY_OPTIONS)]
+    #[arg(long, value_enum, hide_possible_values = true, value_name = "MODE", conflicts_with_all = SETTING_OPTIONS, conflicts_with_all = POLICY_OPTIONS)]
     feature_level: Option<LevelMode>,
     #[command(flatten)]
     migration: PolicyChangeArgs,
     #[command(subcommand)]
     policy: Option<PolicyCommand>,
+}
+
+impl SetArgs {
+    fn witness_choice(&self) -> Option<v1::WitnessChoice> {
+        let mode = match self.witnesses {
+            Some(Witnesses::Controllers) => v1::WitnessMode::Controllers,
+            Some(Witnesses::Hosts) => v1::WitnessMode::Hosts,
+            Some(Witnesses::None) => v1::WitnessMode::None,
+            None if self.witness_hosts.is_empty() => return None,
+            None => v1::WitnessMode::Named,
+        };
+        Some(v1::WitnessChoice {
+            mode: mode.into(),
+            hosts: self.witness_hosts.clone(),
+        })
+    }
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Witnesses {
+    Controllers,
+    Hosts,
+    None,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -80,6 +129,13 @@ fn parse_delay(text: &str) -> std::result::Result<Duration, String> {
     }
 }
 
+fn parse_fence_after(text: &str) -> std::result::Result<Duration, String> {
+    match text {
+        "off" => Ok(Duration::ZERO),
+        _ => parse_duration(text).map_err(|_| "expected a duration from 10s to 24h, or off".to_owned()),
+    }
+}
+
 /// `ctl cluster set`
 pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
     let request = v1::UpdateSettingsRequest {
@@ -88,13 +144,15 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
         start_delay_ms: args.start_delay.map(to_ms),
         team_images: args.team_images.map(|mode| mode == Switch::On),
         migration_policy: args.migration.change()?.map(v1::MigrationPolicyChange::from),
+        fence_after_ms: args.fence_after.map(to_ms),
+        witnesses: args.witness_choice(),
     };
     let has_settings = request != v1::UpdateSettingsRequest::default();
     match (&args.policy, args.feature_level, has_settings) {
         (Some(command), None, false) => set_policy(session, command).await,
         // Clap's check for this would also reject global options before the subcommand.
         (Some(_), ..) => {
-            let message = "--lease, --start-delay, --team-images, --feature-level and the migration policy cannot be combined with a subcommand; run two commands";
+            let message = "settings such as --lease and --feature-level cannot be combined with a subcommand; run two commands";
             Err(CliError::with_code(Exit::Usage, Code::InvalidArgument, message))
         }
         (None, Some(mode), _) => set_level_mode(session, mode).await,
@@ -104,6 +162,7 @@ pub async fn run(session: &Session, args: &SetArgs) -> Result<()> {
 
 async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) -> Result<()> {
     let team_images = request.team_images;
+    let (sets_fence, sets_witnesses) = (request.fence_after_ms.is_some(), request.witnesses.is_some());
     let view = ClusterView::from(session.client.ask::<rpc::UpdateSettings>(request).await?);
     check_team_images_applied(team_images, view.settings.team_images)?;
     let mut sentence = format!(
@@ -115,6 +174,19 @@ async fn update_settings(session: &Session, request: v1::UpdateSettingsRequest) 
             true => "; team images: on",
             false => "; team images: off",
         };
+    }
+    if sets_fence {
+        sentence += &match view.settings.fence_after_ms {
+            0 => "; fence after: off".to_owned(),
+            after_ms => format!("; fence after: {after_ms} ms"),
+        };
+    }
+    let choice = view
+        .availability
+        .as_ref()
+        .and_then(|found| found.witness_choice.as_ref());
+    if let Some(choice) = choice.filter(|_| sets_witnesses) {
+        sentence += &format!("; witness mode: {choice}; `ctl cluster status` shows when it is in effect");
     }
     session.out.done(&view, &sentence)
 }

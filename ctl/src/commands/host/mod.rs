@@ -1,6 +1,7 @@
 //! `ctl host …`
 
 pub mod check;
+pub mod confirm_off;
 pub mod drain;
 mod drain_delays;
 pub mod fence;
@@ -11,7 +12,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use drover_proto::v1::{self, HostState, SetHostBmcRequest, Vm, VmState};
+use drover_proto::v1::{self, SetHostBmcRequest};
 use drover_proto::{Code, rpc};
 use drover_views::HostView;
 
@@ -19,7 +20,6 @@ use self::unused_data::UnusedData;
 use super::local::keep_running::{self, KeepRunningArgs};
 use super::{Global, Session};
 use crate::client::{Client, RetryPolicy};
-use crate::confirm::confirm;
 use crate::failure::{CliError, Result};
 use crate::setup;
 use crate::units::{parse_bandwidth_limit, parse_duration};
@@ -58,14 +58,8 @@ pub enum HostCommand {
     },
     /// Make an unreachable host go down, so that its highly available VMs restart on other hosts
     Fence(fence::FenceArgs),
-    /// Confirm that a lost host is powered off, so that its VMs can start on other hosts
-    ConfirmOff {
-        /// Name of the host
-        host: String,
-        /// Do not prompt for confirmation
-        #[arg(long)]
-        yes: bool,
-    },
+    /// Confirm that lost hosts are powered off, so that their VMs can start on other hosts
+    ConfirmOff(confirm_off::ConfirmOffArgs),
     /// Resume the frozen VMs of this host when all other machines are powered off
     KeepRunning(KeepRunningArgs),
     /// Change the labels of a host, its bridges, its migration bandwidth, or the BMC that powers it off when it is lost
@@ -130,6 +124,9 @@ pub struct SetHostArgs {
     /// Certificate of the BMC or of its CA; required for https
     #[arg(long, value_name = "FILE", requires = "bmc")]
     pub bmc_certificate: Option<PathBuf>,
+    /// Use the BMC although its UUID or serial number differs from the host's
+    #[arg(long, requires = "bmc", conflicts_with = "no_bmc")]
+    pub bmc_accept_identity: bool,
     /// Remove the BMC
     #[arg(long, group = "change", conflicts_with = "bmc")]
     pub no_bmc: bool,
@@ -176,7 +173,7 @@ pub async fn run(global: &Global, command: HostCommand) -> Result<()> {
         HostCommand::Check { host, all } => check::run(&open().await?, host.as_deref(), all).await,
         HostCommand::EnableTunnels { address, timeout } => setup::enable_tunnels(address, timeout, out).await,
         HostCommand::Fence(args) => fence::run(&open().await?, args).await,
-        HostCommand::ConfirmOff { host, yes } => confirm_off(&open().await?, host, yes).await,
+        HostCommand::ConfirmOff(args) => confirm_off::run(&open().await?, args).await,
         HostCommand::KeepRunning(args) => keep_running::run(&args, out).await,
         HostCommand::Set(args) => set(&open().await?, &args).await,
         HostCommand::Remove(args) => remove(&open().await?, args).await,
@@ -242,23 +239,6 @@ async fn remove(session: &Session, args: RemoveHostArgs) -> Result<()> {
     session.out.done(&HostView::from(host), &sentence)
 }
 
-async fn confirm_off(session: &Session, name: String, yes: bool) -> Result<()> {
-    let host = session.client.host(&name).await?;
-    // Of one that is up the cluster takes nobody's word.
-    if !yes && (host.state() == HostState::Down || host.unreachable.is_some()) {
-        if host.is_heard_by_witnesses() {
-            // Not left to the cluster: it would accept the request without a prompt if the witnesses were lost meanwhile.
-            host.check_not_unreachable()?;
-        }
-        let vms = session.client.vms(RetryPolicy::default()).await?;
-        ask(&name, host.absence(), &vms)?;
-    }
-    let request_id = String::new();
-    let request = v1::ConfirmHostOffRequest { request_id, name };
-    let host = session.client.ask::<rpc::ConfirmHostOff>(request).await?;
-    session.out.show(&HostView::from(host))
-}
-
 async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
     let name = &args.host;
     let sets_bmc = args.bmc.is_some() || args.no_bmc;
@@ -300,6 +280,9 @@ async fn set(session: &Session, args: &SetHostArgs) -> Result<()> {
             None => format!("{name} has no BMC and is not powered off when it is lost"),
             Some(url) => format!("{name} is powered off by {url} when it is lost"),
         });
+        if let Some(identity) = &host.bmc_identity {
+            done.push(format!("identity {} ({})", identity.result, identity.message));
+        }
     }
     if args.migration_bandwidth.is_some() {
         done.push(match host.migration_bandwidth_mib_s {
@@ -376,34 +359,9 @@ fn bmc_of(args: &SetHostArgs) -> Result<SetHostBmcRequest> {
         user: login.0.to_owned(),
         password: login.1.to_owned(),
         certificate: read(&args.bmc_certificate)?,
+        accept_identity: args.bmc_accept_identity,
+        system: None,
         set_labels: args.labels.clone(),
         remove_labels: args.remove.clone(),
     })
-}
-
-fn ask(host: &str, absence: &str, vms: &[Vm]) -> Result<()> {
-    let may_run = |vm: &&Vm| {
-        let is_there = vm
-            .placement
-            .as_ref()
-            .is_some_and(|placement| placement.host == host);
-        is_there && !matches!(vm.state(), VmState::Stopped | VmState::Pending | VmState::Failed)
-    };
-    let names = vms.iter().filter(may_run).filter_map(|vm| vm.spec.as_ref());
-    let names: Vec<&str> = names.map(|spec| spec.name.as_str()).collect();
-    let which = if names.is_empty() {
-        "No VM is waiting for this.".to_owned()
-    } else {
-        format!(
-            "These VMs may still run there, and will start on other hosts: {}.",
-            names.join(", ")
-        )
-    };
-    let question = format!(
-        "{host} is {absence}. {which}\nIf a host is only disconnected, its VMs run twice and damage their disks.\nType {host} to confirm that it is powered off: "
-    );
-    let without_terminal = format!(
-        "cannot ask whether {host} is powered off, standard input is not a terminal; add --yes if it is"
-    );
-    confirm(&question, host, &without_terminal)
 }

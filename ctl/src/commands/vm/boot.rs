@@ -1,9 +1,8 @@
 //! `ctl vm insert|eject`, and the options of `ctl vm create` and `ctl vm set` for firmware and the CD.
 
 use clap::Args;
-use drover_proto::levels::required_by;
+use drover_proto::levels::{of_vcpus, required_by};
 use drover_proto::{rpc, v1};
-use drover_views::requests::check_vcpus_supported;
 use drover_views::{BootDevice, BootMode, VmView};
 
 use super::devices::until;
@@ -36,9 +35,7 @@ pub struct BootArgs {
 /// Refuses a new VM that an older controller would change or refuse.
 pub(super) async fn check_known(session: &Session, spec: Option<&v1::VmSpec>) -> Result<()> {
     let Some(spec) = spec else { return Ok(()) };
-    if spec.uses_vcpu_options() {
-        check_vcpus_supported(spec.vcpus, false, session.client.feature_level().await?)?;
-    }
+    session.client.check_level(of_vcpus(spec.vcpus)).await?;
     session.client.check_level(required_by(spec)).await
 }
 

@@ -1,7 +1,6 @@
 //! Checks of single fields of feature level 3. New fields need none: see [`drover_proto::levels`].
 
-use drover_proto::levels::Since;
-use drover_proto::vcpus::{VCPUS_MAX, VCPUS_MAX_OLDER};
+use drover_proto::levels::{Since, of_vcpus};
 use drover_proto::{ApiError, Code};
 
 /// The first feature level with autostart, migration policies and new volumes for teams.
@@ -29,10 +28,7 @@ pub fn check_vcpus_supported(vcpus: u32, has_maximum: bool, feature_level: u32) 
     if has_maximum {
         return check_supported("max_vcpus", feature_level);
     }
-    if (VCPUS_MAX_OLDER + 1..=VCPUS_MAX).contains(&vcpus) {
-        return check_supported("vcpus above 32", feature_level);
-    }
-    Ok(())
+    of_vcpus(vcpus).map_or(Ok(()), |field| field.check(feature_level))
 }
 
 /// Fails if the cluster's answer shows that it has dropped the requested `team_images`.

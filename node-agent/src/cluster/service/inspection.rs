@@ -12,6 +12,10 @@ use crate::network::support::NetworkSupport;
 /// Runs all checks of this host, then starts listening for probes.
 pub async fn inspect(context: &Context) -> InspectHostResponse {
     let mut checks = context.inspector.inspect(context.storage.pool_statuses()).await;
+    let settings = *context.settings.borrow();
+    if let Some(settings) = settings {
+        checks.extend(context.inspector.check_clock_rate(settings).await);
+    }
     checks.push(health::check(context));
     context.networks.update_support(true).await;
     // A single-machine cluster needs no tunnels.

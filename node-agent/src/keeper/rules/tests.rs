@@ -1,3 +1,4 @@
+use drover_migration::run_permission::RunPermission;
 use proptest::prelude::*;
 use proptest::test_runner::{RngAlgorithm, TestRng, TestRunner};
 
@@ -356,6 +357,189 @@ fn a_survey_is_reported_only_after_its_candidates_were_probed() {
     assert_eq!(report(&rules), (9, witness(3).addrs));
     configure(&mut rules, &request(1, START));
     assert_eq!(report(&rules), (0, Vec::new()));
+}
+
+/// Runs a round that all witnesses answer at once, and returns the lists of its calls.
+fn heard_lists(rules: &mut Rules, now_ms: u64) -> Option<Arc<KeeperRuns>> {
+    let calls = rules.begin_round(now_ms * MS).unwrap();
+    for witness in &calls.witnesses {
+        rules.answered(calls.round, witness, true, now_ms * MS);
+    }
+    calls.runs
+}
+
+fn heard_vms(rules: &mut Rules, now_ms: u64) -> Vec<String> {
+    let runs = heard_lists(rules, now_ms).unwrap();
+    runs.extended.iter().map(|run| run.vm.clone()).collect()
+}
+
+fn exited(vm: &str, powered_off: bool) -> ExitedRun {
+    ExitedRun {
+        run: Some(RunId {
+            vm: vm.to_owned(),
+            epoch: 1,
+        }),
+        powered_off,
+    }
+}
+
+#[test]
+fn witness_call_lists_only_runs_with_a_valid_lease_or_keep_running() {
+    let frozen = info("b", VmmState::Frozen, START);
+    for other in [frozen.clone(), unleased(), info("b", VmmState::Waiting, 0)] {
+        assert_eq!(heard_vms(&mut keeper_of(&[leased(), other]), START + 600), ["a"]);
+    }
+    let mut rules = keeper_of(&[leased(), frozen]);
+    rules.keep_running(vec![run("b")], START * MS).unwrap();
+    assert_eq!(heard_vms(&mut rules, START), ["a", "b"]);
+}
+
+#[test]
+fn unnamed_run_is_extended_only_by_a_new_round_that_begins_at_once() {
+    let mut rules = keeper_of(&[leased(), info("b", VmmState::Ready, 0)]);
+    let (started, now) = (info("b", VmmState::Running, START + LEASE_MS), START + 1_990);
+    assert_eq!(heard_vms(&mut rules, now), ["a"]);
+    assert_eq!(read(&mut rules, &started, now), None);
+    assert_eq!(heard_vms(&mut rules, now), ["a", "b"]);
+    assert_eq!(read(&mut rules, &started, now), Some(now + LEASE_MS));
+    assert_eq!(next_round_ms(&rules, now), Some(now + 600));
+}
+
+#[test]
+fn failed_round_names_no_run_and_keeps_its_pause() {
+    let mut rules = keeper_of(&[leased(), info("b", VmmState::Ready, 0)]);
+    let (started, now) = (info("b", VmmState::Running, START + LEASE_MS), START + 600);
+    heard_vms(&mut rules, now);
+    read(&mut rules, &started, now);
+    assert_eq!(round(&mut rules, now, &[false, false], now), Some(false));
+    assert_eq!(read(&mut rules, &started, now), None);
+    assert_eq!(next_round_ms(&rules, now), Some(now + 100));
+}
+
+#[test]
+fn only_the_first_round_covers_unread_vmms() {
+    let mut rules = keeper_of(&[leased()]);
+    assert_eq!(heard_lists(&mut rules, START + 600), None);
+    let late = info("b", VmmState::Running, START + LEASE_MS);
+    assert_eq!(read(&mut rules, &late, START + 600), Some(START + 2_600));
+    rules.gone(Path::new("b"));
+    assert_eq!(heard_vms(&mut rules, START + 1_200), ["a"]);
+}
+
+#[test]
+fn too_many_runs_are_extended_without_a_list() {
+    for count in [RUNS_MAX, RUNS_MAX + 1] {
+        let running = |number| info(&format!("vm{number}"), VmmState::Running, START + LEASE_MS);
+        let vmms: Vec<VmmInfo> = (0..count).map(running).collect();
+        let mut rules = Rules::default();
+        rules.configure(
+            &request(1, START),
+            &vmms.iter().map(|vmm| PathBuf::from(&vmm.vm)).collect(),
+        );
+        assert!(vmms.iter().all(|vmm| read(&mut rules, vmm, START).is_none()));
+        assert_eq!(heard_lists(&mut rules, START + 600).is_some(), count == RUNS_MAX);
+        assert!(
+            vmms.iter()
+                .all(|vmm| read(&mut rules, vmm, START + 600).is_some())
+        );
+    }
+}
+
+#[test]
+fn exit_is_listed_from_its_proof_until_the_agent_has_reported_it() {
+    let mut rules = keeper_of(&[leased(), unleased()]);
+    let listed = |rules: &mut Rules, after_ms| heard_lists(rules, START + after_ms).unwrap().exited.clone();
+    assert!(listed(&mut rules, 600).is_empty());
+    rules.gone(Path::new("a"));
+    assert!(listed(&mut rules, 1_200).is_empty());
+    rules.ended(
+        Path::new("a"),
+        Some(exited("a", false)),
+        false,
+        (START + 1_200) * MS,
+    );
+    configure(&mut rules, &request(1, START + 2_000));
+    assert_eq!(listed(&mut rules, 60_000), [exited("a", false)]);
+    rules.configure(&request(1, START + 61_000), &[PathBuf::from("b")].into());
+    assert!(listed(&mut rules, 62_000).is_empty());
+}
+
+#[test]
+fn last_exit_causes_rounds_for_two_leases_unless_it_would_fail_over_anyway() {
+    for (powered_off, without_lease, calls) in
+        [(true, false, true), (false, true, true), (false, false, false)]
+    {
+        let mut rules = keeper_of(&[leased()]);
+        rules.ended(
+            Path::new("a"),
+            Some(exited("a", powered_off)),
+            without_lease,
+            START * MS,
+        );
+        assert_eq!(next_round_ms(&rules, START + 3_999), calls.then_some(START + 600));
+        assert_eq!(next_round_ms(&rules, START + 4_000), None);
+    }
+}
+
+#[test]
+fn paused_source_is_extended_for_one_lease_and_resumes_with_a_later_grant() {
+    let grant = |deadline_ms: u64| GrantRequest {
+        epoch: 1,
+        deadline_boottime_ns: deadline_ms * MS,
+        ..GrantRequest::default()
+    };
+    let view = |vmm: &RunPermission, now: u64| info("a", vmm.state(now * MS), vmm.deadline_ns() / MS);
+    let mut source = RunPermission::new_cold_start(1);
+    source.grant(&grant(START + LEASE_MS)).unwrap();
+    source.hand_over().unwrap();
+    let mut rules = keeper_of(&[view(&source, START), unleased()]);
+    // The rounds continue for the guest without a lease.
+    for now in (START + 600..20_000).step_by(600) {
+        assert_eq!(heard_vms(&mut rules, now).is_empty(), now >= START + LEASE_MS);
+        if let Some(deadline_ms) = read(&mut rules, &view(&source, now), now) {
+            source.grant(&grant(deadline_ms)).unwrap();
+        }
+    }
+    assert_eq!(source.deadline_ns() / MS, START + 3_800);
+    rules.gone(Path::new("b"));
+    assert_eq!(next_round_ms(&rules, 20_000), None);
+
+    source.aborted();
+    assert_eq!(read(&mut rules, &view(&source, 20_000), 20_000), None);
+    source.grant(&grant(22_000)).unwrap();
+    assert!(source.may_run(20_000 * MS));
+    read(&mut rules, &view(&source, 20_000), 20_000);
+    assert_eq!(heard_vms(&mut rules, 20_600), ["a"]);
+}
+
+#[test]
+fn each_migration_has_its_own_pause() {
+    let mut rules = keeper_of(&[info("a", VmmState::HandedOver, START + LEASE_MS)]);
+    let mut again = info("a", VmmState::HandedOver, 22_000);
+    again.migration.get_or_insert_default().id = "m2".to_owned();
+    read(&mut rules, &again, 20_000);
+    assert_eq!(next_round_ms(&rules, 20_000), Some(20_600));
+}
+
+#[test]
+fn gateway_calls_without_guests_unless_one_is_frozen() {
+    let (mut rules, mut gateway) = (keeper_of(&[]), request(1, START));
+    gateway.is_gateway = true;
+    configure(&mut rules, &gateway);
+    assert_eq!(next_round_ms(&rules, START), Some(START + 600));
+    assert_eq!(next_round_ms(&rules, START + 6_000), None, "after three leases");
+    read(&mut rules, &info("a", VmmState::Frozen, START), START);
+    assert_eq!(next_round_ms(&rules, START), None);
+}
+
+#[test]
+fn single_witness_decides_each_round() {
+    let (mut rules, mut one) = (keeper_of(&[leased()]), request(2, START));
+    one.terms.as_mut().unwrap().witnesses = vec![witness(7)];
+    configure(&mut rules, &one);
+    assert_eq!(round(&mut rules, START + 600, &[false], START + 600), Some(false));
+    assert_eq!(round(&mut rules, START + 700, &[true], START + 700), Some(true));
+    assert_eq!(read(&mut rules, &leased(), START + 700), Some(START + 2_700));
 }
 
 /// Answers arrive late and in any order, and terms change at any time.

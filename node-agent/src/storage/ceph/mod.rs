@@ -133,7 +133,7 @@ fn measure(pool: &CephPool) -> PoolStatus {
         kind: KIND.to_owned(),
         file_bytes_max: 0,
         clones_instantly: Some(true),
-        // This check uses its own connection, so each VMM reports separately whether its disks are unresponsive.
+        // This check has its own connection, so it cannot tell whether a VM's disks hang. Each VMM reports that.
         unresponsive: false,
     }
 }

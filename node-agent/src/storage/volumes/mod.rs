@@ -532,7 +532,7 @@ fn create_temp(folder: &Path, temp_name: &Path) -> io::Result<File> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    remove(temp_name)?; // Left by an agent that was killed.
+    remove(temp_name)?; // A killed agent may have left this file.
     OpenOptions::new()
         .read(true)
         .write(true)

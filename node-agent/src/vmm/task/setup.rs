@@ -129,7 +129,7 @@ pub(super) async fn start(
         context.processes.start(vmm, &config)
     })?;
     if vmm.id.migration().is_none() {
-        context.heartbeat_now.notify_one(); // Get its first grant while it starts.
+        context.heartbeat_now.notify_one(); // Request the VMM's first lease grant while it starts.
     }
     Ok(())
 }

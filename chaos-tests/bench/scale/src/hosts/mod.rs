@@ -10,10 +10,10 @@ mod runs;
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use anyhow::Result;
 use drover_node_agent::controllers::Controllers;
@@ -98,6 +98,7 @@ impl Hosts {
         let _entered = handle.enter();
         let (senders, queues): (Vec<_>, Vec<_>) = (0..count).map(|_| mpsc::unbounded_channel()).unzip();
         let peers: Arc<HashMap<_, _>> = Arc::new((0..count).map(specs::host_name).zip(senders).collect());
+        let mut prepared = Vec::new();
         for (number, queue) in queues.into_iter().enumerate() {
             let spec = specs::host(number, witness_addrs.get(number).copied().unwrap_or(closed_addr));
             let credentials = certificates.credentials(IdentityKind::Host, &spec.name)?;
@@ -121,12 +122,12 @@ impl Hosts {
                 peers: peers.clone(),
                 spec,
             });
-            // Spreads the heartbeats over their period.
-            let delay = Duration::from_secs_f64(number as f64 / count as f64);
-            hosts.live.push((
-                host.clone(),
-                tokio::spawn(live(host, queue, delay, keepers.clone())),
-            ));
+            prepared.push((host, queue));
+        }
+        // All start at the same moment, as after a power cut.
+        for (host, queue) in prepared {
+            let task = tokio::spawn(live(host.clone(), queue, keepers.clone()));
+            hosts.live.push((host, task));
         }
         Ok(hosts)
     }
@@ -143,7 +144,7 @@ impl Hosts {
         self.witnesses.iter().map(Witness::pid).collect()
     }
 
-    /// CPU seconds of all witnesses so far.
+    /// CPU seconds of all keeper processes so far.
     pub fn witnesses_cpu_s(&self) -> f64 {
         self.lost_cpu_s + self.witness_pids().into_iter().map(process::cpu_s).sum::<f64>()
     }
@@ -175,14 +176,16 @@ impl Hosts {
             .collect()
     }
 
-    /// Ends the last `count` hosts at once. Returns the VMs that were granted to them, with their epochs.
-    pub fn lose(&mut self, count: usize) -> HashMap<String, u64> {
-        let mut vms = HashMap::new();
-        let left = self.live.len() - count;
-        for witness in self.witnesses.drain(left.min(self.witnesses.len())..) {
+    /// Ends the live hosts at these positions at once. Returns the VMs that were granted to them, with their epochs.
+    pub fn lose(&mut self, lost: Range<usize>) -> HashMap<String, u64> {
+        let (mut vms, keepers) = (HashMap::new(), self.witnesses.len());
+        for witness in self
+            .witnesses
+            .drain(lost.start.min(keepers)..lost.end.min(keepers))
+        {
             self.lost_cpu_s += process::cpu_s(witness.pid());
         }
-        for (host, task) in self.live.drain(left..) {
+        for (host, task) in self.live.drain(lost) {
             task.abort();
             vms.extend(
                 host.runs()
@@ -205,8 +208,7 @@ impl Drop for Hosts {
 }
 
 /// Owns all tasks of a host, so that they end with it.
-async fn live(host: Arc<Host>, mut queue: mpsc::UnboundedReceiver<Job>, delay: Duration, keepers: Handle) {
-    tokio::time::sleep(delay).await;
+async fn live(host: Arc<Host>, mut queue: mpsc::UnboundedReceiver<Job>, keepers: Handle) {
     let mut tasks = tokio::task::JoinSet::new();
     tasks.spawn(loops::register(host.clone()));
     tasks.spawn(loops::heartbeat(host.clone()));

@@ -1,24 +1,70 @@
 //! The loss of hosts, of the leader, and of all controllers.
 
-use std::time::{Duration, Instant};
+use std::collections::HashMap;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::Result;
 use drover_node_agent::clock::boottime_ns;
+use drover_proto::v1::GetVmRequest;
 use tokio::time::sleep;
 
 use super::{Bench, until};
 use crate::controllers::Controller;
 use crate::hosts::AGENT_THREADS;
 use crate::process;
+use crate::users::Client;
 
-const LOST_PERCENT: usize = 4;
+const LOST_PERCENT: usize = 10;
+/// Most trials with one dead host. A small cluster has room for fewer.
+const TRIALS_MAX: usize = 3;
 
+/// Kills the last hosts one after the other. `dead_host_s` is the median time from a host's last answered heartbeat until all
+/// its VMs have grants elsewhere.
+pub async fn lose_single_hosts(bench: &mut Bench) -> Result<()> {
+    let (hosts, mut times) = (usize::from(bench.options.hosts), Vec::new());
+    for at in (0..hosts).rev().take(TRIALS_MAX.min(hosts / 5)) {
+        let sent_ns = || bench.hosts.runs().nth(at).map_or(0, |runs| runs.sent_ns);
+        // Kill it just after an answer, so that no later heartbeat is under way.
+        let earlier_ns = sent_ns();
+        until(|| sent_ns() > earlier_ns).await;
+        let last_ns = sent_ns();
+        let vms = bench.hosts.lose(at..at + 1);
+        until_granted_elsewhere(bench, vms).await;
+        times.push(Duration::from_nanos(boottime_ns() - last_ns));
+        bench.until_all_run().await;
+    }
+    times.sort_unstable();
+    let median = times.get(times.len() / 2).map(Duration::as_secs_f64);
+    bench.report.set("dead_host_s", median);
+    Ok(())
+}
+
+/// Kills the first hosts at once. `failover_placed_s` lasts until their last VM is placed, and `failover_s` until it has a grant.
 pub async fn lose_hosts(bench: &mut Bench) -> Result<()> {
     let count = (usize::from(bench.options.hosts) * LOST_PERCENT / 100).max(1);
-    let began = Instant::now();
-    let mut waiting = bench.hosts.lose(count);
+    let (began, began_unix) = (Instant::now(), UNIX_EPOCH.elapsed()?);
+    let vms = bench.hosts.lose(0..count);
     bench.report.set("failover_hosts", count);
-    bench.report.set("failover_vms", waiting.len());
+    bench.report.set("failover_vms", vms.len());
+    until_granted_elsewhere(bench, vms.clone()).await;
+    bench.report.set("failover_s", began.elapsed().as_secs_f64());
+    bench.until_all_run().await;
+    let mut placed_ms = 0;
+    for name in vms.into_keys() {
+        let request = GetVmRequest {
+            name,
+            allow_stale: true,
+            ..GetVmRequest::default()
+        };
+        placed_ms = placed_ms.max(bench.users.call(request, Client::get_vm).await?.started_ms);
+    }
+    let placed = Duration::from_millis(placed_ms).saturating_sub(began_unix);
+    bench.report.set("failover_placed_s", placed.as_secs_f64());
+    Ok(())
+}
+
+/// Waits until each VM has a grant for a higher epoch than in `waiting`.
+async fn until_granted_elsewhere(bench: &Bench, mut waiting: HashMap<String, u64>) {
     let all_granted = || {
         for runs in bench.hosts.runs() {
             for grant in &runs.grants {
@@ -30,9 +76,6 @@ pub async fn lose_hosts(bench: &mut Bench) -> Result<()> {
         waiting.is_empty()
     };
     until(all_granted).await;
-    bench.report.set("failover_s", began.elapsed().as_secs_f64());
-    bench.until_all_run().await;
-    Ok(())
 }
 
 /// The result is the phase's `freezes`. The killed controller stays down.

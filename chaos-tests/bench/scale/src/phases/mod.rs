@@ -25,12 +25,13 @@ use crate::wrongly_down::WronglyDown;
 use crate::{Options, process, specs};
 
 /// The phases that `--only` can leave out.
-pub const SELECTABLE: [&str; 9] = [
+pub const SELECTABLE: [&str; 10] = [
     "idle",
     "change",
     "reads",
     "steady",
     "witness_idle",
+    "dead_host",
     "failover",
     "leader_killed",
     "all_restarted",
@@ -54,6 +55,8 @@ struct Bench {
     /// The Raft term after the last phase.
     term: u64,
     idle_cores: f64,
+    /// Number of guests' leases that have expired on live hosts, in all phases.
+    expired_leases: usize,
     missed: Vec<&'static str>,
 }
 
@@ -61,6 +64,9 @@ pub async fn run(options: Options, folder: &Path) -> Result<()> {
     let steady_s = u64::from(options.seconds);
     let mut bench = Bench::start(options, folder).await?;
     bench.phase("register", 60, create::register).await?;
+    let joined = bench.hosts.names().count() - bench.hosts.unanswered_since(0);
+    bench.report.set("joined_hosts", joined);
+    bench.report.write()?;
     bench.check()?;
     bench.phase("witnesses", 120, witnesses::choose).await?;
     bench.check()?;
@@ -73,6 +79,7 @@ pub async fn run(options: Options, folder: &Path) -> Result<()> {
     bench
         .phase("witness_idle", 60, witnesses::with_controllers)
         .await?;
+    bench.phase("dead_host", 60, failures::lose_single_hosts).await?;
     bench.phase("failover", 120, failures::lose_hosts).await?;
     bench.phase("leader_killed", 60, failures::kill_leader).await?;
     bench.phase("all_restarted", 180, failures::restart_all).await?;
@@ -108,6 +115,7 @@ impl Bench {
             wrongly_down: WronglyDown::default(),
             term,
             idle_cores: 0.0,
+            expired_leases: 0,
             missed: Vec::new(),
         })
     }
@@ -162,10 +170,12 @@ impl Bench {
     /// CPU seconds so far. The users run on this thread, and the hosts on the others.
     fn cpu_s(&self) -> Vec<(&'static str, f64)> {
         let users = process::thread_cpu_s();
+        let witnesses = self.controllers.iter().filter_map(Controller::witness_pid);
+        let witnesses = witnesses.map(process::cpu_s).sum::<f64>() + self.hosts.witnesses_cpu_s();
         let own = [
             ("hosts", process::cpu_s(std::process::id()) - users),
             ("users", users),
-            ("witnesses", self.hosts.witnesses_cpu_s()),
+            ("witnesses", witnesses),
         ];
         NAMES
             .into_iter()
@@ -200,6 +210,8 @@ impl Bench {
         }
         self.report.set_of_phase(phase, "running", running);
         self.report.set_of_phase(phase, "freezes", freezes);
+        self.expired_leases += freezes;
+        self.report.set("expired_leases", self.expired_leases);
         self.report
             .set_of_phase(phase, "slowest_heartbeat_s", slowest.as_secs_f64());
         if let Some(fault) = fault {

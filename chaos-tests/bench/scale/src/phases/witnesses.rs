@@ -7,7 +7,7 @@ use tokio::time::sleep;
 
 use super::Bench;
 use super::failures::{recover, start_all};
-use crate::controllers::Controller;
+use crate::controllers::{Controller, have_witnesses};
 use crate::{process, witnesses};
 
 /// Length of a measurement: six intervals of the keepers' probes.
@@ -19,7 +19,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits until the keepers of all hosts call a full set of real witnesses.
 pub async fn choose(bench: &mut Bench) -> Result<()> {
-    let wanted = witnesses::wanted(usize::from(bench.options.hosts));
+    let wanted = match have_witnesses(&bench.options.binaries)? {
+        true => bench.controllers.len(),
+        false => witnesses::wanted(usize::from(bench.options.hosts)),
+    };
     while !bench.hosts.all_have_witnesses(wanted) {
         sleep(CHECK_INTERVAL).await;
     }
@@ -46,7 +49,11 @@ pub async fn without_controllers(bench: &mut Bench) -> Result<()> {
 
 /// Sets `NAME_cores` and `NAME_private_mib`, each the highest of all witnesses.
 async fn measure(bench: &mut Bench, name: &str) -> Result<()> {
-    let pids = bench.hosts.witness_pids();
+    let pids = match have_witnesses(&bench.options.binaries)? {
+        true => bench.controllers.iter().map(Controller::witness_pid).collect(),
+        false => Some(bench.hosts.witness_pids()),
+    };
+    let pids: Vec<u32> = pids.context("a controller has no witness process")?;
     let before: Vec<f64> = pids.iter().copied().map(process::cpu_s).collect();
     let began = Instant::now();
     sleep(MEASURED_TIME).await;

@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use drover_capabilities::{Capability, require};
 use drover_chaos_cluster::machine::{FOLDER, can_run_guests, target_dir};
 use drover_chaos_cluster::process::{Daemon, Spawner};
+use drover_chaos_cluster::vmm_groups::VmmGroups;
 use drover_chaos_cluster::{Client, Console, await_some, await_within, wait_timeout};
 use drover_pki::{ClusterCa, Credentials, IdentityKind};
 use drover_proto::v1::{Host, HostState};
@@ -149,6 +150,7 @@ struct Stored {
     expected: PathBuf,
     ca: ClusterCa,
     _unpacked: TempDir,
+    _groups: VmmGroups,
 }
 
 impl Stored {
@@ -172,6 +174,7 @@ impl Stored {
             spawner: Spawner::new().expect("a PID namespace"),
             expected: unpacked.path().join("expected"),
             ca: ClusterCa::load(&root.join("pki")).expect("the stored CA opens"),
+            _groups: VmmGroups::of(HOSTS.map(|host| root.join(host).join("data"))),
             root,
             _unpacked: unpacked,
         }

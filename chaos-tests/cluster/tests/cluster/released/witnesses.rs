@@ -9,6 +9,23 @@ use crate::witnesses::{Undisturbed, assert_run_on, boot_pinned, kill_controllers
 /// The host whose agent is upgraded last.
 const LAST: usize = HOSTS - 1;
 
+/// Restarts the cluster's `count` controllers in turn with this version.
+pub(super) fn upgrade_controllers(cluster: &mut Cluster, count: usize) {
+    cluster.use_programs(&programs().1);
+    for controller in 0..count {
+        cluster.kill_controller(controller);
+        cluster.start_controller(controller);
+        await_some("the controller to answer", || {
+            cluster
+                .client
+                .cluster_at(controller)
+                .map_err(|fault| fault.to_string())
+        });
+        cluster.await_ready();
+    }
+    await_newest_level(&cluster.client);
+}
+
 /// Starts a host's agent of this version, and waits until it has replaced the released keeper, if there is one.
 fn start_upgraded(cluster: &mut Cluster, host: usize, vmm: &[u8]) {
     let released = cluster.keepers(host);
@@ -54,19 +71,7 @@ fn guests_in_released_vmms_run_on_without_controllers_after_the_upgrade() {
     let vmms = |cluster: &Cluster| find("drover-vmm", cluster.scratch());
     let released_vmms = vmms(&cluster);
 
-    cluster.use_programs(&own);
-    for controller in 0..CONTROLLERS {
-        cluster.kill_controller(controller);
-        cluster.start_controller(controller);
-        await_some("the controller to answer", || {
-            cluster
-                .client
-                .cluster_at(controller)
-                .map_err(|fault| fault.to_string())
-        });
-        cluster.await_ready();
-    }
-    await_newest_level(&cluster.client);
+    upgrade_controllers(&mut cluster, CONTROLLERS);
     let vmm = fs::read(own.join("drover-vmm")).expect("it was built");
     for host in 0..LAST {
         cluster.kill_agent(host);

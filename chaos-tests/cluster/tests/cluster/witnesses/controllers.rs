@@ -47,8 +47,32 @@ fn a_guest_runs_on_while_the_controllers_stall_or_keep_crashing() {
 }
 
 #[test]
-fn without_controllers_a_killed_keeper_returns_with_its_terms_and_a_hung_witness_does_no_harm() {
+fn two_witness_processes_keep_a_guest_running_and_a_hung_one_is_replaced() {
     let Some(mut cluster) = witnessed_cluster() else {
+        return;
+    };
+    let mut console = boot_on(&cluster, VM, 0);
+    let guest = Undisturbed::from_now_on(&cluster, VM);
+    let [hung, others @ ..] = [0, 1, 2].map(|index| cluster.witness_processes(index));
+    kill_controllers(&mut cluster);
+    cluster.pause_witness(0, true);
+    assert_run_on(&cluster, &[&guest]);
+
+    start_controllers(&mut cluster);
+    await_some("another witness process", || {
+        match cluster.witness_processes(0).as_slice() {
+            [only] if !hung.contains(only) => Ok(()),
+            found => Err(format!("{found:?}")),
+        }
+    });
+    assert_eq!([1, 2].map(|index| cluster.witness_processes(index)), others);
+    guest.assert_runs(&cluster);
+    assert_sound_at_the_end(&cluster, &mut console);
+}
+
+#[test]
+fn without_controllers_a_killed_keeper_returns_with_its_terms_and_a_hung_witness_does_no_harm() {
+    let Some(mut cluster) = cluster_choosing(ON_HOSTS, HOSTS, Machines::default()) else {
         return;
     };
     let mut console = boot_on(&cluster, VM, 0);
@@ -103,6 +127,9 @@ fn without_controllers_only_the_guest_of_a_cut_off_host_freezes_and_only_a_leade
 #[test]
 fn controllers_lost_during_a_switchover_leave_only_that_guest_paused() {
     const POINT: &str = "agent.before_commit";
+    if !can_run_guests() {
+        return;
+    }
     let Some(mut cluster) = witnessed_cluster() else {
         return;
     };
@@ -140,7 +167,10 @@ fn controllers_lost_during_a_switchover_leave_only_that_guest_paused() {
 
 #[test]
 fn a_guest_that_has_migrated_and_was_drained_from_a_witness_runs_on_without_controllers() {
-    let Some(mut cluster) = witnessed_cluster() else {
+    if !can_run_guests() {
+        return;
+    }
+    let Some(mut cluster) = cluster_choosing(ON_HOSTS, HOSTS, Machines::default()) else {
         return;
     };
     let mut console = boot_on(&cluster, VM, 0);

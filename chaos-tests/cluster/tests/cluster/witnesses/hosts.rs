@@ -1,6 +1,6 @@
 //! Agents, hosts and witnesses fail while the controllers work.
 
-use drover_chaos_cluster::cluster::WITNESS_PORT;
+use drover_chaos_cluster::cluster::{CONTROLLER_WITNESS_PORT, WITNESS_PORT};
 use drover_proto::v1::HostState;
 
 use super::*;
@@ -8,6 +8,9 @@ use crate::failover::{assert_failed_over, boot_highly_available};
 
 #[test]
 fn a_host_whose_agent_is_stopped_keeps_its_guest_until_it_is_fenced() {
+    if !can_run_guests() {
+        return;
+    }
     let Some(cluster) = witnessed_cluster() else {
         return;
     };
@@ -38,7 +41,7 @@ fn a_host_whose_agent_is_stopped_keeps_its_guest_until_it_is_fenced() {
 #[test]
 fn witnesses_that_die_or_lose_their_only_link_fail_over_and_are_replaced() {
     const MACHINES: usize = 4;
-    let Some(mut cluster) = cluster_on(MACHINES, Machines::default()) else {
+    let Some(mut cluster) = cluster_choosing(ON_HOSTS, MACHINES, Machines::default()) else {
         return;
     };
     let witnesses = cluster.await_witnesses();
@@ -66,7 +69,7 @@ fn witnesses_that_die_or_lose_their_only_link_fail_over_and_are_replaced() {
 
 #[test]
 fn without_most_witnesses_guests_run_on_grants_and_a_failover_waits_for_a_confirmation() {
-    let Some(mut cluster) = witnessed_cluster() else {
+    let Some(mut cluster) = cluster_choosing(ON_HOSTS, HOSTS, Machines::default()) else {
         return;
     };
     boot_on(&cluster, VM, 0);
@@ -97,14 +100,21 @@ fn without_most_witnesses_guests_run_on_grants_and_a_failover_waits_for_a_confir
 
 #[test]
 fn witnesses_behind_a_firewall_are_activated_only_when_it_opens() {
-    let Some(mut cluster) = Cluster::on_machines_or_skip(&Settings::default(), HOSTS, SHARED) else {
+    open_the_firewall_late("controllers", CONTROLLER_WITNESS_PORT);
+}
+
+#[test]
+fn hosts_behind_a_firewall_become_witnesses_only_when_it_opens() {
+    open_the_firewall_late("hosts", WITNESS_PORT);
+}
+
+fn open_the_firewall_late(mode: &str, port: u16) {
+    let Some(mut cluster) = controllers_on(HOSTS, SHARED) else {
         return;
     };
-    (0..HOSTS).for_each(|host| {
-        cluster
-            .network
-            .block_port(cluster.machine_of_host(host), WITNESS_PORT)
-    });
+    (0..HOSTS).for_each(|host| cluster.network.block_port(cluster.machine_of_host(host), port));
+    crate::released::await_newest_level(&cluster.client);
+    ctl(&cluster, &format!("cluster set --witnesses {mode}"));
     cluster.start_agents();
     boot_on(&cluster, VM, 0);
     await_some("the leader to reject a witness", || {

@@ -21,6 +21,9 @@ fn await_event(cluster: &Cluster, after: u64, kind: &str, host: usize) {
 
 #[test]
 fn the_loss_of_either_link_causes_an_event_and_nothing_else() {
+    if !can_run_guests() {
+        return;
+    }
     let machines = Machines {
         have_second_links: true,
         ..SHARED

@@ -6,11 +6,13 @@ use super::*;
 
 /// The machine that survives the others.
 const LAST: usize = HOSTS - 1;
+/// The number of hosts in a cluster whose last machine has only a controller.
+const TWO: usize = 2;
 
 /// Cuts the power of a machine, which has a controller and, if `machine` is below `hosts`, a host.
 fn switch_off(cluster: &mut Cluster, machine: usize, hosts: usize) {
     cluster.network.unplug(machine);
-    cluster.kill_controller(machine);
+    cluster.kill_controller_and_witness(machine);
     if machine < hosts {
         cluster.kill_host(machine);
     }
@@ -33,9 +35,14 @@ fn await_whole(cluster: &mut Cluster) {
 
 #[test]
 fn two_hosts_and_a_small_third_machine_survive_the_loss_of_each() {
-    const TWO: usize = 2;
-    const SMALL: usize = 2;
-    let Some(mut cluster) = cluster_on(TWO, SHARED) else {
+    if let Some(cluster) = cluster_on(TWO, SHARED) {
+        lose_each_machine(cluster);
+    }
+}
+
+#[test]
+fn a_small_third_machine_completes_the_witnesses_of_two_hosts() {
+    let Some(cluster) = cluster_choosing(ON_HOSTS, TWO, SHARED) else {
         return;
     };
     let mut witnesses = cluster.await_witnesses();
@@ -44,12 +51,16 @@ fn two_hosts_and_a_small_third_machine_survive_the_loss_of_each() {
         matches!(&witnesses[..], [only] if only.name == "c3"),
         "{witnesses:?}"
     );
+    lose_each_machine(cluster);
+}
+
+fn lose_each_machine(mut cluster: Cluster) {
     boot_on(&cluster, VM, 0);
     let (guest, seen) = (Undisturbed::from_now_on(&cluster, VM), last_event(&cluster));
 
-    switch_off(&mut cluster, SMALL, TWO);
+    switch_off(&mut cluster, LAST, TWO);
     assert_run_on(&cluster, &[&guest]);
-    switch_on(&mut cluster, SMALL, TWO);
+    switch_on(&mut cluster, LAST, TWO);
     await_whole(&mut cluster);
     assert_no_host_was_lost(&cluster, seen);
 

@@ -105,7 +105,7 @@ fn newest_at(servers: &[(SocketAddr, Server)], addr: SocketAddr) -> Option<&Serv
 /// A process that serves `Witness`.
 #[derive(Clone, Copy)]
 pub struct Witness {
-    /// A keeper or a controller.
+    /// A keeper, a controller or a controller's witness process.
     pub process: ProcessId,
     /// When it started.
     pub since: Duration,
@@ -153,7 +153,10 @@ struct Remote {
 impl Transport for Remote {
     fn call(&self, mut request: Request<Body>) -> PendingAnswer {
         let link = self.addr.map_or(0, |addr| split(addr).1);
-        let channel = Channel::on_link(Topic::of(request.uri().path()), link);
+        let topic = Topic::of(request.uri().path());
+        let channel = self
+            .addr
+            .map_or(Channel::WITHOUT_LINK, |addr| Channel::to(addr, topic));
         if channel.topic == Topic::Query {
             QUERY_SENT.notify_waiters();
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 pub use self::calls::{Simulated, Witness, last_refusal, local, next_query, serve, witness_at};
 use self::scope::Channel;
-pub use self::scope::{LINKS, Scope, Topic, on_link};
+pub use self::scope::{KEEPER_PORT, LINKS, Scope, Topic, WITNESS_PORT, on_link};
 use super::{MachineId, after, lock, random};
 
 /// Interval at which TCP sends a lost message again, ms.
@@ -131,7 +131,7 @@ pub enum Quality {
 /// The quality of the connection between two machines, for all services but `Witness`.
 pub fn quality(one: MachineId, other: MachineId) -> Quality {
     let [first, second] = LINKS.map(|link| {
-        let way = |from, to| quality_of_way(from, to, Channel::on_link(Topic::Other, link), true);
+        let way = |from, to| quality_of_way(from, to, Channel::on_link(link), true);
         match (way(one, other), way(other, one)) {
             (Quality::Cut, Quality::Cut) => Quality::Cut,
             (there, back) => there.min(back).max(Quality::Poor),
@@ -145,10 +145,10 @@ pub fn quality(one: MachineId, other: MachineId) -> Quality {
     }
 }
 
-/// Whether `caller` gets prompt answers from a witness on `callee` to its calls about `topic`, on one of the first `links`.
-pub fn reaches(topic: Topic, caller: MachineId, callee: MachineId, links: usize) -> bool {
-    LINKS.into_iter().take(links).any(|link| {
-        let way = |from, to, is_call| quality_of_way(from, to, Channel::on_link(topic, link), is_call);
+/// Whether `caller` gets prompt answers from a witness on `callee` to its calls about `topic`, at one of `addrs`.
+pub fn reaches(topic: Topic, caller: MachineId, callee: MachineId, addrs: &[String]) -> bool {
+    addrs.iter().filter_map(|addr| addr.parse().ok()).any(|addr| {
+        let way = |from, to, is_call| quality_of_way(from, to, Channel::to(addr, topic), is_call);
         way(caller, callee, true).min(way(callee, caller, false)) >= Quality::Good
     })
 }

@@ -1,9 +1,13 @@
-//! Which messages a fault strikes: all, those on one link, or some of the service `Witness`.
+//! Which messages a fault strikes: all, those on one link or to certain ports, or some of the service `Witness`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The links. An address is on the link whose number is its second byte.
 pub const LINKS: [u8; 2] = [0, 1];
+/// The port of a keeper's witness.
+pub const KEEPER_PORT: u16 = 7003;
+/// The port of a controller's witness process.
+pub const WITNESS_PORT: u16 = 7004;
 
 /// What a call is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,6 +38,7 @@ impl Topic {
 pub(super) struct Channel {
     pub(super) topic: Topic,
     pub(super) link: Option<u8>,
+    is_witness_port: bool,
 }
 
 impl Channel {
@@ -41,11 +46,23 @@ impl Channel {
     pub(super) const WITHOUT_LINK: Self = Self {
         topic: Topic::Other,
         link: None,
+        is_witness_port: false,
     };
 
-    pub(super) fn on_link(topic: Topic, link: u8) -> Self {
-        let link = Some(link);
-        Self { topic, link }
+    /// The calls of controllers and agents on one link.
+    pub(super) fn on_link(link: u8) -> Self {
+        Self {
+            link: Some(link),
+            ..Self::WITHOUT_LINK
+        }
+    }
+
+    pub(super) fn to(addr: SocketAddr, topic: Topic) -> Self {
+        Self {
+            topic,
+            link: Some(split(addr).1),
+            is_witness_port: [KEEPER_PORT, WITNESS_PORT].contains(&addr.port()),
+        }
     }
 }
 
@@ -56,10 +73,10 @@ pub enum Scope {
     All,
     /// Those on one of [`LINKS`].
     Link(u8),
-    /// Those of the service `Witness`.
-    Witnesses,
-    /// All others.
-    ExceptWitnesses,
+    /// Those of the ports of keepers and witness processes.
+    WitnessPorts,
+    /// All others, including the queries that a controller relays.
+    OtherPorts,
     /// The calls of one method.
     Calls(Topic),
     /// Its answers.
@@ -75,8 +92,8 @@ impl Scope {
             _ if is_local => false,
             Self::All => true,
             Self::Link(link) => channel.link == Some(link),
-            Self::Witnesses => channel.topic != Topic::Other,
-            Self::ExceptWitnesses => channel.topic == Topic::Other,
+            Self::WitnessPorts => channel.is_witness_port,
+            Self::OtherPorts => !channel.is_witness_port,
         }
     }
 }

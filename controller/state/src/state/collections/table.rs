@@ -1,7 +1,7 @@
 //! A map that keeps an index of its rows, and records which of them were changed.
 //!
 //! The index is maintained automatically. It may be stale for one row only, the *open* row that `get_mut` last
-//! returned. Changing another row closes that row. Until then, queries use a corrected copy of the index.
+//! returned. Changing another row closes that row. Until then, each query corrects its own result.
 
 use std::borrow::{Borrow, Cow};
 use std::collections::BTreeSet;
@@ -129,16 +129,38 @@ impl<K: Ord + Clone, V: Row> Table<K, V> {
     }
 
     pub(crate) fn totals(&self) -> V::Totals {
-        self.index().totals.clone()
+        let mut totals = self.index.totals.clone();
+        if let Some((key, before)) = &self.open {
+            V::count(&mut totals, before.get(key), self.rows.get(key));
+        }
+        totals
     }
 
     /// The sort numbers and keys of the rows indexed under `by` and `name`.
     pub(crate) fn tagged(&self, by: V::By, name: &str) -> Tagged<K> {
-        self.index()
+        let mut tagged = self
+            .index
             .tagged
             .get(&(by, name.to_owned()))
             .cloned()
-            .unwrap_or_default()
+            .unwrap_or_default();
+        let Some((key, before)) = &self.open else {
+            return tagged;
+        };
+        let [old, new] = [before, &self.rows].map(|rows| {
+            let mut tags = rows.get(key).map(V::tags).unwrap_or_default();
+            tags.retain(|tag| (tag.0, tag.1) == (by, name));
+            tags
+        });
+        if old != new {
+            for (_, _, number) in old {
+                tagged.remove(&(number, key.clone()));
+            }
+            for (_, _, number) in new {
+                tagged.insert((number, key.clone()), ());
+            }
+        }
+        tagged
     }
 
     /// The rows indexed under `by` and `name`, ordered by sort number and key.

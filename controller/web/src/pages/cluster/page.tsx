@@ -7,11 +7,13 @@ import { CertificatesPanel } from "./certificates";
 import { PolicyPanel } from "./policy";
 import { SettingsPanel } from "./settings";
 import { ShutdownPanel } from "./shutdown";
+import { UndecidedHostsPanel } from "./undecided-hosts";
 import { WitnessesPanel } from "./witnesses";
 
 export function ClusterPage() {
   return (
     <Page title="Cluster">
+      <UndecidedHostsPanel />
       <div class="columns">
         <PolicyPanel />
         <BackupPanel />

@@ -34,6 +34,10 @@ export function SettingsPanel() {
           <Facts
             facts={[
               ["Lease", `${settings.lease_ms / 1000} s`],
+              [
+                "Automatic fence",
+                settings.fence_after_ms > 0 ? `after ${settings.fence_after_ms / 1000} s` : "off",
+              ],
               ["Start delay", `${settings.start_delay_ms / 1000} s`],
               ["Disk images for teams", settings.team_images ? "on" : "off"],
               ["Maximum blackout", `${settings.max_downtime_ms} ms`],
@@ -52,6 +56,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
   const [{ settings, feature_level }] = useState(cluster);
   const wasHeld = feature_level?.held ?? false;
   const [lease, setLease] = useState(String(settings.lease_ms));
+  const [fence, setFence] = useState(String(settings.fence_after_ms));
   const [delay, setDelay] = useState(String(settings.start_delay_ms));
   const [teamImages, setTeamImages] = useState(settings.team_images);
   const [policy, setPolicy] = useState(policyForm(settings.migration_policy));
@@ -59,6 +64,7 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
   const submit = async () => {
     const body = {
       ...(Number(lease) !== settings.lease_ms && { lease_ms: Number(lease) }),
+      ...(Number(fence) !== settings.fence_after_ms && { fence_after_ms: Number(fence) }),
       ...(Number(delay) !== settings.start_delay_ms && { start_delay_ms: Number(delay) }),
       ...(teamImages !== settings.team_images && { team_images: teamImages }),
       ...policyChange(settings.migration_policy, policy),
@@ -76,6 +82,15 @@ function SettingsDialog({ cluster, onClose }: { cluster: Cluster; onClose: () =>
         min={1}
         value={lease}
         onValue={setLease}
+        required
+      />
+      <TextField
+        label="Fence unreachable hosts after (ms)"
+        hint="10000 to 86400000, or 0 for never. Their highly available VMs restart on other hosts, even if the guests are healthy"
+        type="number"
+        min={0}
+        value={fence}
+        onValue={setFence}
         required
       />
       <TextField

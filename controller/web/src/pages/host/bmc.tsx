@@ -5,13 +5,13 @@ import type { Host } from "../../api/types";
 import { Confirm } from "../../parts/confirm";
 import { FormDialog } from "../../parts/dialog";
 import { DialogButton } from "../../parts/dialog-button";
-import { TextArea, TextField } from "../../parts/field";
+import { Check, TextArea, TextField } from "../../parts/field";
 import { useForm } from "../../parts/form";
 import { Notice } from "../../parts/notice";
 import { Facts, Panel } from "../../parts/panel";
 
 export function BmcPanel({ host }: { host: Host }) {
-  const { name, bmc, bmc_check_problem } = host;
+  const { name, bmc, bmc_identity, bmc_check_problem } = host;
   const denied = forbidden("admin");
   const remove = async () => {
     await change("DELETE", "/hosts/{host}/bmc", { path: { host: name } });
@@ -47,6 +47,7 @@ export function BmcPanel({ host }: { host: Host }) {
         <Facts
           facts={[
             ["Address", bmc],
+            ["Identity", bmc_identity && `${bmc_identity.result} (${bmc_identity.message})`],
             ["Problem", bmc_check_problem?.message],
           ]}
         />
@@ -58,7 +59,13 @@ export function BmcPanel({ host }: { host: Host }) {
 }
 
 function BmcDialog({ host, onClose }: { host: Host; onClose: () => void }) {
-  const { values, field } = useForm({ url: host.bmc ?? "", user: "", password: "", certificate: "" });
+  const { values, field } = useForm({
+    url: host.bmc ?? "",
+    user: "",
+    password: "",
+    certificate: "",
+    accept_identity: false,
+  });
   const submit = async () => {
     const body = { ...values, url: values.url.trim(), certificate: values.certificate || null };
     await change("POST", "/hosts/{host}/bmc", { path: { host: host.name }, body });
@@ -89,6 +96,9 @@ function BmcDialog({ host, onClose }: { host: Host; onClose: () => void }) {
         hint="Of the BMC or its CA, in PEM. Required for https"
         {...field("certificate")}
       />
+      <Check checked={values.accept_identity} onValue={field("accept_identity").onValue}>
+        Accept a UUID or serial number that differs from that of the host
+      </Check>
     </FormDialog>
   );
 }

@@ -31,6 +31,9 @@ export function Standing({ host }: { host: Host }) {
             </Notice>
           ),
       )}
+      {host.bmc_identity?.result === "mismatch" && (
+        <Notice tone="warn">The BMC is not used: {host.bmc_identity.message}</Notice>
+      )}
       {bmc_check_problem && (
         <Notice tone="warn">
           The BMC failed its regular check: <Because reason={bmc_check_problem} />

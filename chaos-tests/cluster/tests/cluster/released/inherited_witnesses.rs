@@ -1,0 +1,141 @@
+//! A cluster whose release chose hosts as witnesses is upgraded under a running guest. These tests need no KVM.
+
+use drover_chaos_cluster::cluster::CONTROLLER_WITNESS_PORT;
+use drover_chaos_cluster::machine::CLUSTER_NEEDS;
+use drover_chaos_cluster::{await_within, wait_timeout};
+use drover_proto::v1::{WitnessMode, WitnessRef};
+use serde_json::json;
+
+use super::witnesses::upgrade_controllers;
+use super::*;
+use crate::witnesses::{
+    QUIET, SHARED, STAND_IN_VMM, Undisturbed, assert_run_on, await_failover, boot_on, boot_pinned,
+    kill_controllers, start_controllers,
+};
+
+/// The code of the warning about inherited witnesses.
+const WARNING: &str = "witnesses_inherited";
+/// The longest time between two surveys of witnesses that the leader has rejected.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Three released machines, of which the first `controllers` have a controller; their guest; and their witnesses.
+fn released_cluster(controllers: usize) -> Option<(Cluster, Undisturbed, Vec<WitnessRef>)> {
+    if !require(&CLUSTER_NEEDS) {
+        return None;
+    }
+    let setup = Setup {
+        machines: SHARED,
+        ..released_setup(&programs().0, HOSTS)
+    };
+    let mut cluster = Cluster::with_any_vmm(&setup, Path::new(STAND_IN_VMM)).expect("the cluster starts");
+    if controllers == 1 {
+        cluster.await_controllers();
+        kill_controllers(&mut cluster);
+        cluster.lose_controller_folder(0);
+        cluster.configure_controller(0, |config| config["members"] = json!([config["members"][0]]));
+    }
+    await_released_level(&cluster.client);
+    cluster.start_agents();
+    let witnesses = cluster.await_witnesses();
+    assert!(
+        witnesses.iter().all(|witness| !witness.is_controller),
+        "{witnesses:?}"
+    );
+    boot_pinned(&cluster, VM, 0, QUIET);
+    let guest = Undisturbed::from_now_on(&cluster, VM);
+    Some((cluster, guest, witnesses))
+}
+
+fn await_default_witnesses(cluster: &Cluster) {
+    await_within(SURVEY_INTERVAL + wait_timeout(), "the default witnesses", || {
+        let status = cluster.availability()?;
+        let mode = status.witness_choice.as_ref().map(|choice| choice.mode());
+        let warns = status.warnings.iter().any(|warning| warning.code == WARNING);
+        (mode == Some(WitnessMode::Controllers) && !warns)
+            .then_some(())
+            .ok_or_else(|| format!("{status:?}"))
+    });
+    cluster.await_witnesses();
+}
+
+/// Fails unless the cluster keeps these witnesses for several leases, and warns about them.
+fn assert_keeps(cluster: &Cluster, guest: &Undisturbed, witnesses: &[WitnessRef]) {
+    assert_run_on(cluster, &[guest]);
+    for host in cluster.client.hosts().expect("the hosts are listed") {
+        assert!(
+            matches!(&host.terms[..], [only] if only.witnesses == witnesses),
+            "{host:?}"
+        );
+    }
+    let status = cluster.availability().expect("there is a leader");
+    assert!(
+        status.warnings.iter().any(|warning| warning.code == WARNING),
+        "{status:?}"
+    );
+    assert_eq!(
+        status.witness_choice.unwrap_or_default().mode(),
+        WitnessMode::Inherited
+    );
+    let shown = cluster
+        .ctl()
+        .args(["cluster", "status"])
+        .output()
+        .expect("ctl is built");
+    assert!(format!("{shown:?}").contains("--witnesses hosts"), "{shown:?}");
+}
+
+#[test]
+fn the_witnesses_move_to_the_controllers_machines_under_a_running_guest() {
+    let Some((mut cluster, guest, _)) = released_cluster(CONTROLLERS) else {
+        return;
+    };
+    upgrade_controllers(&mut cluster, CONTROLLERS);
+    await_default_witnesses(&cluster);
+
+    // The released keepers call the new witnesses.
+    kill_controllers(&mut cluster);
+    assert_run_on(&cluster, &[&guest]);
+    start_controllers(&mut cluster);
+    // They name no runs, so none of their runs may count as ended.
+    scratch::ctl(&cluster, &format!("vm set {VM} --any-host"));
+    cluster.kill_agent(0);
+    cluster.await_host(0, "unreachable", |host| host.unreachable.is_some());
+    assert_run_on(&cluster, &[&guest]);
+    cluster.start_agent(0);
+    cluster.await_ready();
+
+    // Most of the former witnesses are lost.
+    boot_on(&cluster, OTHER, 1);
+    (1..HOSTS).for_each(|host| cluster.kill_host(host));
+    assert_eq!(await_failover(&cluster, OTHER, 1, 1), 0);
+    assert_run_on(&cluster, &[&guest]);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn the_hosts_stay_witnesses_until_the_controllers_port_opens() {
+    let Some((mut cluster, guest, witnesses)) = released_cluster(CONTROLLERS) else {
+        return;
+    };
+    (0..CONTROLLERS).for_each(|machine| cluster.network.block_port(machine, CONTROLLER_WITNESS_PORT));
+    upgrade_controllers(&mut cluster, CONTROLLERS);
+    assert_keeps(&cluster, &guest, &witnesses);
+
+    (0..CONTROLLERS).for_each(|machine| cluster.network.heal(machine));
+    await_default_witnesses(&cluster);
+    kill_controllers(&mut cluster);
+    assert_run_on(&cluster, &[&guest]);
+    cluster.at_most_one_runner.assert_clean();
+}
+
+#[test]
+fn the_hosts_stay_witnesses_in_a_cluster_with_one_controller() {
+    let Some((mut cluster, guest, witnesses)) = released_cluster(1) else {
+        return;
+    };
+    upgrade_controllers(&mut cluster, 1);
+    assert_keeps(&cluster, &guest, &witnesses);
+    cluster.kill_controller_and_witness(0);
+    assert_run_on(&cluster, &[&guest]);
+    cluster.at_most_one_runner.assert_clean();
+}
