@@ -195,6 +195,9 @@ fn witness_line(witness: &WitnessView) -> String {
     } else {
         "host"
     };
+    if witness.addrs.is_empty() {
+        return format!("{kind} {}: has no address", witness.name);
+    }
     let state = match (witness.answers, witness.hosts_unreached) {
         (None, _) => "not probed".to_owned(),
         (Some(false), _) => "does not answer".to_owned(),

@@ -137,7 +137,7 @@ pub async fn probe(
         .collect())
 }
 
-/// Returns a warning if the other host's keeper accepts no connection at `addr`.
+/// Returns a warning if the witness on the other host accepts no connection at `addr`.
 async fn probe_witness(from: &str, addr: SocketAddr) -> Option<HostCheck> {
     let error = step(TcpStream::connect(addr)).await.err()?;
     Some(HostCheck::warning(

@@ -1,7 +1,7 @@
 //! Stands in for `drover-vmm` on machines without KVM, so that tests of leases and failovers run there too.
 //!
 //! It has the real VMM's lock, socket and run permission, and logs each change of its state. While it may run, it imitates
-//! the probe guest: it prints reports, answers `ping`, and with `fault=button` obeys the power button. It has no devices, no
+//! the probe guest: it prints reports, answers `ping`, and with `fault=button` obeys the power button. It has no disks, no
 //! sandbox and no migrations.
 
 use std::convert::Infallible;
@@ -17,8 +17,8 @@ use drover_migration::run_permission::RunPermission;
 use drover_probe::report::Second;
 use drover_proto::unary::{Encoded, Payload, decode};
 use drover_proto::v1::{
-    ReadConsoleRequest, ReadConsoleResponse, VmmInfo, VmmState, WatchInfoRequest, WriteConsoleRequest,
-    WriteConsoleResponse,
+    PowerButtonRequest, ReadConsoleRequest, ReadConsoleResponse, VmmDevices, VmmInfo, VmmState,
+    WatchInfoRequest, WriteConsoleRequest, WriteConsoleResponse,
 };
 use drover_vmm_config::{Config, DEVICE_MODEL};
 use tokio::net::UnixListener;
@@ -64,7 +64,9 @@ impl Vm {
         }
     }
 
-    fn press_power_button(&mut self) {
+    fn press_power_button(&mut self, request: u64) {
+        self.info.devices.get_or_insert_default().power_button_seq = request;
+        self.info.seq += 1;
         eprintln!("INFO the power button is pressed");
         if self.obeys_button && self.info.state() == VmmState::Running {
             self.permission.exited();
@@ -128,7 +130,10 @@ impl StandIn {
                 info
             }
             "Destroy" => self.change(|vm| vm.permission.destroy()),
-            "PowerButton" => self.change(Vm::press_power_button),
+            "PowerButton" => {
+                let PowerButtonRequest { request } = decode(request)?;
+                self.change(|vm| vm.press_power_button(request))
+            }
             "ReadConsole" => self.read_console(decode(request)?).await.to_wire(),
             "WriteConsole" => {
                 let WriteConsoleRequest { data, .. } = decode(request)?;
@@ -165,6 +170,10 @@ async fn run(config_file: &Path) -> Result<()> {
             vm: config.vm.clone(),
             epoch: config.epoch,
             pid: std::process::id(),
+            devices: Some(VmmDevices {
+                power_button_ready: true,
+                ..VmmDevices::default()
+            }),
             ..VmmInfo::default()
         },
         console: Vec::new(),
@@ -183,6 +192,7 @@ fn main() -> Result<ExitCode> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     match arguments.as_slice() {
         [option, file] if option == "--config" => run(Path::new(file))?,
+        [option] if option == "--version" => println!("drover-vmm {}", env!("CARGO_PKG_VERSION")),
         [option] if option == "--device-model" => println!("{DEVICE_MODEL}"),
         _ => return Ok(ExitCode::from(USAGE)),
     }

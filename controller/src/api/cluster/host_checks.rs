@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use drover_proto::boot::Firmware;
 use drover_proto::v1::{
     CheckHostRequest, Host, HostCheck, HostChecks, HostSpec, HostState, InspectHostRequest, ProbeHostRequest,
+    WitnessMode,
 };
 use drover_proto::{ApiError, Code};
 use drover_state::{State, cpu_features_lacking, unscaled_tsc_rates};
@@ -24,6 +25,7 @@ use crate::api::calls::on_leader::Call;
 use crate::api::calls::shown::{name_of, not_found};
 use crate::api::guests::console::{VmLocation, agent, agent_answer};
 use crate::api::memory::availability;
+use crate::machine_ip::machine_ip;
 
 /// How long an agent may take for its checks or for a probe.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -236,6 +238,21 @@ async fn inspect(call: &Call, host: &Host, probers: &[Host]) -> Result<Vec<HostC
     Ok(answer.checks)
 }
 
+/// The addresses at which the host's machine may have to serve as a witness in the cluster's mode.
+fn witness_addrs(call: &Call, host: &HostSpec) -> Vec<String> {
+    let consensus = &call.api.consensus;
+    match consensus.read(|state| state.witness_mode()) {
+        WitnessMode::None => Vec::new(),
+        WitnessMode::Controllers => {
+            let mut controllers = consensus.voting_peers().into_iter();
+            let local = controllers.find(|peer| machine_ip(&peer.addr) == machine_ip(&host.agent_addr));
+            let report = local.and_then(|peer| consensus.link_report(&peer.addr));
+            report.map(|report| report.witness_addrs).unwrap_or_default()
+        }
+        _ => host.witness_addrs.clone(),
+    }
+}
+
 async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) -> Vec<HostCheck> {
     let (location, from) = (VmLocation::of_host(prober), spec_of(prober));
     let request = ProbeHostRequest {
@@ -243,7 +260,7 @@ async fn probe(call: &Call, prober: &Host, host: &HostSpec, addr: SocketAddr) ->
         addr: addr.to_string(),
         vxlan: host.vxlan.clone(),
         tunnel_mtu: host.tunnel_mtu.min(from.tunnel_mtu),
-        witness_addrs: host.witness_addrs.clone(),
+        witness_addrs: witness_addrs(call, host),
     };
     let answer = async { ask(&location, agent(call, &location)?.probe_host(request)).await };
     let why = match answer.await {

@@ -35,7 +35,7 @@ pub enum ClusterCommand {
     Status,
     /// Test the hosts, migrations, pools, fencing and snapshots with a temporary VM
     Validate(validate::ValidateArgs),
-    /// Change the placement policy, the lease or the start delay, or hold the feature level
+    /// Change the placement policy, lease, witnesses, start delay or feature level hold
     Set(set::SetArgs),
     /// Shut all guests down so that the machines can be powered off; the same VMs start after the next boot
     Shutdown(shutdown::ShutdownArgs),

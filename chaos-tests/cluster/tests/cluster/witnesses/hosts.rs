@@ -128,6 +128,11 @@ fn open_the_firewall_late(mode: &str, port: u16) {
             "{host:?}"
         );
     }
+    let checked = cluster.ctl().args(["host", "check", "host2"]).output();
+    assert!(
+        format!("{checked:?}").contains(&format!("allow TCP port {port}")),
+        "{checked:?}"
+    );
     // So a failover does not depend on them.
     cluster.kill_host(0);
     await_failover(&cluster, VM, 0, 1);
