@@ -220,6 +220,8 @@ fn passes(name: &str, test: fn() -> Boxed) -> bool {
     let run = move || {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
+            // A fake VMM is killed when the thread that started it exits (`PR_SET_PDEATHSIG`).
+            .thread_keep_alive(10 * PATIENCE)
             .enable_all()
             .build()
             .unwrap();
