@@ -177,6 +177,10 @@ impl Leases {
             .silent_hosts(self.term, hosts(state), timeout(state), now);
         self.has_silent_hosts = !silent.is_empty();
         let suspects = silent.into_iter().filter_map(|(name, received)| {
+            // No failover waits for a host without runs, so it gets the time that it needs to join.
+            if self.memory.leases.is_in_join_wave(name, now) && !state.has_runs(name) {
+                return None;
+            }
             let host = state.host(name)?;
             let timeout = Duration::from_millis(state.timeout_ms_of(host));
             (now.saturating_duration_since(received) > timeout).then_some(Suspect {

@@ -27,6 +27,10 @@ use drover_state::limits::HOSTS_MAX;
 
 /// Maximum number of pools kept from a host's report. Agents have no more than this.
 const POOLS_MAX: usize = 64;
+/// Time that each registration adds to a wave of joins. It covers the host's TLS handshakes with all controllers and witnesses.
+const JOIN_TIME: Duration = Duration::from_millis(20);
+/// Longest time for which a wave of joins excuses a host.
+const JOIN_WAVE_MAX: Duration = Duration::from_secs(20);
 
 /// The leases of all hosts, as known to the leader of one term.
 #[derive(Debug, Default)]
@@ -40,6 +44,8 @@ struct Table {
     /// Lease plus margin, as of the last check.
     timeout: Option<Duration>,
     hosts: BTreeMap<String, Lease>,
+    /// When the hosts that have registered so far are expected to have opened all their connections.
+    joins_end: Option<Instant>,
 }
 
 /// An outage in which most hosts stopped sending heartbeats at the same time.
@@ -85,9 +91,22 @@ impl Leases {
     /// Records that the leader of `term` registered the host at `now`. Does not renew the host's lease.
     pub fn note_registration(&self, term: u64, host: &str, now: Instant) {
         let mut table = self.lock_for_term(term);
-        if let Some(lease) = table.as_mut().and_then(|table| table.lease(host, now)) {
+        let Some(table) = table.as_mut() else { return };
+        let joins_end = table.joins_end.map_or(now, |end| end.max(now)) + JOIN_TIME;
+        table.joins_end = Some(joins_end.min(now + JOIN_WAVE_MAX));
+        if let Some(lease) = table.lease(host, now) {
             lease.heard = lease.heard.max(Some(now));
         }
+    }
+
+    /// Whether many hosts are joining, so that the heartbeats of a recently heard host may wait behind their handshakes.
+    pub(crate) fn is_in_join_wave(&self, host: &str, now: Instant) -> bool {
+        let joins_end = self
+            .table
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .joins_end;
+        joins_end.is_some_and(|end| now < end) && self.is_responsive(host, JOIN_WAVE_MAX, now)
     }
 
     /// Whether this leader had contact with the host in the last `within`. The state is not enough, because it shows a

@@ -206,3 +206,26 @@ fn a_rebooted_host_needs_no_witnesses_if_it_had_no_runs() {
         assert_eq!(leader.plan(9_100), expected);
     }
 }
+
+#[test]
+fn a_wave_of_joins_excuses_only_the_silence_of_hosts_without_runs() {
+    for (joins, vms, suspected_ms) in [
+        (1_000, &[][..], 20_000),
+        (1_000, &["vm1"], 6_000),
+        (3, &[], 6_000),
+    ] {
+        let mut leader = Leader::new(Code::WitnessesMissing, vms);
+        for number in 1..=joins {
+            leader
+                .task
+                .memory
+                .leases
+                .note_registration(1, &format!("host{number}"), leader.start);
+        }
+        let first = (0..30_000).step_by(1_000).find(|ms| {
+            leader.plan(*ms);
+            leader.task.inquiry.is_suspected("host1")
+        });
+        assert_eq!(first, Some(suspected_ms), "{joins} joins, {vms:?}");
+    }
+}

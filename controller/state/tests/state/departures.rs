@@ -122,7 +122,10 @@ fn needs_quorum(terms: &[&[i8]], steps: Vec<Kind>) -> bool {
             addrs: addrs(),
         };
         let witnesses = numbers.iter().map(witness).collect();
-        c.ok(Kind::SetWitnesses(SetWitnesses { witnesses, is_default: false }));
+        c.ok(Kind::SetWitnesses(SetWitnesses {
+            witnesses,
+            is_default: false,
+        }));
         let hosts = vec![ReportedTerms {
             host: "host1".into(),
             number: 0,

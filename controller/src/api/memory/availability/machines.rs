@@ -60,4 +60,3 @@ impl<'a> Machines<'a> {
 fn ip_of(addr: &str) -> Option<IpAddr> {
     machine_ip(addr).filter(|ip| !ip.is_loopback())
 }
-
