@@ -40,6 +40,8 @@ pub enum Object {
 pub struct Temporaries {
     /// The objects that clients have asked for within operations, and that nothing else has used so far.
     objects: BTreeSet<(Object, String)>,
+    /// Those of them that the last state had, except images.
+    existing: BTreeSet<(Object, String)>,
     /// The IDs of the snapshots that a clone may leave, because they come from a backup.
     kept_snapshots: BTreeSet<String>,
     /// The number of hosts in the last state.
@@ -54,6 +56,7 @@ impl Temporaries {
     /// Forgets the objects that are used. They may stay, also after that use has ended.
     pub fn follow(&mut self, state: &State) {
         self.follow_snapshots(state);
+        self.forget_deleted(state);
         // A host that is removed takes its images along, and may join again.
         let hosts = state.hosts().count();
         let has_lost_host = hosts < std::mem::replace(&mut self.hosts, hosts);
@@ -76,6 +79,18 @@ impl Temporaries {
             };
             !is_used
         });
+    }
+
+    /// The restore of a backup may create another object with the name of a deleted one.
+    fn forget_deleted(&mut self, state: &State) {
+        let existing = self
+            .objects
+            .iter()
+            .filter(|(object, name)| *object != Object::Image && exists(state, *object, name));
+        let before = std::mem::replace(&mut self.existing, existing.cloned().collect());
+        for deleted in before.difference(&self.existing) {
+            self.objects.remove(deleted);
+        }
     }
 
     fn follow_snapshots(&mut self, state: &State) {
