@@ -95,8 +95,25 @@ impl History {
 enum Urgency {
     Failed,
     Untried,
-    /// Among the suites of one run the longest come first, so that short ones fill the end.
-    Since(u64, Reverse<u64>),
+    Since(u64, Packing),
+}
+
+/// The order among the suites of one run.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Packing {
+    /// Suites of one kind run together: two processors carry three clusters, but only one beside an emulator.
+    shares_processors: bool,
+    /// Short suites fill the end.
+    minutes: Reverse<u64>,
+}
+
+impl Packing {
+    fn of(suite: &Suite) -> Self {
+        Self {
+            shares_processors: suite.shares_processors(),
+            minutes: Reverse(suite.minutes),
+        }
+    }
 }
 
 /// The order in which `suites` are due: failed ones, untried ones, and then the oldest.
@@ -112,8 +129,11 @@ pub fn due<'a>(
     // Similar suites are neighbours in the table. Dealing them out gives each run some of every kind.
     let dealt = (0..ROUND_RUNS).flat_map(|first| suites.iter().skip(first).step_by(ROUND_RUNS));
     let mut order: Vec<&Suite> = dealt.copied().collect();
-    // Each round begins one suite later, so that no suite is always the last of its share.
+    // Each round begins one suite later, so that the shares change.
     order.rotate_left(commits * (suites.len() + 1) / ROUND_RUNS % suites.len().max(1));
+    for share in order.chunks_mut(suites.len().div_ceil(ROUND_RUNS).max(1)) {
+        share.sort_by_key(|suite| Packing::of(suite));
+    }
     order.sort_by_cached_key(|suite| {
         let Some(history) = histories.get(suite.name).filter(|history| history.turn_s > 0) else {
             return Urgency::Untried;
@@ -121,7 +141,7 @@ pub fn due<'a>(
         match history.last.as_ref().filter(|_| history.cut_offs < CUT_OFFS_MAX) {
             Some(run) if run.failed > 0 => Urgency::Failed,
             Some(run) if run.missing.iter().any(|capability| has(*capability)) => Urgency::Untried,
-            _ => Urgency::Since(history.turn_s, Reverse(suite.minutes)),
+            _ => Urgency::Since(history.turn_s, Packing::of(suite)),
         }
     });
     order

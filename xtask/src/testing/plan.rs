@@ -2,6 +2,7 @@
 
 use drover_capabilities::Capability;
 
+use super::job::Load;
 use super::suites::{Content, Entry, IGNORED, Suite, Tier};
 use crate::Outcome;
 
@@ -28,6 +29,11 @@ impl Suite {
             Content::Tests(entries) => entries,
             Content::WithoutKvm(_) | Content::Emulated(_) | Content::Jobs(_) => &[],
         }
+    }
+
+    /// Whether it has Rust tests that book only a part of a processor.
+    pub fn shares_processors(&self) -> bool {
+        self.entries().iter().any(|entry| entry.load < Load::Guest)
     }
 
     /// Whether `word` is the suite's name, or the part of it before a hyphen.
@@ -82,7 +88,6 @@ pub fn check_complete(suites: &[Suite], ids: &[&str]) -> Outcome<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::job::Load;
     use super::*;
 
     const fn suite(name: &'static str, entries: &'static [Entry]) -> Suite {

@@ -143,7 +143,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "unit",
         tier: Tier::Default,
-        minutes: 10,
+        minutes: 11,
         content: Content::Tests(&[
             light("drover-backup "),
             light("drover-backup::backups "),
@@ -185,7 +185,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "lint",
         tier: Tier::Ci,
-        minutes: 10,
+        minutes: 12,
         content: Content::Jobs(checks::lint),
     },
     Suite {
@@ -263,7 +263,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "witnesses-failovers",
         tier: Tier::Rotating,
-        minutes: 4,
+        minutes: 3,
         content: Content::Tests(&[cluster!("witnesses::failovers::")]),
     },
     Suite {
@@ -357,7 +357,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "scale",
         tier: Tier::Rotating,
-        minutes: 1,
+        minutes: 2,
         content: Content::Tests(&[alone("drover-controller::controller freezes::thousands_of_vms")]),
     },
     Suite {
@@ -393,7 +393,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "web",
         tier: Tier::Rotating,
-        minutes: 12,
+        minutes: 8,
         content: Content::Jobs(checks::web_pages),
     },
     Suite {
@@ -426,7 +426,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "linux-guest",
         tier: Tier::Rotating,
-        minutes: 7,
+        minutes: 6,
         content: Content::Tests(&[emulating("drover-linux-guest::linux_guest ")]),
     },
     Suite {
@@ -444,7 +444,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "emulated-nfs",
         tier: Tier::Rotating,
-        minutes: 7,
+        minutes: 3,
         content: Content::Tests(&[emulating("drover-ctl::ctl dev_linux::a_guest_that_outruns")]),
     },
     Suite {
@@ -485,7 +485,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "firmware-bios",
         tier: Tier::Rotating,
-        minutes: 3,
+        minutes: 2,
         content: Content::Jobs(python::firmware_bios),
     },
     Suite {
@@ -510,13 +510,13 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "backup-linux",
         tier: Tier::Rotating,
-        minutes: 5,
+        minutes: 4,
         content: Content::Jobs(python::backup_linux),
     },
     Suite {
         name: "fio",
         tier: Tier::Rotating,
-        minutes: 8,
+        minutes: 5,
         content: Content::Jobs(python::fio),
     },
     Suite {
@@ -532,19 +532,19 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "firewall-linux",
         tier: Tier::Rotating,
-        minutes: 6,
+        minutes: 5,
         content: Content::Jobs(python::firewall_linux),
     },
     Suite {
         name: "firmware-uefi",
         tier: Tier::Rotating,
-        minutes: 19,
+        minutes: 12,
         content: Content::Jobs(python::firmware_uefi),
     },
     Suite {
         name: "guests",
         tier: Tier::Rotating,
-        minutes: 24,
+        minutes: 15,
         content: Content::Jobs(python::guests),
     },
     Suite {
@@ -580,7 +580,7 @@ pub const SUITES: &[Suite] = &[
     Suite {
         name: "dist",
         tier: Tier::Rotating,
-        minutes: 6,
+        minutes: 4,
         content: Content::Jobs(checks::dist),
     },
 ];

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::super::history::{self, Histories};
+use super::super::history::{self, Histories, History};
 use super::super::job::Job;
 use super::super::selection::{CI_LIMIT, deadline};
 use super::super::suites::{Content, SUITES, Suite, Tier, minutes};
@@ -11,6 +11,40 @@ use super::*;
 
 /// CI's build of the workspace, with the dependencies in its cache.
 const BUILD: Duration = minutes(10);
+/// The number of CI runs in a replay.
+const RUNS: u64 = 20;
+
+/// Recorded wall times in seconds, in the order of each suite's jobs. They are from two cores without KVM, where these suites
+/// skip no test.
+const MEASURED: &[(&str, &[u64])] = &[
+    ("backup-linux", &[194]),
+    // The mean of its many short jobs.
+    ("backup-stores", &[5; 55]),
+    ("demo", &[176, 67]),
+    ("dist", &[223]),
+    ("emulated-core", &[149]),
+    ("emulated-dev", &[69]),
+    ("emulated-nfs", &[155, 158]),
+    ("fio", &[257]),
+    ("firewall-linux", &[282]),
+    ("firmware-bios", &[112]),
+    ("firmware-uefi", &[665]),
+    ("format", &[10]),
+    ("guests", &[856]),
+    ("intel", &[307, 222, 142]),
+    ("linux-guest", &[339]),
+    ("redfish-boot", &[109]),
+    ("scale", &[72]),
+    ("web", &[439]),
+    ("witnesses-failovers", &[106, 34, 21, 93, 12, 35, 36]),
+    (
+        "firewall-kernel",
+        &[
+            11, 9, 8, 14, 15, 13, 29, 13, 11, 12, 11, 11, 11, 11, 12, 11, 11, 11, 23, 14, 11,
+        ],
+    ),
+    ("lint", &[441, 1, 272, 5, 1, 82, 1, 1, 3]),
+];
 
 /// Runs `requests` on two processors, and returns when each admitted suite ends.
 fn replay(mut now: Duration, requests: Vec<Request>) -> BTreeMap<usize, Duration> {
@@ -85,43 +119,63 @@ fn jobs_of<'a>(context: &'a Context, suite: &Suite) -> Vec<Job<'a>> {
     loads.into_iter().rev().enumerate().map(job).collect()
 }
 
-/// Replays CI on a machine with KVM, from an empty record. Returns the largest number of runs from one turn of a suite to
-/// its next. All regression suites of up to `minutes_max` rotate. No cluster test is assumed to mostly wait.
-fn longest_gap(minutes_max: u64) -> u64 {
+/// The suite's bookings, with measured times if there are any. No cluster test is assumed to mostly wait.
+fn bookings_of(context: &Context, suite: &Suite) -> Vec<Booking> {
+    let jobs = jobs_of(context, suite);
+    let Some((_, seconds)) = MEASURED.iter().find(|(name, _)| *name == suite.name) else {
+        return booking::of_suite(suite, &jobs, &History::default());
+    };
+    if matches!(suite.content, Content::Jobs(_)) {
+        assert_eq!(jobs.len(), seconds.len(), "measure the jobs of {}", suite.name);
+    }
+    let timed = jobs.iter().cycle().zip(*seconds);
+    timed
+        .map(|(job, seconds)| job.booking(Duration::from_secs(*seconds)))
+        .collect()
+}
+
+/// Replays CI on a machine with KVM, from an empty record and this number of `commits`. Returns the largest number of runs
+/// from one turn of a suite to its next.
+fn longest_gap(commits: usize, keeps_record: bool) -> u64 {
+    let suites: Vec<&Suite> = SUITES
+        .iter()
+        .filter(|suite| !matches!(suite.content, Content::WithoutKvm(_)))
+        .collect();
+    let lost = Histories::new();
     let context = Context {
         target: "target".into(),
         tests: Vec::new(),
     };
     let those = |tiers: &[Tier]| -> Vec<&Suite> {
-        let needed = SUITES
+        suites
             .iter()
-            .filter(|suite| !matches!(suite.content, Content::WithoutKvm(_)));
-        needed.filter(|suite| tiers.contains(&suite.tier)).collect()
+            .copied()
+            .filter(|suite| tiers.contains(&suite.tier))
+            .collect()
     };
-    let jobs: BTreeMap<_, _> = SUITES
+    let bookings: BTreeMap<_, _> = suites
         .iter()
-        .map(|suite| (suite.name, jobs_of(&context, suite)))
+        .map(|suite| (suite.name, bookings_of(&context, suite)))
         .collect();
-    let mut histories: Histories = SUITES
+    let mut histories: Histories = suites
         .iter()
-        .map(|suite| (suite.name, Default::default()))
+        .map(|suite| (suite.name, History::default()))
         .collect();
-    let mut rotating = those(&[Tier::Fallback, Tier::Rotating]);
-    rotating.retain(|suite| suite.minutes <= minutes_max);
+    let rotating = those(&[Tier::Fallback, Tier::Rotating]);
     let mut gap = 0;
-    for number in 1..=20 {
+    for (number, commits) in (1..=RUNS).zip(commits..) {
+        let record = if keeps_record { &histories } else { &lost };
         let order = [
             those(&[Tier::Default, Tier::Ci]),
-            history::due(&rotating, &histories, 0, |_| true),
+            history::due(&rotating, record, commits, |_| true),
         ]
         .concat();
         gap = order
             .iter()
             .map(|suite| number - histories[suite.name].turn_s)
             .fold(gap, u64::max);
-        let book = |suite: &Suite| booking::of_suite(suite, &jobs[suite.name], &histories[suite.name]);
         let requests = order.iter().map(|suite| Request {
-            jobs: book(suite),
+            jobs: bookings[suite.name].clone(),
             limit: Some(CI_LIMIT),
         });
         for (index, end) in replay(BUILD, requests.collect()) {
@@ -137,19 +191,17 @@ fn longest_gap(minutes_max: u64) -> u64 {
 }
 
 #[test]
-fn with_kvm_four_runs_of_ci_cover_the_suites_of_up_to_ten_minutes() {
-    let gap = longest_gap(10);
-    assert!(
-        gap <= 4,
-        "a suite runs only once in {gap} runs: shorten the suites"
-    );
+fn with_kvm_four_runs_of_ci_cover_all_regression_suites() {
+    for commits in 0..SUITES.len() {
+        let gap = longest_gap(commits, true);
+        assert!(
+            gap <= 4,
+            "from commit {commits}, a suite runs only once in {gap} runs: shorten the suites"
+        );
+    }
 }
 
 #[test]
-fn with_kvm_five_runs_of_ci_cover_all_regression_suites() {
-    let gap = longest_gap(u64::MAX);
-    assert!(
-        gap <= 5,
-        "a suite runs only once in {gap} runs: shorten the suites"
-    );
+fn every_suite_gets_a_turn_if_the_record_is_always_lost() {
+    assert!(longest_gap(0, false) < RUNS);
 }
