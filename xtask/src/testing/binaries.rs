@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::job::Job;
+use super::job::{Job, Load};
+use super::leftovers::Scratch;
 use super::process::{Exited, Slot};
 use super::suites::Entry;
 use super::summary::TestResult;
@@ -55,7 +56,19 @@ impl Test {
     /// The job that runs it on this machine.
     pub fn job(&self, entry: Entry) -> Job<'_> {
         Job::new(&self.id, entry.load, move |slot| {
-            judge(slot, &self.command(), entry.timeout)
+            let mut command = self.command();
+            // Clusters share the temporary folder, where they find the remains of earlier ones.
+            if entry.load != Load::Light {
+                return judge(slot, &command, entry.timeout);
+            }
+            let parent = std::env::temp_dir();
+            match Scratch::create_in(&parent) {
+                Ok(scratch) => judge(slot, command.env("TMPDIR", scratch.path()), entry.timeout),
+                Err(error) => TestResult::Failed(format!(
+                    "cannot create a folder in {}: {error}; set TMPDIR to another folder",
+                    parent.display()
+                )),
+            }
         })
     }
 }

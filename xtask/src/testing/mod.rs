@@ -16,6 +16,7 @@ mod emulated;
 mod family;
 mod history;
 mod job;
+mod leftovers;
 mod machine;
 mod model;
 mod plan;
@@ -130,6 +131,7 @@ fn execute(selection: &Selection<'_>, summary: &mut TestSummary) -> Outcome<()> 
     pool::run(batches, &logs, began, deadline, |suite, event| {
         progress.observe(suite, event)
     });
+    leftovers::remove_cgroup();
     progress.finish();
     Ok(())
 }
