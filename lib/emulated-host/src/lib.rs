@@ -28,6 +28,7 @@ mod kernel;
 mod packages;
 mod processor;
 mod qemu;
+mod tsc;
 mod wire;
 
 use std::io;

@@ -94,6 +94,7 @@ impl Tools {
             true => (WITHOUT_SLOW_FEATURES, FAST_KERNEL),
             false => ("", ""),
         };
+        let tsc = crate::tsc::kernel_parameters(spec.counts_instructions);
         let mut command = self.qemu();
         // QEMU spends a fifth of its time in its table of translated code, which then lies in huge pages.
         command.env("GLIBC_TUNABLES", "glibc.malloc.hugetlb=1");
@@ -137,7 +138,10 @@ impl Tools {
             .arg(&kernel.image)
             .arg("-initrd")
             .arg(initramfs)
-            .args(["-append", &format!("console=ttyS0 quiet panic=-1{parameters}")]);
+            .args([
+                "-append",
+                &format!("console=ttyS0 quiet panic=-1 {tsc}{parameters}"),
+            ]);
         command
     }
 }

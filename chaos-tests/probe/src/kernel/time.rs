@@ -37,7 +37,7 @@ impl Clock {
         let boot = machine::counter();
         if has_kvmclock() {
             register_kvmclock(0);
-            let tsc_khz = read_kvmclock(0).map_or(0, |page| page.tsc_khz());
+            let tsc_khz = read_kvmclock(0).map_or(0, |(page, _)| page.tsc_khz());
             if tsc_khz > 0 {
                 return Some(Clock {
                     boot,
@@ -65,7 +65,7 @@ impl Clock {
         if self.source != ClockSource::KvmClock {
             return None;
         }
-        read_kvmclock(processor).map(|page| page.nanoseconds(machine::counter()))
+        read_kvmclock(processor).map(|(page, counter)| page.nanoseconds(counter))
     }
 
     /// Counter ticks in a second.
@@ -94,7 +94,8 @@ fn register_kvmclock(processor: usize) {
     unsafe { machine::write_msr(KVM_SYSTEM_TIME, page | 1) };
 }
 
-fn read_kvmclock(processor: usize) -> Option<KvmClock> {
+/// The clock page, and a counter value for which that page was valid.
+fn read_kvmclock(processor: usize) -> Option<(KvmClock, u64)> {
     let words = &machine::area(processor).clock_page;
     let word = |index: usize| words[index].load(Ordering::Acquire);
     let wide = |index: usize| u64::from(word(index)) | u64::from(word(index + 1)) << 32;
@@ -106,8 +107,9 @@ fn read_kvmclock(processor: usize) -> Option<KvmClock> {
             multiplier: word(6),
             shift: word(7).to_le_bytes()[0].cast_signed(),
         };
+        let counter = machine::counter();
         if version & 1 == 0 && word(0) == version {
-            return Some(page);
+            return Some((page, counter));
         }
         core::hint::spin_loop();
     }
