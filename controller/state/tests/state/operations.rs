@@ -23,7 +23,8 @@ use drover_state::{
 };
 
 use crate::backup_support::{
-    add_store, attach_backup, back_up, backed_up, backup_jobs, job_ended, plugged, restore_as,
+    add_store, attach_backup, back_up, backed_up, backup_jobs, empty_cluster, job_ended, plugged, restore_as,
+    restore_backup,
 };
 use crate::backups::{keep_three, next_run, set_policy};
 use crate::common::*;
@@ -1243,4 +1244,18 @@ fn team_cannot_evict_the_whole_operation_history() {
     let kept = ["o1", "o2", last.as_str()].map(|id| c.state.operation(id).is_some());
     assert_eq!(kept, [true, false, true]);
     assert_eq!(State::decode(&c.state.encode()).unwrap(), c.state);
+}
+
+#[test]
+fn a_clean_up_waits_for_a_restore_of_its_volume() {
+    let mut c = empty_cluster("prod");
+    let id = c.ok(begin_operation("validation")).operation;
+    part(&mut c, &id, "", create_volume("disk", "fast", MIB)).unwrap();
+    part(&mut c, &id, "", create_with_disks("vm2", &["disk"])).unwrap();
+    c.ok(stop("vm2"));
+    let source = backed_up(&mut c, "vm2");
+    c.ok(restore_backup(&source, |_| ()));
+    c.ok(end_operation(&id, None));
+    assert!(c.state.vm("vm2").is_none());
+    assert_eq!(c.state.volume("disk"), None);
 }

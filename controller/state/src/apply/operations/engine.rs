@@ -13,7 +13,7 @@ use super::history::settle;
 use crate::access::Permissions;
 use crate::apply::{Applied, Tx, reason};
 use crate::hosts::has_pool;
-use crate::levels::OPERATIONS;
+use crate::levels::{ALL_CONFLICTS, OPERATIONS};
 use crate::limits::OPERATION_WAIT_MS;
 use crate::operations::command_conflicts::with_operation_ids;
 use crate::operations::drain_id;
@@ -179,7 +179,7 @@ impl Tx<'_> {
             };
             if let Err(fault) = &started
                 && action.is_clean_up()
-                && awaits_retry(&mut operation.steps[at], fault, *expired)
+                && awaits_retry(self.state, &mut operation.steps[at], fault, *expired)
             {
                 return;
             }
@@ -266,7 +266,7 @@ impl Tx<'_> {
                 step.set_state(StepState::Undoing);
             }
             if let Some(fault) = &refusal
-                && awaits_retry(step, fault, *expired)
+                && awaits_retry(self.state, step, fault, *expired)
             {
                 return false;
             }
@@ -365,8 +365,9 @@ fn too_slow() -> Reason {
 }
 
 /// Whether a rejected removal will be retried. If so, records the error in the step.
-fn awaits_retry(step: &mut StoredStep, fault: &ApiError, expired: bool) -> bool {
-    if expired || !is_temporary(fault.code) {
+fn awaits_retry(state: &State, step: &mut StoredStep, fault: &ApiError, expired: bool) -> bool {
+    let awaits_restore = fault.code == Code::RestoreActive && state.feature_level >= ALL_CONFLICTS;
+    if expired || !(awaits_restore || is_temporary(fault.code)) {
         return false;
     }
     // Any change of the operation resets its timeout, so the error is stored only if its code changes.
@@ -402,9 +403,15 @@ fn touched_operations(state: &State) -> BTreeSet<u64> {
     let mut numbers: BTreeSet<u64> = state.operations.changed_keys().copied().collect();
     numbers.extend(state.backups.tasks.changed_keys().copied());
     // Only clean-ups depend on hosts: they wait for hosts that are up. They also wait for volumes that import their
-    // image, and the image of a deleted volume is unknown. So recheck all clean-ups in both cases.
+    // image, and for restores. A deleted volume or an ended task names no object, so recheck all clean-ups in each case.
+    let tasks = &state.backups.tasks;
+    let has_task_ended = state.feature_level >= ALL_CONFLICTS
+        && tasks.changed_keys().any(|number| tasks.get(number).is_none());
     let is_deleted = |name: &String| state.volume(name).is_none();
-    if state.hosts.changed_keys().next().is_some() || state.volumes.changed_keys().any(is_deleted) {
+    if has_task_ended
+        || state.hosts.changed_keys().next().is_some()
+        || state.volumes.changed_keys().any(is_deleted)
+    {
         let undoing = state.operations.tagged(OperationBy::Undoing, "");
         numbers.extend(undoing.keys().map(|(_, number)| *number));
     }
