@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU32;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use drover_pki::Credentials;
 use drover_proto::v1::{HostDesired, LoadReport, Reason, Settings};
@@ -139,6 +139,14 @@ impl Context {
             installation,
             config,
         })
+    }
+
+    pub(crate) fn lock_vmms(&self) -> MutexGuard<'_, BTreeMap<VmmId, Arc<VmmHandle>>> {
+        self.vmms.lock().expect("the lock is never poisoned")
+    }
+
+    pub(crate) fn lock_desired(&self) -> MutexGuard<'_, HostDesired> {
+        self.desired.lock().expect("the lock is never poisoned")
     }
 
     /// Changes the store without blocking other tasks. The calling task waits for as long as the disk hangs.

@@ -4,7 +4,7 @@
 //! probe VM runs, so a free lock is only a warning here. `ctl` knows the VM's state and decides the final result.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 
 use drover_proto::v1::HostCheck;
@@ -13,6 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::storage::pools::explained;
+use crate::util::files::unless_missing;
 
 /// The check of the pool in `folder`; `None` unless it contains the probe's volume. Blocks on storage.
 pub fn check(pool: &str, folder: &Path) -> Option<HostCheck> {
@@ -54,13 +55,6 @@ fn is_locked(volume: &Path) -> io::Result<Option<bool>> {
         }
     }
     Ok(found)
-}
-
-fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 #[cfg(test)]

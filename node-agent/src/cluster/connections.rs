@@ -160,9 +160,7 @@ async fn keep_pulling(context: &Context, id: &str, copies: &SharedCopies) {
 
 async fn pull_after_commit(context: &Context, handover: &Handover, copies: &SharedCopies) {
     // Wait until the guest resumes, because a large conntrack copy would use CPU time during the blackout.
-    let vmm = (context.vmms.lock().expect("the lock is never poisoned"))
-        .get(&handover.vmm)
-        .cloned();
+    let vmm = context.lock_vmms().get(&handover.vmm).cloned();
     if let Some(vmm) = vmm {
         let resumed = wait_for_info(&vmm, |info| info.state() == VmmState::Running);
         let _ = timeout(RESUME_TIMEOUT, resumed).await;
@@ -274,13 +272,7 @@ pub(crate) fn forget_ended(context: &Context, vmm: &VmmId) -> impl Future<Output
 
 /// Returns a future that deletes the conntrack entries of `nics`, except those that another VMM or hand-over may need.
 fn forget(context: &Context, vmm: &VmmId, nics: &[Nic]) -> impl Future<Output = ()> + use<> {
-    let vmms: Vec<_> = context
-        .vmms
-        .lock()
-        .expect("the lock is never poisoned")
-        .keys()
-        .cloned()
-        .collect();
+    let vmms: Vec<_> = context.lock_vmms().keys().cloned().collect();
     let mut others: Vec<Nic> = Vec::new();
     for other in vmms.iter().filter(|other| *other != vmm) {
         others.extend(context.networks.nics_of(other));

@@ -25,6 +25,7 @@ use crate::host::systemd_watchdog;
 use crate::supervisor::events::Event;
 use crate::util::clock::boottime_ns;
 use crate::util::error_logger::ErrorLogger;
+use crate::util::files::path_error;
 
 /// Time limit of one attempt to register, which controllers write to their log.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -242,13 +243,8 @@ fn check_cluster(
 /// Stores which cluster has answered, and accepts only its controllers from then on.
 fn join_cluster(context: &Context, answer: &tonic::Response<RegisterHostResponse>) -> Result<(), ApiError> {
     let (data_dir, registration) = (&context.config.data_dir, check_cluster(context, answer)?);
-    if registration != context.controllers.registration()
-        && let Err(error) = in_place(|| lineage::save(data_dir, registration))
-    {
-        return Err(ApiError::new(
-            Code::Internal,
-            format!("{}: {error}", data_dir.display()),
-        ));
+    if registration != context.controllers.registration() {
+        in_place(|| lineage::save(data_dir, registration)).map_err(path_error(Code::Internal, data_dir))?;
     }
     context.controllers.set_registration(registration);
     Ok(())

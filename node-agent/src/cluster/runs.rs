@@ -36,7 +36,7 @@ const LIST_TIMEOUT: Duration = Duration::from_secs(10);
 /// the controllers may be lost before that VMM is ended.
 pub fn remember_desired(context: &Context, mut desired: HostDesired) -> io::Result<()> {
     let running = running(context);
-    let mut remembered = context.desired.lock().expect("the lock is never poisoned");
+    let mut remembered = context.lock_desired();
     let mut leaving = remembered.vms.clone();
     leaving.retain(|old| {
         running.iter().any(|id| id.vm == old.vm) && desired.vms.iter().all(|new| new.vm != old.vm)
@@ -63,7 +63,7 @@ pub fn load_desired(data_dir: &Path) -> HostDesired {
 /// The VMMs that have a confirmed epoch and a live guest. Ended VMMs are excluded: their exit may have been reported to
 /// the lost controllers, and is not reported again.
 fn running(context: &Context) -> Vec<VmmId> {
-    let vmms = context.vmms.lock().expect("the lock is never poisoned");
+    let vmms = context.lock_vmms();
     let has_ended = |info: VmmInfo| matches!(info.state(), VmmState::Failed | VmmState::Exited);
     let runs = vmms.values().filter(|vmm| {
         *vmm.epoch_confirmed.borrow()
@@ -82,12 +82,7 @@ pub fn has_runs(context: &Context) -> bool {
 pub fn has_or_starts_runs(context: &Context) -> bool {
     let is_starting =
         |vmm: &Arc<VmmHandle>| !vmm.exited.load(Ordering::SeqCst) && vmm.newest_info().is_none();
-    let starts = context
-        .vmms
-        .lock()
-        .expect("the lock is never poisoned")
-        .values()
-        .any(is_starting);
+    let starts = context.lock_vmms().values().any(is_starting);
     starts || has_runs(context)
 }
 
@@ -157,10 +152,7 @@ pub async fn report(context: &Context, pools: &[String]) -> HostRuns {
 
 /// Asks each run's VMM for its state now. Its last known state may be from before its lease expired.
 async fn ask_whether_running(context: &Context, runs: &mut [VmRun]) {
-    let vmms: Vec<Arc<VmmHandle>> = {
-        let vmms = context.vmms.lock().expect("the lock is never poisoned");
-        vmms.values().cloned().collect()
-    };
+    let vmms: Vec<Arc<VmmHandle>> = context.lock_vmms().values().cloned().collect();
     let mut calls = Vec::new();
     for run in runs {
         let is_its = |vmm: &&Arc<VmmHandle>| {
@@ -201,11 +193,7 @@ fn add_absences(volumes: &mut Vec<PoolVolume>, ceph_pool: &str) {
 }
 
 fn runs(context: &Context) -> HostRuns {
-    let desired = context
-        .desired
-        .lock()
-        .expect("the lock is never poisoned")
-        .clone();
+    let desired = context.lock_desired().clone();
     let highest = context.epochs.borrow().highest.clone();
     let epoch_of = |(vm, epoch): (&String, &u64)| VmRef {
         vm: vm.clone(),

@@ -25,7 +25,7 @@ fn not_offered(context: &Context) -> ApiError {
 }
 
 fn find_offer(context: &Context, job: &str, host: &str) -> Result<Transfer, ApiError> {
-    let desired = context.desired.lock().expect("the lock is never poisoned");
+    let desired = context.lock_desired();
     let mut offers = desired.offers.iter();
     let offer = offers.find(|offer| offer.to == host && offer.job_id() == job);
     offer.cloned().ok_or_else(|| not_offered(context))

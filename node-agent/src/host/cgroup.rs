@@ -14,10 +14,10 @@
 //! subgroup of the group that is delegated to it (systemd: `Delegate=yes`, `DelegateSubgroup=agent`), or in the root group.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use crate::util::files::unless_missing;
+use crate::util::files::{unless_exists, unless_missing};
 use crate::vmm::id::VmmId;
 
 /// Mount point of the control groups.
@@ -119,10 +119,7 @@ fn memory_max(guest_mib: u64) -> u64 {
 }
 
 fn make(folder: &Path) -> io::Result<()> {
-    match fs::create_dir(folder) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => Ok(()),
-    }
+    unless_exists(fs::create_dir(folder))
 }
 
 impl Hierarchy {

@@ -7,6 +7,8 @@ use std::path::Path;
 use drover_proto::v1::{HardwareId, HostCapacity};
 use kvm_ioctls::Kvm;
 
+use super::meter::numbers;
+
 /// Memory reserved for every host, MiB: kernel, agent and controller.
 const HOST_RESERVE_MIB: u64 = 512;
 /// Fraction of memory reserved for overhead that grows with the guests: with small pages, the page tables of the VMMs
@@ -72,17 +74,8 @@ pub fn capacity(memory_mib: Option<u64>, cpus: Option<u32>) -> io::Result<HostCa
 /// Memory for guests: as configured, but no more than the host has. `meminfo`: the text of `/proc/meminfo`, whose
 /// `MemTotal` is in KiB (proc_meminfo(5)).
 fn guest_memory_mib(meminfo: &str, configured: Option<u64>) -> io::Result<u64> {
-    let total_kib = meminfo
-        .lines()
-        .find_map(|line| {
-            line.strip_prefix("MemTotal:")?
-                .trim()
-                .strip_suffix("kB")?
-                .trim()
-                .parse::<u64>()
-                .ok()
-        })
-        .ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))?;
+    let [total_kib] =
+        numbers(meminfo, "MemTotal:").ok_or_else(|| io::Error::other("/proc/meminfo has no MemTotal"))?;
     let total_mib = total_kib / 1024;
     match configured {
         // Only warn: refusing to start would freeze the running VMs.

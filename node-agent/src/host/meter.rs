@@ -86,7 +86,7 @@ impl Meter {
 }
 
 /// The first `N` numbers of the first line that starts with `prefix`.
-fn numbers<const N: usize>(text: &str, prefix: &str) -> Option<[u64; N]> {
+pub(super) fn numbers<const N: usize>(text: &str, prefix: &str) -> Option<[u64; N]> {
     let words = text
         .lines()
         .find_map(|line| line.strip_prefix(prefix))?

@@ -124,11 +124,6 @@ fn write(data_dir: &Path, path: &Path, record: &Record) -> io::Result<()> {
 
 /// The host in the configuration of any VMM in the folder.
 fn owner_of_vmms(data_dir: &Path) -> Option<Owner> {
-    #[derive(Deserialize)]
-    struct VmmConfig {
-        cluster_id: String,
-        host: String,
-    }
     let children = |folder: PathBuf| {
         fs::read_dir(folder)
             .into_iter()
@@ -138,8 +133,7 @@ fn owner_of_vmms(data_dir: &Path) -> Option<Owner> {
     };
     children(data_dir.join(VMS)).flat_map(children).find_map(|vmm| {
         let config = fs::read(vmm.join("config.json")).ok()?;
-        let VmmConfig { cluster_id, host } = serde_json::from_slice(&config).ok()?;
-        Some(Owner { cluster_id, host })
+        serde_json::from_slice(&config).ok()
     })
 }
 

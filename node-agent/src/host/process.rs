@@ -12,10 +12,9 @@
     reason = "pre_exec, for setsid and prctl in the child; pidfd_open"
 )]
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::fs::File;
+use std::io::{self, Seek, SeekFrom};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
-use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -35,6 +34,7 @@ use tokio::task::spawn_blocking;
 use super::cgroup::CgroupFiles;
 use super::numa::Binding;
 use super::priority;
+use crate::util::files::{private_options, read_at_most};
 
 /// Number of bytes at the end of a log that are searched for an error.
 const LOG_TAIL_BYTES: u64 = 16 * 1024;
@@ -57,11 +57,7 @@ pub(crate) fn spawn_on(
     mut groups: CgroupFiles,
     node: Option<Binding>,
 ) -> io::Result<Child> {
-    let log = OpenOptions::new()
-        .create(true)
-        .append(true)
-        .mode(0o600)
-        .open(folder.join("vmm.log"))?;
+    let log = private_options().append(true).open(folder.join("vmm.log"))?;
     let mut command = Command::new(program);
     command
         .arg("--config")
@@ -154,12 +150,7 @@ pub async fn wait_for_exit(folder: &Path) -> io::Result<ExitedVmmLock> {
 }
 
 fn open_lock(folder: &Path) -> io::Result<File> {
-    OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .mode(0o600)
-        .open(folder.join("lock"))
+    private_options().open(folder.join("lock"))
 }
 
 /// The process id of an adopted VMM, read from its listening socket (`SO_PEERCRED`, unix(7)). Fails unless the VMM's
@@ -223,8 +214,7 @@ pub fn last_error(folder: &Path) -> Option<String> {
     let length = log.metadata().ok()?.len();
     log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))
         .ok()?;
-    let mut tail = Vec::new();
-    log.take(LOG_TAIL_BYTES).read_to_end(&mut tail).ok()?;
+    let tail = read_at_most(log, LOG_TAIL_BYTES).ok()?;
     let tail = String::from_utf8_lossy(&tail);
     // Besides the VMM's own errors, the log may contain a panic or an error of the dynamic loader.
     let tells = |line: &&str| {

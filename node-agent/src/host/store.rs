@@ -31,7 +31,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -39,7 +39,7 @@ use drover_proto::data_folder::{FORCED_OFF, OVER, VMS};
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, Flock, FlockArg, fallocate};
 
-use crate::util::files::unless_missing;
+use crate::util::files::{create_private, private_options, remove_if_present, unless_missing};
 use crate::vmm::id::VmmId;
 
 /// Number of ended VMMs per VM whose marker and log are kept.
@@ -123,11 +123,7 @@ impl Store {
     /// not have been reported.
     pub fn open(data_dir: &Path) -> Result<(Self, Vec<VmmId>), StoreError> {
         let vms = data_dir.join(VMS);
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&vms)
-            .at(&vms)?;
+        create_folders(&vms)?;
         let lock_path = data_dir.join("agent.lock");
         let file = OpenOptions::new()
             .create(true)
@@ -158,10 +154,9 @@ impl Store {
     fn scan(&mut self, vm: &str, open: &mut Vec<VmmId>) -> Result<(), StoreError> {
         let folder = self.vms.join(vm);
         let path = folder.join("highest_epoch");
-        let mut highest = match fs::read_to_string(&path) {
-            Ok(text) => text.trim().parse().map_err(io::Error::other).at(&path)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
-            Err(error) => return Err(error).at(&path),
+        let mut highest = match unless_missing(fs::read_to_string(&path)).at(&path)? {
+            Some(text) => text.trim().parse().map_err(io::Error::other).at(&path)?,
+            None => 0,
         };
         for id in names_in(&folder)?
             .iter()
@@ -232,11 +227,7 @@ impl Store {
             fs::remove_dir_all(&folder).at(&folder)?;
         }
         self.raise(&id.vm, id.epoch)?;
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&folder)
-            .at(&folder)?;
+        create_folders(&folder)?;
         write_synced(&folder.join("started"), b"")?;
         sync(&folder)?;
         sync(&self.vms.join(&id.vm))?;
@@ -259,11 +250,7 @@ impl Store {
             return Ok(());
         }
         let folder = self.vms.join(vm);
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&folder)
-            .at(&folder)?;
+        create_folders(&folder)?;
         let (path, staged) = (folder.join("highest_epoch"), folder.join("highest_epoch.new"));
         write_synced(&staged, format!("{epoch}\n").as_bytes())?;
         fs::rename(&staged, &path).at(&path)?;
@@ -405,12 +392,7 @@ pub(crate) fn probe(data_dir: &Path) -> io::Result<()> {
         Err(errno) => return Err(errno.into()),
     }
     // Also write a named file, because a file system may skip the sync of an unnamed file.
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(data_dir.join("health"))?;
+    let mut file = private_options().open(data_dir.join("health"))?;
     file.write_all(b"ok\n")?;
     file.sync_all()
 }
@@ -439,13 +421,7 @@ pub fn is_restored(folder: &Path) -> bool {
 
 /// Records that the incoming or restored VMM in `folder` may run. Called when the VMM gets its first lease.
 pub fn note_granted(folder: &Path) -> io::Result<()> {
-    OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(folder.join(GRANTED))
-        .map(drop)
+    private_options().open(folder.join(GRANTED)).map(drop)
 }
 
 /// Whether the VMM in `folder` was ever allowed to run.
@@ -455,30 +431,20 @@ pub fn was_granted(folder: &Path) -> bool {
 
 /// Creates a file that only this user can read.
 pub fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?
-        .write_all(content)
+    create_private(path)?.write_all(content)
 }
 
 /// Replaces a file atomically with regard to other processes. It is not synced: its content is not needed after a reboot.
 pub fn replace_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let staged = path.with_extension("new");
-    unless_missing(fs::remove_file(&staged))?;
+    remove_if_present(&staged)?;
     write_private(&staged, content)?;
     fs::rename(&staged, path)
 }
 
 fn write_synced(path: &Path, content: &[u8]) -> Result<(), StoreError> {
     let write = || {
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(path)?;
+        let mut file = private_options().truncate(true).open(path)?;
         file.write_all(content)?;
         file.sync_all()
     };
@@ -499,6 +465,11 @@ fn names_in(folder: &Path) -> Result<Vec<String>, StoreError> {
     }
     names.sort();
     Ok(names)
+}
+
+fn create_folders(path: &Path) -> Result<(), StoreError> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    created.at(path)
 }
 
 #[cfg(test)]

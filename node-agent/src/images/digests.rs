@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use serde::{Deserialize, Serialize};
 
 use crate::host::store::replace_private;
+use crate::util::files::read_at_most;
 
 /// Name of the digest cache file in the agent's data folder.
 const FILE: &str = "image-digests.json";
@@ -59,11 +60,7 @@ impl Digests {
     /// The digests that are stored in `data_dir`.
     pub fn load(data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let stored = File::open(&path).and_then(|file| {
-            let mut text = Vec::new();
-            file.take(BYTES_MAX).read_to_end(&mut text)?;
-            Ok(text)
-        });
+        let stored = File::open(&path).and_then(|file| read_at_most(file, BYTES_MAX));
         // Without a readable file all digests are computed again.
         let known = serde_json::from_slice(&stored.unwrap_or_default()).unwrap_or_default();
         Self {

@@ -14,7 +14,7 @@ use drover_proto::boot::ISO_KIND;
 use super::convert::Program;
 use super::convert::foreign::QEMU_IMG;
 use super::convert::unpack::{GZIP, XZ, ZSTD};
-use super::raw_disk::{iso_bytes, read_at};
+use super::raw_disk::{iso_bytes, read_at, u32_at, u64_at};
 use super::reader::{Disk, Obstacle, QCOW2_MAGIC};
 use super::web_page;
 
@@ -501,14 +501,6 @@ fn bytes_at<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     bytes_at(bytes, at).map(u16::from_le_bytes)
-}
-
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    bytes_at(bytes, at).map(u32::from_le_bytes)
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    bytes_at(bytes, at).map(u64::from_le_bytes)
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ use super::digests::{self, Digests, Stamp};
 use super::folder::is_image_name;
 use super::kind::{cut_short_iso, no_image};
 use crate::host::copy::GuardedWriter;
+use crate::util::files::unless_missing;
 
 /// Written data is synced at least this often, so that the last sync is short and the host's memory is not filled.
 const SYNC_BYTES: u64 = 64 << 20;
@@ -163,11 +164,8 @@ pub(crate) fn store_missing(
 /// `invalid_argument`: no image has such a name. `internal`: it cannot be removed.
 pub fn remove(dir: &Path, name: &str) -> Result<bool, ApiError> {
     let path = dir.join(checked_name(name)?);
-    match fs::remove_file(&path) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(write_error(&path, &error)),
-    }
+    let removed = unless_missing(fs::remove_file(&path)).map_err(|error| write_error(&path, &error))?;
+    Ok(removed.is_some())
 }
 
 impl Incoming {

@@ -136,6 +136,12 @@ pub(super) fn set<T: Display>(values: impl IntoIterator<Item = T>) -> String {
     format!("{{ {} }}", values.join(", "))
 }
 
+/// Like [`set`], but `None` without values, because nftables rejects an empty set.
+pub(super) fn nonempty_set<T: Display>(values: impl IntoIterator<Item = T>) -> Option<String> {
+    let mut values = values.into_iter().peekable();
+    values.peek().is_some().then(|| set(values))
+}
+
 pub(super) fn macs(nic: &Nic) -> BTreeSet<String> {
     let all = nic.macs.iter().chain([&nic.mac]);
     all.copied().map(mac_text).collect()
@@ -155,29 +161,22 @@ pub(super) fn tables<'a>(
     let table = table(names);
     let chains: String = nics.clone().map(chain).collect();
     // Match port names, because some kernels cannot match bridge names.
-    let isolated: Vec<String> = isolated_ports.iter().map(|port| format!("\"{port}\"")).collect();
-    let to_host = if isolated.is_empty() {
-        String::new()
-    } else {
+    let isolated = nonempty_set(isolated_ports.iter().map(|port| format!("\"{port}\"")));
+    let to_host = isolated.map_or_else(String::new, |ports| {
         format!(
             "\tchain to_host {{\n\
              \t\ttype filter hook input priority -300; policy accept;\n\
              \t\tether daddr {SWITCHES} accept\n\
-             \t\tiifname {{ {} }} drop\n\
-             \t}}\n",
-            isolated.join(", ")
+             \t\tiifname {ports} drop\n\
+             \t}}\n"
         )
-    };
+    });
     // Only these NICs may receive the tagged frames that a trunk's bridge floods.
     let with_tags = nics
         .clone()
         .filter(|nic| nic.allow_spoofing || may_tag(nic) || !nic.guarded);
-    let with_tags: Vec<String> = with_tags.map(|nic| format!("\"{}\"", nic.tap)).collect();
-    let with_tags = if with_tags.is_empty() {
-        String::new()
-    } else {
-        format!("\t\toifname {{ {} }} accept\n", with_tags.join(", "))
-    };
+    let with_tags = nonempty_set(with_tags.map(|nic| format!("\"{}\"", nic.tap)));
+    let with_tags = with_tags.map_or_else(String::new, |taps| format!("\t\toifname {taps} accept\n"));
     let withheld: String = nics.clone().map(withheld).collect();
     let strangers: String = tunnels.iter().map(Tunnel::drop_strangers).collect();
     let to_tunnels = if strangers.is_empty() {
@@ -189,12 +188,8 @@ pub(super) fn tables<'a>(
         )
     };
     let by_guests: String = tunnels.iter().map(Tunnel::drop_guests).collect();
-    let jumps: Vec<String> = nics.map(|nic| format!("\"{0}\" : jump {0}", nic.tap)).collect();
-    let jumps = if jumps.is_empty() {
-        String::new()
-    } else {
-        format!("\t\tiifname vmap {{ {} }}\n", jumps.join(", "))
-    };
+    let jumps = nonempty_set(nics.map(|nic| format!("\"{0}\" : jump {0}", nic.tap)));
+    let jumps = jumps.map_or_else(String::new, |jumps| format!("\t\tiifname vmap {jumps}\n"));
     format!(
         "table bridge {table} {{\n{chains}\tchain to_tunnels {{\n{by_guests}\t}}\n\
          \tchain from_guests {{\n\

@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use drover_proto::space::Space;
@@ -22,6 +22,7 @@ use super::volumes::{self, Files, identity, imports, mirrors, stream};
 use super::{idle_disks, sizes, snapshots};
 use crate::config::Config;
 use crate::images::convert::confined::Confinement;
+use crate::util::files::path_error;
 use crate::vmm::id::VmmId;
 
 /// Finds the storage of a volume's pool.
@@ -288,10 +289,6 @@ pub fn copy_content(
     })
 }
 
-fn internal(folder: &Path) -> impl Fn(io::Error) -> ApiError {
-    move |error| ApiError::new(Code::Internal, format!("{}: {error}", folder.display()))
-}
-
 impl Backend for Pool {
     fn check(&self) -> Result<(), ApiError> {
         self.claim(Code::DiskUnusable).map(drop)
@@ -299,11 +296,9 @@ impl Backend for Pool {
 
     fn list(&self, config: &Config, name: &str) -> Result<(Vec<PoolVolume>, u64), ApiError> {
         let folder = self.claim(Code::Internal)?;
-        let last_snapshot = snapshots::last_number(folder, &config.cluster_id).map_err(internal(folder))?;
-        Ok((
-            volumes::list(folder, name).map_err(internal(folder))?,
-            last_snapshot,
-        ))
+        let failed = path_error(Code::Internal, folder);
+        let last_snapshot = snapshots::last_number(folder, &config.cluster_id).map_err(failed)?;
+        Ok((volumes::list(folder, name).map_err(failed)?, last_snapshot))
     }
 
     fn snapshot_copies(&self, config: &Config) -> io::Result<Vec<(String, u64)>> {
@@ -413,7 +408,7 @@ impl Backend for Pool {
         let path = match part {
             Part::Volume(volume) => stream::prepare_copy(pool, volume)?,
             Part::SnapshotFile { id, name, .. } => snapshots::make(pool, &config.cluster_id, id)
-                .map_err(internal(pool))?
+                .map_err(path_error(Code::Internal, pool))?
                 .join(name),
         };
         Ok(PartialFile::open(&path, &config.name)?.map(|file| Arc::new(file) as _))
@@ -422,7 +417,7 @@ impl Backend for Pool {
     fn remove_content(&self, volume: &str, content_id: u64) -> Result<(), ApiError> {
         // Check that the pool is mounted, because otherwise every file would appear to be removed already.
         let folder = self.claim(Code::Internal)?;
-        volumes::remove_content(folder, volume, content_id).map_err(internal(folder))
+        volumes::remove_content(folder, volume, content_id).map_err(path_error(Code::Internal, folder))
     }
 
     fn open_content(
@@ -447,7 +442,7 @@ impl Backend for Pool {
     fn create_snapshot(&self, config: &Config, snapshot: &Snapshot) -> Result<PathBuf, ApiError> {
         let pool = self.claim(Code::SnapshotFailed)?;
         snapshots::make(pool, &config.cluster_id, &snapshot.id)
-            .map_err(|error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", pool.display())))
+            .map_err(path_error(Code::SnapshotFailed, pool))
     }
 
     fn save_disk(
@@ -482,7 +477,8 @@ impl Backend for Pool {
         _: u64,
         _: &dyn Fn(u64) -> bool,
     ) -> Result<PathBuf, ApiError> {
-        snapshots::folder(&self.folder, &config.cluster_id, &snapshot.id).map_err(internal(&self.folder))
+        snapshots::folder(&self.folder, &config.cluster_id, &snapshot.id)
+            .map_err(path_error(Code::Internal, &self.folder))
     }
 
     fn restore_content(
@@ -507,7 +503,7 @@ impl Backend for Pool {
 
     fn remove_snapshot(&self, config: &Config, id: &str) -> Result<(), ApiError> {
         let folder = self.claim(Code::Internal)?;
-        snapshots::remove(folder, &config.cluster_id, id).map_err(internal(folder))
+        snapshots::remove(folder, &config.cluster_id, id).map_err(path_error(Code::Internal, folder))
     }
 
     fn as_folder(&self) -> Option<&Pool> {

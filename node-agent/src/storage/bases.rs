@@ -13,21 +13,20 @@
 //! | the pool has reached its reserve | any host |
 
 use std::collections::BTreeSet;
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use drover_proto::Code;
 use drover_proto::space::Space;
-use drover_proto::{ApiError, Code};
 use tokio::task::spawn_blocking;
 
 use super::pools::Pool;
 use crate::images::digests::Digests;
 use crate::util::error_logger::ErrorLogger;
-use crate::util::files::unless_missing;
+use crate::util::files::{create_private_folder, path_error, unless_missing};
 
 /// The folder of the bases in a pool. Volume names never start with a dot.
 pub(super) const FOLDER: &str = ".bases";
@@ -103,10 +102,8 @@ pub(super) fn open(pool: &Path, key: &str) -> Option<File> {
 /// Publishes the complete, synced file `temp` as this host's base image for `key`.
 pub(super) fn add(pool: &Path, (key, host): (&str, &str), temp: &Path) -> io::Result<()> {
     let folder = pool.join(FOLDER);
-    match DirBuilder::new().mode(0o700).create(&folder) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-        _ => fs::rename(temp, folder.join(format!("{key}.{host}"))),
-    }
+    create_private_folder(&folder)?;
+    fs::rename(temp, folder.join(format!("{key}.{host}")))
 }
 
 /// Removes the unwanted bases. `images` are the keys of this host's images.
@@ -141,8 +138,7 @@ pub(super) async fn clean(pool: Pool, host: String, digests: Arc<Digests>) {
             let folder = pool.claim(Code::Internal)?;
             let images = digests.all().into_iter();
             let images: BTreeSet<String> = images.map(|(name, digest)| key(&name, &digest)).collect();
-            sweep(folder, &host, &images, SystemTime::now())
-                .map_err(|error| ApiError::new(Code::Internal, format!("{}: {error}", folder.display())))
+            sweep(folder, &host, &images, SystemTime::now()).map_err(path_error(Code::Internal, folder))
         };
         if let Ok(swept) = spawn_blocking(sweep_pool).await {
             errors.log(swept.as_ref().map(|_| ()));

@@ -4,8 +4,7 @@
 //! they do so even after completion, so that snapshot can hard-link the volume's file and the data is copied only once.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
-use std::os::unix::fs::OpenOptionsExt;
+use std::io;
 use std::path::Path;
 
 use drover_proto::v1::Volume;
@@ -13,6 +12,7 @@ use drover_proto::{ApiError, Code};
 
 use super::volumes::{self, stream};
 use crate::host::copy;
+use crate::util::files::{create_private, path_error, remove_if_present};
 
 /// Creates `path` with the volume's content and size, unless it exists; blocks on storage.
 ///
@@ -24,8 +24,7 @@ pub(super) fn save(
     may_link: bool,
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
-    let failed =
-        |error: io::Error| ApiError::new(Code::SnapshotFailed, format!("{}: {error}", path.display()));
+    let failed = path_error(Code::SnapshotFailed, path);
     if !path.try_exists().map_err(failed)? {
         let from = stream::open_idle(pool, volume)?;
         // Hard-link only a full-size file. A volume's file is shorter if no VM has used it since a resize.
@@ -48,15 +47,8 @@ fn create_copy(
 ) -> io::Result<()> {
     let temp = path.with_extension("part");
     // An agent that was killed may have left a temporary file.
-    match fs::remove_file(&temp) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let to = File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&temp)?;
+    remove_if_present(&temp)?;
+    let to = create_private(&temp)?;
     to.set_len(bytes)?;
     if let Some(from) = from {
         copy::copy_thin(from, &to, may_continue)?;

@@ -34,6 +34,7 @@ use crate::images::digests::Digests;
 use crate::images::folder::{Images, scanned_paths};
 use crate::images::writer;
 use crate::util::error_logger::ErrorLogger;
+use crate::util::files::path_error;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
@@ -223,12 +224,7 @@ impl LinuxStorage {
             .ok()?;
         let scan = move || {
             let (images, errors) = &mut *images;
-            let unreadable = |error| {
-                ApiError::new(
-                    Code::Internal,
-                    format!("{}: {error}", config.images_dir.display()),
-                )
-            };
+            let unreadable = path_error(Code::Internal, &config.images_dir);
             errors.log(images.scan().map_err(unreadable).as_ref().map(|_| ()));
             images.list()
         };

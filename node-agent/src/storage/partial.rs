@@ -21,6 +21,7 @@ use super::content::{Fill, Sink};
 use super::pools::explained;
 use super::volumes::not_desired;
 use crate::host::copy::GuardedWriter;
+use crate::util::files::{private_options, remove_with_prefix};
 
 /// Maximum number of pieces queued for the writer thread of a [`Piped`].
 const QUEUED_PIECES_MAX: usize = 4;
@@ -88,15 +89,7 @@ fn folder_and_prefix(path: &Path) -> io::Result<(&Path, String)> {
 fn tidy(path: &Path) -> io::Result<()> {
     let (folder, prefix) = folder_and_prefix(path)?;
     File::open(folder)?.sync_all()?;
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&prefix) {
-            match fs::remove_file(entry.path()) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
-        }
-    }
+    remove_with_prefix(folder, &prefix)?;
     File::open(folder)?.sync_all()
 }
 
@@ -112,9 +105,8 @@ impl PartialFile {
         }
         let (folder, prefix) = folder_and_prefix(path)?;
         let open = |path: &Path| {
-            let mut options = File::options();
-            options.read(true).write(true).create(true).truncate(false);
-            options.mode(0o600).custom_flags(libc::O_NOFOLLOW).open(path)
+            let mut options = private_options();
+            options.read(true).custom_flags(libc::O_NOFOLLOW).open(path)
         };
         let temp = folder.join(format!("{prefix}{host}.transfer"));
         let checkpoint = open(&folder.join(format!("{prefix}{host}.checkpoint")))?;

@@ -27,6 +27,7 @@ use tracing::{info, warn};
 
 use super::{sizes, snapshots};
 use crate::host::copy;
+use crate::util::files::unless_exists;
 
 /// How often a pool is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -112,10 +113,7 @@ fn write_mark(folder: &Path, own: &Mark) -> io::Result<()> {
         .and_then(|mut file| {
             write!(file, "{own}")?;
             file.sync_all()?;
-            match fs::hard_link(&temp, folder.join(MARK_FILE)) {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
-                _ => Ok(()),
-            }
+            unless_exists(fs::hard_link(&temp, folder.join(MARK_FILE)))
         });
     let removed = fs::remove_file(&temp);
     written.and(removed)?;
@@ -389,14 +387,9 @@ pub fn check(folder: &Path) -> Result<(), String> {
         std::process::id(),
         since.as_nanos()
     ));
-    let done = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .open(&path)
-        .and_then(|file| {
-            drop(file);
-            fs::remove_file(&path)
-        });
+    let done = fs::File::create_new(&path)
+        .map(drop)
+        .and_then(|()| fs::remove_file(&path));
     done.map_err(|error| explained(&error))
 }
 

@@ -11,6 +11,8 @@ use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 
+use crate::util::files::create_private;
+
 const MIB: u64 = 1 << 20;
 /// Maximum volume size in MiB, and so the upper bound of the probe.
 const VOLUME_MIB_MAX: u64 = 64 << 20;
@@ -69,11 +71,7 @@ pub(super) fn try_file_size(folder: &Path, host: &str, bytes: u64) -> io::Result
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
     let path = folder.join(format!(".trial.{host}.{:x}", u64::from_le_bytes(random)));
-    let file = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&path)?;
+    let file = create_private(&path)?;
     fs::remove_file(&path)?;
     if !allocate_last_block(&file, bytes)? {
         file.set_len(bytes)?;

@@ -8,13 +8,14 @@
 //! passes them to the VMM. The VMM writes the manifest last, as `manifest.new`. After it has reported that all files are
 //! synced, the agent renames the manifest, and only then is the snapshot complete.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use drover_proto::fd_passing::{SNAPSHOT_FILES, SNAPSHOT_MANIFEST, SNAPSHOT_MANIFEST_UNNAMED};
 
+use crate::util::files::{create_private_folder, private_options, read_at_most, unless_missing};
 use crate::vmm::id::is_name;
 
 /// The folder of all snapshots in a pool.
@@ -64,10 +65,7 @@ pub fn make(pool: &Path, cluster: &str, id: &str) -> io::Result<PathBuf> {
     let parents = [pool.join(ALL), pool.join(ALL).join(cluster)];
     // Never create the pool's folder: if it is missing, so is the pool's storage.
     for created in parents.iter().chain([&folder]) {
-        match DirBuilder::new().mode(0o700).create(created) {
-            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-            _ => {}
-        }
+        create_private_folder(created)?;
     }
     if !fs::symlink_metadata(&folder)?.is_dir() {
         return Err(io::Error::other(format!("{} is not a folder", folder.display())));
@@ -87,20 +85,10 @@ pub fn open_files(folder: &Path, slots: &[u32]) -> io::Result<Vec<(PathBuf, File
     let all = own.chain(slots.iter().map(|&slot| disk_name(slot)));
     let open = |name: String| {
         let path = folder.join(name);
-        let opened = File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .mode(0o600)
-            .custom_flags(libc::O_NOFOLLOW)
-            .open(&path);
-        match opened {
-            Ok(file) => Ok((path, file)),
-            Err(error) => Err(io::Error::new(
-                error.kind(),
-                format!("{}: {error}", path.display()),
-            )),
-        }
+        let opened = private_options().custom_flags(libc::O_NOFOLLOW).open(&path);
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
+        let file = opened.map_err(named)?;
+        Ok((path, file))
     };
     let files = all.map(open).collect::<io::Result<_>>()?;
     File::open(folder)?.sync_all()?;
@@ -127,12 +115,9 @@ pub fn name_manifest(pool: &Path, cluster: &str, id: &str) -> io::Result<()> {
 
 /// The numbers of the cluster's snapshots in the pool.
 pub fn numbers(pool: &Path, cluster: &str) -> io::Result<Vec<u64>> {
-    let entries = match fs::read_dir(pool.join(ALL).join(cluster)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?,
-    };
+    let entries = unless_missing(fs::read_dir(pool.join(ALL).join(cluster)))?;
     let mut numbers = Vec::new();
-    for entry in entries {
+    for entry in entries.into_iter().flatten() {
         let name = entry?.file_name();
         numbers.extend(
             name.to_str()
@@ -161,9 +146,9 @@ pub(crate) fn id_in_manifest(head: &[u8]) -> Option<String> {
 /// The complete snapshots that were moved into the pool: their ids, and the numbers of their folders.
 pub fn copies(pool: &Path, cluster: &str) -> io::Result<Vec<(String, u64)>> {
     let copy = |number: u64| {
-        let (files_id, mut head) = (format!("s{number}"), Vec::new());
+        let files_id = format!("s{number}");
         let manifest = File::open(folder(pool, cluster, &files_id).ok()?.join(SNAPSHOT_MANIFEST)).ok()?;
-        manifest.take(MANIFEST_HEAD_BYTES).read_to_end(&mut head).ok()?;
+        let head = read_at_most(manifest, MANIFEST_HEAD_BYTES).ok()?;
         Some((id_in_manifest(&head).filter(|id| *id != files_id)?, number))
     };
     Ok(numbers(pool, cluster)?.into_iter().filter_map(copy).collect())

@@ -125,11 +125,7 @@ impl Supervisor {
             true => VmmHandle::with_confirmation(id.clone(), folder, link, id.migration().is_none()),
             false => VmmHandle::new(id.clone(), folder, link),
         };
-        self.context
-            .vmms
-            .lock()
-            .expect("the lock is never poisoned")
-            .insert(id.clone(), vmm.clone());
+        self.context.lock_vmms().insert(id.clone(), vmm.clone());
         self.context.keeper.configure_now.notify_one();
         vmm
     }
@@ -253,42 +249,31 @@ impl Supervisor {
     }
 
     fn apply_effect(&mut self, effect: Effect, received_ns: u64) {
-        let record = |vmms: &mut BTreeMap<VmmId, VmmRecord>, id: &VmmId, change: &dyn Fn(&mut VmmRecord)| {
-            if let Some(record) = vmms.get_mut(id) {
-                change(record);
-            }
-        };
         match effect {
             Effect::Nothing => {}
             Effect::OutgoingStarted(id, migration) => {
-                record(&mut self.vmms, &id, &|record| {
-                    record.outgoing_started = Some(migration.clone())
-                });
+                self.update(&id, |record| record.outgoing_started = Some(migration));
             }
             Effect::SwitchRequested(id, migration) => {
-                record(&mut self.vmms, &id, &|record| {
-                    record.switch_requested = Some(migration.clone())
-                });
+                self.update(&id, |record| record.switch_requested = Some(migration));
             }
-            Effect::CommitDelivered(id) => {
-                record(&mut self.vmms, &id, &|record| record.commit_delivered = true)
-            }
-            Effect::EndReported(id) => record(&mut self.vmms, &id, &|record| record.end_reported = true),
-            Effect::Attached(id, name, None) => record(&mut self.vmms, &id, &|record| {
+            Effect::CommitDelivered(id) => self.update(&id, |record| record.commit_delivered = true),
+            Effect::EndReported(id) => self.update(&id, |record| record.end_reported = true),
+            Effect::Attached(id, name, None) => self.update(&id, |record| {
                 record.hotplug.failed.remove(&name);
                 record.hotplug.backing_off.remove(&name);
                 record.backoff.remove(&name);
             }),
             Effect::Attached(id, name, Some(reason)) => self.back_off(id, name, reason),
-            Effect::DevicesReported(id, devices) => record(&mut self.vmms, &id, &|record| {
-                record.hotplug.reported = Some(devices.clone());
-            }),
-            Effect::SnapshotStarted(id, snapshot) => record(&mut self.vmms, &id, &|record| {
-                record.snapshot_started = Some(snapshot.clone());
-            }),
-            Effect::SnapshotReported(id, snapshot) => record(&mut self.vmms, &id, &|record| {
-                record.snapshot_reported = Some(snapshot.clone());
-            }),
+            Effect::DevicesReported(id, devices) => {
+                self.update(&id, |record| record.hotplug.reported = Some(devices))
+            }
+            Effect::SnapshotStarted(id, snapshot) => {
+                self.update(&id, |record| record.snapshot_started = Some(snapshot))
+            }
+            Effect::SnapshotReported(id, snapshot) => {
+                self.update(&id, |record| record.snapshot_reported = Some(snapshot))
+            }
             Effect::Reported(vm, epoch) => {
                 // A new desired state may require a new report.
                 if self
@@ -299,6 +284,12 @@ impl Supervisor {
                     self.reported.insert((vm, epoch));
                 }
             }
+        }
+    }
+
+    fn update(&mut self, id: &VmmId, change: impl FnOnce(&mut VmmRecord)) {
+        if let Some(record) = self.vmms.get_mut(id) {
+            change(record);
         }
     }
 
@@ -377,11 +368,7 @@ impl Supervisor {
     fn forget(&mut self, id: &VmmId) {
         let (record, id) = (self.vmms.remove(id), id.clone());
         let (context, clearing) = (self.context.clone(), self.clearing.clone());
-        context
-            .vmms
-            .lock()
-            .expect("the lock is never poisoned")
-            .remove(&id);
+        context.lock_vmms().remove(&id);
         clearing.send_if_modified(|ids| ids.insert(id.clone()));
         self.tasks.spawn(async move {
             let mut has_failed = false;

@@ -130,15 +130,9 @@ impl VmmHandle {
 /// Waits until the VMM's info satisfies the predicate `what`.
 pub async fn wait_for_info(vmm: &VmmHandle, what: impl Fn(&VmmInfo) -> bool) -> VmmInfo {
     let mut info = vmm.info.subscribe();
-    let found = info
-        .wait_for(|info| info.as_ref().is_some_and(&what))
-        .await
-        .ok()
-        .and_then(|info| info.clone());
-    match found {
-        Some(info) => info,
-        None => std::future::pending().await, // The handle was dropped, so this task will end, too.
-    }
+    let found = info.wait_for(|info| info.as_ref().is_some_and(&what)).await;
+    let found = found.expect("the handle owns the sender").clone();
+    found.expect("the condition requires an info")
 }
 
 /// Calls a VMM with the long timeout, for calls that must survive an overloaded host or may wait for storage or a TAP.

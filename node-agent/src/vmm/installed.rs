@@ -221,11 +221,8 @@ impl InstalledVmm {
     /// Waits until the answers satisfy the predicate `enough`, and returns them.
     pub async fn wait_for(&self, enough: impl Fn(&VmmSupport) -> bool) -> VmmSupport {
         let mut support = self.support.subscribe();
-        let found = support.wait_for(enough).await.ok().map(|support| support.clone());
-        match found {
-            Some(support) => support,
-            None => std::future::pending().await, // Cannot happen: `self` owns the sender.
-        }
+        let found = support.wait_for(enough).await;
+        found.expect("`self` owns the sender").clone()
     }
 
     /// Waits for all queries and returns the answers. After `complete_by`, waits only for the device model and the CPU

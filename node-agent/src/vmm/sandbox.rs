@@ -10,7 +10,7 @@
 //! no copies: a disk's lock or a TAP stays in use as long as any copy is open.
 
 use std::fs::File;
-use std::io::{self, IoSlice, Read};
+use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
@@ -33,6 +33,7 @@ use super::installed::Answer;
 use crate::host::cgroup::{CgroupFiles, Cgroups};
 use crate::host::process;
 use crate::network::tap;
+use crate::util::files::{path_text, read_at_most};
 
 /// The VMMs' user if the agent runs as root and the configuration names no other.
 const USER: &str = "drover-vmm";
@@ -264,8 +265,7 @@ fn send(folder: &Path, socket: &str, message: &[u8], descriptors: Vec<OwnedFd>) 
         )));
     }
     drop(descriptors);
-    let mut answer = Vec::new();
-    (&mut stream).take(REFUSAL_BYTES_MAX).read_to_end(&mut answer)?;
+    let answer = read_at_most(&mut stream, REFUSAL_BYTES_MAX)?;
     if answer == ACCEPTED {
         return Ok(());
     }
@@ -326,11 +326,8 @@ pub async fn pass_snapshot_files(folder: &Path, files: Vec<(PathBuf, File)>) -> 
 /// Like [`pass_snapshot_files`], without the userfaultfd.
 pub(crate) async fn pass_files(folder: &Path, files: Vec<(PathBuf, File)>) -> Result<(), ApiError> {
     for (path, file) in files {
-        let name = path.to_str().ok_or_else(|| {
-            let message = format!("{} is not valid UTF-8", path.display());
-            ApiError::new(Code::SnapshotFailed, message)
-        })?;
-        pass(folder, Kind::Snapshot, name, move || Ok(vec![file.into()])).await?;
+        let name = path_text(Code::SnapshotFailed, &path)?;
+        pass(folder, Kind::Snapshot, &name, move || Ok(vec![file.into()])).await?;
     }
     Ok(())
 }

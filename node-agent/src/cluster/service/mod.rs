@@ -49,10 +49,11 @@ impl Console {
         Self { context }
     }
 
-    fn only_controllers<T>(&self, request: &Request<T>) -> Result<(), Status> {
-        let caller = self.context.credentials.unrevoked_caller(request)?.identity;
+    /// Returns the request's message if the caller is a controller.
+    fn only_controllers<T>(&self, request: Request<T>) -> Result<T, Status> {
+        let caller = self.context.credentials.unrevoked_caller(&request)?.identity;
         if caller.kind == IdentityKind::Controller {
-            return Ok(());
+            return Ok(request.into_inner());
         }
         Err(ApiError::new(
             Code::Denied,
@@ -63,7 +64,7 @@ impl Console {
 
     /// The VMM of `vm` for `epoch`; the newest one if `epoch` is 0.
     fn find(&self, vm: &str, epoch: u64) -> Result<Arc<VmmHandle>, ApiError> {
-        let vmms = self.context.vmms.lock().expect("the lock is never poisoned");
+        let vmms = self.context.lock_vmms();
         let host = &self.context.config.name;
         let of_vm = || vmms.values().filter(|vmm| vmm.id.vm == vm);
         // Prefer a confirmed epoch, so that neither an aborted migration target nor a waiting upgrade target is chosen.
@@ -114,8 +115,7 @@ impl Agent for Console {
         &self,
         request: Request<ReadConsoleRequest>,
     ) -> Result<Response<ReadConsoleResponse>, Status> {
-        self.only_controllers(&request)?;
-        let mut request = request.into_inner();
+        let mut request = self.only_controllers(request)?;
         request.wait_ms = request.wait_ms.min(WAIT_MS_MAX);
         let vmm = self.find(&request.vm, request.epoch)?;
         let bound = Duration::from_millis(request.wait_ms.into()) + VMM_CALL_TIMEOUT;
@@ -126,8 +126,7 @@ impl Agent for Console {
         &self,
         request: Request<WriteConsoleRequest>,
     ) -> Result<Response<WriteConsoleResponse>, Status> {
-        self.only_controllers(&request)?;
-        let request = request.into_inner();
+        let request = self.only_controllers(request)?;
         let vmm = self.find(&request.vm, request.epoch)?;
         answered(&vmm, VMM_CALL_TIMEOUT, vmm.client.clone().write_console(request)).await
     }
@@ -136,8 +135,7 @@ impl Agent for Console {
         &self,
         request: Request<GetGuestInfoRequest>,
     ) -> Result<Response<GuestInfo>, Status> {
-        self.only_controllers(&request)?;
-        let request = request.into_inner();
+        let request = self.only_controllers(request)?;
         let vmm = self.find(&request.vm, request.epoch)?;
         let bound = GUEST_AGENT_WAIT + VMM_CALL_TIMEOUT;
         answered(&vmm, bound, vmm.client.clone().get_guest_info(request)).await
@@ -147,8 +145,7 @@ impl Agent for Console {
         &self,
         request: Request<ReadScreenRequest>,
     ) -> Result<Response<ReadScreenResponse>, Status> {
-        self.only_controllers(&request)?;
-        let mut request = request.into_inner();
+        let mut request = self.only_controllers(request)?;
         request.wait_ms = request.wait_ms.min(WAIT_MS_MAX);
         let vmm = self.find(&request.vm, request.epoch)?;
         let bound = Duration::from_millis(request.wait_ms.into()) + VMM_CALL_TIMEOUT;
@@ -159,8 +156,7 @@ impl Agent for Console {
         &self,
         request: Request<WriteScreenRequest>,
     ) -> Result<Response<WriteScreenResponse>, Status> {
-        self.only_controllers(&request)?;
-        let request = request.into_inner();
+        let request = self.only_controllers(request)?;
         let vmm = self.find(&request.vm, request.epoch)?;
         answered(&vmm, VMM_CALL_TIMEOUT, vmm.client.clone().write_screen(request)).await
     }
@@ -169,8 +165,7 @@ impl Agent for Console {
         &self,
         request: Request<Streaming<ConnectPortRequest>>,
     ) -> Result<Response<Self::ConnectPortStream>, Status> {
-        self.only_controllers(&request)?;
-        let mut requests = request.into_inner();
+        let mut requests = self.only_controllers(request)?;
         let first = timeout(VMM_CALL_TIMEOUT, requests.message()).await;
         let first = first.unwrap_or(Ok(None))?.unwrap_or_default();
         if first.tcp_port != 0 {
@@ -205,16 +200,16 @@ impl Agent for Console {
         &self,
         request: Request<LookAtExportRequest>,
     ) -> Result<Response<LookAtExportResponse>, Status> {
-        self.only_controllers(&request)?;
+        let request = self.only_controllers(request)?;
         let invalid = |why| ApiError::new(Code::InvalidArgument, format!("export {why}")).field("export");
-        let export = request.get_ref().export.parse().map_err(invalid)?;
+        let export = request.export.parse().map_err(invalid)?;
         let found = self.context.processes.probe_export(&export).await?;
         Ok(Response::new(found))
     }
 
     async fn list_pool(&self, request: Request<ListPoolRequest>) -> Result<Response<PoolListing>, Status> {
-        self.only_controllers(&request)?;
-        let (storage, pool) = (&self.context.storage, request.into_inner().pool);
+        let request = self.only_controllers(request)?;
+        let (storage, pool) = (&self.context.storage, request.pool);
         let (volumes, _) = storage.list_pool(&pool).await?;
         let foreign_images = storage.list_foreign_images(&pool).await?;
         Ok(Response::new(PoolListing {
@@ -227,12 +222,8 @@ impl Agent for Console {
         &self,
         request: Request<PrepareAdoptionRequest>,
     ) -> Result<Response<PoolVolume>, Status> {
-        self.only_controllers(&request)?;
-        let found = self
-            .context
-            .storage
-            .prepare_adoption(request.into_inner())
-            .await?;
+        let request = self.only_controllers(request)?;
+        let found = self.context.storage.prepare_adoption(request).await?;
         Ok(Response::new(found))
     }
 
@@ -240,13 +231,12 @@ impl Agent for Console {
         &self,
         request: Request<InspectHostRequest>,
     ) -> Result<Response<InspectHostResponse>, Status> {
-        self.only_controllers(&request)?;
+        self.only_controllers(request)?;
         Ok(Response::new(inspection::inspect(&self.context).await))
     }
 
     async fn probe_host(&self, request: Request<ProbeHostRequest>) -> Result<Response<HostChecks>, Status> {
-        self.only_controllers(&request)?;
-        let request = request.into_inner();
+        let request = self.only_controllers(request)?;
         Ok(Response::new(HostChecks {
             checks: self.context.inspector.probe(&request).await?,
             host: request.host,
@@ -257,8 +247,8 @@ impl Agent for Console {
         &self,
         request: Request<Streaming<ImportImageRequest>>,
     ) -> Result<Response<StoreImageResponse>, Status> {
-        self.only_controllers(&request)?;
-        let stored = image_transfer::store(&*self.context.storage, request.into_inner()).await?;
+        let request = self.only_controllers(request)?;
+        let stored = image_transfer::store(&*self.context.storage, request).await?;
         Ok(Response::new(stored))
     }
 
@@ -266,8 +256,8 @@ impl Agent for Console {
         &self,
         request: Request<RemoveImageRequest>,
     ) -> Result<Response<RemoveImageResponse>, Status> {
-        self.only_controllers(&request)?;
-        let existed = self.context.storage.remove_image(&request.get_ref().name).await?;
+        let request = self.only_controllers(request)?;
+        let existed = self.context.storage.remove_image(&request.name).await?;
         Ok(Response::new(RemoveImageResponse { existed }))
     }
 
@@ -277,14 +267,13 @@ impl Agent for Console {
         &self,
         request: Request<VolumeContent>,
     ) -> Result<Response<Self::ExportVolumeStream>, Status> {
-        self.only_controllers(&request)?;
-        let responses = volume_export::export(&*self.context.storage, request.into_inner()).await?;
+        let request = self.only_controllers(request)?;
+        let responses = volume_export::export(&*self.context.storage, request).await?;
         Ok(Response::new(responses))
     }
 
     async fn forecast(&self, request: Request<ForecastRequest>) -> Result<Response<Forecast>, Status> {
-        self.only_controllers(&request)?;
-        let request = request.into_inner();
+        let request = self.only_controllers(request)?;
         let vmm = self.find(&request.vm, request.epoch)?;
         let bound = WATCHING + VMM_CALL_TIMEOUT;
         answered(&vmm, bound, vmm.client.clone().forecast(request)).await

@@ -2,11 +2,11 @@
 //!
 //! Isolation and forwards are checked for each packet, so a change also applies to existing connections.
 
-use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use super::options::{Forward, Options};
 use crate::network::plan::{Gateway, Names};
+use crate::network::rules::nonempty_set;
 
 /// A gateway with everything that its rules depend on.
 pub struct Plan<'a> {
@@ -74,12 +74,6 @@ impl Script {
     fn insert(&mut self, chain: &str, rule: &str) {
         self.command("insert rule", &format!("{chain} {rule}"));
     }
-}
-
-/// An anonymous set; `None` if it would be empty, which `nft` refuses.
-fn set(elements: impl IntoIterator<Item = impl Display>) -> Option<String> {
-    let elements: Vec<String> = elements.into_iter().map(|element| element.to_string()).collect();
-    (!elements.is_empty()).then(|| format!("{{ {} }}", elements.join(", ")))
 }
 
 /// The rules for these gateways, as a script that replaces the earlier rules.
@@ -221,7 +215,7 @@ impl Plan<'_> {
         let (device, subnet) = (self.device, self.subnet());
         for forward in &self.options.forwards {
             let entrances = self.entrances.iter().filter(|(_, other)| other == forward);
-            let Some(addresses) = set(entrances.map(|(address, _)| address)) else {
+            let Some(addresses) = nonempty_set(entrances.map(|(address, _)| address)) else {
                 continue;
             };
             let packet = format!(
@@ -262,7 +256,7 @@ impl Plan<'_> {
             let element = |forward: &Forward| {
                 format!("{} . {} . {}", forward.port, forward.vm_address, forward.vm_port)
             };
-            if let Some(forwards) = set(forwards.map(element)) {
+            if let Some(forwards) = nonempty_set(forwards.map(element)) {
                 let key = "ct original proto-dst . ct reply ip saddr . ct reply proto-src";
                 script.add(
                     &chain,
@@ -300,7 +294,7 @@ impl Plan<'_> {
 
     /// Filters on the original destination, before DNAT by a forward or a container's published port.
     fn isolate(&self, script: &mut Script) {
-        let Some(blocked) = set(&self.options.blocked) else {
+        let Some(blocked) = nonempty_set(&self.options.blocked) else {
             return;
         };
         let device = self.device;
@@ -308,7 +302,7 @@ impl Plan<'_> {
         script.command("add chain", &chain);
         script.add(&chain, "ct state invalid,untracked drop");
         script.add(&chain, "ct direction reply return");
-        if let Some(reachable) = set(&self.options.reachable) {
+        if let Some(reachable) = nonempty_set(&self.options.reachable) {
             script.add(&chain, &format!("ct original ip daddr {reachable} return"));
         }
         for server in self.options.name_servers.iter().filter(|server| server.is_ipv4()) {

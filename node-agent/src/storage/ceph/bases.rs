@@ -118,7 +118,7 @@ impl CephPool {
             pool: &pool,
             host: &config.name,
             volume,
-            name: self.image(&volume.name, volume.content_id),
+            name: self.image_of(volume),
             prefix: format!("{}{key}.", self.bases_prefix()),
             may_continue,
         };

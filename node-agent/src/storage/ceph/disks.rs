@@ -20,7 +20,7 @@ use tracing::warn;
 
 use super::{CephPool, CephPools};
 use crate::host::priority;
-use crate::util::files::unless_missing;
+use crate::util::files::{remove_if_present, unless_missing};
 use crate::vmm::id::is_name;
 
 /// Longest name of a disk, bytes.
@@ -67,7 +67,7 @@ pub fn serve(order: &str) -> io::Result<()> {
 pub fn listen(data_dir: &Path, pools: CephPools) -> io::Result<impl Future<Output = ()> + use<>> {
     unless_missing(std::fs::remove_dir_all(data_dir.join("imports")))?;
     let (path, _folder) = socket_path(data_dir)?;
-    unless_missing(std::fs::remove_file(&path))?;
+    remove_if_present(path.as_ref())?;
     let (listener, data_dir) = (UnixListener::bind(path)?, data_dir.to_owned());
     Ok(async move {
         loop {

@@ -24,6 +24,7 @@ use crate::host::copy;
 use crate::storage::backend::kept_volumes;
 use crate::storage::content::{Content, Sink};
 use crate::storage::snapshots;
+use crate::util::files::remove_if_present;
 
 /// Name prefix of a snapshot's index image. It cannot clash with volume names, which have no underscore.
 const INDEX: &str = "snapshot_";
@@ -75,7 +76,7 @@ impl CephPool {
 
     /// Creates the index unless it exists.
     pub(super) fn create_index(&self, config: &Config, snapshot: &Snapshot) -> io::Result<()> {
-        let line = |(_, volume): (u32, &Volume)| self.image(&volume.name, volume.content_id) + "\n";
+        let line = |(_, volume): (u32, &Volume)| self.image_of(volume) + "\n";
         let (pool, text) = (
             self.connect()?,
             kept_volumes(snapshot).map(line).collect::<String>() + "\n",
@@ -173,7 +174,7 @@ impl CephPool {
     /// Opens the snapshot's copy of the disk in `slot`.
     pub(super) fn open_disk(&self, id: &str, slot: u32, then: &Volume) -> io::Result<Box<dyn Content>> {
         let copy = format!("{}.{}", self.index(id), snapshots::disk_name(slot));
-        let [image, removed] = names_of(&self.image(&then.name, then.content_id));
+        let [image, removed] = names_of(&self.image_of(then));
         let places = [(&*copy, None), (&*image, Some(id)), (&*removed, Some(id))];
         ImageContent::open(self.connect_for_copy()?, &places)?
             .ok_or_else(|| missing(&format!("{image}@{id}")))
@@ -187,8 +188,8 @@ impl CephPool {
         volume: &Volume,
         may_continue: &dyn Fn(u64) -> bool,
     ) -> io::Result<()> {
-        let (pool, name) = (self.connect()?, self.image(&volume.name, volume.content_id));
-        let parents = names_of(&self.image(&then.name, then.content_id));
+        let (pool, name) = (self.connect()?, self.image_of(volume));
+        let parents = names_of(&self.image_of(then));
         let clone = |part: &str| {
             for parent in &parents {
                 match pool.clone_snapshot(parent, id, part) {
@@ -213,8 +214,6 @@ impl CephPool {
 
 /// Replaces `path` with a new file, because a cancelled download may still be writing to the old file.
 fn replace_file(path: &Path) -> io::Result<File> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => File::create_new(path),
-    }
+    remove_if_present(path)?;
+    File::create_new(path)
 }

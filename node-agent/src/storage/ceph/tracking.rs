@@ -11,7 +11,7 @@ use crate::storage::tracking::{RecordStore, Stored};
 
 impl RecordStore for CephPool {
     fn load_record(&self, volume: &Volume) -> io::Result<Option<Stored>> {
-        let (pool, image) = (self.connect()?, self.image(&volume.name, volume.content_id));
+        let (pool, image) = (self.connect()?, self.image_of(volume));
         let token = drover_rbd::last_token(&pool, &image)?;
         let Some(stamp) = pool.image_stamp(&image)? else {
             return Ok(None);
@@ -21,7 +21,7 @@ impl RecordStore for CephPool {
     }
 
     fn store_record(&self, volume: &Volume, record: &[u8]) -> io::Result<()> {
-        let image = self.image(&volume.name, volume.content_id);
+        let image = self.image_of(volume);
         self.connect()?.set_tracking_record(&image, Some(record))
     }
 

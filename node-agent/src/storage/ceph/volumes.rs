@@ -81,6 +81,21 @@ impl CephPool {
         format!("{}{volume}.{content_id}", self.prefix)
     }
 
+    pub(super) fn image_of(&self, volume: &Volume) -> String {
+        self.image(&volume.name, volume.content_id)
+    }
+
+    /// Connects and calls `work` with the name of the volume's image. An error names the volume.
+    fn with_image<T>(
+        &self,
+        volume: &Volume,
+        work: impl FnOnce(&Pool, &str) -> io::Result<T>,
+    ) -> Result<T, ApiError> {
+        let failed = self.unusable(&volume.name);
+        let pool = self.connect().map_err(&failed)?;
+        work(&pool, &self.image_of(volume)).map_err(failed)
+    }
+
     pub(super) fn connect(&self) -> io::Result<Pool> {
         Pool::connect_in(&self.settings, &self.layout, Some(REQUEST_TIMEOUT))
     }
@@ -141,10 +156,7 @@ impl CephPool {
         volume: &Volume,
         patience: Duration,
     ) -> Result<Option<Box<dyn Content>>, ApiError> {
-        let (name, failed) = (
-            self.image(&volume.name, volume.content_id),
-            self.unusable(&volume.name),
-        );
+        let (name, failed) = (self.image_of(volume), self.unusable(&volume.name));
         let pool = self.connect_for_copy().map_err(&failed)?;
         let until = Instant::now() + patience;
         // Each attempt waits a second for the lock.
@@ -270,7 +282,7 @@ impl Backend for CephPool {
     }
 
     fn store_identity(&self, volume: &Volume, identity: &VolumeIdentity) -> io::Result<()> {
-        let image = self.image(&volume.name, volume.content_id);
+        let image = self.image_of(volume);
         self.connect()?.set_identity(&image, Some(&identity.to_text()))
     }
 
@@ -294,7 +306,7 @@ impl Backend for CephPool {
         creator: &VmmId,
         writes: bool,
     ) -> Result<Files, ApiError> {
-        let image = self.image(&volume.name, volume.content_id);
+        let image = self.image_of(volume);
         let pool = self.connect().map_err(self.unusable(&volume.name))?;
         let ensure = || {
             if pool.open(&image, false)?.is_some() {
@@ -327,11 +339,7 @@ impl Backend for CephPool {
 
     /// Fails if the pool rejects writes. RBD supports every volume size, but growing an image writes metadata.
     fn try_size(&self, config: &Config, volume: &Volume, bytes: u64) -> Result<(), ApiError> {
-        let scratch = format!(
-            "{}.trial.{}",
-            self.image(&volume.name, volume.content_id),
-            config.name
-        );
+        let scratch = format!("{}.trial.{}", self.image_of(volume), config.name);
         let write = |pool: Pool| {
             drover_rbd::mark_copy(&pool, &scratch, false)?;
             drover_rbd::remove_token(&pool, &scratch)
@@ -343,15 +351,11 @@ impl Backend for CephPool {
 
     /// Creates the image under its final name, because the VMM opens it by name. The fencing token records completion.
     fn begin_mirror(&self, config: &Config, volume: &Volume, writes: bool) -> Result<Files, ApiError> {
-        let image = self.image(&volume.name, volume.content_id);
-        let create = |pool: Pool| {
-            drover_rbd::mark_copy(&pool, &image, false)?;
-            pool.create(&image, volume.size_bytes)
-                .inspect(|()| mark_image(&pool, &image, config, volume))
-        };
-        self.connect()
-            .and_then(create)
-            .map_err(self.unusable(&volume.name))?;
+        self.with_image(volume, |pool, image| {
+            drover_rbd::mark_copy(pool, image, false)?;
+            pool.create(image, volume.size_bytes)
+                .inspect(|()| mark_image(pool, image, config, volume))
+        })?;
         Ok(Files {
             content: self.served_path(config, volume, writes),
             fence: None,
@@ -360,22 +364,14 @@ impl Backend for CephPool {
     }
 
     fn complete_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
-        let image = self.image(&volume.name, volume.content_id);
-        let complete = |pool: Pool| {
-            pool.open(&image, false)?.ok_or(ErrorKind::NotFound)?;
-            drover_rbd::mark_copy(&pool, &image, true)
-        };
-        self.connect()
-            .and_then(complete)
-            .map_err(self.unusable(&volume.name))
+        self.with_image(volume, |pool, image| {
+            pool.open(image, false)?.ok_or(ErrorKind::NotFound)?;
+            drover_rbd::mark_copy(pool, image, true)
+        })
     }
 
     fn discard_mirror(&self, volume: &Volume) -> Result<(), ApiError> {
-        let image = self.image(&volume.name, volume.content_id);
-        let incomplete = self
-            .connect()
-            .and_then(|pool| drover_rbd::is_incomplete_copy(&pool, &image));
-        match incomplete.map_err(self.unusable(&volume.name))? {
+        match self.with_image(volume, drover_rbd::is_incomplete_copy)? {
             true => self.remove_content(&volume.name, volume.content_id),
             false => Ok(()),
         }
@@ -399,7 +395,7 @@ impl Backend for CephPool {
     /// A VM may be writing, so this must not free the image's lock as [`Backend::open_content`] does.
     fn content_bytes(&self, volume: &Volume) -> Option<u64> {
         let pool = self.connect().ok()?;
-        let name = self.image(&volume.name, volume.content_id);
+        let name = self.image_of(volume);
         let image = pool.open(&name, false).ok()?;
         match image {
             Some(image) => image.bytes().ok(),
@@ -409,18 +405,13 @@ impl Backend for CephPool {
 
     fn used_bytes(&self, volume: &Volume) -> Option<u64> {
         let pool = self.connect().ok()?;
-        let image = pool
-            .open(&self.image(&volume.name, volume.content_id), false)
-            .ok()??;
+        let image = pool.open(&self.image_of(volume), false).ok()??;
         image.used_bytes().ok()
     }
 
     fn content_version(&self, volume: &Volume) -> Result<String, ApiError> {
-        let image = self.image(&volume.name, volume.content_id);
-        let generation = self
-            .connect()
-            .and_then(|pool| drover_rbd::last_writer_generation(&pool, &image));
-        Ok(generation.map_err(self.unusable(&volume.name))?.to_string())
+        let generation = self.with_image(volume, drover_rbd::last_writer_generation)?;
+        Ok(generation.to_string())
     }
 
     fn read_content(&self, volume: &Volume, sink: Sink<'_>) -> Result<(), ApiError> {
@@ -433,10 +424,7 @@ impl Backend for CephPool {
     }
 
     fn write_content(&self, config: &Config, volume: &Volume, fill: Fill<'_>) -> Result<(), ApiError> {
-        let (name, failed) = (
-            self.image(&volume.name, volume.content_id),
-            self.unusable(&volume.name),
-        );
+        let (name, failed) = (self.image_of(volume), self.unusable(&volume.name));
         let (pool, mut fault) = (self.connect_for_copy().map_err(&failed)?, None);
         let created = images::create_once(&pool, &name, &config.name, |part| {
             images::write(&pool, part, volume.size_bytes, |sink| {
@@ -534,7 +522,7 @@ impl Backend for CephPool {
         let saved = if kept_volumes(snapshot).any(|(kept, _)| kept == slot) {
             // Opening the volume fences a disconnected writer, and fails if a newer writer has the volume.
             drop(self.open_volume(volume, LOST_WRITER_TIMEOUT)?);
-            let image = self.image(&volume.name, volume.content_id);
+            let image = self.image_of(volume);
             self.connect()
                 .and_then(|pool| pool.snapshot_idle_image(&image, id))
         } else {

@@ -21,6 +21,7 @@ use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, backups, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::cluster::older_controllers::report_again;
 use crate::context::Context;
+use crate::storage::volumes::not_desired;
 use crate::util::pause::pause_point;
 
 /// Timeout for a backup job to leave the desired state after its result was accepted.
@@ -93,10 +94,7 @@ async fn copy(
         _ => context.import_permits.acquire().await.ok(),
     };
     if permit.is_none() || !is_desired(context, job) {
-        return Err(Failure::Permanent(ApiError::new(
-            Code::VmStopped,
-            "no longer desired on this host",
-        )));
+        return Err(Failure::Permanent(not_desired()));
     }
     tracing::info!(job = job.id, bytes_total, "starting the job");
     let done = Arc::new(AtomicU64::new(0));

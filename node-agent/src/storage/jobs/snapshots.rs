@@ -17,7 +17,8 @@ use super::{PROGRESS_INTERVAL, PROGRESS_TIMEOUT, with_progress};
 use crate::cluster::controllers::REPORT_TIMEOUT;
 use crate::context::Context;
 use crate::reconcile::{progress_of, with_slots};
-use crate::storage::snapshots;
+use crate::storage::{snapshots, volumes};
+use crate::util::files::path_text;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
 use crate::vmm::processes::Descriptors;
@@ -105,16 +106,6 @@ async fn try_to_take(
     let current = vmm.newest_info().and_then(|info| info.devices);
     check_disks_grown(snapshot, &current.unwrap_or_default().devices)?;
     let folder = context.storage.create_snapshot(snapshot).await?;
-    let path_text = |path: PathBuf| {
-        let text = path.to_str().map(str::to_owned);
-        let invalid_path = || {
-            ApiError::new(
-                Code::SnapshotFailed,
-                format!("{} is not valid UTF-8", path.display()),
-            )
-        };
-        text.ok_or_else(invalid_path)
-    };
     let uncopied = context.storage.uncopied_slots(snapshot);
     let copied: Vec<u32> = slots
         .iter()
@@ -123,7 +114,7 @@ async fn try_to_take(
         .collect();
     let disk = |&slot: &u32| {
         let path = match copied.contains(&slot) {
-            true => path_text(folder.join(snapshots::disk_name(slot)))?,
+            true => path_text(Code::SnapshotFailed, &folder.join(snapshots::disk_name(slot)))?,
             false => String::new(),
         };
         Ok(SnapshotDisk { slot, path })
@@ -131,7 +122,7 @@ async fn try_to_take(
     let request = TakeSnapshotRequest {
         id: snapshot.id.clone(),
         disks: slots.iter().map(disk).collect::<Result<_, ApiError>>()?,
-        folder: path_text(folder.clone())?,
+        folder: path_text(Code::SnapshotFailed, &folder)?,
         disks_only,
         freeze: snapshot.freeze,
     };
@@ -228,14 +219,7 @@ pub async fn restore_disks(
         .flat_map(|spec| with_slots(spec).disks)
         .filter(|disk| !disk.read_only)
     {
-        let volume = desired.volumes.iter().find(|volume| volume.name == disk.volume);
-        let volume = volume.cloned().ok_or_else(|| {
-            let message = format!(
-                "the desired state for {} does not contain its volume {}",
-                vmm.id, disk.volume
-            );
-            ApiError::new(Code::VolumeNotFound, message).field("disks")
-        })?;
+        let volume = volumes::find_desired(&desired.volumes, &disk.volume, &vmm.id)?.clone();
         work.push((volume, disk.slot));
     }
     let bytes_total: u64 = work.iter().map(|(volume, _)| volume.size_bytes).sum();

@@ -3,9 +3,9 @@
 //! The file is only a hint for the time after the cluster has lost its record. It is not synced: an incomplete one counts as
 //! absent, and is written again when the volume is next used. Older agents ignore it.
 
-use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use drover_proto::v1::{DataName, PoolVolume, PrepareAdoptionRequest, Volume, VolumeIdentity};
@@ -13,7 +13,8 @@ use drover_proto::{ApiError, Code};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 
-use super::{contents, data_file, last_writer_generation, remove, tracking};
+use super::{contents, data_file, last_writer_generation, tracking};
+use crate::util::files::{create_private_folder, private_options, remove_if_present, unless_missing};
 use crate::vmm::id::is_name;
 
 pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
@@ -21,18 +22,8 @@ pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
 }
 
 pub(super) fn read(folder: &Path, content: u64) -> Option<VolumeIdentity> {
-    let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
-    let opened = File::options()
-        .read(true)
-        .custom_flags(flags)
-        .open(file(folder, content));
-    let mut text = String::new();
-    opened
-        .ok()?
-        .take(VolumeIdentity::TEXT_BYTES_MAX as u64)
-        .read_to_string(&mut text)
-        .ok()?;
-    VolumeIdentity::from_text(&text)
+    let text = tracking::read(&file(folder, content), VolumeIdentity::TEXT_BYTES_MAX).ok()?;
+    VolumeIdentity::from_text(std::str::from_utf8(&text).ok()?)
 }
 
 /// Stores the identity of the volume's content, unless it is there. The volume's folder must exist.
@@ -41,11 +32,8 @@ pub fn write(pool: &Path, volume: &Volume, identity: &VolumeIdentity) -> io::Res
     if !is_name(&volume.name) || read(&folder, volume.content_id).as_ref() == Some(identity) {
         return Ok(());
     }
-    File::options()
-        .write(true)
-        .create(true)
+    private_options()
         .truncate(true)
-        .mode(0o600)
         .custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK)
         .open(file(&folder, volume.content_id))?
         .write_all(identity.to_text().as_bytes())
@@ -113,24 +101,19 @@ fn rename(pool: &Path, from: &DataName, to: &DataName) -> io::Result<()> {
         return Err(io::Error::other("invalid volume name"));
     }
     let (old, new) = (pool.join(&from.stored_name), pool.join(&to.stored_name));
-    match DirBuilder::new().mode(0o700).create(&new) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-        _ => File::open(pool)?.sync_all()?,
-    }
+    create_private_folder(&new)?;
+    File::open(pool)?.sync_all()?;
     let target = new.join(data_file(to.content_id));
     if target.try_exists()? {
         return Err(io::Error::other(format!(
             "{to} exists already: choose another name"
         )));
     }
-    remove(&tracking::file(&old, from.content_id))?;
+    remove_if_present(&tracking::file(&old, from.content_id))?;
     fs::rename(old.join(data_file(from.content_id)), target)?;
-    match fs::rename(file(&old, from.content_id), file(&new, to.content_id)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
-        _ => [new, old]
-            .iter()
-            .try_for_each(|folder| File::open(folder)?.sync_all()),
-    }
+    unless_missing(fs::rename(file(&old, from.content_id), file(&new, to.content_id)))?;
+    File::open(new)?.sync_all()?;
+    File::open(old)?.sync_all()
 }
 
 #[cfg(test)]

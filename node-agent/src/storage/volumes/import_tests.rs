@@ -158,7 +158,7 @@ fn an_image_may_be_deleted_during_its_import_but_not_overwritten() {
     assert_eq!((setup.files_in("v1"), setup.files_in(bases::FOLDER)), (0, 0));
 
     let setup = Setup::new();
-    let deletes = |done| done == 0 || remove(&setup.image).is_ok();
+    let deletes = |done| done == 0 || remove_if_present(&setup.image).is_ok();
     setup.import(&setup.volume(1, 9), "host1", &deletes).unwrap();
     setup.assert_has_image(&setup.volume(1, 9));
 }

@@ -13,11 +13,11 @@ use rustix::fs::ioctl_ficlone;
 
 use super::source::Source;
 use super::{
-    content_exists, create_by_copy, create_temp, data_file, not_desired, path, remove, remove_temp_files,
-    unusable,
+    content_exists, create_by_copy, create_temp, data_file, finish_copy, not_desired, path, unusable,
 };
 use crate::host::copy;
 use crate::storage::bases::{self, Turn};
+use crate::util::files::remove_if_present;
 
 /// See [`super::import_image`].
 pub(crate) fn import(
@@ -26,7 +26,7 @@ pub(crate) fn import(
     (source, host): (&Source, &str),
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
-    let (path, folder) = (path(pool, volume), pool.join(&volume.name));
+    let path = path(pool, volume);
     let exists = || content_exists(volume, &path, "it is not created from an image");
     // Ignore a failure if the file exists by then: a host that finished first removes this host's temporary file.
     if !exists()?
@@ -35,10 +35,7 @@ pub(crate) fn import(
     {
         return Err(fault);
     }
-    remove_temp_files(&folder, volume.content_id)
-        .and_then(|()| File::open(&folder)?.sync_all())
-        .and_then(|()| File::open(pool)?.sync_all())
-        .map_err(|error| unusable(volume, &path, &error.to_string()))
+    finish_copy(pool, volume).map_err(|error| unusable(volume, &path, &error.to_string()))
 }
 
 fn clone_or_convert(
@@ -47,10 +44,7 @@ fn clone_or_convert(
     (source, host): (&Source, &str),
     may_continue: &dyn Fn(u64) -> bool,
 ) -> Result<(), ApiError> {
-    let (path, key) = (
-        path(pool, volume),
-        bases::key(&volume.image, &volume.image_blake3),
-    );
+    let key = bases::key(&volume.image, &volume.image_blake3);
     let temp_name = format!(".{}.{host}.fill", data_file(volume.content_id));
     // Cache base images only with reflinks, because a full copy would double the first volume's space and writes.
     let keeps_bases = copy::supports_reflinks(pool).unwrap_or(false);
@@ -58,7 +52,7 @@ fn clone_or_convert(
     let _turn = keeps_bases.then(wait).transpose()?;
     let fits = |base: &File| base.metadata().is_ok_and(|base| base.len() <= volume.size_bytes);
     if let Some(base) = bases::open(pool, &key).filter(fits) {
-        let cloned = create_by_copy(pool, volume, &path, &temp_name, may_continue, |to, go_on| {
+        let cloned = create_by_copy(pool, volume, &temp_name, may_continue, |to, go_on| {
             copy::copy_thin(&base, to, go_on)
         });
         match cloned {
@@ -70,7 +64,7 @@ fn clone_or_convert(
         }
     }
     let disk = source.open(volume, pool, may_continue)?;
-    create_by_copy(pool, volume, &path, &temp_name, may_continue, |to, go_on| {
+    create_by_copy(pool, volume, &temp_name, may_continue, |to, go_on| {
         disk.copy_to(to, go_on)?;
         if keeps_bases {
             // Sync first, so that a write error fails the import instead of only the optional caching of the base.
@@ -100,5 +94,5 @@ fn keep_base(
         base.sync_all()?;
         bases::add(pool, (key, host), &temp)
     };
-    keep().and(remove(&temp))
+    keep().and(remove_if_present(&temp))
 }

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 use drover_proto::ApiError;
 use drover_proto::v1::Volume;
 
-use super::{Files, content_exists, create_temp, data_file, fence, identity, path, remove, unusable};
+use super::{Files, content_exists, create_temp, data_file, fence, identity, path, unusable};
+use crate::util::files::remove_if_present;
 
 const NO_CONTENT_ID: &str = "the move has no content id";
 
@@ -62,10 +63,10 @@ pub fn discard(pool: &Path, volume: &Volume) -> Result<(), ApiError> {
     let temp = temp_path(pool, volume);
     let remove_identity = |()| match path(pool, volume).try_exists()? {
         true => Ok(()),
-        false => remove(&identity::file(&pool.join(&volume.name), volume.content_id)),
+        false => remove_if_present(&identity::file(&pool.join(&volume.name), volume.content_id)),
     };
     let removed = match crate::vmm::id::is_name(&volume.name) {
-        true => remove(&temp).and_then(remove_identity),
+        true => remove_if_present(&temp).and_then(remove_identity),
         false => Err(ErrorKind::InvalidInput.into()),
     };
     removed.map_err(|error| unusable(volume, &temp, &error.to_string()))

@@ -30,7 +30,6 @@ mod tracking;
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use drover_proto::v1::{PoolFile, PoolVolume, Volume};
@@ -41,7 +40,10 @@ use super::pools::explained;
 use super::sizes::allocate_last_block;
 use crate::host::copy;
 use crate::images::convert::confined::Confinement;
-use crate::util::files::unless_missing;
+use crate::util::files::{
+    create_private, create_private_folder, private_options, remove_if_present, remove_with_prefix,
+    unless_exists, unless_missing,
+};
 use crate::vmm::id::{VmmId, is_name};
 
 /// The file name of a volume's content. A content id is never reused, not even for a new volume of the same name.
@@ -112,18 +114,10 @@ pub fn files(
 /// Creates the fencing token's file, empty, unless it exists. The volume's folder must exist.
 fn fence(pool: &Path, volume: &Volume) -> Result<PathBuf, ApiError> {
     let path = pool.join(&volume.name).join(WRITER);
-    let made = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(&path);
-    let made = match made {
-        Ok(file) => file
-            .sync_all()
-            .and_then(|()| File::open(pool.join(&volume.name))?.sync_all()),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(()),
-        Err(error) => Err(error),
-    };
+    let made = unless_exists(create_private(&path).and_then(|file| {
+        file.sync_all()?;
+        File::open(pool.join(&volume.name))?.sync_all()
+    }));
     made.map_err(|error| {
         let what = format!("{error}; the agents must be able to write to the volume's folder");
         unusable(volume, &path, &what)
@@ -181,14 +175,9 @@ pub fn restore_content(
         return Err(damaged(message));
     }
     let temp_name = temp_name(volume, host, creator);
-    create_by_copy(
-        pool,
-        volume,
-        &path,
-        &temp_name,
-        may_continue,
-        |to, may_continue| copy::copy_thin(&from, to, may_continue),
-    )?;
+    create_by_copy(pool, volume, &temp_name, may_continue, |to, may_continue| {
+        copy::copy_thin(&from, to, may_continue)
+    })?;
     Ok(path)
 }
 
@@ -211,7 +200,6 @@ fn content_exists(volume: &Volume, path: &Path, other: &str) -> Result<bool, Api
 fn create_by_copy(
     pool: &Path,
     volume: &Volume,
-    path: &Path,
     temp_name: &str,
     may_continue: &dyn Fn(u64) -> bool,
     copy: impl FnOnce(&File, &dyn Fn(u64) -> bool) -> io::Result<()>,
@@ -221,17 +209,27 @@ fn create_by_copy(
         stopped.set(stopped.get() || !may_continue(done));
         !stopped.get()
     };
-    let made = create(pool, volume, path, temp_name, |file| {
-        copy(file, &may_continue_now)
-    });
+    let made = create(pool, volume, temp_name, |file| copy(file, &may_continue_now));
     made.map_err(|error| match stopped.get() {
         true => not_desired(),
-        false => unusable(volume, path, &error.to_string()),
+        false => unusable(volume, &path(pool, volume), &error.to_string()),
     })
 }
 
-pub(super) fn not_desired() -> ApiError {
+pub(crate) fn not_desired() -> ApiError {
     ApiError::new(Code::VmStopped, "no longer desired on this host")
+}
+
+/// Finds the volume `name` among the `desired` volumes of the VMM `id`.
+pub(crate) fn find_desired<'a>(
+    desired: &'a [Volume],
+    name: &str,
+    id: &VmmId,
+) -> Result<&'a Volume, ApiError> {
+    desired.iter().find(|volume| volume.name == name).ok_or_else(|| {
+        let message = format!("the desired state for {id} does not contain its volume {name}");
+        ApiError::new(Code::VolumeNotFound, message).field("disks")
+    })
 }
 
 /// Creates the volume's content from an image, unless it exists; blocks on storage. `may_continue` gets the number of
@@ -369,22 +367,23 @@ pub fn remove_content(pool: &Path, volume: &str, content: u64) -> io::Result<()>
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         removed => removed?,
     }
-    remove(&folder.join(data_file(content)))?;
-    remove(&identity::file(&folder, content))?;
-    remove(&tracking::file(&folder, content))?;
+    remove_if_present(&folder.join(data_file(content)))?;
+    remove_if_present(&identity::file(&folder, content))?;
+    remove_if_present(&tracking::file(&folder, content))?;
     File::open(&folder)?.sync_all()
 }
 
 /// Removes all hosts' temporary files for the content ID `content`.
 fn remove_temp_files(folder: &Path, content: u64) -> io::Result<()> {
-    let temp_prefix = format!(".{}.", data_file(content));
-    for entry in fs::read_dir(folder)? {
-        let entry = entry?;
-        if entry.file_name().to_string_lossy().starts_with(&temp_prefix) {
-            remove(&entry.path())?;
-        }
-    }
-    Ok(())
+    remove_with_prefix(folder, &format!(".{}.", data_file(content)))
+}
+
+/// Removes the temporary files of a completed copy and makes its name durable.
+fn finish_copy(pool: &Path, volume: &Volume) -> io::Result<()> {
+    let folder = pool.join(&volume.name);
+    remove_temp_files(&folder, volume.content_id)?;
+    File::open(&folder)?.sync_all()?;
+    File::open(pool)?.sync_all()
 }
 
 /// Creates the volume's file unless it exists, and checks its size; blocks on storage. `creator`: the VMM that needs it, on
@@ -416,7 +415,7 @@ pub fn ensure(pool: &Path, volume: &Volume, host: &str, creator: &VmmId) -> Resu
             return Err(unusable(what));
         }
         let temp_name = temp_name(volume, host, creator);
-        create(pool, volume, &path, &temp_name, |_| Ok(())).map_err(failed)?;
+        create(pool, volume, &temp_name, |_| Ok(())).map_err(failed)?;
         found = probe(&path).map_err(failed)?;
     }
     let must_grow =
@@ -468,12 +467,7 @@ fn grow(path: &Path, bytes: u64) -> io::Result<()> {
 /// Grows the file by setting its length. That could also shrink it, so the length is checked first, under a lock. The lock
 /// has its own file, because the VMM that uses the volume holds the volume's own lock.
 fn grow_locked(path: &Path, file: &File, bytes: u64) -> io::Result<()> {
-    let lock = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(0o600)
-        .open(path.with_file_name(GROW_LOCK))?;
+    let lock = private_options().open(path.with_file_name(GROW_LOCK))?;
     let _guard = Flock::lock(lock, FlockArg::LockExclusive).map_err(|(_, errno)| io::Error::from(errno))?;
     if file.metadata()?.len() < bytes {
         file.set_len(bytes)?;
@@ -500,7 +494,6 @@ fn probe(path: &Path) -> io::Result<Option<Found>> {
 fn create(
     pool: &Path,
     volume: &Volume,
-    path: &Path,
     temp_name: &str,
     fill: impl FnOnce(&File) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -509,18 +502,13 @@ fn create(
     let file = create_temp(&folder, &temp_name)?;
     let filled = file.set_len(volume.size_bytes).and_then(|()| fill(&file));
     if let Err(error) = filled.and_then(|()| file.sync_all()) {
-        remove(&temp_name)?;
+        remove_if_present(&temp_name)?;
         return Err(error);
     }
-    match fs::hard_link(&temp_name, path) {
-        // `AlreadyExists` is not an error: another host has created an equivalent file first.
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => {
-            remove(&temp_name)?;
-            return Err(error);
-        }
-        _ => {}
-    }
-    remove(&temp_name)?;
+    // `AlreadyExists` is not an error: another host has created an equivalent file first.
+    let linked = unless_exists(fs::hard_link(&temp_name, path(pool, volume)));
+    remove_if_present(&temp_name)?;
+    linked?;
     File::open(&folder)?.sync_all()?;
     File::open(pool)?.sync_all()
 }
@@ -528,21 +516,9 @@ fn create(
 /// Creates the empty file `temp_name` in a volume's folder, and that folder if it is missing.
 fn create_temp(folder: &Path, temp_name: &Path) -> io::Result<File> {
     // Never create the pool's folder: if it is missing, so is the pool's storage.
-    match fs::DirBuilder::new().mode(0o700).create(folder) {
-        Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-        _ => {}
-    }
-    remove(temp_name)?; // A killed agent may have left this file.
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(temp_name)
-}
-
-fn remove(path: &Path) -> io::Result<()> {
-    unless_missing(fs::remove_file(path)).map(drop)
+    create_private_folder(folder)?;
+    remove_if_present(temp_name)?; // A killed agent may have left this file.
+    private_options().read(true).create_new(true).open(temp_name)
 }
 
 #[cfg(test)]
@@ -788,14 +764,7 @@ mod tests {
         // Simulate a second host that saw no file earlier and now tries to link its own.
         let file = OpenOptions::new().write(true).open(&path).unwrap();
         file.write_all_at(b"kept", 0).unwrap();
-        create(
-            pool.path(),
-            &volume(false),
-            &path,
-            ".data.raw.host2.vm2.1",
-            |_| Ok(()),
-        )
-        .unwrap();
+        create(pool.path(), &volume(false), ".data.raw.host2.vm2.1", |_| Ok(())).unwrap();
         assert_eq!(&fs::read(&path).unwrap()[..4], b"kept");
         assert_eq!(fs::read_dir(&folder).unwrap().count(), 1);
     }
@@ -844,7 +813,7 @@ mod tests {
             .write_all_at(b"later", 0)
             .unwrap();
         restore_content(pool.path(), &restored(7), &from, ("host2", &start(1)), &|_| true).unwrap();
-        create(pool.path(), &restored(7), &path, ".late", |_| Ok(())).unwrap();
+        create(pool.path(), &restored(7), ".late", |_| Ok(())).unwrap();
         assert_eq!(&fs::read(&path).unwrap()[..5], b"later");
         remove_content(pool.path(), "data", 0).unwrap();
         assert!(!before.exists() && path.exists());

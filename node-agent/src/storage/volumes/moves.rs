@@ -11,7 +11,9 @@ use drover_proto::{ApiError, Code};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::{content_exists, create_by_copy, data_file, open_content, path, remove_temp_files, unusable};
+use super::{
+    content_exists, create_by_copy, data_file, finish_copy, open_content, path, remove_temp_files, unusable,
+};
 use crate::host::copy;
 
 /// Creates the content of `target` as a copy of that of `source`, unless it exists; blocks on storage. Each comes with its
@@ -39,25 +41,16 @@ pub fn copy_content(
                 let _ = remove_temp_files(&to_pool.join(&target.name), target.content_id);
             }
         }
-        let copied = create_by_copy(
-            to_pool,
-            target,
-            &to_path,
-            &temp_name,
-            may_continue,
-            |to, may_continue| from.map_or(Ok(()), |from| copy::copy_thin(&from, to, may_continue)),
-        );
+        let copied = create_by_copy(to_pool, target, &temp_name, may_continue, |to, may_continue| {
+            from.map_or(Ok(()), |from| copy::copy_thin(&from, to, may_continue))
+        });
         // Judge success by the final file, because a host that finished first removes this host's temporary file.
         if !exists()? {
             return copied.and(Err(failed(io::ErrorKind::NotFound.into())));
         }
     }
     // Sync the folder, because the host that linked the file may have crashed before the link was durable.
-    let folder = to_pool.join(&target.name);
-    remove_temp_files(&folder, target.content_id)
-        .and_then(|()| File::open(&folder)?.sync_all())
-        .and_then(|()| File::open(to_pool)?.sync_all())
-        .map_err(failed)
+    finish_copy(to_pool, target).map_err(failed)
 }
 
 /// Fails if a writer has the file locked; a lost host's writes may arrive until the storage drops its lock. Does not

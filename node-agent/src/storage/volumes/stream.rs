@@ -1,20 +1,20 @@
 //! Reads and writes a volume's file piece by piece, for copies to and from pools of another kind.
 
 use std::cell::Cell;
-use std::fs::{DirBuilder, File};
+use std::fs::File;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use drover_proto::ApiError;
 use drover_proto::v1::Volume;
 
 use super::{
-    content_exists, create, data_file, last_writer_generation, moves, open_content, path, remove_temp_files,
+    content_exists, create, data_file, finish_copy, last_writer_generation, moves, open_content, path,
     unusable,
 };
 use crate::host::copy;
 use crate::storage::content::{Content, Fill, Sink};
+use crate::util::files::create_private_folder;
 
 /// Opens the file of a volume that has no writer; `None` if it was never used.
 pub(crate) fn open_idle(pool: &Path, volume: &Volume) -> Result<Option<File>, ApiError> {
@@ -44,11 +44,9 @@ pub(crate) fn version(pool: &Path, volume: &Volume) -> Result<String, ApiError> 
 pub(crate) fn prepare_copy(pool: &Path, volume: &Volume) -> Result<PathBuf, ApiError> {
     let path = path(pool, volume);
     content_exists(volume, &path, "the move has no content id")?;
-    match DirBuilder::new().mode(0o700).create(pool.join(&volume.name)) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => File::open(pool).and_then(|pool| pool.sync_all()),
-    }
-    .map_err(|error| unusable(volume, &path, &error.to_string()))?;
+    create_private_folder(&pool.join(&volume.name))
+        .and_then(|()| File::open(pool)?.sync_all())
+        .map_err(|error| unusable(volume, &path, &error.to_string()))?;
     Ok(path)
 }
 
@@ -69,7 +67,7 @@ pub fn write_content(pool: &Path, volume: &Volume, host: &str, fill: Fill<'_>) -
     if !exists()? {
         let fault = Cell::new(None);
         let temp_name = format!(".{}.{host}.move", data_file(volume.content_id));
-        let created = create(pool, volume, &path, &temp_name, |file| {
+        let created = create(pool, volume, &temp_name, |file| {
             let writer = copy::GuardedWriter::default();
             let filled = fill(&|data, at| writer.write(file, data, at));
             filled.map_err(|error| {
@@ -83,9 +81,5 @@ pub fn write_content(pool: &Path, volume: &Volume, host: &str, fill: Fill<'_>) -
             return Err(fault.take().unwrap_or_else(|| failed(error)));
         }
     }
-    let folder = pool.join(&volume.name);
-    remove_temp_files(&folder, volume.content_id)
-        .and_then(|()| File::open(&folder)?.sync_all())
-        .and_then(|()| File::open(pool)?.sync_all())
-        .map_err(failed)
+    finish_copy(pool, volume).map_err(failed)
 }

@@ -3,7 +3,7 @@
 //! The record has a checksum, so the file is written in place and not synced. Older agents ignore it.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
@@ -14,7 +14,7 @@ use drover_proto::v1::Volume;
 use super::{WRITER, data_file, decode_token, stream};
 use crate::storage::pools::Pool;
 use crate::storage::tracking::{RecordStore, Stored};
-use crate::util::files::unless_missing;
+use crate::util::files::{private_options, read_at_most, unless_missing};
 use crate::vmm::id::is_name;
 
 const FLAGS: libc::c_int = libc::O_NOFOLLOW | libc::O_NONBLOCK;
@@ -25,13 +25,9 @@ pub(super) fn file(folder: &Path, content: u64) -> PathBuf {
     folder.join(data_file(content)).with_extension("tracking")
 }
 
-fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
-    let (file, mut bytes) = (
-        File::options().read(true).custom_flags(FLAGS).open(path)?,
-        Vec::new(),
-    );
-    file.take(bytes_max as u64).read_to_end(&mut bytes)?;
-    Ok(bytes)
+pub(super) fn read(path: &Path, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let file = File::options().read(true).custom_flags(FLAGS).open(path)?;
+    read_at_most(file, bytes_max as u64)
 }
 
 fn token(folder: &Path) -> io::Result<Token> {
@@ -77,11 +73,8 @@ impl RecordStore for Pool {
     }
 
     fn store_record(&self, volume: &Volume, record: &[u8]) -> io::Result<()> {
-        File::options()
-            .write(true)
-            .create(true)
+        private_options()
             .truncate(true)
-            .mode(0o600)
             .custom_flags(FLAGS)
             .open(file(&volume_folder(self, volume)?, volume.content_id))?
             .write_all(record)

@@ -2,7 +2,6 @@
 //! open itself.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::time::Duration;
 
 use drover_proto::v1::{
@@ -16,6 +15,7 @@ use tokio::time::sleep;
 use super::boot::cd_path;
 use super::io_limits;
 use crate::context::Context;
+use crate::util::files::path_text;
 use crate::util::pause::pause_point;
 use crate::vmm::handle::{VmmHandle, call_vmm, wait_for_info};
 use crate::vmm::id::VmmId;
@@ -35,19 +35,12 @@ fn run_id(vmm: &VmmHandle) -> VmmId {
     VmmId::start(&vmm.id.vm, vmm.id.epoch)
 }
 
-fn path_text(path: &Path) -> Result<String, ApiError> {
-    let text = path.to_str().map(str::to_owned);
-    text.ok_or_else(|| {
-        ApiError::new(
-            Code::DiskUnusable,
-            format!("{} is not valid UTF-8", path.display()),
-        )
-    })
+async fn pass_file(context: &Context, vmm: &VmmHandle, path: &str, read_only: bool) -> Result<(), ApiError> {
+    pass(context, vmm, Descriptors::File { path, read_only }).await
 }
 
-async fn pass_file(context: &Context, vmm: &VmmHandle, path: &str, read_only: bool) -> Result<(), ApiError> {
-    let file = Descriptors::File { path, read_only };
-    context.processes.pass(&vmm.folder, file).await
+async fn pass(context: &Context, vmm: &VmmHandle, descriptors: Descriptors<'_>) -> Result<(), ApiError> {
+    context.processes.pass(&vmm.folder, descriptors).await
 }
 
 /// The disk's serial number in the guest.
@@ -92,26 +85,20 @@ pub async fn attach_disk(
                 .await?,
         ),
     };
-    request.path = files
-        .as_ref()
-        .map_or(Ok(volume.export), |files| path_text(&files.content))?;
+    request.path = files.as_ref().map_or(Ok(volume.export), |files| {
+        path_text(Code::DiskUnusable, &files.content)
+    })?;
     if let Some(files) = files.filter(|files| !files.is_served()) {
-        request.fence = files
-            .fence
-            .as_deref()
-            .map(path_text)
-            .transpose()?
-            .unwrap_or_default();
+        if let Some(fence) = &files.fence {
+            request.fence = path_text(Code::DiskUnusable, fence)?;
+        }
         pass_file(context, vmm, &request.path, request.read_only).await?;
         if !request.fence.is_empty() {
             pass_file(context, vmm, &request.fence, false).await?;
         }
     } else {
         request.size_bytes = volume.size_bytes;
-        let passed = context
-            .processes
-            .pass(&vmm.folder, Descriptors::Export(&request.path))
-            .await;
+        let passed = pass(context, vmm, Descriptors::Export(&request.path)).await;
         passed.map_err(|fault| ApiError::new(Code::DiskUnusable, fault.message))?;
     }
     let attached = call_vmm(vmm.client.clone().attach_disk(request)).await.map(drop);
@@ -143,10 +130,7 @@ pub async fn attach_nic(
     };
     tracing::info!(vmm = %vmm.id, slot = nic.slot, mac = nic.mac, network = nic.network, "attaching a NIC");
     // Pass two descriptors per queue: one for now, one for resuming after a lease expiry; see `refill_tun_fds`.
-    context
-        .processes
-        .pass(&vmm.folder, Descriptors::Tun(2 * queues))
-        .await?;
+    pass(context, vmm, Descriptors::Tun(2 * queues)).await?;
     let attached = call_vmm(vmm.client.clone().attach_nic(request)).await.map(drop);
     pause_point("agent.after_attach").await;
     attached
@@ -185,7 +169,7 @@ pub async fn set_cd(context: &Context, vmm: &VmmHandle, revision: u64, image: &s
         path: String::new(),
     };
     if let Some(path) = cd_path(context, &vmm.id.vm, image)? {
-        request.path = path_text(&path)?;
+        request.path = path_text(Code::DiskUnusable, &path)?;
         pass_file(context, vmm, &request.path, true).await?;
     }
     call_vmm(vmm.client.clone().set_cd(request)).await.map(drop)
@@ -205,11 +189,7 @@ pub(super) async fn refill_tun_fds(context: &Context, vmm: &VmmHandle) {
         let queues = nic_queues(&info);
         let devices = info.devices.unwrap_or_default().devices;
         let nics = devices.iter().filter(|device| device.kind == "nic").count();
-        if let Err(fault) = context
-            .processes
-            .pass(&vmm.folder, Descriptors::Tun(nics * queues))
-            .await
-        {
+        if let Err(fault) = pass(context, vmm, Descriptors::Tun(nics * queues)).await {
             tracing::warn!(vmm = %vmm.id, "{fault}");
         }
         wait_for_info(vmm, |info| info.state() != VmmState::Running).await;

@@ -52,7 +52,6 @@ use self::moving_disks::{discard_copies, received_volumes};
 pub(crate) use self::nic_links::note_nic_links;
 pub(crate) use self::reporting::report_killed;
 pub use self::reporting::{abort, report_devices, report_vm};
-use self::setup::no_longer_desired;
 pub(crate) use self::tracking::{flush_timeout, note_destroyed, store_tracking};
 use self::watchdog::Watchdog;
 pub(crate) use self::watchdog::run_of;
@@ -60,6 +59,7 @@ use super::handle::{VmmHandle, wait_for_info};
 use crate::cluster::connections;
 use crate::context::Context;
 use crate::storage::jobs::snapshots;
+use crate::storage::volumes::not_desired;
 use crate::supervisor::events::{Event, VmmEvent};
 use crate::vmm::processes::Exit;
 
@@ -114,7 +114,7 @@ pub async fn supervise(
         exit = &mut process => (exit, false),
         () = lifetime::wait_until_abandoned(&vmm), if is_fresh => {
             tracing::warn!(vmm = %vmm.id, "its start was cancelled but does not end; abandoning it");
-            (Exit { reason: no_longer_desired().into(), lock: None }, true)
+            (Exit { reason: not_desired().into(), lock: None }, true)
         }
         _ = tasks => unreachable!("these tasks never end"),
     };

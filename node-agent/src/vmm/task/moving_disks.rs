@@ -27,7 +27,7 @@ pub(super) fn received_volumes(desired: &VmDesired) -> Vec<Volume> {
 /// no desired state; the controllers then refuse the commit of a migration with disks.
 pub(super) async fn store_copies(context: &Context, migration: &str) -> Result<u32, ApiError> {
     let volumes: Vec<Volume> = {
-        let desired = context.desired.lock().expect("the lock is never poisoned");
+        let desired = context.lock_desired();
         let is_it = |vm: &&VmDesired| vm.migration.as_ref().is_some_and(|known| known.id == migration);
         desired
             .vms

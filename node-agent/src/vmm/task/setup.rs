@@ -28,6 +28,7 @@ use crate::network::NICS_FILE;
 use crate::network::plan::Nic;
 use crate::reconcile::{target_mib, with_slots};
 use crate::storage::jobs::snapshots;
+use crate::storage::volumes::{find_desired, not_desired};
 use crate::util::pause::pause_point;
 use crate::vmm::handle::VmmHandle;
 use crate::vmm::id::VmmId;
@@ -147,19 +148,15 @@ async fn installed(context: &Context, vmm: &VmmHandle) -> Result<Installed, ApiE
             tracing::warn!(vmm = %vmm.id, "waiting for the installed VMM to report its features");
         }
     }
-    Err(no_longer_desired())
+    Err(not_desired())
 }
 
 /// Fails if the start was cancelled. Call it before each step with side effects, because cancellation can come at any time.
 fn check_desired(vmm: &VmmHandle) -> Result<(), ApiError> {
     match vmm.cancelled.load(Ordering::SeqCst) {
-        true => Err(no_longer_desired()),
+        true => Err(not_desired()),
         false => Ok(()),
     }
-}
-
-pub(super) fn no_longer_desired() -> ApiError {
-    ApiError::new(Code::VmStopped, "no longer desired on this host")
 }
 
 /// The device model that the VMM must not exceed; `None` if no cap is needed. `lowest`: the minimum of all hosts, or 0.
@@ -303,14 +300,7 @@ async fn disks(
     };
     let mut disks = Vec::new();
     for disk in with_slots(spec).disks.iter().filter(|disk| !is_new(disk)) {
-        let volume = volumes.iter().find(|volume| volume.name == disk.volume);
-        let volume = volume.ok_or_else(|| {
-            let message = format!(
-                "the desired state for {id} does not contain its volume {}",
-                disk.volume
-            );
-            ApiError::new(Code::VolumeNotFound, message).field("disks")
-        })?;
+        let volume = find_desired(volumes, &disk.volume, id)?;
         let (writers, writes) = (volume.writer_generation, !disk.read_only);
         let mut mirror_path = None;
         let (path, size_bytes, fence) = if volume.is_on_export() {

@@ -191,7 +191,7 @@ fn may_wait_for_page(vm: &VmDesired) -> bool {
 
 /// Whether the VMM's run is in the desired state and meets `condition`.
 fn is_desired(context: &Context, vmm: &VmmHandle, condition: impl Fn(&VmDesired) -> bool) -> bool {
-    let desired = context.desired.lock().expect("the lock is never poisoned");
+    let desired = context.lock_desired();
     run_of(&desired.vms, vmm).is_some_and(condition)
 }
 
